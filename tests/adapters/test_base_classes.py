@@ -7,24 +7,29 @@ from urllib.request import ProxyHandler, build_opener
 import pytest
 
 from adapters import harness
-from celeriac.adapters.base.broker import BaseBroker
 from celeriac.adapters.base.kv_chords import PolledChords
+from celeriac.adapters.base.queues import Traits
+from celeriac.adapters.base.simple_broker import SimpleBroker
 from celeriac.adapters.filesystem.backend import FileBackend
 from celeriac.adapters.filesystem.broker import FileBroker
 from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.message import Message, Record
-from celeriac.model.ports import Bus
 from celeriac.testing.proxy import FaultyProxy
 from support.brokers import opened
 from support.waiting import eventually
 
 PLAIN_STORE = """
 from celeriac.adapters.base.key_value import KeyValueBackend
+from celeriac.adapters.base.kv_chords import PolledChords
 from celeriac.adapters.filesystem.backend import FileBackend
 
 class Plain(FileBackend):
-    _update, _chords = KeyValueBackend._update, KeyValueBackend._chords
+    _update = KeyValueBackend._update
+
+    def __init__(self, url, options):
+        super().__init__(url, options)
+        self.chords = PolledChords(self.kv, self.formats)
 """
 
 
@@ -41,8 +46,8 @@ def test_a_delay_beyond_the_limit_of_the_system_is_never_cut_short(tmp_path):
 
 
 def test_a_broker_without_a_state_store_says_what_is_missing(tmp_path):
-    broker = BaseBroker("some://", {}, "some://")
-    assert not isinstance(broker, Bus)
+    broker = SimpleBroker("some://", {}, Traits("some", "none"), "some://")
+    assert broker.bus is None
     assert "set state_backend" in broker.notices()[0]
     assert not FileBroker(f"filesystem://{tmp_path}", {}).notices()
 
@@ -50,10 +55,10 @@ def test_a_broker_without_a_state_store_says_what_is_missing(tmp_path):
 def test_a_polled_chord_is_completed_by_one_task_which_gets_the_results_again(tmp_path):
     with opened(FileBackend(tmp_path.as_uri(), {})) as store:
         chords, parts = (
-            PolledChords(store, store.formats),
+            PolledChords(store.kv, store.formats),
             [HeaderResult("g", f"t{n}", n, b"%d" % n) for n in range(20)],
         )
-        chords.register_chords(ChordHeader("g", 20))
+        chords.register_chords([ChordHeader("g", 20)])
         assert not any(map(chords.add_result, parts[1:]))
         whole = CompletedHeader(tuple(part.entry for part in parts))
         assert chords.add_result(parts[0]) == whole
@@ -73,8 +78,8 @@ def test_workflows_run_on_a_store_without_atomic_operations(tmp_path, monkeypatc
 
 def test_cleanup_deletes_expired_results_and_keys_and_nothing_else(tmp_path):
     with opened(FileBackend(tmp_path.as_uri(), {"result_expires_s": 0.05})) as store:
-        store.set("short", b"1", 0.05)
-        store.set("kept", b"2", None)
+        store.kv.set("short", b"1", 0.05)
+        store.kv.set("kept", b"2", None)
         store.write([Record("a", "SUCCESS", b"1")])
         (tmp_path / "celery.conf").write_text("not ours")
         eventually(lambda: store.read(["a"]) == [None])

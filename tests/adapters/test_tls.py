@@ -325,7 +325,7 @@ def test_a_redirection_in_a_cluster_keeps_tls(make_redis, ca):
             lambda: all("ok" in str(each.execute_command("CLUSTER INFO")["cluster_state"]) for each in (first, second))
         )
         with opened(make_backend, result_backend=other.url(cluster="true", ssl_ca_certs=ca.cert)) as store:
-            store.set("key", b"value", None)
+            store.kv.set("key", b"value", None)
         assert first.dbsize() == 1
     assert_bad_certificates_are_reported(other.url(cluster="true"), ca)
 

@@ -16,10 +16,12 @@ from celeriac.adapters.base.key_value import KeyValueBackend, Stored
 from celeriac.adapters.base.kv_chords import CountedChords
 from celeriac.client.blobs import make_blobs
 from celeriac.model.blobs import BLOB
+from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.context import Context, get_current_run
 from celeriac.model.errors import CeleriacError, ImproperlyConfigured
 from celeriac.model.facts import BackendFacts
 from celeriac.model.message import Record
+from celeriac.model.ports import ChordStore
 from celeriac.result import result_from_tuple
 from celeriac.wire.encrypted_results import token_of
 from celeriac.wire.records import (
@@ -44,9 +46,13 @@ class CeleryBackendAdapter(KeyValueBackend):
 
     def __init__(self, cls: Any, url: str, options: Mapping[str, Any]) -> None:
         super().__init__(url, options)
-        self._cls, self._app = cls, options["app"]
+        self._cls = cls
+        self._app = options["app"]
         self._thread = threading.local()
-        self.facts = BackendFacts(cls.__name__, True, "process", cls.supports_autoexpire, False, store_id=url)
+        self.facts = BackendFacts(
+            cls.__name__, shared=True, durability="process", expires=cls.supports_autoexpire, pushes=False, store_id=url
+        )
+        self.chords = _ChordsInStateStore(self._app, fallback=self.chords)
 
     def user_backend(self) -> Any:
         """This thread's instance of the backend, which is `app.backend`."""
@@ -119,12 +125,6 @@ class CeleryBackendAdapter(KeyValueBackend):
                 elif self._read(task_id) is not None:
                     backend.delete_group(task_id.removeprefix(SAVED_GROUP))
 
-    def _chords(self) -> Any:
-        try:
-            return CountedChords(self._app.state_store.open("a chord"), lambda _group_id: None)
-        except ImproperlyConfigured:
-            return super()._chords()
-
     def _get(self, key: str) -> Stored | None:
         group = self.user_backend().restore_group(_group_id(key), cache=False)
         return None if group is None else Stored(base64.b64decode(group.results[0].id))
@@ -135,6 +135,30 @@ class CeleryBackendAdapter(KeyValueBackend):
 
     def _delete(self, key: str) -> None:
         self.forget([SAVED_GROUP + _group_id(key)])
+
+
+class _ChordsInStateStore(ChordStore):
+    """Counts chords in the app's state store, which is opened on first use, or in `fallback` if it has none."""
+
+    def __init__(self, app: Any, fallback: ChordStore) -> None:
+        self._app = app
+        self._fallback = fallback
+
+    def _chosen(self) -> ChordStore:
+        try:
+            kv = self._app.state_store.open("a chord")
+        except ImproperlyConfigured:
+            return self._fallback
+        return CountedChords(kv, lambda _group_id: None)
+
+    def register_chords(self, headers: Sequence[ChordHeader]) -> None:
+        self._chosen().register_chords(headers)
+
+    def add_header_task(self, group_id: str, task_id: str, expires_s: float | None) -> None:
+        self._chosen().add_header_task(group_id, task_id, expires_s)
+
+    def add_result(self, part: HeaderResult) -> CompletedHeader | None:
+        return self._chosen().add_result(part)
 
 
 def _group_id(key: str) -> str:

@@ -11,11 +11,12 @@ from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.base.options import DEFAULT_CONNECT_TIMEOUT_S, parse_seconds_option
 from celeriac.adapters.base.tls import tls_error
 from celeriac.model.errors import CeleriacError
+from celeriac.model.ports import StoreAdapter
 from celeriac.model.urls import mask_url
 from celeriac.system.fork import after_fork_each
 
 
-class BaseAdapter:
+class BaseAdapter(StoreAdapter):
     """A connection to one store. Subclasses implement `_connect`, and usually `_disconnect` and `_translate`.
 
     The constructor must not connect. The hooks of all subclasses are called from several threads at once, and may let

@@ -10,8 +10,7 @@ from celeriac.adapters.base.kv_bus import KvBus
 from celeriac.adapters.base.options import parse_seconds_option
 from celeriac.adapters.base.state import BrokerState, StateStore
 from celeriac.adapters.registry import open_backend_class
-from celeriac.model.ports import StateBackend
-from celeriac.model.ports._facade import _FacadeBroker
+from celeriac.model.ports import Broker, StateBackend
 
 _NO_STATE = (
     "no state_backend is set, and this broker cannot broadcast or store state: revoke, pause, remote control (inspect, "
@@ -20,12 +19,12 @@ _NO_STATE = (
 )
 
 
-class BaseBroker(BaseAdapter, _FacadeBroker):
-    """A broker with a state store. It implements `Bus` if it has such a store. Most adapters use `SimpleBroker`.
+class BaseBroker(BaseAdapter, Broker):
+    """A broker with a state store. It has a `bus` if it has such a store. Most adapters use `SimpleBroker`.
 
     Args:
         url: The broker URL.
-        options: ``state`` is an unopened `AtomicKvStore` backend, its URL, or None. ``state_polling_interval`` is the time
+        options: ``state`` is an unopened `StateBackend`, its URL, or None. ``state_polling_interval`` is the time
             in seconds between polls for remote control messages and events.
         store_id: The identity of the queues, without secrets. It must be equal in all processes that share them.
         state_namespace: The part of the state's keys that identifies the queues. Defaults to `store_id`.
@@ -38,11 +37,8 @@ class BaseBroker(BaseAdapter, _FacadeBroker):
             kv = cast("StateBackend", open_backend_class(kv, {"connect_timeout_s": self.timeout_s}, {}))
         self._store = None if kv is None else StateStore(kv, lambda: state_namespace or store_id, "broker")
         self.state = BrokerState(self._store)
-        if self._store is not None and not hasattr(self, "publish_topic"):
-            # Instance attributes, so that a broker without a store is no `Bus`.
-            bus = KvBus(self._store, parse_seconds_option(options, ("state_polling_interval",), 0.1))
-            self.publish_topic = bus.publish_topic
-            self.subscribe = bus.subscribe
+        if self._store is not None:
+            self.bus = KvBus(self._store, parse_seconds_option(options, ("state_polling_interval",), 0.1))
 
     def close(self) -> None:
         """Disconnect from the broker and the state store. Idempotent."""

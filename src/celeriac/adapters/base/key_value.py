@@ -1,9 +1,10 @@
 """Result backends on key-value stores, with Celery's keys and values.
 
-Results are stored as ``celery-task-meta-ID`` and groups as ``celery-taskset-meta-ID``. The keys of the `KvStore` port, which
+Results are stored as ``celery-task-meta-ID`` and groups as ``celery-taskset-meta-ID``. The keys of the part `kv`, which
 hold chords, stored workflows and the state of brokers, start with ``celeriac-kv-``. Their values start with the expiry
 time, so that they expire precisely on any store. That time is read from the clocks of the clients.
 """
+# ruff: noqa: SLF001 - the part `kv` calls the hooks of its backend
 
 from __future__ import annotations
 
@@ -21,10 +22,8 @@ from celeriac.adapters.base.errors import StoreRejected, StoreUnavailable
 from celeriac.adapters.base.kv import add_to_counter, check_entry, check_key, check_swap, check_ttl
 from celeriac.adapters.base.kv_chords import CountedChords, PolledChords, rejection
 from celeriac.adapters.base.records import TASK_KEY, key_prefix, record_of, value_of
-from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
-from celeriac.model.facts import BackendFacts
 from celeriac.model.message import Record
-from celeriac.model.ports._facade import _FacadeBackend, _FacadeStateBackend
+from celeriac.model.ports import AtomicKvStore, Backend, ChordStore, KvStore, StateBackend
 from celeriac.model.states import FAILURE, READY_STATES, SUCCESS
 from celeriac.wire.records import SAVED_GROUP
 from celeriac.wire.result_formats import JSON_ONLY, ResultFormats
@@ -46,24 +45,23 @@ class Stored(NamedTuple):
     """The expiry in POSIX seconds, from a store that does not hide expired values itself."""
 
 
-class KeyValueBackend(BaseAdapter, _FacadeBackend):
-    """A result backend on a store without a conditional write. Implements `Backend`, `ChordStore` and `KvStore`.
+class KeyValueBackend(BaseAdapter, Backend):
+    """A result backend on a store without a conditional write. It has the parts `kv` and `chords`.
 
     A subclass sets `facts` and implements `_connect`, `_get`, `_set` and `_delete`. Prefer `AtomicKeyValueBackend`:
     here a write that races with a SUCCESS can replace it, and chords are polled.
     """
 
-    facts: BackendFacts
-    is_default_state = False
-    """Whether this result backend also holds the state of other brokers when ``state_backend`` is not set."""
-    reads_on_any_thread = False
-    """Whether ``get(timeout=)`` may read on a thread of its own, so that a silent server cannot make it late."""
+    chords: ChordStore
+    kv: KvStore
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         super().__init__(url, options)
         self.prefix = key_prefix(str(options.get("global_keyprefix") or ""))
         """The start of every key, from ``global_keyprefix``."""
         self.formats: ResultFormats = options.get("result_formats", JSON_ONLY)
+        self.kv = ExpiringKvStore(self)
+        self.chords = PolledChords(self.kv, self.formats)
 
     # ---------------------------------------------------------------- hooks
 
@@ -137,7 +135,7 @@ class KeyValueBackend(BaseAdapter, _FacadeBackend):
 
     def cleanup(self) -> None:
         """Delete expired values, unless the store does that itself. ``celery.backend_cleanup`` calls this."""
-        if type(self)._keys is KeyValueBackend._keys:  # noqa: SLF001 - our own class
+        if type(self)._keys is KeyValueBackend._keys:
             return
         with self._calling():
             for key in self._keys(f"{self.prefix}celer"):
@@ -170,67 +168,19 @@ class KeyValueBackend(BaseAdapter, _FacadeBackend):
                 self._set(key, *new)
         return new is not None
 
-    # ---------------------------------------------------------------- KvStore
 
-    def get_many(self, keys: Sequence[str]) -> Sequence[bytes | None]:
-        """Return the values in the order of `keys`, with None for missing keys."""
-        with self._calling():
-            found = self._get_many([self._kv_key(key) for key in keys]) if keys else ()
-        return [_live_value(stored) for stored in found]
-
-    def set(self, key: str, value: bytes, ttl_s: float | None) -> None:
-        """Set the value and lifetime of `key`, replacing any existing ones."""
-        check_entry(key, value, ttl_s)
-        with self._calling():
-            self._set(self._kv_key(key), *self._wrap(key, value, ttl_s))
-
-    def delete_many(self, keys: Sequence[str]) -> None:
-        """Delete `keys`."""
-        with self._calling():
-            for key in keys:
-                self._delete(self._kv_key(key))
-
-    def scan(self, prefix: str) -> Iterator[str]:
-        """Iterate over the keys that start with `prefix`. Raises NotImplementedError if the store cannot list keys."""
-        start = self.prefix + KV_PREFIX
-        with self._calling():
-            keys = [unquote(key.removeprefix(start)) for key in self._keys(start + self._escape(prefix))]
-        return (key for key, value in zip(keys, self.get_many(keys), strict=True) if value is not None)
-
-    def _kv_key(self, key: str) -> str:
-        check_key(key)
-        return f"{self.prefix}{KV_PREFIX}{self._escape(key)}"
-
-    def _wrap(self, key: str, value: bytes, ttl_s: float | None) -> tuple[bytes, float | None]:
-        """Return the bytes and the lifetime to store for a `KvStore` value."""
-        wrapped = b"%.3f %b" % (math.inf if ttl_s is None else time.time() + ttl_s, value)
-        self._check_size(f"the value of {key!r}", wrapped)
-        return wrapped, None if ttl_s == math.inf else ttl_s
-
-    # ---------------------------------------------------------------- ChordStore
-
-    def _chords(self) -> CountedChords | PolledChords:
-        return PolledChords(self, self.formats)
-
-    def register_chords(self, headers: Sequence[ChordHeader]) -> None:
-        """Record the sizes of these chords."""
-        for header in headers:
-            self._chords().register_chords(header)
-
-    def add_header_task(self, group_id: str, task_id: str, expires_s: float | None) -> None:
-        """Add one task to the header of a chord."""
-        self._chords().add_header_task(group_id, task_id, expires_s)
-
-    def add_result(self, part: HeaderResult) -> CompletedHeader | None:
-        """Record a header result. Return all header results if this task completed the chord, else None."""
-        return self._chords().add_result(part)
-
-
-class AtomicKeyValueBackend(KeyValueBackend, _FacadeStateBackend):
-    """A result backend on a store with a conditional write, `_set_if`. Also implements `AtomicKvStore`.
+class AtomicKeyValueBackend(KeyValueBackend, StateBackend):
+    """A result backend on a store with a conditional write, `_set_if`.
 
     A SUCCESS is final under any race, chords are counted, and the store can be a ``state_backend``.
     """
+
+    kv: AtomicKvStore
+
+    def __init__(self, url: str, options: Mapping[str, Any]) -> None:
+        super().__init__(url, options)
+        self.kv = AtomicExpiringKvStore(self)
+        self.chords = CountedChords(self.kv, self._saved_group)
 
     def _set_if(self, key: str, value: bytes, ttl_s: float | None, version: Any) -> bool:
         """Like `_set`, but only if the key still has `version`, or is absent for None. Return whether it was set."""
@@ -251,6 +201,58 @@ class AtomicKeyValueBackend(KeyValueBackend, _FacadeStateBackend):
                     time.sleep(random.uniform(0, min(_SWAP_PAUSE_S_MAX, attempt / 1000)))
         raise StoreUnavailable(f"{key} changed {_SWAPS_MAX} times while it was being written")
 
+    def _saved_group(self, group_id: str) -> bytes | None:
+        (record,) = self.read([SAVED_GROUP + group_id])
+        return None if record is None else record.payload
+
+
+class ExpiringKvStore(KvStore):
+    """The part `kv` of a `KeyValueBackend`. Each stored value starts with its expiry time."""
+
+    def __init__(self, backend: KeyValueBackend) -> None:
+        self._backend = backend
+
+    def get_many(self, keys: Sequence[str]) -> Sequence[bytes | None]:
+        """Return the values in the order of `keys`, with None for missing keys."""
+        with self._backend._calling():
+            found = self._backend._get_many([self._stored_key(key) for key in keys]) if keys else ()
+        return [_live_value(stored) for stored in found]
+
+    def set(self, key: str, value: bytes, ttl_s: float | None) -> None:
+        """Set the value and lifetime of `key`, replacing any existing ones."""
+        check_entry(key, value, ttl_s)
+        with self._backend._calling():
+            self._backend._set(self._stored_key(key), *self._wrap(key, value, ttl_s))
+
+    def delete_many(self, keys: Sequence[str]) -> None:
+        """Delete `keys`."""
+        with self._backend._calling():
+            for key in keys:
+                self._backend._delete(self._stored_key(key))
+
+    def scan(self, prefix: str) -> Iterator[str]:
+        """Iterate over the keys that start with `prefix`. Raises NotImplementedError if the store cannot list keys."""
+        start = self._backend.prefix + KV_PREFIX
+        with self._backend._calling():
+            keys = [
+                unquote(key.removeprefix(start)) for key in self._backend._keys(start + self._backend._escape(prefix))
+            ]
+        return (key for key, value in zip(keys, self.get_many(keys), strict=True) if value is not None)
+
+    def _stored_key(self, key: str) -> str:
+        check_key(key)
+        return f"{self._backend.prefix}{KV_PREFIX}{self._backend._escape(key)}"
+
+    def _wrap(self, key: str, value: bytes, ttl_s: float | None) -> tuple[bytes, float | None]:
+        """Return the bytes and the lifetime to store for a value."""
+        wrapped = b"%.3f %b" % (math.inf if ttl_s is None else time.time() + ttl_s, value)
+        self._backend._check_size(f"the value of {key!r}", wrapped)
+        return wrapped, None if ttl_s == math.inf else ttl_s
+
+
+class AtomicExpiringKvStore(ExpiringKvStore, AtomicKvStore):
+    """The part `kv` of an `AtomicKeyValueBackend`. Each operation is a conditional write, repeated after a conflict."""
+
     def add_if_absent(self, key: str, value: bytes, ttl_s: float | None) -> bool:
         """Set `key` unless it exists, and return whether it was set."""
         check_entry(key, value, ttl_s)
@@ -266,7 +268,7 @@ class AtomicKeyValueBackend(KeyValueBackend, _FacadeStateBackend):
             # Few stores have a conditional delete, so an expired value takes its place.
             return (b"0 ", 1.0) if new is None else self._wrap(key, new, ttl_s)
 
-        return self._update(self._kv_key(key), swap, probably_absent=old is None)
+        return self._backend._update(self._stored_key(key), swap, probably_absent=old is None)
 
     def incr(self, key: str, by: int, ttl_s: float | None) -> int:
         """Add `by` to the counter at `key` and return the new value. Only the first increment sets the lifetime."""
@@ -282,15 +284,8 @@ class AtomicKeyValueBackend(KeyValueBackend, _FacadeStateBackend):
                 life_s = max(0.001, (_unwrap(stored).expires_at or math.inf) - time.time())
             return self._wrap(key, b"%d" % total, life_s)
 
-        self._update(self._kv_key(key), add, probably_absent=False)
+        self._backend._update(self._stored_key(key), add, probably_absent=False)
         return total
-
-    def _chords(self) -> CountedChords | PolledChords:
-        return CountedChords(self, self._saved_group)
-
-    def _saved_group(self, group_id: str) -> bytes | None:
-        (record,) = self.read([SAVED_GROUP + group_id])
-        return None if record is None else record.payload
 
 
 def _is_expired(stored: Stored) -> bool:

@@ -14,6 +14,7 @@ from typing import NamedTuple
 import msgspec
 
 from celeriac.adapters.base.state import StateStore
+from celeriac.model.ports import Bus
 
 _SLOTS = 8192
 """The number of keys per log. They are reused, which bounds the space on stores without expiry."""
@@ -33,7 +34,7 @@ def _logs_of(topic: str) -> tuple[str, ...]:
     return ("control",) if exchange.endswith(".pidbox") else ("events",)
 
 
-class KvBus:
+class KvBus(Bus):
     """A `Bus` on the state store.
 
     Args:

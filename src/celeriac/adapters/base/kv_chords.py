@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import math
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import islice
@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from celeriac.adapters.base.chords import header_sort_key, results_ttl_s
 from celeriac.adapters.base.errors import StoreRejected, StoreUnavailable
 from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
-from celeriac.model.ports import AtomicKvStore, KvStore
+from celeriac.model.ports import AtomicKvStore, ChordStore, KvStore
 from celeriac.model.states import FAILURE
 from celeriac.wire.chords import decode_saved_group
 from celeriac.wire.result_formats import ResultFormats
@@ -111,7 +111,7 @@ def _leaves(tree: Any) -> list[str]:
     return [task_id for member in members for task_id in _leaves(member)]
 
 
-class CountedChords:
+class CountedChords(ChordStore):
     """Chords in which each header task takes the next free numbered slot. The task in the last slot completes it.
 
     A result names the slot that it is trying to get, and moves on only after it has seen another task there. So a task
@@ -125,8 +125,12 @@ class CountedChords:
         self._kv = kv
         self._saved_group = saved_group
 
-    def register_chords(self, header: ChordHeader) -> None:
-        """Record the size of a chord."""
+    def register_chords(self, headers: Sequence[ChordHeader]) -> None:
+        """Record the sizes of chords."""
+        for header in headers:
+            self._register(header)
+
+    def _register(self, header: ChordHeader) -> None:
         until = _until(header.expires_s)
         self._change(
             header.group_id, lambda old: replace(old, size=header.size, saved=header.saved, until=max(old.until, until))
@@ -170,7 +174,7 @@ class CountedChords:
         """Take the size from the group that a Celery client saves on stores where it counts, if that is JSON."""
         saved = self._saved_group(group_id) or b""
         with suppress(ValueError, LookupError, TypeError):
-            self.register_chords(ChordHeader(group_id, len(_leaves(json.loads(saved)["result"])), saved, _EARLY_PART_S))
+            self._register(ChordHeader(group_id, len(_leaves(json.loads(saved)["result"])), saved, _EARLY_PART_S))
             return self._change(group_id, lambda old: old)
         return None
 
@@ -208,7 +212,7 @@ class CountedChords:
         raise StoreUnavailable(f"chord {group_id} changed {_SWAPS_MAX} times while it was being written")
 
 
-class PolledChords:
+class PolledChords(ChordStore):
     """Chords in which each header task stores its result, and then polls for the others.
 
     Several tasks may see all results. Each of them writes its id to one key and waits, and the last writer completes
@@ -219,10 +223,11 @@ class PolledChords:
         self._formats = ResultFormats(formats.written, formats.accepted | {formats.written})
         self._kv = kv
 
-    def register_chords(self, header: ChordHeader) -> None:
-        """Record the size of a chord."""
-        chord = _Chord(header.size, header.saved, _until(header.expires_s))
-        self._kv.set(_key(header.group_id, "chord"), _encode(chord), header.expires_s)
+    def register_chords(self, headers: Sequence[ChordHeader]) -> None:
+        """Record the sizes of chords."""
+        for header in headers:
+            chord = _Chord(header.size, header.saved, _until(header.expires_s))
+            self._kv.set(_key(header.group_id, "chord"), _encode(chord), header.expires_s)
 
     def add_header_task(self, group_id: str, task_id: str, expires_s: float | None) -> None:
         """Raise StoreRejected, because concurrent additions would overwrite each other."""

@@ -22,6 +22,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from celeriac.adapters.base.admin import SimpleAdmin
 from celeriac.adapters.base.dead_letters import DEAD_QUEUE, PARKED_QUEUE, DeadLetterStore, encode_dead_letter
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.options import parse_seconds_option
@@ -34,12 +35,8 @@ from celeriac.model.message import (
     Ack,
     Bury,
     Claim,
-    DeadLetter,
     Delivery,
-    Depth,
     Message,
-    MessageState,
-    PeekedMessage,
     Receipt,
     Release,
     Settlement,
@@ -89,7 +86,7 @@ class _Idle:
 
 
 class SimpleBroker(QueueHooks):
-    """Implements `Broker` and `BrokerAdmin`, and `Bus` if there is a state store.
+    """A broker with the part `admin`, and with `bus` if there is a state store.
 
     A subclass passes its traits to the constructor, and implements `_connect`, `_send`, `_receive`, `_ack`, `_renew`
     and `_count`.
@@ -112,6 +109,7 @@ class SimpleBroker(QueueHooks):
         self._poll_s = parse_seconds_option(options, ("polling_interval",), traits.poll_s)
         self._priority_queues = bool(options.get("priority_queues")) and not traits.priorities
         self._dead_letters = DeadLetterStore(self)
+        self.admin = SimpleAdmin(self, self._dead_letters)
         self._parked_check_at = 0.0
         self._expiry_check_at = time.monotonic() + _EXPIRY_CHECK_S
         self._reset_claims()
@@ -120,7 +118,6 @@ class SimpleBroker(QueueHooks):
         kind = type(self)
         self.facts = BrokerFacts(
             name=traits.name,
-            run_tracking="reported",
             lease="connection" if traits.connection_lease else "timed",
             durability=traits.durability,
             shared=True,
@@ -140,6 +137,7 @@ class SimpleBroker(QueueHooks):
             depth_counts_all=traits.depth_counts_all,
             prefetch_scale=traits.prefetch_scale,
             lanes="fair" if traits.fair_lanes else "none",
+            run_tracking="reported",
             # Without native delays, a delayed message is an ordinary one until a worker receives it.
             purges_delayed=kind._purge is not QueueHooks._purge or not traits.delay_max_s,  # noqa: SLF001 - our own class
             peeks=kind._peek is not QueueHooks._peek,  # noqa: SLF001 - our own class
@@ -497,76 +495,22 @@ class SimpleBroker(QueueHooks):
         letter = QueueItem(encode_dead_letter(envelope, verdict, claim.received.data))
         return self._move(claim.source, claim.received.handle, PARKED_QUEUE if verdict.parked else DEAD_QUEUE, letter)
 
-    # ---------------------------------------------------------------- administration
+    # ---------------------------------------------------------------- used by SimpleAdmin
 
-    def depth(self, queues: Sequence[str] = ()) -> Sequence[Depth]:
-        """Count the messages of `queues`, or of all queues that the system can list."""
-        with self._calling():
-            letters = self._dead_letters.read()
-            if not queues:
-                listed = {*self._queues(), *(letter.message.queue for letter in letters)}
-                extra = {source for queue in listed for source in self._sources(queue) if source != queue}
-                queues = list(listed - extra - {DEAD_QUEUE, PARKED_QUEUE})
-            paused = self.state.paused(queues)
-            depths: list[Depth] = []
-            for queue in sorted(set(queues)):
-                counts = [self._count(source) for source in self._sources(queue)]
-                ready = sum(each.ready for each in counts)
-                delayed = sum(each.delayed for each in counts)
-                claimed = (
-                    sum(each.claimed for each in counts) if self.traits.depth_counts_all else len(self._own(queue))
-                )
-                parked = [letter.parked for letter in letters if letter.message.queue == queue]
-                depths.append(Depth(queue, ready, delayed, claimed, parked.count(False), sum(parked), queue in paused))
-        return depths
-
-    def _own(self, queue: str) -> list[HeldMessage]:
+    def _delivered(self, queue: str) -> list[Envelope]:
+        """Return the messages of a queue that this object has delivered and not settled."""
         with self._lock:
-            return [claim for claim in self._claims.values() if claim.envelope.message.queue == queue]
+            return [claim.envelope for claim in self._claims.values() if claim.envelope.message.queue == queue]
 
-    def peek(self, queue: str, limit: int, state: MessageState | None = None) -> Sequence[PeekedMessage]:
-        """List the ready messages, if `facts.peeks`, and those that this object has claimed."""
-        found: list[PeekedMessage] = []
-        with self._calling():
-            for source in self._sources(queue) if state in {None, "ready"} else ():
-                envelopes = [decode_envelope(data, queue) for data in self._peek(source, limit) or ()]
-                found += [PeekedMessage(each.message, "ready", None, each.attempts, each.crashes) for each in envelopes]
-        if state in {None, "claimed"}:
-            envelopes = [claim.envelope for claim in self._own(queue)]
-            found += [PeekedMessage(each.message, "claimed", None, each.attempts, each.crashes) for each in envelopes]
-        return found[:limit]
+    def _purge_undelivered(self, queue: str) -> int:
+        """Delete the messages of a queue that this object holds but has not delivered, and return their number."""
+        with self._lock:
+            held = [claim for claim in self._undelivered.values() if claim.envelope.message.queue == queue]
+            self._drop(held)
+        lost = self._apply(held, self._ack)
+        return len(held) - len(lost)
 
-    def purge(self, queue: str) -> int:
-        """Delete the ready messages, and the delayed ones if `facts.purges_delayed`. Return their number."""
-        with self._calling():
-            with self._lock:
-                held = [each for each in self._undelivered.values() if each.envelope.message.queue == queue]
-                self._drop(held)
-            count = len(held) - len(self._apply(held, self._ack))
-            return count + sum(self._purge(source) for source in self._sources(queue))
-
-    def dead(self, queue: str | None, limit: int) -> Sequence[DeadLetter]:
-        """List dead letters, newest first."""
-        with self._calling():
-            letters = [letter for letter in self._dead_letters.read() if queue in {None, letter.message.queue}]
-        return sorted(letters, key=lambda letter: -letter.buried_at)[:limit]
-
-    def revive(self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = ()) -> int:
-        """Return dead letters to their queues, and return their number."""
-        wanted = set(ids)
-        tasks = set(parked_tasks)
-        queues = (DEAD_QUEUE, PARKED_QUEUE) if wanted else (PARKED_QUEUE,) if tasks else ()
-        # Workers revive parked messages on the thread that renews their leases.
-        limit_s = math.inf if wanted else self._lease_s / 3
-        return self._revive(
-            queues, lambda each: each.message.id in wanted or (each.parked and each.message.task in tasks), limit_s
-        )
-
-    def _revive(self, queues: Sequence[str], matches: Callable[[DeadLetter], bool], limit_s: float = math.inf) -> int:
-        with self._calling():
-            count = self._dead_letters.remove(queues, matches, self._outgoing, limit_s)
-        self._wake()
-        return count
+    # ---------------------------------------------------------------- maintenance
 
     def may_have_parked(self) -> bool:
         """Return True twice a minute. Looking for parked messages costs requests."""
@@ -584,21 +528,3 @@ class SimpleBroker(QueueHooks):
             with self._calling():
                 self._dead_letters.remove((DEAD_QUEUE,), lambda each: each.buried_at < oldest, None, self._lease_s / 3)
         return 0
-
-    def drop(self, ids: Sequence[str]) -> int:
-        """Delete dead letters, and return their number."""
-        wanted = set(ids)
-        with self._calling():
-            return self._dead_letters.remove((DEAD_QUEUE, PARKED_QUEUE), lambda each: each.message.id in wanted, None)
-
-    def pause(self, queue: str, paused: bool) -> None:
-        """Stop or resume deliveries from a queue. Raises StoreRejected for a pause without a state store."""
-        self.state.pause(queue, paused)
-        self._wake()
-
-    def cancel(self, ids: Sequence[str], keep_s: float = 86400.0) -> None:
-        """Mark tasks as revoked in the state store, if there is one."""
-        if self.state.has_store:
-            self.state.cancel(ids, keep_s)
-            wanted = set(ids)
-            self._revive((PARKED_QUEUE,), lambda each: each.message.id in wanted)

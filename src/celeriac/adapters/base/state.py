@@ -46,14 +46,14 @@ class StateStore:
     Its errors are re-raised as broker errors that name the store.
 
     Args:
-        kv: The adapter, a `AtomicKvStore`.
+        backend: The unopened state backend.
         namespace: Returns the part of each key that identifies the cluster and virtual host. Called on first use.
         prefix: The start of each key.
     """
 
-    def __init__(self, kv: StateBackend, namespace: Callable[[], str], prefix: str = "amqp") -> None:
+    def __init__(self, backend: StateBackend, namespace: Callable[[], str], prefix: str = "amqp") -> None:
         self._prefix = prefix
-        self._kv = kv
+        self._backend = backend
         self._get_namespace = namespace
         self._namespace = ""
         self._opening = threading.Lock()
@@ -64,7 +64,7 @@ class StateStore:
         with self._opening:
             if self._is_open:
                 self._is_open = False
-                self._kv.close()
+                self._backend.close()
             self._namespace = ""
 
     def key(self, kind: str, name: str) -> str:
@@ -79,9 +79,9 @@ class StateStore:
         try:
             with self._opening:
                 if not self._is_open:
-                    self._kv.open()
+                    self._backend.open()
                     self._is_open = True
-            yield self._kv.kv
+            yield self._backend.kv
         except STORE_ERRORS as exc:
             raise _wrap_error(exc, type(exc)) from exc
         except BackendUnavailable as exc:

@@ -40,7 +40,6 @@ _DUPLICATE_KEY = 11000
 class MongoBackend(AtomicKeyValueBackend):
     """Results and groups in Celery's two collections, and chords and other keys in ``celeriac_kv``."""
 
-    reads_on_any_thread = True
     handles_tls_options = True
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
@@ -66,6 +65,7 @@ class MongoBackend(AtomicKeyValueBackend):
             pushes=False,
             store_id=f"mongodb://{hosts_of(url)}/{self._database}/{tasks}",
             value_bytes_max=VALUE_BYTES_MAX,
+            reads_on_any_thread=True,
         )
 
     def _connect(self) -> None:

@@ -29,7 +29,7 @@ class Clock:
 def kv(tmp_path: Path):
     backend = SqliteBackend(f"sqlite:///{tmp_path}/q.db", {})
     backend.open()
-    yield backend
+    yield backend.kv
     backend.close()
 
 

@@ -1,0 +1,145 @@
+"""The administration of a `SimpleBroker`, through the same hooks that deliver its messages."""
+# ruff: noqa: SLF001 - this class is part of SimpleBroker and calls its hooks
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractContextManager
+from typing import Protocol
+
+from celeriac.adapters.base.dead_letters import DEAD_QUEUE, PARKED_QUEUE, DeadLetterStore
+from celeriac.adapters.base.queues import QueueItem, Traits
+from celeriac.adapters.base.state import BrokerState
+from celeriac.model.message import DeadLetter, Depth, MessageState, PeekedMessage
+from celeriac.model.ports import BrokerAdmin
+from celeriac.wire.envelope import Envelope, decode_envelope
+
+
+class AdministeredBroker(Protocol):
+    """What `SimpleAdmin` uses of its broker. `QueueHooks` and `SimpleBroker` describe the methods."""
+
+    state: BrokerState
+    traits: Traits
+    _lease_s: float
+
+    def _calling(self) -> AbstractContextManager[None]: ...
+    def _count(self, queue: str) -> Depth: ...
+    def _peek(self, queue: str, limit: int) -> Sequence[bytes] | None: ...
+    def _purge(self, queue: str) -> int: ...
+    def _queues(self) -> Iterable[str]: ...
+    def _sources(self, queue: str) -> tuple[str, ...]: ...
+    def _outgoing(self, envelope: Envelope) -> tuple[str, QueueItem]: ...
+    def _delivered(self, queue: str) -> list[Envelope]: ...
+    def _purge_undelivered(self, queue: str) -> int: ...
+    def _wake(self) -> None: ...
+
+
+class SimpleAdmin(BrokerAdmin):
+    """The part `admin` of a `SimpleBroker`. Pauses and cancellations need a state store."""
+
+    def __init__(self, broker: AdministeredBroker, dead_letters: DeadLetterStore) -> None:
+        self._broker = broker
+        self._dead_letters = dead_letters
+
+    def depth(self, queues: Sequence[str] = ()) -> Sequence[Depth]:
+        """Count the messages of `queues`, or of all queues that the system can list."""
+        with self._broker._calling():
+            letters = self._dead_letters.read()
+            names = sorted(set(queues) or self._all_queues(letters))
+            paused = self._broker.state.paused(names)
+            return [self._depth_of(queue, letters, is_paused=queue in paused) for queue in names]
+
+    def _all_queues(self, letters: Iterable[DeadLetter]) -> set[str]:
+        """Return the task queues, without those that hold their priority levels or dead letters."""
+        listed = {*self._broker._queues(), *(letter.message.queue for letter in letters)}
+        levels = {source for queue in listed for source in self._broker._sources(queue) if source != queue}
+        return listed - levels - {DEAD_QUEUE, PARKED_QUEUE}
+
+    def _depth_of(self, queue: str, letters: Iterable[DeadLetter], is_paused: bool) -> Depth:
+        broker = self._broker
+        counts = [broker._count(source) for source in broker._sources(queue)]
+        if broker.traits.depth_counts_all:
+            claimed = sum(count.claimed for count in counts)
+        else:
+            claimed = len(broker._delivered(queue))
+        are_parked = [letter.parked for letter in letters if letter.message.queue == queue]
+        return Depth(
+            queue,
+            ready=sum(count.ready for count in counts),
+            delayed=sum(count.delayed for count in counts),
+            claimed=claimed,
+            dead=are_parked.count(False),
+            parked=are_parked.count(True),
+            paused=is_paused,
+        )
+
+    def peek(self, queue: str, limit: int, state: MessageState | None = None) -> Sequence[PeekedMessage]:
+        """List the ready messages, if `facts.peeks`, and those that the broker object has claimed."""
+        broker = self._broker
+        found: list[PeekedMessage] = []
+        with broker._calling():
+            if state in {None, "ready"}:
+                for source in broker._sources(queue):
+                    stored = broker._peek(source, limit) or ()
+                    found += [_peeked(decode_envelope(data, queue), "ready") for data in stored]
+        if state in {None, "claimed"}:
+            found += [_peeked(envelope, "claimed") for envelope in broker._delivered(queue)]
+        return found[:limit]
+
+    def purge(self, queue: str) -> int:
+        """Delete the ready messages, and the delayed ones if `facts.purges_delayed`. Return their number."""
+        broker = self._broker
+        with broker._calling():
+            count = broker._purge_undelivered(queue)
+            return count + sum(broker._purge(source) for source in broker._sources(queue))
+
+    def dead(self, queue: str | None, limit: int) -> Sequence[DeadLetter]:
+        """List dead letters, newest first."""
+        with self._broker._calling():
+            letters = [letter for letter in self._dead_letters.read() if queue in {None, letter.message.queue}]
+        return sorted(letters, key=lambda letter: -letter.buried_at)[:limit]
+
+    def revive(
+        self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = (), until_at: float | None = None
+    ) -> int:
+        """Return dead letters to their queues, and return their number."""
+        wanted = set(ids)
+        tasks = set(parked_tasks)
+
+        def matches(letter: DeadLetter) -> bool:
+            return letter.message.id in wanted or (letter.parked and letter.message.task in tasks)
+
+        if wanted:
+            return self._revive((DEAD_QUEUE, PARKED_QUEUE), matches)
+        # Workers revive parked messages on the thread that renews their leases.
+        return self._revive((PARKED_QUEUE,) if tasks else (), matches, limit_s=self._broker._lease_s / 3)
+
+    def _revive(self, queues: Sequence[str], matches: Callable[[DeadLetter], bool], limit_s: float = math.inf) -> int:
+        with self._broker._calling():
+            count = self._dead_letters.remove(queues, matches, self._broker._outgoing, limit_s)
+        self._broker._wake()
+        return count
+
+    def drop(self, ids: Sequence[str], *, until_at: float | None = None) -> int:
+        """Delete dead letters, and return their number."""
+        wanted = set(ids)
+        with self._broker._calling():
+            return self._dead_letters.remove((DEAD_QUEUE, PARKED_QUEUE), lambda each: each.message.id in wanted, None)
+
+    def pause(self, queue: str, paused: bool) -> None:
+        """Stop or resume deliveries from a queue. Raises StoreRejected for a pause without a state store."""
+        self._broker.state.pause(queue, paused)
+        self._broker._wake()
+
+    def cancel(self, ids: Sequence[str], keep_s: float = 86400.0) -> None:
+        """Mark tasks as revoked in the state store, if there is one."""
+        state = self._broker.state
+        if state.has_store:
+            state.cancel(ids, keep_s)
+            wanted = set(ids)
+            self._revive((PARKED_QUEUE,), lambda each: each.message.id in wanted)
+
+
+def _peeked(envelope: Envelope, state: MessageState) -> PeekedMessage:
+    return PeekedMessage(envelope.message, state, None, envelope.attempts, envelope.crashes)
