@@ -123,7 +123,7 @@ class ServerTests:
         broker = served.broker()
         broker.publish([message("kept"), message("lost")])
         (kept,) = broker.take(["q"], 1, 0)
-        assert broker._call("take", ["q"], 1, 0.0)  # the broker object does not see this reply
+        assert broker.call("take", ["q"], 1, 0.0)  # the broker object does not see this reply
         for _ in range(3):
             assert not broker.extend([kept.receipt], 60)
         assert [each.message.id for each in broker.take(["q"], 5, 0)] == ["lost"]

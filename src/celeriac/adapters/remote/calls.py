@@ -166,21 +166,28 @@ class SessionCalls(Protocol):
         ...
 
 
-Target = Literal["broker", "backend", "session"]
+Target = Literal["broker", "admin", "lanes", "backend", "chords", "kv", "session"]
+"""The object of a session on which the server calls a method: an adapter, one of its parts, or the session itself."""
+
+
+class RemoteMethod(NamedTuple):
+    """Where a method is carried out, and the class that declares its types."""
+
+    target: Target
+    port: type
+
+
 _PORTS: tuple[tuple[Target, type, str], ...] = (
-    ("broker", Broker, "publish take settle"),
-    ("broker", BrokerAdmin, "depth peek purge dead revive drop pause cancel"),
-    ("broker", Lanes, "largest_lanes lane"),
+    ("broker", Broker, "publish take settle report_running sweep"),
     ("broker", Leases, "renew"),
-    ("broker", Broker, "report_running"),
-    ("broker", Broker, "sweep"),
+    ("admin", BrokerAdmin, "depth peek purge dead revive drop pause cancel"),
+    ("lanes", Lanes, "largest_lanes lane"),
     ("backend", Backend, "write read forget"),
-    ("backend", ChordStore, "register_chords add_header_task add_result"),
-    ("backend", ChordStore, "withdraw_failures"),
-    ("backend", AtomicKvStore, "get_many set delete_many add_if_absent incr compare_and_set"),
+    ("chords", ChordStore, "register_chords add_header_task add_result withdraw_failures"),
+    ("kv", AtomicKvStore, "get_many set delete_many add_if_absent incr compare_and_set"),
     ("session", SessionCalls, "ping broadcast subscribe receive unsubscribe keys"),
 )
-METHODS = {name: (target, port) for target, port, names in _PORTS for name in names.split()}
+METHODS = {name: RemoteMethod(target, port) for target, port, names in _PORTS for name in names.split()}
 """The only methods that a client can call."""
 
 
@@ -195,7 +202,7 @@ class CallSignature(NamedTuple):
 @functools.cache
 def signature_of(method: str) -> CallSignature:
     """Return the signature of one of `METHODS`."""
-    function = getattr(METHODS[method][1], method)
+    function = getattr(METHODS[method].port, method)
     hints = get_type_hints(function)
     names = tuple(inspect.signature(function).parameters)[1:]
     array: Any = tuple

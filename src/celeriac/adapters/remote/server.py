@@ -39,6 +39,15 @@ class _Session:
     def __init__(self, path: Path, session: calls.Session) -> None:
         options = {"lease_s": session.lease_s, "durability": session.durability, "session": session.id}
         self.broker, self.backend = open_served_store(path, {**options, "dead_expires_s": session.dead_expires_s})
+        self.targets: dict[calls.Target, object] = {
+            "broker": self.broker,
+            "admin": self.broker.admin,
+            "lanes": self.broker.lanes,
+            "backend": self.backend,
+            "chords": self.backend.chords,
+            "kv": self.backend.kv,
+            "session": self,
+        }
         self.calls_running = 0
         self.used_at = time.monotonic()
         self._subscriptions: dict[str, tuple[Subscription, float]] = {}
@@ -48,7 +57,7 @@ class _Session:
         pass
 
     def broadcast(self, topic: str, data: bytes) -> None:
-        self.broker.publish_topic(topic, data)
+        self.broker.bus.publish_topic(topic, data)
 
     def subscribe(self, name: str, topics: Sequence[str]) -> None:
         self._subscription(name, topics)
@@ -59,7 +68,7 @@ class _Session:
     def _subscription(self, name: str, topics: Sequence[str]) -> Subscription:
         with self._lock:
             known = self._subscriptions.get(name)
-            subscription: Subscription = known[0] if known else self.broker.subscribe(topics)
+            subscription: Subscription = known[0] if known else self.broker.bus.subscribe(topics)
             self._subscriptions[name] = subscription, time.monotonic()
         return subscription
 
@@ -70,7 +79,7 @@ class _Session:
             known[0].close()
 
     def keys(self, prefix: str) -> Sequence[str]:
-        return list(self.backend.scan(prefix))
+        return list(self.backend.kv.scan(prefix))
 
     def close_subscriptions(self, unused_since: float) -> None:
         for name, (_, used_at) in list(self._subscriptions.items()):
@@ -151,9 +160,9 @@ class StoreServer:
             arguments["wait_s"] = min(calls.WAIT_S_MAX, arguments["wait_s"])
         with self._using(request.session) as session:
             if request.skipped_lanes is not None:
-                session.broker.skip_lanes(request.skipped_lanes)
-            targets = {"broker": session.broker, "backend": session.backend, "session": session}
-            return getattr(targets[calls.METHODS[method][0]], method)(**arguments)
+                session.broker.lanes.skip_lanes(request.skipped_lanes)
+            target = session.targets[calls.METHODS[method].target]
+            return getattr(target, method)(**arguments)
 
     @contextmanager
     def _using(self, wanted: calls.Session) -> Iterator[_Session]:
