@@ -1,17 +1,17 @@
-"""The table of ports in "Write a broker" agrees with the code."""
+"""The parts and hooks in "Write a broker" agree with the code."""
 
 from __future__ import annotations
 
+import inspect
 import re
+from typing import NamedTuple, get_args, get_type_hints
 
 import pytest
 
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.adapters.amqp.rpc.backend import RpcBackend
-from celeriac.adapters.base.key_value import AtomicKeyValueBackend, KeyValueBackend
-from celeriac.adapters.base.simple_broker import SimpleBroker
-from celeriac.adapters.memory.backend import MemoryBackend
-from celeriac.adapters.memory.broker import MemoryBroker
+from celeriac.adapters.filesystem.backend import FileBackend
+from celeriac.adapters.filesystem.broker import FileBroker
 from celeriac.adapters.redis.backend import RedisBackend
 from celeriac.adapters.redis.broker import RedisBroker
 from celeriac.adapters.remote.client import RemoteBackend, RemoteBroker
@@ -19,51 +19,95 @@ from celeriac.adapters.sql.backend import SqlBackend
 from celeriac.adapters.sql.broker import SqlBroker
 from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.adapters.sqlite.broker import SqliteBroker
-from celeriac.model import ports
+from celeriac.model.ports import Backend, Broker
 from support.paths import ROOT
 
 PAGE = ROOT / "docs" / "guides" / "write-a-broker.md"
-PORTS = {name: port for name in ports.__all__ if getattr(port := getattr(ports, name), "_is_protocol", False)}
-ADAPTERS = {
-    "memory": (MemoryBroker, MemoryBackend),
-    "SQLite": (SqliteBroker, SqliteBackend),
-    "SQL": (SqlBroker, SqlBackend),
-    "Redis": (RedisBroker, RedisBackend),
-    "RabbitMQ": (AmqpBroker, RpcBackend),
-    "served": (RemoteBroker, RemoteBackend),
-    "`SimpleBroker`": (SimpleBroker,),
-    "`KeyValueBackend`": (KeyValueBackend,),
-    "`AtomicKeyValueBackend`": (AtomicKeyValueBackend,),
-}
-"""The name in the table -> the classes that it stands for."""
 
 
-def table() -> dict[str, list[str]]:
-    """Return the cells of each row after the first, by the name of the port."""
-    section = PAGE.read_text().partition("\n## Ports\n")[2].partition("\n## ")[0]
-    return {name: cells.split(" | ") for name, cells in re.findall(r"^\| `(\w+)` \| (.*) \|$", section, re.MULTILINE)}
+class Part(NamedTuple):
+    base: type
+    attribute: str
+    port: type
 
 
-def own_members(port: type) -> list[str]:
-    return [name for name in (*vars(port).get("__annotations__", ()), *vars(port)) if not name.startswith("_")]
+def declared_parts() -> dict[str, Part]:
+    """Return the attributes of `Broker` and `Backend` that may be None, by their name in the table."""
+    parts = {}
+    for base in (Broker, Backend):
+        for attribute, annotation in get_type_hints(base).items():
+            if type(None) in get_args(annotation):
+                port, _ = get_args(annotation)
+                parts[f"{base.__name__}.{attribute}"] = Part(base, attribute, port)
+    return parts
 
 
-def implements(adapter: type, port: type) -> bool:
-    # `facts` is set by the constructor.
-    return all(hasattr(adapter, name) for base in port.__mro__ for name in own_members(base) if name != "facts")
+PARTS = declared_parts()
 
 
-def test_the_table_has_a_row_for_each_port():
-    assert sorted(table()) == sorted(PORTS)
+class WithoutTransport:
+    """What a transport adds to the served adapters, apart from the connection class, which needs its driver."""
+
+    name = "served"
+    default_port = 1
 
 
-@pytest.mark.parametrize("name", PORTS)
-def test_a_row_lists_the_members_and_bases_of_its_port(name):
-    bases = [base.__name__ for base in PORTS[name].__bases__ if base.__name__ in PORTS]
-    assert re.findall(r"`(\w+)`", table()[name][0]) == [*bases, *own_members(PORTS[name])]
+class ServedBroker(WithoutTransport, RemoteBroker):
+    pass
 
 
-@pytest.mark.parametrize("name", [name for name, port in PORTS.items() if getattr(port, "_is_runtime_protocol", False)])
-def test_a_row_names_the_adapters_that_implement_its_port(name):
-    found = [label for label, classes in ADAPTERS.items() if any(implements(each, PORTS[name]) for each in classes)]
-    assert table()[name][-1] == ", ".join(found)
+class ServedBackend(WithoutTransport, RemoteBackend):
+    pass
+
+
+@pytest.fixture(scope="module")
+def adapters(tmp_path_factory):
+    """The unopened broker and backend that each name in the table stands for."""
+    folder = tmp_path_factory.mktemp("parts")
+    sqlite = f"sqlite:///{folder}/store.db"
+    postgresql = "postgresql://localhost/store"
+    return {
+        "SQLite": (SqliteBroker(sqlite, {}), SqliteBackend(sqlite, {})),
+        "SQL": (SqlBroker(postgresql, {}), SqlBackend(postgresql, {})),
+        "Redis": (RedisBroker("redis://localhost", {}), RedisBackend("redis://localhost", {})),
+        "RabbitMQ": (AmqpBroker("amqp://localhost", {}), RpcBackend("rpc://localhost", {})),
+        "served": (ServedBroker("served://localhost", {}), ServedBackend("served://localhost", {})),
+        "base classes": (FileBroker(f"filesystem://{folder}", {}), FileBackend(folder.as_uri(), {})),
+    }
+
+
+def section(heading: str) -> str:
+    return PAGE.read_text().partition(f"\n### {heading}\n")[2].partition("\n#")[0]
+
+
+def rows() -> list[list[str]]:
+    """Return the cells of each row of the table of parts."""
+    return [row.split(" | ") for row in re.findall(r"^\| (`.*) \|$", section("Parts"), re.MULTILINE)]
+
+
+def test_the_table_of_parts_has_each_attribute_with_its_port():
+    listed = [(attribute, port) for attribute, port, _, _ in rows()]
+    assert listed == [(f"`{name}`", f"`{part.port.__name__}`") for name, part in PARTS.items()]
+    assert len(listed) <= 12
+
+
+@pytest.mark.parametrize("name", PARTS)
+def test_a_row_names_the_adapters_that_have_its_part(name, adapters):
+    part = PARTS[name]
+    found = []
+    for label, (broker, backend) in adapters.items():
+        held = getattr(broker if part.base is Broker else backend, part.attribute)
+        if held is not None:
+            found.append(label)
+    listed = {attribute: labels for attribute, _, _, labels in rows()}
+    assert listed[f"`{name}`"] == ", ".join(found)
+
+
+def test_the_list_of_hooks_has_each_method_of_an_adapter_that_has_a_default():
+    hooks = {
+        name
+        for base in (Broker, Backend)
+        for name, _ in inspect.getmembers(base, inspect.isfunction)
+        if name not in base.__abstractmethods__ and not name.startswith("_")
+    }
+    assert set(re.findall(r"`(\w+)`", section("Hooks"))) == hooks
