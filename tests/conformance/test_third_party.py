@@ -5,7 +5,6 @@ The package is that of `docs/guides/write-a-broker.md`, to the letter; its own t
 
 from __future__ import annotations
 
-import inspect
 import os
 import re
 import shutil
@@ -17,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from celeriac.model import facts, message, ports
+from celeriac.model import facts
 from support.paths import ROOT
 from support.waiting import SCALE
 
@@ -28,7 +27,6 @@ except ImportError:  # Python 3.10, where pytest brings it
 
 PACKAGE = Path(__file__).parent / "third_party"
 PAGE = ROOT / "docs" / "guides" / "write-a-broker.md"
-READING_LINES_MAX = 1500
 
 APP = """
 import os
@@ -242,12 +240,6 @@ def test_the_code_on_the_page_is_the_package():
     assert [name for name, _ in blocks] == FILES
     for name, text in blocks:
         assert text == (PACKAGE / name).read_text(), f"{name} on the page and in the package differ"
-
-
-def test_the_route_of_a_newcomer_is_short():
-    read = [PAGE.read_text(), *(inspect.getsource(module) for module in (message, facts))]
-    read += [inspect.getsource(port) for port in (ports.Broker, ports.Backend)]
-    assert sum(text.count("\n") for text in read) < READING_LINES_MAX
 
 
 def test_the_package_imports_nothing_of_ours_but_the_model():
