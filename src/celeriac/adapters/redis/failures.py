@@ -81,6 +81,4 @@ class RedisFailures(base.BaseFailureStore):
         flat = [each for reply in check_replies(replies) for each in reply]
         numbered = sorted(zip(map(float, flat[1::2]), flat[::2], strict=True), reverse=not oldest_first)[:limit]
         letters = read_letters(self._shared, self._own, numbered)
-        if gone := [number for (_, number), letter in zip(numbered, letters, strict=True) if letter is None]:
-            self._shared.eval(script("unindex_letters"), [self._own], gone)
         return [(int(position), letter) for (position, _), letter in zip(numbered, letters, strict=True)]

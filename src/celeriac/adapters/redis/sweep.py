@@ -186,13 +186,16 @@ _OUTAGE_MIN_S = 1.0
 
 
 class _Work(NamedTuple):
-    """The pending maintenance that the janitor script reports."""
+    """The pending maintenance that ``janitor.lua`` reports."""
 
-    overdue: int
-    cancelled: int
-    replies: int
-    dead: list[str]
-    gone: list[str]
+    lane_queues: list[bytes]
+    overdue_claims: int
+    expired_cancellations: int
+    expired_replies: int
+    expired_owners: list[bytes]
+    dead_owners: list[bytes]
+    """Owners whose claims have been requeued, and whose inboxes are still checked."""
+    bad_keys: list[bytes]
 
 
 class RedisJanitor:
@@ -272,37 +275,44 @@ class RedisJanitor:
     # ---------------------------------------------------------------- internals
 
     def _fetch_work(self) -> _Work | None:
-        """Run the janitor script and check some lanes. Return the pending work, or None if another is the janitor."""
+        """Run the janitor script. Return the pending work, or None if another process is the janitor."""
         keys = self._keys
-        outage = int(self._outage_s * 1000), int(self._lease_s * 1000) if time.monotonic() > self._new_until else 0
-        response: list[Any] = self._shared.eval(
-            script("janitor"),
-            [keys.own_prefix, keys.prefix, keys.unacked_index],
-            [self._owner, int(self._term_s * 1000), keys.sep, self._visibility_s, _PROMOTE_MAX, *outage, *keys.steps],
-        )
+        grace_s = self._lease_s if time.monotonic() > self._new_until else 0
+        arguments: list[str | float] = [
+            self._owner,
+            int(self._term_s * 1000),
+            keys.sep,
+            self._visibility_s,
+            _PROMOTE_MAX,
+            int(self._outage_s * 1000),
+            int(grace_s * 1000),
+            *keys.steps,
+        ]
+        names = [keys.own_prefix, keys.prefix, keys.unacked_index]
+        is_janitor, owners, has_parked, *pending = self._shared.eval(script("janitor"), names, arguments)
         self._new_until = 0.0
-        self.is_janitor, self.saw_parked = bool(response[0]), bool(response[2])
-        if response[3]:
-            self._run_part("check the lanes", partial(self._repair_lanes, _names(response[3])))
-        if not self.is_janitor:
+        self.is_janitor = bool(is_janitor)
+        self.saw_parked = bool(has_parked)
+        if not is_janitor:
             self._cancellations.forget()
-            pause_s = min(max(_TAKEOVER_PAUSE_MIN_S, response[1] / _TAKEOVERS_PER_S), _TAKEOVER_PAUSE_MAX_S)
+            pause_s = min(max(_TAKEOVER_PAUSE_MIN_S, owners / _TAKEOVERS_PER_S), _TAKEOVER_PAUSE_MAX_S)
             self._takeover_at = time.monotonic() + pause_s
             return None
-        overdue, cancelled, replies, dead, gone, bad_keys = response[4:]
-        self._may_skip = response[1] == 1 and not any((response[3], *response[4:])) and self._outage_s > _TERM_S
-        if bad_keys:
-            log_bad_keys(bad_keys)
-        return _Work(overdue, cancelled, replies, _names(dead), _names(gone))
+        work = _Work(*pending)
+        self._may_skip = owners == 1 and not any(work) and self._outage_s > _TERM_S
+        log_bad_keys(work.bad_keys)
+        return work
 
     def _run_work(self, work: _Work) -> int:
         """Do the pending work and return the number of messages requeued.
 
         Data written by other programs can make one part fail every time, so a failure does not stop the other parts.
         """
-        self._batches, self._ends_at = _BATCHES_MAX, time.monotonic() + _SWEEP_S_MAX
+        self._run_part("check the lanes", partial(self._repair_lanes, work))
+        self._batches = _BATCHES_MAX
+        self._ends_at = time.monotonic() + _SWEEP_S_MAX
         requeued = 0
-        for owner in work.dead:
+        for owner in _names(work.expired_owners):
             requeued += self._run_part("requeue the messages of a dead worker", partial(self._requeue_owner, owner))
         requeued += self._run_part("empty the inboxes of dead workers", partial(self._drain_inboxes, work))
         requeued += self._run_part("restore messages past the visibility timeout", partial(self._restore, work))
@@ -331,27 +341,36 @@ class RedisJanitor:
         return requeued
 
     def _drain_inboxes(self, work: _Work) -> int:
-        return sum(count for count, _ in self._requeue_batches(work.gone)) if work.gone else 0
+        if not work.dead_owners:
+            return 0
+        return sum(count for count, _ in self._requeue_batches(_names(work.dead_owners)))
 
     def _restore(self, work: _Work) -> int:
         requeued = 0
-        while work.overdue and self._has_time() and (restored := self._restorer.restore(self._ends_at)):
+        while work.overdue_claims and self._has_time():
+            restored = self._restorer.restore(self._ends_at)
+            if not restored:
+                break
             requeued += restored
             self._batches -= 1
         return requeued
 
-    def _repair_lanes(self, queues: Sequence[str]) -> int:
-        keys, repair = self._keys, script("repair_lanes")
-        calls = [repair.command([keys.own_prefix, keys.unacked, *keys.turns(one)], [one, _LANES_MAX]) for one in queues]
-        check_replies(self._shared.run(calls))
+    def _repair_lanes(self, work: _Work) -> int:
+        keys = self._keys
+        calls = [
+            script("repair_lanes").command([keys.own_prefix, keys.unacked, *keys.turns(queue)], [queue, _LANES_MAX])
+            for queue in _names(work.lane_queues)
+        ]
+        if calls:
+            check_replies(self._shared.run(calls))
         return 0
 
     def _expire_cancellations(self, work: _Work) -> int:
-        self._cancellations.remove_expired(any_expired=bool(work.cancelled), ends_at=self._ends_at)
+        self._cancellations.remove_expired(any_expired=bool(work.expired_cancellations), ends_at=self._ends_at)
         return 0
 
     def _expire_replies(self, work: _Work) -> int:
-        if work.replies:
+        if work.expired_replies:
             endings = [f"{self._keys.sep}{step}" for step in self._keys.steps if step]
             self._shared.eval(
                 script("expire_reply_queues"), [self._keys.replies, self._keys.own_prefix], [_REPLIES_MAX, *endings]

@@ -259,7 +259,7 @@ def test_order_survives_the_loss_of_the_counter(open_broker, outside):
 
 
 def take_away(broker: RedisBroker, client: Any, state: str) -> bytes:
-    """Bring a0 into a state, and remove it from there as a release without lanes does. Return its envelope."""
+    """Bring a0 into a state, and remove it from there as a Celery worker or an eviction does. Return its envelope."""
     (first,) = broker.take(Q, 1, 0.0)
     (value,) = client.hvals("unacked")
     if state != "claimed":
@@ -289,10 +289,7 @@ def test_a_lane_goes_on_after_its_first_message_was_taken_away(open_broker, outs
     ]
 
 
-@pytest.mark.parametrize("janitor", ["this process", "a release without lanes"])
-def test_sweeps_reach_every_lane_and_free_none_that_is_held(open_broker, outside, janitor):
-    if janitor != "this process":
-        outside.set(OWN + "janitor", "other", ex=59)
+def test_sweeps_reach_every_lane_and_free_none_that_is_held(open_broker, outside):
     broker = open_broker(lease_s=600.0)
     broker.publish([message(f"{lane}-{n}", f"l{lane:03}", ordered=True) for lane in range(250) for n in range(2)])
     held, eta_at = broker.take(Q, 250, 0.0), time.time() + 3600

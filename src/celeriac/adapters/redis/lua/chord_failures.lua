@@ -4,7 +4,7 @@
 -- That hash has the entry of each failed member of `counted`. If the chord has failed, `extra` is increased by one, and
 -- the field 'by' names the member that completed it ('' once that member's own failure is withdrawn).
 local results, extra, size, counted, claim, saved, failures, failed_chords, failed_bytes = unpack(KEYS)
--- The longest time in seconds for which one of the failures can be retried. Older releases do not write it.
+-- The longest time in seconds for which one of the failures can be retried. If the server has evicted it, 30 days apply.
 local longest = failures .. '-keep'
 
 local function keep_seconds()

@@ -10,7 +10,7 @@
 --   parked-tasks       set     the task names that have parked messages
 --   queues             set     every queue for which Celeriac has stored anything
 -- A failure is a letter that is in no set of its queue. Failures and dead letters are also in an index, by position
--- (see celeriac.adapters.base.failures). Older releases ignore it, so readers remove the entries of missing letters.
+-- (see celeriac.adapters.base.failures).
 --   index:notes        hash    number -> a JSON array: [group, failed 0|1, bytes, queue, task id, task, error, position]
 --   index:failed       zset    number -> position, for failures
 --   index:dead         zset    the same for dead letters

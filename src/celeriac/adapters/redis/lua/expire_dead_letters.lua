@@ -19,11 +19,4 @@ for _, queue in ipairs(redis.call('SMEMBERS', own .. 'queues')) do
     end
   end
 end
--- An older release may have deleted expired letters without their entries.
-local expired_until = string.format('%d', tonumber(before) * 1e6)
-for _, number in ipairs(redis.pcall('ZRANGEBYSCORE', own .. 'index:dead', '-inf', expired_until, 'LIMIT', 0, ARGV[2])) do
-  if redis.call('HEXISTS', own .. 'letters', number) == 0 then
-    unindex_letter(own, number)
-  end
-end
 return count

@@ -6,7 +6,8 @@
 local own, left = KEYS[1], tonumber(ARGV[1])
 allow_at_maxmemory(own)
 
--- Return the number and position of a group's first or last letter. A release without the index may have removed it.
+-- Return the number and position of a group's first or last letter. A server that evicts keys may have dropped the
+-- letters and kept the index, so entries without a letter are removed on the way.
 local function end_of(key, place)
   while true do
     local entry = redis.call('ZRANGE', key, place, place, 'WITHSCORES')

@@ -3,10 +3,10 @@
 -- ARGV: the janitor id; its term in milliseconds; the priority separator; the visibility timeout in seconds; the maximum
 -- number of messages to promote; the milliseconds without a sweep that mean an outage; the milliseconds that owners then
 -- have to renew their leases, or 0 if the caller is too new to know of an outage; the steps.
--- If another process is the janitor, returns 0, the number of lease owners, 1 if tasks are parked, and queues whose lanes
--- to check. Otherwise returns 1; the same three values; the numbers of overdue Celery claims, expired cancellations and
--- expired reply lists; and three lists: owners with an expired lease, dead owners whose inboxes are still checked, and
--- unusable keys.
+-- If another process is the janitor, returns 0, the number of lease owners, and 1 if tasks are parked. Otherwise returns
+-- 1; the same two values; some queues whose lanes to check; the numbers of overdue Celery claims, expired cancellations
+-- and expired reply lists; and three lists: owners with an expired lease, dead owners whose inboxes are still checked,
+-- and unusable keys.
 --@include clock
 --@include envelopes
 --@include maxmemory
@@ -23,22 +23,11 @@ if had_outage then
   redis.call('SET', own .. 'grace', 1, 'PX', ARGV[7])
 end
 
--- Return some queues whose lanes the caller should check. The janitor may be of a release that does not, so any process
--- does it if none has lately.
-local function laned_queues(is_janitor)
-  local queues = redis.pcall('SRANDMEMBER', own .. 'laned', 8)
-  if not queues[1] or (not is_janitor and redis.call('EXISTS', own .. 'laned:checked') == 1) then
-    return {}
-  end
-  redis.call('SET', own .. 'laned:checked', 1, 'PX', is_janitor and ARGV[2] or 400)
-  return queues
-end
-
 local janitor = redis.pcall('GET', own .. 'janitor')
 if type(janitor) == 'string' and janitor ~= ARGV[1] then
   local left = redis.call('PTTL', own .. 'janitor')
   if left >= 0 and left <= 60000 then -- terms are short, so any other value was not set by a janitor
-    return {0, owners, parked, laned_queues(false)}
+    return {0, owners, parked}
   end
 end
 redis.call('SET', own .. 'janitor', ARGV[1], 'PX', ARGV[2])
@@ -74,11 +63,12 @@ if redis.call('EXISTS', own .. 'grace') == 0 then
   gone = redis.call('ZRANGEBYSCORE', own .. 'nodes', '-inf', at, 'LIMIT', 0, 64)
 end
 local before = seen({}, 'ZRANGE', own .. 'gone', 0, 255)
+local lane_queues = redis.pcall('SRANDMEMBER', own .. 'laned', 8)
 local result = {
   1,
   owners,
   parked,
-  laned_queues(true),
+  lane_queues[1] and lane_queues or {}, -- a key of another type is renamed by the next publisher
   seen(0, 'ZCOUNT', index, '-inf', string.format('%.6f', now - tonumber(ARGV[4]))),
   seen(0, 'ZCOUNT', own .. 'cancelled', '-inf', at),
   seen(0, 'ZCOUNT', own .. 'replies', '-inf', at),

@@ -10,7 +10,6 @@
 --                                 '' stands for the list
 --   laned                 set     the queues that may have lanes, for the janitor
 --   laned:last            string  the last number issued as a position or turn
---   laned:checked         string  exists for a moment after some lanes were checked
 --   laned:cursor:<queue>  string  where the next check of the queue's lanes starts
 --@include bad_keys
 --@include clock

@@ -1,4 +1,6 @@
--- Check the first messages of some lanes of a queue. An earlier release may have taken one away without freeing its lane.
+-- Free those of some lanes of a queue whose first message is missing, and delete the keys of a queue without lanes.
+-- A Celery worker restores the claims of a dead Celeriac worker to the list, if no Celeriac worker does so first, and
+-- may then run them. A server that evicts keys can drop a message too. Neither frees the lane.
 -- KEYS: the prefix of Celeriac's own keys; Celery's claim registry; the queue's turns.
 -- ARGV: the queue; the number of lanes.
 --@include find_in_lane

@@ -361,7 +361,7 @@ local function claim(position, step, raws, entries)
       put_due(OWN, queue, step, raw, at)
       parked = true
     elseif is_rare and entry_of(raw) then
-      -- An earlier release or Celery has returned it to the list.
+      -- It was restored to the list after the visibility timeout.
       to_lane(OWN, queue, raw, (entry_of(raw)))
       is_cut_short = true
     else
