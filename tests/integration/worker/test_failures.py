@@ -189,7 +189,7 @@ def test_reading_repairs_the_index_after_an_older_release_has_deleted_a_dead_let
             broker.settle([Settlement(broker.take(["celery"], 1, limit_s(10))[0].receipt, Bury("why"))])
         if store == "redis":
             with redis.Redis.from_url(url) as client:
-                client.hdel("celeriac:1:letters", client.hget("celeriac:1:letters:ids", "b"))
+                client.hdel("celeriac:1:dead-letters", client.hget("celeriac:1:dead-letters:ids", "b"))
         else:
             broker.database.write(lambda conn: conn.exec_driver_sql("DELETE FROM celeriac_message WHERE task_id = 'b'"))
         assert [(group.example_id, group.count) for group in broker.failures.groups()] == [("a", 1)]

@@ -87,8 +87,8 @@ class Site:
                 connection.execute("update node set lease_until=0")
         elif self.kind == "redis":
             with self.server.client() as client:
-                for holder in client.zrange("celeriac:1:nodes", 0, -1):
-                    client.zadd("celeriac:1:nodes", {holder: 1})
+                for holder in client.zrange("celeriac:1:leases", 0, -1):
+                    client.zadd("celeriac:1:leases", {holder: 1})
                 client.delete("celeriac:1:janitor")
         else:
             self.proxy.reset()

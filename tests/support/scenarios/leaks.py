@@ -24,8 +24,8 @@ _MARKER_S = 20.0
 _CONSTANT = (
     "_kombu.binding",
     "celeriac:1:queues",
-    "celeriac:1:nodes",
-    "celeriac:1:node:",
+    "celeriac:1:leases",
+    "celeriac:1:owner:",
     "celeriac:1:janitor",
     "celeriac:1:kv:workers:",
 )

@@ -46,7 +46,7 @@ class RedisAuditLog:
         check_mark(mark, chars_max=64)
         self._address = RedisAddress.parse(url, dict(options or {}))
         self._keys = RedisKeys(self._address.prefix)
-        self._shared = SharedRedisConnection(self._address, "celeriac-book")
+        self._shared = SharedRedisConnection(self._address, "celeriac-audit")
         self._result_key = str(RecordLayout.of(url, dict(options or {})).key(""), "utf-8")
         self._registry = self._keys.unacked.encode()
         self._mark = mark
@@ -62,14 +62,14 @@ class RedisAuditLog:
 
     def open(self) -> None:
         """Start recording. Raises `StoreUnavailable`, or `StoreMisconfigured` if the server refuses MONITOR."""
-        conn = RedisConnection(self._address, "celeriac-book")
+        conn = RedisConnection(self._address, "celeriac-audit")
         conn.connect()
         reply = conn.run([("MONITOR",)])[0]
         if isinstance(reply, ServerError):
             conn.close()
             raise StoreMisconfigured(f"the Redis server refused MONITOR, which the chaos test needs: {reply}")
         self._conn = conn
-        self._thread = threading.Thread(target=self._read, args=(conn,), name="book", daemon=True)
+        self._thread = threading.Thread(target=self._read, args=(conn,), name="celeriac-audit", daemon=True)
         self._thread.start()
 
     def _read(self, conn: RedisConnection) -> None:
@@ -124,7 +124,7 @@ class RedisAuditLog:
         self._shared.run(
             [
                 ("DEL", *keys.lists_of(queue), keys.due(queue), *keys.lanes(queue), *keys.turns(queue)),
-                ("SREM", f"{keys.own_prefix}laned", queue),
+                ("SREM", f"{keys.own_prefix}lane-queues", queue),
                 ("SREM", keys.queues, queue),
                 ("SREM", keys.binding(queue), keys.bound(queue)),
                 ("SREM", keys.binding_permanent(queue), keys.bound(queue)),

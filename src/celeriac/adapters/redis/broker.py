@@ -26,7 +26,7 @@ from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.url import RedisAddress, merge_url_options
 from celeriac.adapters.redis.consumer import RedisQueueListener
 from celeriac.adapters.redis.dead_letters import FailureKeys
-from celeriac.adapters.redis.diagnostics import fetch_notices
+from celeriac.adapters.redis.diagnostics import check_layout, fetch_notices
 from celeriac.adapters.redis.exchanges import RedisExchanges
 from celeriac.adapters.redis.failures import RedisFailures
 from celeriac.adapters.redis.leases import RedisLeases
@@ -96,7 +96,7 @@ class RedisBroker(_FacadeBroker):
         self._shared = shared = SharedRedisConnection(address, f"celeriac-{secrets.token_hex(6)}")
         # The thread that renews the lease also sweeps, so no reply may be awaited long enough for the lease to expire.
         bounded = replace(address, timeout_s=min(STEP_S, address.timeout_s))
-        self._maintenance = maintenance = SharedRedisConnection(bounded, "celeriac-beat")
+        self._maintenance = maintenance = SharedRedisConnection(bounded, "celeriac-maintenance")
         self._replicas = parse_publish_replicas(options)
         self._blocking_max = parse_blocking_connections(options)
         # Background traffic uses the maintenance connection, so that it never delays a step.
@@ -572,6 +572,7 @@ class RedisBroker(_FacadeBroker):
     def notices(self) -> Sequence[str]:
         """Return warnings about the server's durability and topology, to be logged at worker startup."""
         self._check_open()
+        check_layout(self._maintenance, self._keys)
         return fetch_notices(self._maintenance, self._replicas)
 
     # ---------------------------------------------------------------- SupportsTopology

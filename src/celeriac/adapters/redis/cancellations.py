@@ -108,7 +108,7 @@ class CancellationExpirer:
 
     def _remove(self, before: float) -> None:
         keys = self._keys
-        names = [keys.cancelled, f"{keys.own_prefix}letters:ids"]
+        names = [keys.cancelled, f"{keys.own_prefix}dead-letters:ids"]
         while (
             self._shared.eval(script("expire_cancellations"), names, [f"{before:.6f}", KEEP_S, _REMOVE_MAX])
             >= _REMOVE_MAX

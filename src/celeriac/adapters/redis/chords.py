@@ -25,8 +25,8 @@ _PARTS_PER_SCRIPT = 500
 """A script blocks the server, and Lua's stack is small."""
 _SUFFIXES = (".j", ".t", ".s", ".d", ".c", "", ".celeriac:1:failures")
 _FAILED_CHORDS = ("celeriac:1:failed-chords", "celeriac:1:failed-chord-bytes")
-_TAKEN = ".celeriac:1:taken:"
-_LAST = ".celeriac:1:last:"
+_RESULTS = ".celeriac:1:results:"
+_COMPLETED_BY = ".celeriac:1:completed-by:"
 
 
 class RedisChordStore:
@@ -60,14 +60,14 @@ class RedisChordStore:
     def add_header_task(self, group_id: str, task_id: str, expires_s: float | None) -> None:
         """Increase a chord's size by one task. Idempotent per task."""
         base = self._layout.group_key(group_id)
-        keys = [f"{base}.t", f"{base}.celeriac:1:more"]
+        keys = [f"{base}.t", f"{base}.celeriac:1:added-tasks"]
         self._shared.eval(script("chord_add_task"), keys, [task_id, _seconds(expires_s), int(COMPLETED_CHORD_TTL_S)])
 
     def add_result(self, part: HeaderResult) -> CompletedHeader | None:
         """Record one header result. Return all results if it completed the chord, otherwise None."""
         base = self._layout.group_key(part.group_id)
         score = _score(part.index)
-        keys = [*self._keys(base), base + _TAKEN + part.task_id, base + _LAST + part.task_id]
+        keys = [*self._keys(base), base + _RESULTS + part.task_id, base + _COMPLETED_BY + part.task_id]
         ttl_s, limits = _seconds(part.expires_s), part.limits or FailureLimits()
         args: list[Argument] = [
             f"{part.task_id}:{score}",
@@ -95,7 +95,13 @@ class RedisChordStore:
         for some in batched(parts, _PARTS_PER_SCRIPT):
             # The server's msgpack has no binary type, so the entries are separate arguments.
             names = msgspec.msgpack.encode(([part.task_id for part in some], [_score(part.index) for part in some]))
-            args: list[Argument] = [names, int(self._ordered), ttl_s, base + _LAST, *[part.entry for part in some]]
+            args: list[Argument] = [
+                names,
+                int(self._ordered),
+                ttl_s,
+                base + _COMPLETED_BY,
+                *[part.entry for part in some],
+            ]
             refused += self._shared.eval(script("chord_add_results"), keys, args)
         return [task_id.decode() for task_id in refused]
 

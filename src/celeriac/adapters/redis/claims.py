@@ -131,7 +131,7 @@ class RedisClaims:
             owner = self.owner
             if owner.is_registered and not owner.held and self._unconfirmed is None:
                 self._shared.run(
-                    (("ZREM", self._keys.nodes, owner.name), ("UNLINK", self._keys.node(owner.name))),
+                    (("ZREM", self._keys.leases, owner.name), ("UNLINK", self._keys.owner(owner.name))),
                     self.step_timeout_s,
                 )
                 owner.is_registered = False

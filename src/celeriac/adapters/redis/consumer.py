@@ -44,7 +44,7 @@ _POLL_S = 1.0
 """Polling interval for paused queues and for lists without a blocked connection."""
 _POLL_ALL_S = 0.25
 """Polling interval if no list has a blocked connection."""
-_CALM_S = 0.1
+_LANE_BACKOFF_S = 0.1
 """After a wakeup for a lane that another consumer has served, further ones wait this long for the caller's regular
 `needs_poll`. Otherwise every idle consumer would make a request for each message."""
 _REPLIES = 2
@@ -54,7 +54,7 @@ class _ListWaiter:
     """One list and the connection that blocks on it."""
 
     def __init__(self, address: RedisAddress, slot: int, step: int, queue: str) -> None:
-        self.conn = RedisConnection(address, "celeriac-waits")
+        self.conn = RedisConnection(address, "celeriac-blocking")
         self.slot = slot
         self.inbox = Inbox(step, queue)
         self.is_armed = False
@@ -109,7 +109,7 @@ class RedisQueueListener:
         self._seen_error_epoch = claims.error_epoch
         self._limit = 1
         self._turn = 0
-        self._calm_until = 0.0
+        self._lane_backoff_until = 0.0
         self._polled_at = time.monotonic()
         self._is_polling = False
         self.is_listening = False
@@ -152,7 +152,7 @@ class RedisQueueListener:
         """Record that the caller has polled, which answers the wakeups for lanes."""
         if self._wakeup.is_lane_ready:
             self._wakeup.is_lane_ready = False
-            self._calm_until = time.monotonic() + _CALM_S if was_futile else 0.0
+            self._lane_backoff_until = time.monotonic() + _LANE_BACKOFF_S if was_futile else 0.0
 
     def wake(self) -> None:
         """Wake the waiting thread without requesting a poll. Thread-safe."""
@@ -257,7 +257,7 @@ class RedisQueueListener:
             (
                 ("SCRIPT", "LOAD", claims.scripts.step.text),
                 ("SCRIPT", "LOAD", script("run_at_maxmemory").text),
-                self._keys.even_when_full("HSET", self._keys.node(owner.name), f"i{step}:{queue}", 1),
+                self._keys.even_when_full("HSET", self._keys.owner(owner.name), f"inbox:{step}:{queue}", 1),
             ),
             claims.step_timeout_s,
         )
@@ -289,7 +289,7 @@ class RedisQueueListener:
     def _read_wakeup(self) -> None:
         try:
             self.poll_requested = self._wakeup.was_notified() or self.poll_requested
-            if self._wakeup.is_lane_ready and time.monotonic() >= self._calm_until:
+            if self._wakeup.is_lane_ready and time.monotonic() >= self._lane_backoff_until:
                 self.poll_requested = True
         except StoreUnavailable:
             # No need to unregister: the poller drops a closed descriptor.

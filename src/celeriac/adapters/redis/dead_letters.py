@@ -31,7 +31,7 @@ _PARKED_QUERY_S = 2.0
 _decode_header = msgspec.json.Decoder(tuple[Any, ...]).decode
 
 
-class LetterNote(Struct, frozen=True, array_like=True):
+class LetterMetadata(Struct, frozen=True, array_like=True):
     """What the index holds about a letter."""
 
     group: str
@@ -44,7 +44,7 @@ class LetterNote(Struct, frozen=True, array_like=True):
     position: str
 
 
-_decode_note = msgspec.json.Decoder(LetterNote).decode
+_decode_metadata = msgspec.json.Decoder(LetterMetadata).decode
 
 
 class FailureKeys(Struct, frozen=True):
@@ -136,10 +136,10 @@ def index_arguments(task: str, verdict: Bury) -> tuple[object, ...] | Literal[Fa
     return *groups, int(verdict.failed), base.size_of(0, verdict), base.encode_error(verdict).decode()
 
 
-def parse_note(text: bytes | None) -> LetterNote | None:
-    """Decode a stored note. Return None if there is none or it is malformed."""
+def parse_metadata(text: bytes | None) -> LetterMetadata | None:
+    """Decode stored metadata. Return None if there is none or it is malformed."""
     try:
-        return _decode_note(text.decode("utf-8", "replace")) if text else None
+        return _decode_metadata(text.decode("utf-8", "replace")) if text else None
     except ValueError:
         return None
 
@@ -147,17 +147,19 @@ def parse_note(text: bytes | None) -> LetterNote | None:
 def read_letters(
     shared: SharedRedisConnection, own_prefix: str, numbered: Sequence[tuple[float, bytes]]
 ) -> list[DeadLetter | None]:
-    """Read letters by number, with None for each that is gone. The time beside a number applies if it has no note."""
+    """Read letters by number, with None for each that is gone. The time beside a number applies if it has no metadata."""
     found: list[DeadLetter | None] = []
     for some in batched(numbered, IDS_MAX):
         numbers = [number for _, number in some]
-        # The notes first: a letter that is removed in between is then missing, instead of lacking its note.
-        replies = shared.run([("HMGET", own_prefix + name, *numbers) for name in ("index:notes", "letters")])
-        for (at, _), noted, text in zip(some, *check_replies(replies), strict=True):
+        # The metadata first: a letter that is removed in between is then missing, instead of lacking its metadata.
+        replies = shared.run([("HMGET", own_prefix + name, *numbers) for name in ("index:metadata", "dead-letters")])
+        for (at, _), indexed, text in zip(some, *check_replies(replies), strict=True):
             letter = None if text is None else parse_dead_letter(text, at)
-            if letter is not None and (note := parse_note(noted)):
-                error = base.decode_error(note.error.encode())
-                letter = replace(letter, buried_at=int(note.position) / 1e6, error=error, failed=bool(note.failed))
+            if letter is not None and (metadata := parse_metadata(indexed)):
+                error = base.decode_error(metadata.error.encode())
+                letter = replace(
+                    letter, buried_at=int(metadata.position) / 1e6, error=error, failed=bool(metadata.failed)
+                )
             found.append(letter)
     return found
 

@@ -11,13 +11,24 @@ import time
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from celeriac.adapters.base.errors import StoreUnavailable
+from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
 from celeriac.adapters.redis.client.connection import RedisConnection
 from celeriac.adapters.redis.client.errors import ServerError
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.url import RedisAddress
+from celeriac.adapters.redis.keys import RedisKeys
 
 _NO_EVICTION = "noeviction"
+
+
+def check_layout(shared: SharedRedisConnection, keys: RedisKeys) -> None:
+    """Raise `StoreMisconfigured` if the store may hold tasks in keys that this version does not read."""
+    if shared.call("EXISTS", *keys.unsupported):
+        raise StoreMisconfigured(
+            f"{shared.conn.where} has keys of a development version of celeriac, whose layout this version cannot read; "
+            f"let workers of that version finish its tasks, stop them, and delete the keys {keys.own_prefix}*, or use "
+            "another database or global_keyprefix"
+        )
 
 
 def fetch_notices(shared: SharedRedisConnection, publish_replicas: int = 0, *, has_tasks: bool = True) -> list[str]:
@@ -90,12 +101,12 @@ _LOG_INTERVAL_S = 3600.0
 _LOGGED_MAX = 1000
 """The maximum number of distinct warnings. More than this suggests that the server belongs to another application."""
 _CHARS_MAX = 300
-_PUT_ASIDE = "put aside"
+_WAS_RENAMED = "renamed"
 _WRONG_TYPE = (
     "the key %(key)r on the Redis server has the wrong type, so work that needs it is on hold; rename or delete "
     "it, or use another global_keyprefix"
 )
-_RENAMED = "the key %(key)r on the Redis server had the wrong type and was renamed to '%(key)s:put-aside'"
+_RENAMED = "the key %(key)r on the Redis server had the wrong type and was renamed to '%(key)s:wrong-type'"
 _REFUSED = "the Redis server refused access to the key %(key)r, so work that needs it is on hold: %(error)s"
 
 _logged_at: dict[str, float] = {}
@@ -110,10 +121,10 @@ def log_bad_keys(keys: Iterable[bytes]) -> None:
         name, _, more = key.decode("utf-8", "backslashreplace")[: 2 * _CHARS_MAX].partition("\n")
         if not _should_log(f"key {name} {more}"):
             continue
-        if more == _PUT_ASIDE:
-            text, action = _RENAMED, "key_put_aside"
+        if more == _WAS_RENAMED:
+            text, action = _RENAMED, "key_renamed"
         else:
-            text, action = (_REFUSED, "key_refused") if more else (_WRONG_TYPE, "key_strange")
+            text, action = (_REFUSED, "key_refused") if more else (_WRONG_TYPE, "key_wrong_type")
         log.warning(text, {"key": name, "error": more}, extra={"action": action, "data": {"key": name, "error": more}})
 
 

@@ -8,7 +8,7 @@ from celeriac.adapters.base import failures as base
 from celeriac.adapters.redis.client.errors import check_replies
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
-from celeriac.adapters.redis.dead_letters import IDS_MAX, parse_note, read_letters
+from celeriac.adapters.redis.dead_letters import IDS_MAX, parse_metadata, read_letters
 from celeriac.adapters.redis.keys import RedisKeys
 from celeriac.model.failures import FailureGroup, FailureLimits, FailureTotals
 from celeriac.model.message import DeadLetter
@@ -62,8 +62,8 @@ class RedisFailures(base.BaseFailureStore):
         self._check_open()
         groups = []
         for name, count, first, last, text in self._shared.eval(script("failure_groups"), [self._own], [base.TRIM_MAX]):
-            if note := parse_note(text):
-                example = note.task_id, note.task, note.error.encode(), note.failed
+            if metadata := parse_metadata(text):
+                example = metadata.task_id, metadata.task, metadata.error.encode(), metadata.failed
                 groups.append(base.make_group(name.decode(), count, int(float(first)), int(float(last)), example))
         return groups
 

@@ -5,22 +5,28 @@ with ``celeriac:1:``, where 1 is the layout version, and Celery ignores them. An
 broker.
 
 - ``queues`` (set): every queue that Celeriac has published to or consumed from.
-- ``nodes`` (zset): owner -> server time in seconds at which its lease expires.
-- ``node:<owner>`` (hash): ``k`` is the last claim key issued, ``n`` the number of the last request, ``s`` the stale
-  receipts of that request, ``c<slot>`` the last claim of a connection, ``f<slot>`` the request number up to which that
-  connection is fenced, ``i<step>:<queue>`` marks an inbox, ``r`` lists the running claim keys, and ``a`` is the time of
-  the last claim.
+- ``leases`` (zset): owner -> server time in seconds at which its lease expires.
+- ``owner:<owner>`` (hash), with these fields:
+
+  - ``last_key``: the last claim key issued.
+  - ``last_request``, ``stale``: the number of the last step, and the positions of its stale receipts.
+  - ``claim:<slot>``: the last claim of a connection.
+  - ``fence:<slot>``: the request number up to which that connection is fenced.
+  - ``inbox:<step>:<queue>``: exists for each inbox.
+  - ``running``: the keys of the running claims.
+  - ``claimed_at``: the time of the last claim.
+
 - ``inbox:<owner>:<step>:<queue>`` (list): messages that a blocked connection has received but not yet claimed.
 - ``due:<queue>`` (zset): ``<16 hex digits> <step> <envelope>`` -> due time. The digits keep ties in order.
-- ``soonest`` (zset): queue -> earliest due time in its ``due`` set.
-- ``gone`` (zset): dead owner -> time until which its inboxes are still checked after its claims were returned.
-- ``count``: the counter for the hex digits in ``due``.
+- ``next-due`` (zset): queue -> earliest due time in its ``due`` set.
+- ``dead-owners`` (zset): dead owner -> time until which its inboxes are still checked after its claims were returned.
+- ``due-sequence``: the counter for the hex digits in ``due``.
 - ``sent:<client>``: the number of a publisher's last batch. Expires after some seconds.
-- ``listed`` (set, expiring): lists that a consumer polls. A producer that pushes to one publishes a wakeup.
+- ``polled-lists`` (set, expiring): lists that a consumer polls. A producer that pushes to one publishes a wakeup.
 - ``rotation:<digest of lists>`` (zset, expiring): idle consumers of those lists; see ``rotate_consumers.lua``.
 - ``paused`` (set): paused queues.
 - ``cancelled`` (zset): task id -> server time at which the cancellation expires.
-- ``letters`` and related keys: dead and parked letters, described in ``dead_letters.lua``.
+- ``dead-letters`` and related keys: dead and parked letters, described in ``dead_letters.lua``.
 - ``lanes:<queue>`` and related keys: the messages that wait in lanes, described in ``lanes.lua``.
 - ``skip:<owner>`` (hash, expiring): the lanes that an owner skips, described in ``skipped_lanes.lua``.
 - ``history:keys`` (zset) and ``history:values`` (hash): the task history, described in ``sorted_keys.py``.
@@ -48,6 +54,8 @@ BINDINGS_TTL_MS = 3_600_000
 _OURS = "celeriac:1:"
 _UNACKED = ("unacked", "unacked_index", "unacked_mutex")
 _REPLIES = ".pidbox"
+_UNSUPPORTED = ("nodes", "gone", "count", "letters:last", "laned:last")
+"""One of these exists wherever a version before 0.1.0 has stored a claim, a delayed message, a dead letter or a lane."""
 
 
 class RedisKeys:
@@ -73,17 +81,19 @@ class RedisKeys:
         self.unacked, self.unacked_index, self.unacked_mutex = (prefix + name for name in unacked)
         self.own_prefix = own_prefix = prefix + _OURS
         self.queues = own_prefix + "queues"
-        self.nodes = own_prefix + "nodes"
-        self.count = own_prefix + "count"
-        self.listed = own_prefix + "listed"
+        self.leases = own_prefix + "leases"
+        self.due_sequence = own_prefix + "due-sequence"
+        self.polled_lists = own_prefix + "polled-lists"
         self.paused = own_prefix + "paused"
         self.cancelled = own_prefix + "cancelled"
-        self.wakeup_channel = own_prefix + "bell"
-        """The channel that carries the name of a list in `listed` when a message is pushed to that list."""
+        self.wakeup_channel = own_prefix + "wakeup"
+        """The channel that carries the name of a list in `polled_lists` when a message is pushed to that list."""
         self.janitor = own_prefix + "janitor"
         self.replies = own_prefix + "replies"
         self.binding_deadlines = prefix + "_kombu.binding_deadlines"
         """The expiry times of exchange bindings that are not permanent."""
+        self.unsupported = tuple(own_prefix + name for name in _UNSUPPORTED)
+        """Keys that show that the store has a layout which this version cannot read."""
 
     def list_of(self, queue: str, step: int) -> str:
         """Return the list key of a queue and priority step."""
@@ -130,9 +140,9 @@ class RedisKeys:
 
     # ---------------------------------------------------------------- Celeriac's
 
-    def node(self, owner: str) -> str:
+    def owner(self, owner: str) -> str:
         """Return the key of a lease owner's state hash."""
-        return f"{self.own_prefix}node:{owner}"
+        return f"{self.own_prefix}owner:{owner}"
 
     def inbox(self, owner: str, step: int, queue: str) -> str:
         """Return the key of the list into which an owner's blocked connection moves messages."""
@@ -145,7 +155,7 @@ class RedisKeys:
     def lanes(self, queue: str) -> tuple[str, str, str]:
         """Return the keys of the entries of a queue's lanes, of their ready messages, and of where the others are."""
         own = self.own_prefix
-        return f"{own}lanes:{queue}", f"{own}lanes-ready:{queue}", f"{own}lanes-away:{queue}"
+        return f"{own}lanes:{queue}", f"{own}lanes-ready:{queue}", f"{own}lanes-held:{queue}"
 
     def turns(self, queue: str) -> tuple[str, ...]:
         """Return the keys of the turns of a queue's lanes, for all priority steps."""

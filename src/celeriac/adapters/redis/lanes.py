@@ -18,7 +18,12 @@ from celeriac.runtime.batches import batched
 from celeriac.wire.envelope import decode_envelope, lane_name, lane_text, priority_step, with_lane_entry
 
 _CHUNK = 500
-_STATES: dict[bytes, MessageState] = {b"r": "ready", b"c": "claimed", b"d": "delayed", b"p": "delayed"}
+_STATES: dict[bytes, MessageState] = {
+    b"ready": "ready",
+    b"claimed": "claimed",
+    b"delayed": "delayed",
+    b"parked": "delayed",
+}
 
 Stored = tuple[bytes, bytes]
 """The entry and the envelope of a ready message."""
@@ -82,12 +87,15 @@ def _lane(queue: str, name: bytes, count: int, *first: Any) -> Lane:
     if not first:  # the janitor has yet to free the lane
         return Lane(lane_name(name), count - 1, None)
     state, raw, due_at = first
-    envelope, is_claimed = decode_envelope(raw, queue), state == b"c"
+    envelope = decode_envelope(raw, queue)
+    is_claimed = state == b"claimed"
+    is_parked = state == b"parked"
     view = PeekedMessage(
-        envelope.message,
-        _STATES[state],
-        float(due_at) if due_at else None,
-        envelope.attempts + is_claimed,
-        envelope.crashes,
+        message=envelope.message,
+        state=_STATES[state],
+        due_at=float(due_at) if due_at else None,
+        attempt=envelope.attempts + is_claimed,
+        crashes=envelope.crashes,
     )
-    return Lane(lane_name(name), count - (state in {b"c", b"p"}), view, is_parked=state == b"p")
+    waiting = count - 1 if is_claimed or is_parked else count
+    return Lane(lane_name(name), waiting, view, is_parked=is_parked)

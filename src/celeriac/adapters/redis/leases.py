@@ -101,7 +101,9 @@ class RedisLeases:
         claims = self._claims
         owner = claims.owner
         if owner.is_registered:
-            command = self._keys.even_when_full("HSET", self._keys.node(owner.name), "r", " ".join(map(str, keys)))
+            command = self._keys.even_when_full(
+                "HSET", self._keys.owner(owner.name), "running", " ".join(map(str, keys))
+            )
             self._maintenance.call(*command, timeout_s=claims.step_timeout_s)
 
     def _must_check(self, now: float) -> bool:

@@ -34,7 +34,7 @@ _SLOWEST_BYTES_PER_S = 10_000_000
 _SLOWEST_IN_LANES_PER_S = 2000
 """And by the time to store its messages in lanes at this rate."""
 _PAUSE_S = 0.05
-_LISTED_REFRESH_S = 1.0
+_POLLED_REFRESH_S = 1.0
 """Interval at which a producer refreshes the set of polled lists, which need wakeups."""
 
 
@@ -59,8 +59,8 @@ class RedisPublisher:
         self._number = 0
         self._declared: set[str] = set()
         self._generation = -1
-        self._listed: frozenset[bytes] = frozenset()
-        self._listed_at = self._unanswered_at = 0.0
+        self._polled_lists: frozenset[bytes] = frozenset()
+        self._polled_lists_at = self._unanswered_at = 0.0
         self._can_kill = True
         self._due: dict[str, float] = {}
         self._begin()
@@ -194,7 +194,7 @@ class RedisPublisher:
         return list(by_list.values())
 
     def _send(self, pushes: Sequence[Command], number: int, timeout_s: float) -> None:
-        shared, listed, first = self._shared, self._listed, cast("Sequence[Any]", pushes[0])
+        shared, polled, first = self._shared, self._polled_lists, cast("Sequence[Any]", pushes[0])
         is_single = len(pushes) == 1 and len(first) == 3
         is_transaction = not is_single or len(first[2]) > _ONE_PACKET_BYTES
         mark = ("SET", self._marker, number, "EX", self._marker_s)
@@ -208,11 +208,11 @@ class RedisPublisher:
             fresh = self._undeclared(pushes)
             commands = [*fresh, *commands]
             at += len(fresh)
-        if listed:
-            commands += self._wakeups(pushes, listed)  # best effort: a consumer that misses one polls soon
-        polls = time.monotonic() - self._listed_at > _LISTED_REFRESH_S
+        if polled:
+            commands += self._wakeups(pushes, polled)  # best effort: a consumer that misses one polls soon
+        polls = time.monotonic() - self._polled_lists_at > _POLLED_REFRESH_S
         if polls:
-            commands.append(("SMEMBERS", self._keys.listed))
+            commands.append(("SMEMBERS", self._keys.polled_lists))
         if self._replicas:
             commands.append(("WAIT", self._replicas, int(timeout_s * 800)))
         if data and len(commands) > count:
@@ -227,10 +227,10 @@ class RedisPublisher:
             self._roll_back(pushes, replies[at])
             raise
         if polls:
-            self._listed_at = time.monotonic()
+            self._polled_lists_at = time.monotonic()
             found = replies[-2 if self._replicas else -1]
-            self._listed = frozenset(found if isinstance(found, list) else ())
-            if late := self._wakeups(pushes, self._listed - listed):
+            self._polled_lists = frozenset(found if isinstance(found, list) else ())
+            if late := self._wakeups(pushes, self._polled_lists - polled):
                 with suppress(*STORE_ERRORS):
                     self._shared.run(late)
         if self._replicas:
@@ -341,10 +341,10 @@ class RedisPublisher:
         if type(response) is ServerError and isinstance(translate_error(response), StoreMisconfigured):
             self._can_kill = False
 
-    def _wakeups(self, pushes: Sequence[Command], listed: Collection[bytes]) -> list[Command]:
-        """Return the commands that wake the consumers of those lists of a batch that are in `listed`."""
+    def _wakeups(self, pushes: Sequence[Command], polled: Collection[bytes]) -> list[Command]:
+        """Return the commands that wake the consumers of those lists of a batch that are in `polled`."""
         list_keys = [str(push[1]).encode() for push in pushes]
-        return [("PUBLISH", self._keys.wakeup_channel, list_key) for list_key in list_keys if list_key in listed]
+        return [("PUBLISH", self._keys.wakeup_channel, list_key) for list_key in list_keys if list_key in polled]
 
 
 @lru_cache(maxsize=256)

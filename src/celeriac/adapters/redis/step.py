@@ -171,7 +171,7 @@ class LeaseScripts:
         self.step = _with_constants("step", head)
         self.extend = _with_constants("extend", head)
         self.recover = _with_constants("recover", head)
-        self._key = keys.nodes
+        self._key = keys.leases
 
     def step_command(
         self, owner: RedisLeaseOwner, batch: StepBatch, demand: ClaimDemand, slot: int = 0, number: int = 0

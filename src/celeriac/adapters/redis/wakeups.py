@@ -72,7 +72,7 @@ class RedisWakeupSubscriber:
         self._is_subscribed = False
         self._is_refused = False
         """Whether the server refused the subscription, so that the lists are only polled."""
-        self.conn = RedisConnection(shared.address, "celeriac-bell")
+        self.conn = RedisConnection(shared.address, "celeriac-wakeups")
 
     @property
     def is_current(self) -> bool:
@@ -124,10 +124,10 @@ class RedisWakeupSubscriber:
 
     def _register(self) -> None:
         keys, lists = self._keys, list(self._lists)
-        adds = [keys.even_when_full("SADD", keys.listed, *some) for some in batched(lists, _LISTS_PER_COMMAND)]
+        adds = [keys.even_when_full("SADD", keys.polled_lists, *some) for some in batched(lists, _LISTS_PER_COMMAND)]
         # The lifetime is set in a script too, because a script that the server must load first runs after other commands.
-        for reply in self._shared.run((*adds, keys.even_when_full("EXPIRE", keys.listed, _REGISTRATION_TTL_S))):
-            log_refused_write(self._shared.conn, keys.listed, reply)
+        for reply in self._shared.run((*adds, keys.even_when_full("EXPIRE", keys.polled_lists, _REGISTRATION_TTL_S))):
+            log_refused_write(self._shared.conn, keys.polled_lists, reply)
         self._register_at = time.monotonic() + _REGISTER_EACH_S
         if self._is_member:
             self._action = self._action or "join"  # renews the rotation, or restores it on a server that has lost it

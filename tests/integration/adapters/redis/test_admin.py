@@ -108,7 +108,7 @@ def test_a_message_that_celery_sent_with_an_eta_counts_as_delayed_until_then(sto
     store.celery_pushes("by now", in_future(-1, hours))
     assert store.depth() == Depth("q", ready=2, delayed=1)
     assert store.peek(10, "ready") == ["now", "by now"]
-    (late,) = store.peek("q", 10, "delayed")
+    (late,) = store.admin.peek("q", 10, "delayed")
     assert late.message.id == "later"
     assert late.due_at == pytest.approx(time.time() + 3600, abs=30)
 
@@ -181,12 +181,12 @@ def test_a_claim_shows_its_attempt_and_its_crashes(store):
     tag = claim_tag("holder", 7, 0, "q")
     store.client.hset(store.keys.unacked, tag, b"[" + raw + b',"","q"]')
     store.client.zadd(store.keys.unacked_index, {tag: time.time() + 300})
-    (view,) = store.peek("q", 10)
+    (view,) = store.admin.peek("q", 10)
     assert (view.state, view.attempt, view.crashes) == ("claimed", 3, 1)
 
 
 def test_what_a_waiting_connection_was_given_counts_as_ready(store):
-    store.client.zadd(store.keys.nodes, {"holder": time.time() + 60})
+    store.client.zadd(store.keys.leases, {"holder": time.time() + 60})
     store.client.lpush(store.keys.inbox("holder", 3, "q"), store.envelope("a"))
     assert store.depth() == Depth("q", ready=1)
 
@@ -201,13 +201,13 @@ def test_queues_that_only_celery_has_bound_are_known_and_those_of_its_remote_con
         "celeryev": [f"#{SEP}#{SEP}celeryev.some"],
     }.items():
         store.client.sadd(store.keys.binding(exchange), *members)
-    assert [each.queue for each in store.depth()] == ["ours", "theirs", "xs", "ys"]
+    assert [each.queue for each in store.admin.depth()] == ["ours", "theirs", "xs", "ys"]
 
 
 def test_an_unreadable_message_is_shown_as_such(store):
     raw = unreadable_envelope(store.envelope("m"))
     store.client.lpush(store.keys.list_of("q", 0), raw)
-    (view,) = store.peek("q", 10)
+    (view,) = store.admin.peek("q", 10)
     assert view.message.body == raw
 
 
@@ -219,7 +219,7 @@ def test_purge_deletes_the_lists_of_all_priorities_and_what_is_deferred(store):
         store.push(f"{priority}", priority=priority)
     store.client.zadd(store.keys.due("q"), {b"%016x 0 " % 1 + store.envelope("later"): time.time() + 60})
     store.push("elsewhere", "q2")
-    assert store.purge("q") == 4
+    assert store.admin.purge("q") == 4
     assert store.depth() == Depth("q")
     assert store.depth("q2") == Depth("q2", ready=1)
 
@@ -228,18 +228,18 @@ def test_revived_dead_letters_stand_in_front_on_the_list_of_their_priority_the_o
     store.push("waiting")
     for name in ("a", "b", "c"):
         store.bury(name)
-    assert store.revive(["c", "a"]) == 2
+    assert store.admin.revive(["c", "a"]) == 2
     raws = store.client.lrange(store.keys.list_of("q", 3), 0, -1)
     assert [json.loads(raw)["properties"]["correlation_id"] for raw in raws] == ["c", "a"]
     assert json.loads(raws[0])["celeriac"] == [1, None, 2, 0, 0], "deliveries stay, crashes are forgotten"
-    assert [each.message.id for each in store.dead("q", 10)] == ["b"]
+    assert [each.message.id for each in store.admin.dead("q", 10)] == ["b"]
 
 
 def test_dead_letters_of_the_same_task_are_kept_and_revived_together(store):
     store.bury("a", at=1.0)
     store.bury("a", at=2.0)
-    assert [each.buried_at for each in store.dead("q", 10)] == [2.0, 1.0]
-    assert store.revive(["a"]) == 2
+    assert [each.buried_at for each in store.admin.dead("q", 10)] == [2.0, 1.0]
+    assert store.admin.revive(["a"]) == 2
     assert store.depth() == Depth("q", ready=2)
 
 
@@ -247,7 +247,7 @@ def test_a_great_many_parked_messages_are_revived_all_and_in_order(store):
     for number in range(600):
         store.bury(f"m{number:03}", task=f"task{number % 2}", parked=True, at=float(number))
     store.bury("failed", task="task0")
-    assert store.revive(parked_tasks=["task0", "unknown"]) == 300
+    assert store.admin.revive(parked_tasks=["task0", "unknown"]) == 300
     assert store.depth() == Depth("q", ready=300, dead=1, parked=300)
     assert store.peek(3) == ["m000", "m002", "m004"]
 
@@ -256,10 +256,10 @@ def test_nothing_is_left_of_dead_letters_that_are_gone(store):
     before = set(store.client.scan_iter())
     store.bury("a")
     store.bury("b", parked=True)
-    assert store.drop(["a", "b"]) == 2
+    assert store.admin.drop(["a", "b"]) == 2
     own_prefix = store.keys.own_prefix.encode()
     assert set(store.client.scan_iter()) - before == {
-        own_prefix + name for name in (b"letters:last", b"index:totals", b"queues")
+        own_prefix + name for name in (b"dead-letters:sequence", b"index:totals", b"queues")
     }
 
 
@@ -269,7 +269,7 @@ def test_reviving_deletes_the_record_of_a_failure_in_another_database_and_never_
         results.set("celery-task-meta-b", '{"status": "SUCCESS", "result": 1}')
         for name in ("a", "b", "c"):
             store.bury(name)
-        assert store.revive(["a", "b", "c"]) == 3
+        assert store.admin.revive(["a", "b", "c"]) == 3
         assert set(results.scan_iter()) == {b"celery-task-meta-b"}
         results.flushdb()
     assert store.depth().ready == 3, "the line is at its own database again"
@@ -281,7 +281,7 @@ def test_records_that_are_compressed_are_looked_into_before_they_are_deleted(sto
             payload = COMPRESSED_MARK + b"application/x-gzip\0" + zlib.compress(b'{"status": "%b"}' % state.encode())
             results.set(f"celery-task-meta-{name}", payload)
             store.bury(name)
-        assert store.revive(["a", "b"]) == 2
+        assert store.admin.revive(["a", "b"]) == 2
         assert set(results.scan_iter()) == {b"celery-task-meta-b"}
         results.flushdb()
     assert store.depth().ready == 2
@@ -290,11 +290,11 @@ def test_records_that_are_compressed_are_looked_into_before_they_are_deleted(sto
 def test_who_only_looks_at_a_list_now_and_then_is_woken_when_dead_letters_come_back(store):
     store.bury("a")
     place = store.keys.list_of("q", 3)
-    store.client.sadd(store.keys.listed, place)
+    store.client.sadd(store.keys.polled_lists, place)
     with store.client.pubsub() as listener:
         listener.subscribe(store.keys.wakeup_channel)
         listener.get_message(timeout=5)
-        store.revive(["a"])
+        store.admin.revive(["a"])
         heard = listener.get_message(timeout=5)
     assert heard is not None
     assert heard["data"] == place.encode()
@@ -311,8 +311,8 @@ def test_on_a_cluster_all_of_it_works_under_one_hash_tag(cluster):
     envelope = encode_envelope(Message("a", "t", "q", b"{}", b"[]"), tag="tag")
     line.call("SADD", keys.queues, "q")
     line.call("ZADD", keys.due("q"), time.time() - 1, b"%016x 0 " % 1 + envelope)
-    line.call("ZADD", f"{keys.own_prefix}soonest", time.time() - 1, "q")
-    line.call("ZADD", keys.nodes, 1.0, "dead")
+    line.call("ZADD", f"{keys.own_prefix}next-due", time.time() - 1, "q")
+    line.call("ZADD", keys.leases, 1.0, "dead")
     tag = claim_tag("dead", 1, 0, "q")
     line.call("HSET", keys.unacked, tag, b"[" + envelope + b',"","q"]')
     line.call("ZADD", keys.unacked_index, time.time() + 300, tag)

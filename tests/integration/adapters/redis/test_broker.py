@@ -64,7 +64,7 @@ def ids(deliveries: Any) -> list[str]:
 
 def waits(outside: Any) -> int:
     """How many connections wait at lists."""
-    return sum(one["name"] == "celeriac-waits" for one in outside.client_list())
+    return sum(one["name"] == "celeriac-blocking" for one in outside.client_list())
 
 
 def is_stopped(proxy: FaultyProxy) -> bool:
@@ -181,11 +181,11 @@ class TestClaims:
         owner, other = make(lease_s=0.5), make()
         assert not owner.take(["q"], 1, 0.0)
         owner.extend([], 0.5)
-        ((_, ends_at),) = outside.zrange("celeriac:1:nodes", 0, -1, withscores=True)
+        ((_, ends_at),) = outside.zrange("celeriac:1:leases", 0, -1, withscores=True)
         assert ends_at > time.time() + 10, "nothing depends on it, so it need not be renewed soon"
         owner.publish([message("a")])
         take(owner, 1)
-        ((_, ends_at),) = outside.zrange("celeriac:1:nodes", 0, -1, withscores=True)
+        ((_, ends_at),) = outside.zrange("celeriac:1:leases", 0, -1, withscores=True)
         assert ends_at <= time.time() + 0.5
         began = time.monotonic()
         assert ids(take(other, 1)) == ["a"]
@@ -199,7 +199,7 @@ class TestClaims:
         for _ in range(2):
             began = time.time()
             owner.extend([], 2.0)
-            ((_, ends_at),) = outside.zrange("celeriac:1:nodes", 0, -1, withscores=True)
+            ((_, ends_at),) = outside.zrange("celeriac:1:leases", 0, -1, withscores=True)
             assert began < ends_at <= time.time() + 2.0
 
     def test_an_owner_that_lost_everything_goes_on_as_another_one(self, make, outside):
@@ -426,8 +426,8 @@ class TestWaiting:
         taker.publish([message("held")])
         (held,) = take(taker, 1)
         wakeup_fd = taker.wakeups.listen(["q"])
-        ((name, _),) = outside.zrange("celeriac:1:nodes", 0, -1, withscores=True)
-        outside.zadd("celeriac:1:nodes", {name: time.time() - 1})
+        ((name, _),) = outside.zrange("celeriac:1:leases", 0, -1, withscores=True)
+        outside.zadd("celeriac:1:leases", {name: time.time() - 1})
         taker.publish([message("a")])
         assert select.select([wakeup_fd], [], [], SOON_S)[0]
         taker.wakeups.drain_wakeups()

@@ -350,7 +350,7 @@ def test_a_last_header_task_that_is_repeated_after_the_results_expired_fails_the
     body = signature("t.tsum", task_id="b")
     send_header(outsider, "g", body, ("t.add", 1, 1))
     assert len(perform_next()[0].follow_ups) == 1
-    assert outsider.delete(f"{BASE}g.celeriac:1:taken:g-0") == 1
+    assert outsider.delete(f"{BASE}g.celeriac:1:results:g-0") == 1
     send(outsider, "t.add", [1, 1], "g-0", "g", 0, body)
     (again,) = perform_next()
     assert again.follow_ups == ()

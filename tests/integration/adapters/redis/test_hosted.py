@@ -143,17 +143,17 @@ def test_an_idle_consumer_keeps_its_lists_registered_for_wakeups(open_broker, ou
     taker = open_broker(blocking_connections=0)
     subscribe(taker, ["q"])
     wakeup = taker.wakeups.listen(["q"])
-    outside.delete("celeriac:1:listed")
+    outside.delete("celeriac:1:polled-lists")
 
     def is_registered() -> bool:
         if taker.wakeups.has_changed():
             taker.take(["q"], 1, 0.0)
         if select.select([wakeup], [], [], 0)[0]:
             taker.wakeups.drain_wakeups()
-        return outside.sismember("celeriac:1:listed", "q")
+        return outside.sismember("celeriac:1:polled-lists", "q")
 
     eventually(is_registered, 10)
-    assert outside.ttl("celeriac:1:listed") > 0
+    assert outside.ttl("celeriac:1:polled-lists") > 0
 
 
 def test_a_worker_with_many_queues_needs_at_most_ten_connections(make_redis, start):

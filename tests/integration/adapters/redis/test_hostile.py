@@ -107,7 +107,7 @@ def test_waiting_for_a_queue_that_is_no_list_is_no_error(broker, client):
 
 
 @pytest.mark.parametrize(
-    "key", ["unacked", "unacked_index", "nodes", "due:q", "soonest", "queues", "paused", "cancelled", "count"]
+    "key", ["unacked", "unacked_index", "leases", "due:q", "next-due", "queues", "paused", "cancelled", "due-sequence"]
 )
 def test_a_key_of_ours_that_is_something_else_loses_nothing(broker, client, key):
     name = key if key.startswith("unacked") else OURS + key
@@ -211,7 +211,18 @@ def test_a_registry_that_is_something_else_is_named_and_nothing_is_settled_by_ha
 
 
 @pytest.mark.parametrize(
-    "key", ["letters:last", "letters", "letters:ids", "letters-of:a", "dead:q", "queues", "due:q", "soonest", "listed"]
+    "key",
+    [
+        "dead-letters:sequence",
+        "dead-letters",
+        "dead-letters:ids",
+        "dead-letters-of:a",
+        "dead:q",
+        "queues",
+        "due:q",
+        "next-due",
+        "polled-lists",
+    ],
 )
 def test_what_is_kept_while_a_key_of_ours_is_something_else_is_kept(broker, client, key):
     broker.publish([message("a"), message("a"), message("later"), message("back")])
@@ -227,13 +238,15 @@ def test_what_is_kept_while_a_key_of_ours_is_something_else_is_kept(broker, clie
     assert all_of(broker) == ["a", "a"]
 
 
-@pytest.mark.parametrize("key", ["replies", "gone", "cancelled", "soonest", "janitor", "queues", "due:q", "letters"])
+@pytest.mark.parametrize(
+    "key", ["replies", "dead-owners", "cancelled", "next-due", "janitor", "queues", "due:q", "dead-letters"]
+)
 def test_a_key_of_ours_that_is_something_else_stops_no_sweep(broker, client, key):
     tag = "celeriac:dead:1:0:q"
     client.hset("unacked", tag, b"[" + envelope("m") + b',"","q"]')
     client.zadd("unacked_index", {tag: time.time() + 300})
-    client.zadd(OURS + "nodes", {"dead": time.time() - 1})
-    client.hset(OURS + "letters", "0000000000000001", "no letter")
+    client.zadd(OURS + "leases", {"dead": time.time() - 1})
+    client.hset(OURS + "dead-letters", "0000000000000001", "no letter")
     client.zadd(OURS + "dead:q", {"0000000000000001": 1.0})
     client.delete(OURS + key)
     client.set(OURS + key, "x")
@@ -245,17 +258,17 @@ def test_a_dead_owner_whose_own_key_is_something_else_is_relieved(broker, client
     tag = "celeriac:dead:1:0:q"
     client.hset("unacked", tag, b"[" + envelope("m") + b',"","q"]')
     client.zadd("unacked_index", {tag: time.time() + 300})
-    client.zadd(OURS + "nodes", {"dead": time.time() - 1})
-    client.set(OURS + "node:dead", "x")
+    client.zadd(OURS + "leases", {"dead": time.time() - 1})
+    client.set(OURS + "owner:dead", "x")
     broker.sweep()
     assert all_of(broker) == ["m"]
 
 
 def test_what_a_dead_owner_was_given_of_a_queue_that_is_no_list_waits_until_it_is_one(broker, client):
     client.set("other", "x")
-    client.hset(OURS + "node:dead", "i0:other", 1)
+    client.hset(OURS + "owner:dead", "inbox:0:other", 1)
     client.lpush(OURS + "inbox:dead:0:other", envelope("m", queue="other"))
-    client.zadd(OURS + "nodes", {"dead": time.time() - 1})
+    client.zadd(OURS + "leases", {"dead": time.time() - 1})
     broker.sweep()
     assert (client.exists(OURS + "inbox:dead:0:other"), client.zcard(OURS + "due:other")) == (0, 1)
 
@@ -297,10 +310,10 @@ def test_many_dead_letters_of_one_id_are_each_buried_dropped_and_revived(broker,
     while taken := broker.take(["q"], 100, 0.0):
         broker.settle([Settlement(each.receipt, Bury("no message")) for each in taken])
     (task_id,) = {each.message.id for each in broker.admin.dead("q", 1000)}
-    assert client.strlen(OURS + "letters:last")
-    assert client.hget(OURS + "letters:ids", task_id) == b""
+    assert client.strlen(OURS + "dead-letters:sequence")
+    assert client.hget(OURS + "dead-letters:ids", task_id) == b""
     assert broker.admin.revive([task_id]) == 700
-    assert client.keys(OURS + "letters*") == [b"celeriac:1:letters:last"]
+    assert client.keys(OURS + "dead-letters*") == [b"celeriac:1:dead-letters:sequence"]
     assert len(broker.take(["q"], 1000, 0.0)) == 700
 
 
@@ -322,7 +335,7 @@ def test_forged_claims_keep_no_dead_owner_from_being_relieved(broker, client):
         tag = f"celeriac:{owner}:1:0:q"
         client.hset("unacked", tag, b"[" + envelope(owner) + b',"","q"]')
         client.zadd("unacked_index", {tag: time.time() + 300, f"celeriac:{owner}:x": time.time() + 300})
-        client.zadd(OURS + "nodes", {owner: time.time() - 1})
+        client.zadd(OURS + "leases", {owner: time.time() - 1})
     broker.sweep()
     assert sorted(all_of(broker)) == ["dead", "gone"]
 
@@ -332,7 +345,7 @@ def test_steps_that_nobody_reads_are_the_first_one(broker, client):
         tag = f"celeriac:{owner}:1:{step}:q"
         client.hset("unacked", tag, b"[" + envelope(owner) + b',"","q"]')
         client.zadd("unacked_index", {tag: time.time() + 300})
-        client.zadd(OURS + "nodes", {owner: time.time() - 1})
+        client.zadd(OURS + "leases", {owner: time.time() - 1})
     client.zadd(OURS + "due:q", {b"%016x 5 " % 1 + envelope("due"): 1.0})
     broker.sweep()
     assert sorted(all_of(broker)) == ["due", "one", "two"]
@@ -342,7 +355,7 @@ def test_forged_dead_letters_are_shown_and_go_when_they_are_old(redis_url, clien
     old = RedisBroker(redis_url, {"dead_expires_s": 1000.0})
     old.open()
     forged = {"0000000000000001": "no letter", "0000000000000002": "[]\n{}", "x": "{}\n", "y": "[1,2,3,4,5,6]\nx"}
-    client.hset(OURS + "letters", mapping=forged)
+    client.hset(OURS + "dead-letters", mapping=forged)
     client.zadd(OURS + "dead:q", dict.fromkeys([*forged, "nothing"], 1.0))
     client.sadd(OURS + "queues", "q")
     try:
@@ -350,7 +363,7 @@ def test_forged_dead_letters_are_shown_and_go_when_they_are_old(redis_url, clien
         old.sweep()
     finally:
         old.close()
-    assert not client.exists(OURS + "letters", OURS + "dead:q")
+    assert not client.exists(OURS + "dead-letters", OURS + "dead:q")
 
 
 @pytest.mark.parametrize(

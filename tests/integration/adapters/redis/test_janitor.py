@@ -53,10 +53,10 @@ class Store:
 
     def set_aside(self, name, due_at, queue="q", step=0):
         """Kept until it is due, as our scripts do it."""
-        number = self.client.incr(self.keys.count)
+        number = self.client.incr(self.keys.due_sequence)
         member = b"%016x %d " % (number, step) + self.envelope(name, queue)
         self.client.zadd(self.keys.due(queue), {member: due_at})
-        self.client.zadd(f"{self.keys.own_prefix}soonest", {queue: due_at}, lt=True)
+        self.client.zadd(f"{self.keys.own_prefix}next-due", {queue: due_at}, lt=True)
         self.client.sadd(self.keys.queues, queue)
 
     def ids(self, queue="q", step=0):
@@ -74,10 +74,12 @@ class Store:
             tag = claim_tag(name, key, 0, queue)
             self.client.hset("unacked", tag, b"[" + self.envelope(task_id, queue) + b',"","%b"]' % queue.encode())
             self.client.zadd("unacked_index", {tag: time.time() + AHEAD_S})
-        self.client.hset(self.keys.node(name), mapping={"r": " ".join(map(str, running)), f"i0:{queue}": "1"})
+        self.client.hset(
+            self.keys.owner(name), mapping={"running": " ".join(map(str, running)), f"inbox:0:{queue}": "1"}
+        )
         for task_id in inbox:
             self.client.lpush(self.keys.inbox(name, 0, queue), self.envelope(task_id, queue))
-        self.client.zadd(self.keys.nodes, {name: time.time() - ended_s})
+        self.client.zadd(self.keys.leases, {name: time.time() - ended_s})
 
     def celery_claim(self, name, held_s, *, exchange="", key="q", priority=0, **properties):
         """What a worker of Celery's kind holds, as it writes it."""
@@ -206,7 +208,7 @@ def test_after_the_second_crash_a_message_pauses_for_a_moment(store):
     store.owner("dead", ["x"], running=[1])
     store.client.hset("unacked", claim_tag("dead", 1, 0, "q"), b"[" + raw + b',"","q"]')
     store.janitor().sweep()
-    (later,) = store.peek("q", 10, "delayed")
+    (later,) = store.admin.peek("q", 10, "delayed")
     assert (later.message.id, later.crashes, later.attempt) == ("a", 2, 2)
 
 
@@ -253,7 +255,7 @@ def test_names_of_queues_may_hold_what_separates_other_names(store):
     ending = (',"",' + json.dumps(queue, ensure_ascii=False).replace("/", "\\/") + "]").encode()
     store.client.hset("unacked", tag, b"[" + store.envelope("a", queue) + ending)
     store.client.zadd("unacked_index", {tag: time.time() + AHEAD_S})
-    assert [each.message.id for each in store.peek(queue, 9, "claimed")] == ["a"]
+    assert [each.message.id for each in store.admin.peek(queue, 9, "claimed")] == ["a"]
     assert store.janitor().sweep() == 1
     assert store.ids(queue, 3) == ["a"]
 
@@ -291,7 +293,7 @@ def test_what_is_due_goes_to_the_front_of_its_list_and_the_rest_waits_on(store):
     assert store.janitor().sweep() == 0, "nothing came back: it was never away"
     assert store.ids() == ["first", "second", "waiting"]
     assert store.ids(step=6) == ["low"]
-    assert [each.message.id for each in store.peek("q", 10, "delayed")] == ["later"]
+    assert [each.message.id for each in store.admin.peek("q", 10, "delayed")] == ["later"]
 
 
 def test_only_queues_with_something_due_are_looked_at(store):
@@ -307,9 +309,9 @@ def test_only_queues_with_something_due_are_looked_at(store):
 
 def test_a_queue_that_was_purged_is_looked_at_no_more(store):
     store.set_aside("a", time.time() - 1)
-    store.purge("q")
+    store.admin.purge("q")
     store.janitor().sweep()
-    assert not store.client.exists(f"{store.keys.own_prefix}soonest")
+    assert not store.client.exists(f"{store.keys.own_prefix}next-due")
 
 
 def test_a_flood_of_due_messages_is_made_ready_in_batches(store, monkeypatch):
@@ -371,10 +373,10 @@ def test_a_restored_message_of_an_exchange_goes_where_the_bindings_say(store):
 def test_a_restored_message_that_is_bound_nowhere_is_a_dead_letter_and_not_lost(store):
     store.celery_claim("a", 4000, exchange="gone", key="k")
     store.janitor().sweep()
-    (letter,) = store.dead(None, 10)
+    (letter,) = store.admin.dead(None, 10)
     assert (letter.message.id, letter.message.queue) == ("a", "k")
     assert "gone" in letter.reason
-    assert store.revive(["a"]) == 1
+    assert store.admin.revive(["a"]) == 1
     assert store.ids("k") == ["a"]
 
 
@@ -386,7 +388,7 @@ def test_an_entry_that_is_no_message_is_a_dead_letter_and_stops_nothing(store):
     store.celery_claim("good", 4000)
     assert store.janitor().sweep() == 6
     assert store.ids() == ["good"]
-    assert len(store.dead(None, 10)) == 5
+    assert len(store.admin.dead(None, 10)) == 5
     assert store.client.zcard("unacked_index") == 0
 
 
@@ -407,7 +409,7 @@ def test_claims_of_an_owner_that_lives_are_never_restored_however_short_the_time
 
 def test_claims_of_an_owner_nobody_knows_any_more_come_back_after_the_timeout(store):
     store.owner("lost", ["a"])
-    store.client.zrem(store.keys.nodes, "lost")
+    store.client.zrem(store.keys.leases, "lost")
     store.client.zadd("unacked_index", {claim_tag("lost", 1, 0, "q"): time.time() - 4000})
     assert store.janitor().sweep() == 1
     assert store.ids() == ["a"]
@@ -428,12 +430,14 @@ def test_dead_letters_are_kept_for_their_time_and_no_longer(store):
     store.celery_claim("old", 4000, exchange="gone")
     janitor = store.janitor(dead_expires_s=1000)
     janitor.sweep()
-    assert len(store.dead(None, 10)) == 1
+    assert len(store.admin.dead(None, 10)) == 1
     letters = RedisDeadLetters(store.line, store.keys)
     assert letters.remove_expired(1000) == 0
     assert letters.remove_expired(-1) == 1
-    assert not store.dead(None, 10)
-    assert not [key for key in store.client.scan_iter() if b"letters" in key and not key.endswith(b"letters:last")]
+    assert not store.admin.dead(None, 10)
+    assert not [
+        key for key in store.client.scan_iter() if b"dead-letters" in key and not key.endswith(b"dead-letters:sequence")
+    ]
 
 
 def places_of(store):
@@ -456,7 +460,7 @@ def places_of(store):
 @pytest.mark.parametrize("place", list(places_of(None)))
 def test_a_cancellation_stays_while_the_message_is(store, place):
     places_of(store)[place]()
-    store.cancel(["a", "absent"], 0.0)
+    store.admin.cancel(["a", "absent"], 0.0)
     janitor = store.janitor()
     for _ in range(3):
         janitor.sweep()
@@ -465,15 +469,15 @@ def test_a_cancellation_stays_while_the_message_is(store, place):
 
 def test_a_cancellation_is_over_when_its_message_has_left(store):
     store.push("a")
-    store.cancel(["a"], 0.0)
+    store.admin.cancel(["a"], 0.0)
     store.client.delete("q")
     store.janitor().sweep()
     assert not store.client.exists(store.keys.cancelled)
 
 
 def test_a_long_cancellation_is_not_shortened_by_a_later_one(store):
-    store.cancel(["a"], 1000)
-    store.cancel(["a"], 0)
+    store.admin.cancel(["a"], 1000)
+    store.admin.cancel(["a"], 0)
     store.janitor().sweep()
     assert store.client.zscore(store.keys.cancelled, "a") > time.time() + 900
 
@@ -484,7 +488,7 @@ def test_many_messages_are_looked_at_in_several_goes(store):
         for number in range(5000):
             pipe.lpush("q", store.envelope(f"m{number}"))
         pipe.execute()
-    store.cancel(["m0", "absent"], 0.0)
+    store.admin.cancel(["m0", "absent"], 0.0)
     janitor = store.janitor()
     janitor.sweep()
     assert store.client.zcard(store.keys.cancelled) == 2, "not all has been looked at"

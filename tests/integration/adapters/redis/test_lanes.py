@@ -170,7 +170,7 @@ def test_a_listener_learns_of_a_message_in_a_lane(make_redis, redis_url, open_br
 
 
 def test_a_listener_that_was_woken_in_vain_leaves_the_next_wakeups_to_its_regular_poll(open_broker, monkeypatch):
-    monkeypatch.setattr(consumer, "_CALM_S", 3600.0)
+    monkeypatch.setattr(consumer, "_LANE_BACKOFF_S", 3600.0)
     winner, loser = open_broker(), open_broker()
     wakeup_fd = loser.wakeups.listen(Q)
 
@@ -236,20 +236,22 @@ def test_a_full_server_refuses_messages_for_lanes_and_lets_them_be_drained(make_
     assert (drain(broker), broker.admin.purge("q")) == (["b0"], 1)
 
 
-@pytest.mark.parametrize("key", ["lanes:q", "lanes-ready:q", "lanes-away:q", "turns:0:q", "laned", "laned:last"])
+@pytest.mark.parametrize(
+    "key", ["lanes:q", "lanes-ready:q", "lanes-held:q", "turns:0:q", "lane-queues", "lane-sequence"]
+)
 def test_a_key_of_the_lanes_that_has_another_type_is_put_aside(open_broker, outside, key):
     outside.rpush(OWN + key, "by another program")
     broker = open_broker()
     broker.publish([*ordered("a0", "a1"), message("p0", "")])
     broker.sweep()
     assert sorted(drain(broker)) == ["a0", "a1", "p0"]
-    assert outside.lrange(f"{OWN}{key}:put-aside", 0, -1) == [b"by another program"]
+    assert outside.lrange(f"{OWN}{key}:wrong-type", 0, -1) == [b"by another program"]
 
 
 def test_order_survives_the_loss_of_the_counter(open_broker, outside):
     broker = open_broker()
     broker.publish(ordered("a0"))
-    outside.delete(OWN + "laned:last")
+    outside.delete(OWN + "lane-sequence")
     time.sleep(0.01)  # the counter restarts from the time
     broker.publish(ordered("a1"))
     assert drain(broker) == ["a0", "a1"]
@@ -264,7 +266,7 @@ def take_away(broker: RedisBroker, client: Any, state: str) -> bytes:
     (value,) = client.hvals("unacked")
     if state != "claimed":
         settle(broker, first, Release(after_s=3600) if state == "delayed" else Bury("unknown", parked=True))
-    client.delete("unacked", "unacked_index", OWN + "due:q", OWN + "letters")
+    client.delete("unacked", "unacked_index", OWN + "due:q", OWN + "dead-letters")
     return value[1 : -len(b',"","q"]')]
 
 
@@ -285,7 +287,7 @@ def test_a_lane_goes_on_after_its_first_message_was_taken_away(open_broker, outs
     assert found == expected
     broker.sweep()
     assert not [
-        key for pattern in ("lanes*", "turns:*", "laned", "laned:cursor:*") for key in outside.keys(OWN + pattern)
+        key for pattern in ("lanes*", "turns:*", "lane-queues", "lane-cursor:*") for key in outside.keys(OWN + pattern)
     ]
 
 

@@ -21,15 +21,15 @@ local function is_bad_key(reply, key)
 end
 
 -- Run a command on one of Celeriac's own keys when it must not fail, because the message has nowhere else to go. A
--- value of the wrong type is first renamed to <key>:put-aside.
+-- value of the wrong type is first renamed to <key>:wrong-type.
 local function call_or_repair(command, key, ...)
   local reply = redis.pcall(command, key, ...)
   if not is_bad_key(reply, key) then
     return reply
   end
   if is_wrong_type(reply) then
-    redis.call('RENAME', key, key .. ':put-aside')
-    bad_keys[#bad_keys] = key .. '\nput aside'
+    redis.call('RENAME', key, key .. ':wrong-type')
+    bad_keys[#bad_keys] = key .. '\nrenamed'
   end
   return redis.call(command, key, ...)
 end

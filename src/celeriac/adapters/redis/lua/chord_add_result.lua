@@ -1,7 +1,7 @@
 -- Record one finished header task of a chord in Celery's keys. The task that completes the chord takes all results.
--- KEYS: as in chord_failures.lua; and Celeriac's own keys of this task: taken (the results), last (a marker that it took them).
+-- KEYS: as in chord_failures.lua; and Celeriac's own keys of this task: `own_results` (the results that it took), `marker` (exists once it has taken them).
 -- ARGV: the task's member in `counted`; its result entry; '1' if results are ordered; its score; the minimum lifetime
--- of the keys in seconds ('0' leaves it unchanged); that of `taken` in milliseconds; that of `last` in seconds;
+-- of the keys in seconds ('0' leaves it unchanged); that of `own_results` in milliseconds; that of `marker` in seconds;
 -- the seconds for which a failure can be retried, or '' for a success; the most failed chords; their most bytes.
 -- Returns {-1} if another task took the results, {0} if some are missing, or {1, entries, saved group or ''}, to
 -- which a failed chord adds the seconds for which it can be retried and the number of chords that it displaced. The task
@@ -9,8 +9,8 @@
 --@include maxmemory
 --@include chord_failures
 --@include chord_room
-local taken, last = KEYS[10], KEYS[11]
-allow_at_maxmemory(taken)
+local own_results, marker = KEYS[10], KEYS[11]
+allow_at_maxmemory(own_results)
 
 local function kind_of(key)
   return redis.call('TYPE', key)['ok']
@@ -23,9 +23,9 @@ local function all_of(key)
   return redis.call('LRANGE', key, 0, -1)
 end
 
-local has_own_keys = redis.call('EXISTS', taken, last, failures) > 0
-if has_own_keys and redis.call('EXISTS', taken, last) > 0 then
-  return {1, all_of(taken), redis.call('GET', saved) or ''}
+local has_own_keys = redis.call('EXISTS', own_results, marker, failures) > 0
+if has_own_keys and redis.call('EXISTS', own_results, marker) > 0 then
+  return {1, all_of(own_results), redis.call('GET', saved) or ''}
 end
 local claimant = redis.call('GET', claim)
 if claimant == 'done' then
@@ -57,7 +57,7 @@ if redis.call('SADD', counted, ARGV[1]) == 1 then
     redis.call('HSET', failures, ARGV[1], ARGV[2])
     redis.call('EXPIRE', failures, life)
     redis.call('SET', longest, math.max(own, others), 'EX', life)
-    if redis.call('HEXISTS', failures, 'by') == 1 then
+    if redis.call('HEXISTS', failures, 'completed_by') == 1 then
       keep_chord(life)
     end
   end
@@ -73,7 +73,7 @@ end
 
 local stored = ordered and redis.call('ZCARD', results) or redis.call('LLEN', results)
 if not wanted or stored < wanted + more then
-  if has_own_keys and redis.call('HGET', failures, 'by') == ARGV[1] then
+  if has_own_keys and redis.call('HGET', failures, 'completed_by') == ARGV[1] then
     return {1, all_of(results), redis.call('GET', saved) or '', keep_seconds()}
   end
   return {0}
@@ -86,7 +86,7 @@ if (has_own_keys or is_failure) and redis.call('EXISTS', failures) == 1 then
   local keep = keep_seconds()
   if keep > 0 then
     local life = math.max(keep, tonumber(ARGV[7]))
-    redis.call('HSET', failures, 'by', ARGV[1])
+    redis.call('HSET', failures, 'completed_by', ARGV[1])
     redis.call('INCR', extra)
     keep_chord(life)
     local dropped = make_room_for_failed(completed[2], life, tonumber(ARGV[9]), tonumber(ARGV[10]))
@@ -94,12 +94,12 @@ if (has_own_keys or is_failure) and redis.call('EXISTS', failures) == 1 then
   end
   redis.call('DEL', failures, longest)
 end
-redis.call('SET', last, 1, 'EX', ARGV[7])
-redis.call('RENAME', results, taken)
-redis.call('PEXPIRE', taken, ARGV[6])
+redis.call('SET', marker, 1, 'EX', ARGV[7])
+redis.call('RENAME', results, own_results)
+redis.call('PEXPIRE', own_results, ARGV[6])
 redis.call('DEL', extra, size, counted)
 if ARGV[5] ~= '0' then
-  redis.call('EXPIRE', saved, ARGV[5] + 1) -- rounded up, so that it outlasts `taken`
+  redis.call('EXPIRE', saved, ARGV[5] + 1) -- rounded up, so that it outlasts `own_results`
 end
 redis.call('SET', claim, 'done', 'EX', 300)
 return completed

@@ -1,7 +1,7 @@
 -- Record several finished header tasks of one chord in Celery's keys, but never the one that would complete it.
 -- KEYS: as in chord_failures.lua.
 -- ARGV: msgpack of {ids, scores}; '1' if results are ordered; the minimum lifetime of the keys in seconds ('0' leaves it
--- unchanged); the prefix of the `last` keys; the result entry of each task.
+-- unchanged); the prefix of the tasks' `marker` keys; the result entry of each task.
 -- Returns the ids of the tasks that must be counted by chord_add_result.lua instead.
 
 --@include maxmemory
@@ -15,31 +15,31 @@ local members = {}
 for at, id in ipairs(ids) do
   members[at] = id .. ':' .. scores[at]
 end
-local refused, by = {}, false
+local refused, completed_by = {}, false
 if redis.call('EXISTS', failures) == 1 then
   for _, member in ipairs(members) do
     withdraw(member)
   end
-  by = redis.call('HGET', failures, 'by')
+  completed_by = redis.call('HGET', failures, 'completed_by')
 end
 local known = redis.call('SMISMEMBER', counted, unpack(members))
-local new, last, seen = {}, {}, {}
+local new, markers, seen = {}, {}, {}
 for at, member in ipairs(members) do
-  if member == by then -- an earlier run of this task failed the chord, and may not have failed the body
+  if member == completed_by then -- an earlier run of this task failed the chord, and may not have failed the body
     refused[#refused + 1] = ids[at]
   elseif known[at] == 0 and not seen[member] then
     seen[member] = true
     new[#new + 1] = at
-    last[#new] = ARGV[4] .. ids[at]
+    markers[#new] = ARGV[4] .. ids[at]
   end
 end
 if #new == 0 then
   return refused
 end
-if redis.call('EXISTS', unpack(last)) > 0 then
+if redis.call('EXISTS', unpack(markers)) > 0 then
   -- An earlier run of one of these tasks completed the chord, and may not have started the body.
   for index, at in ipairs(new) do
-    if redis.call('EXISTS', last[index]) == 1 then
+    if redis.call('EXISTS', markers[index]) == 1 then
       refused[#refused + 1] = ids[at]
     end
   end

@@ -2,7 +2,7 @@
 -- size (number), counted (set), claim, saved group; and Celeriac's own hash `failures`; and, for all chords together,
 -- `failed_chords` (zset of their `saved` keys, by time) and `failed_bytes` (hash of their sizes, with the sum in '').
 -- That hash has the entry of each failed member of `counted`. If the chord has failed, `extra` is increased by one, and
--- the field 'by' names the member that completed it ('' once that member's own failure is withdrawn).
+-- the field 'completed_by' names the member that completed it ('' once that member's own failure is withdrawn).
 local results, extra, size, counted, claim, saved, failures, failed_chords, failed_bytes = unpack(KEYS)
 -- The longest time in seconds for which one of the failures can be retried. If the server has evicted it, 30 days apply.
 local longest = failures .. '-keep'
@@ -35,7 +35,7 @@ local function withdraw(member)
   else
     redis.call('ZREM', results, entry)
   end
-  if redis.call('HLEN', failures) == 1 and redis.call('HDEL', failures, 'by') == 1 then
+  if redis.call('HLEN', failures) == 1 and redis.call('HDEL', failures, 'completed_by') == 1 then
     redis.call('DECR', extra)
     uncount_failed(saved)
   end

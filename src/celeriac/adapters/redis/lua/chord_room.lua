@@ -18,7 +18,7 @@ local function make_room_for_failed(entries, seconds, count_max, bytes_max)
       break
     end
     total = total - uncount_failed(oldest)
-    if redis.call('HEXISTS', oldest .. string.sub(failures, #saved + 1), 'by') == 1 then
+    if redis.call('HEXISTS', oldest .. string.sub(failures, #saved + 1), 'completed_by') == 1 then
       dropped = dropped + 1
       for _, key in ipairs(chord_keys) do
         redis.call('DEL', oldest .. string.sub(key, #saved + 1))

@@ -6,13 +6,13 @@
 --@include chord_failures
 allow_at_maxmemory(failures)
 
-local by = redis.call('HGET', failures, 'by')
-local total = redis.call('HLEN', failures) - (by and 1 or 0)
+local completed_by = redis.call('HGET', failures, 'completed_by')
+local total = redis.call('HLEN', failures) - (completed_by and 1 or 0)
 -- Celery's workers shorten the lifetimes of the keys that they know, and a server may evict any one.
 if redis.call('EXISTS', size) == 0 or redis.call('EXISTS', claim) == 1 then
   return {}
 end
-if (total > 0 and redis.call('EXISTS', results) == 0) or (by and redis.call('EXISTS', extra) == 0) then
+if (total > 0 and redis.call('EXISTS', results) == 0) or (completed_by and redis.call('EXISTS', extra) == 0) then
   return {}
 end
 local states = {}
@@ -21,13 +21,13 @@ for at = 3, #ARGV do
   local is_failed = redis.call('HEXISTS', failures, member) == 1
   states[at - 2] = is_failed and 1 or 2 * redis.call('SISMEMBER', counted, member)
   if is_failed and ARGV[1] == '0' then
-    if member == by then -- its next run is no repetition
-      redis.call('HSET', failures, 'by', '')
+    if member == completed_by then -- its next run is no repetition
+      redis.call('HSET', failures, 'completed_by', '')
     end
     withdraw(member)
   end
 end
-if by and redis.call('EXISTS', failures) == 0 then
+if completed_by and redis.call('EXISTS', failures) == 0 then
   keep_chord(math.max(tonumber(ARGV[2]), redis.call('TTL', size)))
 end
-return {total, by and 1 or 0, states}
+return {total, completed_by and 1 or 0, states}

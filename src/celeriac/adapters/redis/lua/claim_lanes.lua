@@ -84,7 +84,7 @@ local function claim_round(position, step, list, turns, members, share)
   examined = examined + math.max(#raws, #members)
   local away = claim(position, step, raws, entry_at)
   if away[1] then
-    call_or_repair('HSET', OWN .. 'lanes-away:' .. queue, unpack(away))
+    call_or_repair('HSET', OWN .. 'lanes-held:' .. queue, unpack(away))
   end
   in_chunks('ZADD', turns, back)
   in_chunks('HDEL', ready, entries)

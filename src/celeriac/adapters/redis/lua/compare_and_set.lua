@@ -1,6 +1,6 @@
 -- Compare and set a value.
 -- KEYS: the key. ARGV: '=' followed by the old value ('' for absent); the new value in the same form; its lifetime in
--- milliseconds ('0' for none); a prefix for also_when_full.
+-- milliseconds ('0' for none); a prefix for allow_at_maxmemory.
 -- Returns 1, or 0 if the current value differs.
 --@include maxmemory
 allow_at_maxmemory(ARGV[4])

@@ -1,22 +1,23 @@
 -- Storage of dead letters and parked messages. Every key begins with `own`: the global prefix and "celeriac:1:".
---   letters            hash    number -> header, newline, raw envelope; the header is a JSON array:
---                              [queue, step, task id, task, reason, parked 0|1, deliveries, crashes]
---   letters:ids        hash    task id -> the number of its dead letter, or '' if it has several
---   letters-of:<id>    set     the numbers of a task id that has several
---   letters:last       string  the last number issued; numbers have 16 digits, so that they sort as text
---   dead:<queue>       zset    number -> the time at which it was dead-lettered
---   parked:<queue>     zset    the same for parked messages
---   parked-task:<task> zset    the same for the parked messages of one task name
---   parked-tasks       set     the task names that have parked messages
---   queues             set     every queue for which Celeriac has stored anything
+--   dead-letters           hash    number -> header, newline, raw envelope; the header is a JSON array:
+--                                  [queue, step, task id, task, reason, parked 0|1, deliveries, crashes]
+--   dead-letters:ids       hash    task id -> the number of its dead letter, or '' if it has several
+--   dead-letters-of:<id>   set     the numbers of a task id that has several
+--   dead-letters:sequence  string  the last number issued; numbers have 16 digits, so that they sort as text
+--   dead:<queue>           zset    number -> the time at which it was dead-lettered
+--   parked:<queue>         zset    the same for parked messages
+--   parked-task:<task>     zset    the same for the parked messages of one task name
+--   parked-tasks           set     the task names that have parked messages
+--   queues                 set     every queue for which Celeriac has stored anything
 -- A failure is a letter that is in no set of its queue. Failures and dead letters are also in an index, by position
 -- (see celeriac.adapters.base.failures).
---   index:notes        hash    number -> a JSON array: [group, failed 0|1, bytes, queue, task id, task, error, position]
---   index:failed       zset    number -> position, for failures
---   index:dead         zset    the same for dead letters
---   index:group:<id>   zset    the same for the letters of one group
---   index:groups       set     the ids of the groups
---   index:totals       hash    position: the last one; bytes, dropped, queue:<queue>: the counts of failures
+--   index:metadata         hash    number -> a JSON array:
+--                                  [group, failed 0|1, bytes, queue, task id, task, error, position]
+--   index:failed           zset    number -> position, for failures
+--   index:dead             zset    the same for dead letters
+--   index:group:<id>       zset    the same for the letters of one group
+--   index:groups           set     the ids of the groups
+--   index:totals           hash    position: the last one; bytes, dropped, queue:<queue>: the counts of failures
 
 --@include envelopes
 
@@ -31,8 +32,8 @@ local function index_letter(own, now, number, queue, raw, id, task, about)
     redis.call('SADD', groups, group)
   end
   local bytes = #raw + about[5]
-  local note = cjson.encode({group, failed, bytes, queue, id, task, about[6], position})
-  call_or_repair('HSET', own .. 'index:notes', number, note)
+  local metadata = cjson.encode({group, failed, bytes, queue, id, task, about[6], position})
+  call_or_repair('HSET', own .. 'index:metadata', number, metadata)
   call_or_repair('ZADD', own .. 'index:group:' .. group, position, number)
   call_or_repair('ZADD', own .. (failed == 1 and 'index:failed' or 'index:dead'), position, number)
   if failed == 1 then
@@ -41,48 +42,48 @@ local function index_letter(own, now, number, queue, raw, id, task, about)
   end
 end
 
--- Return the note of a letter, or false if it is not in the index.
-local function note_of(own, number)
-  local is_valid, note = pcall(cjson.decode, redis.pcall('HGET', own .. 'index:notes', number))
-  return is_valid and type(note) == 'table' and #note >= 8 and note
+-- Return the metadata of a letter, or false if it is not in the index.
+local function metadata_of(own, number)
+  local is_valid, metadata = pcall(cjson.decode, redis.pcall('HGET', own .. 'index:metadata', number))
+  return is_valid and type(metadata) == 'table' and #metadata >= 8 and metadata
 end
 
 -- Remove a letter from the index, if it is there.
 local function unindex_letter(own, number)
-  local note = note_of(own, number)
-  if not note then
+  local metadata = metadata_of(own, number)
+  if not metadata then
     return
   end
-  local members = own .. 'index:group:' .. note[1]
-  redis.call('HDEL', own .. 'index:notes', number)
-  redis.pcall('ZREM', own .. (note[2] == 1 and 'index:failed' or 'index:dead'), number)
+  local members = own .. 'index:group:' .. metadata[1]
+  redis.call('HDEL', own .. 'index:metadata', number)
+  redis.pcall('ZREM', own .. (metadata[2] == 1 and 'index:failed' or 'index:dead'), number)
   redis.pcall('ZREM', members, number)
   if redis.call('EXISTS', members) == 0 then
-    redis.pcall('SREM', own .. 'index:groups', note[1])
+    redis.pcall('SREM', own .. 'index:groups', metadata[1])
   end
-  if note[2] == 1 then
-    redis.pcall('HINCRBY', own .. 'index:totals', 'bytes', -note[3])
-    redis.pcall('HINCRBY', own .. 'index:totals', 'queue:' .. note[4], -1)
+  if metadata[2] == 1 then
+    redis.pcall('HINCRBY', own .. 'index:totals', 'bytes', -metadata[3])
+    redis.pcall('HINCRBY', own .. 'index:totals', 'queue:' .. metadata[4], -1)
   end
 end
 
 -- Store an envelope as a letter. `now` is the server's time in seconds. Without `about`, the message is parked.
 local function bury(own, now, queue, step, raw, id, task, reason, about, deliveries, crashes)
   local parked = not about
-  local last = call_or_repair('INCR', own .. 'letters:last')
+  local last = call_or_repair('INCR', own .. 'dead-letters:sequence')
   if last == 1 then
     -- The counter may have been lost, so restart it from a number that no existing dead letter can have.
     last = math.floor(now * 1e6)
-    redis.call('SET', own .. 'letters:last', string.format('%d', last))
+    redis.call('SET', own .. 'dead-letters:sequence', string.format('%d', last))
   end
   local number = string.format('%016d', last)
   local header = cjson.encode({queue, step, id, task, reason, parked and 1 or 0, deliveries, crashes})
-  call_or_repair('HSET', own .. 'letters', number, header .. '\n' .. raw)
-  local other = call_or_repair('HGET', own .. 'letters:ids', id)
+  call_or_repair('HSET', own .. 'dead-letters', number, header .. '\n' .. raw)
+  local other = call_or_repair('HGET', own .. 'dead-letters:ids', id)
   if other then
-    call_or_repair('SADD', own .. 'letters-of:' .. id, number, other ~= '' and other or number)
+    call_or_repair('SADD', own .. 'dead-letters-of:' .. id, number, other ~= '' and other or number)
   end
-  redis.call('HSET', own .. 'letters:ids', id, other and '' or number)
+  redis.call('HSET', own .. 'dead-letters:ids', id, other and '' or number)
   local at = string.format('%.6f', now)
   if parked then
     call_or_repair('ZADD', own .. 'parked:' .. queue, at, number)
@@ -96,9 +97,9 @@ local function bury(own, now, queue, step, raw, id, task, reason, about, deliver
   end
   call_or_repair('SADD', own .. 'queues', queue)
   local entry = entry_of(raw)
-  if entry and is_ordered(entry) and call_or_repair('HEXISTS', own .. 'lanes-away:' .. queue, entry) == 1 then
+  if entry and is_ordered(entry) and call_or_repair('HEXISTS', own .. 'lanes-held:' .. queue, entry) == 1 then
     if parked then
-      hold_lane(own, queue, entry, 'p ' .. number)
+      hold_lane(own, queue, entry, 'parked ' .. number)
     else
       leave_lane(own, queue, entry)
     end
@@ -107,11 +108,11 @@ end
 
 -- Return up to `limit` dead letter numbers of a task id.
 local function numbers_of(own, id, limit)
-  local number = redis.call('HGET', own .. 'letters:ids', id)
+  local number = redis.call('HGET', own .. 'dead-letters:ids', id)
   if not number then
     return {}
   end
-  return number == '' and redis.call('SRANDMEMBER', own .. 'letters-of:' .. id, limit) or {number}
+  return number == '' and redis.call('SRANDMEMBER', own .. 'dead-letters-of:' .. id, limit) or {number}
 end
 
 -- Return a dead letter's header and the offset at which it ends, or nil if it is malformed.
@@ -128,12 +129,12 @@ end
 -- `is_revived`, a parked message keeps its position in its lane.
 local function remove_dead_letter(own, number, is_revived)
   unindex_letter(own, number)
-  local dead_letter = redis.call('HGET', own .. 'letters', number)
+  local dead_letter = redis.call('HGET', own .. 'dead-letters', number)
   local header, cut = header_of(dead_letter)
   if not header then
     return nil
   end
-  redis.call('HDEL', own .. 'letters', number)
+  redis.call('HDEL', own .. 'dead-letters', number)
   redis.pcall('ZREM', own .. (header[6] == 1 and 'parked:' or 'dead:') .. header[1], number)
   if header[6] == 1 then
     local task = tostring(header[4])
@@ -142,10 +143,10 @@ local function remove_dead_letter(own, number, is_revived)
       redis.pcall('SREM', own .. 'parked-tasks', task)
     end
   end
-  local several = own .. 'letters-of:' .. header[3]
+  local several = own .. 'dead-letters-of:' .. header[3]
   redis.pcall('SREM', several, number)
   if redis.call('EXISTS', several) == 0 then
-    redis.pcall('HDEL', own .. 'letters:ids', header[3])
+    redis.pcall('HDEL', own .. 'dead-letters:ids', header[3])
   end
   local raw = string.sub(dead_letter, cut + 1)
   local entry = header[6] == 1 and not is_revived and entry_of(raw)
@@ -157,6 +158,6 @@ end
 
 -- Return whether a dead letter is parked, waiting for a worker that knows its task. Return nil if it does not exist.
 local function is_parked(own, number)
-  local header = header_of(redis.call('HGET', own .. 'letters', number))
+  local header = header_of(redis.call('HGET', own .. 'dead-letters', number))
   return header and header[6] == 1
 end

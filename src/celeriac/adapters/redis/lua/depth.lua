@@ -16,7 +16,7 @@ local result = {
   redis.call('HLEN', own .. 'lanes-ready:' .. queue),
   tonumber(redis.call('HGET', own .. 'index:totals', 'queue:' .. queue) or 0),
 }
-for _, owner in ipairs(redis.call('ZRANGE', own .. 'nodes', 0, -1)) do
+for _, owner in ipairs(redis.call('ZRANGE', own .. 'leases', 0, -1)) do
   for place = 3, #ARGV do
     local inbox = own .. 'inbox:' .. owner .. ':' .. ARGV[place] .. ':' .. queue
     result[6] = result[6] + redis.call('LLEN', inbox)

@@ -124,16 +124,16 @@ end
 
 -- Add an envelope to the queue's due set. Messages with the same due time keep their arrival order.
 local function put_due(own, queue, step, raw, at)
-  local number = call_or_repair('INCR', own .. 'count')
+  local number = call_or_repair('INCR', own .. 'due-sequence')
   local score, entry = string.format('%.6f', at), entry_of(raw)
   if entry then
     raw, entry = with_position(own, queue, raw, entry)
   end
   call_or_repair('ZADD', own .. 'due:' .. queue, score, string.format('%016x %d ', number, step) .. raw)
   if entry and is_ordered(entry) then
-    hold_lane(own, queue, entry, string.format('d %s %x', score, number))
+    hold_lane(own, queue, entry, string.format('delayed %s %x', score, number))
   end
-  if call_or_repair('ZADD', own .. 'soonest', 'LT', 'CH', score, queue) == 1 and entry then
+  if call_or_repair('ZADD', own .. 'next-due', 'LT', 'CH', score, queue) == 1 and entry then
     wake_for_lanes(own, queue) -- so that its consumers learn the due time
   end
   call_or_repair('SADD', own .. 'queues', queue)
@@ -235,9 +235,9 @@ local function promote(prefix, own, sep, steps, queue, now, limit)
   end
   first = redis.call('ZRANGE', due, 0, 0, 'WITHSCORES')
   if first[2] then
-    call_or_repair('ZADD', own .. 'soonest', first[2], queue)
+    call_or_repair('ZADD', own .. 'next-due', first[2], queue)
   else
-    call_or_repair('ZREM', own .. 'soonest', queue)
+    call_or_repair('ZREM', own .. 'next-due', queue)
   end
   return #members, first[2] and tonumber(first[2]) or false, first[1]
 end

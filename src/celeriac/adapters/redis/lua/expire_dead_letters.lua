@@ -13,7 +13,7 @@ for _, queue in ipairs(redis.call('SMEMBERS', own .. 'queues')) do
       if not remove_dead_letter(own, number) then
         -- The entry refers to a missing or malformed dead letter.
         redis.call('ZREM', own .. kind .. queue, number)
-        redis.call('HDEL', own .. 'letters', number)
+        redis.call('HDEL', own .. 'dead-letters', number)
       end
       count = count + 1
     end

@@ -18,7 +18,7 @@ for _, member in ipairs(expired) do
       for _, kind in ipairs({'due:', 'lanes:', 'lanes-ready:'}) do -- repair_lanes.lua removes the rest of the lanes
         redis.call('DEL', own .. kind .. queue)
       end
-      redis.pcall('ZREM', own .. 'soonest', queue)
+      redis.pcall('ZREM', own .. 'next-due', queue)
       if redis.call('EXISTS', own .. 'dead:' .. queue, own .. 'parked:' .. queue) == 0 then
         redis.pcall('SREM', own .. 'queues', queue)
       end

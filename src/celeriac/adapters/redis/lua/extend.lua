@@ -24,18 +24,18 @@ local AGE = 15
 allow_at_maxmemory(OWN)
 local now = server_time()
 
-if join_state < 2 and not redis.call('ZSCORE', OWN .. 'nodes', owner) then
+if join_state < 2 and not redis.call('ZSCORE', OWN .. 'leases', owner) then
   return 'lost'
 end
 if idle then
-  local claimed_at = redis.call('HGET', OWN .. 'node:' .. owner, 'a')
+  local claimed_at = redis.call('HGET', OWN .. 'owner:' .. owner, 'claimed_at')
   if claimed_at and tonumber(claimed_at) > now - AGE then
-    redis.call('ZADD', OWN .. 'nodes', string.format('%.6f', now + lease), owner)
+    redis.call('ZADD', OWN .. 'leases', string.format('%.6f', now + lease), owner)
     return 'short'
   end
   lease = idle
 end
-redis.call('ZADD', OWN .. 'nodes', string.format('%.6f', now + lease), owner)
+redis.call('ZADD', OWN .. 'leases', string.format('%.6f', now + lease), owner)
 local gone = {}
 for at = 1, #tags, CHUNK do
   local scores = redis.call('ZMSCORE', INDEX, unpack(tags, at, math.min(at + CHUNK - 1, #tags)))

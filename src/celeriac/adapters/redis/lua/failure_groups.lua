@@ -1,6 +1,6 @@
 -- List the groups of failures and dead letters.
 -- KEYS: the prefix of Celeriac's own keys. ARGV: the most entries to remove.
--- Returns for each group: its id, its size, its first and last position, and the note of its newest letter.
+-- Returns for each group: its id, its size, its first and last position, and the metadata of its newest letter.
 --@include dead_letters
 --@include maxmemory
 local own, left = KEYS[1], tonumber(ARGV[1])
@@ -11,7 +11,7 @@ allow_at_maxmemory(own)
 local function end_of(key, place)
   while true do
     local entry = redis.call('ZRANGE', key, place, place, 'WITHSCORES')
-    if not entry[1] or left == 0 or redis.call('HEXISTS', own .. 'letters', entry[1]) == 1 then
+    if not entry[1] or left == 0 or redis.call('HEXISTS', own .. 'dead-letters', entry[1]) == 1 then
       return entry[1], entry[2]
     end
     left = left - 1
@@ -25,9 +25,9 @@ for _, group in ipairs(redis.call('SMEMBERS', own .. 'index:groups')) do
   local key = own .. 'index:group:' .. group
   local _, first = end_of(key, 0)
   local newest, last = end_of(key, -1)
-  local note = newest and redis.call('HGET', own .. 'index:notes', newest)
-  if note then
-    groups[#groups + 1] = {group, redis.call('ZCARD', key), first, last, note}
+  local metadata = newest and redis.call('HGET', own .. 'index:metadata', newest)
+  if metadata then
+    groups[#groups + 1] = {group, redis.call('ZCARD', key), first, last, metadata}
   end
 end
 return groups

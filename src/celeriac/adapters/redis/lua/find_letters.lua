@@ -5,8 +5,8 @@
 local own, found = KEYS[1], {}
 for _, id in ipairs(ARGV) do
   for _, number in ipairs(numbers_of(own, id, 256)) do
-    local header = redis.call('HEXISTS', own .. 'index:notes', number) == 0
-      and header_of(redis.call('HGET', own .. 'letters', number))
+    local header = redis.call('HEXISTS', own .. 'index:metadata', number) == 0
+      and header_of(redis.call('HGET', own .. 'dead-letters', number))
     local key = header and own .. (header[6] == 1 and 'parked:' or 'dead:') .. header[1]
     found[#found + 1] = number
     found[#found + 1] = key and redis.call('ZSCORE', key, number) or '0'

@@ -12,7 +12,7 @@
 --@include maxmemory
 --@include wakeups
 local own, prefix, index = KEYS[1], KEYS[2], KEYS[3]
-local owners = redis.call('ZCARD', own .. 'nodes')
+local owners = redis.call('ZCARD', own .. 'leases')
 local parked = redis.call('EXISTS', own .. 'parked-tasks')
 allow_at_maxmemory(own)
 -- If a live process could not sweep, no owner could renew its lease. The sweep after that never counts as late, or a
@@ -42,7 +42,7 @@ local function seen(nothing, command, key, ...)
   return is_bad_key(reply, key) and nothing or reply
 end
 
-for _, queue in ipairs(seen({}, 'ZRANGEBYSCORE', own .. 'soonest', '-inf', at, 'LIMIT', 0, 64)) do
+for _, queue in ipairs(seen({}, 'ZRANGEBYSCORE', own .. 'next-due', '-inf', at, 'LIMIT', 0, 64)) do
   local count, next_at = promote(prefix, own, ARGV[3], steps, queue, now, left)
   left = left - count
   if count > 0 then
@@ -50,9 +50,9 @@ for _, queue in ipairs(seen({}, 'ZRANGEBYSCORE', own .. 'soonest', '-inf', at, '
       notify_pollers(own, list_key(prefix, ARGV[3], queue, step))
     end
   elseif next_at then
-    redis.call('ZADD', own .. 'soonest', string.format('%.6f', next_at), queue)
+    redis.call('ZADD', own .. 'next-due', string.format('%.6f', next_at), queue)
   else
-    redis.call('ZREM', own .. 'soonest', queue) -- it was purged
+    redis.call('ZREM', own .. 'next-due', queue) -- it was purged
   end
   if left <= 0 then
     break
@@ -60,10 +60,10 @@ for _, queue in ipairs(seen({}, 'ZRANGEBYSCORE', own .. 'soonest', '-inf', at, '
 end
 local gone = {}
 if redis.call('EXISTS', own .. 'grace') == 0 then
-  gone = redis.call('ZRANGEBYSCORE', own .. 'nodes', '-inf', at, 'LIMIT', 0, 64)
+  gone = redis.call('ZRANGEBYSCORE', own .. 'leases', '-inf', at, 'LIMIT', 0, 64)
 end
-local before = seen({}, 'ZRANGE', own .. 'gone', 0, 255)
-local lane_queues = redis.pcall('SRANDMEMBER', own .. 'laned', 8)
+local before = seen({}, 'ZRANGE', own .. 'dead-owners', 0, 255)
+local lane_queues = redis.pcall('SRANDMEMBER', own .. 'lane-queues', 8)
 local result = {
   1,
   owners,

@@ -4,13 +4,13 @@
 --   lanes:<queue>         zset    the entries, all with the score 0, so that each lane is a range in delivery order. An
 --                                 entry of a fair lane is here while it is ready, one of an ordered lane until it ends.
 --   lanes-ready:<queue>   hash    entry -> envelope, for the ready messages
---   lanes-away:<queue>    hash    entry -> where any other message of an ordered lane is: "c <tag of the claim>",
---                                 "p <number of the parked letter>" or "d <due time> <its digits in the due set>"
+--   lanes-held:<queue>    hash    entry -> where any other message of an ordered lane is: "claimed <tag>",
+--                                 "parked <number of the letter>" or "delayed <due time> <its digits in the due set>"
 --   turns:<step>:<queue>  zset    "<lane> <f or o>" -> a number that grows, for the lanes whose first message is ready;
 --                                 '' stands for the list
---   laned                 set     the queues that may have lanes, for the janitor
---   laned:last            string  the last number issued as a position or turn
---   laned:cursor:<queue>  string  where the next check of the queue's lanes starts
+--   lane-queues           set     the queues that may have lanes, for the janitor
+--   lane-sequence         string  the last number issued as a position or turn
+--   lane-cursor:<queue>   string  where the next check of the queue's lanes starts
 --@include bad_keys
 --@include clock
 
@@ -31,11 +31,11 @@ end
 
 local function next_lane_number(own)
   if lane_number == lane_numbers_end then
-    lane_numbers_end = call_or_repair('INCRBY', own .. 'laned:last', 1024)
+    lane_numbers_end = call_or_repair('INCRBY', own .. 'lane-sequence', 1024)
     if lane_numbers_end == 1024 then
       -- The counter may have been lost, so restart it from a number that has not been issued.
       lane_numbers_end = math.floor(server_time() * 1e6)
-      redis.call('SET', own .. 'laned:last', string.format('%d', lane_numbers_end))
+      redis.call('SET', own .. 'lane-sequence', string.format('%d', lane_numbers_end))
     end
     lane_number = lane_numbers_end - 1024
   end
@@ -44,7 +44,7 @@ local function next_lane_number(own)
 end
 
 local function wake_for_lanes(own, queue)
-  redis.pcall('PUBLISH', own .. 'bell:' .. queue, '') -- ACL rules may forbid the channel
+  redis.pcall('PUBLISH', own .. 'wakeup:' .. queue, '') -- ACL rules may forbid the channel
 end
 
 -- Return the first `count` entries of a lane in one step.
@@ -95,24 +95,24 @@ local function to_lane(own, queue, raw, entry)
     raw, entry = as_last(own, raw) -- another program has copied an envelope
   end
   if call_or_repair('ZADD', own .. 'lanes:' .. queue, '0', entry) == 0 then
-    call_or_repair('HDEL', own .. 'lanes-away:' .. queue, entry)
+    call_or_repair('HDEL', own .. 'lanes-held:' .. queue, entry)
   end
-  call_or_repair('SADD', own .. 'laned', queue)
+  call_or_repair('SADD', own .. 'lane-queues', queue)
   update_turn(own, queue, entry, not is_ordered(entry))
 end
 
 -- Record where a message of an ordered lane is. It holds up the messages behind it.
 local function hold_lane(own, queue, entry, where)
-  call_or_repair('HSET', own .. 'lanes-away:' .. queue, entry, where)
+  call_or_repair('HSET', own .. 'lanes-held:' .. queue, entry, where)
   if call_or_repair('ZADD', own .. 'lanes:' .. queue, '0', entry) == 1 then
-    call_or_repair('SADD', own .. 'laned', queue)
+    call_or_repair('SADD', own .. 'lane-queues', queue)
   end
 end
 
 -- Remove a message from its lane, which lets the next one of an ordered lane start.
 local function leave_lane(own, queue, entry)
   if call_or_repair('ZREM', own .. 'lanes:' .. queue, entry) == 1 then
-    if call_or_repair('HDEL', own .. 'lanes-away:' .. queue, entry) == 0 then
+    if call_or_repair('HDEL', own .. 'lanes-held:' .. queue, entry) == 0 then
       call_or_repair('HDEL', own .. 'lanes-ready:' .. queue, entry)
     end
     update_turn(own, queue, entry)

@@ -18,7 +18,7 @@ for _, tag in ipairs(tags) do
   local value = redis.call('HGET', registry, tag)
   if not value then
     redis.call('ZREM', index, tag)
-  elseif not (owner and redis.call('ZSCORE', own .. 'nodes', owner)) then
+  elseif not (owner and redis.call('ZSCORE', own .. 'leases', owner)) then
     result[#result + 1] = tag
     result[#result + 1] = value
   end

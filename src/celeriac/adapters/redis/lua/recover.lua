@@ -10,11 +10,11 @@
 local OWN = PREFIX .. 'celeriac:1:'
 local owner, slot, number = ARGV[1], ARGV[2], tonumber(ARGV[3])
 allow_at_maxmemory(OWN)
-local NODE = OWN .. 'node:' .. owner
-if redis.call('ZSCORE', OWN .. 'nodes', owner) then
-  redis.call('HSET', NODE, 'f' .. slot, number)
+local NODE = OWN .. 'owner:' .. owner
+if redis.call('ZSCORE', OWN .. 'leases', owner) then
+  redis.call('HSET', NODE, 'fence:' .. slot, number)
 end
-local reply = redis.call('HMGET', NODE, 'n', 's', 'c' .. slot)
+local reply = redis.call('HMGET', NODE, 'last_request', 'stale', 'claim:' .. slot)
 
 if reply[3] then
   local claimed = cmsgpack.unpack(reply[3])
@@ -40,7 +40,7 @@ if reply[3] then
         requeue(OWN, list_key(PREFIX, SEP, queue, step), queue, step, raw)
       end
     end
-    redis.call('HDEL', NODE, 'c' .. slot)
+    redis.call('HDEL', NODE, 'claim:' .. slot)
   end
 end
 if ARGV[4] then

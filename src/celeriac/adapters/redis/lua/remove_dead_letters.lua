@@ -16,8 +16,8 @@ local what, sep, results, results_db, our_db = ARGV[1], ARGV[2], ARGV[3], ARGV[4
 local until_position, named = tonumber(ARGV[6]), tonumber(ARGV[7])
 local numbers, chosen, more = {}, {}, 0
 local function choose(number)
-  local note = until_position and note_of(own, number)
-  if not chosen[number] and not (note and tonumber(note[8]) > until_position) then
+  local metadata = until_position and metadata_of(own, number)
+  if not chosen[number] and not (metadata and tonumber(metadata[8]) > until_position) then
     chosen[number] = true
     numbers[#numbers + 1] = number
   end

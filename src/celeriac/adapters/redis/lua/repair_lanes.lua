@@ -7,14 +7,14 @@
 --@include maxmemory
 local own, queue = KEYS[1], ARGV[1]
 allow_at_maxmemory(own)
-local cursor = own .. 'laned:cursor:' .. queue
+local cursor = own .. 'lane-cursor:' .. queue
 local start = string.match(call_or_repair('GET', cursor) or '', '^%(.*') or '-'
 for _ = 1, tonumber(ARGV[2]) do
   local entry = call_or_repair('ZRANGEBYLEX', own .. 'lanes:' .. queue, start, '+', 'LIMIT', 0, 1)[1]
   if not entry then
     if start == '-' then
-      redis.call('DEL', own .. 'lanes-away:' .. queue, unpack(KEYS, 3))
-      redis.call('SREM', own .. 'laned', queue)
+      redis.call('DEL', own .. 'lanes-held:' .. queue, unpack(KEYS, 3))
+      redis.call('SREM', own .. 'lane-queues', queue)
     end
     return redis.call('DEL', cursor)
   elseif redis.pcall('HEXISTS', own .. 'lanes-ready:' .. queue, entry) == 1 or find_in_lane(own, KEYS[2], queue, entry) then

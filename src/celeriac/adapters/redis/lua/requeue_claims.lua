@@ -12,16 +12,16 @@ local own, prefix, registry, index = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local owner, sep, limit = ARGV[1], ARGV[2], tonumber(ARGV[3])
 local steps = {unpack(ARGV, 6)}
 local now = server_time()
-local node = own .. 'node:' .. owner
-local lease_end = redis.call('ZSCORE', own .. 'nodes', owner)
+local owner_key = own .. 'owner:' .. owner
+local lease_end = redis.call('ZSCORE', own .. 'leases', owner)
 if lease_end and tonumber(lease_end) > now then
-  redis.pcall('ZREM', own .. 'gone', owner)
+  redis.pcall('ZREM', own .. 'dead-owners', owner)
   return {0, 0}
 end
 allow_at_maxmemory(own)
 local requeued = 0
-for _, field in ipairs(redis.pcall('HKEYS', node)) do
-  local step, queue = string.match(field, '^i(%d+):(.*)$')
+for _, field in ipairs(redis.pcall('HKEYS', owner_key)) do
+  local step, queue = string.match(field, '^inbox:(%d+):(.*)$')
   if step then
     local inbox = own .. 'inbox:' .. owner .. ':' .. step .. ':' .. queue
     local list = list_key(prefix, sep, queue, known_step(steps, step))
@@ -44,15 +44,15 @@ for _, field in ipairs(redis.pcall('HKEYS', node)) do
 end
 if not lease_end then
   -- Its claims have already been requeued.
-  local until_at = redis.pcall('ZSCORE', own .. 'gone', owner)
+  local until_at = redis.pcall('ZSCORE', own .. 'dead-owners', owner)
   if type(until_at) ~= 'string' or tonumber(until_at) < now then
-    redis.pcall('ZREM', own .. 'gone', owner)
-    redis.call('DEL', node)
+    redis.pcall('ZREM', own .. 'dead-owners', owner)
+    redis.call('DEL', owner_key)
   end
   return {requeued, 0}
 end
 local running = {}
-local reply = redis.pcall('HGET', node, 'r')
+local reply = redis.pcall('HGET', owner_key, 'running')
 for key in string.gmatch(type(reply) == 'string' and reply or '', '%d+') do
   running[key] = true
 end
@@ -95,7 +95,7 @@ end
 if #claims > limit then
   return {requeued, 1}
 end
-redis.call('ZREM', own .. 'nodes', owner)
-redis.pcall('HDEL', node, 'r')
-call_or_repair('ZADD', own .. 'gone', string.format('%.6f', now + tonumber(ARGV[4])), owner)
+redis.call('ZREM', own .. 'leases', owner)
+redis.pcall('HDEL', owner_key, 'running')
+call_or_repair('ZADD', own .. 'dead-owners', string.format('%.6f', now + tonumber(ARGV[4])), owner)
 return {requeued, 0}

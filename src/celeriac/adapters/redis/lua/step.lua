@@ -48,7 +48,7 @@ local owner, join_state, lease, slot, number = request[1], request[2], request[3
 local tags, others, last_record = request[6], request[7], 1 + request[8]
 local seen, queues, limit, inbox, base = request[9], request[10], request[11], request[12], request[13]
 allow_at_maxmemory(OWN)
-local NODE = OWN .. 'node:' .. owner
+local NODE = OWN .. 'owner:' .. owner
 local clock = redis.call('TIME')
 local now = tonumber(clock[1]) + tonumber(clock[2]) / 1e6
 
@@ -73,8 +73,8 @@ for at = last_record + 2, #ARGV, 3 do
     refused = refused or refusal(redis.pcall('LLEN', probed), probed, 'list')
   end
 end
-local ends_at = redis.pcall('ZSCORE', OWN .. 'nodes', owner)
-refused = refused or refusal(ends_at, OWN .. 'nodes', 'sorted set')
+local ends_at = redis.pcall('ZSCORE', OWN .. 'leases', owner)
+refused = refused or refusal(ends_at, OWN .. 'leases', 'sorted set')
 if refused then
   return refused
 end
@@ -102,7 +102,7 @@ if not ends_at and join_state < 2 then
   end
   return 'lost'
 end
-local known = redis.call('HMGET', NODE, 'k', 'f' .. slot)
+local known = redis.call('HMGET', NODE, 'last_key', 'fence:' .. slot)
 if known[2] and number <= tonumber(known[2]) then
   -- The request was abandoned and fenced by recover.lua before it arrived.
   if inbox then
@@ -122,7 +122,7 @@ end
 if join_state > 0 then
   -- An owner without claims may have let its lease expire, so it starts a new one here.
   if not ends_at or tonumber(ends_at) < now + lease * 0.75 then
-    redis.call('ZADD', OWN .. 'nodes', string.format('%.6f', now + lease), owner)
+    redis.call('ZADD', OWN .. 'leases', string.format('%.6f', now + lease), owner)
   end
 elseif tonumber(ends_at) < now then
   -- The lease has expired, so its claims may be reclaimed at any time. It may settle, but must renew before it claims.
@@ -265,7 +265,7 @@ in_chunks('HDEL', UNACKED, tags)
 local first = math.max(tonumber(known[1] or 0), base)
 if slot == 0 then
   local last = string.format('%d', first + math.max(0, limit))
-  redis.call('HSET', NODE, 'n', number, 's', table.concat(stale, ' '), 'k', last)
+  redis.call('HSET', NODE, 'last_request', number, 'stale', table.concat(stale, ' '), 'last_key', last)
 end
 
 -- ------------------------------------------------------------------------------------------------ claim
@@ -345,7 +345,7 @@ local function room()
 end
 
 -- Claim these envelopes of one queue and step, and move those that are not due yet to the due set. `entries` has the
--- entry of each that comes from a lane. Return the fields and values for `lanes-away`.
+-- entry of each that comes from a lane. Return the fields and values for `lanes-held`.
 local function claim(position, step, raws, entries)
   local queue = queues[position]
   local base = 'celeriac:' .. owner .. ':'
@@ -374,7 +374,7 @@ local function claim(position, step, raws, entries)
       values[2 * claimed] = '[' .. raw .. ending
       if entry and is_ordered(entry) then
         away[#away + 1] = entry
-        away[#away + 1] = 'c ' .. tag
+        away[#away + 1] = 'claimed ' .. tag
       end
       if any_cancelled then
         local id = id_of(raw)
@@ -414,7 +414,7 @@ if inbox then
   if #inbox_items == 0 then
     return {first, stale, runs, envelopes, cancelled, unsure, due, clock, bad_keys}
   end
-  redis.call('HSET', NODE, 'k', string.format('%d', first + limit + #inbox_items))
+  redis.call('HSET', NODE, 'last_key', string.format('%d', first + limit + #inbox_items))
 end
 
 -- Everything that can fail runs before anything is claimed.
@@ -532,10 +532,10 @@ end
 if #envelopes > 0 then
   -- Shorten a long idle lease. This also applies to a connection that began to wait while claims were still held.
   if ends_at and tonumber(ends_at) > now + lease then
-    redis.call('ZADD', OWN .. 'nodes', string.format('%.6f', now + lease), owner)
+    redis.call('ZADD', OWN .. 'leases', string.format('%.6f', now + lease), owner)
   end
   -- `a` is the time of the last claim. An owner that believes it is idle may not have read this reply yet.
-  redis.call('HSET', NODE, 'c' .. slot, cmsgpack.pack({number, first, queues, runs}), 'a', clock[1])
+  redis.call('HSET', NODE, 'claim:' .. slot, cmsgpack.pack({number, first, queues, runs}), 'claimed_at', clock[1])
 end
 if inbox_items then
   redis.call('LTRIM', inbox_key, #inbox_items, -1)

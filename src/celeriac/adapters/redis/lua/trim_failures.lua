@@ -30,12 +30,12 @@ while count > 0 and expired + dropped < tonumber(ARGV[4]) do
   if not remove_dead_letter(own, oldest[1]) then
     -- The entry refers to a missing or malformed letter.
     redis.call('ZREM', failed, oldest[1])
-    redis.call('HDEL', own .. 'letters', oldest[1])
+    redis.call('HDEL', own .. 'dead-letters', oldest[1])
   end
   count, bytes = count - 1, tonumber(redis.call('HGET', totals, 'bytes') or 0)
 end
 if count == 0 then
-  -- If notes were evicted or deleted, their bytes would otherwise count against the limit for ever.
+  -- If metadata was evicted or deleted, its bytes would otherwise count against the limit for ever.
   redis.call('HDEL', totals, 'bytes')
 end
 if dropped > 0 then
