@@ -68,7 +68,8 @@ class RedisAdmin:
         names = sorted(set(queues)) if queues else self._known_queues()
         if not names:
             return []
-        keys, steps = self._keys, self._keys.steps
+        keys = self._keys
+        steps = self._keys.steps
         counted = self._run(
             [script("depth").command([keys.own_prefix, keys.prefix], [name, keys.sep, *steps]) for name in names]
         )
@@ -221,7 +222,8 @@ class RedisAdmin:
         Within a priority step, delayed messages that are due come first, then the first message of each lane, and then
         the list. The other messages of the lanes come last.
         """
-        keys, now = self._keys, self._shared.server_time()
+        keys = self._keys
+        now = self._shared.server_time()
         due = list(self._read_due_set(queue, 0, min(limit, self._due_by(queue, now))))
         views: list[PeekedMessage] = []
         firsts: set[bytes] = set()
@@ -265,7 +267,8 @@ class RedisAdmin:
 
     def _delayed(self, queue: str, limit: int) -> list[PeekedMessage]:
         """Return the first `limit` delayed messages, from both the due set and the lists."""
-        keys, now = self._keys, self._shared.server_time()
+        keys = self._keys
+        now = self._shared.server_time()
         views = [
             _view(raw, queue, "delayed", at)
             for _, raw, at in self._read_due_set(queue, self._due_by(queue, now), limit)

@@ -156,7 +156,7 @@ class RedisAuditLog:
         mine = [name for name in names if name.startswith(self._mark.rstrip("-"))]
         commands: list[tuple[str, ...]] = [("LLEN", each) for name in mine for each in keys.lists_of(name)]
         commands += [("ZCARD", keys.due(name)) for name in mine]
-        commands += [("HLEN", keys.lanes(name)[1]) for name in mine]
+        commands += [("HLEN", keys.lanes(name).ready) for name in mine]
         counts = sum(int(count) for count in self._shared.run(commands)) if commands else 0
         tags = self._shared.call("ZRANGE", keys.unacked_index, 0, -1)
         return counts + sum(tag.decode().split(":", 4)[-1] in mine for tag in tags if tag.startswith(b"celeriac:"))

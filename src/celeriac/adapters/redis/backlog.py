@@ -39,6 +39,9 @@ _SEARCH_CHUNK = 500
 _SAMPLE_RUN = 20
 """A sample reads this many neighbours at a time, because each read walks to its position."""
 _ARRIVALS_MAX = 100_000
+_IN_DUE_SET = (-1, -1)
+_IN_LANES = (-2, -2)
+"""What ``change_waiting.lua`` gets in place of the bounds in a list."""
 _lanes_cursor = re.compile(r"lanes,((?:[0-9a-f]{2}){0,300})").fullmatch
 """In the lanes, a cursor has the last entry that was read."""
 
@@ -74,7 +77,11 @@ class RedisBacklog:
 
     def scan(self, queue: str, state: WaitingState | None, cursor: str | None, limit: int) -> ScanStep:
         """Return the next messages after `cursor`."""
-        entries, after = self._read_lanes(queue, state, cursor, limit) or self._read(queue, state, cursor, limit)[1:]
+        in_lanes = self._read_lanes(queue, state, cursor, limit)
+        if in_lanes is not None:
+            entries, after = in_lanes
+        else:
+            _, entries, after = self._read(queue, state, cursor, limit)
         views = [each.view for each in entries if state in {None, each.view.state}]
         return ScanStep(views, after, len(entries) - len(views))
 
@@ -83,24 +90,28 @@ class RedisBacklog:
     ) -> ScanStep:
         """Change the next messages after `cursor`."""
         in_lanes = self._read_lanes(queue, state, cursor, limit)
-        start, entries, after = (None, *in_lanes) if in_lanes else self._read(queue, state, cursor, limit)
-        rewritten = [(each, change.rewrite(each.view)) for each in entries if state in {None, each.view.state}]
-        chosen = [(each, new) for each, new in rewritten if new != "keep"]
-        if start is None:
-            return ScanStep(self._apply(queue, None, 0, chosen, change.makes_ready) if chosen else [], after)
-        if start.part and chosen and start.place > DEEP_FROM:
+        if in_lanes is not None:
+            entries, after = in_lanes
+            return ScanStep(self._apply(queue, None, 0, _choose(entries, state, change), change.makes_ready), after)
+        start, entries, after = self._read(queue, state, cursor, limit)
+        chosen = _choose(entries, state, change)
+        if not start.part:
+            return ScanStep(self._apply(queue, start, len(entries), chosen, change.makes_ready), after)
+        if chosen and start.place > DEEP_FROM:
             length = self._shared.call("LLEN", self._list(queue, start))
-            start = start._replace(deep=start.deep + len(chosen) * (length - start.place > DEEP_FROM))
+            if length - start.place > DEEP_FROM:
+                start = start._replace(deep=start.deep + len(chosen))
             if start.deep > _DEEP_REMOVALS_MAX:
                 return ScanStep([], encode_cursor(*_Cursor(start.part, to_rotate=2 * length)))
-        changed = self._apply(queue, start, len(entries), chosen, change.makes_ready) if chosen else []
+        changed = self._apply(queue, start, len(entries), chosen, change.makes_ready)
         gone = {each.stored for each, _ in chosen}
         kept = [each for each in entries if each.stored not in gone]
-        if start.part and start.to_rotate and entries:
-            after = self._rotate(queue, start, kept, len(changed), len(changed) == len(chosen))
-        elif start.part and chosen:
+        has_all = len(changed) == len(chosen)
+        if start.to_rotate and entries:
+            after = self._rotate(queue, start, kept, len(changed), has_all)
+        elif chosen:
             # If a message was missed, it was either claimed or has moved too far. Reading again tells which.
-            if kept and len(changed) == len(chosen):
+            if kept and has_all:
                 start = start._replace(place=start.place + len(kept), last=_checksum(kept[-1].raw))
             after = encode_cursor(*start._replace(place=start.place + len(changed) * change.makes_ready))
         return ScanStep(changed, after)
@@ -109,7 +120,8 @@ class RedisBacklog:
         """Bisect the longest list by the times in the ids."""
         lists = self._keys.lists_of(queue)
         lengths = self._run([("LLEN", key) for key in lists])
-        at, part = created_at(task_id), lengths.index(max(lengths))
+        at = created_at(task_id)
+        part = lengths.index(max(lengths))
         if at is None or not lengths[part]:
             return None
 
@@ -122,8 +134,10 @@ class RedisBacklog:
 
     def sample(self, queue: str, state: WaitingState, size: int, total: int) -> Sequence[ScannedMessage]:
         """Return the messages in this state from runs that are spread over the due set, the lists and the lanes."""
-        due, now, lists = self._keys.due(queue), self._shared.server_time(), self._keys.lists_of(queue)
-        sizes: list[Command] = [*(("LLEN", key) for key in lists), ("ZCARD", self._keys.lanes(queue)[0])]
+        due = self._keys.due(queue)
+        now = self._shared.server_time()
+        lists = self._keys.lists_of(queue)
+        sizes: list[Command] = [*(("LLEN", key) for key in lists), ("ZCARD", self._keys.lanes(queue).entries)]
         is_due, in_set, *lengths = self._run([("ZCOUNT", due, "-inf", now), ("ZCARD", due), *sizes])
         first, last = (0, is_due) if state == "ready" else (is_due, in_set)
         counts = [last - first, *(lengths if total > last - first else ())]
@@ -154,7 +168,7 @@ class RedisBacklog:
         now = self._shared.server_time()
         lists = self._keys.lists_of(queue)
         reads: list[Command] = [("LINDEX", key, -1) for key in lists]
-        reads += [("ZRANGE", self._keys.due(queue), 0, 0, "WITHSCORES"), ("EXISTS", self._keys.lanes(queue)[1])]
+        reads += [("ZRANGE", self._keys.due(queue), 0, 0, "WITHSCORES"), ("EXISTS", self._keys.lanes(queue).ready)]
         *firsts, due, has_lanes = self._run(reads)
         found = [each.view for each in _due_entries(queue, due, now) if each.view.state == "ready"]
         for key, first in zip(lists, firsts, strict=True):
@@ -172,13 +186,15 @@ class RedisBacklog:
         keys = self._keys
         marks = cast("list[bytes]", mark) or [b""] * len(keys.steps)
         waiting, in_lanes, *lists = self._shared.eval(
-            script("measure"), [keys.due(queue), *keys.lists_of(queue)], [_ARRIVALS_MAX, *marks, keys.lanes(queue)[1]]
+            script("measure"),
+            [keys.due(queue), *keys.lists_of(queue)],
+            [_ARRIVALS_MAX, *marks, keys.lanes(queue).ready],
         )
         if in_lanes:  # their messages leave in another order than they came
             return QueueMeasure(waiting, None, None)
         counts = [index if before else length for before, (length, _, index) in zip(marks, lists, strict=True)]
         return QueueMeasure(
-            waiting, sum(counts) if any(marks) and -1 not in counts else None, [row[1] for row in lists]
+            waiting, sum(counts) if any(marks) and -1 not in counts else None, [last for _, last, _ in lists]
         )
 
     def _run(self, commands: Sequence[Command]) -> list[Any]:
@@ -201,13 +217,14 @@ class RedisBacklog:
         """Return the cursor at the beginning of the part after this one, or None."""
         if part < len(self._keys.steps):
             return encode_cursor(*_Cursor(part + 1))
-        return "lanes," if self._shared.call("EXISTS", self._keys.lanes(queue)[1]) else None
+        return "lanes," if self._shared.call("EXISTS", self._keys.lanes(queue).ready) else None
 
     def _read(
         self, queue: str, state: WaitingState | None, cursor: str | None, limit: int
     ) -> tuple[_Cursor, list[_Entry], str | None]:
         """Return the present position of `cursor`, the entries that follow it in one key, and the next cursor."""
-        now, steps = self._shared.server_time(), len(self._keys.steps)
+        now = self._shared.server_time()
+        steps = len(self._keys.steps)
         start = decode_cursor(cursor, _Cursor) if cursor else _Cursor(place=now if state == "delayed" else 0)
         entries: list[_Entry] = []
         is_last = True
@@ -226,7 +243,8 @@ class RedisBacklog:
 
     def _read_list(self, key: str, start: _Cursor, limit: int) -> tuple[_Cursor, list[bytes], bool]:
         """Return the present position of `start`, the messages after it, and whether they are the last."""
-        place, anchor = int(min(max(start.place, 0), 2**40)), 0 if start.to_rotate else start.last
+        place = int(min(max(start.place, 0), 2**40))
+        anchor = 0 if start.to_rotate else start.last
         near, far = (max(0, place - _SLACK), place + limit + _SLACK) if anchor else (place, place + limit)
         while True:
             raws: list[bytes] = self._shared.call("LRANGE", key, -far, -near - 1)[::-1]
@@ -239,10 +257,12 @@ class RedisBacklog:
                 return start, raws[skip : skip + limit], is_last
             if not raws:
                 near = min(near, self._shared.call("LLEN", key))
-            near, far = max(0, near - _SEARCH_CHUNK), near + limit
+            far = near + limit
+            near = max(0, near - _SEARCH_CHUNK)
 
     def _list_entries(self, queue: str, start: _Cursor, raws: Sequence[bytes], now: float) -> list[_Entry]:
-        step, entries = self._keys.steps[start.part - 1], []
+        step = self._keys.steps[start.part - 1]
+        entries = []
         for number, raw in enumerate(raws, int(start.place) + 1):
             cursor = f"{start.part},{number},{_checksum(raw)},{start.deep}"
             entries.append(_Entry(raw, raw, step, _view(raw, queue, None, now, cursor)))
@@ -255,11 +275,20 @@ class RedisBacklog:
 
         Without `start`, they are in the lanes.
         """
-        keys, now = self._keys, self._shared.server_time()
-        source, bounds = (keys.lanes(queue)[1], (-2, -2)) if start is None else (keys.due(queue), (-1, -1))
-        if start is not None and start.part:
+        if not chosen:
+            return []
+        keys = self._keys
+        now = self._shared.server_time()
+        if start is None:
+            source = keys.lanes(queue).ready
+            bounds = _IN_LANES
+        elif not start.part:
+            source = keys.due(queue)
+            bounds = _IN_DUE_SET
+        else:
             place = int(start.place)
-            source, bounds = self._list(queue, start), (max(0, place - _SEARCH_CHUNK), place + count + _SLACK)
+            source = self._list(queue, start)
+            bounds = (max(0, place - _SEARCH_CHUNK), place + count + _SLACK)
         arguments: list[Argument] = [*bounds, int(makes_ready), queue]
         for entry, new in chosen:
             if new == "delete":
@@ -289,6 +318,12 @@ class RedisBacklog:
         return self._next_part(queue, start.part)
 
 
+def _choose(entries: Sequence[_Entry], state: WaitingState | None, change: Change) -> list[tuple[_Entry, Any]]:
+    """Return the entries in this state that `change` does not keep, each with its replacement or "delete"."""
+    rewritten = [(each, change.rewrite(each.view)) for each in entries if state in {None, each.view.state}]
+    return [(each, new) for each, new in rewritten if new != "keep"]
+
+
 def _checksum(raw: bytes) -> int:
     return int.from_bytes(sha1(raw, usedforsecurity=False).digest()[:6], "big") + 1
 
@@ -298,7 +333,9 @@ def _view(raw: bytes, queue: str, due_at: float | None, now: float, cursor: str)
     due_at = due_at or envelope.message.eta_at
     later_at = due_at if due_at is not None and due_at > now else None
     state: WaitingState = "ready" if later_at is None else "delayed"
-    return ScannedMessage(envelope.message, state, later_at, envelope.attempts, envelope.crashes, None, cursor)
+    return ScannedMessage(
+        envelope.message, state, due_at=later_at, attempt=envelope.attempts, crashes=envelope.crashes, cursor=cursor
+    )
 
 
 def _lane_entries(queue: str, stored: Sequence[Stored], now: float) -> list[_Entry]:

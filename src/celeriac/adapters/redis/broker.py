@@ -124,7 +124,8 @@ class RedisBroker(_FacadeBroker):
         self._waiting: set[RedisQueueListener] = set()
         self._buffered: list[Delivery] = []
         self._demand = _INITIAL_DEMAND
-        self._caller_rearms = self._is_rearm_due = False
+        self._caller_rearms = False
+        self._is_rearm_due = False
         self._turn = 0
         self._polled_at = 0.0
         self._is_open = False
@@ -249,7 +250,10 @@ class RedisBroker(_FacadeBroker):
     def extend(self, receipts: Sequence[Receipt], lease_s: float) -> Sequence[Receipt]:
         """Renew the lease on all claims and return the receipts that are no longer held."""
         self._check_open()
-        return self._leases.extend(receipts, lease_s)
+        lost = self._leases.extend(receipts, lease_s)
+        # An owner that takes no messages for a long time would otherwise never do its pending work.
+        self._claims.flush_pending_work()
+        return lost
 
     def _step(self, settlements: Sequence[Settlement], queues: Sequence[str], limit: int) -> SettleResult:
         now = time.time()
@@ -263,14 +267,8 @@ class RedisBroker(_FacadeBroker):
         if limit > len(settled.deliveries) and not is_partial:
             # Every message that was due has been claimed. Future due times are kept.
             self._publisher.forget_due(now)
-        self._flush_pending_work()
+        self._claims.flush_pending_work()
         return settled
-
-    def _flush_pending_work(self) -> None:
-        """Run pending work now. On failure leave it to the next step, so that claimed messages are still delivered."""
-        if self._claims.has_pending_work:
-            with suppress(*STORE_ERRORS):
-                self._claims.step((), NO_DEMAND)
 
     # ---------------------------------------------------------------- waiting in take
 
@@ -302,7 +300,7 @@ class RedisBroker(_FacadeBroker):
             self._claims.return_unprocessed(got[limit:])
             return got[:limit]
         self._release_listener(queues, listener)
-        self._flush_pending_work()
+        self._claims.flush_pending_work()
         if len(got) > limit:
             self._claims.return_unprocessed(got[limit:])
         return got[:limit]

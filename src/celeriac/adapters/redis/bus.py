@@ -224,7 +224,8 @@ class _Channels(_Subscription):
             left_s = 0.0 if got else max(0.0, min(deadline - now, self._read_timeout_s(now)))
             reply = self._conn.receive(left_s)
             if reply is not NOTHING:
-                self._received_at, self._pinged_at = time.monotonic(), None
+                self._received_at = time.monotonic()
+                self._pinged_at = None
                 self._collect(reply, got)
             elif got or time.monotonic() >= deadline:
                 break
@@ -251,7 +252,8 @@ class _Channels(_Subscription):
             raise translate_error(reply, self._conn.where)
         if not isinstance(reply, list) or len(reply) < 3 or reply[0].decode() not in _MESSAGE_KINDS:
             return
-        channel, data = reply[-2], reply[-1]
+        channel = reply[-2]
+        data = reply[-1]
         topic = channel[len(self._prefix) :].decode("utf-8", "replace")
         if self._only is not None:
             topic = _topic_in(data, topic)

@@ -82,14 +82,15 @@ class CancellationExpirer:
 
     def _start_scan(self) -> _Scan:
         keys = self._keys
-        began_at, queues = self._shared.server_time(), self._shared.call("SMEMBERS", keys.queues)
+        began_at = self._shared.server_time()
+        queues = self._shared.call("SMEMBERS", keys.queues)
         names = sorted(name.decode("utf-8", "replace") for name in queues)
         # Follow the direction in which messages move: due sets, lists, lanes, registry. The registry is also scanned
         # first, to catch the messages that are requeued during the scan.
         locations = [_Location("hash", keys.unacked)]
         locations += [_Location("due", keys.due(name)) for name in names]
         locations += [_Location("list", key) for name in names for key in keys.lists_of(name)]
-        locations += [_Location("hash", keys.lanes(name)[1]) for name in names]
+        locations += [_Location("hash", keys.lanes(name).ready) for name in names]
         locations.append(_Location("hash", keys.unacked))
         return _Scan(began_at, locations)
 

@@ -27,6 +27,9 @@ _SUFFIXES = (".j", ".t", ".s", ".d", ".c", "", ".celeriac:1:failures")
 _FAILED_CHORDS = ("celeriac:1:failed-chords", "celeriac:1:failed-chord-bytes")
 _RESULTS = ".celeriac:1:results:"
 _COMPLETED_BY = ".celeriac:1:completed-by:"
+# The states of a member in the reply of ``chord_withdraw.lua``.
+_COUNTED_AS_FAILURE = 1
+_COUNTED_OTHERWISE = 2
 
 
 class RedisChordStore:
@@ -50,7 +53,8 @@ class RedisChordStore:
         """Store the group and size of each header as a Celery client does, so that Celery workers can count too."""
         commands: list[Command] = []
         for header in headers:
-            base, expiry = self._layout.group_key(header.group_id), _expiry_arguments(header.expires_s)
+            base = self._layout.group_key(header.group_id)
+            expiry = _expiry_arguments(header.expires_s)
             if header.saved:
                 commands.append(set_command(base, header.saved, *expiry))
             commands.append(set_command(f"{base}.s", b"%d" % header.size, *expiry))
@@ -68,7 +72,8 @@ class RedisChordStore:
         base = self._layout.group_key(part.group_id)
         score = _score(part.index)
         keys = [*self._keys(base), base + _RESULTS + part.task_id, base + _COMPLETED_BY + part.task_id]
-        ttl_s, limits = _seconds(part.expires_s), part.limits or FailureLimits()
+        ttl_s = _seconds(part.expires_s)
+        limits = part.limits or FailureLimits()
         args: list[Argument] = [
             f"{part.task_id}:{score}",
             part.entry,
@@ -90,7 +95,8 @@ class RedisChordStore:
     def add_results(self, parts: Sequence[HeaderResult]) -> list[str]:
         """Record header results of one chord. Return the ids of those that would complete it, without recording them."""
         base = self._layout.group_key(parts[0].group_id)
-        keys, ttl_s = self._keys(base), _seconds(parts[0].expires_s)
+        keys = self._keys(base)
+        ttl_s = _seconds(parts[0].expires_s)
         refused: list[bytes] = []
         for some in batched(parts, _PARTS_PER_SCRIPT):
             # The server's msgpack has no binary type, so the entries are separate arguments.
@@ -116,7 +122,8 @@ class RedisChordStore:
             return None
         total, has_failed, states = reply
         found = [*zip(tasks, states, strict=True)]
-        failed, final = (frozenset(task_id for task_id, state in found if state == wanted) for wanted in (1, 2))
+        failed = frozenset(task_id for task_id, state in found if state == _COUNTED_AS_FAILURE)
+        final = frozenset(task_id for task_id, state in found if state == _COUNTED_OTHERWISE)
         return ChordFailures(total, bool(has_failed), failed, final)
 
 

@@ -7,6 +7,7 @@ import threading
 import time
 from collections.abc import Sequence
 from contextlib import suppress
+from operator import itemgetter
 from typing import Any, NamedTuple
 
 from msgspec import Raw
@@ -17,22 +18,31 @@ from celeriac.adapters.redis.client.errors import ServerError, check_replies, tr
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import Command
 from celeriac.adapters.redis.dead_letters import index_arguments
-from celeriac.adapters.redis.keys import RedisKeys, claim_tag
+from celeriac.adapters.redis.keys import RedisKeys, claim_tag, key_in_tag
 from celeriac.adapters.redis.lanes import stored_names
 from celeriac.adapters.redis.publish import RedisPublisher
 from celeriac.adapters.redis.results import RecordLayout
 from celeriac.adapters.redis.step import (
     LOST,
+    NO_CLAIM,
     NO_DEMAND,
     NONE_SKIPPED,
+    POLL_LATER,
     SKIPPED,
+    BuryVerdict,
     ClaimDemand,
+    DelayVerdict,
     HeldClaim,
     Inbox,
+    LaneFollowUp,
     LeaseScripts,
+    OrderedAckVerdict,
     RedisLeaseOwner,
+    ReleaseVerdict,
+    SkippedChange,
     StepBatch,
     StepReply,
+    StepVerdict,
     parse_step_reply,
 )
 from celeriac.model.history import after
@@ -90,7 +100,7 @@ class RedisClaims:
         """Receipts settled by a step whose reply was lost, and whether each was stale. Kept until the caller retries.
         """
         self._done_without_receipt: list[Settlement] = []
-        self._parking: dict[str, tuple[HeldClaim, float]] = {}
+        self._not_due: dict[str, tuple[HeldClaim, float]] = {}
         """By tag, messages that were claimed before their ETA, with that ETA."""
         self._lost: list[UnconfirmedClaim] = []
         self._unprocessed: dict[int | str, HeldClaim] = {}
@@ -120,8 +130,11 @@ class RedisClaims:
         with self._lock:
             self.owner = self._new_owner(lease_s)
             self._unconfirmed = None
-            self._done, self._done_without_receipt = {}, []
-            self._parking, self._lost, self._unprocessed = {}, [], {}
+            self._done = {}
+            self._done_without_receipt = []
+            self._not_due = {}
+            self._lost = []
+            self._unprocessed = {}
 
     def leave(self) -> None:
         """Unregister the lease owner if it holds no claims. Raises `StoreUnavailable`."""
@@ -159,10 +172,13 @@ class RedisClaims:
             if self.owner is owner:
                 self.owner = self._new_owner(owner.lease_s)
                 # The janitor returns the old owner's messages to their queues.
-                self._parking, self._lost, self._unprocessed = {}, [], {}
+                self._not_due = {}
+                self._lost = []
+                self._unprocessed = {}
 
     def _new_owner(self, lease_s: float) -> RedisLeaseOwner:
-        return RedisLeaseOwner(secrets.token_hex(8), (1 + secrets.randbelow(1 << 30)) << 20, lease_s, self.janitor_id)
+        last_key = (1 + secrets.randbelow(1 << 30)) << 20
+        return RedisLeaseOwner(secrets.token_hex(8), last_key=last_key, lease_s=lease_s, janitor_id=self.janitor_id)
 
     # ---------------------------------------------------------------- steps
 
@@ -192,11 +208,7 @@ class RedisClaims:
                 if answer.stale:
                     stale += [receipts[at - 1] for at in answer.stale if at <= len(receipts)]
                 if self._done or self._done_without_receipt:
-                    asked = {settlement.receipt for settlement in settlements}
-                    self._done = {receipt: was for receipt, was in self._done.items() if receipt not in asked}
-                    self._done_without_receipt = [
-                        settlement for settlement in self._done_without_receipt if settlement not in settlements
-                    ]
+                    self._forget_repeated(settlements)
                 got = self.register_claims(owner, demand.queues, answer) if answer.envelopes else ()
                 if answer.due:
                     self.note_due(demand.queues, answer)
@@ -214,13 +226,19 @@ class RedisClaims:
         for key in batch.unprocessed:
             held.pop(key, None)
             self._unprocessed.pop(key, None)
-        for tag in batch.parked:
-            self._parking.pop(tag, None)
+        for tag in batch.delayed:
+            self._not_due.pop(tag, None)
+
+    def _forget_repeated(self, settlements: Sequence[Settlement]) -> None:
+        """Forget the outcomes of an unconfirmed step that the caller has now asked for again."""
+        asked = {settlement.receipt for settlement in settlements}
+        self._done = {receipt: was_stale for receipt, was_stale in self._done.items() if receipt not in asked}
+        self._done_without_receipt = [each for each in self._done_without_receipt if each not in settlements]
 
     def known_keys(self) -> list[str]:
         """Return the keys of all claims that this process knows about, as strings."""
-        parking = [tag.split(":", 3)[2] for tag in list(self._parking)]
-        return [*map(str, list(self.owner.held)), *parking]
+        not_due = [key_in_tag(tag) for tag in list(self._not_due)]
+        return [*map(str, list(self.owner.held)), *not_due]
 
     @property
     def is_idle(self) -> bool:
@@ -229,8 +247,14 @@ class RedisClaims:
 
     @property
     def has_pending_work(self) -> bool:
-        """Whether a step is needed regardless of demand, to park messages, return them or recover a lost reply."""
-        return bool(self._parking or self._lost or self._unprocessed or self._unconfirmed is not None)
+        """Whether a step is needed regardless of demand, to delay messages, return them or recover a lost reply."""
+        return bool(self._not_due or self._lost or self._unprocessed or self._unconfirmed is not None)
+
+    def flush_pending_work(self) -> None:
+        """Run pending work now. On failure leave it to the next step, so that claimed messages are still delivered."""
+        if self.has_pending_work:
+            with suppress(*STORE_ERRORS):
+                self.step((), NO_DEMAND)
 
     def _recover_unconfirmed(self) -> None:
         """Find out the outcome of requests whose replies were lost, and clean up after them."""
@@ -258,17 +282,13 @@ class RedisClaims:
         """Run the step script once. Return None if it did nothing and must be repeated."""
         self._numbers += 1
         number = self._numbers
-        skipped, version = self.skipped, 0
+        skipped = self.skipped
         if skipped and demand.limit > 0:
-            base, known = owner.skipped
-            version = base if skipped is known else number
-            added, removed = ((), ()) if version == base else (skipped - known, known - skipped)
-            demand = demand._replace(skipped=(base, version, stored_names(added), stored_names(removed)))
+            demand = demand._replace(skipped=_skipped_change(owner, skipped, number))
         declare = self._publisher.declare(batch.queues) if batch.queues else ()
+        command = self.scripts.step_command(owner, batch, demand, slot=0, number=number)
         try:
-            reply = self._shared.run(
-                (*declare, self.scripts.step_command(owner, batch, demand, 0, number)), self.step_timeout_s
-            )[-1]
+            reply = self._shared.run((*declare, command), self.step_timeout_s)[-1]
         except StoreUnavailable as exc:
             self.error_epoch += 1
             if exc.maybe_done:
@@ -281,19 +301,20 @@ class RedisClaims:
         if reply == LOST:
             self.replace_owner(owner)
             return None
-        if version:
-            owner.skipped = NONE_SKIPPED if reply == SKIPPED else (version, skipped)
-            if reply == SKIPPED:
-                return None
+        if reply == SKIPPED:
+            owner.skipped = NONE_SKIPPED
+            return None
+        if demand.skipped is not None:
+            owner.skipped = (demand.skipped.version, skipped)
         owner.is_registered = True
         return parse_step_reply(reply)
 
     def _resolve(self, unsure: _UnconfirmedStep) -> None:
         """Find out whether an unconfirmed step ran, and return the messages that it claimed to their queues."""
         reply = self.run(self._shared, self.scripts.recover_command(unsure.owner, 0, unsure.number))
-        was_done, response = reply
+        was_done, stale_positions = reply
         if was_done:
-            stale = {int(at) - 1 for at in response.split()}
+            stale = {int(at) - 1 for at in stale_positions.split()}
             for at, receipt in enumerate(unsure.receipts):
                 self._done[receipt] = at in stale
             self._done_without_receipt += unsure.without_receipt
@@ -318,77 +339,119 @@ class RedisClaims:
     def _fill(self, batch: StepBatch, settlements: Sequence[Settlement], stale: list[Receipt]) -> list[Receipt]:
         """Add the settlements to `batch` and return its receipts by position. Raises `StoreRejected`, `BrokerRejected`."""
         receipts: list[Receipt] = []
-        held, tags, seen = self.owner.held, batch.tags, set()
-        others: list[tuple[int, Settlement, HeldClaim]] = []
+        held = self.owner.held
+        seen: set[int | str] = set()
+        unacknowledged: list[tuple[int, StepVerdict]] = []
         for settlement in settlements:
             receipt = settlement.receipt
-            position, ordered = 0, None
-            if receipt is not None:
-                key = receipt.key
-                claim = held.get(key)
-                if claim is None or claim.attempt != receipt.attempt or key in seen:
-                    if self._done.get(receipt, True):
-                        stale.append(receipt)
-                    continue
-                seen.add(key)
-                tags.append(claim.tag)
-                receipts.append(receipt)
-                position = len(tags)
-                if type(settlement.verdict) is not Ack:
-                    others.append((position, settlement, claim))
-                else:
-                    ordered = claim.ordered
-            elif self._done_without_receipt and settlement in self._done_without_receipt:
+            if receipt is None:
+                self._add_without_receipt(batch, settlement)
                 continue
-            elif isinstance(verdict := settlement.verdict, Bury) and verdict.message is not None:
-                batch.others.append(self._bury_acknowledged(verdict.message, verdict))
+            claim = held.get(receipt.key)
+            if claim is None or claim.attempt != receipt.attempt or receipt.key in seen:
+                if self._done.get(receipt, True):
+                    stale.append(receipt)
+                continue
+            seen.add(receipt.key)
+            receipts.append(receipt)
+            batch.tags.append(claim.tag)
+            position = len(receipts)
+            ordered = None
+            if type(settlement.verdict) is Ack:
+                ordered = claim.ordered
+            else:
+                unacknowledged.append((claim.place, self._verdict(position, settlement, claim)))
             if settlement.records:
                 self._add_records(batch, position, settlement.records)
             if settlement.follow_ups or ordered is not None:
                 self._add_follow_ups(batch, position, settlement.follow_ups, ordered)
-        for claim in self._unprocessed.values():
-            tags.append(claim.tag)
-            counts = claim.attempt - 1, claim.crashes, claim.history
-            batch.others.append((len(tags), "R", claim.step, claim.queue, 0, *counts, claim.place))
-        parking = dict(self._parking)  # others may add to it
-        batch.unprocessed, batch.parked = tuple(self._unprocessed), tuple(parking)
-        for claim, due_at in parking.values():
-            tags.append(claim.tag)
-            batch.others.append((len(tags), "P", claim.step, claim.queue, due_at))
-        if others:
+        if self._unprocessed or self._not_due:
+            self._add_pending_work(batch)
+        if unacknowledged:
             # Messages with the same delay become due in the order in which they were taken.
-            others.sort(key=lambda one: one[2].place)
-            batch.others += [self._verdict(*one) for one in others]
+            unacknowledged.sort(key=itemgetter(0))
+            batch.verdicts += [verdict for _, verdict in unacknowledged]
         return receipts
 
-    def _verdict(self, position: int, settlement: Settlement, claim: HeldClaim) -> tuple[object, ...]:
+    def _add_without_receipt(self, batch: StepBatch, settlement: Settlement) -> None:
+        """Add the outcome of a message that was acknowledged before it ran, unless an unconfirmed step has stored it."""
+        if settlement in self._done_without_receipt:
+            return
+        verdict = settlement.verdict
+        if isinstance(verdict, Bury) and verdict.message is not None:
+            batch.verdicts.append(self._bury_acknowledged(verdict.message, verdict))
+        if settlement.records:
+            self._add_records(batch, NO_CLAIM, settlement.records)
+        if settlement.follow_ups:
+            self._add_follow_ups(batch, NO_CLAIM, settlement.follow_ups, ordered=None)
+
+    def _add_pending_work(self, batch: StepBatch) -> None:
+        """Add the claims that were never handed to the caller: the unprocessed ones, and those that are not due."""
+        batch.unprocessed = tuple(self._unprocessed)
+        for claim in self._unprocessed.values():
+            batch.tags.append(claim.tag)
+            release = ReleaseVerdict(
+                position=len(batch.tags),
+                queue=claim.queue,
+                step=claim.step,
+                after_s=0,
+                deliveries=claim.attempt - 1,
+                crashes=claim.crashes,
+                history=claim.history,
+                place=claim.place,
+            )
+            batch.verdicts.append(release)
+        not_due = dict(self._not_due)  # other threads may add to it
+        batch.delayed = tuple(not_due)
+        for claim, due_at in not_due.values():
+            batch.tags.append(claim.tag)
+            batch.verdicts.append(
+                DelayVerdict(position=len(batch.tags), queue=claim.queue, step=claim.step, due_at=due_at)
+            )
+
+    def _verdict(self, position: int, settlement: Settlement, claim: HeldClaim) -> StepVerdict:
+        """Translate a `Release` or `Bury` for the script."""
         verdict = settlement.verdict
         if isinstance(verdict, Release):
             if verdict.after_s > 0:
                 self._publisher.note_due(claim.queue, time.time() + verdict.after_s)
-            crashes = claim.crashes + verdict.crashed
-            history = after(claim.history, verdict.interruption)
-            return position, "R", claim.step, claim.queue, verdict.after_s, claim.attempt, crashes, history, claim.place
+            return ReleaseVerdict(
+                position=position,
+                queue=claim.queue,
+                step=claim.step,
+                after_s=verdict.after_s,
+                deliveries=claim.attempt,
+                crashes=claim.crashes + verdict.crashed,
+                history=after(claim.history, verdict.interruption),
+                place=claim.place,
+            )
         assert isinstance(verdict, Bury)
-        crashes = claim.crashes + verdict.crashed
-        about = index_arguments(claim.task, verdict)
-        return (
-            position,
-            "B",
-            claim.step,
-            claim.queue,
-            claim.id,
-            claim.task,
-            verdict.reason,
-            about,
-            claim.attempt,
-            crashes,
+        return BuryVerdict(
+            position=position,
+            queue=claim.queue,
+            step=claim.step,
+            task_id=claim.id,
+            task=claim.task,
+            reason=verdict.reason,
+            index=index_arguments(claim.task, verdict),
+            deliveries=claim.attempt,
+            crashes=claim.crashes + verdict.crashed,
         )
 
-    def _bury_acknowledged(self, message: Message, verdict: Bury) -> tuple[object, ...]:
-        step, about = priority_step(message.priority, self._keys.steps), index_arguments(message.task, verdict)
-        envelope = _as_text(self._publisher.encode(message)[1])
-        return 0, "B", step, message.queue, message.id, message.task, verdict.reason, about, 1, 0, envelope
+    def _bury_acknowledged(self, message: Message, verdict: Bury) -> BuryVerdict:
+        _, envelope = self._publisher.encode(message)
+        return BuryVerdict(
+            position=NO_CLAIM,
+            queue=message.queue,
+            step=priority_step(message.priority, self._keys.steps),
+            task_id=message.id,
+            task=message.task,
+            reason=verdict.reason,
+            index=index_arguments(message.task, verdict),
+            deliveries=1,
+            crashes=0,
+            envelope=_as_text(envelope),
+        )
 
     def _add_records(self, batch: StepBatch, position: int, records: Sequence[Record]) -> None:
         if self._layout is None:
@@ -405,15 +468,16 @@ class RedisClaims:
             batch.broadcasts += broadcasts
         for message in messages:
             batch.queues.add(message.queue)
+            list_key, envelope = self._publisher.encode(message)
             if not message.lane:
-                batch.follow_ups += (position, *self._publisher.encode(message))
-                continue
-            verdict = "F"
-            if ordered is not None and is_retry_in_lane(ordered, message):
-                verdict, ordered = "A", None
-            batch.others.append((position, verdict, 0, message.queue, _as_text(self._publisher.encode(message)[1])))
+                batch.follow_ups += (position, list_key, envelope)
+            elif ordered is not None and is_retry_in_lane(ordered, message):
+                batch.verdicts.append(OrderedAckVerdict(position, message.queue, retry=_as_text(envelope)))
+                ordered = None
+            else:
+                batch.verdicts.append(LaneFollowUp(position, message.queue, envelope=_as_text(envelope)))
         if ordered is not None:
-            batch.others.append((position, "A", 0, ordered.queue))
+            batch.verdicts.append(OrderedAckVerdict(position, ordered.queue))
 
     # ---------------------------------------------------------------- replies
 
@@ -421,55 +485,55 @@ class RedisClaims:
         """Record the claims in a step reply and return their deliveries. Return none if `owner` has been replaced."""
         if owner is not self.owner:
             return []
-        held, name, key = owner.held, owner.name, answer.first_key
-        runs, envelopes, at = answer.runs, answer.envelopes, 0
-        scored_at, now_us = time.monotonic(), round(answer.now * 1e6)
+        scored_at = time.monotonic()
+        now_us = round(answer.now * 1e6)
+        position = 0
         deliveries: list[Delivery] = []
-        for run in range(0, len(runs), 3):
-            step, queue = runs[run], queues[runs[run + 1] - 1]
-            for raw in envelopes[at : at + runs[run + 2]]:
-                key += 1
-                at += 1
+        for at in range(0, len(answer.runs), 3):
+            step, queue_position, count = answer.runs[at : at + 3]
+            queue = queues[queue_position - 1]
+            for raw in answer.envelopes[position : position + count]:
+                position += 1
+                key = answer.key_before + position
                 message, attempts, crashes, history, _, _ = decode_envelope(raw, queue)
                 claim = HeldClaim(
-                    claim_tag(name, key, step, queue),
-                    attempts + 1,
-                    step,
-                    queue,
-                    message.id,
-                    message.task,
-                    crashes,
-                    history,
-                    now_us + at,
-                    scored_at,
-                    message if message.ordered else None,
+                    tag=claim_tag(owner.name, key, step, queue),
+                    attempt=attempts + 1,
+                    step=step,
+                    queue=queue,
+                    id=message.id,
+                    task=message.task,
+                    crashes=crashes,
+                    history=history,
+                    place=now_us + position,
+                    scored_at=scored_at,
+                    ordered=message if message.ordered else None,
                 )
                 if message.eta_at is not None and message.eta_at > answer.now:
                     # The ETA is only in the message body, which the scripts do not read.
-                    self._parking[claim.tag] = claim, message.eta_at
+                    self._not_due[claim.tag] = claim, message.eta_at
                     self._publisher.note_due(queue, message.eta_at)
                     continue
-                held[key] = claim
-                deliveries.append(
-                    Delivery(
-                        message,
-                        Receipt(key, attempts + 1),
-                        crashes,
-                        attempts > 0,
-                        at in answer.cancelled,
-                        False,
-                        history,
-                    )
+                owner.held[key] = claim
+                delivery = Delivery(
+                    message,
+                    Receipt(key, claim.attempt),
+                    crashes=crashes,
+                    redelivered=attempts > 0,
+                    cancelled=position in answer.cancelled,
+                    history=history,
                 )
-        owner.base = max(owner.base, key)
+                deliveries.append(delivery)
+        owner.last_key = max(owner.last_key, answer.key_before + position)
         return deliveries
 
     def note_due(self, queues: Sequence[str], answer: StepReply) -> None:
         """Record the next due times from a step reply, converted from the server's clock to the local one."""
         skew_s = time.time() - answer.now
         for at in range(0, len(answer.due), 2):
-            if answer.due[at] > 0:
-                self._publisher.note_due(queues[int(answer.due[at]) - 1], float(answer.due[at + 1]) + skew_s)
+            queue_position, due_at = answer.due[at : at + 2]
+            if queue_position != POLL_LATER:
+                self._publisher.note_due(queues[queue_position - 1], float(due_at) + skew_s)
 
     def return_unprocessed(self, deliveries: Sequence[Delivery]) -> None:
         """Return unprocessed deliveries without counting an attempt. If the server is down, the next step does it."""
@@ -483,6 +547,16 @@ class RedisClaims:
                     self._unprocessed[one.receipt.key] = claim
             with suppress(*STORE_ERRORS):
                 self.step((), NO_DEMAND)
+
+
+def _skipped_change(owner: RedisLeaseOwner, skipped: frozenset[str], number: int) -> SkippedChange:
+    """Return the change from the lanes that the server skips for `owner`. A new version is named after its request."""
+    version, known = owner.skipped
+    if skipped is known:
+        return SkippedChange(base_version=version, version=version)
+    return SkippedChange(
+        base_version=version, version=number, added=stored_names(skipped - known), removed=stored_names(known - skipped)
+    )
 
 
 def _as_text(envelope: bytes) -> Raw:

@@ -28,7 +28,16 @@ from celeriac.adapters.redis.client.transport import NOTHING
 from celeriac.adapters.redis.client.url import RedisAddress
 from celeriac.adapters.redis.diagnostics import log
 from celeriac.adapters.redis.keys import RedisKeys
-from celeriac.adapters.redis.step import EMPTY, LOST, ClaimDemand, Inbox, RedisLeaseOwner, parse_step_reply
+from celeriac.adapters.redis.step import (
+    EMPTY,
+    LOST,
+    NO_DEMAND,
+    POLL_LATER,
+    ClaimDemand,
+    Inbox,
+    RedisLeaseOwner,
+    parse_step_reply,
+)
 from celeriac.adapters.redis.wakeups import RedisWakeupSubscriber
 from celeriac.model.message import Delivery
 from celeriac.system.sockets import READABLE, Wakeup, new_poller
@@ -228,7 +237,8 @@ class RedisQueueListener:
         owner = claims.owner
         self._turn += 1
         queues = rotated(self._blocked_queues, self._turn)
-        waiter.owner, waiter.queues = owner, queues
+        waiter.owner = owner
+        waiter.queues = queues
         waiter.number = claims.new_number()
         step, queue = waiter.inbox
         keys = self._keys
@@ -245,7 +255,7 @@ class RedisQueueListener:
         """Connect and register the inbox for the current owner, after returning the unread claims of earlier waits."""
         claims = self._claims
         if not claims.owner.is_registered or claims.has_pending_work:
-            claims.step((), ClaimDemand((), 0))
+            claims.step((), NO_DEMAND)
         conn = waiter.conn
         if not conn.is_open:
             conn.connect(claims.step_timeout_s)
@@ -329,7 +339,7 @@ class RedisQueueListener:
             return []
         answer = parse_step_reply(response)
         # If the key is not a list or ACL rules forbid BLMOVE, poll the list like a paused one.
-        waiter.is_paused = cannot_wait or (bool(answer.due) and answer.due[0] == -1)
+        waiter.is_paused = cannot_wait or (bool(answer.due) and answer.due[0] == POLL_LATER)
         got = self._claims.register_claims(owner, waiter.queues, answer)
         self._claims.note_due(waiter.queues, answer)
         return got
@@ -350,7 +360,8 @@ class RedisQueueListener:
                     return True
         polls = self._wakeup.needs_polls or any(waiter.is_paused for waiter in self._waiters.values())
         if polls and now - self._polled_at > (_POLL_S if self._waiters else _POLL_ALL_S):
-            self._polled_at, self._is_polling = now, True
+            self._polled_at = now
+            self._is_polling = True
             self.woken.update(self._queues)
             for waiter in self._waiters.values():
                 waiter.is_paused = False

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Literal
+from typing import Any
 
 import msgspec
 from msgspec import Struct
@@ -45,6 +45,19 @@ class LetterMetadata(Struct, frozen=True, array_like=True):
 
 
 _decode_metadata = msgspec.json.Decoder(LetterMetadata).decode
+
+
+class IndexArguments(Struct, frozen=True, gc=False):
+    """What ``dead_letters.lua`` needs to add a letter to the index."""
+
+    group: str
+    mixed_group: str
+    """The group instead of `group`, if that is new and there are already `groups_max`."""
+    groups_max: int
+    is_failure: bool
+    extra_bytes: int
+    """What the letter counts for in addition to its envelope."""
+    error: str
 
 
 class FailureKeys(Struct, frozen=True):
@@ -107,33 +120,42 @@ class RedisDeadLetters:
         selections += [([], some) for some in batched(tasks, IDS_MAX)]
         total = 0
         for some_ids, some_tasks in selections:
-            moved = more = 1
+            moved = 1
+            more = 1
             while more and moved:  # if nothing moved, another process is handling them
                 moved, more = self._remove_batch(what, some_ids, some_tasks, until)
                 total += moved
         return total
 
     def _remove_batch(self, what: str, ids: Sequence[str], tasks: Sequence[str], until: str) -> tuple[int, int]:
-        failures, db = self._failures, self._shared.address.db
-        where = ("", db, db) if failures is None else (failures.prefix, failures.db, db)
         keys = self._keys
+        failures = self._failures
+        broker_db = self._shared.address.db
+        result_prefix = "" if failures is None else failures.prefix
+        result_db = broker_db if failures is None else failures.db
         moved, more, *unsure = self._shared.eval(
             script("remove_dead_letters"),
             [keys.own_prefix, keys.prefix],
-            [what, keys.sep, *where, until, len(ids), *ids, *tasks],
+            [what, keys.sep, result_prefix, result_db, broker_db, until, len(ids), *ids, *tasks],
         )
         for key, value in zip(unsure[::2], unsure[1::2], strict=True):
             if failures is not None and record_of("", value, failures.formats).state != SUCCESS:
-                self._shared.eval(script("delete_if_equal"), [key], [value, *where[1:]])
+                self._shared.eval(script("delete_if_equal"), [key], [value, result_db, broker_db])
         return int(moved), int(more)
 
 
-def index_arguments(task: str, verdict: Bury) -> tuple[object, ...] | Literal[False]:
-    """Return the argument ``about`` of the script's ``bury``, which is false for a parked message."""
+def index_arguments(task: str, verdict: Bury) -> IndexArguments | None:
+    """Return what the index needs about a buried message of `task`, or None for a parked one, which is not indexed."""
     if verdict.parked:
-        return False
-    groups = base.group_id(task, verdict), base.MIXED_GROUPS[verdict.failed], GROUPS_MAX
-    return *groups, int(verdict.failed), base.size_of(0, verdict), base.encode_error(verdict).decode()
+        return None
+    return IndexArguments(
+        group=base.group_id(task, verdict),
+        mixed_group=base.MIXED_GROUPS[verdict.failed],
+        groups_max=GROUPS_MAX,
+        is_failure=verdict.failed,
+        extra_bytes=base.size_of(0, verdict),
+        error=base.encode_error(verdict).decode(),
+    )
 
 
 def parse_metadata(text: bytes | None) -> LetterMetadata | None:
@@ -171,5 +193,8 @@ def parse_dead_letter(text: bytes, buried_at: float) -> DeadLetter:
         queue, _, _, _, reason, parked, _, crashes = _decode_header(head.decode("utf-8", "replace"))
         crashes = int(crashes)
     except (ValueError, TypeError):
-        queue, reason, parked, crashes = "", "this dead letter is malformed and cannot be revived", False, 0
+        queue = ""
+        reason = "this dead letter is malformed and cannot be revived"
+        parked = False
+        crashes = 0
     return DeadLetter(decode_envelope(raw, str(queue)).message, str(reason), buried_at, crashes, bool(parked))

@@ -122,9 +122,14 @@ def log_bad_keys(keys: Iterable[bytes]) -> None:
         if not _should_log(f"key {name} {more}"):
             continue
         if more == _WAS_RENAMED:
-            text, action = _RENAMED, "key_renamed"
+            text = _RENAMED
+            action = "key_renamed"
+        elif more:
+            text = _REFUSED
+            action = "key_refused"
         else:
-            text, action = (_REFUSED, "key_refused") if more else (_WRONG_TYPE, "key_wrong_type")
+            text = _WRONG_TYPE
+            action = "key_wrong_type"
         log.warning(text, {"key": name, "error": more}, extra={"action": action, "data": {"key": name, "error": more}})
 
 

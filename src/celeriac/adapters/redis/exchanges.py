@@ -163,7 +163,8 @@ class RedisExchanges:
     def _declare(self, exchange: str) -> None:
         """Store the configured bindings of an exchange, once per connection."""
         if self._generation != self._shared.generation:
-            self._generation, self._declared = self._shared.generation, set()
+            self._generation = self._shared.generation
+            self._declared = set()
         if exchange not in self._declared:
             self._write(
                 entry

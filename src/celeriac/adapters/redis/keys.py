@@ -42,6 +42,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from celeriac.adapters.base.errors import StoreRejected
 from celeriac.adapters.redis.client.scripts import script
@@ -56,6 +57,14 @@ _UNACKED = ("unacked", "unacked_index", "unacked_mutex")
 _REPLIES = ".pidbox"
 _UNSUPPORTED = ("nodes", "gone", "count", "letters:last", "laned:last")
 """One of these exists wherever a version before 0.1.0 has stored a claim, a delayed message, a dead letter or a lane."""
+
+
+class LaneKeys(NamedTuple):
+    """The keys of one queue's lanes, as ``lanes.lua`` describes them."""
+
+    entries: str
+    ready: str
+    held: str
 
 
 class RedisKeys:
@@ -152,10 +161,12 @@ class RedisKeys:
         """Return the key of the sorted set of a queue's delayed messages."""
         return f"{self.own_prefix}due:{queue}"
 
-    def lanes(self, queue: str) -> tuple[str, str, str]:
-        """Return the keys of the entries of a queue's lanes, of their ready messages, and of where the others are."""
+    def lanes(self, queue: str) -> LaneKeys:
+        """Return the keys that hold a queue's lanes."""
         own = self.own_prefix
-        return f"{own}lanes:{queue}", f"{own}lanes-ready:{queue}", f"{own}lanes-held:{queue}"
+        return LaneKeys(
+            entries=f"{own}lanes:{queue}", ready=f"{own}lanes-ready:{queue}", held=f"{own}lanes-held:{queue}"
+        )
 
     def turns(self, queue: str) -> tuple[str, ...]:
         """Return the keys of the turns of a queue's lanes, for all priority steps."""
@@ -173,6 +184,12 @@ class RedisKeys:
 def claim_tag(owner: str, key: int, step: int, queue: str) -> str:
     """Return the tag under which a claim is stored in Celery's registry."""
     return f"celeriac:{owner}:{key}:{step}:{queue}"
+
+
+def key_in_tag(tag: str) -> str:
+    """Return the claim key in a tag that `claim_tag` has made."""
+    _, _, key, _ = tag.split(":", 3)
+    return key
 
 
 def escape_glob(text: str) -> str:

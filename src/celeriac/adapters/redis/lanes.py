@@ -60,25 +60,28 @@ class RedisLanes:
 
     def read(self, queue: str, after: bytes, limit: int) -> tuple[list[Stored], bytes | None]:
         """Return the ready messages among the next `limit` entries, and the last of those or None at the end."""
-        entries = self._shared.call("ZRANGEBYLEX", self._keys.lanes(queue)[0], b"(" + after, "+", "LIMIT", 0, limit)
+        entries = self._shared.call(
+            "ZRANGEBYLEX", self._keys.lanes(queue).entries, b"(" + after, "+", "LIMIT", 0, limit
+        )
         return self._fetch(queue, entries), entries[-1] if entries and len(entries) == limit else None
 
     def in_turn(self, queue: str, step: int, limit: int) -> list[Stored]:
         """Return the first message of each of the next `limit` lanes of a priority step."""
         turns = self._shared.call("ZRANGE", self._keys.turns(queue)[self._keys.steps.index(step)], 0, limit)
-        index, starts = self._keys.lanes(queue)[0], [b"%b%d" % (turn, step) for turn in turns if turn][:limit]
+        index = self._keys.lanes(queue).entries
+        starts = [b"%b%d" % (turn, step) for turn in turns if turn][:limit]
         return self._found(queue, [("ZRANGEBYLEX", index, b"[" + at, b"(%b!" % at, "LIMIT", 0, 1) for at in starts])
 
     def at_ranks(self, queue: str, ranks: Iterable[int]) -> list[Stored]:
         """Return the ready messages among the entries at these ranks."""
-        return self._found(queue, [("ZRANGE", self._keys.lanes(queue)[0], rank, rank) for rank in ranks])
+        return self._found(queue, [("ZRANGE", self._keys.lanes(queue).entries, rank, rank) for rank in ranks])
 
     def _found(self, queue: str, reads: Sequence[Command]) -> list[Stored]:
         replies = [reply for some in batched(reads, _CHUNK) for reply in check_replies(self._shared.run(some))]
         return self._fetch(queue, [entry for reply in replies for entry in reply])
 
     def _fetch(self, queue: str, entries: Sequence[bytes]) -> list[Stored]:
-        ready = self._keys.lanes(queue)[1]
+        ready = self._keys.lanes(queue).ready
         raws = [raw for some in batched(entries, _CHUNK) for raw in self._shared.call("HMGET", ready, *some)]
         return [(entry, raw) for entry, raw in zip(entries, raws, strict=True) if raw is not None]
 

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
-from celeriac.adapters.base.errors import STORE_ERRORS
 from celeriac.adapters.redis.claims import RedisClaims
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.keys import RedisKeys
-from celeriac.adapters.redis.step import LOST, NO_DEMAND, SHORT, HeldClaim
+from celeriac.adapters.redis.step import LOST, SHORT, HeldClaim, RedisLeaseOwner
 from celeriac.model.message import Receipt
 
 _SCORE_S = 100.0
@@ -45,11 +43,10 @@ class RedisLeases:
         """Renew the lease and return the receipts that are no longer held. Raises `StoreUnavailable`."""
         claims = self._claims
         owner = claims.owner
-        held = owner.held
-        lost: list[Receipt] = []
         asked: list[tuple[Receipt, HeldClaim]] = []
+        lost: list[Receipt] = []
         for receipt in receipts:
-            claim = held.get(receipt.key)
+            claim = owner.held.get(receipt.key)
             if claim is None or claim.attempt != receipt.attempt:
                 lost.append(receipt)
             else:
@@ -59,23 +56,19 @@ class RedisLeases:
         # A check for unknown claims must not request the idle lease, because the script may then return early.
         is_idle = claims.is_idle and not must_check
         if is_idle and now < self._idle_until:
-            # If this connection is dead, the blocked connections are too.
-            if now - self._maintenance.answered_at >= self._alive_s:
-                claims.run(self._maintenance, ("PING",))
+            self._ping_if_silent(now)
             return lost
         self._idle_until = now + _IDLE_EACH_S if is_idle else 0.0
-        old = [(key, claim) for key, claim in list(held.items()) if now - claim.scored_at > _SCORE_S]
-        reply = claims.run(
-            self._maintenance,
-            claims.scripts.extend_command(
-                owner,
-                lease_s,
-                [claim.tag for _, claim in asked],
-                [claim.tag for _, claim in old],
-                claims.known_keys() if must_check else None,
-                max(lease_s, _IDLE_LEASE_S) if is_idle else None,
-            ),
+        old = _with_old_scores(owner, now)
+        command = claims.scripts.extend_command(
+            owner,
+            lease_s,
+            tags=[claim.tag for _, claim in asked],
+            renewed=[claim.tag for claim in old.values()],
+            keys=claims.known_keys() if must_check else None,
+            idle_lease_s=max(lease_s, _IDLE_LEASE_S) if is_idle else None,
         )
+        reply = claims.run(self._maintenance, command)
         if reply == LOST:
             claims.replace_owner(owner)
             return list(receipts)
@@ -83,18 +76,17 @@ class RedisLeases:
         if reply == SHORT:
             self._idle_until = 0.0
             return lost
-        for key, claim in old:
-            if held.get(key) is claim:
-                held[key] = replace(claim, scored_at=now)
-        for at in reply:
-            receipt = asked[at - 1][0]
+        _note_scored(owner, old, now)
+        for position in reply:
+            receipt, _ = asked[position - 1]
             lost.append(receipt)
-            held.pop(receipt.key, None)
-        if claims.has_pending_work:
-            # An owner that takes no messages for a long time would otherwise never do its pending work.
-            with suppress(*STORE_ERRORS):
-                claims.step((), NO_DEMAND)
+            owner.held.pop(receipt.key, None)
         return lost
+
+    def _ping_if_silent(self, now: float) -> None:
+        """Check the connection of an idle owner. If it is dead, the blocked connections are too."""
+        if now - self._maintenance.answered_at >= self._alive_s:
+            self._claims.run(self._maintenance, ("PING",))
 
     def report_running(self, keys: Sequence[int]) -> None:
         """Record on the server which claims are running. Raises `StoreUnavailable`."""
@@ -115,3 +107,15 @@ class RedisLeases:
             self._check_at = 0.0
             return True
         return False
+
+
+def _with_old_scores(owner: RedisLeaseOwner, now: float) -> dict[int | str, HeldClaim]:
+    """Return the claims whose score in Celery's index must be refreshed, by key."""
+    return {key: claim for key, claim in list(owner.held.items()) if now - claim.scored_at > _SCORE_S}
+
+
+def _note_scored(owner: RedisLeaseOwner, claims: Mapping[int | str, HeldClaim], now: float) -> None:
+    """Record that the scores of these claims were refreshed, unless another thread has settled them since."""
+    for key, claim in claims.items():
+        if owner.held.get(key) is claim:
+            owner.held[key] = replace(claim, scored_at=now)

@@ -166,7 +166,8 @@ class RedisResultListener:
     def _send(self, commands: Sequence[Sequence[bytes]]) -> None:
         assert self.conn is not None
         if self._spent:
-            commands, self._spent = [(b"UNSUBSCRIBE", *self._spent), *commands], []
+            commands = [(b"UNSUBSCRIBE", *self._spent), *commands]
+            self._spent = []
         try:
             self.conn.send(commands)
         except StoreUnavailable:
@@ -265,7 +266,8 @@ class RedisResultListener:
         replies, exceeds 32 MB.
         """
         ends_at = time.monotonic() + bound_s
-        wanted, found = list(self._wanted), list[Record]()
+        wanted = list(self._wanted)
+        found = list[Record]()
         for ids in batched(wanted, _CHUNK):
             values = conn.call(b"MGET", *map(self._layout.key, ids), timeout_s=bound_s)
             found += [
@@ -310,7 +312,8 @@ class RedisResultListener:
     def close(self) -> None:
         """Drop the connection and reset the outage state, so that the next waiter starts afresh."""
         self.disconnect()
-        self._down_since, self._connect_at = None, 0.0
+        self._down_since = None
+        self._connect_at = 0.0
         self._connect_backoff.reset()
 
     def _record_outage(self) -> None:

@@ -55,12 +55,15 @@ class RedisPublisher:
         self._replicas = replicas
         self._lock = threading.RLock()
         self._marker_s = int(shared.address.timeout_s) + _MARKER_EXTRA_S
-        self._client = self._marker = self._reply_to = ""
+        self._client = ""
+        self._marker = ""
+        self._reply_to = ""
         self._number = 0
         self._declared: set[str] = set()
         self._generation = -1
         self._polled_lists: frozenset[bytes] = frozenset()
-        self._polled_lists_at = self._unanswered_at = 0.0
+        self._polled_lists_at = 0.0
+        self._unanswered_at = 0.0
         self._can_kill = True
         self._due: dict[str, float] = {}
         self._begin()
@@ -90,8 +93,10 @@ class RedisPublisher:
         """Push each message onto the list of its queue, or add it to its lane."""
         called_at = time.monotonic()
         with self._lock:
-            self._number = number = self._number + 1
-            tag, timeout_s = f"{self._client}-{number:x}", self._shared.address.timeout_s
+            self._number += 1
+            number = self._number
+            tag = f"{self._client}-{number:x}"
+            timeout_s = self._shared.address.timeout_s
             if self._unanswered_at > called_at:  # the wait behind a thread that got no reply counts
                 timeout_s -= time.monotonic() - called_at
                 if timeout_s < _PAUSE_S:
@@ -194,51 +199,67 @@ class RedisPublisher:
         return list(by_list.values())
 
     def _send(self, pushes: Sequence[Command], number: int, timeout_s: float) -> None:
-        shared, polled, first = self._shared, self._polled_lists, cast("Sequence[Any]", pushes[0])
-        is_single = len(pushes) == 1 and len(first) == 3
-        is_transaction = not is_single or len(first[2]) > _ONE_PACKET_BYTES
-        mark = ("SET", self._marker, number, "EX", self._marker_s)
-        commands: list[Command] = [("MULTI",), *pushes, mark, ("EXEC",)] if is_transaction else [first, mark]
-        at, count, data = 0, len(commands), b""
-        if is_transaction:
-            at = count - 1
-        if is_single and shared.generation == self._generation and first[1] in self._declared:
-            data = self._pack_single(first[1], first[2], number, is_transaction)
-        else:
-            fresh = self._undeclared(pushes)
-            commands = [*fresh, *commands]
-            at += len(fresh)
+        """Store a batch without lanes and its marker, in one write."""
+        shared = self._shared
+        commands, push_at, data = self._storing_commands(pushes, number)
+        storing_count = len(commands)
+        polled = self._polled_lists
         if polled:
             commands += self._wakeups(pushes, polled)  # best effort: a consumer that misses one polls soon
-        polls = time.monotonic() - self._polled_lists_at > _POLLED_REFRESH_S
-        if polls:
+        refresh_at = None
+        if time.monotonic() - self._polled_lists_at > _POLLED_REFRESH_S:
+            refresh_at = len(commands)
             commands.append(("SMEMBERS", self._keys.polled_lists))
         if self._replicas:
             commands.append(("WAIT", self._replicas, int(timeout_s * 800)))
-        if data and len(commands) > count:
-            data += pack(commands[count:])
+        if data and len(commands) > storing_count:
+            data += pack(commands[storing_count:])
         errors = shared.conn.errors_seen
         replies = shared.run(commands, timeout_s, data)
         try:
             if shared.conn.errors_seen != errors:
-                self._check(replies, at)
+                self._check(replies, push_at)
         except STORE_ERRORS:
             self._generation = -1  # the declarations in this request may have failed too
-            self._roll_back(pushes, replies[at])
+            self._roll_back(pushes, replies[push_at])
             raise
-        if polls:
-            self._polled_lists_at = time.monotonic()
-            found = replies[-2 if self._replicas else -1]
-            self._polled_lists = frozenset(found if isinstance(found, list) else ())
-            if late := self._wakeups(pushes, self._polled_lists - polled):
-                with suppress(*STORE_ERRORS):
-                    self._shared.run(late)
+        if refresh_at is not None:
+            self._refresh_polled_lists(replies[refresh_at], pushes)
         if self._replicas:
             self._check_replicas(replies[-1])
 
+    def _storing_commands(self, pushes: Sequence[Command], number: int) -> tuple[list[Command], int, bytes]:
+        """Return the commands that declare the queues and store the batch with its marker.
+
+        Also return the index of the push or of the EXEC, and the commands in RESP if there is a fast way to encode them.
+        """
+        first = cast("Sequence[Any]", pushes[0])
+        list_key = first[1]
+        envelope = first[2]
+        is_single = len(pushes) == 1 and len(first) == 3
+        is_transaction = not is_single or len(envelope) > _ONE_PACKET_BYTES
+        mark = ("SET", self._marker, number, "EX", self._marker_s)
+        commands: list[Command] = [("MULTI",), *pushes, mark, ("EXEC",)] if is_transaction else [first, mark]
+        push_at = len(commands) - 1 if is_transaction else 0
+        if is_single and self._shared.generation == self._generation and list_key in self._declared:
+            return commands, push_at, self._pack_single(list_key, envelope, number, is_transaction)
+        declarations = self._undeclared(pushes)
+        return [*declarations, *commands], len(declarations) + push_at, b""
+
+    def _refresh_polled_lists(self, reply: Any, pushes: Sequence[Command]) -> None:
+        """Remember which lists are polled, and send the wakeups that a batch has missed because they were unknown."""
+        known = self._polled_lists
+        self._polled_lists = frozenset(reply if isinstance(reply, list) else ())
+        self._polled_lists_at = time.monotonic()
+        late = self._wakeups(pushes, self._polled_lists - known)
+        if late:
+            with suppress(*STORE_ERRORS):
+                self._shared.run(late)
+
     def _send_with_lanes(self, rows: Sequence[Command], number: int, timeout_s: float) -> None:
         """Store a batch with one script."""
-        shared, deadline = self._shared, time.monotonic() + timeout_s
+        shared = self._shared
+        deadline = time.monotonic() + timeout_s
         arguments = [number, self._marker_s, *(each for row in rows for each in row)]
         store = script("publish").command([self._keys.own_prefix, self._marker], arguments)
         try:
@@ -278,7 +299,8 @@ class RedisPublisher:
 
     def _undeclared(self, pushes: Sequence[Command]) -> list[Command]:
         """Return the commands that declare the queues of a batch, or none if all its lists are declared."""
-        declared, generation = self._declared, self._shared.generation
+        declared = self._declared
+        generation = self._shared.generation
         if generation == self._generation and all(push[1] in declared for push in pushes):
             return []
         commands: list[Command] = []
@@ -354,7 +376,8 @@ def _single_frame(list_key: str, marker: str, marker_s: int, is_transaction: boo
     before = pack([("LPUSH", list_key, "")]).removesuffix(empty)
     between, _, after = pack([("SET", marker, "", "EX", marker_s)]).rpartition(empty)
     if is_transaction:
-        before, after = pack([("MULTI",)]) + before, after + pack([("EXEC",)])
+        before = pack([("MULTI",)]) + before
+        after = after + pack([("EXEC",)])
     return before, b"\r\n" + between, b"\r\n" + after
 
 

@@ -41,7 +41,8 @@ class RedisSortedKeys:
 
     def scan(self, span: KeyRange, limit: int, reverse: bool) -> list[bytes]:
         """Return up to `limit` keys from one end of a range."""
-        low, high = b"[" + span[0], b"(" + span[1]
+        low = b"[" + span[0]
+        high = b"(" + span[1]
         command = (b"ZREVRANGEBYLEX", self._keys, high, low) if reverse else (b"ZRANGEBYLEX", self._keys, low, high)
         return list(self._shared.call(*command, b"LIMIT", 0, limit))
 

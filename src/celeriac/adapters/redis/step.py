@@ -16,6 +16,7 @@ from celeriac.adapters.base.errors import StoreRejected
 from celeriac.adapters.base.records import record_of
 from celeriac.adapters.redis.client.scripts import Script, register_script, script
 from celeriac.adapters.redis.client.transport import Command
+from celeriac.adapters.redis.dead_letters import IndexArguments
 from celeriac.adapters.redis.diagnostics import log_bad_keys
 from celeriac.adapters.redis.keys import RedisKeys
 from celeriac.model.message import Message
@@ -29,6 +30,10 @@ SKIPPED = b"skipped"
 """Script reply: the server does not have the set of skipped lanes that the request builds on."""
 SHORT = b"short"
 """Script reply: the longer idle lease was refused, because the owner claimed a message recently."""
+NO_CLAIM = 0
+"""The position of a settlement without a receipt."""
+POLL_LATER = -1
+"""In `StepReply.due`, in place of a queue: the waiting connection must not block again at once."""
 
 
 class HeldClaim(msgspec.Struct, frozen=True, gc=False):
@@ -57,50 +62,105 @@ class Inbox(NamedTuple):
     queue: str
 
 
+class StepVerdict(msgspec.Struct, tag_field="kind", gc=False):
+    """What ``step_verdicts.lua`` does with a message besides removing its claim. The tag names the action."""
+
+    position: int
+    """The position of the claim in `StepBatch.tags`."""
+    queue: str
+
+
+class ReleaseVerdict(StepVerdict, tag="release"):
+    """Return the message to its place with these counts, or to the due set if `after_s` is positive."""
+
+    step: int
+    after_s: float
+    deliveries: int
+    crashes: int
+    history: int
+    place: int
+
+
+class DelayVerdict(StepVerdict, tag="delay"):
+    """Move a message that was claimed before its ETA to the due set, unchanged."""
+
+    step: int
+    due_at: float
+
+
+class BuryVerdict(StepVerdict, tag="bury"):
+    """Store the message as a dead letter or failure, or park it if `index` is None."""
+
+    step: int
+    task_id: str
+    task: str
+    reason: str
+    index: IndexArguments | None
+    deliveries: int
+    crashes: int
+    envelope: msgspec.Raw | None = None
+    """The message, if it was acknowledged before it ran and so has no claim."""
+
+
+class OrderedAckVerdict(StepVerdict, tag="ack_ordered"):
+    """Free the message's ordered lane, or give its position there to the envelope `retry`."""
+
+    retry: msgspec.Raw | None = None
+
+
+class LaneFollowUp(StepVerdict, tag="lane_follow_up"):
+    """Publish a follow-up that has a lane."""
+
+    envelope: msgspec.Raw
+
+
 class StepBatch:
-    """The settlements of one step, in the script's format. Positions start at 1, and 0 means no receipt."""
+    """The settlements of one step, in the script's format. Positions in `tags` start at 1."""
 
     __slots__ = (
         "broadcasts",
+        "delayed",
         "follow_ups",
         "inspected",
-        "others",
-        "parked",
         "queues",
         "records",
-        "seen",
+        "replaceable",
         "tags",
         "unprocessed",
+        "verdicts",
     )
 
     def __init__(self, inspected: dict[bytes, list[str]] | None = None) -> None:
         self.inspected: dict[bytes, list[str]] = {} if inspected is None else inspected
         """By key, the SHA-1 of each value there that may be replaced; empty if the key holds a SUCCESS."""
         self.tags: list[str] = []
-        self.others: list[tuple[Any, ...]] = []
+        self.verdicts: list[StepVerdict] = []
         self.records: list[Any] = []
         self.follow_ups: list[Any] = []
         self.queues: set[str] = set()
         """The queues of the follow-ups."""
         self.broadcasts: list[tuple[str, bytes]] = []
         """Broadcasts to send after the step has completed; see `RedisExchanges`."""
-        self.seen: dict[str, int] = {}
+        self.replaceable: dict[str, int] = {}
         """The digests in `inspected`, as a set for the script."""
         self.unprocessed: Sequence[int | str] = ()
-        self.parked: Sequence[str] = ()
-        """The keys of the unprocessed claims that this step returns, and the tags of those that it parks."""
+        """The keys of the unprocessed claims that this step returns."""
+        self.delayed: Sequence[str] = ()
+        """The tags of the claims that this step moves to the due set."""
 
     def add_record(self, position: int, key: bytes, value: bytes, expires_ms: int) -> None:
         """Add a result record, unless its key is known to hold a SUCCESS."""
-        if self.inspected and (seen := self.inspected.get(key)) is not None:
-            if not seen:
+        if key in self.inspected:
+            digests = self.inspected[key]
+            if not digests:
                 return
-            self.seen.update(dict.fromkeys(seen, 1))
+            self.replaceable.update(dict.fromkeys(digests, 1))
         self.records += (position, key, value, expires_ms)
 
     def inspect_compressed(self, unsure: Sequence[Any], formats: ResultFormats) -> None:
         """Decode the stored records whose state the script could not read, and note which may be replaced."""
-        keys, values = self.records[1::4], self.records[2::4]
+        keys = self.records[1::4]
+        values = self.records[2::4]
         stored = {keys[at]: old for at, old in zip(unsure[::2], unsure[1::2], strict=True)}
         # The script also meets this batch's own records, when several of them go to one key.
         own = [(key, value) for key, value in zip(keys, values, strict=True) if key in stored]
@@ -118,14 +178,23 @@ def _digest_unless_success(value: bytes, formats: ResultFormats) -> list[str]:
 EMPTY = StepBatch()
 
 
+class SkippedChange(NamedTuple):
+    """A change of the lanes that an owner skips, for ``skipped_lanes.lua``."""
+
+    base_version: int
+    """The version that the server should have, or 0 to start from an empty set."""
+    version: int
+    added: Sequence[str] = ()
+    removed: Sequence[str] = ()
+
+
 class ClaimDemand(NamedTuple):
     """The queues from which a step claims, and the maximum number of messages."""
 
     queues: Sequence[str]
     limit: int
     inbox: Inbox | None = None
-    skipped: tuple[int, int, Sequence[str], Sequence[str]] | None = None
-    """The ``change`` of ``skipped_lanes.lua``."""
+    skipped: SkippedChange | None = None
 
 
 NO_DEMAND = ClaimDemand((), 0)
@@ -135,7 +204,7 @@ NONE_SKIPPED = 0, frozenset[str]()
 class StepReply(NamedTuple):
     """The decoded reply of the step script."""
 
-    first_key: int
+    key_before: int
     """The claim key that precedes the key of the first envelope."""
     stale: Sequence[int]
     runs: Sequence[int]
@@ -145,6 +214,7 @@ class StepReply(NamedTuple):
     unsure: Sequence[Any]
     """Flat pairs of record index and the compressed value at its key. If there are any, nothing was settled."""
     due: Sequence[Any]
+    """Flat pairs of queue position and the server's time at which to claim from that queue again."""
     now: float
     bad_keys: Sequence[bytes]
     """Keys that hold an unexpected type or could not be used."""
@@ -180,18 +250,19 @@ class LeaseScripts:
         request = _encode(
             (
                 owner.name,
-                owner.join_state,
+                owner.is_registered,
+                owner.is_registered and bool(owner.held),
                 owner.lease_s,
                 slot,
                 number,
                 batch.tags,
-                batch.others,
+                batch.verdicts,
                 len(batch.records),
-                batch.seen or 0,
+                batch.replaceable or None,
                 demand.queues,
                 demand.limit,
                 demand.inbox,
-                owner.base,
+                owner.last_key,
                 owner.janitor_id,
                 demand.skipped,
             )
@@ -202,6 +273,7 @@ class LeaseScripts:
         self,
         owner: RedisLeaseOwner,
         lease_s: float,
+        *,
         tags: Sequence[str],
         renewed: Sequence[str],
         keys: Sequence[str] | None = None,
@@ -218,7 +290,7 @@ class LeaseScripts:
             idle_lease_s: A longer lease to use instead. If the owner claimed a message recently, it is refused and the
                 reply is `SHORT`.
         """
-        request = _encode((owner.name, owner.join_state, lease_s, tags, renewed, keys, idle_lease_s))
+        request = _encode((owner.name, owner.is_registered, lease_s, tags, renewed, keys, idle_lease_s))
         return self.extend.command([self._key], [request])
 
     def recover_command(self, owner: RedisLeaseOwner, slot: int, number: int, inbox: Inbox | None = None) -> Command:
@@ -233,11 +305,11 @@ class RedisLeaseOwner:
         name: A random, unique name.
     """
 
-    __slots__ = ("base", "held", "is_registered", "janitor_id", "lease_s", "name", "skipped")
+    __slots__ = ("held", "is_registered", "janitor_id", "last_key", "lease_s", "name", "skipped")
 
-    def __init__(self, name: str, base: int, lease_s: float, janitor_id: str) -> None:
+    def __init__(self, name: str, last_key: int, lease_s: float, janitor_id: str) -> None:
         self.name = name
-        self.base = base
+        self.last_key = last_key
         """A random start for claim keys, later the last key issued. Keys must not repeat between owners or after the
         server loses its latest writes, or an old receipt could match a new claim.
         """
@@ -250,21 +322,15 @@ class RedisLeaseOwner:
         self.skipped: tuple[int, frozenset[str]] = NONE_SKIPPED
         """The version and the members of the set of skipped lanes that the server has for this owner."""
 
-    @property
-    def join_state(self) -> int:
-        """0 if registered and holding claims, 1 if registered without claims, 2 if not yet registered."""
-        return 2 if not self.is_registered else 0 if self.held else 1
-
 
 def parse_step_reply(reply: Any) -> StepReply:
     """Decode a step reply other than `LOST`, and log the bad keys that it reports."""
     if not isinstance(reply, list) or len(reply) != len(StepReply._fields):
         raise StoreRejected(f"unexpected reply {reply!r} from the step script; is the server Redis-compatible?")
-    seconds, micros = reply[7]
-    reply[7] = int(seconds) + int(micros) / 1e6
-    if reply[8]:
-        log_bad_keys(reply[8])
-    return StepReply(*reply)
+    *fields, (seconds, micros), bad_keys = reply
+    if bad_keys:
+        log_bad_keys(bad_keys)
+    return StepReply._make((*fields, int(seconds) + int(micros) / 1e6, bad_keys))
 
 
 @lru_cache(maxsize=64)

@@ -65,13 +65,15 @@ class Restorer:
 
     def restore(self, ends_at: float) -> int:
         """Restore one batch, stopping at `ends_at` (monotonic). Return the count, or 0 if the mutex is taken."""
-        keys, shared = self._keys, self._shared
+        keys = self._keys
+        shared = self._shared
         token = secrets.token_hex(16)
         names = [keys.own_prefix, keys.unacked_mutex, keys.unacked, keys.unacked_index]
         held, *response = shared.eval(script("list_overdue"), names, [token, _MUTEX_MS, self._visibility_s, _BATCH])
         if not held:
             return 0
-        count, bindings = 0, RedisBindings(shared, keys)
+        count = 0
+        bindings = RedisBindings(shared, keys)
         try:
             # Each message is pushed to the front, so reverse order puts the oldest claim first.
             for tag, value in reversed(list(zip(response[::2], response[1::2], strict=True))):
@@ -113,7 +115,8 @@ class Restorer:
                 id=f"{_UNREADABLE}-{digest}",
                 reason=f"an entry in the unacked registry is not a valid message: {exc}",
             )
-        exchange, key = _text(exchange), _text(key)
+        exchange = _text(exchange)
+        key = _text(key)
         queues = bindings.queues_of(exchange, key)
         if queues:
             return _Destination([self._keys.list_of(queue, step) for queue in queues], raw)
@@ -147,7 +150,8 @@ def _step(envelope: dict[str, Any], keys: RedisKeys) -> int:
 
 def _redelivered(envelope: dict[str, Any]) -> bytes:
     """Mark the envelope as redelivered, increment its delivery count and encode it."""
-    headers, properties = envelope["headers"], envelope["properties"]
+    headers = envelope["headers"]
+    properties = envelope["properties"]
     headers["redelivered"] = True
     properties["delivery_info"]["redelivered"] = True
     mark = envelope.get("celeriac")
@@ -232,7 +236,9 @@ class RedisJanitor:
         self._cancellations = CancellationExpirer(shared, keys)
         self._restorer = Restorer(shared, keys, visibility_s)
         self._busy = threading.Lock()
-        self._takeover_at = self._swept_at = self._dead_letters_at = 0.0
+        self._takeover_at = 0.0
+        self._swept_at = 0.0
+        self._dead_letters_at = 0.0
         self._batches = _BATCHES_MAX
         self._ends_at = 0.0
         self._may_skip = False
@@ -244,7 +250,8 @@ class RedisJanitor:
 
     def reset_after_fork(self) -> None:
         """Leave the role to the parent, and replace the lock, which one of its threads may hold."""
-        self._busy, self.is_janitor = threading.Lock(), False
+        self._busy = threading.Lock()
+        self.is_janitor = False
 
     def sweep(self, *, is_idle: bool = False) -> int:
         """Run maintenance unless another process is the janitor. Return the number of messages requeued.
@@ -252,7 +259,8 @@ class RedisJanitor:
         `is_idle` means that the caller has a lease, holds nothing and waits for messages. If it is the only consumer,
         it has no other lease or due time to watch, and every second call does nothing.
         """
-        self._may_skip, is_skipped = False, is_idle and self._may_skip
+        is_skipped = is_idle and self._may_skip
+        self._may_skip = False
         if is_skipped or time.monotonic() < self._takeover_at or not self._busy.acquire(blocking=False):
             return 0
         try:
@@ -333,7 +341,8 @@ class RedisJanitor:
 
     def _requeue_owner(self, owner: str) -> int:
         """Requeue the messages of a dead owner and return their number."""
-        requeued, more = 0, 1
+        requeued = 0
+        more = 1
         while more and self._has_time():
             ((count, more),) = self._requeue_batches([owner])
             requeued += count
@@ -387,7 +396,8 @@ class RedisJanitor:
 
     def _requeue_batches(self, owners: Sequence[str]) -> list[tuple[int, int]]:
         """Requeue one batch per expired owner. Return, for each, the number requeued and whether more remain."""
-        keys, requeue = self._keys, script("requeue_claims")
+        keys = self._keys
+        requeue = script("requeue_claims")
         names = [keys.own_prefix, keys.prefix, keys.unacked, keys.unacked_index]
         rest: list[str | float] = [keys.sep, _RETURN_MAX, _INBOX_FOR_S, _PAUSE_AFTER_CRASH_S, *keys.steps]
         replies = check_replies(self._shared.run([requeue.command(names, [owner, *rest]) for owner in owners]))

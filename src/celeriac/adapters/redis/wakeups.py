@@ -59,7 +59,9 @@ class RedisWakeupSubscriber:
         if lists:
             self._channels += (self._own_channel.decode(), keys.wakeup_channel)
         self._rotation = f"{keys.own_prefix}rotation:{sha256(repr(sorted(lists)).encode()).hexdigest()[:16]}"
-        self._is_member = self._is_standing_by = self._was_list_named = False
+        self._is_member = False
+        self._is_standing_by = False
+        self._was_list_named = False
         self._join_at = 0.0
         self._action: _Action | None = None
         """What the last claim means for the rotation."""
@@ -98,7 +100,8 @@ class RedisWakeupSubscriber:
             self.conn.connect()
         if is_new or not self._is_subscribed:
             self.conn.send((("SUBSCRIBE", *self._channels),))
-            self._is_subscribed, self._is_standing_by = True, False
+            self._is_subscribed = True
+            self._is_standing_by = False
         return is_new
 
     def confirm(self, timeout_s: float) -> bool:
@@ -118,12 +121,13 @@ class RedisWakeupSubscriber:
                 return True
         self.woken.clear()
         missed = self.was_notified()
-        keys = [self._keys.lanes(queue)[0] for queue in self._queues]
+        keys = [self._keys.lanes(queue).entries for queue in self._queues]
         self.has_seen_lanes |= bool(self._shared.call("EXISTS", *keys, timeout_s=timeout_s))
         return missed or self.has_seen_lanes
 
     def _register(self) -> None:
-        keys, lists = self._keys, list(self._lists)
+        keys = self._keys
+        lists = list(self._lists)
         adds = [keys.even_when_full("SADD", keys.polled_lists, *some) for some in batched(lists, _LISTS_PER_COMMAND)]
         # The lifetime is set in a script too, because a script that the server must load first runs after other commands.
         for reply in self._shared.run((*adds, keys.even_when_full("EXPIRE", keys.polled_lists, _REGISTRATION_TTL_S))):
@@ -183,12 +187,14 @@ class RedisWakeupSubscriber:
             self._is_subscribed = False
             with suppress(StoreUnavailable):  # `subscribe` reconnects
                 self.conn.send((("UNSUBSCRIBE",),))
-        self._is_standing_by, self._action = False, None
+        self._is_standing_by = False
+        self._action = None
         self._leave()
 
     def close(self) -> None:
         """Close the connection. Idempotent."""
-        self._is_subscribed = self._is_standing_by = False
+        self._is_subscribed = False
+        self._is_standing_by = False
         self.conn.close()
 
     def was_notified(self) -> bool:
@@ -208,19 +214,24 @@ class RedisWakeupSubscriber:
             log.warning(_NO_WAKEUPS, error, extra={"action": "no_wakeups"})
             self.woken.update(self._queues)
             return True
-        if reply[0] == b"message" and not reply[2]:
-            self.has_seen_lanes = self.is_lane_ready = True
-            self.woken.add(reply[1].decode().removeprefix(f"{self._keys.wakeup_channel}:"))
-        elif reply[0] == b"message" and reply[1] == self._own_channel:
-            if self._is_standing_by:  # otherwise it has received every wakeup
-                self._is_standing_by, self._was_list_named = False, reply[2] == b"help"
-                self.conn.send((("SUBSCRIBE", self._keys.wakeup_channel),))
-        elif reply[0] == b"message" and reply[2] in self._lists:
-            self._was_list_named = True
-            self.woken.add(self._lists[reply[2]])
-            return True
-        elif reply[0] == b"subscribe" and reply[1] == self._channels[-1].encode():
+        kind, channel, data = reply
+        if kind == b"subscribe" and channel == self._channels[-1].encode():
             # The wakeups that were sent before the subscription began are lost, so its confirmation counts as one.
             self.woken.update(self._queues)
+            return True
+        if kind != b"message":
+            return False
+        if not data:
+            self.has_seen_lanes = True
+            self.is_lane_ready = True
+            self.woken.add(channel.decode().removeprefix(f"{self._keys.wakeup_channel}:"))
+        elif channel == self._own_channel:
+            if self._is_standing_by:  # otherwise it has received every wakeup
+                self._is_standing_by = False
+                self._was_list_named = data == b"help"
+                self.conn.send((("SUBSCRIBE", self._keys.wakeup_channel),))
+        elif data in self._lists:
+            self._was_list_named = True
+            self.woken.add(self._lists[data])
             return True
         return False

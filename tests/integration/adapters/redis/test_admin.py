@@ -37,8 +37,11 @@ class Store:
         self.bury_script = register_script(
             "bury in a test",
             script("dead_letters").text
-            + "\nlocal about = ARGV[6] == '0' and {'group', 'mixed', 1, 0, 0, ''}"
-            + "\nbury(KEYS[1], tonumber(ARGV[7]), ARGV[1], 3, ARGV[2], ARGV[3], ARGV[4], ARGV[5], about, 2, 1)",
+            + """
+            local letter = {queue = ARGV[1], step = 3, task_id = ARGV[3], task = ARGV[4], reason = ARGV[5], deliveries = 2, crashes = 1}
+            letter.index = ARGV[6] == '0' and {group = 'group', mixed_group = 'mixed', groups_max = 1, extra_bytes = 0, error = ''}
+            bury(KEYS[1], tonumber(ARGV[7]), letter, ARGV[2])
+            """,
         )
 
     def envelope(self, name, queue="q", **fields):

@@ -78,7 +78,8 @@ class Reader:
         end = buffer.find(b"\r\n")
         if end < 0:
             return _INCOMPLETE
-        line, end = bytes(buffer[1:end]), end + 2
+        line = bytes(buffer[1:end])
+        end = end + 2
         value: Any
         if kind == b"+":
             value = line
@@ -91,7 +92,8 @@ class Reader:
         elif kind == b"$":
             if len(buffer) < end + length + 2:
                 return _INCOMPLETE
-            value, end = bytes(buffer[end : end + length]), end + length + 2
+            value = bytes(buffer[end : end + length])
+            end = end + length + 2
         elif length:
             self._open.append((kind, 2 * length if kind == b"%" else length, []))
             value = _OPENED

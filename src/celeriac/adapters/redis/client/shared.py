@@ -49,7 +49,8 @@ class SharedRedisConnection:
         self._owner = 0
         self._used_at = 0.0
         self._trust_s = 0.0 if address.master_name or address.is_failover_list else _TRUST_S
-        self._suspect_until = self._check_at = 0.0
+        self._suspect_until = 0.0
+        self._check_at = 0.0
         """The end of the period of frequent Sentinel checks, and the time of the next check (monotonic)."""
         self._hooks: list[Hook] = []
         _shared_connections.add(self)
@@ -133,7 +134,8 @@ class SharedRedisConnection:
                 replies = self._retry_recoverable(commands, replies, deadline)
             self._used_at = done_at = time.monotonic()
             if done_at - now > SLOW_S:
-                self._suspect_until, self._check_at = done_at + _SUSPECT_FOR_S, 0.0
+                self._suspect_until = done_at + _SUSPECT_FOR_S
+                self._check_at = 0.0
             return replies
         finally:
             self._release()
@@ -188,7 +190,8 @@ class SharedRedisConnection:
         conn.connect(_time_left(deadline))
         self.generation += 1
         now = time.monotonic()
-        self._suspect_until, self._check_at = now + _SUSPECT_FOR_S, now + _SUSPECT_CHECK_S
+        self._suspect_until = now + _SUSPECT_FOR_S
+        self._check_at = now + _SUSPECT_CHECK_S
         try:
             for hook in self._hooks:
                 hook(conn)
@@ -208,9 +211,12 @@ class SharedRedisConnection:
             return False
         is_suspect = now < self._suspect_until
         changed = self.conn.master_changed(is_suspect)
-        self._check_at = now + (
-            _SUSPECT_CHECK_S if is_suspect else _MASTER_CHECK_S if changed is not None else _SENTINEL_BACKOFF_S
-        )
+        if is_suspect:
+            self._check_at = now + _SUSPECT_CHECK_S
+        elif changed is None:
+            self._check_at = now + _SENTINEL_BACKOFF_S
+        else:
+            self._check_at = now + _MASTER_CHECK_S
         return bool(changed)
 
     def _retry_recoverable(self, commands: Sequence[Command], replies: list[Any], deadline: float) -> list[Any]:

@@ -78,7 +78,8 @@ class RedisTransport:
     def __init__(self) -> None:
         self._kernel_timeouts = False
         self._spins = False
-        self._spin_pause = self._spin_misses = 0
+        self._spin_pause = 0
+        self._spin_misses = 0
         self._wait_s = 0.0
         self._chunk = bytearray(_CHUNK_BYTES)
         self._reader = self._fresh_reader()
@@ -139,7 +140,8 @@ class RedisTransport:
             bool(NATIVE_DONT_WAIT) and type(sock) is socket.socket and socket.socket.__module__ == "socket"
         )
         self._spins = self._kernel_timeouts and _CORES > 1
-        self._spin_pause = self._spin_misses = 0
+        self._spin_pause = 0
+        self._spin_misses = 0
         self._wait_s = 0.0
         self._reader = self._fresh_reader()
         self._gets = self._reader.gets

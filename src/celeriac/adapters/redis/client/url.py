@@ -141,7 +141,7 @@ def _parse_option(name: str, text: str) -> Any:
 
 def _parse(url: str, options: Mapping[str, Any]) -> RedisAddress:
     urls = _split_urls(url)
-    first = urls[0]
+    scheme = urls[0].scheme
     query: dict[str, Any] = {}
     for each in urls:
         query.update(each.query)
@@ -149,12 +149,25 @@ def _parse(url: str, options: Mapping[str, Any]) -> RedisAddress:
     merged = {**options, **query}
     merged["default_db"] = options.get("db", options.get("virtual_host", options.get("default_db")))
     reject_misspelled_options(merged, OPTIONS, "Redis")
-    is_sentinel = first.scheme == "sentinel"
-    address = RedisAddress(
+    address = _connection_settings(urls, merged, parse_tls_options(url, options, wanted=scheme in _TLS_SCHEMES))
+    if scheme in _SOCKET_SCHEMES:
+        return replace(address, unix_path=_socket_path(urls[0], merged, url), db=_db(query, merged, "", url))
+    last_path = next((each.path for each in reversed(urls) if each.path), "")
+    address = replace(address, endpoints=_endpoints(urls, merged), db=_db(query, merged, last_path, url))
+    if scheme == "sentinel":
+        return _with_sentinel(address, merged, url)
+    if len(urls) > 1 and not address.is_cluster:
+        return _as_failover_list(address, urls, merged, url)
+    return address
+
+
+def _connection_settings(urls: list[Url], merged: Mapping[str, Any], tls: TlsOptions | None) -> RedisAddress:
+    """Return an address with everything but the server's location and the database."""
+    return RedisAddress(
         user=_first(urls, "user") or str(merged.get("username") or ""),
         password=_first(urls, "password") or str(merged.get("password") or ""),
         credentials=load_credential_provider(merged.get("credential_provider")),
-        tls=parse_tls_options(url, options, wanted=first.scheme in _TLS_SCHEMES),
+        tls=tls,
         client_name=str(merged.get("client_name") or ""),
         connect_timeout_s=parse_seconds_option(
             merged, ("socket_connect_timeout", "connect_timeout_s"), DEFAULT_CONNECT_TIMEOUT_S
@@ -164,32 +177,32 @@ def _parse(url: str, options: Mapping[str, Any]) -> RedisAddress:
         is_cluster=parse_flag("cluster", merged.get("cluster")),
         prefix=_prefix(merged),
     )
-    if first.scheme in _SOCKET_SCHEMES:
-        # Both redis+socket:///path and unix://path name a path. A parsed host is the path's first segment.
-        path = f"{first.host or ''}/{first.path}" if first.path else (first.host or "")
-        if not path.strip("/"):
-            raise StoreMisconfigured(
-                f"{mask_url(url)!r} has no socket path; write {first.scheme}:///path/of/the/socket"
-            )
-        path = os.path.join(merged.get("base_dir", ""), path)  # noqa: PTH118 - the path stays text
-        return replace(address, unix_path=path, db=_db(query, merged, "", url))
-    path_db = next((each.path for each in reversed(urls) if each.path), "")
-    port = SENTINEL_PORT if is_sentinel else _port(merged)
-    host = str(merged.get("host") or "localhost")
-    address = replace(
-        address,
-        endpoints=tuple((each.host or host, each.port or port) for each in urls),
-        db=_db(query, merged, path_db, url),
-    )
-    if is_sentinel:
-        return _with_sentinel(address, merged, url)
-    if len(urls) > 1 and not address.is_cluster:
-        if len({_db(each.query, merged, each.path, url) for each in urls if each.path.strip("/")}) > 1:
-            raise StoreMisconfigured(f"{mask_url(url)!r}: use the same database number on all servers of the list")
-        shared = (address.user, address.password)
-        logins = tuple((each.user or "", each.password) if each.password else shared for each in urls)
-        return replace(address, logins=logins)
-    return address
+
+
+def _socket_path(parsed: Url, merged: Mapping[str, Any], url: str) -> str:
+    # Both redis+socket:///path and unix://path name a path. A parsed host is the path's first segment.
+    path = parsed.host or ""
+    if parsed.path:
+        path = f"{path}/{parsed.path}"
+    if not path.strip("/"):
+        raise StoreMisconfigured(f"{mask_url(url)!r} has no socket path; write {parsed.scheme}:///path/of/the/socket")
+    base_dir: str = merged.get("base_dir", "")
+    return os.path.join(base_dir, path)  # noqa: PTH118 - the path stays text
+
+
+def _endpoints(urls: list[Url], merged: Mapping[str, Any]) -> tuple[tuple[str, int], ...]:
+    default_host = str(merged.get("host") or "localhost")
+    default_port = SENTINEL_PORT if urls[0].scheme == "sentinel" else _port(merged)
+    return tuple((each.host or default_host, each.port or default_port) for each in urls)
+
+
+def _as_failover_list(address: RedisAddress, urls: list[Url], merged: Mapping[str, Any], url: str) -> RedisAddress:
+    databases = {_db(each.query, merged, each.path, url) for each in urls if each.path.strip("/")}
+    if len(databases) > 1:
+        raise StoreMisconfigured(f"{mask_url(url)!r}: use the same database number on all servers of the list")
+    default_login = (address.user, address.password)
+    logins = tuple((each.user or "", each.password) if each.password else default_login for each in urls)
+    return replace(address, logins=logins)
 
 
 def _split_urls(url: str) -> list[Url]:

@@ -3,10 +3,18 @@
 -- ARGV: the binding; the entry that lists the keys for the janitor to delete; its lifetime in seconds; the exchange;
 -- the milliseconds for which bindings are kept after the last one was added.
 --@include maxmemory
-allow_at_maxmemory(KEYS[2])
+local bindings = KEYS[1]
+local replies = KEYS[2]
+local deadlines = KEYS[3]
+local binding = ARGV[1]
+local entry = ARGV[2]
+local lifetime_s = tonumber(ARGV[3])
+local exchange = ARGV[4]
+local bindings_ttl_ms = tonumber(ARGV[5])
+allow_at_maxmemory(replies)
 local now = redis.call('TIME')
-redis.call('SADD', KEYS[1], ARGV[1])
-redis.call('ZADD', KEYS[2], tonumber(now[1]) + tonumber(ARGV[3]), ARGV[2])
+redis.call('SADD', bindings, binding)
+redis.call('ZADD', replies, tonumber(now[1]) + lifetime_s, entry)
 -- If Celery has scheduled the deletion of all the exchange's bindings, postpone it. Never schedule one.
-redis.call('ZADD', KEYS[3], 'XX', 'GT', tonumber(now[1]) * 1000 + tonumber(ARGV[5]), ARGV[4])
+redis.call('ZADD', deadlines, 'XX', 'GT', tonumber(now[1]) * 1000 + bindings_ttl_ms, exchange)
 return 1

@@ -7,9 +7,14 @@
 --@include envelopes
 --@include maxmemory
 --@include wakeups
-local own, source = KEYS[1], KEYS[2]
-local near, far, makes_ready = tonumber(ARGV[1]), tonumber(ARGV[2]), ARGV[3] == '1'
-local source_queue, is_due_set, is_lanes = ARGV[4], far == -1, far == -2
+local own = KEYS[1]
+local source = KEYS[2]
+local near = tonumber(ARGV[1])
+local far = tonumber(ARGV[2])
+local makes_ready = ARGV[3] == '1'
+local source_queue = ARGV[4]
+local is_due_set = far == -1
+local is_lanes = far == -2
 local REMOVED = 'celeriac: removed'
 allow_at_maxmemory(own)
 
@@ -21,17 +26,25 @@ if far >= 0 then
   end
 end
 
--- Messages are added first and removed last. See the note on truncated append-only files in step.lua.
-local changed, removals, lists, left = {}, {}, {}, {}
+-- Messages are added first and removed last. See the note on truncated append-only files in step_claim.lua.
+local changed = {}
+local removals = {}
+local lists = {}
+local left = {}
 local shift = 0 -- the messages that were pushed to the front of the same list
 for at = 5, #ARGV, 5 do
   local old, new, queue, list, step = unpack(ARGV, at, at + 4)
   local score = is_due_set and redis.call('ZSCORE', source, old)
   if score or indexes[old] or (is_lanes and redis.call('HEXISTS', source, old) == 1) then
-    local old_entry, entry = is_lanes and old or entry_of(score and string.sub(old, 20) or old), entry_of(new)
-    local stays = entry and old_entry and queue == source_queue and string.sub(entry, 1, -17) == string.sub(old_entry, 1, -17)
+    local old_entry = old
+    if not is_lanes then
+      old_entry = entry_of(is_due_set and string.sub(old, 20) or old)
+    end
+    local entry = entry_of(new)
+    local is_same_lane = entry and old_entry and string.sub(entry, 1, -17) == string.sub(old_entry, 1, -17)
+    local stays = is_same_lane and queue == source_queue
     if stays then
-      new = at_position(new, string.sub(old_entry, -16))
+      new = at_position(new, position_in(old_entry))
     elseif far < 0 then
       left[#left + 1] = old_entry
     end
@@ -39,7 +52,10 @@ for at = 5, #ARGV, 5 do
       redis.call('HSET', source, old, new)
     elseif new ~= '' then
       if makes_ready then
-        shift = shift + (requeue(own, list, queue, step, new) and list == source and not entry and 1 or 0)
+        local was_pushed = requeue(own, list, queue, step, new)
+        if was_pushed and list == source and not entry then
+          shift = shift + 1
+        end
       elseif score then
         put_due(own, queue, step, new, score)
       elseif entry then

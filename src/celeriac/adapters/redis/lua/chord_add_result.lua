@@ -1,5 +1,6 @@
 -- Record one finished header task of a chord in Celery's keys. The task that completes the chord takes all results.
--- KEYS: as in chord_failures.lua; and Celeriac's own keys of this task: `own_results` (the results that it took), `marker` (exists once it has taken them).
+-- KEYS: as in chord_failures.lua; and Celeriac's own keys of this task: `own_results` (the results that it took) and
+-- `marker` (exists once it has taken them).
 -- ARGV: the task's member in `counted`; its result entry; '1' if results are ordered; its score; the minimum lifetime
 -- of the keys in seconds ('0' leaves it unchanged); that of `own_results` in milliseconds; that of `marker` in seconds;
 -- the seconds for which a failure can be retried, or '' for a success; the most failed chords; their most bytes.
@@ -9,7 +10,18 @@
 --@include maxmemory
 --@include chord_failures
 --@include chord_room
-local own_results, marker = KEYS[10], KEYS[11]
+local own_results = KEYS[10]
+local marker = KEYS[11]
+local member = ARGV[1]
+local entry = ARGV[2]
+local starts_ordered = ARGV[3] == '1'
+local score = ARGV[4]
+local lifetime_s = ARGV[5]
+local results_lifetime_ms = ARGV[6]
+local marker_lifetime_s = ARGV[7]
+local retry_s = ARGV[8]
+local failed_max = tonumber(ARGV[9])
+local failed_bytes_max = tonumber(ARGV[10])
 allow_at_maxmemory(own_results)
 
 local function kind_of(key)
@@ -37,24 +49,28 @@ local valid_kinds = {none = true, zset = true, list = true}
 if not valid_kinds[kind] then
   return redis.error_reply('WRONGTYPE the parts of this chord are a ' .. kind)
 end
-local is_failure = ARGV[8] ~= ''
+local is_failure = retry_s ~= ''
 if has_own_keys and not is_failure then
-  withdraw(ARGV[1])
+  withdraw(member)
 end
 local wanted = tonumber(redis.call('GET', size) or '')
 local more = tonumber(redis.call('GET', extra) or '0') or 0
 redis.call('GET', saved)
-local ordered = kind == 'zset' or (kind == 'none' and ARGV[3] == '1')
-if redis.call('SADD', counted, ARGV[1]) == 1 then
+local ordered = kind == 'zset' or (kind == 'none' and starts_ordered)
+if redis.call('SADD', counted, member) == 1 then
   if ordered then
-    redis.call('ZADD', results, ARGV[4], ARGV[2])
+    redis.call('ZADD', results, score, entry)
   else
-    redis.call('RPUSH', results, ARGV[2])
+    redis.call('RPUSH', results, entry)
   end
   if is_failure then
-    local own, others = tonumber(ARGV[8]), has_own_keys and redis.call('EXISTS', failures) == 1 and keep_seconds() or 0
-    local life = math.max(own, tonumber(ARGV[5]), tonumber(ARGV[7]), redis.call('TTL', size), redis.call('TTL', failures))
-    redis.call('HSET', failures, ARGV[1], ARGV[2])
+    local own = tonumber(retry_s)
+    local others = 0
+    if has_own_keys and redis.call('EXISTS', failures) == 1 then
+      others = keep_seconds()
+    end
+    local life = math.max(own, tonumber(lifetime_s), tonumber(marker_lifetime_s), redis.call('TTL', size), redis.call('TTL', failures))
+    redis.call('HSET', failures, member, entry)
     redis.call('EXPIRE', failures, life)
     redis.call('SET', longest, math.max(own, others), 'EX', life)
     if redis.call('HEXISTS', failures, 'completed_by') == 1 then
@@ -62,18 +78,17 @@ if redis.call('SADD', counted, ARGV[1]) == 1 then
     end
   end
 end
-if ARGV[5] ~= '0' then
+if lifetime_s ~= '0' then
   -- Never shorten the lifetime that the chord's sender set.
-  local life = math.max(tonumber(ARGV[5]), redis.call('TTL', size))
-  for at = 1, 4 do
-    redis.call('EXPIRE', KEYS[at], life)
+  local life = math.max(tonumber(lifetime_s), redis.call('TTL', size))
+  for _, key in ipairs({results, extra, size, counted, saved}) do
+    redis.call('EXPIRE', key, life)
   end
-  redis.call('EXPIRE', saved, life)
 end
 
 local stored = ordered and redis.call('ZCARD', results) or redis.call('LLEN', results)
 if not wanted or stored < wanted + more then
-  if has_own_keys and redis.call('HGET', failures, 'completed_by') == ARGV[1] then
+  if has_own_keys and redis.call('HGET', failures, 'completed_by') == member then
     return {1, all_of(results), redis.call('GET', saved) or '', keep_seconds()}
   end
   return {0}
@@ -81,25 +96,27 @@ end
 if claimant then
   return {-1}
 end
-local completed = {1, all_of(results), redis.call('GET', saved) or ''} -- read first: a short lifetime can end at once
+-- Read first: a short lifetime can end at once.
+local entries = all_of(results)
+local saved_group = redis.call('GET', saved) or ''
 if (has_own_keys or is_failure) and redis.call('EXISTS', failures) == 1 then
   local keep = keep_seconds()
   if keep > 0 then
-    local life = math.max(keep, tonumber(ARGV[7]))
-    redis.call('HSET', failures, 'completed_by', ARGV[1])
+    local life = math.max(keep, tonumber(marker_lifetime_s))
+    redis.call('HSET', failures, 'completed_by', member)
     redis.call('INCR', extra)
     keep_chord(life)
-    local dropped = make_room_for_failed(completed[2], life, tonumber(ARGV[9]), tonumber(ARGV[10]))
-    return {1, completed[2], completed[3], keep, dropped}
+    local dropped = make_room_for_failed(entries, life, failed_max, failed_bytes_max)
+    return {1, entries, saved_group, keep, dropped}
   end
   redis.call('DEL', failures, longest)
 end
-redis.call('SET', marker, 1, 'EX', ARGV[7])
+redis.call('SET', marker, 1, 'EX', marker_lifetime_s)
 redis.call('RENAME', results, own_results)
-redis.call('PEXPIRE', own_results, ARGV[6])
+redis.call('PEXPIRE', own_results, results_lifetime_ms)
 redis.call('DEL', extra, size, counted)
-if ARGV[5] ~= '0' then
-  redis.call('EXPIRE', saved, ARGV[5] + 1) -- rounded up, so that it outlasts `own_results`
+if lifetime_s ~= '0' then
+  redis.call('EXPIRE', saved, lifetime_s + 1) -- rounded up, so that it outlasts `own_results`
 end
 redis.call('SET', claim, 'done', 'EX', 300)
-return completed
+return {1, entries, saved_group}

@@ -8,14 +8,18 @@
 --@include chord_failures
 
 local ids, scores = unpack(cmsgpack.unpack(ARGV[1]))
+local starts_ordered = ARGV[2] == '1'
+local lifetime_s = ARGV[3]
+local marker_prefix = ARGV[4]
 -- A worker counts before it commits, so a refusal would keep it from draining a full server.
-allow_at_maxmemory(ARGV[4])
+allow_at_maxmemory(marker_prefix)
 
 local members = {}
 for at, id in ipairs(ids) do
   members[at] = id .. ':' .. scores[at]
 end
-local refused, completed_by = {}, false
+local refused = {}
+local completed_by = false
 if redis.call('EXISTS', failures) == 1 then
   for _, member in ipairs(members) do
     withdraw(member)
@@ -23,14 +27,16 @@ if redis.call('EXISTS', failures) == 1 then
   completed_by = redis.call('HGET', failures, 'completed_by')
 end
 local known = redis.call('SMISMEMBER', counted, unpack(members))
-local new, markers, seen = {}, {}, {}
+local new = {}
+local markers = {}
+local seen = {}
 for at, member in ipairs(members) do
   if member == completed_by then -- an earlier run of this task failed the chord, and may not have failed the body
     refused[#refused + 1] = ids[at]
   elseif known[at] == 0 and not seen[member] then
     seen[member] = true
     new[#new + 1] = at
-    markers[#new] = ARGV[4] .. ids[at]
+    markers[#new] = marker_prefix .. ids[at]
   end
 end
 if #new == 0 then
@@ -50,11 +56,12 @@ if redis.call('EXISTS', claim) == 1 then
 end
 
 local kind = redis.call('TYPE', results)['ok']
-local ordered = kind == 'zset' or (kind == 'none' and ARGV[2] == '1')
+local ordered = kind == 'zset' or (kind == 'none' and starts_ordered)
 local stored = redis.call(ordered and 'ZCARD' or 'LLEN', results)
 local wanted = tonumber(redis.call('GET', size) or '') or math.huge
 local capacity = wanted + (tonumber(redis.call('GET', extra) or '0') or 0) - stored - 1
-local added, values = {}, {}
+local added = {}
+local values = {}
 for index, at in ipairs(new) do
   if index > capacity then
     refused[#refused + 1] = ids[at]
@@ -69,8 +76,8 @@ end
 if #added > 0 then
   redis.call('SADD', counted, unpack(added))
   redis.call(ordered and 'ZADD' or 'RPUSH', results, unpack(values))
-  if ARGV[3] ~= '0' then
-    local life = math.max(tonumber(ARGV[3]), redis.call('TTL', size))
+  if lifetime_s ~= '0' then
+    local life = math.max(tonumber(lifetime_s), redis.call('TTL', size))
     for _, key in ipairs({results, extra, size, counted, saved}) do
       redis.call('EXPIRE', key, life)
     end

@@ -2,12 +2,17 @@
 -- KEYS: the extra count; the set of tasks already added (Celeriac's own key).
 -- ARGV: the task id; the lifetime in seconds ('0' for none); the minimum lifetime of the set in seconds.
 --@include maxmemory
-allow_at_maxmemory(KEYS[2])
-if redis.call('SADD', KEYS[2], ARGV[1]) == 1 then
-  redis.call('INCRBY', KEYS[1], 1)
+local extra = KEYS[1]
+local added = KEYS[2]
+local task_id = ARGV[1]
+local lifetime_s = ARGV[2]
+local lifetime_min_s = ARGV[3]
+allow_at_maxmemory(added)
+if redis.call('SADD', added, task_id) == 1 then
+  redis.call('INCRBY', extra, 1)
 end
-if ARGV[2] ~= '0' then
-  redis.call('EXPIRE', KEYS[1], ARGV[2])
+if lifetime_s ~= '0' then
+  redis.call('EXPIRE', extra, lifetime_s)
 end
-redis.call('EXPIRE', KEYS[2], math.max(tonumber(ARGV[2]), tonumber(ARGV[3])))
+redis.call('EXPIRE', added, math.max(tonumber(lifetime_s), tonumber(lifetime_min_s)))
 return 1

@@ -1,7 +1,9 @@
 --@include chord_failures
 --@include clock
 --@include room
-local DROPS_MAX, CHORD_BYTES, ENTRY_BYTES = 100, 1000, 200
+local DROPS_MAX = 100
+local CHORD_BYTES = 1000
+local ENTRY_BYTES = 200
 
 -- Count this failed chord, delete the oldest others for which there is no room, and return how many were deleted.
 -- This one stays, because the task that completed it may have to run again to fail the body.
@@ -12,7 +14,8 @@ local function make_room_for_failed(entries, seconds, count_max, bytes_max)
     bytes = bytes + #entry + ENTRY_BYTES
   end
   local total = bytes + tonumber(redis.call('HGET', failed_bytes, '') or 0)
-  local room, dropped = math.min(bytes_max, room_for(total) or bytes_max), 0
+  local room = math.min(bytes_max, room_for(total) or bytes_max)
+  local dropped = 0
   for _, oldest in ipairs(redis.call('ZRANGE', failed_chords, 0, DROPS_MAX - 1)) do
     if total <= room and redis.call('ZCARD', failed_chords) < count_max then
       break

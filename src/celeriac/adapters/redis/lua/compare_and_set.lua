@@ -1,24 +1,29 @@
 -- Compare and set a value.
 -- KEYS: the key. ARGV: '=' followed by the old value ('' for absent); the new value in the same form; its lifetime in
--- milliseconds ('0' for none); a prefix for allow_at_maxmemory.
+-- milliseconds ('0' for none); a prefix for local key = KEYS[1]
+local expected = ARGV[1]
+local new = ARGV[2]
+local lifetime_ms = ARGV[3]
+local prefix = ARGV[4]
+allow_at_maxmemory.
 -- Returns 1, or 0 if the current value differs.
 --@include maxmemory
-allow_at_maxmemory(ARGV[4])
-local old = redis.call('GET', KEYS[1])
-if ARGV[1] == '' then
+allow_at_maxmemory(prefix)
+local old = redis.call('GET', key)
+if expected == '' then
   if old then
     return 0
   end
-elseif not old or '=' .. old ~= ARGV[1] then
+elseif not old or '=' .. old ~= expected then
   return 0
 end
-if ARGV[2] == '' then
+if new == '' then
   if old then
-    redis.call('DEL', KEYS[1])
+    redis.call('DEL', key)
   end
-elseif ARGV[3] == '0' then
-  redis.call('SET', KEYS[1], string.sub(ARGV[2], 2))
+elseif lifetime_ms == '0' then
+  redis.call('SET', key, string.sub(new, 2))
 else
-  redis.call('SET', KEYS[1], string.sub(ARGV[2], 2), 'PX', ARGV[3])
+  redis.call('SET', key, string.sub(new, 2), 'PX', lifetime_ms)
 end
 return 1

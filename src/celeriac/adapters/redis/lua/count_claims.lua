@@ -3,15 +3,20 @@
 -- ARGV: the first and last index; the maximum number of values to return; the kinds whose values are returned.
 -- A kind is a queue name or, for a message routed through an exchange, the exchange, a zero byte and the routing key.
 -- Returns the number of claims, the number of kinds, a kind and count for each, and then the requested values.
-local registry, index = KEYS[1], KEYS[2]
-local limit, wanted = tonumber(ARGV[3]), {}
+local registry = KEYS[1]
+local index = KEYS[2]
+local limit = tonumber(ARGV[3])
+local wanted = {}
 for place = 4, #ARGV do
   wanted[ARGV[place]] = true
 end
 local tags = redis.call('ZRANGE', index, ARGV[1], ARGV[2])
-local counts, kinds, found = {}, {}, {}
+local counts = {}
+local kinds = {}
+local found = {}
 for _, tag in ipairs(tags) do
-  local kind, value = string.match(tag, '^celeriac:[^:]*:%d+:%d+:(.*)$'), nil
+  local kind = string.match(tag, '^celeriac:[^:]*:%d+:%d+:(.*)$')
+  local value = nil
   if not kind then
     value = redis.call('HGET', registry, tag)
     local exchange, key = string.match(string.sub(value or '', -500), '"([^"]*)", *"([^"]*)"%]$')

@@ -21,31 +21,39 @@
 
 --@include envelopes
 
--- Add a letter to the index. `about` is {group, mixed group, most groups, failed 0|1, bytes besides `raw`, error}.
-local function index_letter(own, now, number, queue, raw, id, task, about)
-  local totals, groups, group, failed = own .. 'index:totals', own .. 'index:groups', about[1], about[4]
+-- Add a letter to the index. `letter.index` has the fields of `IndexArguments` in dead_letters.py.
+local function index_letter(own, now, number, letter, raw)
+  local index = letter.index
+  local totals = own .. 'index:totals'
+  local groups = own .. 'index:groups'
   local last = tonumber(call_or_repair('HGET', totals, 'position') or 0) or 0
   local position = string.format('%d', math.max(last + 1, now * 1e6))
   redis.call('HSET', totals, 'position', position)
+  local group = index.group
   if call_or_repair('SISMEMBER', groups, group) == 0 then
-    group = redis.call('SCARD', groups) < about[3] and group or about[2]
+    if redis.call('SCARD', groups) >= index.groups_max then
+      group = index.mixed_group
+    end
     redis.call('SADD', groups, group)
   end
-  local bytes = #raw + about[5]
-  local metadata = cjson.encode({group, failed, bytes, queue, id, task, about[6], position})
+  local bytes = #raw + index.extra_bytes
+  local failed = index.is_failure and 1 or 0
+  local metadata = cjson.encode({group, failed, bytes, letter.queue, letter.task_id, letter.task, index.error, position})
   call_or_repair('HSET', own .. 'index:metadata', number, metadata)
   call_or_repair('ZADD', own .. 'index:group:' .. group, position, number)
-  call_or_repair('ZADD', own .. (failed == 1 and 'index:failed' or 'index:dead'), position, number)
-  if failed == 1 then
+  call_or_repair('ZADD', own .. (index.is_failure and 'index:failed' or 'index:dead'), position, number)
+  if index.is_failure then
     redis.pcall('HINCRBY', totals, 'bytes', bytes)
-    redis.pcall('HINCRBY', totals, 'queue:' .. queue, 1)
+    redis.pcall('HINCRBY', totals, 'queue:' .. letter.queue, 1)
   end
 end
 
--- Return the metadata of a letter, or false if it is not in the index.
+-- Return the metadata of a letter, or nil if it is not in the index.
 local function metadata_of(own, number)
-  local is_valid, metadata = pcall(cjson.decode, redis.pcall('HGET', own .. 'index:metadata', number))
-  return is_valid and type(metadata) == 'table' and #metadata >= 8 and metadata
+  local is_valid, row = pcall(cjson.decode, redis.pcall('HGET', own .. 'index:metadata', number))
+  if is_valid and type(row) == 'table' and #row >= 8 then
+    return {group = row[1], is_failure = row[2] == 1, bytes = row[3], queue = row[4], position = row[8]}
+  end
 end
 
 -- Remove a letter from the index, if it is there.
@@ -54,22 +62,26 @@ local function unindex_letter(own, number)
   if not metadata then
     return
   end
-  local members = own .. 'index:group:' .. metadata[1]
+  local members = own .. 'index:group:' .. metadata.group
   redis.call('HDEL', own .. 'index:metadata', number)
-  redis.pcall('ZREM', own .. (metadata[2] == 1 and 'index:failed' or 'index:dead'), number)
+  redis.pcall('ZREM', own .. (metadata.is_failure and 'index:failed' or 'index:dead'), number)
   redis.pcall('ZREM', members, number)
   if redis.call('EXISTS', members) == 0 then
-    redis.pcall('SREM', own .. 'index:groups', metadata[1])
+    redis.pcall('SREM', own .. 'index:groups', metadata.group)
   end
-  if metadata[2] == 1 then
-    redis.pcall('HINCRBY', own .. 'index:totals', 'bytes', -metadata[3])
-    redis.pcall('HINCRBY', own .. 'index:totals', 'queue:' .. metadata[4], -1)
+  if metadata.is_failure then
+    redis.pcall('HINCRBY', own .. 'index:totals', 'bytes', -metadata.bytes)
+    redis.pcall('HINCRBY', own .. 'index:totals', 'queue:' .. metadata.queue, -1)
   end
 end
 
--- Store an envelope as a letter. `now` is the server's time in seconds. Without `about`, the message is parked.
-local function bury(own, now, queue, step, raw, id, task, reason, about, deliveries, crashes)
-  local parked = not about
+-- Store an envelope as a letter. `now` is the server's time in seconds. `letter` has the fields of `BuryVerdict` in
+-- step.py. Without `letter.index`, the message is parked.
+local function bury(own, now, letter, raw)
+  local queue = letter.queue
+  local id = letter.task_id
+  local task = letter.task
+  local parked = not letter.index
   local last = call_or_repair('INCR', own .. 'dead-letters:sequence')
   if last == 1 then
     -- The counter may have been lost, so restart it from a number that no existing dead letter can have.
@@ -77,7 +89,9 @@ local function bury(own, now, queue, step, raw, id, task, reason, about, deliver
     redis.call('SET', own .. 'dead-letters:sequence', string.format('%d', last))
   end
   local number = string.format('%016d', last)
-  local header = cjson.encode({queue, step, id, task, reason, parked and 1 or 0, deliveries, crashes})
+  local header = cjson.encode({
+    queue, letter.step, id, task, letter.reason, parked and 1 or 0, letter.deliveries, letter.crashes,
+  })
   call_or_repair('HSET', own .. 'dead-letters', number, header .. '\n' .. raw)
   local other = call_or_repair('HGET', own .. 'dead-letters:ids', id)
   if other then
@@ -90,8 +104,8 @@ local function bury(own, now, queue, step, raw, id, task, reason, about, deliver
     call_or_repair('ZADD', own .. 'parked-task:' .. task, at, number)
     call_or_repair('SADD', own .. 'parked-tasks', task)
   else
-    index_letter(own, now, number, queue, raw, id, task, about)
-    if about[4] == 0 then
+    index_letter(own, now, number, letter, raw)
+    if not letter.index.is_failure then
       call_or_repair('ZADD', own .. 'dead:' .. queue, at, number)
     end
   end
@@ -118,11 +132,11 @@ end
 -- Return a dead letter's header and the offset at which it ends, or nil if it is malformed.
 local function header_of(dead_letter)
   local cut = dead_letter and string.find(dead_letter, '\n', 1, true)
-  local is_valid, header = pcall(cjson.decode, string.sub(dead_letter or '', 1, (cut or 1) - 1))
-  if cut and is_valid and type(header) == 'table' and type(header[1]) == 'string' and type(header[3]) == 'string' then
-    return header, cut
+  local is_valid, row = pcall(cjson.decode, string.sub(dead_letter or '', 1, (cut or 1) - 1))
+  if not (cut and is_valid and type(row) == 'table' and type(row[1]) == 'string' and type(row[3]) == 'string') then
+    return nil
   end
-  return nil
+  return {queue = row[1], step = row[2], task_id = row[3], task = row[4], is_parked = row[6] == 1, deliveries = row[7]}, cut
 end
 
 -- Remove a dead letter from all keys. Return its header (a table) and raw envelope, or nil if it does not exist. With
@@ -135,23 +149,23 @@ local function remove_dead_letter(own, number, is_revived)
     return nil
   end
   redis.call('HDEL', own .. 'dead-letters', number)
-  redis.pcall('ZREM', own .. (header[6] == 1 and 'parked:' or 'dead:') .. header[1], number)
-  if header[6] == 1 then
-    local task = tostring(header[4])
+  redis.pcall('ZREM', own .. (header.is_parked and 'parked:' or 'dead:') .. header.queue, number)
+  if header.is_parked then
+    local task = tostring(header.task)
     redis.pcall('ZREM', own .. 'parked-task:' .. task, number)
     if redis.call('EXISTS', own .. 'parked-task:' .. task) == 0 then
       redis.pcall('SREM', own .. 'parked-tasks', task)
     end
   end
-  local several = own .. 'dead-letters-of:' .. header[3]
+  local several = own .. 'dead-letters-of:' .. header.task_id
   redis.pcall('SREM', several, number)
   if redis.call('EXISTS', several) == 0 then
-    redis.pcall('HDEL', own .. 'dead-letters:ids', header[3])
+    redis.pcall('HDEL', own .. 'dead-letters:ids', header.task_id)
   end
   local raw = string.sub(dead_letter, cut + 1)
-  local entry = header[6] == 1 and not is_revived and entry_of(raw)
+  local entry = header.is_parked and not is_revived and entry_of(raw)
   if entry and is_ordered(entry) then
-    leave_lane(own, header[1], entry)
+    leave_lane(own, header.queue, entry)
   end
   return header, raw
 end
@@ -159,5 +173,5 @@ end
 -- Return whether a dead letter is parked, waiting for a worker that knows its task. Return nil if it does not exist.
 local function is_parked(own, number)
   local header = header_of(redis.call('HGET', own .. 'dead-letters', number))
-  return header and header[6] == 1
+  return header and header.is_parked
 end

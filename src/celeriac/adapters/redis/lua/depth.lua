@@ -4,24 +4,26 @@
 -- inboxes and of ready ones in lanes, the count of failures, and then the length of each step's list.
 --@include clock
 --@include envelopes
-local own, prefix = KEYS[1], KEYS[2]
-local queue, sep = ARGV[1], ARGV[2]
+local own = KEYS[1]
+local prefix = KEYS[2]
+local queue = ARGV[1]
+local sep = ARGV[2]
 local at = string.format('%.6f', server_time())
+local in_inboxes = 0
+for _, owner in ipairs(redis.call('ZRANGE', own .. 'leases', 0, -1)) do
+  for place = 3, #ARGV do
+    in_inboxes = in_inboxes + redis.call('LLEN', own .. 'inbox:' .. owner .. ':' .. ARGV[place] .. ':' .. queue)
+  end
+end
 local result = {
   redis.call('ZCOUNT', own .. 'due:' .. queue, '-inf', at),
   redis.call('ZCOUNT', own .. 'due:' .. queue, '(' .. at, '+inf'),
   redis.call('ZCARD', own .. 'dead:' .. queue),
   redis.call('ZCARD', own .. 'parked:' .. queue),
   redis.call('SISMEMBER', own .. 'paused', queue),
-  redis.call('HLEN', own .. 'lanes-ready:' .. queue),
+  in_inboxes + redis.call('HLEN', own .. 'lanes-ready:' .. queue),
   tonumber(redis.call('HGET', own .. 'index:totals', 'queue:' .. queue) or 0),
 }
-for _, owner in ipairs(redis.call('ZRANGE', own .. 'leases', 0, -1)) do
-  for place = 3, #ARGV do
-    local inbox = own .. 'inbox:' .. owner .. ':' .. ARGV[place] .. ':' .. queue
-    result[6] = result[6] + redis.call('LLEN', inbox)
-  end
-end
 for place = 3, #ARGV do
   result[#result + 1] = redis.call('LLEN', list_key(prefix, sep, queue, ARGV[place]))
 end

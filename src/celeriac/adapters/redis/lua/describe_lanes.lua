@@ -2,16 +2,22 @@
 -- KEYS: the prefix of Celeriac's own keys; Celery's claim registry. ARGV: the queue; the number of lanes; a lane or ''.
 -- Returns for each lane: its name, the number of its entries, and what find_in_lane.lua says about the first.
 --@include find_in_lane
-local own, queue = KEYS[1], ARGV[1]
-local index, PROBES = own .. 'lanes:' .. queue, 500
+local own = KEYS[1]
+local queue = ARGV[1]
+local registry = KEYS[2]
+local limit = tonumber(ARGV[2])
+local only = ARGV[3]
+local index = own .. 'lanes:' .. queue
+local PROBES = 500
 local lanes = {}
 local function add(name)
-  lanes[#lanes + 1] = {name, redis.call('ZLEXCOUNT', index, '[' .. name .. ' ', '(' .. name .. '!')}
+  lanes[#lanes + 1] = {name = name, count = redis.call('ZLEXCOUNT', index, '[' .. name .. ' ', '(' .. name .. '!')}
 end
-if ARGV[3] ~= '' then
-  add(ARGV[3])
+if only ~= '' then
+  add(only)
 else
-  local rank, total = 0, redis.call('ZCARD', index)
+  local rank = 0
+  local total = redis.call('ZCARD', index)
   while rank < total do
     local name = string.match(redis.call('ZRANGE', index, rank, rank)[1], '^%S*')
     add(name)
@@ -20,13 +26,16 @@ else
     rank = math.max(rank + (#lanes < PROBES / 2 and 1 or stride), redis.call('ZLEXCOUNT', index, '-', '(' .. name .. '!'))
   end
 end
-table.sort(lanes, function(one, other) return one[2] > other[2] or (one[2] == other[2] and one[1] < other[1]) end)
+table.sort(lanes, function(one, other)
+  return one.count > other.count or (one.count == other.count and one.name < other.name)
+end)
 local result = {}
-for at = 1, math.min(#lanes, tonumber(ARGV[2])) do
-  local name, count = unpack(lanes[at])
+for at = 1, math.min(#lanes, limit) do
+  local name = lanes[at].name
+  local count = lanes[at].count
   if count > 0 then
     local first = redis.call('ZRANGEBYLEX', index, '[' .. name .. ' ', '+', 'LIMIT', 0, 1)[1]
-    result[#result + 1] = {name, count, find_in_lane(own, KEYS[2], queue, first)}
+    result[#result + 1] = {name, count, find_in_lane(own, registry, queue, first)}
   end
 end
 return result

@@ -28,7 +28,9 @@ end
 -- Return the envelope with these counts in its marker. A value that is not a JSON object is returned unchanged.
 local function with_marker(raw, eta, deliveries, crashes, history)
   local eta_text = eta and string.format('%.6f', eta) or 'null'
-  deliveries, crashes, history = math.min(deliveries, COUNT_MAX), math.min(crashes, COUNT_MAX), math.min(history, COUNT_MAX)
+  deliveries = math.min(deliveries, COUNT_MAX)
+  crashes = math.min(crashes, COUNT_MAX)
+  history = math.min(history, COUNT_MAX)
   local mark = string.format('{"celeriac": [1, %s, %d, %d, %d], ', eta_text, deliveries, crashes, history)
   local last = select(2, string.find(raw, '^{"celeriac": %[1, [^,]+, %d+, %d+, %d+%], '))
   if last then
@@ -125,7 +127,8 @@ end
 -- Add an envelope to the queue's due set. Messages with the same due time keep their arrival order.
 local function put_due(own, queue, step, raw, at)
   local number = call_or_repair('INCR', own .. 'due-sequence')
-  local score, entry = string.format('%.6f', at), entry_of(raw)
+  local score = string.format('%.6f', at)
+  local entry = entry_of(raw)
   if entry then
     raw, entry = with_position(own, queue, raw, entry)
   end
@@ -208,11 +211,12 @@ end
 -- A message that cannot be pushed is retried later. A malformed member is pushed as it is, and fails to decode there.
 local function promote(prefix, own, sep, steps, queue, now, limit)
   local due = own .. 'due:' .. queue
-  local first = redis.pcall('ZRANGE', due, 0, 0, 'WITHSCORES')
-  if is_bad_key(first, due) or not first[2] then
+  local reply = redis.pcall('ZRANGE', due, 0, 0, 'WITHSCORES')
+  local first, first_at = unpack(reply)
+  if is_bad_key(reply, due) or not first then
     return 0, false
-  elseif tonumber(first[2]) > now then
-    return 0, tonumber(first[2]), first[1]
+  elseif tonumber(first_at) > now then
+    return 0, tonumber(first_at), first
   end
   local at_most = string.format('%.6f', now)
   local members = redis.call('ZRANGEBYSCORE', due, '-inf', at_most, 'LIMIT', 0, limit)
@@ -225,7 +229,7 @@ local function promote(prefix, own, sep, steps, queue, now, limit)
       redis.call('ZADD', due, string.format('%.6f', now + RETRY_DELAY), members[at])
     end
   end
-  -- Remove last, and never by rank. See the note on truncated append-only files in step.lua.
+  -- Remove last, and never by rank. See the note on truncated append-only files in step_claim.lua.
   if #members < limit then
     redis.call('ZREMRANGEBYSCORE', due, '-inf', at_most)
   else
@@ -233,11 +237,11 @@ local function promote(prefix, own, sep, steps, queue, now, limit)
       redis.call('ZREM', due, unpack(moved, at, math.min(at + 499, #moved)))
     end
   end
-  first = redis.call('ZRANGE', due, 0, 0, 'WITHSCORES')
-  if first[2] then
-    call_or_repair('ZADD', own .. 'next-due', first[2], queue)
+  first, first_at = unpack(redis.call('ZRANGE', due, 0, 0, 'WITHSCORES'))
+  if first then
+    call_or_repair('ZADD', own .. 'next-due', first_at, queue)
   else
     call_or_repair('ZREM', own .. 'next-due', queue)
   end
-  return #members, first[2] and tonumber(first[2]) or false, first[1]
+  return #members, first and tonumber(first_at) or false, first
 end

@@ -3,14 +3,19 @@
 -- ARGV: the expiry cutoff time; the renewal in seconds; the maximum number to process.
 -- Returns the number of expired cancellations processed.
 --@include clock
-redis.call('ZREM', KEYS[1], '') -- a server at maxmemory allows this write, and then all later ones
-local until_at = string.format('%.6f', server_time() + tonumber(ARGV[2]))
-local expired = redis.call('ZRANGEBYSCORE', KEYS[1], '-inf', ARGV[1], 'LIMIT', 0, ARGV[3])
+local cancellations = KEYS[1]
+local letter_ids = KEYS[2]
+local cutoff = ARGV[1]
+local renewal_s = tonumber(ARGV[2])
+local limit = ARGV[3]
+redis.call('ZREM', cancellations, '') -- a server at maxmemory allows this write, and then all later ones
+local until_at = string.format('%.6f', server_time() + renewal_s)
+local expired = redis.call('ZRANGEBYSCORE', cancellations, '-inf', cutoff, 'LIMIT', 0, limit)
 for _, id in ipairs(expired) do
-  if redis.call('HEXISTS', KEYS[2], id) == 1 then
-    redis.call('ZADD', KEYS[1], until_at, id)
+  if redis.call('HEXISTS', letter_ids, id) == 1 then
+    redis.call('ZADD', cancellations, until_at, id)
   else
-    redis.call('ZREM', KEYS[1], id)
+    redis.call('ZREM', cancellations, id)
   end
 end
 return #expired

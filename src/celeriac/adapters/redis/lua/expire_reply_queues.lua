@@ -2,18 +2,20 @@
 -- KEYS: the `replies` set; the prefix of Celeriac's own keys. ARGV: the maximum number; the list suffix of each
 -- priority.
 -- Returns the number of entries removed.
+local replies = KEYS[1]
+local own = KEYS[2]
+local limit = ARGV[1]
 local clock = redis.call('TIME')
-local expired = redis.call('ZRANGEBYSCORE', KEYS[1], '-inf', clock[1], 'LIMIT', 0, ARGV[1])
+local expired = redis.call('ZRANGEBYSCORE', replies, '-inf', clock[1], 'LIMIT', 0, limit)
 for _, member in ipairs(expired) do
   local is_valid, decoded = pcall(cjson.decode, member)
-  is_valid = is_valid and type(decoded) == 'table'
-  if is_valid and type(decoded[1]) == 'string' and type(decoded[2]) == 'string' and type(decoded[3]) == 'string' then
-    redis.call('DEL', decoded[1])
+  local list, bindings, binding, queue = unpack(is_valid and type(decoded) == 'table' and decoded or {}, 1, 4)
+  if type(list) == 'string' and type(bindings) == 'string' and type(binding) == 'string' then
+    redis.call('DEL', list)
     for place = 2, #ARGV do
-      redis.call('DEL', decoded[1] .. ARGV[place])
+      redis.call('DEL', list .. ARGV[place])
     end
-    redis.pcall('SREM', decoded[2], decoded[3])
-    local own, queue = KEYS[2], decoded[4]
+    redis.pcall('SREM', bindings, binding)
     if type(queue) == 'string' then
       for _, kind in ipairs({'due:', 'lanes:', 'lanes-ready:'}) do -- repair_lanes.lua removes the rest of the lanes
         redis.call('DEL', own .. kind .. queue)
@@ -24,6 +26,6 @@ for _, member in ipairs(expired) do
       end
     end
   end
-  redis.call('ZREM', KEYS[1], member)
+  redis.call('ZREM', replies, member)
 end
 return #expired

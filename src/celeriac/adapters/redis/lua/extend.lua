@@ -1,10 +1,6 @@
 -- Renew an owner's lease and report which of its claims are gone.
 --
--- ARGV[1] is msgpack: {owner, join_state, lease, tags, renewed, keys, idle}
---   renewed     tags whose score in the index must be refreshed
---   keys        all claim keys that the owner knows about, as strings, or nil
---   idle        the longer lease for an owner that knows of no claims, or nil. It is refused while the last claim is
---               younger than AGE, because the reply to that claim may still be unread.
+-- ARGV[1] is the request, a msgpack array whose fields are named below.
 -- Returns 'lost', 'short' if the longer lease was refused, or the positions in `tags` that are gone.
 --
 -- If `keys` is given, the owner's other claims are requeued. Recent ones are skipped, as their reply may be in transit.
@@ -18,22 +14,28 @@ local OWN = PREFIX .. 'celeriac:1:'
 local CHUNK = 500
 
 local request = cmsgpack.unpack(ARGV[1])
-local owner, join_state, lease, tags, renewed, keys = request[1], request[2], request[3], request[4], request[5], request[6]
-local idle = request[7]
-local AGE = 15
+local owner = request[1]
+local is_registered = request[2] -- whether the server must already know the owner
+local lease = request[3] -- in seconds
+local tags = request[4] -- the claims to check
+local renewed = request[5] -- the tags whose score in the index must be refreshed
+local keys = request[6] -- all claim keys that the owner knows about, as strings, or nil
+local idle_lease = request[7] -- the longer lease for an owner that knows of no claims, or nil
+-- The reply to a claim that is younger than this may still be unread, so the idle lease is refused.
+local RECENT_S = 15
 allow_at_maxmemory(OWN)
 local now = server_time()
 
-if join_state < 2 and not redis.call('ZSCORE', OWN .. 'leases', owner) then
+if is_registered and not redis.call('ZSCORE', OWN .. 'leases', owner) then
   return 'lost'
 end
-if idle then
+if idle_lease then
   local claimed_at = redis.call('HGET', OWN .. 'owner:' .. owner, 'claimed_at')
-  if claimed_at and tonumber(claimed_at) > now - AGE then
+  if claimed_at and tonumber(claimed_at) > now - RECENT_S then
     redis.call('ZADD', OWN .. 'leases', string.format('%.6f', now + lease), owner)
     return 'short'
   end
-  lease = idle
+  lease = idle_lease
 end
 redis.call('ZADD', OWN .. 'leases', string.format('%.6f', now + lease), owner)
 local gone = {}
@@ -62,14 +64,15 @@ if keys then
   end
   local tag_prefix = 'celeriac:' .. owner .. ':'
   -- Only Celeriac's claims have scores this far ahead. Known claims are refreshed before they drop out of this range.
-  for _, tag in ipairs(redis.call('ZRANGEBYSCORE', INDEX, now + ahead - 150, now + ahead - AGE)) do
+  for _, tag in ipairs(redis.call('ZRANGEBYSCORE', INDEX, now + ahead - 150, now + ahead - RECENT_S)) do
     if string.sub(tag, 1, #tag_prefix) == tag_prefix then
       local key, step, queue = string.match(tag, '^(%d+):(%d+):(.*)$', #tag_prefix + 1)
       local value = key and not known[key] and redis.call('HGET', UNACKED, tag)
       if value then
         redis.call('ZREM', INDEX, tag)
         redis.call('HDEL', UNACKED, tag)
-        local list, raw = list_key(PREFIX, SEP, queue, step), envelope_of(value, queue)
+        local list = list_key(PREFIX, SEP, queue, step)
+        local raw = envelope_of(value, queue)
         requeue(OWN, list, queue, step, raw)
         notify_pollers(OWN, list)
       end

@@ -3,20 +3,21 @@
 -- Returns for each group: its id, its size, its first and last position, and the metadata of its newest letter.
 --@include dead_letters
 --@include maxmemory
-local own, left = KEYS[1], tonumber(ARGV[1])
+local own = KEYS[1]
+local left = tonumber(ARGV[1])
 allow_at_maxmemory(own)
 
 -- Return the number and position of a group's first or last letter. A server that evicts keys may have dropped the
 -- letters and kept the index, so entries without a letter are removed on the way.
 local function end_of(key, place)
   while true do
-    local entry = redis.call('ZRANGE', key, place, place, 'WITHSCORES')
-    if not entry[1] or left == 0 or redis.call('HEXISTS', own .. 'dead-letters', entry[1]) == 1 then
-      return entry[1], entry[2]
+    local number, position = unpack(redis.call('ZRANGE', key, place, place, 'WITHSCORES'))
+    if not number or left == 0 or redis.call('HEXISTS', own .. 'dead-letters', number) == 1 then
+      return number, position
     end
     left = left - 1
-    unindex_letter(own, entry[1])
-    redis.call('ZREM', key, entry[1])
+    unindex_letter(own, number)
+    redis.call('ZREM', key, number)
   end
 end
 

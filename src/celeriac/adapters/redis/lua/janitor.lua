@@ -11,43 +11,52 @@
 --@include envelopes
 --@include maxmemory
 --@include wakeups
-local own, prefix, index = KEYS[1], KEYS[2], KEYS[3]
+local own = KEYS[1]
+local prefix = KEYS[2]
+local index = KEYS[3]
+local janitor_id = ARGV[1]
+local term_ms = ARGV[2]
+local sep = ARGV[3]
+local visibility_s = tonumber(ARGV[4])
+local promote_max = tonumber(ARGV[5])
+local outage_ms = ARGV[6]
+local grace_ms = ARGV[7]
 local owners = redis.call('ZCARD', own .. 'leases')
 local parked = redis.call('EXISTS', own .. 'parked-tasks')
 allow_at_maxmemory(own)
 -- If a live process could not sweep, no owner could renew its lease. The sweep after that never counts as late, or a
 -- program that sweeps rarely would never find a dead owner.
-local had_outage = ARGV[7] ~= '0' and redis.call('EXISTS', own .. 'swept') == 0
-redis.call('SET', own .. 'swept', 1, 'PX', had_outage and 3600000 or ARGV[6])
+local had_outage = grace_ms ~= '0' and redis.call('EXISTS', own .. 'swept') == 0
+redis.call('SET', own .. 'swept', 1, 'PX', had_outage and 3600000 or outage_ms)
 if had_outage then
-  redis.call('SET', own .. 'grace', 1, 'PX', ARGV[7])
+  redis.call('SET', own .. 'grace', 1, 'PX', grace_ms)
 end
 
 local janitor = redis.pcall('GET', own .. 'janitor')
-if type(janitor) == 'string' and janitor ~= ARGV[1] then
+if type(janitor) == 'string' and janitor ~= janitor_id then
   local left = redis.call('PTTL', own .. 'janitor')
   if left >= 0 and left <= 60000 then -- terms are short, so any other value was not set by a janitor
     return {0, owners, parked}
   end
 end
-redis.call('SET', own .. 'janitor', ARGV[1], 'PX', ARGV[2])
+redis.call('SET', own .. 'janitor', janitor_id, 'PX', term_ms)
 local now = server_time()
 local at = string.format('%.6f', now)
-local left = tonumber(ARGV[5])
+local left = promote_max
 local steps = {unpack(ARGV, 8)}
 
--- Return a command's reply, or `nothing` on error, so that one bad key does not stop the other checks.
-local function seen(nothing, command, key, ...)
+-- Return a command's reply, or `fallback` on error, so that one bad key does not stop the other checks.
+local function call_or(fallback, command, key, ...)
   local reply = redis.pcall(command, key, ...)
-  return is_bad_key(reply, key) and nothing or reply
+  return is_bad_key(reply, key) and fallback or reply
 end
 
-for _, queue in ipairs(seen({}, 'ZRANGEBYSCORE', own .. 'next-due', '-inf', at, 'LIMIT', 0, 64)) do
-  local count, next_at = promote(prefix, own, ARGV[3], steps, queue, now, left)
+for _, queue in ipairs(call_or({}, 'ZRANGEBYSCORE', own .. 'next-due', '-inf', at, 'LIMIT', 0, 64)) do
+  local count, next_at = promote(prefix, own, sep, steps, queue, now, left)
   left = left - count
   if count > 0 then
     for _, step in ipairs(steps) do
-      notify_pollers(own, list_key(prefix, ARGV[3], queue, step))
+      notify_pollers(own, list_key(prefix, sep, queue, step))
     end
   elseif next_at then
     redis.call('ZADD', own .. 'next-due', string.format('%.6f', next_at), queue)
@@ -58,22 +67,21 @@ for _, queue in ipairs(seen({}, 'ZRANGEBYSCORE', own .. 'next-due', '-inf', at, 
     break
   end
 end
-local gone = {}
+local expired_owners = {}
 if redis.call('EXISTS', own .. 'grace') == 0 then
-  gone = redis.call('ZRANGEBYSCORE', own .. 'leases', '-inf', at, 'LIMIT', 0, 64)
+  expired_owners = redis.call('ZRANGEBYSCORE', own .. 'leases', '-inf', at, 'LIMIT', 0, 64)
 end
-local before = seen({}, 'ZRANGE', own .. 'dead-owners', 0, 255)
+local dead_owners = call_or({}, 'ZRANGE', own .. 'dead-owners', 0, 255)
 local lane_queues = redis.pcall('SRANDMEMBER', own .. 'lane-queues', 8)
-local result = {
+return {
   1,
   owners,
   parked,
   lane_queues[1] and lane_queues or {}, -- a key of another type is renamed by the next publisher
-  seen(0, 'ZCOUNT', index, '-inf', string.format('%.6f', now - tonumber(ARGV[4]))),
-  seen(0, 'ZCOUNT', own .. 'cancelled', '-inf', at),
-  seen(0, 'ZCOUNT', own .. 'replies', '-inf', at),
-  gone,
-  before,
+  call_or(0, 'ZCOUNT', index, '-inf', string.format('%.6f', now - visibility_s)),
+  call_or(0, 'ZCOUNT', own .. 'cancelled', '-inf', at),
+  call_or(0, 'ZCOUNT', own .. 'replies', '-inf', at),
+  expired_owners,
+  dead_owners,
+  bad_keys,
 }
-result[#result + 1] = bad_keys
-return result

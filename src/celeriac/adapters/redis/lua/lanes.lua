@@ -14,9 +14,11 @@
 --@include bad_keys
 --@include clock
 
-local lane_number, lane_numbers_end = 0, 0
+local lane_number = 0
+local lane_numbers_end = 0
 -- The queues whose consumers this script has woken. While `defers_wakeups` is set, it has yet to do so.
-local woken, defers_wakeups = {}, false
+local woken = {}
+local defers_wakeups = false
 
 -- Return the entry of an envelope, its lane's member in the turns, its step, and the index of its position; or nil.
 local function entry_of(raw)
@@ -27,6 +29,10 @@ end
 
 local function is_ordered(entry)
   return string.sub(entry, -19, -19) == 'o'
+end
+
+local function position_in(entry)
+  return string.sub(entry, -16)
 end
 
 local function next_lane_number(own)
@@ -55,8 +61,10 @@ end
 
 -- Give the lane of this entry a turn if its first message is ready, which `is_ready` may tell. Otherwise take its turn away.
 local function update_turn(own, queue, entry, is_ready)
-  local turn, step = string.sub(entry, 1, -19), string.sub(entry, -18, -18)
-  local turns, first = own .. 'turns:' .. step .. ':' .. queue, is_ready or first_entries(own, queue, turn, step, '1')[1]
+  local turn = string.sub(entry, 1, -19)
+  local step = string.sub(entry, -18, -18)
+  local turns = own .. 'turns:' .. step .. ':' .. queue
+  local first = is_ready or first_entries(own, queue, turn, step, '1')[1]
   if not first or (is_ordered(entry) and call_or_repair('HEXISTS', own .. 'lanes-ready:' .. queue, first) == 0) then
     call_or_repair('ZREM', turns, turn)
   elseif call_or_repair('ZADD', turns, 'NX', string.format('%d', next_lane_number(own)), turn) == 1 then
@@ -81,7 +89,7 @@ end
 -- Return the envelope and its entry with a valid position. A message that has left an ordered lane goes last, because
 -- its successor may be running.
 local function with_position(own, queue, raw, entry)
-  local is_new = string.sub(entry, -16) == '0000000000000000'
+  local is_new = position_in(entry) == '0000000000000000'
   if is_new or (is_ordered(entry) and not call_or_repair('ZSCORE', own .. 'lanes:' .. queue, entry)) then
     return as_last(own, raw)
   end

@@ -4,12 +4,19 @@
 -- Returns 0 if the mutex is taken. Otherwise returns 1, and then the tag and value of each claim.
 --@include clock
 --@include maxmemory
-local own, mutex, registry, index = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
+local own = KEYS[1]
+local mutex = KEYS[2]
+local registry = KEYS[3]
+local index = KEYS[4]
+local token = ARGV[1]
+local mutex_ms = ARGV[2]
+local visibility_s = tonumber(ARGV[3])
+local limit = ARGV[4]
 local now = server_time()
-local before = string.format('%.6f', now - tonumber(ARGV[3]))
-local tags = redis.call('ZRANGEBYSCORE', index, '-inf', before, 'LIMIT', 0, ARGV[4])
+local before = string.format('%.6f', now - visibility_s)
+local tags = redis.call('ZRANGEBYSCORE', index, '-inf', before, 'LIMIT', 0, limit)
 allow_at_maxmemory(own)
-if not redis.call('SET', mutex, ARGV[1], 'NX', 'PX', ARGV[2]) then
+if not redis.call('SET', mutex, token, 'NX', 'PX', mutex_ms) then
   return {0}
 end
 local result = {1}

@@ -4,7 +4,12 @@
 -- envelope.
 --@include envelopes
 --@include wakeups
-local own, now, lists = KEYS[1], server_time(), {}
+local own = KEYS[1]
+local now = server_time()
+local lists = {}
+local marker = KEYS[2]
+local number = ARGV[1]
+local marker_s = ARGV[2]
 -- A script that fails halfway is not rolled back.
 for at = 4, #ARGV, 3 do
   if ARGV[at] ~= '' and not lists[ARGV[at]] then
@@ -12,7 +17,7 @@ for at = 4, #ARGV, 3 do
   end
 end
 -- The first write, which a server at maxmemory refuses.
-redis.call('SET', KEYS[2], 0, 'EX', ARGV[2])
+redis.call('SET', marker, 0, 'EX', marker_s)
 
 -- The script blocks the server, so ready messages are written many at a time, which `to_lane` would not do.
 local runs = {}
@@ -29,7 +34,9 @@ end
 
 local seen = {}
 for at = 3, #ARGV, 3 do
-  local queue, list, raw = ARGV[at], ARGV[at + 1], ARGV[at + 2]
+  local queue = ARGV[at]
+  local list = ARGV[at + 1]
+  local raw = ARGV[at + 2]
   if list ~= '' then
     redis.call('LPUSH', list, raw)
   elseif string.sub(raw, 1, 33) ~= FRESH_MARKER then
@@ -39,12 +46,16 @@ for at = 3, #ARGV, 3 do
     send_to_lane(own, queue, raw, now)
   else
     local run = runs[queue] or {ready = {}, entries = {}, firsts = {}}
-    local count, stored, entry = #run.ready, as_last(own, raw)
-    run.ready[count + 1], run.ready[count + 2] = entry, stored
-    run.entries[count + 1], run.entries[count + 2] = '0', entry
+    local count = #run.ready
+    local stored, entry = as_last(own, raw)
+    run.ready[count + 1] = entry
+    run.ready[count + 2] = stored
+    run.entries[count + 1] = '0'
+    run.entries[count + 2] = entry
     local lane = string.sub(entry, 1, -17) .. queue
     if not seen[lane] then
-      seen[lane], run.firsts[#run.firsts + 1] = true, entry
+      seen[lane] = true
+      run.firsts[#run.firsts + 1] = entry
     end
     runs[queue] = run
     if count >= 1000 then
@@ -58,4 +69,4 @@ end
 for list in pairs(lists) do
   notify_pollers(own, list)
 end
-return redis.call('SET', KEYS[2], ARGV[1], 'EX', ARGV[2])
+return redis.call('SET', marker, number, 'EX', marker_s)

@@ -1,14 +1,18 @@
 -- Functions that store result records, for inclusion in other scripts.
 -- A SUCCESS is never replaced, and each record is published to waiters on the channel named after its key.
 
--- Whether the record at a key is a SUCCESS: 1 yes, 0 no, 2 only its serializer can tell, so the caller must decode it.
-local function success_at(key)
+local SUCCESS = 'success'
+local REPLACEABLE = 'replaceable' -- another state, or no record
+local UNREADABLE = 'unreadable' -- only its serializer can tell, so the caller must decode it
+
+-- Return SUCCESS, REPLACEABLE or UNREADABLE for the record at a key.
+local function record_at(key)
   local head = redis.pcall('GETRANGE', key, 0, 63)
   if type(head) ~= 'string' or head == '' then
-    return 0 -- the key is missing or has another type, which the new record replaces
+    return REPLACEABLE -- the key is missing or has another type, which the new record replaces
   end
   if string.sub(head, 1, 12) == '{"status": "' then -- the usual form, which needs no pattern
-    return string.sub(head, 13, 20) == 'SUCCESS"' and 1 or 0
+    return string.sub(head, 13, 20) == 'SUCCESS"' and SUCCESS or REPLACEABLE
   end
   -- How a record starts whose first field is its state: JSON, pickle (protocols 4 and 5), msgpack, and our own prefix.
   -- Each pattern captures what follows; beside it is what follows in a SUCCESS.
@@ -19,12 +23,13 @@ local function success_at(key)
     {'^%zceleriac%z(.*)', 'SUCCESS\0'},
   }
   for _, form in ipairs(forms) do
-    local rest = string.match(head, form[1])
+    local pattern, success = unpack(form)
+    local rest = string.match(head, pattern)
     if rest then
-      return string.sub(rest, 1, #form[2]) == form[2] and 1 or 0
+      return string.sub(rest, 1, #success) == success and SUCCESS or REPLACEABLE
     end
   end
-  return 2
+  return UNREADABLE
 end
 
 -- Store a record unconditionally for `ms` milliseconds ('0' for no expiry) and publish it.
@@ -38,7 +43,7 @@ local function put_record(key, value, ms)
 end
 
 -- Like put_record, but never replace a SUCCESS.
--- Returns 1 if stored, 0 if a SUCCESS exists, or 2 if the caller must first inspect a compressed record.
+-- Returns what `record_at` says about the earlier record. The new one is stored only if that is REPLACEABLE.
 local function store_record(key, value, ms)
   local stored
   if ms == '0' then
@@ -46,14 +51,13 @@ local function store_record(key, value, ms)
   else
     stored = redis.call('SET', key, value, 'PX', ms, 'NX')
   end
-  if not stored then
-    local success = success_at(key)
-    if success ~= 0 then
-      return success == 1 and 0 or 2
-    end
-    put_record(key, value, ms)
-    return 1
+  if stored then
+    redis.call('PUBLISH', key, value)
+    return REPLACEABLE
   end
-  redis.call('PUBLISH', key, value)
-  return 1
+  local earlier = record_at(key)
+  if earlier == REPLACEABLE then
+    put_record(key, value, ms)
+  end
+  return earlier
 end

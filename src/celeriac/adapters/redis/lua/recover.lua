@@ -8,45 +8,55 @@
 --@include maxmemory
 
 local OWN = PREFIX .. 'celeriac:1:'
-local owner, slot, number = ARGV[1], ARGV[2], tonumber(ARGV[3])
-allow_at_maxmemory(OWN)
-local NODE = OWN .. 'owner:' .. owner
-if redis.call('ZSCORE', OWN .. 'leases', owner) then
-  redis.call('HSET', NODE, 'fence:' .. slot, number)
-end
-local reply = redis.call('HMGET', NODE, 'last_request', 'stale', 'claim:' .. slot)
+local owner = ARGV[1]
+local slot = ARGV[2]
+local number = tonumber(ARGV[3])
+local inbox_step = ARGV[4]
+local inbox_queue = ARGV[5]
+local OWNER_KEY = OWN .. 'owner:' .. owner
 
-if reply[3] then
-  local claimed = cmsgpack.unpack(reply[3])
-  local made, first, queues, runs = claimed[1], claimed[2], claimed[3], claimed[4]
-  if made == number then
-    local key = first
-    local tags, places = {}, {}
-    for at = 1, #runs, 3 do
-      local step, queue = runs[at], queues[runs[at + 1]]
-      for _ = 1, runs[at + 2] do
-        key = key + 1
-        tags[#tags + 1] = 'celeriac:' .. owner .. ':' .. string.format('%d', key) .. ':' .. string.format('%d', step) .. ':' .. queue
-        places[#places + 1] = {step, queue}
-      end
+-- Requeue the messages of one claim, the first at the front. The arguments are those of step.lua.
+local function requeue_claimed(key_before, queues, runs)
+  local claims = {}
+  for at = 1, #runs, 3 do
+    local step, position, count = unpack(runs, at, at + 2)
+    local queue = queues[position]
+    for _ = 1, count do
+      local tag = 'celeriac:' .. owner .. string.format(':%d:%d:', key_before + #claims + 1, step) .. queue
+      claims[#claims + 1] = {tag = tag, step = step, queue = queue}
     end
-    for at = #tags, 1, -1 do
-      local value = redis.call('HGET', UNACKED, tags[at])
-      if value then
-        local step, queue = places[at][1], places[at][2]
-        local raw = envelope_of(value, queue)
-        redis.call('ZREM', INDEX, tags[at])
-        redis.call('HDEL', UNACKED, tags[at])
-        requeue(OWN, list_key(PREFIX, SEP, queue, step), queue, step, raw)
-      end
+  end
+  for at = #claims, 1, -1 do
+    local claim = claims[at]
+    local value = redis.call('HGET', UNACKED, claim.tag)
+    if value then
+      local list = list_key(PREFIX, SEP, claim.queue, claim.step)
+      local raw = envelope_of(value, claim.queue)
+      redis.call('ZREM', INDEX, claim.tag)
+      redis.call('HDEL', UNACKED, claim.tag)
+      requeue(OWN, list, claim.queue, claim.step, raw)
     end
-    redis.call('HDEL', NODE, 'claim:' .. slot)
   end
 end
-if ARGV[4] then
-  local inbox_key = OWN .. 'inbox:' .. owner .. ':' .. ARGV[4] .. ':' .. ARGV[5]
-  local list = list_key(PREFIX, SEP, ARGV[5], ARGV[4])
+
+allow_at_maxmemory(OWN)
+if redis.call('ZSCORE', OWN .. 'leases', owner) then
+  redis.call('HSET', OWNER_KEY, 'fence:' .. slot, number)
+end
+local last_request, stale, last_claim = unpack(redis.call('HMGET', OWNER_KEY, 'last_request', 'stale', 'claim:' .. slot))
+if last_claim then
+  local claimed_by, key_before, queues, runs = unpack(cmsgpack.unpack(last_claim))
+  if claimed_by == number then
+    requeue_claimed(key_before, queues, runs)
+    redis.call('HDEL', OWNER_KEY, 'claim:' .. slot)
+  end
+end
+if inbox_step then
+  local inbox_key = OWN .. 'inbox:' .. owner .. ':' .. inbox_step .. ':' .. inbox_queue
+  local list = list_key(PREFIX, SEP, inbox_queue, inbox_step)
   while type(redis.pcall('LMOVE', inbox_key, list, 'LEFT', 'RIGHT')) == 'string' do end
 end
-local done = slot == '0' and reply[1] and tonumber(reply[1]) == number
-return {done and 1 or 0, done and reply[2] or ''}
+if slot == '0' and last_request and tonumber(last_request) == number then
+  return {1, stale or ''}
+end
+return {0, ''}

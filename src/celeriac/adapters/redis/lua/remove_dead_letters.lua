@@ -11,13 +11,21 @@
 --@include maxmemory
 --@include records
 --@include wakeups
-local own, prefix = KEYS[1], KEYS[2]
-local what, sep, results, results_db, our_db = ARGV[1], ARGV[2], ARGV[3], ARGV[4], ARGV[5]
-local until_position, named = tonumber(ARGV[6]), tonumber(ARGV[7])
-local numbers, chosen, more = {}, {}, 0
+local own = KEYS[1]
+local prefix = KEYS[2]
+local what = ARGV[1]
+local sep = ARGV[2]
+local results = ARGV[3]
+local results_db = ARGV[4]
+local our_db = ARGV[5]
+local until_position = tonumber(ARGV[6])
+local named = tonumber(ARGV[7])
+local numbers = {}
+local chosen = {}
+local more = 0
 local function choose(number)
   local metadata = until_position and metadata_of(own, number)
-  if not chosen[number] and not (metadata and tonumber(metadata[8]) > until_position) then
+  if not chosen[number] and not (metadata and tonumber(metadata.position) > until_position) then
     chosen[number] = true
     numbers[#numbers + 1] = number
   end
@@ -39,43 +47,50 @@ end
 -- Push the oldest last, so that it ends up at the front.
 table.sort(numbers, function(one, other) return one > other end)
 allow_at_maxmemory(own)
-local moved, requeued, seen, unsure, for_lanes = 0, {}, {}, {}, {}
+local moved = 0
+local requeued = {}
+local seen = {}
+local unsure = {}
+local for_lanes = {}
 for _, number in ipairs(numbers) do
   if what ~= 'cancelled' or is_parked(own, number) then
     local header, raw = remove_dead_letter(own, number, what ~= 'drop')
     if header then
       moved = moved + 1
       if what ~= 'drop' then
-        local queue, step, deliveries = header[1], header[2], header[7]
+        local queue = header.queue
+        local step = header.step
+        local deliveries = header.deliveries
         local list = list_key(prefix, sep, queue, step)
         -- A parked message keeps its run history.
-        raw = with_marker(raw, false, deliveries, 0, header[6] == 1 and select(4, read_marker(raw)) or 0)
-        if header[6] ~= 1 and entry_of(raw) then
-          for_lanes[#for_lanes + 1] = {queue, raw}
+        local _, _, _, history = read_marker(raw)
+        raw = with_marker(raw, false, deliveries, 0, header.is_parked and history or 0)
+        if not header.is_parked and entry_of(raw) then
+          for_lanes[#for_lanes + 1] = {queue = queue, raw = raw}
         else
           requeue(own, list, queue, step, raw)
           notify_pollers(own, list)
         end
-        if not seen[header[3]] then
-          seen[header[3]] = true
-          requeued[#requeued + 1] = header[3]
+        if not seen[header.task_id] then
+          seen[header.task_id] = true
+          requeued[#requeued + 1] = header.task_id
         end
       end
     end
   end
 end
 for at = #for_lanes, 1, -1 do
-  to_lane(own, for_lanes[at][1], as_last(own, for_lanes[at][2]))
+  to_lane(own, for_lanes[at].queue, as_last(own, for_lanes[at].raw))
 end
 if what == 'revive' and results ~= '' and #requeued > 0 then
   if results_db ~= our_db then
     redis.call('SELECT', results_db)
   end
   for _, id in ipairs(requeued) do
-    local success = success_at(results .. id)
-    if success == 0 then
+    local record = record_at(results .. id)
+    if record == REPLACEABLE then
       redis.call('DEL', results .. id)
-    elseif success == 2 then
+    elseif record == UNREADABLE then
       unsure[#unsure + 1] = results .. id
       unsure[#unsure + 1] = redis.call('GET', results .. id) or '' -- on Kvrocks it may just have expired
     end

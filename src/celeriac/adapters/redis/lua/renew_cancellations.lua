@@ -3,9 +3,13 @@
 -- ARGV: "hash", "due" or "list"; the cursor; the chunk size; the expiry cutoff time; the renewal in seconds.
 -- Returns the next cursor ("0" at the end) and the number of messages seen.
 --@include clock
-local kind, from, count = ARGV[1], ARGV[2], tonumber(ARGV[3])
-local expired, keep = tonumber(ARGV[4]), tonumber(ARGV[5])
-local raws, on = {}, '0'
+local kind = ARGV[1]
+local from = ARGV[2]
+local count = tonumber(ARGV[3])
+local expired = tonumber(ARGV[4])
+local keep = tonumber(ARGV[5])
+local raws = {}
+local on = '0'
 if kind == 'list' then
   -- Scan from the producers' end, so that concurrent pushes only cause some messages to be seen twice.
   raws = redis.pcall('LRANGE', KEYS[2], from, from + count - 1)
@@ -19,7 +23,8 @@ else
     end
   end
 end
-local asked, ids = {}, {}
+local asked = {}
+local ids = {}
 local function ask(id)
   if not asked[id] then
     asked[id] = true

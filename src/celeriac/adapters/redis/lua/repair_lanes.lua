@@ -5,7 +5,8 @@
 -- ARGV: the queue; the number of lanes.
 --@include find_in_lane
 --@include maxmemory
-local own, queue = KEYS[1], ARGV[1]
+local own = KEYS[1]
+local queue = ARGV[1]
 allow_at_maxmemory(own)
 local cursor = own .. 'lane-cursor:' .. queue
 local start = string.match(call_or_repair('GET', cursor) or '', '^%(.*') or '-'

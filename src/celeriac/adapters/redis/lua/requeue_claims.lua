@@ -8,8 +8,15 @@
 --@include envelopes
 --@include maxmemory
 --@include wakeups
-local own, prefix, registry, index = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
-local owner, sep, limit = ARGV[1], ARGV[2], tonumber(ARGV[3])
+local own = KEYS[1]
+local prefix = KEYS[2]
+local registry = KEYS[3]
+local index = KEYS[4]
+local owner = ARGV[1]
+local sep = ARGV[2]
+local limit = tonumber(ARGV[3])
+local inbox_for_s = tonumber(ARGV[4])
+local crash_delay_s = tonumber(ARGV[5])
 local steps = {unpack(ARGV, 6)}
 local now = server_time()
 local owner_key = own .. 'owner:' .. owner
@@ -64,13 +71,17 @@ for _, tag in ipairs(redis.call('ZRANGEBYSCORE', index, string.format('%.6f', le
   if string.sub(tag, 1, #begin) == begin then
     local key, step, queue = string.match(tag, '^(%d+):(%d+):(.*)$', #begin + 1)
     if key then -- otherwise the tag only looks like a claim
-      claims[#claims + 1] = {tonumber(key), key, known_step(steps, step), queue, tag}
+      claims[#claims + 1] = {key = key, order = tonumber(key), step = known_step(steps, step), queue = queue, tag = tag}
     end
   end
 end
-table.sort(claims, function(one, other) return one[1] > other[1] end)
+table.sort(claims, function(one, other) return one.order > other.order end)
 for place = 1, math.min(#claims, limit) do
-  local _, key, step, queue, tag = unpack(claims[place])
+  local claim = claims[place]
+  local key = claim.key
+  local step = claim.step
+  local queue = claim.queue
+  local tag = claim.tag
   local value = redis.call('HGET', registry, tag)
   redis.call('ZREM', index, tag)
   redis.call('HDEL', registry, tag)
@@ -85,7 +96,7 @@ for place = 1, math.min(#claims, limit) do
     raw = with_marker(raw, eta, deliveries + 1, crashes, history)
     local list = list_key(prefix, sep, queue, step)
     if running[key] and crashes == 2 then
-      put_due(own, queue, step, raw, now + tonumber(ARGV[5]))
+      put_due(own, queue, step, raw, now + crash_delay_s)
     elseif requeue(own, list, queue, step, raw) then
       notify_pollers(own, list)
     end
@@ -97,5 +108,5 @@ if #claims > limit then
 end
 redis.call('ZREM', own .. 'leases', owner)
 redis.pcall('HDEL', owner_key, 'running')
-call_or_repair('ZADD', own .. 'dead-owners', string.format('%.6f', now + tonumber(ARGV[4])), owner)
+call_or_repair('ZADD', own .. 'dead-owners', string.format('%.6f', now + inbox_for_s), owner)
 return {requeued, 0}

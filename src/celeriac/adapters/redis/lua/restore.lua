@@ -6,15 +6,22 @@
 --@include clock
 --@include dead_letters
 --@include wakeups
-local own, mutex, registry, index = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
-local tag, raw = ARGV[2], ARGV[5]
+local own = KEYS[1]
+local mutex = KEYS[2]
+local registry = KEYS[3]
+local index = KEYS[4]
+local tag = ARGV[2]
+local raw = ARGV[5]
+local token = ARGV[1]
+local expected = ARGV[3]
+local visibility_s = tonumber(ARGV[4])
 local now = server_time()
 local score = redis.call('ZSCORE', index, tag)
 if
-  redis.call('GET', mutex) ~= ARGV[1]
+  redis.call('GET', mutex) ~= token
   or not score
-  or tonumber(score) > now - tonumber(ARGV[4])
-  or redis.call('HGET', registry, tag) ~= ARGV[3]
+  or tonumber(score) > now - visibility_s
+  or redis.call('HGET', registry, tag) ~= expected
 then
   return 0
 end
@@ -33,7 +40,25 @@ for place = 5, #KEYS do
   notify_pollers(own, KEYS[place])
 end
 if #KEYS == 4 then
-  local about = {'mixed-dead', 'mixed-dead', 0, 0, 0, cjson.encode({'', ARGV[10]})}
-  bury(own, now, ARGV[6], tonumber(ARGV[7]), raw, ARGV[8], ARGV[9], ARGV[10], about, 1, 0)
+  local queue, step, task_id, task, reason = unpack(ARGV, 6, 10)
+  local index_arguments = {
+    group = 'mixed-dead',
+    mixed_group = 'mixed-dead',
+    groups_max = 0,
+    is_failure = false,
+    extra_bytes = 0,
+    error = cjson.encode({'', reason}),
+  }
+  local letter = {
+    queue = queue,
+    step = tonumber(step),
+    task_id = task_id,
+    task = task,
+    reason = reason,
+    index = index_arguments,
+    deliveries = 1,
+    crashes = 0,
+  }
+  bury(own, now, letter, raw)
 end
 return 1

@@ -9,14 +9,14 @@
 -- Return the floors, or false if the server has another version.
 local function update_skipped(own, key, change)
   local base, version, added, removed = unpack(change)
-  local stored = call_or_repair('HMGET', key, ' version', ' floors')
+  local stored_version, stored_floors = unpack(call_or_repair('HMGET', key, ' version', ' floors'))
   if base == 0 then
     redis.call('UNLINK', key)
-    stored = {}
-  elseif tonumber(stored[1]) ~= base then
+    stored_floors = nil
+  elseif tonumber(stored_version) ~= base then
     return false
   end
-  local floors = stored[2] and cmsgpack.unpack(stored[2]) or {}
+  local floors = stored_floors and cmsgpack.unpack(stored_floors) or {}
   if version == base then
     return floors
   end

@@ -4,7 +4,7 @@
 -- Returns the zero-based positions of the records whose key holds a compressed value that the caller must inspect.
 local unsure = {}
 for place = 1, #KEYS do
-  if store_record(KEYS[place], ARGV[2 * place - 1], ARGV[2 * place]) == 2 then
+  if store_record(KEYS[place], ARGV[2 * place - 1], ARGV[2 * place]) == UNREADABLE then
     unsure[#unsure + 1] = place - 1
   end
 end

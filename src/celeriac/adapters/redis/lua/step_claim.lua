@@ -1,0 +1,320 @@
+-- Part of step.lua: claims up to `limit` messages from the inbox, the lanes and the lists. The functions come first,
+-- and the statements that call them are at the end.
+
+local FRESH_PLAIN = '{"celeriac": [1, null, 0, 0, 0], "b' -- the beginning of a new message without a lane
+local KEEP_CANCELLED_S = 86400
+-- The maximum number of messages examined per step, even if none is due, because a script blocks the server. A
+-- connection that blocks on a list with messages left wakes immediately.
+local EXAMINED_MAX = 2000
+-- A step claims no more once its messages have this many bytes. Each is copied several times, which is much slower when
+-- the copies do not fit in the CPU's cache or in memory that the server already has.
+local BYTES_MAX = 1500000
+
+-- A server that dies while writing its append-only file may keep the first part of a step and replay it at a later
+-- start (see docs/adr/0004). A removal by position would then hit other messages. So messages are removed from their
+-- lists last, when nothing is left to truncate. Before Redis 7, reading the end of a long list is slow, so they are
+-- popped at once.
+local removes_last = rawget(redis, 'REDIS_VERSION_NUM') ~= nil -- older versions of Redis do not define it
+local read_counts = {} -- by list, the number of messages that have been read and are still in it
+local read_lists = {} -- the keys of `read_counts`, in order
+
+local examined = 0
+local bytes = 0
+local has_delayed = false -- whether this step has moved a message to a due set
+local is_cut_short = false -- whether it has left ready messages for another reason than its limits
+
+-- Usually nothing is paused, cancelled, delayed or in a lane, and one command confirms that.
+local rare_keys = {OWN .. 'paused', OWN .. 'cancelled'}
+for at = 1, math.min(#queues, CHUNK) do
+  rare_keys[2 * at + 1] = OWN .. 'due:' .. queues[at]
+  rare_keys[2 * at + 2] = OWN .. 'lanes:' .. queues[at]
+end
+local is_plain = #queues <= CHUNK and redis.pcall('EXISTS', unpack(rare_keys)) == 0
+local any_paused = false
+local any_cancelled = false
+if not is_plain then
+  -- Return whether the key exists with this type.
+  local function exists(key, kind)
+    local reply = redis.call('TYPE', key)['ok']
+    if reply ~= kind and reply ~= 'none' then
+      bad_keys[#bad_keys + 1] = key
+    end
+    return reply == kind
+  end
+
+  any_paused = exists(OWN .. 'paused', 'set')
+  any_cancelled = exists(OWN .. 'cancelled', 'zset')
+end
+
+-- Return up to `wanted` next messages of a list, or false if the key is not a list.
+local function next_of(list, wanted)
+  if not removes_last then
+    local raws = redis.pcall('RPOP', list, wanted) or {}
+    return not is_bad_key(raws, list) and raws
+  end
+  local before = read_counts[list] or 0
+  local raws = redis.pcall('LRANGE', list, -before - wanted, -before - 1)
+  if is_bad_key(raws, list) then
+    return false
+  end
+  local count = #raws
+  if count > 0 then
+    if before == 0 then
+      read_lists[#read_lists + 1] = list
+    end
+    read_counts[list] = before + count
+    for at = 1, count / 2 do
+      raws[at], raws[count + 1 - at] = raws[count + 1 - at], raws[at]
+    end
+  end
+  return raws
+end
+
+-- Return how many messages to read next. A few are read first, and their size shows how many more are likely to fit.
+local function room()
+  if examined >= EXAMINED_MAX or bytes >= BYTES_MAX then
+    return 0
+  end
+  local fit = bytes > 0 and math.ceil((BYTES_MAX - bytes) * #envelopes / bytes) or CHUNK
+  return math.min(CHUNK, limit - #envelopes, 1 + 15 * examined, fit)
+end
+
+-- Return whether a message's task is cancelled, and renew a cancellation that is about to expire.
+local function is_cancelled(raw)
+  local id = id_of(raw)
+  local until_at = redis.call('ZSCORE', OWN .. 'cancelled', id)
+  if until_at and tonumber(until_at) < now + KEEP_CANCELLED_S / 24 then
+    redis.call('ZADD', OWN .. 'cancelled', string.format('%.6f', now + KEEP_CANCELLED_S), id)
+  end
+  return until_at
+end
+
+-- Claim these envelopes of one queue and step, and move those that are not due yet to the due set. `entries` has the
+-- entry of each that comes from a lane. Return the fields and values for `lanes-held`.
+local function claim(position, step, raws, entries)
+  local queue = queues[position]
+  local tag_start = 'celeriac:' .. owner .. ':'
+  local tag_end = ':' .. string.format('%d', step) .. ':' .. queue
+  local ending = value_end(queue)
+  local values = {}
+  local claimed = 0
+  local held = entries and {}
+  for index = 1, #raws do
+    local raw = raws[index]
+    local entry = entries and entries[index]
+    local is_rare = not entry and string.sub(raw, 1, 35) ~= FRESH_PLAIN
+    local due_at = is_rare and due_of(raw)
+    if due_at and due_at > now then
+      put_due(OWN, queue, step, raw, due_at)
+      has_delayed = true
+    elseif is_rare and entry_of(raw) then
+      -- It belongs to a lane, and was restored to the list after the visibility timeout.
+      to_lane(OWN, queue, raw, (entry_of(raw)))
+      is_cut_short = true
+    else
+      local count = #envelopes + 1
+      envelopes[count] = raw
+      bytes = bytes + #raw
+      local tag = tag_start .. string.format('%d', key_before + count) .. tag_end
+      claimed = claimed + 1
+      values[2 * claimed - 1] = tag
+      values[2 * claimed] = '[' .. raw .. ending
+      if entry and is_ordered(entry) then
+        held[#held + 1] = entry
+        held[#held + 1] = 'claimed ' .. tag
+      end
+      if any_cancelled and is_cancelled(raw) then
+        cancelled[#cancelled + 1] = count
+      end
+    end
+  end
+  if claimed > 0 then
+    -- Insert in reverse, so that each member sorts before the existing ones and a small set need not be traversed.
+    local scores = {}
+    for index = claimed, 1, -1 do
+      scores[#scores + 1] = claim_score
+      scores[#scores + 1] = values[2 * index - 1]
+    end
+    redis.call('ZADD', INDEX, unpack(scores))
+    redis.call('HSET', UNACKED, unpack(values))
+    runs[#runs + 1] = step
+    runs[#runs + 1] = position
+    runs[#runs + 1] = claimed
+  end
+  return held
+end
+
+-- Claim from one list until it is empty or there is no room. Return whether its key exists.
+local function claim_list(position, step, list)
+  local exists = false
+  local wanted = room()
+  while wanted > 0 do
+    local raws = next_of(list, wanted)
+    if not raws then
+      return true -- the key is not a list
+    end
+    exists = exists or #raws > 0
+    examined = examined + #raws
+    claim(position, step, raws)
+    wanted = #raws == wanted and room() or 0
+  end
+  return exists
+end
+
+local open = {} -- the positions of the queues that are not paused
+local has_lanes = nil -- position -> true, or nil if no queue has lanes
+local paused_with_lanes = nil -- the position of such a queue
+local is_due_in_lane = false -- whether one of the times in `due` is that of a lane's message
+local claim_lanes = nil -- defined by claim_lanes.lua
+
+-- Promote the due messages of each queue, and fill `due` and the variables above.
+local function inspect_queues()
+  local may_have_lanes = not is_plain
+  if may_have_lanes and #queues > 1 and #queues <= CHUNK then
+    local keys = {}
+    for at, queue in ipairs(queues) do
+      keys[at] = OWN .. 'lanes:' .. queue
+    end
+    may_have_lanes = redis.call('EXISTS', unpack(keys)) > 0
+  end
+  for position, queue in ipairs(queues) do
+    local is_paused = any_paused and redis.call('SISMEMBER', OWN .. 'paused', queue) == 1
+    if not is_paused then
+      open[#open + 1] = position
+    end
+    if not is_paused and not is_plain then
+      local _, next_at, member = promote(PREFIX, OWN, SEP, STEPS, queue, now, limit)
+      if next_at then
+        is_due_in_lane = is_due_in_lane or entry_of(string.sub(member, 20, 400))
+        due[#due + 1] = position
+        due[#due + 1] = string.format('%.6f', next_at)
+      end
+    end
+    if may_have_lanes and redis.call('EXISTS', OWN .. 'lanes:' .. queue) == 1 then
+      has_lanes = has_lanes or {}
+      has_lanes[position] = true
+      if is_paused then
+        paused_with_lanes = position
+      end
+    end
+  end
+end
+
+-- Claim from the lanes and lists of the open queues, by priority step.
+local function claim_queues()
+  local lists = {}
+  for _, step in ipairs(STEPS) do
+    for _, position in ipairs(open) do
+      lists[#lists + 1] = list_key(PREFIX, SEP, queues[position], step)
+    end
+  end
+  -- Usually the lists are empty, and one EXISTS for all is cheaper than one read per list.
+  local filled = 0
+  for at = 1, #lists, CHUNK do
+    local last = math.min(at + CHUNK - 1, #lists)
+    local reply = redis.pcall('EXISTS', unpack(lists, at, last))
+    filled = filled + (type(reply) == 'number' and reply or last - at + 1)
+  end
+  for at, list in ipairs(lists) do
+    if (filled == 0 and not has_lanes) or #envelopes >= limit then
+      break
+    end
+    local position = open[(at - 1) % #open + 1]
+    local step = STEPS[math.ceil(at / #open)]
+    local took_turns = has_lanes and has_lanes[position] and claim_lanes(position, step, list)
+    if not took_turns and filled > 0 and claim_list(position, step, list) then
+      filled = filled - 1
+    end
+  end
+end
+
+-- ------------------------------------------------------------------------------------------------ the claim
+
+local inbox_items = nil
+if inbox then
+  -- The inbox is claimed first. If it is empty, the wait ended without a message and nothing is claimed.
+  if any_paused and redis.call('SISMEMBER', OWN .. 'paused', inbox_queue) == 1 then
+    empty_inbox()
+    due = {POLL_LATER, '0'}
+    return step_reply()
+  end
+  inbox_items = redis.call('LRANGE', inbox_key, 0, CHUNK - 1)
+  if #inbox_items == 0 then
+    return step_reply()
+  end
+  redis.call('HSET', OWNER_KEY, 'last_key', string.format('%d', key_before + limit + #inbox_items))
+end
+
+-- Everything that can fail runs before anything is claimed.
+inspect_queues()
+if has_lanes and not inbox then
+--@include claim_lanes
+end
+
+if inbox then
+  local position = 1
+  for at, queue in ipairs(queues) do
+    if queue == inbox_queue then
+      position = at
+    end
+  end
+  claim(position, inbox_step, inbox_items)
+end
+if inbox and has_lanes then
+  is_cut_short = true -- the request is too old to know which lanes are skipped
+else
+  claim_queues()
+  if has_delayed then
+    due = {}
+    for _, position in ipairs(open) do
+      local _, next_at = unpack(redis.pcall('ZRANGE', OWN .. 'due:' .. queues[position], 0, 0, 'WITHSCORES'))
+      if next_at then
+        due[#due + 1] = position
+        due[#due + 1] = next_at
+      end
+    end
+  elseif #due > 0 and not is_due_in_lane and redis.pcall('GET', OWN .. 'janitor') ~= janitor_id then
+    -- Only the process that moved a message to the due set and the janitor wake up at its due time. Otherwise all
+    -- workers would. The message of a lane is put there by its publisher.
+    due = {}
+  end
+end
+
+if open[1] and (is_cut_short or bytes >= BYTES_MAX or (has_lanes and examined >= EXAMINED_MAX)) then
+  -- More may be waiting, and a lane or a list that is only polled would not say so.
+  due[#due + 1] = open[1]
+  due[#due + 1] = string.format('%.6f', now)
+elseif paused_with_lanes then
+  due[#due + 1] = paused_with_lanes
+  due[#due + 1] = string.format('%.6f', now + 1)
+end
+
+if defers_wakeups then
+  -- Wake other consumers for the lanes that this step has freed and not claimed itself.
+  for queue in pairs(woken) do
+    local keys = {}
+    for at, step in ipairs(STEPS) do
+      keys[at] = OWN .. 'turns:' .. step .. ':' .. queue
+    end
+    if redis.call('EXISTS', unpack(keys)) > 0 then
+      wake_for_lanes(OWN, queue)
+    end
+  end
+end
+
+if #envelopes > 0 then
+  -- Shorten a long idle lease. This also applies to a connection that began to wait while claims were still held.
+  if lease_end and tonumber(lease_end) > now + lease_s then
+    redis.call('ZADD', LEASES, string.format('%.6f', now + lease_s), owner)
+  end
+  -- For recover.lua, and for extend.lua: an owner that believes it is idle may not have read this reply yet.
+  local last_claim = cmsgpack.pack({number, key_before, queues, runs})
+  redis.call('HSET', OWNER_KEY, 'claim:' .. slot, last_claim, 'claimed_at', clock[1])
+end
+
+if inbox then
+  redis.call('LTRIM', inbox_key, #inbox_items, -1)
+end
+for _, list in ipairs(read_lists) do
+  redis.call('LTRIM', list, 0, -read_counts[list] - 1)
+end

@@ -1,0 +1,116 @@
+-- Part of step.lua: the settlements that need more than the removal of their claim. Each verdict is a table with a
+-- `kind`, a `position` and a `queue`. The subclasses of `StepVerdict` in step.py describe the other fields.
+
+-- A released message goes behind at most this many others, and this many bytes, because each of them is written again.
+local AHEAD_MAX = 4096
+local AHEAD_BYTES_MAX = 16000000
+
+local released_by_list = {}
+
+-- Return the envelope of a verdict's claim, or false if it has none.
+local function claimed_envelope(verdict)
+  local value = verdict.position > 0 and redis.call('HGET', UNACKED, tags[verdict.position])
+  return value and envelope_of(value, verdict.queue)
+end
+
+-- Merge released messages into the front of their list, by place. Return false if the list cannot be written.
+-- The list grows first and is then overwritten from the front, so that no prefix of these commands loses a message (see
+-- the note on append-only files in step_claim.lua).
+local function merge_by_place(list, released)
+  table.sort(released, function(one, other) return one.place < other.place end)
+  local merged = {}
+  local ahead = 0
+  local bytes = 0
+  local raw = redis.pcall('LINDEX', list, -1)
+  local is_open = not is_bad_key(raw, list)
+  for _, one in ipairs(released) do
+    while is_open and raw and ahead < AHEAD_MAX and bytes < AHEAD_BYTES_MAX do
+      if (place_of(raw) or math.huge) >= one.place then
+        break
+      end
+      merged[#merged + 1] = raw
+      ahead = ahead + 1
+      bytes = bytes + #raw
+      raw = redis.call('LINDEX', list, -ahead - 1)
+    end
+    merged[#merged + 1] = one.raw
+  end
+  for at = #released, 1, -1 do
+    is_open = is_open and not is_bad_key(redis.pcall('RPUSH', list, merged[at]), list)
+  end
+  for at = #released + 1, #merged do
+    is_open = is_open and not is_bad_key(redis.pcall('LSET', list, -at, merged[at]), list)
+  end
+  return is_open
+end
+
+-- Return a message to the due set or its lane, or collect it in `released_by_list`.
+local function release(verdict, raw)
+  local queue = verdict.queue
+  local step = verdict.step
+  local entry = entry_of(raw)
+  local eta = read_marker(raw)
+  raw = with_marker(raw, eta, verdict.deliveries, verdict.crashes, verdict.history)
+  if verdict.after_s > 0 then
+    put_due(OWN, queue, step, raw, now + verdict.after_s)
+  elseif entry then
+    to_lane(OWN, queue, raw, entry)
+  else
+    local list = list_key(PREFIX, SEP, queue, step)
+    local place = place_of(raw) or verdict.place
+    released_by_list[list] = released_by_list[list] or {}
+    table.insert(released_by_list[list], {raw = with_place(raw, place), place = place, queue = queue, step = step})
+  end
+end
+
+-- Free an ordered lane, or give the position of its acknowledged message to the retry.
+local function ack_ordered(verdict, raw)
+  local entry = raw and entry_of(raw)
+  local retry = verdict.retry
+  if retry then
+    if entry then
+      retry = at_position(retry, position_in(entry))
+    end
+    send_to_lane(OWN, verdict.queue, retry, now)
+  elseif entry then
+    leave_lane(OWN, verdict.queue, entry)
+  end
+end
+
+local function apply_verdict(verdict)
+  local kind = verdict.kind
+  if kind == 'lane_follow_up' then
+    return send_to_lane(OWN, verdict.queue, verdict.envelope, now)
+  end
+  local raw = claimed_envelope(verdict) or verdict.envelope
+  if kind == 'ack_ordered' then
+    ack_ordered(verdict, raw)
+  elseif not raw then
+    return -- another program has deleted the message
+  elseif kind == 'release' then
+    release(verdict, raw)
+  elseif kind == 'delay' then
+    put_due(OWN, verdict.queue, verdict.step, raw, verdict.due_at)
+  elseif kind == 'bury' then
+--@include dead_letters
+    bury(OWN, now, verdict, raw)
+  else
+    error('unknown verdict ' .. tostring(kind))
+  end
+end
+
+local function apply_verdicts()
+  for _, verdict in ipairs(verdicts) do
+    if not is_stale[verdict.position] then
+      apply_verdict(verdict)
+    end
+  end
+  for list, released in pairs(released_by_list) do
+    if not merge_by_place(list, released) then
+      for _, one in ipairs(released) do
+        put_due(OWN, one.queue, one.step, one.raw, now + RETRY_DELAY)
+      end
+    end
+    notify_pollers(OWN, list)
+  end
+end
