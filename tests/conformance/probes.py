@@ -105,10 +105,10 @@ class RedisResultsProbe:
     """What a Redis result store wrote and waited for the answer of, on its line and on the connection of its waiters."""
 
     def __init__(self, adapter):
-        store = adapter._store
+        store = adapter._connection
         # A server keeps scripts until it ends; the first use of each on a new one is two round trips.
-        store.kv.incr("warm", 1, 0.001)
-        store.kv.compare_and_set("warm", b"?", None, None)
+        adapter.kv.incr("warm", 1, 0.001)
+        adapter.kv.compare_and_set("warm", b"?", None, None)
         self._conn = store.shared.conn
         self._asked = 0
         listener = store.mailbox.listener
@@ -134,8 +134,8 @@ class RedisBrokerProbe:
 
     def count(self):
         broker = self._broker
-        listeners = [one for found in broker._idle_listeners.values() for one in found]
-        self._seen.update(listeners, broker._waiting, [broker._listener] if broker._listener else [])
+        listeners = [one for found in broker._listeners._idle.values() for one in found]
+        self._seen.update(listeners, broker._listeners._waiting, filter(None, [broker.wakeups.listener]))
         waits = sum(each.conn.trips + each.waits for listener in self._seen for each in listener._waiters.values())
         return broker._shared.trips + broker._maintenance.trips + waits
 

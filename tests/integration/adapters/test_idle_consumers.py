@@ -169,7 +169,7 @@ def deliver(store, nodes, count=1, queue="q4", **fields):
 
 def is_member(store, node):
     if store.kind == "redis":
-        return node.broker._listener._wakeup._is_member
+        return node.broker.wakeups.listener._wakeup._is_member
     return node.broker._wakeups._rotation.is_listed
 
 

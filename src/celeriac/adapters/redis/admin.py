@@ -2,24 +2,23 @@
 
 from __future__ import annotations
 
-import time
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import count
 from typing import Any, NamedTuple
 
 import msgspec
 
-from celeriac.adapters.base.errors import StoreRejected
 from celeriac.adapters.redis.client.errors import check_replies
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import Command
 from celeriac.adapters.redis.dead_letters import FailureKeys, RedisDeadLetters
-from celeriac.adapters.redis.exchanges import RedisBindings
-from celeriac.adapters.redis.keys import RedisKeys, escape_glob
+from celeriac.adapters.redis.exchanges import RedisBindings, scan_bindings
+from celeriac.adapters.redis.keys import RedisKeys
 from celeriac.adapters.redis.lanes import RedisLanes
 from celeriac.model.message import DeadLetter, Depth, MessageState, PeekedMessage
+from celeriac.model.ports import BrokerAdmin
 from celeriac.runtime.batches import batched
 from celeriac.wire.envelope import decode_envelope
 
@@ -32,11 +31,7 @@ _CLAIMS_CHUNK = 2000
 _PEEK_CHUNK_MIN = 100
 _PEEK_CHUNK_MAX = 1000
 _SCAN_FOR_S = 1.0
-_FULL_SCAN_S = 600.0
-_SCAN_COUNT = 1000
 _IDS_MAX = 500
-# The exchanges for remote control and events. The queues bound to them are not task queues.
-_CONTROL_EXCHANGES = ("celery.pidbox", "celeryev")
 _decode_claim = msgspec.json.Decoder(tuple[msgspec.Raw, Any, Any]).decode
 
 
@@ -48,18 +43,26 @@ class _Claims(NamedTuple):
     values: list[bytes]
 
 
-class RedisAdmin:
+class RedisAdmin(BrokerAdmin):
     """The `BrokerAdmin` operations for one store. Thread-safe.
 
     Args:
         failures: The location of the failure records that `revive` deletes, if results share the server.
+        on_pause: Called after a queue was paused or resumed.
     """
 
-    def __init__(self, shared: SharedRedisConnection, keys: RedisKeys, failures: FailureKeys | None = None) -> None:
+    def __init__(
+        self,
+        shared: SharedRedisConnection,
+        keys: RedisKeys,
+        failures: FailureKeys | None = None,
+        on_pause: Callable[[], None] | None = None,
+    ) -> None:
         self._shared = shared
         self._keys = keys
+        self._on_pause = on_pause
         self._dead_letters = RedisDeadLetters(shared, keys, failures)
-        self.lanes = RedisLanes(shared, keys)
+        self._lanes = RedisLanes(shared, keys)
 
     # ---------------------------------------------------------------- inspection
 
@@ -113,17 +116,6 @@ class RedisAdmin:
         """Return dead and parked letters, newest first. If `queue` is None, include all queues."""
         return self._dead_letters.list_newest(self._own_queues() if queue is None else [queue], limit)
 
-    def check_queue(self, queue: str) -> None:
-        """Raise `StoreRejected` if the queue name is reserved or one of its keys is not a list."""
-        self._keys.check(queue)
-        lists = self._keys.lists_of(queue)
-        for key, kind in zip(lists, self._run([("TYPE", key) for key in lists]), strict=True):
-            if _text(kind) not in {"list", "none"}:
-                raise StoreRejected(
-                    f"queue={queue[:80]!r}: the key {key[-80:]!r} on the Redis server is not a list ({_text(kind)}); "
-                    "another program may be using it; use a different queue name or global_keyprefix"
-                )
-
     # ---------------------------------------------------------------- changes
 
     def purge(self, queue: str) -> int:
@@ -135,23 +127,29 @@ class RedisAdmin:
     def revive(
         self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = (), until_at: float | None = None
     ) -> int:
-        """Requeue dead letters, clearing their crash counts and failure records. Return their number."""
-        return self._dead_letters.revive(ids, parked_tasks, until_at)
+        """Requeue dead letters at the front, clearing their crash counts and failure records. Return their number."""
+        if parked_tasks:
+            # Workers call this often with all their task names, and usually nothing is parked.
+            parked = self._dead_letters.parked_tasks()
+            parked_tasks = [name for name in parked_tasks if name in parked]
+        return self._dead_letters.remove("revive", ids, parked_tasks, until_at)
 
     def drop(self, ids: Sequence[str], *, until_at: float | None = None) -> int:
         """Delete dead letters permanently and return their number."""
-        return self._dead_letters.drop(ids, until_at)
+        return self._dead_letters.remove("drop", ids, until_at=until_at)
 
     def pause(self, queue: str, paused: bool) -> None:
         """Pause or resume deliveries from a queue, which need not exist yet."""
         keys = self._keys
         self._run([("SADD" if paused else "SREM", keys.paused, queue), keys.even_when_full("SADD", keys.queues, queue)])
+        if self._on_pause is not None:
+            self._on_pause()
 
     def cancel(self, ids: Sequence[str], keep_s: float = 86400.0) -> None:
         """Mark tasks as cancelled and requeue their parked letters."""
         for some in batched(ids, _IDS_MAX):
             self._shared.eval(script("cancel"), [self._keys.cancelled], [keep_s, *some])
-            self._dead_letters.end_cancelled(some)
+            self._dead_letters.remove("cancelled", some)
 
     # ---------------------------------------------------------------- internals
 
@@ -164,22 +162,9 @@ class RedisAdmin:
 
     def _known_queues(self) -> list[str]:
         """Return the queues that Celeriac has used, plus those bound by Celery that a time-limited SCAN finds."""
-        return sorted({*self._own_queues(), *(queue for queue, _, _ in self.list_bindings(_SCAN_FOR_S))})
-
-    def list_bindings(self, scan_s: float = _FULL_SCAN_S) -> list[tuple[str, str, str]]:
-        """Return (queue, exchange, routing key) for the bindings of task queues that a SCAN finds in `scan_s` seconds."""
-        found: set[tuple[str, str, str]] = set()
-        begin = self._keys.binding("")
-        until = time.monotonic() + scan_s
-        for names in self._shared.scan(f"{escape_glob(begin)}*", _SCAN_COUNT, "TYPE", "set"):
-            wanted = [name for name in names if not _text(name).endswith(_CONTROL_EXCHANGES)]
-            replies = self._run([("SMEMBERS", name) for name in wanted]) if wanted else ()
-            for name, members in zip(wanted, replies, strict=True):
-                split = (_text(member).split(self._keys.sep) for member in members)
-                found.update((parts[-1], _text(name).removeprefix(begin), parts[0]) for parts in split)
-            if time.monotonic() > until:
-                break
-        return sorted(found)
+        return sorted(
+            {*self._own_queues(), *(queue for queue, _, _ in scan_bindings(self._shared, self._keys, _SCAN_FOR_S))}
+        )
 
     def _count_not_due(self, queue: str, lengths: Sequence[int]) -> int:
         """Count the messages in a queue's lists that are not due yet."""
@@ -229,7 +214,7 @@ class RedisAdmin:
         firsts: set[bytes] = set()
         for step in keys.steps:
             views += [_view(raw, queue, "ready") for at_step, raw, _ in due if at_step == step]
-            for entry, raw in self.lanes.in_turn(queue, step, limit - len(views)) if len(views) < limit else ():
+            for entry, raw in self._lanes.in_turn(queue, step, limit - len(views)) if len(views) < limit else ():
                 firsts.add(entry)
                 views.append(_view(raw, queue, "ready"))
             last = -1
@@ -245,7 +230,7 @@ class RedisAdmin:
                 last -= size
         after: bytes | None = b""
         while after is not None and len(views) < limit:
-            found, after = self.lanes.read(queue, after, _PEEK_CHUNK_MIN)
+            found, after = self._lanes.read(queue, after, _PEEK_CHUNK_MIN)
             views += [_view(raw, queue, "ready") for entry, raw in found if entry not in firsts]
         return views[:limit]
 

@@ -27,7 +27,7 @@ from celeriac.adapters.redis.keys import RedisKeys
 from celeriac.adapters.redis.lanes import RedisLanes, Stored, with_lane
 from celeriac.model.ids import created_at
 from celeriac.model.message import WaitingState
-from celeriac.model.ports.backlog import Change, QueueMeasure, ScannedMessage, ScanStep
+from celeriac.model.ports.backlog import Backlog, Change, QueueMeasure, ScannedMessage, ScanStep
 from celeriac.wire.envelope import decode_envelope, encode_envelope, with_counters
 
 DEEP_FROM = 20_000
@@ -67,7 +67,7 @@ class _Entry(NamedTuple):
     view: ScannedMessage
 
 
-class RedisBacklog:
+class RedisBacklog(Backlog):
     """The `Backlog` operations for one store. Thread-safe."""
 
     def __init__(self, shared: SharedRedisConnection, keys: RedisKeys) -> None:

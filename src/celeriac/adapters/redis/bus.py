@@ -26,7 +26,7 @@ from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import NOTHING
 from celeriac.adapters.redis.client.url import RedisAddress
 from celeriac.adapters.redis.keys import BINDINGS_TTL_MS, RedisKeys, escape_glob
-from celeriac.model.ports import Subscription
+from celeriac.model.ports import Bus, Subscription
 from celeriac.system.sockets import shut_down
 from celeriac.wire.envelope_parts import parse_envelope_lenient
 
@@ -53,7 +53,7 @@ _NONE_LEFT = 0
 _MESSAGE_KINDS = ("message", "pmessage")
 
 
-class RedisBus:
+class RedisBus(Bus):
     """The bus of one broker. Publishing uses the shared connection, and each subscription has its own."""
 
     def __init__(
@@ -66,7 +66,7 @@ class RedisBus:
         self._by_topic = options.get("fanout_patterns", True) is not False
         self._open: weakref.WeakSet[_Subscription] = weakref.WeakSet()
 
-    def publish(self, topic: str, data: bytes) -> int | None:
+    def publish_topic(self, topic: str, data: bytes) -> int | None:
         """Publish to the current subscribers. Return their number, or None on a cluster. Raises a store error."""
         found = _REPLIES.fullmatch(topic)
         if found is None:
@@ -81,13 +81,14 @@ class RedisBus:
         return self._prefix + (topic if self._by_topic else topic.partition("/")[0])
 
     def publish_channel(self, channel: str, data: bytes) -> int | None:
-        """Like `publish`, but takes a channel name."""
+        """Like `publish_topic`, but takes a channel name."""
         count = self._shared.call("PUBLISH", channel, data)
         # A cluster node counts only its own subscribers.
         return None if self._shared.conn.mode == "cluster" else int(count)
 
     def subscribe(self, topics: Sequence[str]) -> Subscription:
         """Subscribe to messages published from now on. Raises a store error."""
+        self._shared.check_enabled()
         made: _Subscription
         replies = [topic for topic in topics if _REPLIES.fullmatch(topic)]
         if not replies:

@@ -13,11 +13,12 @@ import msgspec
 
 from celeriac.adapters.base.chords import COMPLETED_CHORD_TTL_S, REOPENED_CHORD_TTL_S, keep_s_of, results_ttl_s
 from celeriac.adapters.redis.client.scripts import script
-from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import Argument, Command
+from celeriac.adapters.redis.result_connections import BackendConnection
 from celeriac.adapters.redis.results import RecordLayout, milliseconds, run_repeatable, set_command
 from celeriac.model.chords import ChordFailures, ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.failures import FailureLimits
+from celeriac.model.ports import ChordStore
 from celeriac.runtime.batches import batched
 
 _TTL_S_MAX = 10**9
@@ -32,17 +33,15 @@ _COUNTED_AS_FAILURE = 1
 _COUNTED_OTHERWISE = 2
 
 
-class RedisChordStore:
-    """The `ChordStore` operations over a shared connection.
+class RedisChordStore(ChordStore):
+    """The `ChordStore` operations over a shared connection."""
 
-    Args:
-        ordered: Whether a chord that has no results yet keeps its header order (``result_chord_ordered``).
-    """
+    counts_in_batches = True
+    is_resumable = True
 
-    def __init__(self, shared: SharedRedisConnection, layout: RecordLayout, ordered: bool) -> None:
-        self._shared = shared
+    def __init__(self, connection: BackendConnection, layout: RecordLayout) -> None:
+        self._connection = connection
         self._layout = layout
-        self._ordered = ordered
         self._failed_keys = [layout.prefix + name for name in _FAILED_CHORDS]
 
     def _keys(self, base: str) -> list[str]:
@@ -59,13 +58,15 @@ class RedisChordStore:
                 commands.append(set_command(base, header.saved, *expiry))
             commands.append(set_command(f"{base}.s", b"%d" % header.size, *expiry))
         if commands:
-            run_repeatable(self._shared, commands)
+            run_repeatable(self._connection.shared, commands)
 
     def add_header_task(self, group_id: str, task_id: str, expires_s: float | None) -> None:
         """Increase a chord's size by one task. Idempotent per task."""
         base = self._layout.group_key(group_id)
         keys = [f"{base}.t", f"{base}.celeriac:1:added-tasks"]
-        self._shared.eval(script("chord_add_task"), keys, [task_id, _seconds(expires_s), int(COMPLETED_CHORD_TTL_S)])
+        self._connection.shared.eval(
+            script("chord_add_task"), keys, [task_id, _seconds(expires_s), int(COMPLETED_CHORD_TTL_S)]
+        )
 
     def add_result(self, part: HeaderResult) -> CompletedHeader | None:
         """Record one header result. Return all results if it completed the chord, otherwise None."""
@@ -77,7 +78,7 @@ class RedisChordStore:
         args: list[Argument] = [
             f"{part.task_id}:{score}",
             part.entry,
-            int(self._ordered),
+            int(self._layout.ordered_chords),
             score,
             ttl_s,
             milliseconds(results_ttl_s(part.expires_s)),
@@ -86,7 +87,7 @@ class RedisChordStore:
             limits.count_max,
             limits.bytes_max,
         ]
-        status, *rest = self._shared.eval(script("chord_add_result"), keys, args)
+        status, *rest = self._connection.shared.eval(script("chord_add_result"), keys, args)
         if status != 1:
             return None
         entries, *others = rest
@@ -103,12 +104,12 @@ class RedisChordStore:
             names = msgspec.msgpack.encode(([part.task_id for part in some], [_score(part.index) for part in some]))
             args: list[Argument] = [
                 names,
-                int(self._ordered),
+                int(self._layout.ordered_chords),
                 ttl_s,
                 base + _COMPLETED_BY,
                 *[part.entry for part in some],
             ]
-            refused += self._shared.eval(script("chord_add_results"), keys, args)
+            refused += self._connection.shared.eval(script("chord_add_results"), keys, args)
         return [task_id.decode() for task_id in refused]
 
     def withdraw_failures(
@@ -117,7 +118,9 @@ class RedisChordStore:
         """Make a chord wait again for these failed tasks, and return its earlier state."""
         keys = self._keys(self._layout.group_key(group_id))
         members = [f"{task_id}:{_score(index)}" for task_id, index in tasks.items()]
-        reply = self._shared.eval(script("chord_withdraw"), keys, [int(dry_run), int(REOPENED_CHORD_TTL_S), *members])
+        reply = self._connection.shared.eval(
+            script("chord_withdraw"), keys, [int(dry_run), int(REOPENED_CHORD_TTL_S), *members]
+        )
         if not reply:
             return None
         total, has_failed, states = reply

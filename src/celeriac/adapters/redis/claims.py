@@ -19,7 +19,7 @@ from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import Command
 from celeriac.adapters.redis.dead_letters import index_arguments
 from celeriac.adapters.redis.keys import RedisKeys, claim_tag, key_in_tag
-from celeriac.adapters.redis.lanes import stored_names
+from celeriac.adapters.redis.lanes import RedisLanes, stored_names
 from celeriac.adapters.redis.publish import RedisPublisher
 from celeriac.adapters.redis.results import RecordLayout
 from celeriac.adapters.redis.step import (
@@ -87,12 +87,15 @@ class RedisClaims:
         shared: SharedRedisConnection,
         keys: RedisKeys,
         scripts: LeaseScripts,
+        *,
         publisher: RedisPublisher,
+        lanes: RedisLanes,
         layout: RecordLayout | None,
     ) -> None:
         self._shared = shared
         self._keys = keys
         self._publisher = publisher
+        self._lanes = lanes
         self._layout = layout
         self._lock = threading.RLock()
         self._unconfirmed: _UnconfirmedStep | None = None
@@ -113,8 +116,6 @@ class RedisClaims:
         self.owner = self._new_owner(0.0)
         self.error_epoch = 0
         """Incremented on every server error or reconnect, after which blocked connections may be dead too."""
-        self.skipped = frozenset[str]()
-        """The lanes that steps leave out."""
         self.can_unblock: bool | None = None
         """Whether the server allows CLIENT UNBLOCK, without which no connection may block. None until it is asked."""
         shared.on_connected(self.note_connected)
@@ -282,7 +283,7 @@ class RedisClaims:
         """Run the step script once. Return None if it did nothing and must be repeated."""
         self._numbers += 1
         number = self._numbers
-        skipped = self.skipped
+        skipped = self._lanes.skipped
         if skipped and demand.limit > 0:
             demand = demand._replace(skipped=_skipped_change(owner, skipped, number))
         declare = self._publisher.declare(batch.queues) if batch.queues else ()

@@ -93,6 +93,7 @@ class RedisQueueListener:
         shared: SharedRedisConnection,
         keys: RedisKeys,
         queues: Sequence[str],
+        *,
         blocking_max: int,
     ) -> None:
         self._claims = claims
@@ -122,8 +123,8 @@ class RedisQueueListener:
         self._polled_at = time.monotonic()
         self._is_polling = False
         self.is_listening = False
-        self.poll_requested = False
-        """Set by `request_poll` and by wakeups, and reset by the caller."""
+        self._is_poll_requested = False
+        """Set by `request_poll` and by wakeups, and reset by `consume_poll_request`."""
 
     def fileno(self) -> int:
         """Return a descriptor that becomes readable on a reply or a wakeup."""
@@ -132,8 +133,15 @@ class RedisQueueListener:
     def request_poll(self) -> None:
         """Wake the waiting thread and make it poll the queues. Thread-safe."""
         self.woken.update(self._queues)
-        self.poll_requested = True
+        self._is_poll_requested = True
         self.wake()
+
+    def consume_poll_request(self) -> bool:
+        """Return whether a poll has been requested since the last call."""
+        if not self._is_poll_requested:
+            return False
+        self._is_poll_requested = False
+        return True
 
     @property
     def woken(self) -> set[str]:
@@ -154,7 +162,7 @@ class RedisQueueListener:
     def repeat_wakeups(self) -> None:
         """Wake the waiting thread again if its claim has left out a queue that had a wakeup."""
         if self.woken:
-            self.poll_requested = True
+            self._is_poll_requested = True
             self.wake()
 
     def note_poll(self, *, was_futile: bool) -> None:
@@ -192,6 +200,7 @@ class RedisQueueListener:
         if self._seen_error_epoch != claims.error_epoch:
             self._reset_connections()
         try:
+            self._shared.check_enabled()
             if self._waiters and not claims.can_unblock:
                 self._check_unblock()
             for waiter in self._waiters.values():
@@ -298,9 +307,9 @@ class RedisQueueListener:
 
     def _read_wakeup(self) -> None:
         try:
-            self.poll_requested = self._wakeup.was_notified() or self.poll_requested
+            self._is_poll_requested = self._wakeup.was_notified() or self._is_poll_requested
             if self._wakeup.is_lane_ready and time.monotonic() >= self._lane_backoff_until:
-                self.poll_requested = True
+                self._is_poll_requested = True
         except StoreUnavailable:
             # No need to unregister: the poller drops a closed descriptor.
             self._claims.error_epoch += 1

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 from msgspec import Struct
@@ -27,6 +27,9 @@ IDS_MAX = 256
 _EXPIRE_MAX = 256
 # Short, because workers query parked tasks on the thread that renews their lease.
 _PARKED_QUERY_S = 2.0
+
+Removal = Literal["revive", "drop", "cancelled"]
+"""Requeue letters, delete them, or requeue only the parked ones so that a worker ends their cancelled tasks."""
 
 _decode_header = msgspec.json.Decoder(tuple[Any, ...]).decode
 
@@ -92,29 +95,20 @@ class RedisDeadLetters:
         del numbered[limit:]
         return list(filter(None, read_letters(self._shared, own_prefix, numbered)))
 
-    def revive(self, ids: Sequence[str], parked_tasks: Sequence[str] = (), until_at: float | None = None) -> int:
-        """Requeue dead letters at the front, clearing crash counts and failure records. Return their number."""
-        if parked_tasks:
-            # Workers call this often with all their task names, and usually nothing is parked.
-            bound_s = min(_PARKED_QUERY_S, self._shared.address.timeout_s)
-            response = self._shared.call("SMEMBERS", f"{self._keys.own_prefix}parked-tasks", timeout_s=bound_s)
-            parked = {name.decode("utf-8", "replace") for name in response}
-            parked_tasks = [name for name in parked_tasks if name in parked]
-        return self._remove("revive", ids, parked_tasks, until_at)
-
-    def drop(self, ids: Sequence[str], until_at: float | None = None) -> int:
-        """Delete dead letters permanently and return their number."""
-        return self._remove("drop", ids, (), until_at)
-
-    def end_cancelled(self, ids: Sequence[str]) -> int:
-        """Requeue the parked letters of cancelled tasks, so that a worker ends them. Return their number."""
-        return self._remove("cancelled", ids)
+    def parked_tasks(self) -> set[str]:
+        """Return the names of the tasks that have parked messages."""
+        bound_s = min(_PARKED_QUERY_S, self._shared.address.timeout_s)
+        response = self._shared.call("SMEMBERS", f"{self._keys.own_prefix}parked-tasks", timeout_s=bound_s)
+        return {name.decode("utf-8", "replace") for name in response}
 
     def remove_expired(self, keep_s: float) -> int:
         """Delete a batch of dead letters older than `keep_s` seconds and return their number."""
         return int(self._shared.eval(script("expire_dead_letters"), [self._keys.own_prefix], [keep_s, _EXPIRE_MAX]))
 
-    def _remove(self, what: str, ids: Sequence[str], tasks: Sequence[str] = (), until_at: float | None = None) -> int:
+    def remove(
+        self, what: Removal, ids: Sequence[str], tasks: Sequence[str] = (), until_at: float | None = None
+    ) -> int:
+        """Remove the letters with these task ids, and the parked ones with these task names. Return their number."""
         until = "" if until_at is None else str(base.position_at(until_at))
         selections = [(some, list[str]()) for some in batched(ids, IDS_MAX)]
         selections += [([], some) for some in batched(tasks, IDS_MAX)]
@@ -127,7 +121,7 @@ class RedisDeadLetters:
                 total += moved
         return total
 
-    def _remove_batch(self, what: str, ids: Sequence[str], tasks: Sequence[str], until: str) -> tuple[int, int]:
+    def _remove_batch(self, what: Removal, ids: Sequence[str], tasks: Sequence[str], until: str) -> tuple[int, int]:
         keys = self._keys
         failures = self._failures
         broker_db = self._shared.address.db

@@ -17,16 +17,41 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from celeriac.adapters.base.errors import STORE_ERRORS, StoreRejected
+from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected
 from celeriac.adapters.redis.bus import RedisBus
+from celeriac.adapters.redis.client.errors import check_replies
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.diagnostics import log_refused_write
-from celeriac.adapters.redis.keys import BINDINGS_TTL_MS, RedisKeys
+from celeriac.adapters.redis.keys import BINDINGS_TTL_MS, RedisKeys, escape_glob
 from celeriac.model.entities import Entities, Exchange, Queue
 from celeriac.model.message import Message
+from celeriac.model.ports import Topology
 from celeriac.wire.bindings import StoredBinding, decode_binding, encode_binding
 from celeriac.wire.envelope import encode_envelope
+
+_FULL_SCAN_S = 600.0
+_SCAN_COUNT = 1000
+# The exchanges for remote control and events. The queues bound to them are not task queues.
+_CONTROL_EXCHANGES = (b"celery.pidbox", b"celeryev")
+
+
+def scan_bindings(shared: SharedRedisConnection, keys: RedisKeys, scan_s: float) -> list[tuple[str, str, str]]:
+    """Return (queue, exchange, routing key) for the bindings of task queues that a SCAN finds in `scan_s` seconds."""
+    found: set[tuple[str, str, str]] = set()
+    begin = keys.binding("")
+    until = time.monotonic() + scan_s
+    for names in shared.scan(f"{escape_glob(begin)}*", _SCAN_COUNT, "TYPE", "set"):
+        wanted = [name for name in names if not name.endswith(_CONTROL_EXCHANGES)]
+        replies = check_replies(shared.run([("SMEMBERS", name) for name in wanted])) if wanted else ()
+        for name, members in zip(wanted, replies, strict=True):
+            exchange = name.decode("utf-8", "replace").removeprefix(begin)
+            for member in members:
+                parts = member.decode("utf-8", "replace").split(keys.sep)
+                found.add((parts[-1], exchange, parts[0]))
+        if time.monotonic() > until:
+            break
+    return sorted(found)
 
 
 class RedisBindings:
@@ -66,12 +91,14 @@ class FanOut(NamedTuple):
     """Pairs of channel and envelope."""
 
 
-class RedisExchanges:
-    """The exchanges of one app. Thread-safe.
+class RedisExchanges(Topology):
+    """The queues and exchanges of one app. Thread-safe.
 
     Args:
         entities: Returns the queues and exchanges of the current settings.
     """
+
+    lists_bindings = True
 
     def __init__(
         self, shared: SharedRedisConnection, keys: RedisKeys, bus: RedisBus, entities: Callable[[], Entities]
@@ -176,7 +203,27 @@ class RedisExchanges:
 
     # ---------------------------------------------------------------- consuming
 
-    def serve(self, name: str) -> None:
+    def check_queue(self, queue: str) -> None:
+        """Check that a queue can be consumed from, and bind it to its exchanges."""
+        try:
+            self._check_lists(queue)
+            self._serve(queue)
+        except StoreMisconfigured as exc:
+            # A permission error on this queue must not stop the worker from consuming the others.
+            raise StoreRejected(str(exc)) from exc
+
+    def _check_lists(self, queue: str) -> None:
+        """Raise `StoreRejected` if the queue name is reserved or one of its keys is not a list."""
+        self._keys.check(queue)
+        lists = self._keys.lists_of(queue)
+        for key, kind in zip(lists, check_replies(self._shared.run([("TYPE", key) for key in lists])), strict=True):
+            if kind not in {b"list", b"none"}:
+                raise StoreRejected(
+                    f"queue={queue[:80]!r}: the key {key[-80:]!r} on the Redis server is not a list ({kind.decode()}); "
+                    "another program may be using it; use a different queue name or global_keyprefix"
+                )
+
+    def _serve(self, name: str) -> None:
         """Bind a queue to its exchanges, so that it receives their messages.
 
         Raises a store error. If the server only refuses the bindings of a named (non-broadcast) queue, that is logged
@@ -190,14 +237,19 @@ class RedisExchanges:
         else:
             self._write(c for exchange, key, _ in queue.all_bindings for c in self._bind(exchange, key, queue.name))
 
-    def queue_declaration(self, name: str) -> Queue:
+    def queue_declaration(self, queue: str) -> Queue:
         """Return the configured declaration of a queue, or the default one if the settings do not name it."""
-        return self._entities().queue(name)
+        return self._entities().queue(queue)
 
-    def bind(self, name: str, exchange: Exchange, key: str) -> None:
-        """Add a binding to a queue. Raises a store error."""
-        self._entities().bind(name, exchange, key)
-        self.serve(name)
+    def bind_queue(self, queue: str, exchange: Exchange, routing_key: str) -> None:
+        """Add a binding to a queue."""
+        self._check_lists(queue)
+        self._entities().bind(queue, exchange, routing_key)
+        self._serve(queue)
+
+    def list_bindings(self) -> list[tuple[str, str, str]]:
+        """Return (queue, exchange, routing key) for each binding of a task queue, sorted. Scans all keys."""
+        return scan_bindings(self._shared, self._keys, _FULL_SCAN_S)
 
     def renew(self) -> None:
         """Renew this worker's broadcast queues if the interval has passed. Raises a store error."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from celeriac.adapters.base import failures as base
 from celeriac.adapters.redis.client.errors import check_replies
@@ -12,25 +12,20 @@ from celeriac.adapters.redis.dead_letters import IDS_MAX, parse_metadata, read_l
 from celeriac.adapters.redis.keys import RedisKeys
 from celeriac.model.failures import FailureGroup, FailureLimits, FailureTotals
 from celeriac.model.message import DeadLetter
+from celeriac.model.ports import FailureStore
 from celeriac.runtime.batches import batched
 
 
-class RedisFailures(base.BaseFailureStore):
-    """Implements `FailureStore`. Thread-safe.
+class RedisFailures(base.BaseFailureStore, FailureStore):
+    """The failures and dead letters of one store. Thread-safe."""
 
-    Args:
-        check_open: Raises if the broker is closed.
-    """
-
-    def __init__(self, shared: SharedRedisConnection, keys: RedisKeys, check_open: Callable[[], None]) -> None:
+    def __init__(self, shared: SharedRedisConnection, keys: RedisKeys) -> None:
         self._shared = shared
         self._own = keys.own_prefix
         self._cancelled = keys.cancelled
-        self._check_open = check_open
 
     def find(self, ids: Sequence[str]) -> Sequence[DeadLetter]:
         """Return the letters with these task ids, newest first."""
-        self._check_open()
         numbered: list[tuple[float, bytes]] = []
         for some in batched(list(set(ids)), IDS_MAX):
             found = self._shared.eval(script("find_letters"), [self._own], some)
@@ -40,26 +35,22 @@ class RedisFailures(base.BaseFailureStore):
 
     def cancelled(self, ids: Sequence[str]) -> frozenset[str]:
         """Return those of these letters' task ids that are cancelled."""
-        self._check_open()
         scores = self._shared.call("ZMSCORE", self._cancelled, *ids) if ids else ()
         return frozenset(task_id for task_id, score in zip(ids, scores, strict=True) if score is not None)
 
     def totals(self) -> FailureTotals:
         """Return the number and size of the failures, and how many were dropped."""
-        self._check_open()
         commands = [("ZCARD", f"{self._own}index:failed"), ("HMGET", f"{self._own}index:totals", "bytes", "dropped")]
         count, (size_bytes, dropped) = check_replies(self._shared.run(commands))
         return FailureTotals(count, int(size_bytes or 0), int(dropped or 0))
 
     def trim(self, limits: FailureLimits) -> tuple[int, int]:
         """Delete a batch of the oldest failures that are outside the limits. Return how many expired and were dropped."""
-        self._check_open()
         arguments = [limits.expires_s or 0, limits.count_max, limits.bytes_max, base.TRIM_MAX]
         expired, dropped = self._shared.eval(script("trim_failures"), [self._own], arguments)
         return expired, dropped
 
     def _groups(self) -> list[FailureGroup]:
-        self._check_open()
         groups = []
         for name, count, first, last, text in self._shared.eval(script("failure_groups"), [self._own], [base.TRIM_MAX]):
             if metadata := parse_metadata(text):
@@ -70,7 +61,6 @@ class RedisFailures(base.BaseFailureStore):
     def _between(
         self, group: str | None, low: int, high: int, limit: int, oldest_first: bool
     ) -> list[tuple[int, DeadLetter | None]]:
-        self._check_open()
         command, start, stop = ("ZRANGEBYSCORE", low, high) if oldest_first else ("ZREVRANGEBYSCORE", high, low)
         replies = self._shared.run(
             [

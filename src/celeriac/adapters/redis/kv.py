@@ -13,9 +13,10 @@ from celeriac.adapters.base.errors import StoreRejected
 from celeriac.adapters.base.kv import add_to_counter, check_entries, check_entry, check_key, check_swap, check_ttl
 from celeriac.adapters.redis.client.errors import check_replies
 from celeriac.adapters.redis.client.scripts import script
-from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.keys import escape_glob
+from celeriac.adapters.redis.result_connections import BackendConnection
 from celeriac.adapters.redis.results import milliseconds, set_command
+from celeriac.model.ports import AtomicKvStore
 from celeriac.runtime.batches import batched
 
 _OWN = "celeriac:1:kv:"
@@ -25,11 +26,11 @@ _SCANNED = 4000
 _INT64_MAX = (1 << 63) - 1
 
 
-class RedisKv:
+class RedisKv(AtomicKvStore):
     """The `AtomicKvStore` operations over a shared connection."""
 
-    def __init__(self, shared: SharedRedisConnection, prefix: str) -> None:
-        self._shared = shared
+    def __init__(self, connection: BackendConnection, prefix: str) -> None:
+        self._connection = connection
         self._prefix = f"{prefix}{_OWN}"
 
     def _key(self, key: str) -> bytes:
@@ -42,7 +43,7 @@ class RedisKv:
     def set(self, key: str, value: bytes, ttl_s: float | None) -> None:
         """Set the value and lifetime of `key`, replacing any previous ones."""
         check_entry(key, value, ttl_s)
-        self._shared.call(*set_command(self._key(key), value, *_expiry_arguments(ttl_s)))
+        self._connection.shared.call(*set_command(self._key(key), value, *_expiry_arguments(ttl_s)))
 
     def delete_many(self, keys: Sequence[str]) -> None:
         """Delete `keys`."""
@@ -51,14 +52,14 @@ class RedisKv:
     def _run_for_keys(self, command: bytes, keys: Sequence[str]) -> list[Any]:
         """Run a command on each chunk of `keys`, in one round trip, and return the replies."""
         commands = [(command, *map(self._key, some)) for some in batched(keys, _CHUNK)]
-        return check_replies(self._shared.run(commands)) if commands else []
+        return check_replies(self._connection.shared.run(commands)) if commands else []
 
     def scan(self, prefix: str) -> Iterator[str]:
         """Yield each key that starts with `prefix`, in the server's order, reading in chunks."""
         pattern = escape_glob(self._prefix + prefix).encode("utf-8", "surrogatepass") + b"*"
         skip = len(self._prefix.encode())
         seen: set[bytes] = set()  # SCAN may return a key twice if the server's table is resized
-        for keys in self._shared.scan(pattern, _SCANNED):
+        for keys in self._connection.shared.scan(pattern, _SCANNED):
             for key in keys:
                 if key not in seen:
                     seen.add(key)
@@ -74,7 +75,9 @@ class RedisKv:
         check_entries(entries, ttl_s)
         expiry = _expiry_arguments(ttl_s)
         if entries:
-            check_replies(self._shared.run([set_command(self._key(key), value, *expiry) for key, value in entries]))
+            check_replies(
+                self._connection.shared.run([set_command(self._key(key), value, *expiry) for key, value in entries])
+            )
 
     def add_many(self, entries: Sequence[tuple[str, bytes]], ttl_s: float) -> list[bool]:
         """Set each key that does not exist, and return whether each one was set."""
@@ -82,7 +85,7 @@ class RedisKv:
         added: list[int] = []
         for some in batched(entries, _CHUNK):
             args: list[bytes | int] = [milliseconds(ttl_s), self._key("\0"), *(value for _, value in some)]
-            added += self._shared.eval(script("add_many"), [self._key(key) for key, _ in some], args)
+            added += self._connection.shared.eval(script("add_many"), [self._key(key) for key, _ in some], args)
         return list(map(bool, added))
 
     def incr(self, key: str, by: int, ttl_s: float | None) -> int:
@@ -91,7 +94,7 @@ class RedisKv:
         check_ttl(key, ttl_s)
         if not -_INT64_MAX - 1 <= by <= _INT64_MAX:
             raise StoreRejected(f"by={by} of {key!r} does not fit in 64 bits")
-        done, value = self._shared.eval(script("incr"), [self._key(key)], [by, milliseconds(ttl_s)])
+        done, value = self._connection.shared.eval(script("incr"), [self._key(key)], [by, milliseconds(ttl_s)])
         if not done:
             add_to_counter(key, value, by)  # raises a more specific error if it can
             raise StoreRejected(f"the value of {key!r} is not an integer in Redis format: {value!r}")
@@ -106,7 +109,7 @@ class RedisKv:
             milliseconds(ttl_s),
             self._key("\0"),
         ]
-        return bool(self._shared.eval(script("compare_and_set"), [self._key(key)], args))
+        return bool(self._connection.shared.eval(script("compare_and_set"), [self._key(key)], args))
 
 
 def _expiry_arguments(ttl_s: float | None) -> tuple[bytes | int, ...]:

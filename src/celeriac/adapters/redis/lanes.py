@@ -13,7 +13,7 @@ from celeriac.adapters.redis.client.transport import Command
 from celeriac.adapters.redis.keys import RedisKeys
 from celeriac.model.errors import BrokerRejected
 from celeriac.model.message import Message, MessageState, PeekedMessage
-from celeriac.model.ports.lanes import Lane
+from celeriac.model.ports.lanes import Lane, Lanes
 from celeriac.runtime.batches import batched
 from celeriac.wire.envelope import decode_envelope, lane_name, lane_text, priority_step, with_lane_entry
 
@@ -44,19 +44,32 @@ def stored_names(names: Iterable[str]) -> list[str]:
     return found
 
 
-class RedisLanes:
-    """Reads the lanes of one store. Thread-safe."""
+class RedisLanes(Lanes):
+    """The lanes of one store. Thread-safe."""
 
     def __init__(self, shared: SharedRedisConnection, keys: RedisKeys) -> None:
         self._shared = shared
         self._keys = keys
+        self.skipped = frozenset[str]()
+        """The lanes that this broker's steps leave out."""
 
-    def describe(self, queue: str, limit: int, name: str = "") -> list[Lane]:
-        """Return the longest lanes, or only the one with this name."""
-        names = stored_names([name]) if name else [""]
+    def skip_lanes(self, names: frozenset[str]) -> None:
+        """Leave these lanes out of later claims. The next step tells the server."""
+        self.skipped = names
+
+    def largest_lanes(self, queue: str, limit: int) -> list[Lane]:
+        """Return up to `limit` lanes, the longest first."""
+        return sorted(self._describe(queue, limit, only=""), key=lambda lane: -lane.waiting)
+
+    def lane(self, queue: str, name: str) -> Lane | None:
+        """Return one lane, or None if it is empty."""
+        stored = stored_names([name]) if name else []
+        found = self._describe(queue, 1, only=stored[0]) if stored else []
+        return found[0] if found else None
+
+    def _describe(self, queue: str, limit: int, only: str) -> list[Lane]:
         keys = [self._keys.own_prefix, self._keys.unacked]
-        rows = self._shared.eval(script("describe_lanes"), keys, [queue, limit, *names]) if names else ()
-        return sorted((_lane(queue, *row) for row in rows), key=lambda lane: -lane.waiting)
+        return [_lane(queue, *row) for row in self._shared.eval(script("describe_lanes"), keys, [queue, limit, only])]
 
     def read(self, queue: str, after: bytes, limit: int) -> tuple[list[Stored], bytes | None]:
         """Return the ready messages among the next `limit` entries, and the last of those or None at the end."""

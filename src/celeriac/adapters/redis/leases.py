@@ -1,4 +1,4 @@
-"""Lease renewal on Redis, including the claims' scores in Celery's index and the list of running claims."""
+"""Lease renewal on Redis, including the claims' scores in Celery's index."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from msgspec.structs import replace
 
 from celeriac.adapters.redis.claims import RedisClaims
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
-from celeriac.adapters.redis.keys import RedisKeys
 from celeriac.adapters.redis.step import LOST, SHORT, HeldClaim, RedisLeaseOwner
 from celeriac.model.message import Receipt
 
@@ -29,17 +28,16 @@ _CHECK_S = 20.0
 class RedisLeases:
     """Renews leases on a separate connection, so that a renewal never waits for a step. Not thread-safe."""
 
-    def __init__(self, claims: RedisClaims, maintenance: SharedRedisConnection, keys: RedisKeys) -> None:
+    def __init__(self, claims: RedisClaims, maintenance: SharedRedisConnection) -> None:
         self._claims = claims
         self._maintenance = maintenance
-        self._keys = keys
         self._seen_error_epoch = claims.error_epoch
         self._check_at = 0.0
         self._idle_until = 0.0
         self._alive_s = _SENTINEL_ALIVE_S if maintenance.address.master_name else _ALIVE_S
         maintenance.on_connected(claims.note_connected)
 
-    def extend(self, receipts: Sequence[Receipt], lease_s: float) -> list[Receipt]:
+    def renew(self, receipts: Sequence[Receipt], lease_s: float) -> list[Receipt]:
         """Renew the lease and return the receipts that are no longer held. Raises `StoreUnavailable`."""
         claims = self._claims
         owner = claims.owner
@@ -87,16 +85,6 @@ class RedisLeases:
         """Check the connection of an idle owner. If it is dead, the blocked connections are too."""
         if now - self._maintenance.answered_at >= self._alive_s:
             self._claims.run(self._maintenance, ("PING",))
-
-    def report_running(self, keys: Sequence[int]) -> None:
-        """Record on the server which claims are running. Raises `StoreUnavailable`."""
-        claims = self._claims
-        owner = claims.owner
-        if owner.is_registered:
-            command = self._keys.even_when_full(
-                "HSET", self._keys.owner(owner.name), "running", " ".join(map(str, keys))
-            )
-            self._maintenance.call(*command, timeout_s=claims.step_timeout_s)
 
     def _must_check(self, now: float) -> bool:
         error_epoch = self._claims.error_epoch

@@ -42,7 +42,7 @@ class RedisPublisher:
     """Publishes batches of messages. Thread-safe; batches are sent one at a time.
 
     Args:
-        exchanges: Resolves messages that are addressed to an exchange into queues.
+        exchanges: Knows which queues belong to a single worker.
         replicas: The number of replicas that must confirm a batch before it counts as stored.
     """
 
@@ -65,12 +65,13 @@ class RedisPublisher:
         self._polled_lists_at = 0.0
         self._unanswered_at = 0.0
         self._can_kill = True
-        self._due: dict[str, float] = {}
+        self.due_times: dict[str, float] = {}
+        """By queue, the earliest known due time (wall clock)."""
         self._begin()
         _publishers.add(self)
 
-    def publish(self, messages: Sequence[Message]) -> None:
-        """Store all messages, or raise and store none.
+    def store(self, messages: Sequence[Message]) -> None:
+        """Push each message onto the list of its queue or add it to its lane, or raise and store none.
 
         If the reply is lost, the batch is looked up on a new connection and resent only if it was not stored.
 
@@ -81,16 +82,6 @@ class RedisPublisher:
         """
         if not messages:
             return
-        if messages[0].exchange or (len(messages) > 1 and any(message.exchange for message in messages)):
-            fan_out = self.exchanges.fan_out(messages)
-            if fan_out.messages:
-                self._store(fan_out.messages)
-            self.exchanges.send_broadcasts(fan_out.broadcasts)
-        else:
-            self._store(messages)
-
-    def _store(self, messages: Sequence[Message]) -> None:
-        """Push each message onto the list of its queue, or add it to its lane."""
         called_at = time.monotonic()
         with self._lock:
             self._number += 1
@@ -150,19 +141,14 @@ class RedisPublisher:
 
     def note_due(self, queue: str, due_at: float) -> None:
         """Record that a message in this queue becomes due at `due_at` (wall clock)."""
-        known = self._due.get(queue)
+        known = self.due_times.get(queue)
         if known is None or due_at < known or known <= time.time():
-            self._due[queue] = due_at
-
-    def next_due_at(self, queues: Sequence[str]) -> float | None:
-        """Return the earliest known due time for these queues, or None."""
-        found = [due_at for queue in queues if (due_at := self._due.get(queue)) is not None]
-        return min(found) if found else None
+            self.due_times[queue] = due_at
 
     def forget_due(self, now: float) -> None:
         """Discard the due times up to `now`, after a poll has covered them."""
-        for queue in [queue for queue, due_at in self._due.items() if due_at <= now]:
-            self._due.pop(queue, None)
+        for queue in [queue for queue, due_at in self.due_times.items() if due_at <= now]:
+            self.due_times.pop(queue, None)
 
     # ---------------------------------------------------------------- internals
 

@@ -27,7 +27,7 @@ from celeriac.wire.result_formats import JSON_ONLY, ResultFormats
 
 _WHEN_FULL_BYTES_MAX = 256 * 1024
 """A larger value is a blob, which has a fallback and which a script would copy twice."""
-_CHUNK = 1000
+KEYS_PER_COMMAND = 1000
 """The maximum number of keys per command, because a command blocks the server."""
 _SWAPS_MAX = 100
 """The maximum number of compare-and-swap attempts for one record."""
@@ -79,6 +79,16 @@ class RecordLayout(Struct, frozen=True):
         """Return the arguments of ``store_record`` in ``records.lua``: key, value and lifetime in ms (0: no expiry)."""
         return self.key(record.id), value_of(record, self.formats), milliseconds(record.expires_s)
 
+    def read(self, shared: SharedRedisConnection, ids: Sequence[str]) -> list[Record | None]:
+        """Return the records of `ids` in order, with None for missing ones."""
+        if not ids:
+            return []
+        replies = run_repeatable(shared, [(b"MGET", *map(self.key, some)) for some in batched(ids, KEYS_PER_COMMAND)])
+        return [
+            None if value is None else record_of(task_id, value, self.formats)
+            for task_id, value in zip(ids, chain.from_iterable(replies), strict=True)
+        ]
+
     def store_over_compressed(self, shared: SharedRedisConnection, records: Sequence[Record]) -> None:
         """Store records whose keys hold a compressed value, which a script cannot check for SUCCESS.
 
@@ -103,43 +113,6 @@ class RecordLayout(Struct, frozen=True):
 def milliseconds(seconds: float | None) -> int:
     """Convert a lifetime to milliseconds for the server. None (no expiry) becomes 0."""
     return 0 if seconds is None else max(1, int(min(seconds * 1000 + 0.999, _MS_MAX)))
-
-
-class RedisResults:
-    """Reads and writes result records over a shared connection."""
-
-    def __init__(self, shared: SharedRedisConnection, layout: RecordLayout) -> None:
-        self._shared = shared
-        self._layout = layout
-
-    def write(self, records: Sequence[Record]) -> None:
-        """Store records and notify waiters. The last record of an id wins, but a SUCCESS is never replaced."""
-        for part in batched(records, _CHUNK):
-            keys: list[bytes] = []
-            args: list[bytes | int] = []
-            for record in part:
-                key, value, expires_ms = self._layout.args(record)
-                keys.append(key)
-                args += (value, expires_ms)
-            unsure = self._shared.eval(script("write_records"), keys, args)
-            if unsure:
-                self._layout.store_over_compressed(self._shared, [part[index] for index in unsure])
-
-    def read(self, ids: Sequence[str]) -> list[Record | None]:
-        """Return the records of `ids` in order, with None for missing ones."""
-        if not ids:
-            return []
-        layout = self._layout
-        replies = run_repeatable(self._shared, [(b"MGET", *map(layout.key, some)) for some in batched(ids, _CHUNK)])
-        return [
-            None if value is None else record_of(task_id, value, layout.formats)
-            for task_id, value in zip(ids, chain.from_iterable(replies), strict=True)
-        ]
-
-    def forget(self, ids: Sequence[str]) -> None:
-        """Delete records; unknown ids are ignored."""
-        if ids:
-            run_repeatable(self._shared, [(b"UNLINK", *map(self._layout.key, some)) for some in batched(ids, _CHUNK)])
 
 
 def set_command(key: str | bytes, value: bytes, *options: Argument) -> Command:

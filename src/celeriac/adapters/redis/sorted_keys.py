@@ -6,20 +6,20 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from celeriac.adapters.redis.client.errors import check_replies
-from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import Command
-from celeriac.model.ports import KeyRange
+from celeriac.adapters.redis.result_connections import BackendConnection
+from celeriac.model.ports import KeyRange, SortedStore
 
 
-class RedisSortedKeys:
+class RedisSortedKeys(SortedStore):
     """The `SortedStore` operations over a shared connection."""
 
-    def __init__(self, shared: SharedRedisConnection, prefix: str) -> None:
-        self._shared = shared
+    def __init__(self, connection: BackendConnection, prefix: str) -> None:
+        self._connection = connection
         self._keys = f"{prefix}celeriac:1:history:keys"
         self._values = f"{prefix}celeriac:1:history:values"
 
-    def write(self, entries: Mapping[bytes, bytes], delete: Sequence[bytes]) -> None:
+    def write_sorted(self, entries: Mapping[bytes, bytes], delete: Sequence[bytes] = ()) -> None:
         """Add or replace `entries` and delete the keys in `delete`."""
         scored = [part for key in entries for part in (b"0", key)]
         filled = [part for entry in entries.items() if entry[1] for part in entry]
@@ -32,19 +32,19 @@ class RedisSortedKeys:
         ]
         check_replies(self._run([("MULTI",), *(each for each in commands if len(each) > 2), ("EXEC",)])[-1])
 
-    def read(self, keys: Sequence[bytes]) -> list[bytes | None]:
+    def read_sorted(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """Return the values in the order of `keys`, with None for missing keys."""
         if not keys:
             return []
         values, scores = self._run([(b"HMGET", self._values, *keys), (b"ZMSCORE", self._keys, *keys)])
         return [None if score is None else value or b"" for value, score in zip(values, scores, strict=True)]
 
-    def scan(self, span: KeyRange, limit: int, reverse: bool) -> list[bytes]:
+    def scan_sorted(self, span: KeyRange, limit: int, reverse: bool = False) -> list[bytes]:
         """Return up to `limit` keys from one end of a range."""
         low = b"[" + span[0]
         high = b"(" + span[1]
         command = (b"ZREVRANGEBYLEX", self._keys, high, low) if reverse else (b"ZRANGEBYLEX", self._keys, low, high)
-        return list(self._shared.call(*command, b"LIMIT", 0, limit))
+        return list(self._connection.shared.call(*command, b"LIMIT", 0, limit))
 
     def _run(self, commands: Sequence[Command]) -> list[Any]:
-        return check_replies(self._shared.run(commands))
+        return check_replies(self._connection.shared.run(commands))

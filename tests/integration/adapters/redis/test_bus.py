@@ -69,16 +69,16 @@ def test_what_is_said_to_all_is_published_where_celery_listens(open_bus: Open, o
     said = heard(
         outside,
         "/0.*",
-        lambda: [bus.publish("celery.pidbox", b"a"), bus.publish("celeryev/worker.heartbeat", b"b")],
+        lambda: [bus.publish_topic("celery.pidbox", b"a"), bus.publish_topic("celeryev/worker.heartbeat", b"b")],
     )
     assert said == [("/0.celery.pidbox", b"a"), ("/0.celeryev/worker.heartbeat", b"b")]
 
 
 def test_the_number_of_the_database_is_in_the_channel(open_bus: Open, outside: redis.Redis, redis_server: RedisServer):
     bus = open_bus(redis_server.url(3))
-    assert heard(outside, "*", lambda: bus.publish("t", b"1")) == [("/3.t", b"1")]
+    assert heard(outside, "*", lambda: bus.publish_topic("t", b"1")) == [("/3.t", b"1")]
     listener = open_bus().subscribe(["t"])
-    assert bus.publish("t", b"1") == 0
+    assert bus.publish_topic("t", b"1") == 0
     assert not listener.receive(0.05)
 
 
@@ -94,10 +94,10 @@ def test_the_number_of_the_database_is_in_the_channel(open_bus: Open, outside: r
 def test_channels_follow_celerys_options(open_bus: Open, outside: redis.Redis, options: dict[str, Any], channel: str):
     bus = open_bus(**options)
     letter = encode_broadcast_envelope({}, {}, exchange="celeryev", routing_key="a")
-    assert heard(outside, "*", lambda: bus.publish("celeryev/a", letter)) == [(channel, letter)]
+    assert heard(outside, "*", lambda: bus.publish_topic("celeryev/a", letter)) == [(channel, letter)]
     listener = bus.subscribe(["celeryev/*"])
     other = bus.subscribe(["celeryev/b*"])
-    bus.publish("celeryev/a", letter)
+    bus.publish_topic("celeryev/a", letter)
     assert list(listener.receive(5)) == [("celeryev/a", letter)]
     assert not other.receive(0.05)
 
@@ -149,11 +149,11 @@ def test_what_a_killed_asker_left_is_deleted_by_whoever_sweeps(open_bus: Open, o
 
 def test_a_reply_goes_where_the_binding_says_and_has_an_end(open_bus: Open, outside: redis.Redis):
     bus = open_bus()
-    assert bus.publish(TO, b"nobody") == 0
+    assert bus.publish_topic(TO, b"nobody") == 0
     outside.sadd(BINDINGS, f"other{SEP}{SEP}other.reply.celery.pidbox", "nonsense", f"key-of-mine{SEP}")
-    assert bus.publish(TO, b"nobody") == 0
+    assert bus.publish_topic(TO, b"nobody") == 0
     outside.sadd(BINDINGS, f"key-of-mine{SEP}{SEP}another.reply.celery.pidbox")
-    assert bus.publish(TO, b"found") == 1
+    assert bus.publish_topic(TO, b"found") == 1
     assert outside.lrange("another.reply.celery.pidbox", 0, -1) == [b"found"]
     assert 0 < outside.ttl("another.reply.celery.pidbox") <= 300
     assert outside.exists("other.reply.celery.pidbox") == 0
@@ -172,7 +172,7 @@ def test_a_reply_goes_into_lists_of_replies_whatever_is_bound(open_bus: Open, ou
 def test_replies_under_a_prefix_stay_under_it(open_bus: Open, outside: redis.Redis):
     bus = open_bus(global_keyprefix="shop:")
     listener = bus.subscribe([TO])
-    bus.publish(TO, b"1")
+    bus.publish_topic(TO, b"1")
     assert all(key.startswith(b"shop:") for key in outside.keys("*"))
     assert list(listener.receive(5)) == [(TO, b"1")]
 
@@ -214,7 +214,7 @@ def test_a_subscription_tells_that_its_connection_ended_and_the_next_one_hears(o
         listener.receive(5)
     listener.close()
     again = bus.subscribe(["t"])
-    bus.publish("t", b"1")
+    bus.publish_topic("t", b"1")
     assert list(again.receive(5)) == [("t", b"1")]
 
 
@@ -240,8 +240,8 @@ def test_a_forked_child_that_closes_its_bus_leaves_the_parents_subscriptions_alo
         os._exit(0)
     assert os.waitpid(pid, 0)[1] == 0
     assert outside.exists(BINDINGS)
-    bus.publish(TO, b"1")
-    bus.publish("t", b"2")
+    bus.publish_topic(TO, b"1")
+    bus.publish_topic("t", b"2")
     assert [list(listener.receive(5)) for listener in listeners] == [[(TO, b"1")], [("t", b"2")]]
 
 
@@ -251,7 +251,7 @@ def test_a_silent_server_is_asked_whether_it_is_there(open_bus: Open, monkeypatc
     listener = bus.subscribe(["t"])
     for _ in range(5):
         assert not listener.receive(0.05)
-    bus.publish("t", b"1")
+    bus.publish_topic("t", b"1")
     assert list(listener.receive(5)) == [("t", b"1")]
 
 

@@ -9,8 +9,7 @@ from contextlib import closing
 import pytest
 
 from celeriac import Celeriac, chord
-from celeriac.adapters.redis.backend import result_store
-from celeriac.adapters.redis.results import RecordLayout
+from celeriac.adapters.redis.backend import RedisBackend
 from celeriac.core.engine.effects import FinalState
 from celeriac.execution import chords
 from celeriac.model.chords import ChordHeader, HeaderResult
@@ -363,13 +362,14 @@ def test_of_many_header_tasks_that_end_at_once_exactly_one_gets_all(redis_url, o
     got, lock = [], threading.Lock()
 
     def end_parts(numbers):
-        store = result_store(RecordLayout.of(redis_url, {"client_name": str(numbers[0])}))
+        backend = RedisBackend(redis_url, {"client_name": str(numbers[0])})
+        backend.open()
         for number in numbers:
-            whole = store.chord_store.add_result(HeaderResult("g", f"id-{number}", number, b"[]%d" % number, 100.0))
+            whole = backend.chords.add_result(HeaderResult("g", f"id-{number}", number, b"[]%d" % number, 100.0))
             if whole is not None:
                 with lock:
                     got.append(whole)
-        store.shared.close()
+        backend.close()
 
     threads = [threading.Thread(target=end_parts, args=(range(start, 60, 4),)) for start in range(4)]
     for thread in threads:

@@ -10,15 +10,13 @@ import pytest
 
 from celeriac.adapters.base.errors import StoreRejected
 from celeriac.adapters.redis import diagnostics
+from celeriac.adapters.redis.backend import RedisBackend
 from celeriac.adapters.redis.broker import RedisBroker
-from celeriac.adapters.redis.chords import RedisChordStore
-from celeriac.adapters.redis.client.shared import SharedRedisConnection
-from celeriac.adapters.redis.client.url import RedisAddress
-from celeriac.adapters.redis.results import RecordLayout
 from celeriac.model.chords import HeaderResult
 from celeriac.model.errors import BrokerMisconfigured, BrokerRejected, ImproperlyConfigured, OperationalError
 from celeriac.model.message import Ack, Bury, Claim, Message, Release, Settlement
 from celeriac.wire.envelope import encode_envelope
+from support.brokers import opened
 from support.mutations import unreadable_envelope
 
 OURS = "celeriac:1:"
@@ -417,13 +415,8 @@ def test_a_header_task_of_a_chord_whose_keys_are_something_else_is_refused_and_c
         else:
             client.hset(base + key, "x", "y")
     before = {key: client.dump(key) for key in client.scan_iter()}
-    layout = RecordLayout.of(redis_url, {})
-    line = SharedRedisConnection(RedisAddress.parse(redis_url, {}))
-    try:
-        with pytest.raises(StoreRejected):
-            RedisChordStore(line, layout, True).add_result(HeaderResult("g", "i", 0, b"[]", None))
-    finally:
-        line.close()
+    with opened(RedisBackend(redis_url, {})) as backend, pytest.raises(StoreRejected):
+        backend.chords.add_result(HeaderResult("g", "i", 0, b"[]", None))
     assert {key: client.dump(key) for key in client.scan_iter()} == before
 
 

@@ -32,7 +32,7 @@ def is_clean(mailbox):
 @pytest.mark.parametrize("connected", [True, False])
 def test_a_wait_that_is_broken_into_at_any_line_leaves_nothing_behind(app, redis_server, connected):
     backend = app.result_consumer.backend()
-    mailbox = backend._store.mailbox
+    mailbox = backend._connection.mailbox
     result = app.AsyncResult("never")
     for line in itertools.count(1, 1 if connected else 3):
         if not connected:
@@ -63,7 +63,7 @@ def test_a_wait_for_many_that_is_broken_into_at_any_line_leaves_nothing_behind(a
     while broken_at(line, lambda: celeriac.ResultSet(results, app=app).get(timeout=0.002)):
         gc.collect()  # what was dropped on the way
         assert on_another_thread(lambda: backend.waits.wait(["other"], 0.001) == [])
-        assert is_clean(backend._store.mailbox)
+        assert is_clean(backend._connection.mailbox)
         line += 1
     assert 40 < line < LINES_MAX
 

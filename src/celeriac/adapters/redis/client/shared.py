@@ -45,6 +45,8 @@ class SharedRedisConnection:
         self.conn = RedisConnection(address, name)
         self.generation = 0
         """Incremented on every connect, so that callers can invalidate per-connection caches."""
+        self.is_enabled = True
+        """Whether it may connect. A broker clears this while it is closed, so that every request fails."""
         self._lock = threading.Lock()
         self._owner = 0
         self._used_at = 0.0
@@ -68,6 +70,11 @@ class SharedRedisConnection:
     def answered_at(self) -> float:
         """The monotonic time of the server's last reply."""
         return self._used_at
+
+    def check_enabled(self) -> None:
+        """Raise `StoreUnavailable` if the broker is closed."""
+        if not self.is_enabled:
+            raise StoreUnavailable("the Redis broker is closed; call open() first")
 
     def open(self, timeout_s: float | None = None) -> None:
         """Connect unless already connected. Raises `StoreUnavailable` or `StoreMisconfigured`."""
@@ -182,6 +189,7 @@ class SharedRedisConnection:
 
     def _ensure_connected(self, deadline: float) -> bool:
         """Connect if necessary. Return True if the existing connection was kept."""
+        self.check_enabled()
         conn = self.conn
         if conn.is_open:
             if not conn.is_stale() and not (self._trust_s == 0.0 and self._master_changed()):
