@@ -124,7 +124,7 @@ class RedisAuditLog:
         self._shared.run(
             [
                 ("DEL", *keys.lists_of(queue), keys.due(queue), *keys.lanes(queue), *keys.turns(queue)),
-                ("SREM", f"{keys.own_prefix}lane-queues", queue),
+                ("SREM", f"{keys.own_prefix}queues-with-lanes", queue),
                 ("SREM", keys.queues, queue),
                 ("SREM", keys.binding(queue), keys.bound(queue)),
                 ("SREM", keys.binding_permanent(queue), keys.bound(queue)),

@@ -237,7 +237,7 @@ def test_a_full_server_refuses_messages_for_lanes_and_lets_them_be_drained(make_
 
 
 @pytest.mark.parametrize(
-    "key", ["lanes:q", "lanes-ready:q", "lanes-held:q", "turns:0:q", "lane-queues", "lane-sequence"]
+    "key", ["lanes:q", "lanes-ready:q", "lanes-held:q", "turns:0:q", "queues-with-lanes", "lanes-sequence"]
 )
 def test_a_key_of_the_lanes_that_has_another_type_is_put_aside(open_broker, outside, key):
     outside.rpush(OWN + key, "by another program")
@@ -251,7 +251,7 @@ def test_a_key_of_the_lanes_that_has_another_type_is_put_aside(open_broker, outs
 def test_order_survives_the_loss_of_the_counter(open_broker, outside):
     broker = open_broker()
     broker.publish(ordered("a0"))
-    outside.delete(OWN + "lane-sequence")
+    outside.delete(OWN + "lanes-sequence")
     time.sleep(0.01)  # the counter restarts from the time
     broker.publish(ordered("a1"))
     assert drain(broker) == ["a0", "a1"]
@@ -286,9 +286,7 @@ def test_a_lane_goes_on_after_its_first_message_was_taken_away(open_broker, outs
     eventually(lambda: found.extend(drain(broker)) or len(found) == len(expected), 5)
     assert found == expected
     broker.sweep()
-    assert not [
-        key for pattern in ("lanes*", "turns:*", "lane-queues", "lane-cursor:*") for key in outside.keys(OWN + pattern)
-    ]
+    assert outside.keys(OWN + "*lanes*") + outside.keys(OWN + "turns:*") == [f"{OWN}lanes-sequence".encode()]
 
 
 def test_sweeps_reach_every_lane_and_free_none_that_is_held(open_broker, outside):

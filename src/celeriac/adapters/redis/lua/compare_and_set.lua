@@ -1,13 +1,13 @@
 -- Compare and set a value.
 -- KEYS: the key. ARGV: '=' followed by the old value ('' for absent); the new value in the same form; its lifetime in
--- milliseconds ('0' for none); a prefix for local key = KEYS[1]
+-- milliseconds ('0' for none); a prefix for allow_at_maxmemory.
+-- Returns 1, or 0 if the current value differs.
+--@include maxmemory
+local key = KEYS[1]
 local expected = ARGV[1]
 local new = ARGV[2]
 local lifetime_ms = ARGV[3]
 local prefix = ARGV[4]
-allow_at_maxmemory.
--- Returns 1, or 0 if the current value differs.
---@include maxmemory
 allow_at_maxmemory(prefix)
 local old = redis.call('GET', key)
 if expected == '' then

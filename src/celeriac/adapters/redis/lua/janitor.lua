@@ -72,7 +72,7 @@ if redis.call('EXISTS', own .. 'grace') == 0 then
   expired_owners = redis.call('ZRANGEBYSCORE', own .. 'leases', '-inf', at, 'LIMIT', 0, 64)
 end
 local dead_owners = call_or({}, 'ZRANGE', own .. 'dead-owners', 0, 255)
-local lane_queues = redis.pcall('SRANDMEMBER', own .. 'lane-queues', 8)
+local lane_queues = redis.pcall('SRANDMEMBER', own .. 'queues-with-lanes', 8)
 return {
   1,
   owners,

@@ -8,9 +8,9 @@
 --                                 "parked <number of the letter>" or "delayed <due time> <its digits in the due set>"
 --   turns:<step>:<queue>  zset    "<lane> <f or o>" -> a number that grows, for the lanes whose first message is ready;
 --                                 '' stands for the list
---   lane-queues           set     the queues that may have lanes, for the janitor
---   lane-sequence         string  the last number issued as a position or turn
---   lane-cursor:<queue>   string  where the next check of the queue's lanes starts
+--   queues-with-lanes     set     the queues that may have lanes, for the janitor
+--   lanes-sequence        string  the last number issued as a position or turn
+--   lanes-cursor:<queue>  string  where the next check of the queue's lanes starts
 --@include bad_keys
 --@include clock
 
@@ -37,11 +37,11 @@ end
 
 local function next_lane_number(own)
   if lane_number == lane_numbers_end then
-    lane_numbers_end = call_or_repair('INCRBY', own .. 'lane-sequence', 1024)
+    lane_numbers_end = call_or_repair('INCRBY', own .. 'lanes-sequence', 1024)
     if lane_numbers_end == 1024 then
       -- The counter may have been lost, so restart it from a number that has not been issued.
       lane_numbers_end = math.floor(server_time() * 1e6)
-      redis.call('SET', own .. 'lane-sequence', string.format('%d', lane_numbers_end))
+      redis.call('SET', own .. 'lanes-sequence', string.format('%d', lane_numbers_end))
     end
     lane_number = lane_numbers_end - 1024
   end
@@ -105,7 +105,7 @@ local function to_lane(own, queue, raw, entry)
   if call_or_repair('ZADD', own .. 'lanes:' .. queue, '0', entry) == 0 then
     call_or_repair('HDEL', own .. 'lanes-held:' .. queue, entry)
   end
-  call_or_repair('SADD', own .. 'lane-queues', queue)
+  call_or_repair('SADD', own .. 'queues-with-lanes', queue)
   update_turn(own, queue, entry, not is_ordered(entry))
 end
 
@@ -113,7 +113,7 @@ end
 local function hold_lane(own, queue, entry, where)
   call_or_repair('HSET', own .. 'lanes-held:' .. queue, entry, where)
   if call_or_repair('ZADD', own .. 'lanes:' .. queue, '0', entry) == 1 then
-    call_or_repair('SADD', own .. 'lane-queues', queue)
+    call_or_repair('SADD', own .. 'queues-with-lanes', queue)
   end
 end
 

@@ -24,7 +24,7 @@ local runs = {}
 local function write(queue)
   local run = runs[queue]
   runs[queue] = nil
-  call_or_repair('SADD', own .. 'lane-queues', queue)
+  call_or_repair('SADD', own .. 'queues-with-lanes', queue)
   call_or_repair('HSET', own .. 'lanes-ready:' .. queue, unpack(run.ready))
   call_or_repair('ZADD', own .. 'lanes:' .. queue, unpack(run.entries))
   for _, entry in ipairs(run.firsts) do

@@ -8,14 +8,14 @@
 local own = KEYS[1]
 local queue = ARGV[1]
 allow_at_maxmemory(own)
-local cursor = own .. 'lane-cursor:' .. queue
+local cursor = own .. 'lanes-cursor:' .. queue
 local start = string.match(call_or_repair('GET', cursor) or '', '^%(.*') or '-'
 for _ = 1, tonumber(ARGV[2]) do
   local entry = call_or_repair('ZRANGEBYLEX', own .. 'lanes:' .. queue, start, '+', 'LIMIT', 0, 1)[1]
   if not entry then
     if start == '-' then
       redis.call('DEL', own .. 'lanes-held:' .. queue, unpack(KEYS, 3))
-      redis.call('SREM', own .. 'lane-queues', queue)
+      redis.call('SREM', own .. 'queues-with-lanes', queue)
     end
     return redis.call('DEL', cursor)
   elseif redis.pcall('HEXISTS', own .. 'lanes-ready:' .. queue, entry) == 1 or find_in_lane(own, KEYS[2], queue, entry) then
