@@ -318,6 +318,26 @@ class TestClaims:
         assert not broker.take(["q"], 2, 0.0)
         assert (outside.zcard("celeriac:1:due:q"), outside.hlen("unacked")) == (1, 1)
 
+    @pytest.mark.parametrize("lane", ["", "tenant"])
+    def test_a_settlement_whose_claim_another_program_has_removed_publishes_no_follow_up(self, broker, outside, lane):
+        broker.publish([message("removed"), message("held")])
+        removed, held = take(broker, 2)
+        (tag,) = [tag for tag, value in outside.hgetall("unacked").items() if b'"removed"' in value]
+        # As a Celery worker does when it restores a message.
+        outside.pipeline().zrem("unacked_index", tag).hdel("unacked", tag).execute()
+        settlements = [
+            Settlement(
+                each.receipt,
+                Ack(),
+                records=(encode_success(RecordHead(each.message.id), 1, 1.0),),
+                follow_ups=(message(f"after-{each.message.id}", lane=lane),),
+            )
+            for each in (removed, held)
+        ]
+        assert broker.settle(settlements).stale == (removed.receipt,)
+        assert ids(broker.take(["q"], 10, 0.0)) == ["after-held"]
+        assert outside.keys("celery-task-meta-*") == [b"celery-task-meta-held"]
+
     def test_results_on_another_server_are_not_ours_to_write(self, make):
         assert not make(result_backend={"url": "redis://elsewhere:1/0", "options": {}}).facts.atomic_commit
 

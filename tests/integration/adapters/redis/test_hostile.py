@@ -129,6 +129,14 @@ def test_a_key_of_ours_that_is_something_else_loses_nothing(broker, client, key)
     assert len(got) == len(set(got)), "one was given twice"
 
 
+def test_groups_leave_out_the_dead_letters_that_the_server_has_evicted(broker, client):
+    for name in ("evicted", "kept"):
+        client.delete(OURS + "dead-letters")
+        broker.publish([message(name)])
+        broker.settle([Settlement(broker.take(["q"], 1, 0.0)[0].receipt, Bury("why"))])
+    assert [(group.example_id, group.count) for group in broker.failures.groups()] == [("kept", 1)]
+
+
 def test_what_goes_back_to_a_queue_that_is_no_list_waits_until_it_is_one(broker, client):
     broker.publish([message("m")])
     (taken,) = broker.take(["q"], 1, 0.0)
