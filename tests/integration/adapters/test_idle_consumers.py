@@ -95,7 +95,7 @@ def test_a_wakeup_names_its_queue_until_a_claim_does(store):
 @pytest.mark.parametrize("store", ["redis", "postgres", "mariadb"], indirect=True)
 def test_a_consumer_of_many_queues_gets_every_kind_of_message(store):
     node = store.node(MANY)
-    store.sender.pause("q7", True)
+    store.sender.admin.pause("q7", True)
     paused = store.send("q7")
     kinds = ({}, {"priority": 9}, {"lane": "fair:a"}, {"lane": "order:a", "ordered": True}, {"eta_at": 0})
     for queue in ("q0", "q39"):
@@ -108,7 +108,7 @@ def test_a_consumer_of_many_queues_gets_every_kind_of_message(store):
     node.consumer.settle([Settlement(each.receipt, Ack()) for each in others], ())
     eventually(lambda: node.has(behind) and node.has(follow_up))
     assert not node.has(paused)
-    store.sender.pause("q7", False)
+    store.sender.admin.pause("q7", False)
     eventually(lambda: node.has(paused))
 
 
@@ -289,10 +289,10 @@ def test_a_quiet_consumer_needs_no_probe_for_a_message(store, quiet, kind):
             assert not quiet.has(sent)
             conn.exec_driver_sql("COMMIT")
     else:
-        store.sender.pause("q4", kind == "resumed")
+        store.sender.admin.pause("q4", kind == "resumed")
         store.sender.publish([sent])
         if kind == "resumed":
-            store.sender.pause("q4", False)
+            store.sender.admin.pause("q4", False)
     eventually(lambda: quiet.has(sent))
     quiet.broker.settle([Settlement(quiet.got[0].receipt, Ack())])
     later = store.node(FIVE).broker

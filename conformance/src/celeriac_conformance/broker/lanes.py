@@ -390,7 +390,7 @@ class BrokerLaneTests(BrokerTestBase):
         other.lanes.skip_lanes(frozenset("b"))
         self.fair("b0")
         wait_until(is_quiet, prompt_s(), "the wakeup descriptor stays quiet")
-        due_at = other.next_due_at(["q"])
+        due_at = other.wakeups.next_due_at(["q"])
         assert due_at is None or due_at > time.time(), "a listener would poll without a pause"
         self.settle(held.receipt)
         assert wait_readable([wakeup_fd], prompt_s())

@@ -425,7 +425,7 @@ class TestWaiting:
         taker.wakeups.listen(queues)
         assert waits(outside) - before == 4
         outside.lpush("q19\x06\x169", foreign("a"))
-        wait_until(taker.has_changed, SOON_S, lambda: "it is time to look")
+        wait_until(taker.wakeups.has_changed, SOON_S, lambda: "it is time to look")
         assert ids(taker.take(queues, 1, 0.0)) == ["a"]
 
     def test_a_message_of_a_queue_that_is_paused_meanwhile_stays_and_comes_when_it_is_resumed(self, make, outside):

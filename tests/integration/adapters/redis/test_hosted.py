@@ -87,7 +87,7 @@ def received(broker: Any, queues: list[str], *, polls: bool = False) -> list[str
 def subscribe(broker: Any, queues: list[str]) -> None:
     """Listen, and consume the wakeup that confirms the subscription."""
     broker.wakeups.listen(queues)
-    eventually(broker.drain_wakeups, 10)
+    eventually(broker.wakeups.drain_wakeups, 10)
 
 
 @pytest.mark.parametrize(

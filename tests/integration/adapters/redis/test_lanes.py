@@ -159,13 +159,13 @@ def test_a_listener_learns_of_a_message_in_a_lane(make_redis, redis_url, open_br
         taker.wakeups.listen(Q)
     if case == "during a break":
         taker.wakeups.listen(())
-    sender.pause("q", case == "paused")
+    sender.admin.pause("q", case == "paused")
     eta_at = time.time() + 0.2 if case == "delayed" else None
     sender.publish([message("a0", eta_at=eta_at), *[message("p0", "")] * (case == "beside the list")])
     if case == "paused":
-        eventually(taker.drain_wakeups, 10)
+        eventually(taker.wakeups.drain_wakeups, 10)
         assert not taker.take(Q, 5, 0.0)
-        sender.pause("q", False)
+        sender.admin.pause("q", False)
     eventually(lambda: "a0" in received(taker, polls=is_refused), 10)
 
 

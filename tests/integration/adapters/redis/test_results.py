@@ -55,7 +55,7 @@ class Waiting(threading.Thread):
 
     def run(self):
         try:
-            self.found = self._backend.wait(self._ids, self._wait_s, True)
+            self.found = self._backend.waits.wait(self._ids, self._wait_s, True)
         except Exception as exc:
             self.found = exc
 

@@ -54,7 +54,7 @@ def _takes(broker: RedisBroker) -> None:
 
 def _waits(broker: RedisBroker) -> None:
     broker.wakeups.listen(_QUEUE)
-    eventually(broker.drain_wakeups, 20)
+    eventually(broker.wakeups.drain_wakeups, 20)
 
 
 def _takes_what_is_due(broker: RedisBroker) -> None:

@@ -121,11 +121,11 @@ def test_moving_the_slot_of_a_busy_app_creates_no_key_twice_and_loses_nothing(cl
                 broker.settle([Settlement(each.receipt, Ack()) for each in deliveries[1:]])
             return len(taken) >= len(confirmed)
 
-        store.register_chords([ChordHeader("g", 2)])
+        store.chords.register_chords([ChordHeader("g", 2)])
         for _ in range(3):  # the last move returns to the first node, which has the scripts already
             send(10)
             work(3)
-            store.add_result(HeaderResult("g", "a", 0, b"a"))
+            store.chords.add_result(HeaderResult("g", "a", 0, b"a"))
             for _ in cluster.move_slot(prefix):
                 before = len(confirmed)
                 send(1)
@@ -133,7 +133,7 @@ def test_moving_the_slot_of_a_busy_app_creates_no_key_twice_and_loses_nothing(cl
                 send(2)
                 work(2)
                 with suppress(BackendUnavailable):
-                    store.add_result(HeaderResult("g", "a", 0, b"a"))
+                    store.chords.add_result(HeaderResult("g", "a", 0, b"a"))
         eventually(lambda: work(100))
         assert sorted(taken) == sorted(confirmed)
-        assert store.add_result(HeaderResult("g", "b", 1, b"b")).entries == (b"a", b"b")
+        assert store.chords.add_result(HeaderResult("g", "b", 1, b"b")).entries == (b"a", b"b")
