@@ -69,7 +69,7 @@ class ChordMachine(RuleBasedStateMachine):
         )
         assert self.store.add_result(header_result(group, task, _INDEXES[task])) == expected
 
-    @precondition(lambda self: self.store.facts.durability != "none")
+    @precondition(lambda self: self.backend.facts.durability != "none")
     @rule()
     def reopen(self) -> None:
         """Close and reopen the store."""

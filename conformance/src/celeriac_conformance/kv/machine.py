@@ -95,12 +95,12 @@ class KvMachine(RuleBasedStateMachine):
         elif fits and new is not None:
             self.model[key] = new
 
-    @precondition(lambda self: self.kv.facts.durability != "none")
+    @precondition(lambda self: self.backend.facts.durability != "none")
     @rule()
     def reopen(self) -> None:
         """Close and reopen the store."""
         self.backend.close()
-        self.kv.open()
+        self.backend.open()
 
     @invariant()
     def all_agree(self) -> None:

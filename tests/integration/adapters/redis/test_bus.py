@@ -165,7 +165,7 @@ def test_a_reply_goes_into_lists_of_replies_whatever_is_bound(open_bus: Open, ou
     names = ["a queue", "unacked", *(f"{number}.reply.celery.pidbox" for number in range(1, 99))]
     outside.sadd(BINDINGS, *[f"key-of-mine{SEP}{SEP}{name}" for name in names])
     outside.sadd(BINDINGS, "key-of-mine", SEP, f"key-of-mine{SEP}", f"key-of-mine{SEP}{SEP}")
-    assert 0 < open_bus().publish(TO, b"reply") <= 16
+    assert 0 < open_bus().publish_topic(TO, b"reply") <= 16
     assert (outside.llen("a queue"), outside.ttl("a queue"), outside.exists("unacked")) == (1, -1, 0)
 
 
@@ -194,11 +194,13 @@ def test_a_node_on_redis_is_asked_and_answers(open_bus: Open, outside: redis.Red
     def answer() -> None:
         ((_, data),) = listener.receive(10)
         request = decode_request(data)
-        node.publish(request.reply_to, encode_reply(Reply(request.ticket, "w1@h", request.command), request.reply_to))
+        node.publish_topic(
+            request.reply_to, encode_reply(Reply(request.ticket, "w1@h", request.command), request.reply_to)
+        )
 
     thread = threading.Thread(target=answer)
     thread.start()
-    answers = request_replies(ControlChannel(Adapted(client), LogicalClock()), Request("ping"), 10.0)
+    answers = request_replies(ControlChannel(client, LogicalClock()), Request("ping"), 10.0)
     thread.join()
     assert [(reply.node, reply.answer) for reply in answers.replies] == [("w1@h", "ping")]
     assert answers.listeners == 1
@@ -225,7 +227,7 @@ def test_whoever_waits_for_replies_goes_on_after_a_lost_connection(open_bus: Ope
     outside.client_kill_filter(_type="normal", skipme=True)
     with pytest.raises(StoreUnavailable):
         listener.receive(5)
-    open_bus().publish(TO, b"1")
+    open_bus().publish_topic(TO, b"1")
     assert list(listener.receive(5)) == [(TO, b"1")]
 
 
@@ -286,14 +288,14 @@ def test_a_node_hears_again_once_the_way_is_free(
     with FaultyProxy(("127.0.0.1", redis_server.port)) as proxy:
         broker = RedisBroker(f"redis://{proxy.host}:{proxy.port}/0", {"connect_timeout_s": 1.0 * SCALE})
         broker.open()
-        voice = ControlChannel(broker, LogicalClock())
+        voice = ControlChannel(broker.bus, LogicalClock())
         listener = ControlListener(
             voice, "w1@h", heard, SystemClock(), lambda action, text: troubles.append((action, text))
         )
         listener.start()
 
         def is_heard() -> bool:
-            send_request(ControlChannel(asker, LogicalClock()), Request("ping"))
+            send_request(ControlChannel(asker.bus, LogicalClock()), Request("ping"))
             return bool(heard.collect())
 
         eventually(is_heard)
@@ -306,11 +308,3 @@ def test_a_node_hears_again_once_the_way_is_free(
         broker.close()
     asker.close()
     heard.close()
-
-
-class Adapted:
-    """A bus as brokers have it."""
-
-    def __init__(self, bus: RedisBus) -> None:
-        self.publish_topic = bus.publish
-        self.subscribe = bus.subscribe

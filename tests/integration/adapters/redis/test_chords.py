@@ -390,7 +390,7 @@ def test_a_header_task_that_cannot_be_counted_goes_back_to_its_queue_for_a_while
         raise BackendUnavailable("away")
 
     with monkeypatch.context() as patch:
-        patch.setattr(app.result_consumer, "add_result", away)
+        patch.setattr(app.result_consumer.chord_store(), "add_result", away)
         (ended,) = perform_next()
     assert isinstance(ended.verdict, Release)
     assert ended.verdict.after_s > 0

@@ -77,7 +77,7 @@ def speak(app: Celeriac) -> Iterator[Callable[..., EventEmitter]]:
     def make(address: str | None = None, **options: Any) -> EventEmitter:
         broker: Any = (app if address is None else Celeriac("x", broker=address, set_as_current=False)).make_broker()
         broker.open()
-        emitter = EventEmitter("w1@h", EventOptions(**options), broker, LogicalClock(), SystemClock())
+        emitter = EventEmitter("w1@h", EventOptions(**options), broker.bus, LogicalClock(), SystemClock())
         made.append((emitter, broker))
         return emitter
 

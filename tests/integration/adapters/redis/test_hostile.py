@@ -365,7 +365,7 @@ def test_forged_dead_letters_are_shown_and_go_when_they_are_old(redis_url, clien
     client.zadd(OURS + "dead:q", dict.fromkeys([*forged, "nothing"], 1.0))
     client.sadd(OURS + "queues", "q")
     try:
-        assert len(old.dead("q", 10)) == 4
+        assert len(old.admin.dead("q", 10)) == 4
         old.sweep()
     finally:
         old.close()
