@@ -24,6 +24,7 @@ from celeriac.operations.letters import (
 )
 from celeriac.operations.messages import listing_limit
 from celeriac.operations.tasks import TaskOperations
+from celeriac.operations.uncommitted import await_commits
 
 ALL = FailureFilter()
 SCANNED_MAX = 1000
@@ -69,6 +70,7 @@ class FailureOperations:
             scanned_max: The most failures to read for `search`, `queue`, or a time that divides a group. None for all.
         """
         query, store = LetterQuery(self._connections, selection), self._store()
+        await_commits(self._connections)
         found: list[FailureGroup] = []
         partial: list[str] = []
         groups = query.groups(store)[::-1]  # the smallest first, so that a large one cannot hide a rare error
@@ -102,6 +104,7 @@ class FailureOperations:
             scanned_max: End the page after this many that do not match. None to search all.
         """
         query, store, limit = LetterQuery(self._connections, selection), self._store(), listing_limit(limit)
+        await_commits(self._connections)
         is_by_group = (selection.task, selection.error, selection.group) != (None, None, None)
         names = [group.id for group in query.groups(store)] if is_by_group else [None]
         page_size = PAGE_MAX if query.words and len(names) == 1 else limit + 1
@@ -120,6 +123,8 @@ class FailureOperations:
 
     def find_many(self, ids: Sequence[str]) -> Sequence[DeadTask]:
         """Return what `find` finds for these task ids, newest first."""
+        wanted = set(ids)
+        await_commits(self._connections, lambda message: message.id in wanted)
         return [describe_letter(self._connections.app, letter) for letter in find_letters(self._connections, ids)]
 
     def retrying(self, selection: Selection) -> BulkAction:

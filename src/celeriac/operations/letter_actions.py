@@ -33,6 +33,7 @@ from celeriac.operations.messages import head_of
 from celeriac.operations.not_kept import why_not_kept
 from celeriac.operations.resume import Resumption, prepare_resume, preview_resume
 from celeriac.operations.tasks import TaskOperations
+from celeriac.operations.uncommitted import await_commits
 from celeriac.runtime.backoff import Backoff
 from celeriac.runtime.batches import batched
 
@@ -85,7 +86,9 @@ class LetterAction(BulkAction):
         self._ids = [] if isinstance(selection, DeadLetterFilter) else distinct_ids(selection)
 
     def start(self) -> str:
-        """Return the cursor of the first step."""
+        """Return the cursor of the first step. It covers every failure that `get` has already raised."""
+        named = set(self._ids)
+        await_commits(self._connections, (lambda message: message.id in named) if self._query is None else None)
         return encode_cursor(_Position(newest_at(self._connections)))
 
     def step(self, cursor: str, *, dry_run: bool = False) -> BulkReport:

@@ -7,10 +7,11 @@ from msgspec import Struct
 
 from celeriac.client.hidden import hidden_of
 from celeriac.client.protocols import AppLike
+from celeriac.model.call import RequestFields
 from celeriac.model.errors import CeleriacError, InvalidArgument
 from celeriac.model.message import Head, Message, Priority
 from celeriac.result.diagnosis import DATA_FORMATS
-from celeriac.wire.protocol2 import decode_head
+from celeriac.wire.protocol2 import decode_head, decode_request
 
 LISTED_MAX = 1_000_000
 """The most messages or dead letters that are read at once, which bounds the memory of a listing."""
@@ -63,6 +64,14 @@ def head_of(message: Message) -> Head:
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
             reprs = _Reprs()
         return Head(message.id, message.task, argsrepr=reprs.argsrepr or "", kwargsrepr=reprs.kwargsrepr or "")
+
+
+def request_of(message: Message, formats: frozenset[str]) -> RequestFields | None:
+    """Return a decoded message, or None if it is in another format, stored as a blob, or malformed."""
+    try:
+        return decode_request(message, formats)
+    except CeleriacError:
+        return None
 
 
 def describe_message(app: AppLike, message: Message) -> TaskMessage:

@@ -117,10 +117,26 @@ def letter_step(letter: DeadLetter) -> FailedStep:
 
 
 def build_graph(
-    connections: Connections, workers: WorkerOperations, task_id: str, seeds: Iterable[str]
+    connections: Connections,
+    workers: WorkerOperations,
+    task_id: str,
+    *,
+    seeds: Iterable[str],
+    uncommitted: Iterable[FailedStep],
 ) -> WorkflowGraph:
-    """Return the workflow of a task or a group. `seeds` are other tasks that are known to belong to it."""
+    """Return the workflow of a task or a group.
+
+    Args:
+        connections: The app's servers.
+        workers: Asked which tasks are running.
+        task_id: The id of the task or the group.
+        seeds: Other tasks that are known to belong to the workflow.
+        uncommitted: Those of them that have failed although their messages are still claimed.
+    """
     tasks = _Collector(connections, workers).collect(task_id, seeds)
+    for step in uncommitted:
+        if step.id in tasks and tasks[step.id].failure is None:
+            tasks[step.id].failure = step
     members = [task for task in tasks.values() if task.group_id == task_id]
     is_group = not tasks[task_id].name and bool(members)
     if is_group:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import get_args
 
@@ -18,18 +18,16 @@ from celeriac.model.errors import CeleriacError, ImproperlyConfigured, InvalidAr
 from celeriac.model.message import Message
 from celeriac.model.states import FAILURE, PENDING, RECEIVED, REVOKED, SUCCESS
 from celeriac.operations.connections import Connections
-from celeriac.operations.messages import head_of
+from celeriac.operations.failed_steps import EARLIER_IDS_MAX, FailedMessage, find_failed_messages
+from celeriac.operations.messages import head_of, request_of
 from celeriac.operations.workers import WorkerOperations
-from celeriac.operations.workflow_graph import FailedStep, WorkflowGraph, build_graph, count_states, letter_step
+from celeriac.operations.workflow_graph import FailedStep, WorkflowGraph, build_graph, count_states
 from celeriac.result.diagnosis import Reason, data_formats, steps_after
 from celeriac.runtime.batches import batched
-from celeriac.wire.protocol2 import decode_request
 
 _UNRECORDED = "this task or an earlier one has failed or was revoked, but no worker has recorded that"
 _LISTED_MAX = 1000
 _LISTED_STEPS_MAX = 3
-_EARLIER_IDS_MAX = 5000
-"""How many sequential ids before a task are looked up among the failures or the results."""
 _DECODED_MAX = 10
 """The most failed steps whose messages are decoded to find out whether a task follows them."""
 
@@ -131,11 +129,16 @@ class WorkflowOperations:
     def graph(self, task_id: str) -> WorkflowGraph:
         """Return the workflow of a task or a group: its name, its failed steps, and the 200 nodes nearest to it.
 
-        Finished tasks are found in the task history, and the others in the messages in the broker.
+        Finished tasks are found in the task history, and the others in the messages in the broker. A kept failure
+        is included as soon as `get` has raised because of it, also before the history has it.
         """
         record = self._record(task_id)
-        seeds = [step.id for step in self._failed_steps(task_id, record)]
-        graph = build_graph(self._connections, self._workers, task_id, [*seeds, *([record.last_id] if record else ())])
+        in_broker = self._failed_in_broker(task_id, record)
+        seeds = [step.id for step in self._failed_steps(task_id, record, in_broker)]
+        if record is not None:
+            seeds.append(record.last_id)
+        uncommitted = [each.step for each in in_broker.values() if not each.step.can_retry]
+        graph = build_graph(self._connections, self._workers, task_id, seeds=seeds, uncommitted=uncommitted)
         if record is None or record.end_id != task_id:
             return graph
         graph = replace(graph, name=record.end_name or graph.name)
@@ -179,7 +182,7 @@ class WorkflowOperations:
             )
             return Explanation(Reason("earlier_step", text), name)
         if reason.kind == "not_found" and record is None:
-            ids = ids_before(task_id, _EARLIER_IDS_MAX)
+            ids = ids_before(task_id, EARLIER_IDS_MAX)
             if ended := Counter(
                 each.state for some in batched(ids, 200) for each in self._connections.records(some) if each
             ):
@@ -196,14 +199,16 @@ class WorkflowOperations:
         if record is not None and not record.end_id and task_id not in record.steps:
             # Its messages cannot be decoded, but a task that has failed without a run can only follow a failed step.
             is_end = any(each is not None and each.state == FAILURE for each in self._connections.records([task_id]))
-        steps = [step for step in self._failed_steps(task_id, record) if step.id != task_id][:_DECODED_MAX]
-        letters = self._connections.letters([step.id for step in steps])
+        in_broker = self._failed_in_broker(task_id, record)
+        steps = [step for step in self._failed_steps(task_id, record, in_broker) if step.id != task_id][:_DECODED_MAX]
+        messages = {step_id: each.message for step_id, each in in_broker.items()}
+        messages |= {key: each.message for key, each in self._connections.letters([step.id for step in steps]).items()}
         runs = {run.id: run for run in self._connections.related_runs({step.id for step in steps})} if steps else {}
         for step in steps:
             later: Sequence[WorkflowStep] = runs[step.id].steps if step.id in runs else ()
             group_id = runs[step.id].group_id if step.id in runs else None
-            if letter := letters.get(step.id):
-                later, group_id = steps_after(self._connections.app, letter.message), head_of(letter.message).group
+            if message := messages.get(step.id):
+                later, group_id = steps_after(self._connections.app, message), head_of(message).group
             own_name = next((each.name for each in later if each.id == task_id), None)
             if is_end or own_name is not None or group_id == task_id:
                 return step, own_name or (step.name if group_id == task_id else None)
@@ -218,18 +223,27 @@ class WorkflowOperations:
             self._catch_up([record])
         return record
 
-    def _failed_steps(self, task_id: str, record: WorkflowRecord | None) -> Sequence[FailedStep]:
-        """Return failed steps that may be in the workflow of a task, oldest first."""
-        if record is not None and (events := [event for event in record.failed if event.name]):
-            return [_step(event, can_retry=False) for event in events]
-        # A task with a random id in the middle of a workflow has no record of its own.
-        naming = (run for run in self._connections.related_runs({task_id}) if run.state in FAILED_STATES)
-        for end_id in {run.steps[-1].id for run in naming if run.steps} - {task_id} if record is None else ():
-            if (found := self._record(end_id)) is not None:
-                return [_step(event, can_retry=False) for event in found.failed if event.name]
-        # The failures are kept also without a history, and before its next write.
-        letters = self._connections.letters(ids_before(task_id, _EARLIER_IDS_MAX)).values()
-        return sorted((letter_step(each) for each in letters if not each.parked), key=lambda step: step.failed_at)
+    def _failed_in_broker(self, task_id: str, record: WorkflowRecord | None) -> Mapping[str, FailedMessage]:
+        return find_failed_messages(self._connections, task_id, "" if record is None else record.end_id)
+
+    def _failed_steps(
+        self, task_id: str, record: WorkflowRecord | None, in_broker: Mapping[str, FailedMessage]
+    ) -> Sequence[FailedStep]:
+        """Return failed steps that may be in the workflow of a task, oldest first.
+
+        Neither source has all: workers write the history in batches, and the broker does not keep every failure.
+        """
+        steps = {step_id: each.step for step_id, each in in_broker.items()}
+        record = record or self._record_of_later_step(task_id)
+        if record is not None:
+            steps |= {event.id: _step(event, can_retry=False) for event in record.failed if event.name}
+        return sorted(steps.values(), key=lambda step: step.failed_at)
+
+    def _record_of_later_step(self, task_id: str) -> WorkflowRecord | None:
+        """Return the record for a task with a random id in the middle of a failed workflow, which has none itself."""
+        failed_runs = (run for run in self._connections.related_runs({task_id}) if run.state in FAILED_STATES)
+        end_ids = {run.steps[-1].id for run in failed_runs if run.steps} - {task_id}
+        return next(filter(None, map(self._record, end_ids)), None)
 
     def _catch_up(self, records: Sequence[WorkflowRecord]) -> Sequence[StepEvent]:
         """Add the outcomes that only the result store knows to these records, and return them as events.
@@ -260,8 +274,8 @@ class WorkflowOperations:
 
     def _is_group_done(self, record: WorkflowRecord) -> bool:
         """Return whether all tasks up to the final group of a workflow have a successful result."""
-        ids = [each for each in ids_before(record.end_id, _EARLIER_IDS_MAX + 1) if each not in record.group_ids]
-        return 0 < len(ids) <= _EARLIER_IDS_MAX and all(
+        ids = [each for each in ids_before(record.end_id, EARLIER_IDS_MAX + 1) if each not in record.group_ids]
+        return 0 < len(ids) <= EARLIER_IDS_MAX and all(
             result is not None and result.state == SUCCESS
             for some in batched(ids, 200)
             for result in self._connections.records(some)
@@ -272,10 +286,9 @@ def record_retries(connections: Connections, messages: Iterable[Message], at: fl
     """Make the workflows of these failed steps open again. `at` is a POSIX time before they were retried."""
     events: list[StepEvent] = []
     for message in messages:
-        head, request = head_of(message), None
+        head = head_of(message)
         if head.linked or head.group or head.parent_id:
-            with suppress(CeleriacError):  # pickled, stored as a blob, or invalid
-                request = decode_request(message, data_formats(connections.app))
+            request = request_of(message, data_formats(connections.app))
             if place := place_of(head, request):
                 events.append(StepEvent(at, head.id, head.shadow or head.task, PENDING, place, is_repeated=True))
     with suppress(CeleriacError):  # the history is optional, and the worker that receives the step records that too

@@ -8,7 +8,7 @@ import threading
 import time
 import uuid
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from itertools import count
 from typing import Any
 
@@ -18,116 +18,14 @@ import sqlalchemy as sa
 from celeriac import Celeriac, chain, chord, group
 from celeriac.client.plans import StoredPlans
 from celeriac.exceptions import ChordError, MaxRetriesExceededError, Reject, SoftTimeLimitExceeded
-from celeriac.model.context import RunEnvironment
-from celeriac.model.message import Settlement, history_of
 from celeriac.operations import FailureFilter, letter_actions, resume
-from celeriac.operations.connections import Connections
-from celeriac.operations.resume import prepare_resume, preview_resume
-from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
-from celeriac.worker.child.execute import perform
-from celeriac.worker.node.committer import Committer
-from support.databases import new_url
+from celeriac.operations.resume import prepare_resume
+from support.manual_worker import Shop, on_all_stores, shop
 from support.memory_app import plain_environment
 from support.proof_size import sized
 from support.waiting import eventually
 
-__all__ = ["plain_environment"]
-
-STORES = [
-    "memory",
-    "sqlite",
-    "redis",
-    "postgres",
-    *(pytest.param(name, marks=pytest.mark.proof) for name in ("mariadb", "mysql")),
-]
-on_all_stores = pytest.mark.parametrize("shop", STORES, indirect=True)
-
-
-class Shop:
-    """An app whose tasks are named by their last argument, which is also their id, and fail while they are `broken`."""
-
-    def __init__(self, url: str) -> None:
-        self.app = app = Celeriac("resume", broker=url)
-        app.conf.update(result_backend=url, workflow_form="stored", workflow_stored_steps_min=3)
-        self.broken: Counter[str] = Counter()
-        """How many more runs of each task fail."""
-        self.succeeded: Counter[str] = Counter()
-        self.refunds: list[str] = []
-        self.replacements: dict[str, Any] = {}
-        self.held: list[Any] = []
-        self.broker = app.make_broker()
-        self.broker.open()
-
-        @app.task(name="step", bind=True)
-        def step(task, *args):
-            name = args[-1]
-            if self.broken[name] > 0:
-                self.broken[name] -= 1
-                raise KeyError(name)
-            self.succeeded[name] += 1
-            if name in self.replacements:
-                return task.replace(self.replacements[name])
-            if name == "adder":
-                task.add_to_chord(self.s("added"))
-            return [*args] if args[:-1] else name
-
-        @app.task(name="refund")
-        def refund(failed_id):
-            self.refunds.append(failed_id)
-
-        self.step, self.refund = step, refund
-
-    def s(self, name: str) -> Any:
-        return self.step.s(name).set(task_id=name)
-
-    def perform(self, pick: Callable[[int], int] = lambda _count: 0) -> Callable[[], object] | None:
-        """Run one of the waiting messages, and return the function that commits its outcome."""
-        self.held += self.broker.take(["celery"], 64, 0)
-        if not self.held:
-            return None
-        delivery, config = self.held.pop(pick(len(self.held))), self.app.worker_config()
-        slot = ExecutionSlot(ProcessEnv(RunEnvironment("celery@test"), config.results))
-        ended = perform(self.app.load_tasks(), delivery.message, slot, history=history_of(delivery))
-        slot.close()
-        settlement = Settlement(delivery.receipt, ended.verdict, ended.records, ended.follow_ups, ended.obsolete_keys)
-        committer = Committer(self.broker, self.app.result_consumer.backend(), lambda _, text: pytest.fail(text))
-        return lambda: committer.commit([settlement], None)
-
-    def work(self) -> None:
-        while commit := self.perform():
-            commit()
-
-    def start(self, workflow: Any, *broken: str) -> Any:
-        self.broken.update(broken)
-        result = workflow.delay()
-        self.work()
-        return result
-
-    def letters(self, *ids: str) -> list[Any]:
-        return list(self.broker.failures.find(ids))
-
-    def connections(self, allow_pickle: bool = True) -> Connections:
-        operations = self.app.operations
-        return (operations if allow_pickle else operations.without_pickle)._connections
-
-    def preview(self, task_id: str, allow_pickle: bool = True) -> Any:
-        return preview_resume(self.connections(allow_pickle), self.letters(task_id))[0]
-
-    def retry(self, *ids: str) -> None:
-        assert self.app.operations.failures.retry(ids).count == len(ids)
-
-
-@pytest.fixture
-def shop(request, tmp_path) -> Iterator[Shop]:
-    store = getattr(request, "param", "memory")
-    if store in {"memory", "redis"}:
-        url = f"memory://{uuid.uuid4().hex}" if store == "memory" else request.getfixturevalue("redis_url")
-    else:
-        url = new_url(request, store, tmp_path)
-    made = Shop(url)
-    yield made
-    made.broker.close()
-    made.app.close()
+__all__ = ["plain_environment", "shop"]
 
 
 def nested(s):

@@ -1,0 +1,85 @@
+"""The failed steps of a workflow according to the broker, which knows them before the task history does."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+
+from msgspec import Struct
+
+from celeriac.history.steps import following_steps, place_of
+from celeriac.model.derived_ids import block_of, ids_before
+from celeriac.model.errors import DecodeError
+from celeriac.model.message import DeadLetter, Message
+from celeriac.model.states import FAILURE
+from celeriac.operations.connections import Connections
+from celeriac.operations.messages import head_of, request_of
+from celeriac.operations.uncommitted import await_commits
+from celeriac.operations.workflow_graph import FailedStep, letter_step
+from celeriac.result.diagnosis import data_formats
+
+EARLIER_IDS_MAX = 5000
+"""How many sequential ids before a task are looked up among the failures or the results."""
+_RECENT_S = 300.0
+_RECENT_MAX = 500
+"""Steps with other ids are searched among the newest failures. The history has the older ones."""
+_UNCOMMITTED = "it has failed, but its worker has not committed that; it runs again if the worker is lost"
+
+
+class FailedMessage(Struct, frozen=True):
+    """A failed step whose message is kept or, without `FailedStep.can_retry`, is still claimed."""
+
+    step: FailedStep
+    message: Message
+
+
+def find_failed_messages(connections: Connections, task_id: str, end_id: str) -> dict[str, FailedMessage]:
+    """Return the failed steps in the workflow of a task or a group, by id. `end_id` is its last id, or empty."""
+    workflow = _Membership(connections, task_id, end_id)
+    uncommitted = await_commits(connections, workflow.contains)
+    letters = {each.message.id: each for each in reversed(_recent(connections)) if workflow.contains(each.message)}
+    letters |= connections.letters(ids_before(task_id, EARLIER_IDS_MAX))
+    found = {message.id: FailedMessage(_uncommitted_step(message), message) for message in uncommitted}
+    for step_id, letter in letters.items():
+        if not letter.parked:
+            found[step_id] = FailedMessage(letter_step(letter), letter.message)
+    return found
+
+
+def _recent(connections: Connections) -> Sequence[DeadLetter]:
+    store = connections.broker().failures
+    return () if store is None else store.page(limit=_RECENT_MAX, since_at=time.time() - _RECENT_S).letters
+
+
+def _uncommitted_step(message: Message) -> FailedStep:
+    head = head_of(message)
+    name = head.shadow or head.task
+    return FailedStep(id=head.id, name=name, state=FAILURE, error=_UNCOMMITTED, failed_at=time.time(), can_retry=False)
+
+
+class _Membership:
+    """Decides whether a message is in the workflow of a task or a group, without reading stored workflows."""
+
+    def __init__(self, connections: Connections, task_id: str, end_id: str) -> None:
+        self._task_id = task_id
+        self._formats = data_formats(connections.app)
+        if not end_id and (own := connections.letters([task_id]).get(task_id)):
+            place = place_of(head_of(own.message), request_of(own.message, self._formats))
+            end_id = "" if place is None else place.end_id
+        self._blocks = {block_of(task_id), block_of(end_id or task_id)}
+        """As in the index of workflows, the sequential ids of one workflow count as the same end."""
+
+    def contains(self, message: Message) -> bool:
+        head = head_of(message)
+        if block_of(head.id) in self._blocks or head.group == self._task_id:
+            return True
+        request = request_of(message, self._formats) if head.linked or head.group else None
+        if request is None:
+            return False
+        place = place_of(head, request)
+        if place is not None and block_of(place.end_id) in self._blocks:
+            return True
+        with suppress(DecodeError):  # its signatures are malformed
+            return any(step.id == self._task_id for step in following_steps(request, None, self._formats))
+        return False
