@@ -72,6 +72,11 @@ class StepEvent(Struct, frozen=True, gc=False, array_like=True):
     error: str = ""
     is_repeated: bool = False
 
+    @property
+    def is_concluded(self) -> bool:
+        """Whether the event comes from a stored result instead of a worker."""
+        return not self.name
+
 
 class WorkflowRecord(Struct, array_like=True):
     """The sum of the events of one workflow. It is stored as an array, so new fields go last and need a default."""
@@ -120,33 +125,69 @@ class WorkflowRecord(Struct, array_like=True):
 
     def add(self, event: StepEvent) -> None:
         """Merge an event into the record."""
-        place = event.place
-        if event.at - event.runtime_s < self.started_at:
-            self.started_at, self.first_name = event.at - event.runtime_s, event.name
+        self._add_times(event)
+        self._add_place(event)
+        if event.state == SUCCESS:
+            self.succeeded += 1
+        if event.state in _ENDED_STATES:
+            self._add_end(event.place)
+        self._add_step(event)
+
+    def _add_times(self, event: StepEvent) -> None:
+        started_at = event.at - event.runtime_s
+        if started_at < self.started_at:
+            self.started_at = started_at
+            self.first_name = event.name
         if event.at >= self.updated_at:
-            self.updated_at, self.last_id = event.at, event.id
+            self.updated_at = event.at
+            self.last_id = event.id
+
+    def _add_place(self, event: StepEvent) -> None:
+        place = event.place
+        # The greater of two ends wins, so that the order of the events does not matter.
         self.end_id, self.end_name = max((self.end_id, self.end_name), (place.end_id, place.end_name))
         self.known_total = self.known_total or place.total
         block = block_of(self.end_id or event.id)
         for group_id in place.group_ids:
             if group_id.startswith(block) and len(self.group_ids) < _GROUPS_MAX:
                 self.group_ids.add(group_id)
-        self.is_sequential &= event.id.startswith(block)
-        self.succeeded += event.state == SUCCESS
-        if event.state in _ENDED_STATES and place.role != "step":
-            if place.role == "member":
-                self.members_left += (0 if self.has_size else place.group_size or 0) - 1
-                self.has_size |= place.group_size is not None
-            self.is_ended |= place.role == "last" or (self.has_size and self.members_left <= 0)
-        if not event.name and event.state != SUCCESS and self.failed:
+        if not event.id.startswith(block):
+            self.is_sequential = False
+
+    def _add_end(self, place: WorkflowPlace) -> None:
+        """Count a task that has ended without a failure towards the end of the workflow."""
+        if place.role == "last":
+            self.is_ended = True
+        elif place.role == "member":
+            self.members_left -= 1
+            if place.group_size is not None and not self.has_size:
+                self.members_left += place.group_size
+                self.has_size = True
+            if self.has_size and self.members_left <= 0:
+                self.is_ended = True
+
+    def _add_step(self, event: StepEvent) -> None:
+        """Update `steps`. A failure that was concluded from the last task's result stands in for an unknown step."""
+        if event.state != SUCCESS:
+            if event.is_concluded and self.failed:
+                return
+            stand_in = self.steps.get(self.end_id)
+            if stand_in is not None and stand_in.is_concluded and not event.is_concluded:
+                del self.steps[self.end_id]  # the step that it stood for has been recorded, or retried
+        if not self._supersedes(event):
             return
-        if event.name and event.state != SUCCESS and not self.steps.get(self.end_id, event).name:
-            del self.steps[self.end_id]  # the step that it stood for has been recorded, or retried
+        self.steps[event.id] = event
+        if len(self.steps) > STEPS_MAX:
+            # The oldest failures are kept longest.
+            dropped = min(self.steps.values(), key=lambda each: (each.state in FAILED_STATES, -each.at))
+            del self.steps[dropped.id]
+
+    def _supersedes(self, event: StepEvent) -> bool:
+        """Return whether an event is now the one to remember for its step."""
         known = self.steps.get(event.id)
-        if event.at >= known.at if known else event.is_repeated or event.state in FAILED_STATES:
-            self.steps[event.id] = event
-            if len(self.steps) > STEPS_MAX:
-                del self.steps[min(self.steps.values(), key=lambda each: (each.state in FAILED_STATES, -each.at)).id]
+        if known is None:
+            return event.is_repeated or event.state in FAILED_STATES
+        return event.at >= known.at
 
 
 _encode = msgspec.msgpack.Encoder().encode

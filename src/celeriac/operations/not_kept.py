@@ -6,13 +6,16 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 
+from msgspec import Struct
+
+from celeriac.history import TaskRun
 from celeriac.model.errors import CeleriacError
 from celeriac.model.ids import created_at
 from celeriac.model.iso import parse_iso
 from celeriac.model.message import Record
 from celeriac.model.states import FAILURE, REVOKED, SUCCESS
 from celeriac.operations.connections import Connections
-from celeriac.operations.tasks import TaskOperations
+from celeriac.operations.tasks import TaskOperations, recorded_state
 from celeriac.result.diagnosis import Reason
 from celeriac.settings.adapters import failure_limits
 from celeriac.wire.headers import aware
@@ -41,24 +44,47 @@ def _reason(connections: Connections, task_id: str, record: Record | None, why: 
     if why.kind not in {"finished", "not_found"}:
         return f"it is not a failure: {why.text}"
     runs = [run for run in connections.related_runs({task_id}) if run.id == task_id]
-    state = record.state if record is not None else runs[-1].state if runs else None
+    last_run = runs[-1] if runs else None
+    state = recorded_state(record, last_run)
     if state in _ENDED:
         return _ENDED[state]
     if connections.broker().failures is None:
         return f"it is not a dead letter, and the {connections.broker().facts.name} broker does not keep failures"
-    name, ended_at = (runs[-1].name, runs[-1].ended_at) if runs else (None, None)
+    end = _read_end(connections, record, last_run)
+    is_expired = _is_expired(connections, end.at or created_at(task_id))
+    if state != FAILURE:
+        unknown = "nothing is known about it: the id is wrong, or it has ended and its result is gone"
+        return f"{unknown}; a failure of its age has expired (task_failure_expires_s)" if is_expired else unknown
+    if is_expired:
+        return "its failure has expired (task_failure_expires_s)"
+    return _why_left_out(connections, end.name, end.error)
+
+
+class _End(Struct):
+    """What is known about the end of a task."""
+
+    name: str | None = None
+    at: float | None = None
     error: object = None
+
+
+def _read_end(connections: Connections, record: Record | None, last_run: TaskRun | None) -> _End:
+    end = _End() if last_run is None else _End(last_run.name, last_run.ended_at)
     if record is not None:
         with suppress(CeleriacError, ValueError):  # the reason is then less exact
             meta = connections.decode_for_display(record)
-            name, error = name or meta.name, meta.result
-            ended_at = ended_at or aware(parse_iso(meta.date_done or "")).timestamp()
+            end.name = end.name or meta.name
+            end.error = meta.result
+            end.at = end.at or aware(parse_iso(meta.date_done or "")).timestamp()
+    return end
+
+
+def _is_expired(connections: Connections, failed_at: float | None) -> bool:
+    """Return whether a failure from that time would have expired by now."""
     expires_s = failure_limits(connections.app.conf).expires_s
-    is_old = bool(expires_s) and (ended_at or created_at(task_id) or time.time()) + (expires_s or 0) < time.time()
-    if state != FAILURE:
-        unknown = "nothing is known about it: the id is wrong, or it has ended and its result is gone"
-        return f"{unknown}; a failure of its age has expired (task_failure_expires_s)" if is_old else unknown
-    return "its failure has expired (task_failure_expires_s)" if is_old else _why_left_out(connections, name, error)
+    if not expires_s or not failed_at:
+        return False
+    return failed_at + expires_s < time.time()
 
 
 def _why_left_out(connections: Connections, name: str | None, error: object) -> str:

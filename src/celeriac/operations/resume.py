@@ -213,26 +213,33 @@ class _Batch:
 
     def _resumption(self, task_id: str) -> Resumption:
         own = self._steps[task_id]
-        obstacle, has_errbacks = (
-            own.obstacle or (_REPLIES if own.ids and self._sends_replies else None),
-            own.has_errbacks,
-        )
-        waiting, seen, chords = [own], set[str](), dict[str, tuple[int, int]]()
+        obstacle = own.obstacle
+        if obstacle is None and own.ids and self._sends_replies:
+            obstacle = _REPLIES
+        has_errbacks = own.has_errbacks
+        counts: dict[str, tuple[int, int]] = {}
+        waiting = [own]
+        seen: set[str] = set()
         while waiting:
             steps = waiting.pop()
             for group_id, positions in _by_chord([steps]).items():
-                chord, ids = self._chords[group_id], {each.task_id for each in positions}
-                if chord.failures is None:
-                    obstacle = obstacle or (_NO_STORE if self._store() is None else _RESULTS_GONE)
-                elif not ids.isdisjoint(chord.failures.final_ids):
-                    obstacle = obstacle or _COUNTED
+                chord = self._chords[group_id]
+                ids = {each.task_id for each in positions}
+                if chord.failures is None or not ids.isdisjoint(chord.failures.final_ids):
+                    obstacle = obstacle or self._why_not_reopened(chord)
                 elif group_id not in seen:
                     seen.add(group_id)
                     if steps is own:
-                        chords[group_id] = len(ids & chord.failures.failed_ids), chord.failures.total
-                    obstacle, has_errbacks = obstacle or chord.body.obstacle, has_errbacks or chord.body.has_errbacks
+                        counts[group_id] = len(ids & chord.failures.failed_ids), chord.failures.total
+                    obstacle = obstacle or chord.body.obstacle
+                    has_errbacks |= chord.body.has_errbacks
                     waiting.append(chord.body)
-        return Resumption(task_id, obstacle, has_errbacks, chords)
+        return Resumption(task_id, obstacle, has_errbacks, counts)
+
+    def _why_not_reopened(self, chord: _Chord) -> str:
+        if chord.failures is not None:
+            return _COUNTED
+        return _NO_STORE if self._store() is None else _RESULTS_GONE
 
     def reset(self, letters: Sequence[DeadLetter]) -> None:
         """Withdraw the failures from their chords, from the inside out, and make the failed tasks PENDING."""
@@ -246,28 +253,38 @@ class _Batch:
         else:
             letters = self._still_kept(letters)
             ids = [letter.message.id for letter in letters]
-        level, released = [self._steps[letter.message.id] for letter in letters], set[str]()
+        ids += self._withdraw_all(letters)
+        failed = self._failed([*dict.fromkeys(ids)])
+        # If the letters are still there after the read, none of these failures comes from a newer run.
+        kept = self._still_kept(letters) if failed else letters
+        if len(kept) < len(letters):
+            self.reset(kept)
+        else:
+            self._make_pending(failed)
+
+    def _withdraw_all(self, letters: Sequence[DeadLetter]) -> list[str]:
+        """Withdraw the failures level by level, and return the ids of the later steps that can now run again."""
+        ids: list[str] = []
+        level = [self._steps[letter.message.id] for letter in letters]
+        reopened: set[str] = set()
         ends_at = time.monotonic() + (_COMMIT_WAIT_S if self._may_have_records(letters) else 0.0)
         while level:
             self._resume_calls(level)
             ids += (task_id for steps in level for task_id in steps.ids)
-            chords, level = _by_chord(level), []
-            for group_id, positions in chords.items():
-                before, body = self._withdraw(positions, dry_run=False), self._chords[group_id].body
-                if before is None or before.final_ids or group_id in released:
+            bodies: list[_Steps] = []
+            for group_id, positions in _by_chord(level).items():
+                before = self._withdraw(positions, dry_run=False)
+                if before is None or before.final_ids or group_id in reopened:
                     continue
+                body = self._chords[group_id].body
                 if before.has_failed:
                     if before.total > len(before.failed_ids):
                         continue  # the body stays failed until the other members are retried
                     self._await_failure(body.ids[:1], ends_at)
-                released.add(group_id)
-                level.append(body)
-        failed = self._failed([*dict.fromkeys(ids)])
-        # If the letters are still there after the read, none of these failures comes from a newer run.
-        if failed and len(kept := self._still_kept(letters)) < len(letters):
-            self.reset(kept)
-        else:
-            self._make_pending(failed)
+                reopened.add(group_id)
+                bodies.append(body)
+            level = bodies
+        return ids
 
     def _resume_calls(self, level: Iterable[_Steps]) -> None:
         for caller in {caller for steps in level for caller in steps.callers}:

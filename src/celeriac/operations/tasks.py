@@ -26,7 +26,7 @@ from celeriac.model.hidden import HiddenArguments
 from celeriac.model.history import attempt_of, cause_of
 from celeriac.model.ids import created_at, is_cut_off, one_or_many
 from celeriac.model.inspection import TaskStack
-from celeriac.model.message import Depth, Record
+from celeriac.model.message import Depth, Message, Record
 from celeriac.model.ports import Broker, BrokerAdmin
 from celeriac.model.progress import Progress
 from celeriac.model.states import FAILURE, PENDING, READY_STATES, REVOKED, SUSPENDED
@@ -111,12 +111,48 @@ class TaskDetails(Struct, frozen=True, kw_only=True):
     attempts: Sequence[TaskAttempt]
     """The runs in the task history, oldest first."""
     sent_at: float | None = None
-    """When it was first sent, or its workflow was, in POSIX seconds. Only an id that Celeriac has generated tells."""
+    """When it was first sent, or its workflow was, in POSIX seconds. Known only for generated ids."""
     running: CurrentRun | None = None
     is_group: bool = False
     """Whether the id is known to be that of a group. `name` is then that of a member."""
     journal: JournalView | None = None
     """The steps of a durable task."""
+
+
+class _Call(Struct, frozen=True, kw_only=True):
+    """The fields of `TaskDetails` that come from a message, a run or a worker."""
+
+    name: str | None
+    queue: str | None = None
+    args: str | None = None
+    kwargs: str | None = None
+    parent_id: str | None = None
+
+
+def _call_of(source: TaskMessage | TaskRun | ActiveTask) -> _Call:
+    parent_id = None if isinstance(source, ActiveTask) else source.parent_id
+    return _Call(name=source.name, queue=source.queue, args=source.args, kwargs=source.kwargs, parent_id=parent_id)
+
+
+def _attempt(number: int, run: TaskRun) -> TaskAttempt:
+    cause = CAUSE_TEXTS.get(cause_of(run.starts))
+    return TaskAttempt(number, run, earlier_starts=attempt_of(run.starts) - 1, earlier_cause=cause)
+
+
+def _live_state(reason: Reason) -> str | None:
+    """Return the state of a task that was found in the broker or on a worker, or None if it was not."""
+    if reason.message is None and reason.kind not in {"running", "suspended"}:
+        return None
+    if reason.first_id:  # the kind describes the task that holds up its lane
+        return "QUEUED"
+    return _STATES.get(reason.kind, "QUEUED")
+
+
+def recorded_state(record: Record | None, last_run: TaskRun | None) -> str | None:
+    """Return the state of a task in the result store or else in the task history, or None if neither has one."""
+    if record is not None:
+        return record.state
+    return None if last_run is None else last_run.state
 
 
 class TaskOperations:
@@ -163,7 +199,10 @@ class TaskOperations:
         ids = journal.wait.task_ids if journal and journal.wait else ()
         if not ids:
             return ""
-        found = Explainer(self._connections.app, broker, (), ids, True, self._connections.depths.get).find_message()
+        count = self._connections.depths.get
+        found = Explainer(
+            self._connections.app, broker, ids=(), before=ids, is_thorough=True, count=count
+        ).find_message()
         return f"; the first of them is {ids[0]}" if found is None else f"; {found.text}"
 
     def hidden_arguments(self, name: str) -> HiddenArguments | None:
@@ -179,41 +218,49 @@ class TaskOperations:
         active = find_active(self._connections, task_id) if reason.kind in {"running", "reserved"} else None
         if active is not None:
             reason = Reason("running", f"it is running on {active.worker}", reason.message)
-        call: TaskMessage | TaskRun | ActiveTask | None = runs[-1] if runs else active
-        if reason.message is not None and reason.message.id == task_id:
-            call = describe_message(self._connections.app, reason.message)
-        elif call is None and record is not None and record.state == REVOKED:
-            call = self._revoked_call(task_id)
-        elif call is None and (kept := self._connections.letters([task_id]).get(task_id)):
-            call = describe_message(self._connections.app, kept.message)
-        name = explained.name if call is None else call.name
-        if call is None and reason.message is not None:  # an earlier step, whose message names this one
-            steps = steps_after(self._connections.app, reason.message)
-            name = next((step.name for step in steps if step.id == task_id), name)
-        if reason.message is not None or reason.kind in {"running", "suspended"}:
-            state = "QUEUED" if reason.first_id else _STATES.get(reason.kind, "QUEUED")
-        else:
-            state = record.state if record is not None else runs[-1].state if runs else explained.state or PENDING
+        last_run = runs[-1] if runs else None
+        call = self._find_call(task_id, reason, record, known=last_run or active)
+        if call is None:
+            call = _Call(name=self._name_in_earlier_step(task_id, reason) or explained.name)
         return TaskDetails(
             id=task_id,
-            name=name,
-            queue=None if call is None else call.queue,
-            args=None if call is None else call.args,
-            kwargs=None if call is None else call.kwargs,
-            parent_id=None if call is None or isinstance(call, ActiveTask) else call.parent_id,
-            state=state,
+            name=call.name,
+            queue=call.queue,
+            args=call.args,
+            kwargs=call.kwargs,
+            parent_id=call.parent_id,
+            state=_live_state(reason) or recorded_state(record, last_run) or explained.state or PENDING,
             why=reason,
             progress=self._connections.progress(record),
             result=None if record is None else self._result_text(record),
-            attempts=[
-                TaskAttempt(number, run, attempt_of(run.starts) - 1, CAUSE_TEXTS.get(cause_of(run.starts)))
-                for number, run in enumerate(runs, 1)
-            ],
+            attempts=[_attempt(number, run) for number, run in enumerate(runs, 1)],
             sent_at=None if reason.kind == "not_found" and not runs else created_at(task_id),
             running=None if active is None else current_run(self._connections, active),
             is_group=explained.is_group,
             journal=self.journal(task_id),
         )
+
+    def _find_call(
+        self, task_id: str, reason: Reason, record: Record | None, known: TaskRun | ActiveTask | None
+    ) -> _Call | None:
+        """Return the call of a task, preferably from its waiting or claimed message."""
+        if reason.message is not None and reason.message.id == task_id:
+            return _call_of(describe_message(self._connections.app, reason.message))
+        if known is not None:
+            return _call_of(known)
+        if record is not None and record.state == REVOKED:
+            message = self._revoked_message(task_id)
+        else:
+            letter = self._connections.letters([task_id]).get(task_id)
+            message = None if letter is None else letter.message
+        return None if message is None else _call_of(describe_message(self._connections.app, message))
+
+    def _name_in_earlier_step(self, task_id: str, reason: Reason) -> str | None:
+        """Return the name of a task that has not been sent, from the message of the step that it waits for."""
+        if reason.message is None:
+            return None
+        steps = steps_after(self._connections.app, reason.message)
+        return next((step.name for step in steps if step.id == task_id), None)
 
     def journal(self, task_id: str) -> JournalView | None:
         """Return the steps, the wait and the unread events of a durable task, or None if it has no readable journal."""
@@ -252,7 +299,7 @@ class TaskOperations:
                 one second and five seconds.
 
         Raises:
-            NotFound: No worker says that it is running the task. The message tells what is known instead.
+            NotFound: No worker says that it is running the task. The message says what is known instead.
             NotImplementedError: Its worker runs Celery, or workers cannot be asked on this broker.
             OperationalError: Its worker did not answer in time.
         """
@@ -330,15 +377,20 @@ class TaskOperations:
         if broker.bus is not None:
             send = send or partial(send_request, make_control_channel(app, broker.bus))
             options: dict[str, object] = {"terminate": terminate, "stored": broker.facts.cancels}
-            options |= {} if signal is None else {"signal": str(signal)}
+            if signal is not None:
+                options["signal"] = str(signal)
             for start in range(0, len(ids), _IDS_PER_REQUEST):
                 send(Request("revoke", {"task_id": ids[start : start + _IDS_PER_REQUEST], **options}))
         if can_revoke_waiting(broker):
             depths = broker.admin.depth()
             free_lanes(broker, depths, ids)
             self._write_revoked(broker.admin, depths, ids)
-        # A worker ends a waiting durable task, and its workflow, when it gets a message of it.
-        with suppress(CeleriacError):  # that is its timer, at the latest
+        self._wake_suspended(ids)
+
+    def _wake_suspended(self, ids: Sequence[str]) -> None:
+        """Send a message to each waiting durable task, so that a worker ends it and its workflow."""
+        app = self._connections.app
+        with suppress(CeleriacError):  # its timer does the same, at the latest
             for journal in journals_of(app, ids):
                 if journal.wait is not None and not journal.end:
                     wake(app, journal.wait)
@@ -358,19 +410,17 @@ class TaskOperations:
             ]
         )
 
-    def _revoked_call(self, task_id: str) -> TaskMessage | None:
-        """Return the call of a revoked task whose message no worker has discarded yet."""
+    def _revoked_message(self, task_id: str) -> Message | None:
+        """Return the message of a revoked task if no worker has discarded it yet."""
         broker = self._connections.broker()
         if broker.admin is None:
             return None
         found = self._explainer(broker, task_id).find_message()
-        return (
-            None if found is None or found.message is None else describe_message(self._connections.app, found.message)
-        )
+        return None if found is None else found.message
 
     def _explainer(self, broker: Broker, task_id: str) -> Explainer:
         count = self._connections.depths.get
-        return Explainer(self._connections.app, broker, (task_id,), (), is_thorough=True, count=count)
+        return Explainer(self._connections.app, broker, ids=(task_id,), before=(), is_thorough=True, count=count)
 
     def _final_state(self, task_id: str) -> str | None:
         """Return the state in which a task has finished, without decoding its result."""

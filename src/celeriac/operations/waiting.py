@@ -5,10 +5,11 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from functools import cached_property
+from enum import Enum, auto
+from functools import cached_property, partial
 from typing import Literal, get_args
 
-from msgspec import Struct
+from msgspec import Struct, field
 from msgspec.structs import replace
 
 from celeriac.client.blobs import make_blobs
@@ -18,7 +19,7 @@ from celeriac.model.blobs import BLOB
 from celeriac.model.errors import ContentDisallowed, DecodeError, InvalidArgument, SecurityError, TaskRevokedError
 from celeriac.model.ids import created_at
 from celeriac.model.message import Message, WaitingState
-from celeriac.model.ports.backlog import Change, ScannedMessage, ScanStep
+from celeriac.model.ports.backlog import Change, ScannedMessage
 from celeriac.model.states import READY_STATES, REVOKED
 from celeriac.operations.bulk import (
     STEP_SIZE,
@@ -96,6 +97,33 @@ class _Position(Struct, frozen=True, array_like=True):
     """Digests of the latest tasks that were run now. A retry of one has its id, and most brokers record no later time."""
 
 
+class _Next(Enum):
+    """What follows a step that does not go on from a cursor of the broker."""
+
+    SCAN_FROM_START = auto()
+    END_OF_PASS = auto()
+
+
+class _Scan(Struct):
+    """One step of an action, and what it has found so far."""
+
+    at: _Position
+    dry_run: bool
+    wanted: set[str]
+    """The named ids that have not been found yet."""
+    made_ready: frozenset[str]
+    """`_Position.made_ready`, as a set."""
+    count: int = 0
+    warnings: Counter[str] = field(default_factory=Counter[str])
+    changed: list[ScannedMessage] = []
+    postponed: list[ScannedMessage] = []
+    """The selected messages that are left to the second pass."""
+
+    def count_tasks(self, ids: Sequence[str]) -> None:
+        self.count += len(ids)
+        self.wanted.difference_update(ids)
+
+
 class _WaitingAction(BulkAction):
     """An action on the tasks of one queue that have certain ids or match a filter."""
 
@@ -113,68 +141,95 @@ class _WaitingAction(BulkAction):
         return encode_cursor(_Position(time.time()))
 
     def step(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
-        at, warnings = decode_cursor(cursor, _Position), Counter[str]()
-        wanted, seen = set(self._ids or () if at.ids is None else at.ids), list[ScannedMessage]()
-
-        resumed = self._resume(dry_run) if at.ids is None else []
-        wanted.difference_update(resumed)
-        warnings.update([_LEFT_OVER] * len(resumed))
-        made_ready, postponed = set(at.made_ready), list[ScannedMessage]()
-
-        def rewrite(view: ScannedMessage) -> Message | Literal["keep", "delete"]:
-            message = view.message
-            if self._ids is not None:
-                is_selected = message.id in wanted
-            else:
-                is_selected = (view.stored_at or created_at(message.id) or 0) <= at.until_at and self._matches(message)
-            is_selected = is_selected and not (made_ready and digest_of(message.id) in made_ready)
-            if is_selected and at.passes == 1 and not dry_run and self._goes_last(view):
-                postponed.append(view)
-                return "keep"
-            return self._rewrite(message, warnings) if is_selected else "keep"
-
-        def visit(state: WaitingState | None, start: str | None) -> ScanStep:
-            if dry_run:
-                step = self._backlog.scan(self._queue, state, start, STEP_SIZE)
-                step = ScanStep([view for view in step.messages if rewrite(view) != "keep"], step.cursor)
-            else:
-                step = self._backlog.change(self._queue, state, start, STEP_SIZE, Change(rewrite, self.makes_ready))
-                if step.messages:
-                    self._finish([view.message for view in step.messages])
-                    seen.extend(step.messages)
-            wanted.difference_update(view.message.id for view in step.messages)
-            return step
-
-        if self._ids is not None and at.ids is None and len(wanted) <= _SOUGHT_MAX:
-            count = sum(len(visit(*place).messages) for place in self._places(wanted))
-            after, is_over = None, not wanted
+        at = decode_cursor(cursor, _Position)
+        is_first_step = at.ids is None
+        wanted = set(self._ids or ()) if at.ids is None else set(at.ids)
+        scan = _Scan(at, dry_run=dry_run, wanted=wanted, made_ready=frozenset(at.made_ready))
+        if is_first_step:
+            resumed = self._resume(dry_run)
+            scan.count_tasks(resumed)
+            scan.warnings.update([_LEFT_OVER] * len(resumed))
+        if is_first_step and self._ids is not None and len(scan.wanted) <= _SOUGHT_MAX:
+            go_on = self._seek_wanted(scan)
         else:
-            changed, after, _ = visit(self._state, at.cursor)
-            count, is_over = len(changed), after is None or (self._ids is not None and not wanted)
-        count += len(resumed)
+            go_on = self._scan_on(scan)
         if at.passes > 1:
-            del warnings[_PICKLED], warnings[_ORDERED]  # they were counted in the first
-        if following := self._next_position(at, wanted, seen + postponed, None if is_over else after or ""):
-            return BulkReport(count, encode_cursor(following), dict(warnings))
+            del scan.warnings[_PICKLED], scan.warnings[_ORDERED]  # they were counted in the first
+        following = self._next_position(scan, go_on)
+        if following is not None:
+            return BulkReport(scan.count, cursor=encode_cursor(following), warnings=dict(scan.warnings))
         if not dry_run:
             self._connections.depths.forget()
         reason = f"it is not {self._state or 'ready or delayed'} in queue {self._queue!r}"
-        return BulkReport(count, None, dict(warnings), dict.fromkeys(sorted(wanted), reason))
+        return BulkReport(scan.count, warnings=dict(scan.warnings), skipped=dict.fromkeys(sorted(scan.wanted), reason))
 
-    def _next_position(
-        self, at: _Position, wanted: set[str], changed: Sequence[ScannedMessage], cursor: str | None
-    ) -> _Position | None:
-        """Return where the next step begins, if there is one. `cursor` is None at the end of a pass."""
-        may_have_missed = at.may_have_missed or any(view.attempt or view.state == "delayed" for view in changed)
-        if cursor is not None:
-            made_ready = at.made_ready + [digest_of(view.message.id) for view in changed if self.makes_ready]
-            return _Position(
-                at.until_at, [*wanted], cursor or None, at.passes, may_have_missed, made_ready[-_REMEMBERED_MAX:]
-            )
-        # A task that was run now stays in its queue, and another pass could find it again.
-        if may_have_missed and not self.makes_ready and at.passes < _PASSES_MAX and (wanted or self._ids is None):
-            return _Position(at.until_at, [*wanted], None, at.passes + 1)
-        return None
+    def _seek_wanted(self, scan: _Scan) -> _Next:
+        """Visit the places where a few named tasks probably are."""
+        for state, cursor in self._places(scan.wanted):
+            self._visit(scan, state, cursor)
+        return _Next.SCAN_FROM_START if scan.wanted else _Next.END_OF_PASS
+
+    def _scan_on(self, scan: _Scan) -> str | _Next:
+        """Visit the next part of the queue. Return the broker's cursor for the part after it, if the pass goes on."""
+        cursor = self._visit(scan, self._state, scan.at.cursor)
+        has_found_all = self._ids is not None and not scan.wanted
+        return _Next.END_OF_PASS if cursor is None or has_found_all else cursor
+
+    def _visit(self, scan: _Scan, state: WaitingState | None, cursor: str | None) -> str | None:
+        """Change or count the selected messages in one part of the queue, and return the broker's next cursor."""
+        decide = partial(self._decide, scan)
+        if scan.dry_run:
+            step = self._backlog.scan(self._queue, state, cursor, STEP_SIZE)
+            selected: Sequence[ScannedMessage] = [view for view in step.messages if decide(view) != "keep"]
+        else:
+            step = self._backlog.change(self._queue, state, cursor, STEP_SIZE, Change(decide, self.makes_ready))
+            selected = step.messages
+            if selected:
+                self._finish([view.message for view in selected])
+                scan.changed += selected
+        scan.count_tasks([view.message.id for view in selected])
+        return step.cursor
+
+    def _decide(self, scan: _Scan, view: ScannedMessage) -> Message | Literal["keep", "delete"]:
+        """Return what becomes of any message in the queue."""
+        if not self._is_selected(scan, view):
+            return "keep"
+        if scan.at.passes == 1 and not scan.dry_run and self._goes_last(view):
+            scan.postponed.append(view)
+            return "keep"
+        return self._rewrite(view.message, scan.warnings)
+
+    def _is_selected(self, scan: _Scan, view: ScannedMessage) -> bool:
+        message = view.message
+        if scan.made_ready and digest_of(message.id) in scan.made_ready:
+            return False
+        if self._ids is not None:
+            return message.id in scan.wanted
+        sent_at = view.stored_at or created_at(message.id) or 0
+        return sent_at <= scan.at.until_at and self._matches(message)
+
+    def _next_position(self, scan: _Scan, go_on: str | _Next) -> _Position | None:
+        """Return where the next step begins, if there is one."""
+        at = scan.at
+        selected = [*scan.changed, *scan.postponed]
+        may_have_missed = at.may_have_missed or any(view.attempt or view.state == "delayed" for view in selected)
+        if go_on is _Next.END_OF_PASS:
+            may_find_more = may_have_missed and (self._ids is None or bool(scan.wanted))
+            # A task that was run now stays in its queue, and another pass could find it again.
+            if not may_find_more or self.makes_ready or at.passes >= _PASSES_MAX:
+                return None
+            return _Position(at.until_at, ids=[*scan.wanted], passes=at.passes + 1)
+        made_ready = at.made_ready
+        if self.makes_ready:
+            made_ready = made_ready + [digest_of(view.message.id) for view in selected]
+        return _Position(
+            at.until_at,
+            ids=[*scan.wanted],
+            cursor=None if go_on is _Next.SCAN_FROM_START else go_on,
+            passes=at.passes,
+            may_have_missed=may_have_missed,
+            made_ready=made_ready[-_REMEMBERED_MAX:],
+        )
 
     def _places(self, wanted: set[str]) -> Iterator[tuple[WaitingState, str]]:
         """Yield the places where tasks probably are, for as long as they are wanted."""

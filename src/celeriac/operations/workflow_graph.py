@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from celeriac.history import WorkflowStep
+from celeriac.history import TaskRun, WorkflowStep
 from celeriac.history.workflows import FAILED_STATES, STEPS_MAX
 from celeriac.model.message import DeadLetter, Head, Message
 from celeriac.model.states import FAILURE, PENDING, SUCCESS
@@ -110,10 +110,25 @@ class _Task(Struct):
     failure: FailedStep | None = None
 
 
+class _FoundMessage(Struct, frozen=True):
+    """A message in the broker, with the state of its node."""
+
+    head: Head
+    message: Message
+    state: str
+
+
 def letter_step(letter: DeadLetter) -> FailedStep:
     """Describe the failure or the dead letter of a step."""
     head = head_of(letter.message)
-    return FailedStep(head.id, head.shadow or head.task, FAILURE, letter.reason, letter.buried_at, True)
+    return FailedStep(
+        id=head.id,
+        name=head.shadow or head.task,
+        state=FAILURE,
+        error=letter.reason,
+        failed_at=letter.buried_at,
+        can_retry=True,
+    )
 
 
 def build_graph(
@@ -142,41 +157,51 @@ def build_graph(
     if is_group:
         del tasks[task_id]
         task_id = min(task.id for task in members)
-    total, failed = len(tasks), [task.failure for task in tasks.values() if task.failure is not None]
+    total = len(tasks)
+    failed = [task.failure for task in tasks.values() if task.failure is not None]
     nearest = sorted(tasks.values(), key=lambda task: (task.id != task_id, task.failure is None))
     tasks = {task.id: task for task in nearest[:_TASKS_MAX]}
     _resolve_edges(tasks)
-    unknown = [task for task in tasks.values() if not task.state]
-    for task, record in zip(unknown, connections.records([task.id for task in unknown]), strict=True):
-        task.state = PENDING if record is None else record.state
-    states = Counter(task.state for task in tasks.values())
-    nodes, columns = _fold_siblings(tasks, task_id), _columns(tasks)
-    center = columns[task_id]
-    nearest = sorted(nodes, key=lambda task: (task.id != task_id, not task.failure, abs(columns[task.id] - center)))
-    shown = sorted(nearest[:_SHOWN_MAX], key=lambda task: (columns[task.id], bool(task.folded), task.id))
-    # Columns without a shown node are left out: the failed step of a long chain may be far from the task.
-    ids, used = {task.id for task in shown}, sorted({columns[task.id] for task in shown})
+    _read_stored_states(connections, [task for task in tasks.values() if not task.state])
+    folded = _fold_siblings(tasks, task_id)
+    nodes = _nearest_nodes(folded, _columns(tasks), task_id)
     return WorkflowGraph(
         total=total,
-        states=dict(states),
-        is_complete=len(shown) == len(nodes) and total == len(tasks),
-        nodes=[
-            WorkflowNode(
-                id=task.id,
-                name=task.name,
-                state=task.state,
-                runtime_s=task.runtime_s,
-                folded=task.folded,
-                column=used.index(columns[task.id]),
-                after=sorted(task.after & ids),
-            )
-            for task in shown
-        ],
+        states=dict(Counter(task.state for task in tasks.values())),
+        is_complete=len(nodes) == len(folded) and total == len(tasks),
+        nodes=nodes,
         name=tasks[task_id].name,
         is_group=is_group,
         failed=sorted(failed, key=lambda step: step.failed_at)[:STEPS_MAX],
         has_history=connections.has_history(),
     )
+
+
+def _read_stored_states(connections: Connections, tasks: Sequence[_Task]) -> None:
+    for task, record in zip(tasks, connections.records([task.id for task in tasks]), strict=True):
+        task.state = PENDING if record is None else record.state
+
+
+def _nearest_nodes(tasks: Sequence[_Task], columns: Mapping[str, int], task_id: str) -> list[WorkflowNode]:
+    """Return the nodes of one task, of the failed steps, and of the tasks nearest to the first."""
+    center = columns[task_id]
+    nearest = sorted(tasks, key=lambda task: (task.id != task_id, not task.failure, abs(columns[task.id] - center)))
+    shown = sorted(nearest[:_SHOWN_MAX], key=lambda task: (columns[task.id], bool(task.folded), task.id))
+    shown_ids = {task.id for task in shown}
+    # Columns without a shown node are left out: the failed step of a long chain may be far from the task.
+    used_columns = sorted({columns[task.id] for task in shown})
+    return [
+        WorkflowNode(
+            id=task.id,
+            name=task.name,
+            state=task.state,
+            runtime_s=task.runtime_s,
+            folded=task.folded,
+            column=used_columns.index(columns[task.id]),
+            after=sorted(task.after & shown_ids),
+        )
+        for task in shown
+    ]
 
 
 class _Collector:
@@ -190,37 +215,56 @@ class _Collector:
         """The task ids, root ids and group ids whose tasks belong to the workflow."""
 
     def collect(self, task_id: str, seeds: Iterable[str]) -> dict[str, _Task]:
-        messages = [(head_of(message), message, state) for message, state in self._messages()]
+        messages = list(self._messages())
         self._task(task_id)
         self._keys.update((task_id, *seeds))
         letters = self._connections.letters(list(self._keys))
         if not (letters or self._connections.related_runs(self._keys)):
             self._keys.update(self._earlier_steps(task_id, messages))
-        messages += [(head_of(letter.message), letter.message, _state_of(letter)) for letter in letters.values()]
+        messages += map(_found_letter, letters.values())
+        self._follow_keys(messages)
+        self._set_live_states(messages)
+        self._find_letters(letters)
+        return self._tasks
+
+    def _follow_keys(self, messages: Sequence[_FoundMessage]) -> None:
+        """Add the runs and the messages of the known keys, and then those of the keys that these name."""
         searched: set[str] = set()
         for _ in range(_ROUNDS_MAX):
-            new = self._keys - searched
-            if not new or len(self._tasks) > _TASKS_MAX:
+            new_keys = self._keys - searched
+            if not new_keys or len(self._tasks) > _TASKS_MAX:
                 break
-            searched |= new
-            for run in self._connections.related_runs(new):
-                task = self._add(run.id, run.name, run.root_id, run.parent_id, run.group_id, run.steps)
-                task.state, task.runtime_s, task.failure = run.state, run.runtime_s, None
-                if run.state in FAILED_STATES:
-                    task.failure = FailedStep(run.id, run.name, run.state, run.outcome or "", run.ended_at, False)
-            for head, message, _ in messages:
-                if not new.isdisjoint((head.id, head.root_id, head.group)):
-                    # All members of a large group name the same steps.
-                    steps = steps_after(self._connections.app, message) if len(self._tasks) < _SHOWN_MAX else ()
-                    self._add(head.id, head.shadow or head.task, head.root_id, head.parent_id, head.group, steps)
-        live = {head.id: state for head, _, state in messages if head.id in self._tasks}
+            searched |= new_keys
+            for run in self._connections.related_runs(new_keys):
+                self._add_run(run)
+            for found in messages:
+                if not new_keys.isdisjoint((found.head.id, found.head.root_id, found.head.group)):
+                    self._add_message(found)
+
+    def _add_run(self, run: TaskRun) -> None:
+        task = self._add(run.id, run.name, root_id=run.root_id, parent_id=run.parent_id, group_id=run.group_id)
+        self._add_steps(run.steps)
+        task.state = run.state
+        task.runtime_s = run.runtime_s
+        task.failure = _run_step(run) if run.state in FAILED_STATES else None
+
+    def _add_message(self, found: _FoundMessage) -> None:
+        head = found.head
+        # All members of a large group name the same steps.
+        steps = steps_after(self._connections.app, found.message) if len(self._tasks) < _SHOWN_MAX else ()
+        self._add(
+            head.id, head.shadow or head.task, root_id=head.root_id, parent_id=head.parent_id, group_id=head.group
+        )
+        self._add_steps(steps)
+
+    def _set_live_states(self, messages: Sequence[_FoundMessage]) -> None:
+        """Replace the states of earlier runs by what the broker and the workers have now."""
+        live = {found.head.id: found.state for found in messages if found.head.id in self._tasks}
         if "RESERVED" in live.values() or not all(task.state for task in self._tasks.values()):
             live |= {task.id: "RUNNING" for task in self._workers.running()}
         for task in self._tasks.values():
             if task.state != SUCCESS:
                 task.state = live.get(task.id, task.state)
-        self._find_letters(letters)
-        return self._tasks
 
     def _find_letters(self, known: Mapping[str, DeadLetter]) -> None:
         """Mark the failed steps that can be retried, and add the later steps that only their messages name."""
@@ -235,7 +279,7 @@ class _Collector:
                 if number < _SIBLINGS_MAX:
                     self._add_steps(steps_after(self._connections.app, letter.message))
 
-    def _messages(self) -> Iterator[tuple[Message, str]]:
+    def _messages(self) -> Iterator[_FoundMessage]:
         try:
             admin = self._connections.admin()
         except NotImplementedError:
@@ -243,19 +287,20 @@ class _Collector:
         for depth in self._connections.depths.get():
             if (depth.ready or depth.delayed or depth.claimed) and self._connections.broker().facts.admin_sees_all:
                 for state in ("delayed", "ready", "claimed"):
-                    views = admin.peek(depth.queue, _MESSAGES_MAX, state)
-                    yield from ((view.message, _MESSAGE_STATES[state]) for view in views)
-            for letter in admin.dead(depth.queue, _MESSAGES_MAX) if depth.dead or depth.parked else ():
-                yield letter.message, _state_of(letter)
+                    for view in admin.peek(depth.queue, _MESSAGES_MAX, state):
+                        yield _FoundMessage(head_of(view.message), view.message, _MESSAGE_STATES[state])
+            if depth.dead or depth.parked:
+                yield from map(_found_letter, admin.dead(depth.queue, _MESSAGES_MAX))
 
-    def _earlier_steps(self, task_id: str, messages: Sequence[tuple[Head, Message, str]]) -> list[str]:
+    def _earlier_steps(self, task_id: str, messages: Sequence[_FoundMessage]) -> list[str]:
         """Return the id of a message that names the task as a later step, if there is one."""
         ends_at = time.monotonic() + _DECODE_S
-        if any(task_id in {head.id, head.group} for head, _, _ in messages):
+        if any(task_id in {found.head.id, found.head.group} for found in messages):
             return []
-        for head, message, _ in messages:
-            if head.linked and any(step.id == task_id for step in steps_after(self._connections.app, message)):
-                return [head.id]
+        for found in messages:
+            later_steps = steps_after(self._connections.app, found.message) if found.head.linked else ()
+            if any(step.id == task_id for step in later_steps):
+                return [found.head.id]
             if time.monotonic() > ends_at:
                 break
         return []
@@ -264,13 +309,7 @@ class _Collector:
         return self._tasks.setdefault(task_id, _Task(task_id))
 
     def _add(
-        self,
-        task_id: str,
-        name: str,
-        root_id: str | None,
-        parent_id: str | None,
-        group_id: str | None,
-        steps: Iterable[WorkflowStep],
+        self, task_id: str, name: str, *, root_id: str | None, parent_id: str | None, group_id: str | None
     ) -> _Task:
         task = self._task(task_id)
         task.name, task.parent_id, task.group_id = name, parent_id, group_id
@@ -279,7 +318,6 @@ class _Collector:
         self._keys.update(filter(None, (root_id, parent_id, group_id)))
         if not root_id:
             self._keys.add(task_id)
-        self._add_steps(steps)
         return task
 
     def _add_steps(self, steps: Iterable[WorkflowStep]) -> None:
@@ -289,8 +327,20 @@ class _Collector:
             later.after.update(step.after)
 
 
-def _state_of(letter: DeadLetter) -> str:
-    return "PARKED" if letter.parked else FAILURE if letter.failed else "DEAD"
+def _found_letter(letter: DeadLetter) -> _FoundMessage:
+    if letter.parked:
+        state = "PARKED"
+    elif letter.failed:
+        state = FAILURE
+    else:
+        state = "DEAD"
+    return _FoundMessage(head_of(letter.message), letter.message, state)
+
+
+def _run_step(run: TaskRun) -> FailedStep:
+    return FailedStep(
+        id=run.id, name=run.name, state=run.state, error=run.outcome or "", failed_at=run.ended_at, can_retry=False
+    )
 
 
 def _resolve_edges(tasks: dict[str, _Task]) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import get_args
 
@@ -15,7 +15,7 @@ from celeriac.history.steps import place_of
 from celeriac.history.workflows import FAILED_STATES, StepEvent, WorkflowPlace, WorkflowRecord, WorkflowState
 from celeriac.model.derived_ids import ids_before, is_derived
 from celeriac.model.errors import CeleriacError, ImproperlyConfigured, InvalidArgument, NotFound
-from celeriac.model.message import Message
+from celeriac.model.message import Message, Record
 from celeriac.model.states import FAILURE, PENDING, RECEIVED, REVOKED, SUCCESS
 from celeriac.operations.connections import Connections
 from celeriac.operations.failed_steps import EARLIER_IDS_MAX, FailedMessage, find_failed_messages
@@ -28,6 +28,7 @@ from celeriac.runtime.batches import batched
 _UNRECORDED = "this task or an earlier one has failed or was revoked, but no worker has recorded that"
 _LISTED_MAX = 1000
 _LISTED_STEPS_MAX = 3
+_RESULTS_PER_READ = 200
 _DECODED_MAX = 10
 """The most failed steps whose messages are decoded to find out whether a task follows them."""
 
@@ -66,13 +67,20 @@ class WorkflowPage(Struct, frozen=True):
 
 
 class Explanation(Struct, frozen=True):
-    """A reason, with the name and the state of a task or a group if only its workflow tells them."""
+    """A reason, with the name and the state of a task or a group if only its workflow has them."""
 
     reason: Reason
     name: str | None = None
     state: str | None = None
     is_group: bool = False
     """If so, the name is that of a member."""
+
+
+class _Links(Struct, frozen=True):
+    """What depends on a step."""
+
+    later_steps: Sequence[WorkflowStep] = ()
+    group_id: str | None = None
 
 
 class WorkflowOperations:
@@ -109,7 +117,7 @@ class WorkflowOperations:
         found.sort(key=lambda record: record.started_at, reverse=True)
         records = found[:limit]
         index.add(self._catch_up(records))
-        listed = [record for record in records if record.state == state or (not state and record.state in states)]
+        listed = [record for record in records if record.state in wanted]
         failed_ids = [each.id for one in listed for each in one.failed[:_LISTED_STEPS_MAX]]
         kept = self._connections.letters(failed_ids, may_scan=True)
         next_before_at = records[-1].started_at if len(found) > limit else None
@@ -147,72 +155,90 @@ class WorkflowOperations:
         return replace(self.graph(record.last_id), name=graph.name, is_group=True)  # none of its members was sent
 
     def explain(self, task_id: str, reason: Reason) -> Explanation:
-        """Add what its workflow tells to the reason why a task or a group has no result. Use `tasks.why` instead."""
-        if reason.kind in {"running", "suspended"} or (reason.message is not None and reason.message.id == task_id):
+        """Add what its workflow knows to the reason why a task or a group has no result. Use `tasks.why` instead."""
+        has_own_message = reason.message is not None and reason.message.id == task_id
+        if has_own_message or reason.kind in {"running", "suspended"}:
             return Explanation(reason)
         record = self._record(task_id)
-        is_end = record is not None and record.end_id == task_id
+        is_known_group = record is not None and task_id in record.group_ids
         step, name = self._failed_before(task_id, record)
-        name = (record.end_name if record is not None and is_end else None) or name
+        if record is not None and record.end_id == task_id:
+            name = record.end_name or name
         if step is not None:
-            verb = "was revoked" if step.state == REVOKED else "has failed"
-            cause = f"the step {step.name}[{step.id}] of its workflow {verb}: {step.error}"
-            if reason.kind == "finished":
-                return Explanation(Reason("finished", f"{reason.text}, because {cause}", None, step.id), name)
-            text = f"it cannot succeed by waiting, because {cause}"
-            is_group = record is not None and task_id in record.group_ids
-            return Explanation(
-                Reason("step_failed", text, None, step.id), name, FAILURE if is_group else None, is_group
-            )
-        if reason.kind == "finished" or not (
-            record or is_derived(task_id) or self._connections.related_runs({task_id})
-        ):
+            return _explain_by_step(reason, step, name, is_group=is_known_group)
+        if reason.kind == "finished" or not self._may_be_in_workflow(task_id, record):
             return Explanation(reason, name)
-        if reason.message is None or (record is not None and task_id in record.group_ids):
+        if reason.message is None or is_known_group:
             graph = self.graph(task_id)
             if graph.is_group:
-                counts = count_states(graph.states)
-                state = SUCCESS if set(graph.states) == {SUCCESS} else None
-                return Explanation(
-                    Reason("group", f"it is a group, whose workflow has these tasks: {counts}"), graph.name, state, True
-                )
-        if reason.kind == "not_found" and record is not None and is_end and record.state == "open":
+                return _explain_group(graph)
+        if reason.kind == "not_found":
+            reason = self._why_not_found(task_id, record) or reason
+        return Explanation(reason, name)
+
+    def _may_be_in_workflow(self, task_id: str, record: WorkflowRecord | None) -> bool:
+        return record is not None or is_derived(task_id) or bool(self._connections.related_runs({task_id}))
+
+    def _why_not_found(self, task_id: str, record: WorkflowRecord | None) -> Reason | None:
+        """Return why a task has neither a result nor a message, if the rest of its workflow shows that."""
+        if record is not None:
+            if record.end_id != task_id or record.state != "open":
+                return None
             text = (
                 f"its workflow is open, but the message of its next step was not found; the latest was {record.last_id}"
             )
-            return Explanation(Reason("earlier_step", text), name)
-        if reason.kind == "not_found" and record is None:
-            ids = ids_before(task_id, EARLIER_IDS_MAX)
-            if ended := Counter(
-                each.state for some in batched(ids, 200) for each in self._connections.records(some) if each
-            ):
-                text = (
-                    f"it has no result and no message, but tasks that were sent with it have results: {count_states(ended)}. "
-                    "It is the id of their group, or of a step whose result is ignored or whose message was removed"
-                )
-                reason = Reason("not_found", text)
-        return Explanation(reason, name)
+            return Reason("earlier_step", text)
+        states = Counter(each.state for each in self._results(ids_before(task_id, EARLIER_IDS_MAX)) if each)
+        if not states:
+            return None
+        text = (
+            f"it has no result and no message, but tasks that were sent with it have results: {count_states(states)}. "
+            "It is the id of their group, or of a step whose result is ignored or whose message was removed"
+        )
+        return Reason("not_found", text)
+
+    def _results(self, ids: Sequence[str]) -> Iterator[Record | None]:
+        for some in batched(ids, _RESULTS_PER_READ):
+            yield from self._connections.records(some)
 
     def _failed_before(self, task_id: str, record: WorkflowRecord | None) -> tuple[FailedStep | None, str | None]:
         """Return the first failed step that a task or a group depends on, and the task's name. Each may be None."""
-        is_end = record is not None and record.end_id == task_id
-        if record is not None and not record.end_id and task_id not in record.steps:
-            # Its messages cannot be decoded, but a task that has failed without a run can only follow a failed step.
-            is_end = any(each is not None and each.state == FAILURE for each in self._connections.records([task_id]))
+        follows_all = record is not None and self._follows_all_steps(task_id, record)
         in_broker = self._failed_in_broker(task_id, record)
-        steps = [step for step in self._failed_steps(task_id, record, in_broker) if step.id != task_id][:_DECODED_MAX]
-        messages = {step_id: each.message for step_id, each in in_broker.items()}
-        messages |= {key: each.message for key, each in self._connections.letters([step.id for step in steps]).items()}
-        runs = {run.id: run for run in self._connections.related_runs({step.id for step in steps})} if steps else {}
-        for step in steps:
-            later: Sequence[WorkflowStep] = runs[step.id].steps if step.id in runs else ()
-            group_id = runs[step.id].group_id if step.id in runs else None
-            if message := messages.get(step.id):
-                later, group_id = steps_after(self._connections.app, message), head_of(message).group
-            own_name = next((each.name for each in later if each.id == task_id), None)
-            if is_end or own_name is not None or group_id == task_id:
-                return step, own_name or (step.name if group_id == task_id else None)
+        steps = [step for step in self._failed_steps(task_id, record, in_broker) if step.id != task_id]
+        for step, links in self._with_links(steps[:_DECODED_MAX], in_broker):
+            name = next((later.name for later in links.later_steps if later.id == task_id), None)
+            if links.group_id == task_id:
+                return step, name or step.name
+            if follows_all or name is not None:
+                return step, name or None
         return None, None
+
+    def _follows_all_steps(self, task_id: str, record: WorkflowRecord) -> bool:
+        """Return whether a task or a group depends on every failed step of a workflow."""
+        if record.end_id or task_id in record.steps:
+            return record.end_id == task_id
+        # Its messages cannot be decoded, but a task that has failed without a run can only follow a failed step.
+        (result,) = self._connections.records([task_id])
+        return result is not None and result.state == FAILURE
+
+    def _with_links(
+        self, steps: Sequence[FailedStep], in_broker: Mapping[str, FailedMessage]
+    ) -> Iterator[tuple[FailedStep, _Links]]:
+        """Yield each step with what depends on it, from its message or else from its latest run."""
+        if not steps:
+            return
+        ids = [step.id for step in steps]
+        letters = self._connections.letters(ids)
+        runs = {run.id: run for run in self._connections.related_runs(set(ids))}
+        for step in steps:
+            found = letters.get(step.id) or in_broker.get(step.id)
+            if found is not None:
+                yield step, _Links(steps_after(self._connections.app, found.message), head_of(found.message).group)
+            elif step.id in runs:
+                yield step, _Links(runs[step.id].steps, runs[step.id].group_id)
+            else:
+                yield step, _Links()
 
     def _record(self, task_id: str) -> WorkflowRecord | None:
         try:
@@ -236,7 +262,7 @@ class WorkflowOperations:
         steps = {step_id: each.step for step_id, each in in_broker.items()}
         record = record or self._record_of_later_step(task_id)
         if record is not None:
-            steps |= {event.id: _step(event, can_retry=False) for event in record.failed if event.name}
+            steps |= {event.id: _step(event, can_retry=False) for event in record.failed if not event.is_concluded}
         return sorted(steps.values(), key=lambda step: step.failed_at)
 
     def _record_of_later_step(self, task_id: str) -> WorkflowRecord | None:
@@ -254,32 +280,33 @@ class WorkflowOperations:
         stored = self._connections.records([task_id for _, task_id in watched])
         events: list[StepEvent] = []
         for (record, task_id), result in zip(watched, stored, strict=True):
-            is_group = record.end_id in record.group_ids
-            if result is None or result.state != SUCCESS:
-                # A step that was retried may have left its old failure in the later ones.
-                is_retried = any(event.state in {PENDING, RECEIVED} for event in record.steps.values())
-                is_news = task_id == record.end_id and record.state == "open" and not is_retried
-                if is_news and result is not None and result.state in FAILED_STATES:
-                    place = WorkflowPlace(task_id)
-                    events.append(StepEvent(record.updated_at, task_id, "", result.state, place, error=_UNRECORDED))
-                    record.add(events[-1])
+            if result is None:
                 continue
-            is_last = self._is_group_done(record) if is_group else task_id == record.end_id
-            if is_last or task_id in record.steps:
-                # Not at the current time, so that a later failure of a task with the same id still counts.
-                place = WorkflowPlace(record.end_id, role="last" if is_last else "step")
-                events.append(StepEvent(record.updated_at, task_id, "", SUCCESS, place))
-                record.add(events[-1])
+            if result.state == SUCCESS:
+                event = self._concluded_success(record, task_id)
+            else:
+                event = _concluded_failure(record, task_id, result.state)
+            if event is not None:
+                record.add(event)
+                events.append(event)
         return events
+
+    def _concluded_success(self, record: WorkflowRecord, task_id: str) -> StepEvent | None:
+        """Return the event for a stored success, if it changes the record."""
+        ends_in_group = record.end_id in record.group_ids
+        is_last = self._is_group_done(record) if ends_in_group else task_id == record.end_id
+        if not is_last and task_id not in record.steps:
+            return None
+        place = WorkflowPlace(record.end_id, role="last" if is_last else "step")
+        # Not at the current time, so that a later failure of a task with the same id still counts.
+        return StepEvent(at=record.updated_at, id=task_id, name="", state=SUCCESS, place=place)
 
     def _is_group_done(self, record: WorkflowRecord) -> bool:
         """Return whether all tasks up to the final group of a workflow have a successful result."""
         ids = [each for each in ids_before(record.end_id, EARLIER_IDS_MAX + 1) if each not in record.group_ids]
-        return 0 < len(ids) <= EARLIER_IDS_MAX and all(
-            result is not None and result.state == SUCCESS
-            for some in batched(ids, 200)
-            for result in self._connections.records(some)
-        )
+        if not 0 < len(ids) <= EARLIER_IDS_MAX:
+            return False
+        return all(result is not None and result.state == SUCCESS for result in self._results(ids))
 
 
 def record_retries(connections: Connections, messages: Iterable[Message], at: float) -> None:
@@ -296,6 +323,31 @@ def record_retries(connections: Connections, messages: Iterable[Message], at: fl
             connections.history().workflow_index().add(events)
 
 
+def _explain_by_step(reason: Reason, step: FailedStep, name: str | None, *, is_group: bool) -> Explanation:
+    outcome = "was revoked" if step.state == REVOKED else "has failed"
+    cause = f"the step {step.name}[{step.id}] of its workflow {outcome}: {step.error}"
+    if reason.kind == "finished":
+        return Explanation(Reason("finished", f"{reason.text}, because {cause}", failed_id=step.id), name)
+    reason = Reason("step_failed", f"it cannot succeed by waiting, because {cause}", failed_id=step.id)
+    return Explanation(reason, name, state=FAILURE if is_group else None, is_group=is_group)
+
+
+def _explain_group(graph: WorkflowGraph) -> Explanation:
+    reason = Reason("group", f"it is a group, whose workflow has these tasks: {count_states(graph.states)}")
+    state = SUCCESS if set(graph.states) == {SUCCESS} else None
+    return Explanation(reason, graph.name, state=state, is_group=True)
+
+
+def _concluded_failure(record: WorkflowRecord, task_id: str, state: str) -> StepEvent | None:
+    """Return the event for a stored state that shows the failure of a workflow whose record is still open."""
+    if state not in FAILED_STATES or task_id != record.end_id or record.state != "open":
+        return None
+    if any(event.state in {PENDING, RECEIVED} for event in record.steps.values()):
+        return None  # a step that was retried may have left its old failure in the later ones
+    place = WorkflowPlace(task_id)
+    return StepEvent(at=record.updated_at, id=task_id, name="", state=state, place=place, error=_UNRECORDED)
+
+
 def _awaited_ids(record: WorkflowRecord) -> list[str]:
     """Return the tasks whose success would change the state of a workflow."""
     ids = [event.id for event in record.steps.values() if event.state != SUCCESS][:_DECODED_MAX]
@@ -305,7 +357,9 @@ def _awaited_ids(record: WorkflowRecord) -> list[str]:
 
 
 def _step(event: StepEvent, *, can_retry: bool) -> FailedStep:
-    return FailedStep(event.id, event.name, event.state, event.error, event.at, can_retry)
+    return FailedStep(
+        id=event.id, name=event.name, state=event.state, error=event.error, failed_at=event.at, can_retry=can_retry
+    )
 
 
 def _summary(record: WorkflowRecord, kept: set[str]) -> WorkflowSummary:

@@ -27,6 +27,7 @@ from celeriac.model.message import DeadLetter, Depth, Message, MessageState, Pee
 from celeriac.model.ports import (
     Broker,
 )
+from celeriac.model.ports.lanes import Lane
 from celeriac.model.urls import mask_url
 from celeriac.settings.serializers import key_ring_names
 from celeriac.wire.protocol2 import decode_head, decode_request
@@ -279,24 +280,31 @@ class Explainer:
             return Reason("suspended", f"it {wait}")
         if eta_at is not None and eta_at > time.time():
             return Reason("not_due", f"it is not due until {_format_timestamp(eta_at)}")
-        admin_sees_all = self._broker.facts.admin_sees_all
         # A running task has no message that could be found on RabbitMQ, or with `acks_late=False`.
-        if self._is_thorough and (node := self._node_running(self._ids)[0]):
-            return Reason("running", f"it is running on {node}")
+        if self._is_thorough:
+            node, _ = self._node_running(self._ids)
+            if node:
+                return Reason("running", f"it is running on {node}")
+        return self._explain_by_queues(queue)
+
+    def _explain_by_queues(self, queue: str | None) -> Reason:
+        """Return what the queues that could not be searched suggest about a task whose message was not found."""
+        admin_sees_all = self._broker.facts.admin_sees_all
         unsearched = [depth for depth in self._depths if not admin_sees_all or depth.queue in self._searched_in_part]
         if queue:
             sent = f"it was sent to queue {queue!r}, which has {self._depths[0].ready} ready messages"
             return self._obstacle(unsearched) or Reason("queued", sent)
-        # The task may be in any queue that could not be searched.
         obstacle = self._obstacle([depth for depth in unsearched if depth.ready])
         if not self._is_thorough:
             return obstacle or Reason("not_found", "")
-        if not (names := [*map(repr, self._searched_in_part)]):
-            but = obstacle and f"its message is not among those that could be searched, but {obstacle.text}"
-            return Reason(obstacle.kind, but) if obstacle and but else Reason("not_found", "")
-        listed = ", ".join(names[:_NAMED_MAX]) + (f" and {len(names) - _NAMED_MAX} more" if names[_NAMED_MAX:] else "")
-        text = f"it may be waiting in {'one of the queues' if names[1:] else 'queue'} {listed}, which could be searched only in part"
-        return Reason(obstacle.kind, f"{text}; {obstacle.text}") if obstacle else Reason("not_searched", text)
+        if self._searched_in_part:
+            text = (
+                f"it may be waiting in {_name_queues([*self._searched_in_part])}, which could be searched only in part"
+            )
+            return Reason(obstacle.kind, f"{text}; {obstacle.text}") if obstacle else Reason("not_searched", text)
+        if obstacle is None:
+            return Reason("not_found", "")
+        return Reason(obstacle.kind, f"its message is not among those that could be searched, but {obstacle.text}")
 
     def find_message(self, queue: str | None = None) -> Reason | None:
         """Describe the message of a wanted task, if one is found."""
@@ -315,15 +323,20 @@ class Explainer:
             letters = self._broker.failures.find([*self._wanted][: self._messages_max])
             yield from ((each.message, partial(_describe_dead, each)) for each in letters if not each.failed)
         for depth in used[: self._queues_max]:
-            # In the order in which a message passes through them, so that one that moves on meanwhile is still found.
-            states: tuple[MessageState, ...] = ("delayed", "ready", "claimed")
-            for state in states if sees_all else ():
-                for view in self._views(depth, state):
-                    yield view.message, partial(self._describe, depth, view)
+            if sees_all:
+                yield from self._queued_messages(depth)
             if depth.parked + depth.dead > self._messages_max:
                 self._searched_in_part[depth.queue] = None
-            for letter in self._admin.dead(depth.queue, self._messages_max) if depth.parked or depth.dead else ():
-                yield letter.message, partial(_describe_dead, letter)
+            if depth.parked or depth.dead:
+                for letter in self._admin.dead(depth.queue, self._messages_max):
+                    yield letter.message, partial(_describe_dead, letter)
+
+    def _queued_messages(self, depth: Depth) -> Iterator[tuple[Message, Callable[[], Reason]]]:
+        # In the order in which a message passes through them, so that one that moves on meanwhile is still found.
+        states: tuple[MessageState, ...] = ("delayed", "ready", "claimed")
+        for state in states:
+            for view in self._views(depth, state):
+                yield view.message, partial(self._describe, depth, view)
 
     def _views(self, depth: Depth, state: MessageState) -> Iterator[PeekedMessage]:
         """Yield the messages in one state. Of too many, yield those at the front and where a wanted one probably is."""
@@ -367,38 +380,56 @@ class Explainer:
 
     def _describe(self, depth: Depth, found: PeekedMessage) -> Reason:
         """Describe a message. The text is empty for the timer of a wait that is over, which says nothing of its task."""
-        if found.state == "claimed":
-            return self._describe_claimed(depth.queue, found.message)
-        if found.state == "delayed" and COPY_BYTES in found.message.properties:
-            journal = self._journal(found.message.id)
-            if journal is not None and not journal.is_owned_by(found.message):
-                return Reason("suspended", _describe_wait(journal))
-        task = self._app.tasks.get(found.message.task)
-        debounce = None if task is None else task.policy.debounce
-        if (task is None or debounce is not None) and (later := successor_of(self._app, found.message.id)):
-            return Reason("superseded", f"was superseded by the later call {later} (debounce), and will not run")
         message = found.message
-        lanes = self._broker.lanes
-        lane = lanes.lane(depth.queue, message.lane) if message.lane and lanes is not None else None
+        if found.state == "claimed":
+            return self._describe_claimed(depth.queue, message)
+        if found.state == "delayed" and COPY_BYTES in message.properties:
+            journal = self._journal(message.id)
+            if journal is not None and not journal.is_owned_by(message):
+                return Reason("suspended", _describe_wait(journal))
+        if later_id := self._superseded_by(message):
+            return Reason("superseded", f"was superseded by the later call {later_id} (debounce), and will not run")
+        lane = self._lane_of(depth.queue, message)
         if lane is not None and message.ordered and lane.first is not None and lane.first.message.id != message.id:
             return self._describe_behind(depth, lane.first, lane.is_parked)
         if found.state == "delayed" and found.due_at is not None:
-            due = _format_timestamp(found.due_at)
-            if found.crashes:
-                return Reason("not_due", f"is not due until {due}, because the process of its last run died")
-            if not found.attempt:
-                note = _retry_note(found.message)
-                if debounce is not None and not note:
-                    note = f": it waits for its debounce time ({debounce.wait_s:g} s), and a later call supersedes it"
-                return Reason("not_due", f"is not due until {due}{note}")
-            limit = self._limit_of(found.message) or "a rate limit or concurrency limit"
+            return self._describe_delayed(found, _format_timestamp(found.due_at))
+        return self._describe_ready(depth, message, lane)
+
+    def _superseded_by(self, message: Message) -> str | None:
+        """Return the id of the call that has replaced a debounced one. A task that is not imported may be debounced."""
+        task = self._app.tasks.get(message.task)
+        if task is not None and task.policy.debounce is None:
+            return None
+        return successor_of(self._app, message.id)
+
+    def _lane_of(self, queue: str, message: Message) -> Lane | None:
+        lanes = self._broker.lanes
+        return lanes.lane(queue, message.lane) if message.lane and lanes is not None else None
+
+    def _describe_delayed(self, found: PeekedMessage, due: str) -> Reason:
+        message = found.message
+        if found.crashes:
+            return Reason("not_due", f"is not due until {due}, because the process of its last run died")
+        if found.attempt:  # a worker has received it, and delayed it without a run
+            limit = self._limit_of(message) or "a rate limit or concurrency limit"
             return Reason("limited", f"is held back by {limit}; a worker looks at it again at {due}")
+        note = _retry_note(message) or self._debounce_note(message)
+        return Reason("not_due", f"is not due until {due}{note}")
+
+    def _debounce_note(self, message: Message) -> str:
+        task = self._app.tasks.get(message.task)
+        if task is None or task.policy.debounce is None:
+            return ""
+        return f": it waits for its debounce time ({task.policy.debounce.wait_s:g} s), and a later call supersedes it"
+
+    def _describe_ready(self, depth: Depth, message: Message, lane: Lane | None) -> Reason:
         waiting = f"is waiting in queue {depth.queue!r} ({depth.ready} ready)"
         if obstacle := self._obstacle([depth]):
             return Reason(obstacle.kind, f"{waiting}, and {obstacle.text}")
         if lane is None or message.ordered:
             return Reason("queued", waiting)
-        in_lane = f"in a lane of {'about ' * lane.is_estimate}{lane.waiting}"
+        in_lane = f"in a lane of about {lane.waiting}" if lane.is_estimate else f"in a lane of {lane.waiting}"
         if limit := self._limit_of(message):
             return Reason("limited", f"is held back by {limit}; it {waiting}, {in_lane}")
         return Reason("queued", f"{waiting}, {in_lane} that takes turns with the others")
@@ -451,6 +482,15 @@ class Explainer:
         for queue in unconsumed(self._app, self._broker, [depth.queue for depth in depths[: self._queues_max]]) or ():
             return Reason("no_worker", f"no worker consumes queue {queue!r} in {mask_url(self._broker.facts.store_id)}")
         return None
+
+
+def _name_queues(queues: Sequence[str]) -> str:
+    listed = ", ".join(map(repr, queues[:_NAMED_MAX]))
+    if len(queues) == 1:
+        return f"queue {listed}"
+    if len(queues) <= _NAMED_MAX:
+        return f"one of the queues {listed}"
+    return f"one of the queues {listed} and {len(queues) - _NAMED_MAX} more"
 
 
 def _describe_wait(journal: JournalView | None) -> str:
