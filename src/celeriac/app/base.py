@@ -339,7 +339,16 @@ class Celeriac(MissingAttributeHints):
             ImproperlyConfigured: A required setting, a file or the cryptography package is missing.
             SecurityError: The key or a certificate cannot be used.
         """
-        enable_signing(self.conf, allowed_serializers, key, key_password, cert, store, digest, serializer)
+        enable_signing(
+            self.conf,
+            allowed_serializers=allowed_serializers,
+            key=key,
+            key_password=key_password,
+            cert=cert,
+            store=store,
+            digest=digest,
+            serializer=serializer,
+        )
 
     def bugreport(self) -> str:
         """Return versions and settings as text for a bug report, with secrets masked."""
@@ -665,7 +674,9 @@ class Celeriac(MissingAttributeHints):
         if "task_id" in options:
             options["task_id"] = as_text(options["task_id"])
         resolved = resolve_options_by_name(self, name)
-        return publish_call(self, resolved, args or (), kwargs or {}, options, self.tasks.get(name))
+        return publish_call(
+            self, resolved, args=args or (), kwargs=kwargs or {}, options=options, task=self.tasks.get(name)
+        )
 
     def signature(self, *args: Any, **kwargs: Any) -> Signature[Any]:
         """Create a signature that is bound to this app. The arguments are those of `celeriac.signature`."""

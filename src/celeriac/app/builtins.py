@@ -140,9 +140,23 @@ def _notify(self: Task[Any, Any], value: Any = None, has_failed: bool = False) -
         value = caught_error_record(error, JSON.dumps)
     is_encrypted = hides_all(self.request)  # otherwise the caller may continue on a worker that has no keys yet
     try:
-        notify(self.app, task_id, name, value, attempt if has_failed else None, is_encrypted)
+        notify(
+            self.app,
+            task_id,
+            name,
+            value=value,
+            failed_attempt=attempt if has_failed else None,
+            is_encrypted=is_encrypted,
+        )
     except EncodeError as error:  # the caller must not wait for ever
-        notify(self.app, task_id, name, caught_error_record(error, JSON.dumps), attempt, is_encrypted)
+        notify(
+            self.app,
+            task_id,
+            name,
+            value=caught_error_record(error, JSON.dumps),
+            failed_attempt=attempt,
+            is_encrypted=is_encrypted,
+        )
 
 
 def _chain(self: Task[Any, Any], *_args: Any, **_kwargs: Any) -> Any:

@@ -43,7 +43,16 @@ class Control:
         matcher: Matcher | None = None,
     ) -> Inspect:
         """Return an `Inspect` object for querying the selected nodes. The arguments are those of `broadcast`."""
-        return Inspect(destination, timeout, callback, connection, self.app, limit, pattern, matcher)
+        return Inspect(
+            destination=destination,
+            timeout=timeout,
+            callback=callback,
+            connection=connection,
+            app=self.app,
+            limit=limit,
+            pattern=pattern,
+            matcher=matcher,
+        )
 
     def ask(
         self,
@@ -108,7 +117,16 @@ class Control:
         """
         given = {**(arguments or {}), **extra}
         if reply:
-            answers = self.ask(command, given, destination, timeout, limit, callback, pattern, matcher)
+            answers = self.ask(
+                command,
+                arguments=given,
+                destination=destination,
+                timeout=timeout,
+                limit=limit,
+                callback=callback,
+                pattern=pattern,
+                matcher=matcher,
+            )
             return [_as_dict(one) for one in answers.replies]
         send_request(self._channel(), self._request(command, given, destination, pattern, matcher))
         return None
@@ -195,7 +213,9 @@ class Control:
         request = self._request("revoke_by_stamped_headers", given, destination, pattern, matcher)
         on_reply = None if callback is None else (lambda reply: callback(_as_dict(reply)))
         timeout_s = options.get("timeout", TIMEOUT_S)
-        answers = request_replies(self._channel(), request, timeout_s, options.get("limit"), on_reply, NO_REPLY_TTL_S)
+        answers = request_replies(
+            self._channel(), request, timeout_s, limit=options.get("limit"), on_reply=on_reply, life_s=NO_REPLY_TTL_S
+        )
         return [_as_dict(one) for one in answers.replies] if options.get("reply") else None
 
     def time_limit(
@@ -381,13 +401,13 @@ class Inspect:
     def _ask(self, command: str, **arguments: Any) -> Any:
         answers = self.app.control.ask(
             command,
-            {name: value for name, value in arguments.items() if value is not None},
-            self.destination,
-            self.timeout,
-            self.limit,
-            self.callback,
-            self.pattern,
-            self.matcher,
+            arguments={name: value for name, value in arguments.items() if value is not None},
+            destination=self.destination,
+            timeout=self.timeout,
+            limit=self.limit,
+            callback=self.callback,
+            pattern=self.pattern,
+            matcher=self.matcher,
         )
         if not answers.replies:
             return None

@@ -156,13 +156,18 @@ def _runs_coroutines(function: Any, task: TaskLike, depth: int) -> bool:
         return True
     if not depth:
         return False
+    return any(_runs_coroutines(each, task, depth - 1) for each in _referred_to(function, names, task))
+
+
+def _referred_to(function: FunctionType, names: set[str], task: TaskLike) -> list[Any]:
+    """Return the objects that a function may reach with these names: globals, closure cells and their attributes."""
     found = [task, *(function.__globals__.get(name, sys.modules.get(name)) for name in names)]
     for cell in function.__closure__ or ():
         with suppress(ValueError):  # not assigned yet
             found.append(cell.cell_contents)
     for _ in range(2):  # for `self.runner.run`
         found += [inspect.getattr_static(each, name, None) for each in found if each is not None for name in names]
-    return any(_runs_coroutines(each, task, depth - 1) for each in {id(each): each for each in found}.values())
+    return list({id(each): each for each in found}.values())
 
 
 def _is_ours(function: Any, task: TaskLike) -> bool:

@@ -89,7 +89,15 @@ class Events:
         accept: Collection[str] | None = None,
     ) -> Receiver:
         """Return a receiver that calls a handler for each event. See `celeriac.events.receiver.Receiver`."""
-        return Receiver(channel, handlers, routing_key, node_id, self, queue_prefix, accept)
+        return Receiver(
+            channel=channel,
+            handlers=handlers,
+            routing_key=routing_key,
+            node_id=node_id,
+            app=self,
+            queue_prefix=queue_prefix,
+            accept=accept,
+        )
 
     def Dispatcher(  # noqa: N802 - Celery's public name
         self,

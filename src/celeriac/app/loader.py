@@ -119,13 +119,13 @@ def make_router(conf: Settings) -> Router:
     """Build the router for these settings. Raises ImproperlyConfigured."""
     broker = broker_row(broker_url(conf, for_writing=True))
     router = Router(
-        resolved_routes(conf["task_routes"]),
-        conf["task_queues"],
-        conf["task_default_queue"],
-        bool(conf["task_create_missing_queues"]),
-        conf.derived(make_entities),
-        broker.exchanges,
-        conf["task_default_delivery_mode"],
+        routes=resolved_routes(conf["task_routes"]),
+        queues=conf["task_queues"],
+        default_queue=conf["task_default_queue"],
+        create_missing=bool(conf["task_create_missing_queues"]),
+        entities=conf.derived(make_entities),
+        has_exchanges=broker.exchanges,
+        delivery_mode=conf["task_default_delivery_mode"],
     )
     router.priority_max = broker.priority_max
     return router

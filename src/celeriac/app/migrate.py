@@ -8,7 +8,7 @@ the keys ``id``, ``task``, ``args`` and ``kwargs``, and `message` is a `QueuedMe
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Generator, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -98,6 +98,20 @@ Filter = Callable[[Body, QueuedMessage], Any]
 Progress = Callable[[MigrationState, Body, QueuedMessage], object]
 
 
+def _claim_each(
+    claims: _Claims, queues: Sequence[str], state: MigrationState, *, limit: int | None, timeout_s: float, forever: bool
+) -> Iterator[tuple[Receipt, Message]]:
+    """Yield claimed messages until the caller has counted `limit` of them in `state`, or none arrives in time."""
+    while not limit or state.count < limit:
+        size = min(_BATCH, limit - state.count) if limit else _BATCH
+        batch = claims.take(queues, size, timeout_s)
+        if not batch and not forever:
+            return
+        for receipt, message in batch:
+            claims.renew()
+            yield receipt, message
+
+
 def start_filter(
     app: Celeriac,
     conn: Connection,
@@ -147,22 +161,19 @@ def start_filter(
     if broker.admin is not None:
         state.total_apx = sum(depth.ready + depth.delayed for depth in broker.admin.depth(names))
     with _Claims(broker) as claims, suppress(StopFiltering):
-        while not limit or state.count < limit:
-            batch = claims.take(names, _BATCH if not limit else min(_BATCH, limit - state.count), timeout or 0.0)
-            if not batch and not forever:
-                break
-            for receipt, message in batch:
-                claims.renew()
-                body = _body_of(message, accepted)
-                if wanted and body["task"] not in wanted:
-                    continue
-                queued = QueuedMessage(message, broker.facts.name)
-                state.count += 1
-                filter(body, queued)
-                if ack_messages or queued.acknowledged:
-                    claims.finished.append(receipt)
-                if callback is not None:
-                    callback(state, body, queued)
+        for receipt, message in _claim_each(
+            claims, names, state, limit=limit, timeout_s=timeout or 0.0, forever=forever
+        ):
+            body = _body_of(message, accepted)
+            if wanted and body["task"] not in wanted:
+                continue
+            queued = QueuedMessage(message, broker.facts.name)
+            state.count += 1
+            filter(body, queued)
+            if ack_messages or queued.acknowledged:
+                claims.finished.append(receipt)
+            if callback is not None:
+                callback(state, body, queued)
     if broker.admin is not None:
         state.delayed = sum(depth.delayed for depth in broker.admin.depth(names))
     return state
@@ -354,8 +365,8 @@ def move(
             return
         target = target if transform is None else transform(target)
         if target is True or isinstance(target, tuple):
-            pair: tuple[Any, ...] = (exchange, routing_key) if target is True else target
-            address = router.address_of({"exchange": pair[0], "routing_key": pair[1] or message.message.queue})
+            to_exchange, to_key = (exchange, routing_key) if target is True else target[:2]
+            address = router.address_of({"exchange": to_exchange, "routing_key": to_key or message.message.queue})
         else:
             address = router.address_of({"queue": target})
         republish(conn, message, address.exchange, address.routing_key if address.exchange else address.queue)

@@ -41,12 +41,12 @@ def collect_retry(
     try:
         call = prepare_retry(
             fields,
-            task.app.router(),
-            by_content_type(fields.content_type).name,
-            {**_redacted_reprs(fields, args, kwargs), **task.app.times.placed(options)},
-            fields.args if args is None else args,
-            fields.kwargs if kwargs is None else kwargs,
-            task.app.times.wall(),
+            router=task.app.router(),
+            serializer=by_content_type(fields.content_type).name,
+            options={**_redacted_reprs(fields, args, kwargs), **task.app.times.placed(options)},
+            args=fields.args if args is None else args,
+            kwargs=fields.kwargs if kwargs is None else kwargs,
+            now=task.app.times.wall(),
         )
         if (models := task.models()) is not None:
             models.check(call.args, call.kwargs, call.serializer)

@@ -88,11 +88,14 @@ class BlobOffloader:
         self._opened: tuple[int, BlobStore] | None = None
 
     def _store(self) -> BlobStore:
-        opened, pid = self._opened, os.getpid()
-        if opened is None or opened[0] != pid:
-            # Two threads may both open a store at first; the later one is kept.
-            opened = self._opened = (pid, self._open_store())
-        return opened[1]
+        if self._opened is not None:
+            opened_by_pid, store = self._opened
+            if opened_by_pid == os.getpid():
+                return store
+        # Two threads may both open a store at first; the later one is kept.
+        store = self._open_store()
+        self._opened = (os.getpid(), store)
+        return store
 
     def offload_messages(self, messages: Sequence[Message]) -> Sequence[Message]:
         """Store the large bodies and return the messages with references in their place."""
@@ -136,7 +139,14 @@ class BlobOffloader:
 
     def _put(self, data: bytes, content_type: str, content_encoding: str, keep_s: int | None) -> bytes:
         until = None if keep_s is None else self._clock.wall() + keep_s
-        reference = BlobReference(_hash(data), len(data), content_type, content_encoding, keep_s, until)
+        reference = BlobReference(
+            blob=_hash(data),
+            bytes=len(data),
+            content_type=content_type,
+            content_encoding=content_encoding,
+            keep_s=keep_s,
+            until=until,
+        )
         self._store().put(reference.key, data, keep_s)
         return msgspec.json.encode(reference)
 

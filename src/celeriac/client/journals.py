@@ -217,7 +217,7 @@ def journals_of(app: AppLike, task_ids: Sequence[str]) -> Iterator[Journal]:
 
 
 def resume_call(app: AppLike, task_id: str, name: str, attempt: int) -> None:
-    """Tell a durable task that the failed tasks of its call are about to be retried. Raises BackendUnavailable."""
+    """Notify a durable task that the failed tasks of its call are about to be retried. Raises BackendUnavailable."""
     stored = StoredJournal(app, task_id)
     with suppress(JournalLost):  # its next run reports it
         stored.read()

@@ -93,14 +93,14 @@ class Producer:
             )
         codec = app_serializer(self._conf, serializer)
         message = Message(
-            correlation_id or new_id(),
-            "",
-            queue,
-            encode_mapping("headers", headers or {}),
-            codec.dumps(body),
-            codec.content_type,
-            codec.content_encoding,
-            priority,
+            id=correlation_id or new_id(),
+            task="",
+            queue=queue,
+            headers=encode_mapping("headers", headers or {}),
+            body=codec.dumps(body),
+            content_type=codec.content_type,
+            content_encoding=codec.content_encoding,
+            priority=priority,
             reply_to=reply_to,
         )
         if target.name and broker.topology is not None:

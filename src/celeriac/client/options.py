@@ -432,24 +432,32 @@ def publish_retries_for_call(options: Mapping[str, Any], resolved: PublishRetrie
     return resolved if policy is None else publish_retries(policy, resolved.timeout_s)
 
 
+def _policy_option(task: TaskLike, app: AppLike, name: str, setting: str) -> Any:
+    """Return an option of a task or, if it has none, the default of its kind of task or the setting."""
+    value = explicit_option(task, name)
+    if value is not None:
+        return value
+    if task.durable and name in _DURABLE_DEFAULTS:
+        return _DURABLE_DEFAULTS[name]
+    if task.atomic and name == "acks_late":
+        return None  # the setting could lose the task
+    return app.conf[setting]
+
+
 def make_task_policy(task: TaskLike, app: AppLike) -> TaskPolicy:
     """Return the worker's policy for a task, from its options and the settings."""
     conf = app.conf
-
-    def choose(name: str, setting: str) -> Any:
-        value = explicit_option(task, name)
-        if value is None and task.durable and name in _DURABLE_DEFAULTS:
-            return _DURABLE_DEFAULTS[name]
-        if value is None and task.atomic and name == "acks_late":
-            return None  # the setting could lose the task
-        return conf[setting] if value is None else value
-
+    choose = partial(_policy_option, task, app)
     both = explicit_option(task, "acks_on_failure_or_timeout")
-    both = conf["task_acks_on_failure_or_timeout"] if both is None else both
+    if both is None:
+        both = conf["task_acks_on_failure_or_timeout"]
     failure = choose("acks_on_failure", "task_acks_on_failure")
     timeout = choose("acks_on_timeout", "task_acks_on_timeout")
     expires = explicit_option(task, "expires")
-    lane, acks_late = make_lane_rule(partial(explicit_option, task), task.run), choose("acks_late", "task_acks_late")
+    lane = make_lane_rule(partial(explicit_option, task), task.run)
+    acks_late = choose("acks_late", "task_acks_late")
+    if lane is not None and lane.is_ordered and not acks_late:
+        acks_late = None  # the setting would let the next call start during the run
     batch = explicit_option(task, "batching")
     batch = batch if isinstance(batch, Batching) else None  # a task may have an attribute of its own with this name
     return TaskPolicy(
@@ -457,7 +465,7 @@ def make_task_policy(task: TaskLike, app: AppLike) -> TaskPolicy:
         lane=lane,
         time_limit_s=explicit_option(task, "time_limit") or None,
         soft_time_limit_s=explicit_option(task, "soft_time_limit") or None,
-        acks_late=(acks_late or None) if lane is not None and lane.is_ordered else acks_late,
+        acks_late=acks_late,
         acks_on_failure=both if failure is None else failure,
         acks_on_timeout=both if timeout is None else timeout,
         keep_failures=bool(choose("keep_failures", "task_keep_failures")),

@@ -76,7 +76,8 @@ def before_publish(
             if protocol == 1:
                 call = replace(call, args=body["args"], kwargs=body["kwargs"], headers=headers)
             else:
-                links = {name: body[2].get(name) for name in ("callbacks", "errbacks", "chain", "chord")}
+                _, _, embedded = body
+                links = {name: embedded.get(name) for name in ("callbacks", "errbacks", "chain", "chord")}
                 call = _with_headers(replace(call, **links), given, headers)
         except (DecodeError, TypeError, ValueError) as error:
             raise EncodeError(f"a receiver of before_task_publish changed {call.task} wrongly: {error}") from error

@@ -3,7 +3,7 @@
 The first sender claims a key in the state store, publishes, and then marks the key as sent. Other senders wait for that
 mark, so none of them gets the id of a message that was never published. The claim of a sender that dies expires.
 
-Two more keys tell when the first call no longer counts. ``unique-call:<id>`` has its queue and that queue's last purge,
+Two more keys show when the first call no longer counts. ``unique-call:<id>`` has its queue and that queue's last purge,
 and `forget_calls` deletes it. ``unique-purge:<queue>`` has a random name of the last purge, and the ids that survived it.
 """
 

@@ -163,8 +163,11 @@ def _log_action(
         if isinstance(value, msgspec.Struct):  # a filter
             shown[name] = {field: each for field, each in asdict(value).items() if each is not None}
     user, address = user_name(request.scope), request.client.host if request.client else "a local socket"
-    outcome = (
-        f"failed with status {status}" if status >= 400 else "done" if count is None else f"done, {count:,} changed"
-    )
+    if status >= 400:
+        outcome = f"failed with status {status}"
+    elif count is None:
+        outcome = "done"
+    else:
+        outcome = f"done, {count:,} changed"
     extra = {"action": "console_action", "user": user, "count": count}
     log.info("User %.100r at %s: %s %r: %s", user, address, endpoint.path, shown, outcome, extra=extra)

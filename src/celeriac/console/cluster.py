@@ -31,10 +31,13 @@ class _Cached(Generic[T]):
         """Return the value, computing it if it is too old."""
         with self._lock:
             known = self._known
-            if known is None or time.monotonic() >= known[0]:
-                value = self._compute()
-                self._known = known = (time.monotonic() + CACHE_S, value)
-            return known[1]
+            if known is not None:
+                valid_until, value = known
+                if time.monotonic() < valid_until:
+                    return value
+            value = self._compute()
+            self._known = (time.monotonic() + CACHE_S, value)
+            return value
 
     def forget(self) -> None:
         """Make the next `get` compute the value."""

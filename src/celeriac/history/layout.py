@@ -17,6 +17,7 @@ import os
 import struct
 import zlib
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import msgspec
 from msgspec import Struct
@@ -65,10 +66,17 @@ def key_of(term: bytes, suffix: bytes) -> bytes:
     return b"%b\0%b" % (term, suffix)
 
 
-def bounds_of(key: bytes) -> tuple[float, float]:
-    """Return times before the first run and after the last run of a segment."""
+class SegmentBounds(NamedTuple):
+    """POSIX times before the first run and after the last run of a segment."""
+
+    first_at: float
+    last_at: float
+
+
+def bounds_of(key: bytes) -> SegmentBounds:
+    """Return the bounds of the segment that a key lists."""
     last_us, span_us, _ = _SUFFIX.unpack(suffix_of(key))
-    return (last_us - span_us - 2) / 1e6, (last_us + 2) / 1e6
+    return SegmentBounds((last_us - span_us - 2) / 1e6, (last_us + 2) / 1e6)
 
 
 def _term(*parts: str) -> bytes:
@@ -89,7 +97,9 @@ def _id_prefix(task_id: str) -> str:
     """Return the part of an id that it shares with its neighbours, so that they need only one index entry."""
     version = task_id[14] if len(task_id) == 36 and task_id[13] == "-" else ""
     # Version 7 starts with the time, cut here to a quarter of a second. Version 8 ends with a counter.
-    return task_id[:11] if version == "7" else task_id[:-2] if version == "8" else task_id
+    if version == "7":
+        return task_id[:11]
+    return task_id[:-2] if version == "8" else task_id
 
 
 def id_term(task_id: str) -> bytes:

@@ -103,9 +103,7 @@ class TaskHistory:
                 if unread_before_at > -math.inf and (cut_at >= unread_before_at or is_spent):
                     cut_at = max(cut_at, unread_before_at)
                     return RunPage([run for run in found if run.ended_at >= cut_at], cut_at)
-        found.sort(key=_END_TIME, reverse=True)
-        page = [run for run in found if len(found) <= limit or run.ended_at >= found[limit - 1].ended_at]
-        return RunPage(page, page[-1].ended_at if len(page) < len(found) else None)
+        return _last_page(found, limit)
 
     def _read_backwards(self, wanted: RunFilter) -> Iterator[tuple[list[TaskRun], float]]:
         """Yield the runs of each segment that may match, and a time before which all unread runs ended."""
@@ -119,12 +117,14 @@ class TaskHistory:
         while True:
             while has_more and len(keys) <= count:
                 scanned = store.scan_sorted((low, high), _KEYS_PER_SCAN, reverse=True)
-                has_more, high = len(scanned) == _KEYS_PER_SCAN, scanned[-1] if scanned else high
-                keys += [key for key in scanned if bounds_of(key)[0] < before_at]
+                has_more = len(scanned) == _KEYS_PER_SCAN
+                if scanned:
+                    high = scanned[-1]
+                keys += [key for key in scanned if bounds_of(key).first_at < before_at]
             if not keys:
                 return
             for index, runs in enumerate(_read_segments(store, keys[:count]), 1):
-                yield runs, bounds_of(keys[index])[1] if index < len(keys) else -math.inf
+                yield runs, bounds_of(keys[index]).last_at if index < len(keys) else -math.inf
             del keys[:count]
             count = min(2 * count, _SEGMENTS_PER_READ_MAX)
 
@@ -168,6 +168,16 @@ class TaskHistory:
                 at, part = msgspec.msgpack.decode(value or b"", type=tuple[int, Activity])
                 found.setdefault(at, Activity()).add(part)
         return found
+
+
+def _last_page(found: list[TaskRun], limit: int) -> RunPage:
+    """Return the page of a search that has read all segments."""
+    found.sort(key=_END_TIME, reverse=True)
+    if len(found) <= limit:
+        return RunPage(found)
+    cut_at = found[limit - 1].ended_at
+    page = [run for run in found if run.ended_at >= cut_at]
+    return RunPage(page, cut_at if len(page) < len(found) else None)
 
 
 def _read_segments(store: SortedStore, keys: Sequence[bytes]) -> Iterator[list[TaskRun]]:

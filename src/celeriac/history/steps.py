@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 from celeriac.history.runs import WorkflowStep
 from celeriac.history.workflows import WorkflowPlace
@@ -53,7 +53,7 @@ def place_of(head: Head, request: RequestFields | None, sent: Sequence[Message] 
 
     Args:
         head: The head of the task's message.
-        request: The decoded message, or None if it cannot be decoded. Then only sequential ids tell the workflow.
+        request: The decoded message, or None if it cannot be decoded. Then only sequential ids identify the workflow.
         sent: The messages that its run has sent.
     """
     if request is not None:
@@ -93,21 +93,27 @@ class KnownPlaces:
 
 
 def _place_in(request: RequestFields) -> WorkflowPlace | None:
-    own = {"task_id": request.id, "group_id": request.group, "group_index": request.group_index}
     following = request.chord or (request.chain[0] if request.chain else None)  # a chain is in reverse order
     groups: tuple[str, ...] = (request.group,) if request.group else ()
     if following is not None:
-        end_id, end_name, is_group = _end_of(following)
-        groups = (*groups, end_id) if is_group else groups
-        return WorkflowPlace(end_id, end_name, group_ids=groups, total=None if groups else _total(request))
+        end = _end_of(following)
+        if end.is_group:
+            groups = (*groups, end.id)
+        return WorkflowPlace(end.id, end.name, group_ids=groups, total=None if groups else _total(request))
     if not (groups or request.chain is not None or (request.parent_id and is_derived(request.id))):
         return None
-    group_id = _final_group(own)
+    return _place_at_end(request, groups)
+
+
+def _place_at_end(request: RequestFields, groups: tuple[str, ...]) -> WorkflowPlace:
+    """Return the place of a task that no other follows."""
+    group_id = _final_group({"task_id": request.id, "group_id": request.group, "group_index": request.group_index})
     if group_id is None or not in_same_block(request.id, group_id):
         return WorkflowPlace(group_id or request.id, request.task, "last", group_ids=groups)
     # A message does not have the size of its group. But a group's id follows that of its last member.
     is_last = position_of(request.id) + 1 == position_of(group_id)
-    return WorkflowPlace(group_id, request.task, "member", (request.group_index or 0) + 1 if is_last else None, groups)
+    group_size = (request.group_index or 0) + 1 if is_last else None
+    return WorkflowPlace(group_id, request.task, "member", group_size=group_size, group_ids=groups)
 
 
 def _total(request: RequestFields) -> int | None:
@@ -129,27 +135,44 @@ def _final_group(options: Mapping[str, Any]) -> str | None:
     return None if in_same_block(task_id, group_id) and task_id > group_id else group_id
 
 
-def _end_of(signature: Any) -> tuple[str, str, bool]:
-    """Return the id and the name of what runs last from a signature on, and whether that is a group."""
+class _End(NamedTuple):
+    """The task or the group that runs last in a workflow. The name of a group is that of a member."""
+
+    id: str
+    name: str = ""
+    is_group: bool = False
+
+
+def _end_of(signature: Any) -> _End:
+    """Return what runs last from a signature on."""
     group_id = None
     for _ in range(_NESTING_MAX):
-        if (cursor := cursor_of(signature)) is not None:
+        cursor = cursor_of(signature)
+        if cursor is not None:
             if not cursor.parts:
-                return cursor.named[-1] if cursor.named and is_derived(cursor.last) else cursor.last, "", False
+                return _End(cursor.named[-1] if cursor.named and is_derived(cursor.last) else cursor.last)
             signature = cursor.parts[0]["chord"]
             continue
         node = signature if isinstance(signature, (Leaf, Chain, Chord, Group)) else node_of(signature)
         options = node.options
         if options.get("chord") or options.get("chain"):
-            signature, group_id = options.get("chord") or options["chain"][0], None
+            signature = options.get("chord") or options["chain"][0]
+            group_id = None
         elif isinstance(node, Leaf):
-            group_id = group_id or _final_group(options)
-            return str(group_id or options.get("task_id") or ""), node.task, group_id is not None
-        elif parts := [part for part in parts_of(node) if not is_empty(part)]:
-            signature, group_id = parts[-1], group_id or (options.get("task_id") if isinstance(node, Group) else None)
+            return _end_at(node, group_id)
         else:
-            break
+            parts = [part for part in parts_of(node) if not is_empty(part)]
+            if not parts:
+                break
+            signature = parts[-1]
+            if not group_id and isinstance(node, Group):
+                group_id = options.get("task_id")
     raise DecodeError("the last step of the workflow cannot be found")
+
+
+def _end_at(leaf: Leaf, outer_group_id: str | None) -> _End:
+    group_id = outer_group_id or _final_group(leaf.options)
+    return _End(str(group_id or leaf.options.get("task_id") or ""), leaf.task, is_group=group_id is not None)
 
 
 class _Walk:

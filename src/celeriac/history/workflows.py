@@ -117,7 +117,7 @@ class WorkflowRecord(Struct, array_like=True):
 
     @property
     def total(self) -> int | None:
-        """The number of tasks, or None. Sequential ids tell it, except that each group takes one of them too."""
+        """The number of tasks, or None. Sequential ids give it, except that each group takes one of them too."""
         total = self.known_total
         if total is None and self.is_sequential and is_derived(self.end_id):
             total = position_of(self.end_id) + 1 - len(self.group_ids)

@@ -85,7 +85,9 @@ class HistoryWriter:
             key = key_at(activity_term(step_s), at) + self._id
             self._unwritten[key] = msgspec.msgpack.encode((at, self._activity[step_s, at]))
         oldest_at = max((at for _, at in self._changed), default=0) - _LATE_S
-        self._activity = {key: each for key, each in self._activity.items() if key[0] + key[1] > oldest_at}
+        self._activity = {
+            (step_s, at): each for (step_s, at), each in self._activity.items() if at + step_s > oldest_at
+        }
         self._changed.clear()
         self._store.write_sorted(self._unwritten)
         self._unwritten = {}
@@ -125,7 +127,7 @@ class HistoryWriter:
         delete: list[bytes] = []
         segments = runs = 0
         for key, head in zip(keys, heads, strict=True):
-            if runs >= excess and bounds_of(key)[1] > before_at:
+            if runs >= excess and bounds_of(key).last_at > before_at:
                 break
             delete += [key_of(term, suffix_of(key)) for term in (ALL, DATA, *head.terms)]
             segments, runs = segments + 1, runs + head.count

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import datetime, timezone
 from statistics import median
-from typing import Literal, cast
+from typing import Literal, NamedTuple, cast
 
 from msgspec import Struct
 
@@ -120,7 +120,7 @@ class HealthOperations:
             part_s, usual_rate = _BASELINE_S / _BASELINE_PARTS, 0.0
             if recent.total() >= _FAILURES_MIN:
                 ends_at = [now - _RECENT_S - index * part_s for index in range(_BASELINE_PARTS)]
-                usual_rate = median(_kept(broker.failures, at, part_s)[1] for at in ends_at)
+                usual_rate = median(_kept(broker.failures, at, part_s).per_s for at in ends_at)
             amount = f"{'at least ' if recent.total() >= _SAMPLE_MAX else ''}{recent.total():,}"
         else:
             recent, earlier = Counter[str](), 0
@@ -138,12 +138,17 @@ class HealthOperations:
         return [HealthWarning("failures_rising", text, names)]
 
 
-def _kept(store: FailureStore, until_at: float, span_s: float) -> tuple[Counter[str], float]:
+class _Failures(NamedTuple):
+    by_task: Counter[str]
+    per_s: float
+
+
+def _kept(store: FailureStore, until_at: float, span_s: float) -> _Failures:
     """Return the tasks of the newest failures in a period, and their number per second."""
     letters = store.page(limit=_SAMPLE_MAX, since_at=until_at - span_s, until_at=until_at).letters
     if len(letters) >= _SAMPLE_MAX:  # a full sample covers only the end of the period
         span_s = max(until_at - letters[-1].buried_at, 1.0)
-    return Counter(letter.message.task for letter in letters), len(letters) / span_s
+    return _Failures(Counter(letter.message.task for letter in letters), len(letters) / span_s)
 
 
 def _listed(items: Sequence[str]) -> str:

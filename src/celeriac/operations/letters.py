@@ -151,4 +151,12 @@ def describe_letter(app: AppLike, letter: DeadLetter) -> DeadTask:
     """Return what operations show of a letter."""
     message, error = describe_message(app, letter.message), letter.error
     reason = ": ".join(filter(None, (error.exception, error.text))) if letter.failed and error else letter.reason
-    return DeadTask(message, reason, letter.buried_at, letter.crashes, letter.parked, letter.failed, error)
+    return DeadTask(
+        message=message,
+        reason=reason,
+        buried_at=letter.buried_at,
+        crashes=letter.crashes,
+        parked=letter.parked,
+        failed=letter.failed,
+        error=error,
+    )

@@ -33,29 +33,43 @@ def _reuse_until(started_at: float) -> float:
     return now + min((now - started_at) * _REUSE_FACTOR, _REUSE_MAX_S)
 
 
+class _KnownDepths(NamedTuple):
+    until: float
+    """The monotonic time until which they may be used."""
+    listed: Sequence[str]
+    """The names of all queues, if they were listed."""
+    long: dict[str, Depth]
+
+
+class _KnownSample(NamedTuple):
+    until: float
+    views: Sequence[PeekedMessage]
+
+
 class DepthCache:
     """`BrokerAdmin.depth`, except that the counts of a long queue may be a few seconds old. Thread-safe."""
 
     def __init__(self, admin: Callable[[], BrokerAdmin]) -> None:
         self._admin = admin
-        self._known: tuple[float, Sequence[str], dict[str, Depth]] = (0.0, (), {})
-        """Until when they may be used: the names of all queues, if they were listed, and the counts of the long ones."""
-        self._samples: dict[tuple[str, WaitingState, int], tuple[float, Sequence[PeekedMessage]]] = {}
+        self._known = _KnownDepths(0.0, (), {})
+        self._samples: dict[tuple[str, WaitingState, int], _KnownSample] = {}
         self.forgotten_at = 0.0
         """The monotonic time at which this process last changed a queue."""
 
     def get(self, names: Sequence[str] = ()) -> Sequence[Depth]:
         """Count these queues, or all. Counts that are reused have `is_estimate`."""
-        (until, listed, long), started_at = self._known, time.monotonic()
-        if started_at < until and (wanted := names or listed):
-            short = [name for name in wanted if name not in long]
-            found = {**long, **{depth.queue: depth for depth in (self._admin().depth(short) if short else ())}}
+        known = self._known
+        started_at = time.monotonic()
+        wanted = names or known.listed
+        if started_at < known.until and wanted:
+            short = [name for name in wanted if name not in known.long]
+            found = {**known.long, **{depth.queue: depth for depth in (self._admin().depth(short) if short else ())}}
             return [found[name] for name in sorted(set(wanted)) if name in found]
         depths = self._admin().depth(names)
-        if long := {
-            one.queue: replace(one, is_estimate=True) for one in depths if one.ready + one.delayed >= LONG_FROM
-        }:
-            self._known = (_reuse_until(started_at), () if names else [depth.queue for depth in depths], long)
+        long = {one.queue: replace(one, is_estimate=True) for one in depths if one.ready + one.delayed >= LONG_FROM}
+        if long:
+            listed = () if names else [depth.queue for depth in depths]
+            self._known = _KnownDepths(_reuse_until(started_at), listed, long)
         return depths
 
     def sample(
@@ -64,20 +78,20 @@ class DepthCache:
         """Return `Backlog.sample`, which is reused like a count."""
         key: tuple[str, WaitingState, int] = (queue, state, size)
         started_at = time.monotonic()
-        known = {each: found for each, found in self._samples.items() if started_at < found[0]}
+        known = {each: found for each, found in self._samples.items() if started_at < found.until}
         if key not in known:
             views = backlog.sample(queue, state, size, total)
-            known[key] = (_reuse_until(started_at), views)
+            known[key] = _KnownSample(_reuse_until(started_at), views)
             self._samples = known
-        return known[key][1]
+        return known[key].views
 
     def forget(self) -> None:
         """Make the next calls read every queue again."""
-        self._known, self._samples, self.forgotten_at = (0.0, (), {}), {}, time.monotonic()
+        self._known, self._samples, self.forgotten_at = _KnownDepths(0.0, (), {}), {}, time.monotonic()
 
 
 class Rates(NamedTuple):
-    """Tasks per second. What the samples do not tell is None."""
+    """Tasks per second. What the samples do not show is None."""
 
     growth: float | None = None
     arriving: float | None = None

@@ -114,7 +114,7 @@ class QueueBinding(Struct, frozen=True):
 class QueueOperations:
     """Queues and the tasks that wait in them.
 
-    The actions accept any name, so a queue can be paused before it is first used. `get` tells whether a name is known.
+    The actions accept any name, so a queue can be paused before it is first used. `get` shows whether a name is known.
     """
 
     def __init__(self, connections: Connections) -> None:
@@ -188,12 +188,12 @@ class QueueOperations:
             raise NotImplementedError(f"lanes cannot be listed on the {broker.facts.name} broker")
         return [
             QueueLane(
-                lane.name,
-                lane.waiting,
-                lane.is_estimate,
-                lane.first is not None and lane.first.message.ordered,
-                None if lane.first is None else _describe(self._connections, lane.first),
-                lane.is_parked,
+                name=lane.name,
+                waiting=lane.waiting,
+                is_estimate=lane.is_estimate,
+                is_ordered=lane.first is not None and lane.first.message.ordered,
+                first=None if lane.first is None else _describe(self._connections, lane.first),
+                is_parked=lane.is_parked,
             )
             for lane in broker.lanes.largest_lanes(queue, limit)
         ]
@@ -221,18 +221,30 @@ class QueueOperations:
         return [self._stats(depth, rates, runs_per_s.get(depth.queue)) for depth, rates in found]
 
     def _stats(self, depth: Depth, rates: Rates, runs_per_s: float | None) -> QueueStats:
-        times = [*((depth.ready and front_times(self._connections.broker(), depth.queue)) or {}).values()]
-        is_consumed = not depth.paused and (depth.claimed > 0 or rates.has_just_shrunk)
-        is_shrinking = is_consumed and rates.growth is not None and rates.growth < 0
+        rates_from: Literal["samples", "history"] | None
+        if rates.leaving is not None:
+            out_per_s: float | None = rates.leaving
+            rates_from = "samples"
+        else:
+            out_per_s = runs_per_s
+            rates_from = "history" if runs_per_s else None
         return QueueStats(
-            depth,
-            max(0.0, time.time() - min(filter(None, times))) if times and all(times) else None,
-            rates.growth,
-            rates.arriving,
-            runs_per_s if rates.leaving is None else rates.leaving,
-            "samples" if rates.leaving is not None else "history" if runs_per_s else None,
-            depth.ready / -(rates.growth or 0) if is_shrinking else None if depth.ready else 0.0,
+            depth=depth,
+            oldest_age_s=self._oldest_age_s(depth),
+            growth_per_s=rates.growth,
+            in_per_s=rates.arriving,
+            out_per_s=out_per_s,
+            rates_from=rates_from,
+            empty_in_s=_empty_in_s(depth, rates),
         )
+
+    def _oldest_age_s(self, depth: Depth) -> float | None:
+        if not depth.ready:
+            return None
+        times = (front_times(self._connections.broker(), depth.queue) or {}).values()
+        if not times or not all(times):
+            return None
+        return max(0.0, time.time() - min(filter(None, times)))
 
     def _runs_per_s(self) -> Mapping[str, float]:
         """Return the recent runs by queue from the task history, which sees the tasks that pass between two samples."""
@@ -325,8 +337,8 @@ class QueueOperations:
             ):
                 key = matches.words.arguments(call.task, call.args, call.kwargs).get(by) if by else call.task
                 counts[key] = counts.get(key, 0) + size / len(views)
-        largest_first = sorted(counts.items(), key=lambda item: (-item[1], item[0] or ""))
-        return WaitingCounts({key: round(count) for key, count in largest_first}, examined, is_sample)
+        largest_first = sorted(counts, key=lambda key: (-counts[key], key or ""))
+        return WaitingCounts({key: round(counts[key]) for key in largest_first}, examined, is_sample)
 
     def _sizes(self, queue: str, state: WaitingState | None) -> dict[WaitingState, int]:
         (depth,) = self.list(queue)
@@ -456,8 +468,19 @@ def _mark_revoked(connections: Connections, tasks: Sequence[WaitingTask]) -> Seq
     return [replace(task, is_revoked=True) if task.message.id in revoked else task for task in tasks]
 
 
+def _empty_in_s(depth: Depth, rates: Rates) -> float | None:
+    is_consumed = not depth.paused and (depth.claimed > 0 or rates.has_just_shrunk)
+    if is_consumed and rates.growth is not None and rates.growth < 0:
+        return depth.ready / -rates.growth
+    return None if depth.ready else 0.0
+
+
 def _describe(connections: Connections, view: PeekedMessage) -> WaitingTask:
-    at = sent_at(view, head_of(view.message))
     return WaitingTask(
-        describe_message(connections.app, view.message), view.state, view.due_at, view.attempt, view.crashes, at
+        message=describe_message(connections.app, view.message),
+        state=view.state,
+        due_at=view.due_at,
+        attempt=view.attempt,
+        crashes=view.crashes,
+        sent_at=sent_at(view, head_of(view.message)),
     )

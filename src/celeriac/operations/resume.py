@@ -165,7 +165,7 @@ class _Batch:
         try:
             signatures: list[Any] = [*map(plain, self._plans.remaining_steps(following, self._accept).signatures)]
             if any(isinstance(each, Mapping) and each.get("task") == "" for each in signatures):  # placeholders
-                self._plans.next_step(following, self._accept, 0.0)  # its error tells why
+                self._plans.next_step(following, self._accept, 0.0)  # its error has the reason
                 return _Steps(obstacle=_STEPS_GONE)
         except ContentDisallowed:
             return _Steps(obstacle=_NOT_DECODED)

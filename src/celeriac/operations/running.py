@@ -95,5 +95,7 @@ def not_terminated(ids: Iterable[str], answers: Iterable[object]) -> list[str]:
 
 
 def _ask(connections: Connections, worker: str, command: str, arguments: dict[str, Any], timeout_s: float) -> Any:
-    answers, _ = ask_workers(connections.app, connections.broker(), command, arguments, timeout_s, (worker,))
+    answers, _ = ask_workers(
+        connections.app, connections.broker(), command, arguments, timeout_s, destination=(worker,)
+    )
     return answers.get(worker, msgspec.UNSET)

@@ -102,7 +102,12 @@ def make_record_head(app: AppLike, task_id: str, request: Any) -> RecordHead:
     if request is not None and conf["result_extended"]:
         queue = (request.delivery_info or {}).get("routing_key")
         extended = ExtendedFields(
-            str(request.task), request.args or (), request.kwargs or {}, request.hostname, request.retries, queue
+            name=str(request.task),
+            args=request.args or (),
+            kwargs=request.kwargs or {},
+            worker=request.hostname,
+            retries=request.retries,
+            queue=queue,
         )
     return RecordHead(
         task_id,
@@ -230,7 +235,7 @@ class ResultStore(MissingAttributeHints):
         Raises:
             EncodeError: `result` cannot be serialized.
         """
-        write_state(self.app, task_id, state, result, request, traceback)
+        write_state(self.app, task_id, state, result, request=request, traceback=traceback)
         return result
 
     def mark_as_started(self, task_id: str, **meta: Any) -> None:

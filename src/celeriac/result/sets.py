@@ -168,10 +168,8 @@ class ResultSet(ResultBase, Generic[R_co]):
 
     def _states(self) -> list[str]:
         """Return the current state of every task."""
-        return [
-            states.PENDING if known is None else known.status if isinstance(known, ResultMeta) else known.state
-            for known in self._read_current()[1]
-        ]
+        _, found = self._read_current()
+        return [_state_of(known) for known in found]
 
     def ready(self) -> bool:
         """Return True if all tasks have finished, successfully or not."""
@@ -326,7 +324,9 @@ class ResultSet(ResultBase, Generic[R_co]):
         known, waited = self._split_cached()
         yield from known
         wanted = PendingResults(tuple(waited), followed, single_wait)
-        for task_id, meta in wait_for_ends(self.app, wanted, timeout_s, on_message, on_interval, interval_s):
+        for task_id, meta in wait_for_ends(
+            self.app, wanted, timeout_s, on_message=on_message, on_interval=on_interval, interval_s=interval_s
+        ):
             for leaf in waited[task_id]:
                 leaf.cache_if_successful(meta)
                 yield leaf, meta
@@ -479,3 +479,9 @@ class ResultSet(ResultBase, Generic[R_co]):
 
     def __reduce__(self) -> tuple[Any, ...]:
         return (type(self), (self.results,))
+
+
+def _state_of(known: ResultMeta | Record | None) -> str:
+    if known is None:
+        return states.PENDING
+    return known.status if isinstance(known, ResultMeta) else known.state

@@ -183,10 +183,12 @@ class CommandHandlers:
         found = query(snapshot, arguments["ids"], self._config.hostname)
         for held in (*snapshot.running, *snapshot.waiting):
             if held.head.id in found:
-                found[held.head.id][1].update(self._values(held.delivery.message))
+                _, request = found[held.head.id]
+                request.update(self._values(held.delivery.message))
         for held in snapshot.running:
             if held.head.id in found:
-                found[held.head.id][1].update(self._log_of(held))
+                _, request = found[held.head.id]
+                request.update(self._log_of(held))
         if missing := set(arguments["ids"]) - found.keys():
             for entry in self._scheduled({"safe": False}, snapshot):
                 if entry["request"]["id"] in missing:
@@ -329,16 +331,16 @@ class CommandHandlers:
         self._post(RateLimitChanged(name, interval_s))
         return {"ok": "new rate limit set successfully" if interval_s else "rate limit disabled successfully"}
 
-    def _resize(self, verb: str, n: float) -> dict[str, str]:
+    def _resize(self, direction: str, n: float) -> dict[str, str]:
         scaling = self._scaling
         if scaling is None or self._config.is_solo:
             return {"error": _CANNOT + "its pool has a fixed size"}
         if scaling.autoscaler is not None:
-            return {"error": f"pool_{verb} is not supported with autoscale. Adjust autoscale range instead."}
+            return {"error": f"pool_{direction} is not supported with autoscale. Adjust autoscale range instead."}
         if n < 1:
-            raise BadArguments(f"pool_{verb}: n must be at least 1")
-        (scaling.pool.grow if verb == "grow" else scaling.pool.shrink)(int(n))
-        return {"ok": f"pool will {verb}"}
+            raise BadArguments(f"pool_{direction}: n must be at least 1")
+        (scaling.pool.grow if direction == "grow" else scaling.pool.shrink)(int(n))
+        return {"ok": f"pool will {direction}"}
 
     def _pool_restart(self, arguments: Arguments, _snapshot: NodeSnapshot) -> dict[str, str]:
         if self._reloader is None or not self._config.pool_restarts:
