@@ -34,7 +34,8 @@ _DELAY_MAX_S = 5.0
 
 def perform_atomic(task: TaskLike, body: Callable[[], Any]) -> Any:
     """Call `body` in a transaction and return its value, or the value with which this call has committed before."""
-    run, app = get_current_run(), task.app
+    run = get_current_run()
+    app = task.app
     assert run is not None, "a body is only called in a run"
     control = run.atomic
     if control is None:

@@ -62,7 +62,8 @@ def _each(app: AppLike, mapping: Mapping[str, Any], it: Iterable[Iterable[Any]])
 
 def _call(sig: Signature[Any], items: Iterable[Any]) -> Any:
     """Call a signature with `items` before its own arguments, building the models that the task's annotations name."""
-    task, merged = sig.type, sig.clone(tuple(items))
+    task = sig.type
+    merged = sig.clone(tuple(items))
     models = task.models()
     args, kwargs = (merged.args, merged.kwargs) if models is None else models.load_arguments(merged.args, merged.kwargs)
     return (task.custom_call or task)(*args, **kwargs)

@@ -83,7 +83,8 @@ class Connection(MissingAttributeHints):
         Raises:
             BrokerUnavailable: The retries or the timeout ran out.
         """
-        pause_s, end = interval_start, None if timeout is None else time.monotonic() + timeout
+        pause_s = interval_start
+        end = None if timeout is None else time.monotonic() + timeout
         for left in range(_RETRIES_MAX if max_retries is None else max_retries, -1, -1):
             try:
                 return self.connect()

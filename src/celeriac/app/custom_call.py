@@ -46,7 +46,8 @@ class CustomCall:
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         """Return the result of `__call__`. Raises ImproperlyConfigured if the body would run after it has returned."""
-        task, run = self._task, get_worker_run()
+        task = self._task
+        run = get_worker_run()
         if run is None:  # `map` was called as a plain function
             return task(*args, **kwargs)
         if self._is_bridge is None:
@@ -116,11 +117,13 @@ class _BlockingRun(partial):  # type: ignore[type-arg]
         body = task.run
         made = cls(body.__func__, body.__self__) if inspect.ismethod(body) else cls(body)
         update_wrapper(made, body)
-        made.task, made.is_bridge = task, is_bridge
+        made.task = task
+        made.is_bridge = is_bridge
         return made
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        value, run = super().__call__(*args, **kwargs), get_worker_run()
+        value = super().__call__(*args, **kwargs)
+        run = get_worker_run()
         if run is None or run.run_coroutine is None or run.custom_call is None:
             return value
         task, loop, bodies = run.custom_call

@@ -153,11 +153,10 @@ def start_filter(
         BrokerUnavailable: The broker cannot be reached.
     """
     state = MigrationState() if state is None else state
-    broker, names = conn.broker, _source_queues(app, consume_from or queues)
-    wanted, accepted = (
-        _names(tasks),
-        key_ring_names(app.conf).union(app.conf["accept_content"] if accept is None else accept),
-    )
+    broker = conn.broker
+    names = _source_queues(app, consume_from or queues)
+    wanted = _names(tasks)
+    accepted = key_ring_names(app.conf).union(app.conf["accept_content"] if accept is None else accept)
     if broker.admin is not None:
         state.total_apx = sum(depth.ready + depth.delayed for depth in broker.admin.depth(names))
     with _Claims(broker) as claims, suppress(StopFiltering):
@@ -235,8 +234,10 @@ def republish(producer: Connection, message: QueuedMessage, exchange: Any = None
         BrokerUnavailable: The broker cannot be reached.
         BrokerRejected: The broker refused the message.
     """
-    broker, original = producer.broker, message.message
-    key, exchange = routing_key or original.queue, getattr(exchange, "name", exchange) or ""
+    broker = producer.broker
+    original = message.message
+    key = routing_key or original.queue
+    exchange = getattr(exchange, "name", exchange) or ""
     priority = original.priority
     if isinstance(priority, int) and broker.facts.name != message.broker_name:
         # Redis and RabbitMQ report 0 for a message without a priority.
@@ -282,7 +283,8 @@ def migrate_tasks(
         BrokerRejected: The destination refused a message. That message and all later ones stay in the source.
     """
     app = app or get_current_app()
-    renamed, names = _queue_map(queues), _source_queues(app, kwargs.get("consume_from") or queues)
+    renamed = _queue_map(queues)
+    names = _source_queues(app, kwargs.get("consume_from") or queues)
     options = {"base_dir": app.conf.resolve_path(), **app.conf["broker_transport_options"]}
     kombu = find_kombu_tables(source, options) if isinstance(source, str) else None
     reading = _connected(app, source) if kombu is None else Connection(kombu, kombu.facts.store_id)
@@ -299,10 +301,13 @@ def migrate_tasks(
             copy(body, message)
 
         state = start_filter(app, reader, copy_once, queues=names, **kwargs)
-        wanted, accept = _names(kwargs.get("tasks")), kwargs.get("accept") or accepted_content(app.conf)
-        limit, callback = kwargs.get("limit"), kwargs.get("callback")
+        wanted = _names(kwargs.get("tasks"))
+        accept = kwargs.get("accept") or accepted_content(app.conf)
+        limit = kwargs.get("limit")
+        callback = kwargs.get("callback")
         for message in unseen.values():
-            body, queued = _body_of(message, accept), QueuedMessage(message, broker.facts.name)
+            body = _body_of(message, accept)
+            queued = QueuedMessage(message, broker.facts.name)
             if (not wanted or body["task"] in wanted) and (not limit or state.count < limit):
                 state.count += 1
                 copy(body, queued)
@@ -356,7 +361,8 @@ def move(
         The progress at the end. `MigrationState.filtered` is the number of moved messages.
     """
     app = app or get_current_app()
-    router, state = app.router(), MigrationState()
+    router = app.router()
+    state = MigrationState()
     arrived: set[tuple[str, str]] = set()
 
     def move_one(body: Body, message: QueuedMessage) -> None:

@@ -20,7 +20,9 @@ class QueueSelection:
     def select(self, include: str | Iterable[str] | None) -> None:
         """Consume only from these queues. None or an empty list changes nothing."""
         if include:
-            self._only, self._added, self._removed = _names(include), [], set()
+            self._only = _names(include)
+            self._added = []
+            self._removed = set()
 
     def select_add(self, queue: Any) -> None:
         """Also consume from this queue, given as a name or a `Queue`."""

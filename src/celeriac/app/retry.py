@@ -31,7 +31,8 @@ def collect_retry(
         Reject: The options or arguments are invalid.
         RuntimeError: The task is not being run by a worker or by `apply`.
     """
-    request, run = task.request, get_current_run()
+    request = task.request
+    run = get_current_run()
     fields = request.fields
     while run is not None and run.context is not request:
         run = run.parent
@@ -84,7 +85,8 @@ def retry_in_batch(task: Any, retry: Callable[..., object], exc: BaseException |
             BaseException.with_traceback(exc, trace)  # the items share it, and each clears its traceback when it ends
         return raise_original(exc, None) if task.request.called_directly else retry(exc=exc)
 
-    again, trace = RetryOfItems(exc=exc), None if exc is None else exc.__traceback__
+    again = RetryOfItems(exc=exc)
+    trace = None if exc is None else exc.__traceback__
     again.retry_item = retry_item
     if throw:
         raise again

@@ -123,7 +123,8 @@ def _autoscaler_path(conf: Settings) -> str:
 
 def _event_options(conf: Settings, others: dict[str, Any]) -> EventOptions:
     """Pop task_events, without_heartbeat, heartbeat_interval, gossip and mingle from `others` and combine them."""
-    silent, heartbeat_s = others.pop("without_heartbeat", None), others.pop("heartbeat_interval", None)
+    silent = others.pop("without_heartbeat", None)
+    heartbeat_s = others.pop("heartbeat_interval", None)
     return EventOptions(
         task_events=bool(_first(others.pop("task_events", None), conf["worker_send_task_events"])),
         heartbeat_s=None if silent else heartbeat_s or EventOptions().heartbeat_s,
@@ -158,7 +159,8 @@ def _probe_options(conf: Settings, others: dict[str, Any]) -> ProbeOptions | Non
 
 
 def _lifetime_fields(conf: Settings, grace_s: float | None) -> dict[str, Any]:
-    retries, on_startup = conf["broker_connection_retry"], conf["broker_connection_retry_on_startup"]
+    retries = conf["broker_connection_retry"]
+    on_startup = conf["broker_connection_retry_on_startup"]
     outage_s = _retries_last_s(conf["broker_connection_max_retries"])
     return {
         "startup_outage_max_s": outage_s if _first(on_startup, retries) else 0.0,

@@ -89,7 +89,8 @@ class _LoopBuffer:
         await future
 
     def _flush(self) -> None:
-        sends, self._buffered = self._buffered, []
+        sends = self._buffered
+        self._buffered = []
         self._submit(sends)
 
     async def _wait_for_capacity(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -255,7 +256,8 @@ class AsyncProducer:
         if isinstance(error, BrokerRejected) and error.refused is not None:
             end = 0
             for pending in sends:
-                begin, end = end, end + len(pending.messages)
+                begin = end
+                end = end + len(pending.messages)
                 if any(begin <= index < end for index in error.refused):
                     pending.fail(error, now)
                 else:

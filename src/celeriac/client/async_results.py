@@ -74,7 +74,8 @@ class RecordStream:
                 self._future = None
                 if timer is not None:
                     timer.cancel()
-        came, self._received = self._received, []
+        came = self._received
+        self._received = []
         if not came and self._error is not None:
             raise self._error
         return came

@@ -118,7 +118,8 @@ class BlobOffloader:
         if message.content_type != BLOB:
             return message
         reference, body = self._get(message.body, "the arguments")
-        kind, charset = reference.content_type, reference.content_encoding
+        kind = reference.content_type
+        charset = reference.content_encoding
         return replace(message, body=body, content_type=kind, content_encoding=charset)
 
     def offload_record(self, record: Record) -> Record:
@@ -160,7 +161,8 @@ class BlobOffloader:
             )
         if _hash(data) != reference.blob:
             raise DecodeError(f"{what} in the blob store failed the checksum test: {reference.key} was changed")
-        keep_s, until = reference.keep_s, reference.until
+        keep_s = reference.keep_s
+        until = reference.until
         if keep_s is not None and until is not None and until - self._clock.wall() < keep_s / 2:
             self._store().put(reference.key, data, keep_s)
         return reference, data
@@ -209,7 +211,8 @@ def _store_location(conf: Settings) -> str:
 
 def make_blobs(conf: Settings) -> BlobOffloader:
     """Return the app's blob storage, which is opened on first use. Raises ImproperlyConfigured."""
-    location, clock = _store_location(conf), SystemClock()
+    location = _store_location(conf)
+    clock = SystemClock()
     keep_s = conf.seconds("task_blob_expires_s") or 1.0
 
     def open_store() -> BlobStore:

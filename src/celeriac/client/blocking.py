@@ -54,9 +54,11 @@ class LoopAwareBatchBlock(BatchBlock):
 
 def count_internal_frames() -> int:
     """Return the number of consecutive stack frames inside this package, starting with the caller's."""
-    frame, count = sys._getframe(1), 0  # noqa: SLF001 - as `warnings` itself does it
+    frame = sys._getframe(1)  # noqa: SLF001 - as `warnings` itself does it
+    count = 0
     while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("celeriac."):
-        frame, count = frame.f_back, count + 1
+        frame = frame.f_back
+        count = count + 1
     return count
 
 

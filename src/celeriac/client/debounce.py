@@ -100,7 +100,8 @@ def send_last(
     Raises:
         ImproperlyConfigured: There is no state store, or the broker cannot cancel. Nothing was sent.
     """
-    app, place = task.app, None
+    app = task.app
+    place = None
     shield.mine.enter()  # a time limit must not interrupt the store's connection
     try:
         try:

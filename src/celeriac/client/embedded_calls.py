@@ -62,7 +62,8 @@ def _steps_with_models(app: AppLike, nodes: Sequence[Node], follows: bool) -> li
     `follows` says whether `nodes` themselves are sent later, with a result prepended to their arguments.
     """
     found: list[tuple[Leaf, TaskModels]] = []
-    tasks, pending = app.tasks, [(nodes, follows, False)]
+    tasks = app.tasks
+    pending = [(nodes, follows, False)]
     for parts, first_follows, is_sequence in pending:
         follows = first_follows
         for node in parts:

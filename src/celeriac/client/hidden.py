@@ -60,7 +60,8 @@ def hide_in_answer(app: AppLike, command: str, answer: Any) -> None:
         elif not {"name", "args", "kwargs"} <= item.keys():
             pending += item.values()
         elif hidden := hidden_of(app, str(item["name"])):
-            args, kwargs = item["args"], item["kwargs"]
+            args = item["args"]
+            kwargs = item["kwargs"]
             if isinstance(args, str) and isinstance(kwargs, str):
                 item["args"], item["kwargs"] = hidden.in_reprs(args, kwargs)
             else:

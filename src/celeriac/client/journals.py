@@ -99,8 +99,10 @@ class StoredJournal:
             journal = transition(before)
             if journal is None:
                 return
-            steps, journal = journal.steps, self._paged(journal)
-            data, keep_s = _encode(journal), rules.lifetime_s(journal, self._app.conf.seconds("result_expires"))
+            steps = journal.steps
+            journal = self._paged(journal)
+            data = _encode(journal)
+            keep_s = rules.lifetime_s(journal, self._app.conf.seconds("result_expires"))
             if self._store.compare_and_set(self._key, self._data, data, keep_s):
                 self.steps.update(steps)
                 self._known_pages.update(journal.pages[len(before.pages) :])
@@ -138,7 +140,8 @@ class StoredJournal:
     def _remember(self, journal: Journal, data: bytes | None) -> None:
         if journal.nesting != self.journal.nesting:
             self.steps = {}
-        self.journal, self._data = journal, data
+        self.journal = journal
+        self._data = data
         self.steps.update(journal.steps)
 
     def _decoded(self, decode: Callable[[bytes], Any], data: bytes) -> Any:
@@ -189,7 +192,8 @@ def notify(
         stored.change(add)
     except (ValueError, EncodeError) as error:
         raise type(error)(f"task {task_id}, event {name!r:.220}: {error}") from error.__cause__
-    journal, wait = stored.journal, stored.journal.wait
+    journal = stored.journal
+    wait = stored.journal.wait
     # Also if an earlier call has added the event, because that call may have failed or been killed before this point.
     if wait is not None and wait.name == name and not journal.end and not rules.delay_s(journal, name, event.at):
         wake(app, wait)

@@ -81,5 +81,6 @@ def _with_limit_lane(policy: TaskPolicy, call: Call) -> Call:
 
 
 def _in_lane(call: Call, lane: str) -> Call:
-    ordered, headers = lane.startswith(ORDER), {**call.headers, LANE_HEADER: lane}
+    ordered = lane.startswith(ORDER)
+    headers = {**call.headers, LANE_HEADER: lane}
     return replace(call, lane=lane, ordered=ordered, headers=headers, priority=None if ordered else call.priority)

@@ -34,7 +34,8 @@ def make_limits(
         interval_s = 0.0
     elif conf is not None and option("rate_limit") is None:
         interval_s = rate_interval_s(conf["task_default_rate_limit"])
-    scope, concurrency = option("rate_scope"), option("max_concurrency")
+    scope = option("rate_scope")
+    concurrency = option("max_concurrency")
     if scope not in (None, "worker", "global"):
         raise ValueError(f"rate_scope: {scope!r} is not a scope; use 'worker' or 'global'")
     if concurrency is not None and (type(concurrency) is not int or concurrency < 1):

@@ -94,7 +94,8 @@ class ResultListener:
 
     def _add_locked(self, subscriptions: Sequence[ResultSubscription]) -> list[tuple[ResultSubscription, Record]]:
         """Register subscriptions and return those that must get a known record at once, with that record."""
-        known, new = self._subscriptions, []
+        known = self._subscriptions
+        new = []
         calls: list[tuple[ResultSubscription, Record]] = []
         for subscription in subscriptions:
             waiting = known.get(subscription.id)

@@ -72,7 +72,8 @@ class Producer:
             EncodeError: The body cannot be serialized.
             BrokerUnavailable: The broker cannot be reached.
         """
-        broker, entities = self._producer.broker(), self._conf.derived(make_entities)
+        broker = self._producer.broker()
+        entities = self._conf.derived(make_entities)
         for entity in declare:
             if isinstance(entity, str) or hasattr(entity, "routing_key"):
                 declare_queue(self._conf, broker, entity)

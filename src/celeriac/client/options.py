@@ -350,7 +350,8 @@ def resolve_options_by_name(app: AppLike, name: str) -> ResolvedOptions:
 
 
 def _resolve_options(app: AppLike, name: str, task: TaskLike | None) -> ResolvedOptions:
-    send, protocol = _resolve_send_defaults(app, name, task), int(app.conf["task_protocol"])
+    send = _resolve_send_defaults(app, name, task)
+    protocol = int(app.conf["task_protocol"])
     models = None if task is None else task.models()
     if models is not None and not models.has_parameters:
         models = None

@@ -48,16 +48,19 @@ class StoredPlans:
         """Return the next step of `following`, reading its page if it is behind a cursor."""
         obsolete_keys: tuple[str, ...] = ()
         while True:
-            step, before = following[-1], following[:-1]
+            step = following[-1]
+            before = following[:-1]
             cursor = cursor_of(step)
             if cursor is None:
                 return NextStep(step, before, obsolete_keys)
             lines = self._read_page(cursor, accept)
-            now_at, line = lines[cursor.line], cursor.line + 1
+            now_at = lines[cursor.line]
+            line = cursor.line + 1
             page = cursor.page
             if line == len(lines):
                 obsolete_keys = (*obsolete_keys, cursor.key)
-                page, line = page + 1, 0
+                page = page + 1
+                line = 0
             if page < cursor.pages:
                 before = (
                     *before,

@@ -58,7 +58,8 @@ class Batch:
 
     def exclude_inner(self, transactions: ImplicitTransactions, began_in: object) -> None:
         """Refuse the messages of any transaction or savepoint but `began_in`. It would end before the batch does."""
-        self._implicit, self._began_in = transactions, began_in
+        self._implicit = transactions
+        self._began_in = began_in
 
     def covers(self, inside: object) -> bool:
         """Return whether the batch takes the messages of a caller with this `ImplicitTransactions.current`."""
@@ -99,7 +100,8 @@ class Batch:
         """Remove and return the messages that were added so far, and their `on_published` functions."""
         with self._lock:
             taken = self._messages, self.on_published
-            self._messages, self.on_published = [], []
+            self._messages = []
+            self.on_published = []
             return taken
 
     def end(self) -> list[Message]:
@@ -394,7 +396,9 @@ class MessageProducer:
         if self._async_producer is not None:
             self._async_producer.close()
         with self._lock:
-            broker, self._broker, self._facts = self._broker, None, None
+            broker = self._broker
+            self._broker = None
+            self._facts = None
             self.generation = next(_generations)
         if broker is not None:
             broker.close()
@@ -454,14 +458,17 @@ class MessageProducer:
     def _retry_publish(
         self, messages: list[Message], retries: PublishRetries, error: BaseException, began_at: float
     ) -> None:
-        retry, attempted_at = 0, began_at
+        retry = 0
+        attempted_at = began_at
         while retries.allows(error, retry):
-            now, pause_s = time.monotonic(), retries.pause_s(retry)
+            now = time.monotonic()
+            pause_s = retries.pause_s(retry)
             # A retry will probably take as long as the last attempt did.
             if now + pause_s + (now - attempted_at) - began_at > retries.timeout_s * RETRY_CUTOFF_FRACTION:
                 break
             time.sleep(pause_s)
-            retry, attempted_at = retry + 1, time.monotonic()
+            retry = retry + 1
+            attempted_at = time.monotonic()
             try:
                 self._attempt(messages)
             except retries.errors as exc:

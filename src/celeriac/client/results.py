@@ -289,7 +289,8 @@ class ResultConsumer:
     def _read_within(self, ids: Sequence[str], timeout_s: float) -> Sequence[Record | None]:
         from celeriac.runtime.background import run_within  # deferred: it imports logging
 
-        backend, limit_s = self.backend(), max(timeout_s, _READ_S_MIN)
+        backend = self.backend()
+        limit_s = max(timeout_s, _READ_S_MIN)
         # A polled backend may be user code that depends on its thread, such as Django's ORM.
         if backend.waits is None and not backend.facts.reads_on_any_thread:
             return backend.read(ids)
@@ -362,7 +363,8 @@ class ResultConsumer:
         """Yield lists of final records as they arrive, until all have arrived or `timeout_s` seconds have passed."""
         deadline = None if timeout_s is None else self._clock.monotonic() + timeout_s
         step_s = _WAIT_S_MAX if on_interval is None else max(_STEP_S_MIN, interval_s)
-        left, quiet_s = set(ids), 0.0 if timeout_s is None else -inf
+        left = set(ids)
+        quiet_s = 0.0 if timeout_s is None else -inf
         with closing(self.watch(deadline)) as watch:
             watch.add(tuple(left))
             while left:
@@ -395,7 +397,9 @@ class ResultConsumer:
         """Close the backend. Coroutines that await a result get BackendUnavailable; the next use opens a new backend."""
         self.listener.close()
         with self._lock:
-            backend, self._backend, self._is_open = self._backend, None, False
+            backend = self._backend
+            self._backend = None
+            self._is_open = False
         if backend is not None:
             backend.close()
 

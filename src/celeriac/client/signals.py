@@ -44,13 +44,16 @@ def before_publish(
     Raises:
         EncodeError: A receiver gave a standard header or the priority an invalid value.
     """
-    args, kwargs = list(call.args) if isinstance(call.args, list) else tuple(call.args), dict(call.kwargs)
+    args = list(call.args) if isinstance(call.args, list) else tuple(call.args)
+    kwargs = dict(call.kwargs)
     call = replace(call, args=args, kwargs=kwargs, stamps=dict(call.stamps))  # the caller's objects stay as they are
     body: Any
     if protocol == 1:
-        body, headers = protocol1.body_of(call), dict(call.headers)
+        body = protocol1.body_of(call)
+        headers = dict(call.headers)
     else:
-        body, headers = (args, kwargs, protocol2.links_of(call)), protocol2.headers_of(call)
+        body = (args, kwargs, protocol2.links_of(call))
+        headers = protocol2.headers_of(call)
     properties = {"correlation_id": call.id, "reply_to": call.reply_to, **call.properties}
     if call.priority is not None:
         properties["priority"] = call.priority

@@ -53,7 +53,8 @@ class StateConnection:
     def close(self) -> None:
         """Close the store. The next use opens it again."""
         with self._lock:
-            store, self._store = self._store, None
+            store = self._store
+            self._store = None
         if store is not None:
             store.close()
 

@@ -88,7 +88,8 @@ def send_once(app: AppLike, key: str, for_s: float, message: Message, publish: C
         BackendUnavailable: The state store cannot be reached. Nothing was sent.
     """
     claim = _CLAIMED + message.id.encode()
-    backoff, deadline = Backoff(_POLL_FIRST_S, _POLL_MAX_S), time.monotonic() + _WAIT_MAX_S
+    backoff = Backoff(_POLL_FIRST_S, _POLL_MAX_S)
+    deadline = time.monotonic() + _WAIT_MAX_S
     while time.monotonic() < deadline:
         # A time limit must not interrupt the store's connection, or leave the claim behind.
         shield.mine.enter()
@@ -168,7 +169,8 @@ def move_calls(app: AppLike, task_ids: Sequence[str], queue: str) -> None:
     """Record that tasks are now in `queue`, so that only a purge of that queue lets equal calls be sent again."""
 
     def record(store: AtomicKvStore) -> None:
-        keys, call = [_CALL_KEY + task_id for task_id in task_ids], json.dumps([queue, _last_purge(store, queue)[0]])
+        keys = [_CALL_KEY + task_id for task_id in task_ids]
+        call = json.dumps([queue, _last_purge(store, queue)[0]])
         for key, before in zip(keys, store.get_many(keys), strict=True):
             if before is not None:
                 store.compare_and_set(key, before, call.encode(), _PURGE_KEEP_S)

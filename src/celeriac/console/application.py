@@ -102,7 +102,8 @@ def _find_endpoints() -> Iterator[ApiEndpoint]:
 
 def _describe_app(cluster: Cluster) -> dict[str, Any]:
     """Return what the pages need to know about the app and its broker. It connects to nothing."""
-    app, facts = cluster.app, cluster.operations.servers.broker_facts()
+    app = cluster.app
+    facts = cluster.operations.servers.broker_facts()
     return {
         "app": app.main or "app",
         "version": __version__,
@@ -116,13 +117,15 @@ def _describe_app(cluster: Cluster) -> dict[str, Any]:
 
 
 def _responder(cluster: Cluster, endpoint: ApiEndpoint) -> Callable[[Request], Awaitable[Response]]:
-    kind, is_action = endpoint.params, endpoint.method == "POST"
+    kind = endpoint.params
+    is_action = endpoint.method == "POST"
 
     async def respond(request: Request) -> Response:
         params = await read_body(request, kind, _BODY_BYTES_MAX) if is_action else read_query(request, kind)
         if not is_action or getattr(getattr(params, "step", None), "dry_run", False):
             return (await run(params))[0]
-        status, answer = 500, None
+        status = 500
+        answer = None
         try:
             response, answer = await run(params)
             status = response.status_code
@@ -162,7 +165,8 @@ def _log_action(
     for name, value in shown.items():
         if isinstance(value, msgspec.Struct):  # a filter
             shown[name] = {field: each for field, each in asdict(value).items() if each is not None}
-    user, address = user_name(request.scope), request.client.host if request.client else "a local socket"
+    user = user_name(request.scope)
+    address = request.client.host if request.client else "a local socket"
     if status >= 400:
         outcome = f"failed with status {status}"
     elif count is None:

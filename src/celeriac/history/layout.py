@@ -114,7 +114,8 @@ def activity_term(step_s: int) -> bytes:
 
 def encode_segment(runs: Sequence[TaskRun]) -> dict[bytes, bytes]:
     """Return the entries of a segment. The runs are in the order of time, and have one name, state and queue."""
-    first, last = runs[0], runs[-1]
+    first = runs[0]
+    last = runs[-1]
     suffix = _SUFFIX.pack(int(last.ended_at * 1e6), int((last.ended_at - first.ended_at) * 1e6), os.urandom(6))
     ids = {run.id for run in runs}
     ids.update(filter(None, [run.root_id for run in runs]), filter(None, [run.group_id for run in runs]))

@@ -93,7 +93,8 @@ class TaskHistory:
         segments = scanned = 0
         for runs, unread_before_at in self._read_backwards(wanted):
             found += _matching(runs, wanted, words)
-            segments, scanned = segments + 1, scanned + len(runs)
+            segments = segments + 1
+            scanned = scanned + len(runs)
             is_spent = segments >= SCANNED_SEGMENTS_MAX or scanned >= SCANNED_RUNS_MAX
             # A page must end before its start, or the next search would read the same segments again.
             is_spent = is_spent and unread_before_at < (wanted.before_at or math.inf)
@@ -113,7 +114,8 @@ class TaskHistory:
         low = key_at(term, (wanted.since_at or 0.0) - 0.001)
         high = key_at(term, before_at + SEGMENT_SPAN_S + 0.001)
         keys: list[bytes] = []
-        has_more, count = True, 2
+        has_more = True
+        count = 2
         while True:
             while has_more and len(keys) <= count:
                 scanned = store.scan_sorted((low, high), _KEYS_PER_SCAN, reverse=True)
@@ -137,7 +139,8 @@ class TaskHistory:
 
         The oldest comes first.
         """
-        store, wanted = self.store(), set(ids)
+        store = self.store()
+        wanted = set(ids)
         suffixes = {
             suffix_of(key)
             for term in set(map(id_term, wanted))
@@ -160,7 +163,8 @@ class TaskHistory:
         """
         if step_s not in ACTIVITY_KEPT_S:
             raise ValueError(f"step_s={step_s} must be one of {', '.join(map(str, ACTIVITY_KEPT_S))}")
-        store, term = self.store(), activity_term(step_s)
+        store = self.store()
+        term = activity_term(step_s)
         keys = store.scan_sorted((key_at(term, since_at), key_at(term, None)), _ACTIVITY_ROWS_MAX, True)
         found: dict[int, Activity] = {}
         for value in store.read_sorted(keys):
@@ -190,7 +194,8 @@ def _matching(runs: list[TaskRun], wanted: RunFilter, words: Search) -> list[Tas
     for name in ("name", "state", "queue") if runs else ():
         if getattr(wanted, name) not in {None, "", getattr(runs[0], name)}:
             return []
-    since_at, before_at = wanted.since_at or 0.0, math.inf if wanted.before_at is None else wanted.before_at
+    since_at = wanted.since_at or 0.0
+    before_at = math.inf if wanted.before_at is None else wanted.before_at
     runs = [run for run in runs if since_at <= run.ended_at < before_at]
     if not words:
         return runs

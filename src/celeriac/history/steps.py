@@ -129,7 +129,8 @@ def _total(request: RequestFields) -> int | None:
 
 def _final_group(options: Mapping[str, Any]) -> str | None:
     """Return the id of the group that a task is a member of. The body of a chord has the id of its header too."""
-    task_id, group_id = str(options.get("task_id")), options.get("group_id")
+    task_id = str(options.get("task_id"))
+    group_id = options.get("group_id")
     if not isinstance(group_id, str) or options.get("group_index") is None:
         return None
     return None if in_same_block(task_id, group_id) and task_id > group_id else group_id
@@ -200,7 +201,8 @@ class _Walk:
             for link in node.links:
                 self._visit(link, (task_id,))
             # The last step of a chain in a chord header carries the chord's body.
-            body, group_id = node.options.get("chord"), node.options.get("group_id")
+            body = node.options.get("chord")
+            group_id = node.options.get("group_id")
             if body is not None:
                 self.follow([body], (group_id, task_id) if isinstance(group_id, str) else (task_id,))
             return (task_id,)

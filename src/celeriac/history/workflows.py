@@ -247,7 +247,8 @@ class WorkflowIndex:
 
     def merge(self) -> bool | None:
         """Merge one batch of events. Return whether there may be more, or None if another process is merging."""
-        keys, owner = self._store.scan_sorted(_span(_EVENTS, None), _KEYS_PER_MERGE), os.urandom(6)
+        keys = self._store.scan_sorted(_span(_EVENTS, None), _KEYS_PER_MERGE)
+        owner = os.urandom(6)
         if not keys or not self._kv.add_if_absent(_LOCK_KEY, owner, _LOCK_S):
             return None if keys else False
         try:
@@ -263,7 +264,8 @@ class WorkflowIndex:
 
     def _update(self, events: dict[bytes, list[StepEvent]], merged: Collection[bytes]) -> None:
         entries: dict[bytes, bytes] = {}
-        delete, added = list(merged), 0
+        delete = list(merged)
+        added = 0
         for (key, own), old in zip(events.items(), self._read(list(events)), strict=True):
             record = old or WorkflowRecord(own[0].at, own[0].at, own[0].name, own[0].id)
             if old is not None:
@@ -272,7 +274,8 @@ class WorkflowIndex:
             for event in own:
                 record.add(event)
             if not record.is_ended or record.steps or record.succeeded != record.total:
-                entries[key], entries[_listed_key(key, record)] = _encode(record), b""
+                entries[key] = _encode(record)
+                entries[_listed_key(key, record)] = b""
                 added += 1
         self._store.write_sorted(entries, [key for key in delete if key not in entries])
         if added:
@@ -281,7 +284,8 @@ class WorkflowIndex:
     def remove(self, task_id: str) -> bool:
         """Delete the record that `get` returns, and return whether there was one. Later events make a new record."""
         self.merge()
-        key, record = _key(task_id), self.get(task_id)
+        key = _key(task_id)
+        record = self.get(task_id)
         if record is not None:
             self._store.write_sorted({}, [key, _listed_key(key, record)])
             self._kv.incr(_TOTAL_KEY, -1, None)
@@ -289,7 +293,8 @@ class WorkflowIndex:
 
     def trim(self, now: float, expires_s: float | None, count_max: int | None) -> bool:
         """Delete one batch of the oldest records beyond the limits, and return whether there may be more."""
-        total, before_at = self._kv.incr(_TOTAL_KEY, 0, None), now - expires_s if expires_s else 0.0
+        total = self._kv.incr(_TOTAL_KEY, 0, None)
+        before_at = now - expires_s if expires_s else 0.0
         excess = 0 if count_max is None else total - count_max
         listed: list[bytes] = []
         for term, kept_from_at in ((b"wclosed", now - _CLOSED_KEPT_S), (b"wfailed", before_at), (b"wopen", before_at)):

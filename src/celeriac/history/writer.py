@@ -91,7 +91,8 @@ class HistoryWriter:
         self._changed.clear()
         self._store.write_sorted(self._unwritten)
         self._unwritten = {}
-        count, self._uncounted = self._uncounted, 0
+        count = self._uncounted
+        self._uncounted = 0
         if count:
             self._kv.incr(_TOTAL_KEY, count, None)
 
@@ -130,7 +131,8 @@ class HistoryWriter:
             if runs >= excess and bounds_of(key).last_at > before_at:
                 break
             delete += [key_of(term, suffix_of(key)) for term in (ALL, DATA, *head.terms)]
-            segments, runs = segments + 1, runs + head.count
+            segments = segments + 1
+            runs = runs + head.count
         if delete:
             self._store.write_sorted({}, delete)
             self._kv.incr(_TOTAL_KEY, -runs, None)

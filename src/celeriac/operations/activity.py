@@ -78,10 +78,12 @@ class ActivityOperations:
         if period not in _PERIODS:
             raise InvalidArgument("period", f"expected one of {', '.join(_PERIODS)}, not {period!r}")
         step_s, count = _PERIODS[period]
-        history, now = self._connections.history(), time.time()
+        history = self._connections.history()
+        now = time.time()
         first_at = int(now // step_s - count + 1) * step_s
         found = history.activity(step_s, first_at)
-        total, points = Activity(), []
+        total = Activity()
+        points = []
         for at in range(first_at, first_at + count * step_s, step_s):
             part = found.get(at) or Activity()
             total.add(part)

@@ -66,10 +66,13 @@ class BulkAction(ABC):
         return self._steps((preview and preview.cursor) or self.start(), on_progress, dry_run=False)
 
     def _steps(self, cursor: str | None, on_progress: Callable[[int], object] | None, *, dry_run: bool) -> BulkReport:
-        count, warnings, skipped = 0, Counter[str](), dict[str, str]()
+        count = 0
+        warnings = Counter[str]()
+        skipped = dict[str, str]()
         while cursor is not None:
             step = self.step(cursor, dry_run=dry_run)
-            count, cursor = count + step.count, step.cursor
+            count = count + step.count
+            cursor = step.cursor
             warnings.update(step.warnings)
             skipped.update(step.skipped)
             if on_progress is not None:

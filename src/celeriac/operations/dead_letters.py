@@ -32,7 +32,8 @@ class DeadLetterOperations:
         Raises:
             InvalidArgument: `limit` is not positive, or the filter is invalid.
         """
-        query, limit = LetterQuery(self._connections, selection), listing_limit(limit)
+        query = LetterQuery(self._connections, selection)
+        limit = listing_limit(limit)
         is_narrowed = selection != DeadLetterFilter(queue=selection.queue)  # the broker can filter only by queue
         letters = self._connections.admin().dead(selection.queue, LISTED_MAX if is_narrowed else limit)
         return [

@@ -69,7 +69,8 @@ class FailureOperations:
             selection: Which ones to count. By default, all.
             scanned_max: The most failures to read for `search`, `queue`, or a time that divides a group. None for all.
         """
-        query, store = LetterQuery(self._connections, selection), self._store()
+        query = LetterQuery(self._connections, selection)
+        store = self._store()
         await_commits(self._connections)
         found: list[FailureGroup] = []
         partial: list[str] = []
@@ -103,7 +104,9 @@ class FailureOperations:
             limit: The most to list, or None for all, up to a million.
             scanned_max: End the page after this many that do not match. None to search all.
         """
-        query, store, limit = LetterQuery(self._connections, selection), self._store(), listing_limit(limit)
+        query = LetterQuery(self._connections, selection)
+        store = self._store()
+        limit = listing_limit(limit)
         await_commits(self._connections)
         is_by_group = (selection.task, selection.error, selection.group) != (None, None, None)
         names = [group.id for group in query.groups(store)] if is_by_group else [None]

@@ -114,23 +114,28 @@ class HealthOperations:
         return [HealthWarning("no_consumer", f"Tasks wait in queues that no worker consumes: {listed}.", names)]
 
     def _of_failures(self) -> Sequence[HealthWarning]:
-        broker, now = self._connections.broker(), time.time()
+        broker = self._connections.broker()
+        now = time.time()
         if broker.failures is not None and self._connections.app.conf["task_keep_failures"] is not False:
             recent, rate = _kept(broker.failures, now, _RECENT_S)
-            part_s, usual_rate = _BASELINE_S / _BASELINE_PARTS, 0.0
+            part_s = _BASELINE_S / _BASELINE_PARTS
+            usual_rate = 0.0
             if recent.total() >= _FAILURES_MIN:
                 ends_at = [now - _RECENT_S - index * part_s for index in range(_BASELINE_PARTS)]
                 usual_rate = median(_kept(broker.failures, at, part_s).per_s for at in ends_at)
             amount = f"{'at least ' if recent.total() >= _SAMPLE_MAX else ''}{recent.total():,}"
         else:
-            recent, earlier = Counter[str](), 0
+            recent = Counter[str]()
+            earlier = 0
             for at, part in self._connections.history().activity(60, int(now - _RECENT_S - _BASELINE_S)).items():
                 failed = +Counter({name: runs.get(FAILURE, 0) for name, runs in part.runs.items()})
                 if at >= now - _RECENT_S:
                     recent += failed
                 else:
                     earlier += failed.total()
-            rate, usual_rate, amount = recent.total() / _RECENT_S, earlier / _BASELINE_S, f"{recent.total():,}"
+            rate = recent.total() / _RECENT_S
+            usual_rate = earlier / _BASELINE_S
+            amount = f"{recent.total():,}"
         if recent.total() < _FAILURES_MIN or rate < _RISE_FACTOR * usual_rate:
             return []
         names = [name for name, _ in recent.most_common()]

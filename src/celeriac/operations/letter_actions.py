@@ -163,9 +163,11 @@ class RetryLetters(LetterAction):
 
     def _apply(self, letters: Sequence[DeadLetter], until_at: float, dry_run: bool, chords: _Chords) -> BulkReport:
         refused = self._refused(letters)
-        count, warnings = 0, Counter(refused.values() if self._query is not None else ())
+        count = 0
+        warnings = Counter(refused.values() if self._query is not None else ())
         letters = [letter for letter in letters if letter.message.id not in refused]
-        own, named = set(_ids_of(letters)), set(self._ids)
+        own = set(_ids_of(letters))
+        named = set(self._ids)
         called = self._called_by(letters)
         # Called tasks go first, so that their callers wait for them instead of sending them again.
         for some in batched(called, STEP_SIZE):
@@ -205,11 +207,9 @@ class RetryLetters(LetterAction):
     def _refused(self, letters: Sequence[DeadLetter]) -> dict[str, str]:
         """Return the tasks that a worker would discard, each with the reason."""
         # A parked task has no outcome yet, and gets one from the worker that discards it.
-        ended, store, now = (
-            [each for each in letters if not each.parked],
-            self._connections.broker().failures,
-            time.time(),
-        )
+        ended = [each for each in letters if not each.parked]
+        store = self._connections.broker().failures
+        now = time.time()
         expired = [each for each in ended if (head_of(each.message).expires_at or math.inf) <= now]
         revoked = () if store is None else sorted(store.cancelled(_ids_of(ended)))
         return dict.fromkeys(_ids_of(expired), _EXPIRED) | dict.fromkeys(revoked, _REVOKED)
@@ -283,7 +283,9 @@ def _exclusively(connections: Connections) -> Iterator[Callable[[], None]]:
     except ImproperlyConfigured:
         yield lambda: None
         return
-    token, backoff, deadline = random_id().encode(), Backoff(0.002, 0.05), time.monotonic() + _LOCK_WAIT_S
+    token = random_id().encode()
+    backoff = Backoff(0.002, 0.05)
+    deadline = time.monotonic() + _LOCK_WAIT_S
 
     def renew() -> None:
         if not store.compare_and_set(_LOCK_KEY, token, token, _LOCK_S):

@@ -80,7 +80,9 @@ class LetterQuery:
 
     def matches(self, letter: DeadLetter) -> bool:
         """Return whether a letter of one of `groups`, or of no group, is selected."""
-        message, wanted, error = letter.message, self.wanted, letter.error or ErrorSummary("", "")
+        message = letter.message
+        wanted = self.wanted
+        error = letter.error or ErrorSummary("", "")
         if wanted.queue not in {None, message.queue} or not self._has_kind(message.task, error):
             return False
         is_other_kind = letter.parked if self._has_failures else letter.failed
@@ -88,7 +90,8 @@ class LetterQuery:
             return False
         if not self.words:
             return True
-        head, raised = head_of(message), f"{error.exception}: {error.text}"
+        head = head_of(message)
+        raised = f"{error.exception}: {error.text}"
         texts = (message.id, head.shadow, letter.reason, raised, error.line)
         return self.words.matches(message.task, head.argsrepr, head.kwargsrepr, *texts)
 
@@ -149,7 +152,8 @@ def newest_at(connections: Connections) -> float:
 
 def describe_letter(app: AppLike, letter: DeadLetter) -> DeadTask:
     """Return what operations show of a letter."""
-    message, error = describe_message(app, letter.message), letter.error
+    message = describe_message(app, letter.message)
+    error = letter.error
     reason = ": ".join(filter(None, (error.exception, error.text))) if letter.failed and error else letter.reason
     return DeadTask(
         message=message,

@@ -87,7 +87,9 @@ class DepthCache:
 
     def forget(self) -> None:
         """Make the next calls read every queue again."""
-        self._known, self._samples, self.forgotten_at = _KnownDepths(0.0, (), {}), {}, time.monotonic()
+        self._known = _KnownDepths(0.0, (), {})
+        self._samples = {}
+        self.forgotten_at = time.monotonic()
 
 
 class Rates(NamedTuple):
@@ -136,9 +138,12 @@ def _rates(samples: Sequence[_Sample]) -> Rates:
     if len(samples) < 2:
         return Rates()
     arrivals = [*takewhile(lambda count: count is not None, (each.measure.arrived for each in samples[:0:-1]))]
-    first, last = samples[-len(arrivals) - 1 if arrivals else 0], samples[-1]
-    span_s, grown = last.at - first.at, last.measure.waiting - first.measure.waiting
-    arrived, has_shrunk = sum(filter(None, arrivals)), last.measure.waiting < samples[-2].measure.waiting
+    first = samples[-len(arrivals) - 1 if arrivals else 0]
+    last = samples[-1]
+    span_s = last.at - first.at
+    grown = last.measure.waiting - first.measure.waiting
+    arrived = sum(filter(None, arrivals))
+    has_shrunk = last.measure.waiting < samples[-2].measure.waiting
     # Tasks that were moved here or returned by a worker make a queue grow without being new.
     if not arrivals or arrived < grown * (1 - _UNEXPLAINED_MAX):
         return Rates(grown / span_s, None, None, has_shrunk)

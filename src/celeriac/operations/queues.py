@@ -33,7 +33,8 @@ _EXAMINED_MAX = 2000
 _SAMPLE_SIZE = 1000
 _INTERVAL_MAX_S = 60
 _LANES_MAX = 1000
-_HISTORY_STEP_S, _HISTORY_STEPS = 5, 6
+_HISTORY_STEP_S = 5
+_HISTORY_STEPS = 6
 
 
 class WaitingTask(Struct, frozen=True):
@@ -248,7 +249,8 @@ class QueueOperations:
 
     def _runs_per_s(self) -> Mapping[str, float]:
         """Return the recent runs by queue from the task history, which sees the tasks that pass between two samples."""
-        until_at, runs = (time.time() // _HISTORY_STEP_S) * _HISTORY_STEP_S, Counter[str]()
+        until_at = (time.time() // _HISTORY_STEP_S) * _HISTORY_STEP_S
+        runs = Counter[str]()
         span_s = _HISTORY_STEP_S * _HISTORY_STEPS
         with suppress(CeleriacError, NotImplementedError):  # the history is optional
             for at, activity in self._connections.history().activity(_HISTORY_STEP_S, until_at - span_s).items():
@@ -281,8 +283,11 @@ class QueueOperations:
         Raises:
             InvalidArgument: The filter, `limit` or `cursor` is invalid.
         """
-        matches, wanted = Matcher(self._connections, selection), listing_limit(limit)
-        tasks, examined, whole = list[WaitingTask](), 0, whole or limit is None
+        matches = Matcher(self._connections, selection)
+        wanted = listing_limit(limit)
+        tasks = list[WaitingTask]()
+        examined = 0
+        whole = whole or limit is None
         for step in self._steps(queue, matches.state, cursor, min(wanted + 1, STEP_SIZE)):
             examined += step.passed
             for view in step.messages:
@@ -290,7 +295,8 @@ class QueueOperations:
                     if len(tasks) == wanted:
                         return WaitingPage(_mark_revoked(self._connections, tasks), cursor, examined)
                     tasks.append(_describe(self._connections, view))
-                examined, cursor = examined + 1, view.cursor
+                examined = examined + 1
+                cursor = view.cursor
             if not whole and examined >= _EXAMINED_MAX:
                 if len(tasks) == wanted or sum(self._sizes(queue, None).values()) > READ_WHOLE_MAX:
                     return WaitingPage(_mark_revoked(self._connections, tasks), step.cursor, examined)
@@ -313,7 +319,8 @@ class QueueOperations:
         """
         if by is not None and not by.isidentifier():
             raise InvalidArgument("by", f"expected the name of an argument, such as tenant, not {by[:50]!r}")
-        matches, backlog = Matcher(self._connections, selection), self._connections.backlog()
+        matches = Matcher(self._connections, selection)
+        backlog = self._connections.backlog()
         sizes = self._sizes(queue, None)
         is_sample = not whole and sum(sizes.values()) > READ_WHOLE_MAX
         parts: Iterator[tuple[Sequence[PeekedMessage], int]]
@@ -329,7 +336,8 @@ class QueueOperations:
             )
         else:
             parts = ((step.messages, len(step.messages)) for step in self._steps(queue, matches.state, None, STEP_SIZE))
-        counts, examined = dict[str | None, float](), 0
+        counts = dict[str | None, float]()
+        examined = 0
         for views, size in parts:
             examined += len(views)
             for call in (
@@ -346,7 +354,8 @@ class QueueOperations:
         return {state: sizes[state]} if state else sizes
 
     def _steps(self, queue: str, state: WaitingState | None, cursor: str | None, first_size: int) -> Iterator[ScanStep]:
-        backlog, size = self._connections.backlog(), first_size
+        backlog = self._connections.backlog()
+        size = first_size
         returned: set[str] = set()  # a task that a limit delays again can come up twice
         while True:
             step = backlog.scan(queue, state, cursor, size)

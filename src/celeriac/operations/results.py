@@ -102,7 +102,8 @@ class ResultOperations:
             return TaskStatus(group_id, saved.state, unreadable=str(exc), content_type=saved.content_type)
         records = self._connections.records([member.id for member in members])
         found = [record.state for record in records if record is not None]
-        total, completed = len(members), found.count(states.SUCCESS)
+        total = len(members)
+        completed = found.count(states.SUCCESS)
         finished = sum(state in states.READY_STATES for state in found)
         if finished == total:
             state = states.SUCCESS if completed == total else states.FAILURE

@@ -87,7 +87,8 @@ def prepare_resume(
     Returns:
         One item for each letter, in the same order.
     """
-    listed_at, batch = time.time(), _Batch(connections, letters, renew)
+    listed_at = time.time()
+    batch = _Batch(connections, letters, renew)
     resumptions = batch.resumptions()
     batch.reset([letter for letter in letters if not letter.parked])
     record_retries(connections, [letter.message for letter in letters if not letter.parked], listed_at)
@@ -118,7 +119,8 @@ class _Batch:
         self, connections: Connections, letters: Sequence[DeadLetter], renew: Callable[[], None] | None
     ) -> None:
         self._connections = connections
-        self._renew, self._renew_at = renew, time.monotonic() + _RENEW_EACH_S
+        self._renew = renew
+        self._renew_at = time.monotonic() + _RENEW_EACH_S
         self._letters = letters
         self._accept = connections.message_formats()
         self._results = connections.results()
@@ -201,7 +203,8 @@ class _Batch:
         return store if store.is_resumable else None
 
     def _withdraw(self, positions: Sequence[ChordPosition], *, dry_run: bool) -> ChordFailures | None:
-        store, found = self._store(), None
+        store = self._store()
+        found = None
         if store is not None:
             for some in self._batched(positions):
                 tasks = {each.task_id: each.index for each in some}
@@ -315,7 +318,8 @@ class _Batch:
     def _make_pending(self, ids: Sequence[str]) -> None:
         """Write PENDING records. A write, unlike a deletion, cannot remove a success that is stored meanwhile."""
         conf = self._connections.app.conf
-        serializer, expires_s = result_serializer(conf), conf.seconds("result_expires")
+        serializer = result_serializer(conf)
+        expires_s = conf.seconds("result_expires")
         for some in self._batched(ids):
             heads = (RecordHead(task_id, expires_s=expires_s, serializer=serializer) for task_id in some)
             self._results.backend().write([encode_state(head, PENDING) for head in heads])
@@ -332,5 +336,6 @@ def _by_chord(level: Iterable[_Steps]) -> dict[str, list[ChordPosition]]:
 def _merged(first: ChordFailures | None, later: ChordFailures | None) -> ChordFailures | None:
     if first is None or later is None:
         return later
-    failed_ids, final_ids = first.failed_ids | later.failed_ids, first.final_ids | later.final_ids
+    failed_ids = first.failed_ids | later.failed_ids
+    final_ids = first.final_ids | later.final_ids
     return ChordFailures(first.total, first.has_failed, failed_ids, final_ids)

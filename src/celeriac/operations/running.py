@@ -65,7 +65,8 @@ def current_run(connections: Connections, task: ActiveTask) -> CurrentRun:
         except msgspec.ValidationError:
             note = f"This worker keeps no log lines: {_UNSUPPORTED}."
         else:
-            log, note = found.log, f"This worker logs from level {found.log_level} on; --loglevel changes that."
+            log = found.log
+            note = f"This worker logs from level {found.log_level} on; --loglevel changes that."
             if found.log_level is None:
                 note = "This worker keeps no log lines, because task_log_lines_max is 0."
     running_s = None if task.started_at is None else max(0.0, time.time() - task.started_at)

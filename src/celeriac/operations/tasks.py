@@ -171,7 +171,8 @@ class TaskOperations:
 
     def _search(self, task_id: str) -> Reason:
         broker = self._connections.broker()
-        reason, state = Reason("not_found", ""), self._final_state(task_id)
+        reason = Reason("not_found", "")
+        state = self._final_state(task_id)
         if broker.admin is not None and state in {None, FAILURE}:  # a failed task may be a dead letter
             explainer = self._explainer(broker, task_id)
             reason = explainer.explain(None, None) if state is None else explainer.find_message() or reason
@@ -321,7 +322,8 @@ class TaskOperations:
         Returns:
             The ids that no worker has said that it is stopping. They are revoked, so they will not start.
         """
-        app, answers = self._connections.app, list[object]()
+        app = self._connections.app
+        answers = list[object]()
 
         def send(request: Request) -> None:
             bus = app.producer.broker().bus
@@ -358,7 +360,8 @@ class TaskOperations:
         Raises:
             ValueError: `signal` is not a signal.
         """
-        app, ids = self._connections.app, one_or_many(task_id)
+        app = self._connections.app
+        ids = one_or_many(task_id)
         if not ids:
             return
         if signal is not None:
@@ -402,7 +405,8 @@ class TaskOperations:
         backend = results.backend()
         if backend.facts.addressed:
             return  # the worker that discards the task sends the reply
-        error, now = TaskRevokedError("revoked"), time.time()
+        error = TaskRevokedError("revoked")
+        now = time.time()
         backend.write(
             [
                 encode_failure(make_record_head(self._connections.app, task_id, None), error, None, now, REVOKED)

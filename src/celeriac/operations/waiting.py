@@ -130,7 +130,9 @@ class _WaitingAction(BulkAction):
     makes_ready = False
 
     def __init__(self, connections: Connections, queue: str, selection: str | Sequence[str] | WaitingFilter) -> None:
-        self._connections, self._queue, self._backlog = connections, queue, connections.backlog()
+        self._connections = connections
+        self._queue = queue
+        self._backlog = connections.backlog()
         self._ids = None if isinstance(selection, WaitingFilter) else distinct_ids(selection)
         self._matches = Matcher(connections, selection if isinstance(selection, WaitingFilter) else None)
         if self.makes_ready and self._matches.state == "ready":
@@ -276,7 +278,8 @@ class Move(_WaitingAction):
         warning: str,
     ) -> None:
         super().__init__(connections, queue, selection)
-        self._to, self._warning = to, warning
+        self._to = to
+        self._warning = warning
 
     @cached_property
     def _can_keep_order(self) -> bool:
@@ -337,7 +340,8 @@ class Delete(_WaitingAction):
 
     def _read_links(self, message: Message) -> bool:
         """Note the steps that follow a task. Return False if they may not be read here."""
-        app, formats = self._connections.app, self._connections.message_formats()
+        app = self._connections.app
+        formats = self._connections.message_formats()
         self._following[message.id] = []
         try:
             if head_of(message).linked:
@@ -360,7 +364,8 @@ class Delete(_WaitingAction):
 
     def _resume(self, dry_run: bool) -> Sequence[str]:
         """Store the states of the tasks in `DELETING_QUEUE`, whoever has put them there, and remove them."""
-        done, cursor = list[str](), None
+        done = list[str]()
+        cursor = None
         while True:
             step = self._backlog.scan(DELETING_QUEUE, None, cursor, STEP_SIZE)
             found = [view.message for view in step.messages]
@@ -379,13 +384,15 @@ class Delete(_WaitingAction):
         return len(self._backlog.change(DELETING_QUEUE, None, cursor, STEP_SIZE, change).messages)
 
     def _store_states(self, messages: Sequence[Message]) -> None:
-        app, results = self._connections.app, self._connections.results()
+        app = self._connections.app
+        results = self._connections.results()
         forget_calls(app, [message.id for message in messages])
         if not results.keeps_results():
             return
         causes = {message.id: message for message in messages if not head_of(message).ignore_result}
         causes |= {each: message for message in messages for each in self._following[message.id]}
-        records, now = [], time.time()
+        records = []
+        now = time.time()
         for (task_id, message), old in zip(causes.items(), self._connections.records([*causes]), strict=True):
             if old is None or old.state not in READY_STATES:
                 origin = f"queue {self._queue!r}" if message.id in self._moved else "its queue"

@@ -170,7 +170,8 @@ class WorkerOperations:
             NotFound: The worker did not answer within `timeout_s`.
             InvalidArgument: It has refused the command.
         """
-        app, broker = self._connections.app, self._connections.broker()
+        app = self._connections.app
+        broker = self._connections.broker()
         answers = diagnosis.ask_workers(app, broker, command, dict(arguments), timeout_s, destination=(name,))[0]
         if name not in answers:
             raise NotFound("name", f"no worker named {name[:100]!r} has answered")

@@ -312,7 +312,9 @@ class _Collector:
         self, task_id: str, name: str, *, root_id: str | None, parent_id: str | None, group_id: str | None
     ) -> _Task:
         task = self._task(task_id)
-        task.name, task.parent_id, task.group_id = name, parent_id, group_id
+        task.name = name
+        task.parent_id = parent_id
+        task.group_id = group_id
         if parent_id:
             self._task(parent_id)
         self._keys.update(filter(None, (root_id, parent_id, group_id)))
@@ -353,7 +355,8 @@ def _resolve_edges(tasks: dict[str, _Task]) -> None:
             followers[key].append(task.id)
     for group_id in members.keys() - {None}:
         # A task in the body of a chord has the group id of the header too, but is no member.
-        later, unvisited = set[str](), list(followers[group_id])
+        later = set[str]()
+        unvisited = list(followers[group_id])
         while unvisited:
             if (task_id := unvisited.pop()) not in later:
                 later.add(task_id)
@@ -370,7 +373,8 @@ def _columns(tasks: dict[str, _Task]) -> dict[str, int]:
     for task in tasks.values():
         for earlier in task.after:
             followers[earlier].append(task.id)
-    columns, open_edges = dict.fromkeys(tasks, 0), {task.id: len(task.after) for task in tasks.values()}
+    columns = dict.fromkeys(tasks, 0)
+    open_edges = {task.id: len(task.after) for task in tasks.values()}
     ready = [task_id for task_id, count in open_edges.items() if not count]
     while ready:
         task_id = ready.pop()

@@ -81,7 +81,8 @@ class EagerResult(AsyncResult[R_co]):
                 before = one
             else:
                 known: EagerResult[Any] = EagerResult.of(meta, meta.name, self._app, self._metas)
-                known.parent, before = before, known
+                known.parent = before
+                before = known
         assert before is not None
         return before
 

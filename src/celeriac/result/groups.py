@@ -57,7 +57,8 @@ class GroupResult(ResultSet[R_co]):
         """
         app = self.app
         saved = _get_storing_backend(app, backend)
-        expires_s, serializer = app.conf.seconds("result_expires"), result_serializer(app.conf)
+        expires_s = app.conf.seconds("result_expires")
+        serializer = result_serializer(app.conf)
         head = RecordHead(self._saved_id(), children=None, expires_s=expires_s, serializer=serializer)
         saved.write([encode_group(head, self.as_tuple())])
         return self

@@ -28,7 +28,8 @@ def make_record_callback(
     """Return a function that decodes the records of `ids` and passes them to `on_message`, or None without one."""
     if on_message is None:
         return None
-    notify, own = on_message, frozenset(ids)
+    notify = on_message
+    own = frozenset(ids)
     return lambda record: notify(as_dict(app.decode_result(record))) if record.id in own else None
 
 
@@ -90,7 +91,8 @@ def wait_for_ends(
     interval_s: float,
 ) -> Generator[tuple[str, ResultMeta], None, None]:
     """Yield the id and outcome of each task as it finishes. Raises TimeoutError after `timeout_s` in total."""
-    missing, single_wait = set(waited.ids), waited.single_wait
+    missing = set(waited.ids)
+    single_wait = waited.single_wait
     in_task = get_current_run() is not None
     if in_task:
         ended = [

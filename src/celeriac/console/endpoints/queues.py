@@ -59,7 +59,8 @@ def messages(
     limit: Limit = 50,
 ) -> dict[str, Any]:
     """Return a page of the messages of a queue."""
-    facts, operations = cluster.operations.servers.broker_facts(), cluster.operations.queues
+    facts = cluster.operations.servers.broker_facts()
+    operations = cluster.operations.queues
     if not facts.admin_sees_all:  # on RabbitMQ, every refresh of the page would mark the messages as redelivered
         raise NotImplementedError(f"the messages in a queue of the {facts.name} broker cannot be listed")
     is_plain = not (task or search or cursor)

@@ -20,7 +20,8 @@ from celeriac.operations.workers import PROGRESS_READS_MAX
 @query("workers")
 def workers(cluster: Cluster) -> dict[str, Any]:
     """Return the workers that answer, Celery's too, with the first tasks that they run."""
-    found, running = [], cluster.running.get()
+    found = []
+    running = cluster.running.get()
     for worker in cluster.workers.get():
         own = [task for task in running if task.worker == worker.name]
         found.append(
@@ -37,7 +38,8 @@ def workers(cluster: Cluster) -> dict[str, Any]:
                 "running": [_task_to_dict(task) for task in own[:PROGRESS_READS_MAX]],
             }
         )
-    silent, names = [], {each["name"] for each in found}
+    silent = []
+    names = {each["name"] for each in found}
     with suppress(BackendError):  # the overview reports it
         silent = [
             {

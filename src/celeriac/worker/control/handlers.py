@@ -117,8 +117,11 @@ class CommandHandlers:
         """The queues that the node was last asked to consume from."""
         self._defers_queues = False
         """Whether the node must take no task yet, because the receivers of `worker_ready` are running."""
-        self._post, self._emitter, self._scaling = targets.post, targets.events, targets.scaling
-        self._reloader, self._state_file = targets.reloader, targets.state_file
+        self._post = targets.post
+        self._emitter = targets.events
+        self._scaling = targets.scaling
+        self._reloader = targets.reloader
+        self._state_file = targets.state_file
         self._inspected = targets.inspected
         self._handlers: dict[str, Callable[[Arguments, NodeSnapshot], Any]] = {
             "ping": lambda _, __: {"ok": "pong"},
@@ -245,7 +248,8 @@ class CommandHandlers:
         return list(registered_lines(self._tasks, arguments["taskinfoitems"], arguments["builtins"]))
 
     def _stats(self, _arguments: Arguments, snapshot: NodeSnapshot) -> dict[str, Any]:
-        config, facts = self._config, self._broker.facts
+        config = self._config
+        facts = self._broker.facts
         stats: dict[str, Any] = {
             "total": snapshot.totals,
             "active": snapshot.running_count,
@@ -318,7 +322,8 @@ class CommandHandlers:
         return {"ok": "time limits set successfully"}
 
     def _rate_limit(self, arguments: Arguments, _snapshot: NodeSnapshot) -> dict[str, str]:
-        name, rate = arguments["task_name"], arguments["rate_limit"]
+        name = arguments["task_name"]
+        rate = arguments["rate_limit"]
         try:
             interval_s = rate_interval_s(rate)
         except ValueError as exc:
