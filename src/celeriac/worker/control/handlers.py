@@ -287,7 +287,7 @@ class CommandHandlers:
     def _hello(self, arguments: Arguments, _snapshot: NodeSnapshot) -> dict[str, Any] | None:
         """Exchange revoked ids with a node that is starting.
 
-        The ids arrive as a list or, from older nodes, as the keys of a mapping. The reply uses the same form.
+        The ids arrive as a list or, from Celery, as the keys of a mapping. The reply uses the same form.
         """
         if arguments["from_node"] == self._config.hostname:
             return None
