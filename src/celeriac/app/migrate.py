@@ -367,7 +367,10 @@ def move(
 
     def move_one(body: Body, message: QueuedMessage) -> None:
         # The destination may be one of the queues that are being read.
-        if (message.message.queue, body["id"]) in arrived or not (target := predicate(body, message)):
+        if (message.message.queue, body["id"]) in arrived:
+            return
+        target = predicate(body, message)
+        if not target:
             return
         target = target if transform is None else transform(target)
         if target is True or isinstance(target, tuple):

@@ -91,7 +91,8 @@ def make_debounce(option: Callable[[str], Any], function: Callable[..., Any]) ->
         raise ValueError(f"debounce_max: {max_s:g} s is not above debounce ({wait_s:g} s); raise it or leave it out")
     if option("unique_for"):
         raise ValueError("debounce cannot be combined with unique_for; remove one of them")
-    if isinstance(expires := option("expires"), (int, float, timedelta)) and 0 < seconds_of(expires) <= wait_s:
+    expires = option("expires")
+    if isinstance(expires, (int, float, timedelta)) and 0 < seconds_of(expires) <= wait_s:
         raise ValueError(f"expires: every call would expire within its debounce ({wait_s:g} s); raise it")
     by = None if option("debounce_by") is None else _parsed(option, "debounce_by", partial(key_arguments, function))
     return Debounce(wait_s, max_s, by)

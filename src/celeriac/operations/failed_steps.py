@@ -64,7 +64,8 @@ class _Membership:
     def __init__(self, connections: Connections, task_id: str, end_id: str) -> None:
         self._task_id = task_id
         self._formats = data_formats(connections.app)
-        if not end_id and (own := connections.letters([task_id]).get(task_id)):
+        own = None if end_id else connections.letters([task_id]).get(task_id)
+        if own is not None:
             place = place_of(head_of(own.message), request_of(own.message, self._formats))
             end_id = "" if place is None else place.end_id
         self._blocks = {block_of(task_id), block_of(end_id or task_id)}

@@ -152,7 +152,7 @@ class _WaitingAction(BulkAction):
             scan.count_tasks(resumed)
             scan.warnings.update([_LEFT_OVER] * len(resumed))
         if is_first_step and self._ids is not None and len(scan.wanted) <= _SOUGHT_MAX:
-            go_on = self._seek_wanted(scan)
+            go_on: str | _Next = self._seek_wanted(scan)
         else:
             go_on = self._scan_on(scan)
         if at.passes > 1:

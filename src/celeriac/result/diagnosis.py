@@ -359,8 +359,10 @@ class Explainer:
         """Describe a message that names a wanted task as a later step of its workflow."""
         ends_at = time.monotonic() + _WORKFLOW_SEARCH_S
         for index, (message, describe) in enumerate(self._others):
-            if any(step.id in self._wanted for step in steps_after(self._app, message)) and (reason := describe()).text:
-                return self._about(message, reason)
+            if any(step.id in self._wanted for step in steps_after(self._app, message)):
+                reason = describe()
+                if reason.text:
+                    return self._about(message, reason)
             if time.monotonic() > ends_at:
                 self._searched_in_part |= {each.queue: None for each, _ in self._others[index + 1 :]}
                 break
