@@ -177,7 +177,7 @@ def test_failed_chords_stay_within_the_limits_on_failures_and_their_loss_is_logg
 @pytest.mark.parametrize("url", ["memory://", "redis://", "sqlite:///a", "postgresql://", "amqp://", "filesystem://"])
 def test_a_worker_knows_whether_its_broker_keeps_failures(url):
     with Celeriac("kept", broker=url, set_as_current=False) as app:
-        assert app.worker_config().results.keeps_failures is hasattr(type(app.make_broker()), "failures")
+        assert app.worker_config().results.keeps_failures is (app.make_broker().failures is not None)
 
 
 def test_the_warning_about_other_members_covers_the_whole_selection(shop, monkeypatch):
