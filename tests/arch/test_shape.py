@@ -37,10 +37,6 @@ CELERY_NAMED_PACKAGES = {
 
 SHARED_CLASS_NAMES = {
     "Command": {"celeriac.contrib.django.management.commands.flush", "celeriac.control.commands"},
-    "Migration": {
-        f"celeriac.contrib.django.migrations.{name}"
-        for name in ("0001_initial", "0002_task_history", "0003_failures", "0004_lanes", "0005_completions")
-    },
     "Request": {"celeriac.control.messages", "celeriac.worker.request"},
     "Task": {"celeriac.app.task", "celeriac.events.task_state"},
     **{

@@ -304,11 +304,11 @@ def test_a_quiet_consumer_needs_no_probe_for_a_message(store, quiet, kind):
 @pytest.mark.parametrize("kind", ["ending lease", "unannounced message", "parked message", "newer schema"])
 def test_a_probe_finds_what_no_notification_announces(store, quiet, kind):
     broker, other = quiet.broker, store.open(lease_s=50)
-    other._notice.renew_at = float("inf")  # as in an earlier release
+    other._notice.renew_at = float("inf")  # as if the notice could not be written
     with other.database.pool.engine.begin() as conn:
         other.transactions.publish_in(conn, [message("q4" if kind == "unannounced message" else "elsewhere")])
         if kind == "newer schema":
-            conn.execute(schema.versions.update().values(version=1000))
+            conn.execute(schema.versions.update().values(version=1000, oldest_version=1000))
     if kind in {"ending lease", "parked message"}:
         (taken,) = other.take(["elsewhere"], 1, 0)
         if kind == "parked message":

@@ -15,9 +15,10 @@ import sqlalchemy as sa
 
 from celeriac.adapters.base.audit import ClaimEntry, RecordEntry, check_mark
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured
+from celeriac.adapters.sql import failures
 from celeriac.adapters.sql.database import Database
 from celeriac.adapters.sql.dialects import MYSQL, POSTGRESQL
-from celeriac.adapters.sql.schema import DEAD
+from celeriac.adapters.sql.schema import DEAD, message
 
 _IS_AUDITED = "left({0}task_id, {{length}}) = '{{mark}}'".format
 
@@ -119,7 +120,11 @@ class SqlAuditLog:
 
     def erase(self, queue: str) -> None:
         """Remove the audited tasks in any state, their results and the log itself, which must be open."""
-        self._query(*_STOP[self._db.family], _DROP, *_DELETE)
+        self._query(*_STOP[self._db.family], _DROP)
+        # Dead letters must also leave their index.
+        is_audited = message.c.task_id.startswith(self._names["mark"])
+        self._db.write(failures.delete_where, is_audited & failures.IS_BURIED)
+        self._query(*_DELETE)
 
     def close(self) -> None:
         """Close the connection. Logging continues until `erase` is called. Idempotent."""

@@ -116,7 +116,7 @@ class SqlBackend(_FacadeStateBackend):
         try:
             self._own(schema.RESULTS)
         except STORE_ERRORS as exc:  # plain tasks need none of our own tables, and whatever does gets the error
-            if isinstance(exc, StoreTooNew):
+            if isinstance(exc, (StoreTooNew, schema.UnreleasedSchema)):
                 raise
 
     def close(self) -> None:

@@ -398,7 +398,7 @@ class SqlBroker(_FacadeBroker):
             for follow_up, row in zip(settlement.follow_ups, its_rows, strict=True):
                 is_retry = ended and type(settlement.verdict) is Ack and is_retry_in_lane(ended, follow_up)
                 (retries if is_retry else rows).append(row)
-        return as_retries(conn, retries) + rows, freed
+        return as_retries(retries) + rows, freed
 
     def extend(self, receipts: Sequence[Receipt], lease_s: float) -> Sequence[Receipt]:
         """Renew the lease on all of this broker's claims and return the receipts that it no longer holds."""

@@ -25,13 +25,16 @@ from celeriac.adapters.base.chords import (
 from celeriac.adapters.sql.database import BATCH_ROWS
 from celeriac.adapters.sql.dialects import NEVER, NOW, expiry
 from celeriac.adapters.sql.schema import chord, chord_part
-from celeriac.model.chords import KEEP_S_DEFAULT, ChordFailures, ChordHeader, CompletedHeader, HeaderResult
+from celeriac.model.chords import ChordFailures, ChordHeader, CompletedHeader, HeaderResult
 from celeriac.runtime.batches import batched
 
 _ADDED, _RESULT, _FAILED, _HELD = range(4)
-"""The values of ``is_result``. A row announces an added task, has a result, or marks that result as a failure. The hold
-of a failed chord has the id of the task that completed it, and its offset as the entry. The place of a failure's mark is
-its `keep_s`. The log of holds has the offsets as task ids, and the chords' ids as entries.
+"""The values of ``celeriac_chord_part.kind``.
+
+- `_ADDED`: The task was added to the header. In the log of holds, the task id is an offset and the entry a chord's id.
+- `_RESULT`: The task's result, with its ``header_index``.
+- `_FAILED`: That result is a failure, with its ``keep_s``.
+- `_HELD`: The task completed a chord that has failed and is kept. The entry is its offset in the log of holds.
 """
 
 
@@ -52,14 +55,13 @@ _LOCK = (
 _UPDATE = chord.update().where(chord.c.id == sa.bindparam("group_id"))
 _HAS_PART = sa.select(1).where(*(column == sa.bindparam(column.name) for column in chord_part.primary_key))
 _OF_CHORD = chord_part.c.chord_id == sa.bindparam("group_id")
-_KINDS = sa.select(chord_part.c.task_id, chord_part.c.is_result).where(
+_KINDS = sa.select(chord_part.c.task_id, chord_part.c.kind).where(
     _OF_CHORD, chord_part.c.task_id.in_(sa.bindparam("ids", expanding=True))
 )
-_FAILURES = sa.select(chord_part.c.task_id).where(_OF_CHORD, chord_part.c.is_result == _FAILED)
-_IS_HOLD = _OF_CHORD & (chord_part.c.is_result == _HELD)
-_MARKED_KEEP_S = sa.func.coalesce(chord_part.c.place, sa.literal_column(str(int(KEEP_S_DEFAULT))))
-_KEEP_S = _FAILURES.with_only_columns(sa.func.max(_MARKED_KEEP_S))
-_COMPLETE = _UPDATE.where(~_FAILURES.where(_MARKED_KEEP_S > 0).exists())
+_FAILURES = sa.select(chord_part.c.task_id).where(_OF_CHORD, chord_part.c.kind == _FAILED)
+_IS_HOLD = _OF_CHORD & (chord_part.c.kind == _HELD)
+_KEEP_S = _FAILURES.with_only_columns(sa.func.max(chord_part.c.keep_s))
+_COMPLETE = _UPDATE.where(~_FAILURES.where(chord_part.c.keep_s > 0).exists())
 
 
 def register_chords(conn: sa.Connection, headers: Sequence[ChordHeader]) -> None:
@@ -72,7 +74,7 @@ def register_chords(conn: sa.Connection, headers: Sequence[ChordHeader]) -> None
 def add_header_task(conn: sa.Connection, group_id: str, task_id: str, expires_s: float | None) -> None:
     """Add one task to a chord header. Idempotent."""
     state = _lock(conn, group_id)
-    is_new = _add_part(conn, chord_id=group_id, task_id=task_id, is_result=_ADDED)
+    is_new = _add_part(conn, chord_id=group_id, task_id=task_id, kind=_ADDED)
     _update(conn, group_id, state, expires_s, added=state.added + is_new)
 
 
@@ -86,20 +88,20 @@ def add_result(conn: sa.Connection, part: HeaderResult) -> bool | CompletedHeade
     if state.completed_by is not None:
         return state.completed_by == task_id
     row = {"chord_id": group_id, "task_id": task_id}
-    result = {**row, "is_result": _RESULT, "place": part.index, "entry": part.entry}
+    result = {**row, "kind": _RESULT, "header_index": part.index, "entry": part.entry}
     is_added = is_new = _add_part(conn, **result)
-    if not is_new and not part.is_failure and conn.scalar(_HAS_PART, {**row, "is_result": _FAILED}):
+    if not is_new and not part.is_failure and conn.scalar(_HAS_PART, {**row, "kind": _FAILED}):
         state = _withdraw(conn, group_id, state, [task_id])
         is_added = _add_part(conn, **result)
     if is_new and part.is_failure:
-        _add_part(conn, **row, is_result=_FAILED, place=keep_s_of(part))
+        _add_part(conn, **row, kind=_FAILED, keep_s=keep_s_of(part))
         # Only a chord with an added task can have a hold.
         if state.added and conn.scalar(sa.select(1).where(_IS_HOLD), {"group_id": group_id}):
             part = replace(part, expires_s=max(part.expires_s or 0, keep_s_of(part)))
     counted = state.counted + is_added
     if state.expected is None or counted < state.expected + state.added:
         _update(conn, group_id, state, part.expires_s, counted=counted)
-        is_repeated = not is_new and bool(conn.scalar(_HAS_PART, {**row, "is_result": _HELD}))
+        is_repeated = not is_new and bool(conn.scalar(_HAS_PART, {**row, "kind": _HELD}))
         return is_repeated and _read_failed(conn, group_id)
     values = {"counted": counted, "completed_by": task_id, "expires_at": state.now + results_ttl_s(part.expires_s)}
     if conn.execute(_COMPLETE, {"group_id": group_id, **values}).rowcount:
@@ -122,8 +124,10 @@ def add_results(conn: sa.Connection, parts: Sequence[HeaderResult]) -> list[str]
     held = [task_id for task_id, kind in known if kind == _HELD]
     new = [part for task_id, part in by_id.items() if (task_id, _RESULT) not in known and task_id not in held]
     room = len(new) if state.expected is None else max(0, state.expected + state.added - state.counted - 1)
-    row = {"chord_id": group_id, "is_result": _RESULT}
-    if rows := [{**row, "task_id": part.task_id, "place": part.index, "entry": part.entry} for part in new[:room]]:
+    row = {"chord_id": group_id, "kind": _RESULT}
+    if rows := [
+        {**row, "task_id": part.task_id, "header_index": part.index, "entry": part.entry} for part in new[:room]
+    ]:
         conn.execute(chord_part.insert(), rows)
     _update(conn, group_id, state, parts[0].expires_s, counted=state.counted + len(rows))
     return held + [part.task_id for part in new[room:]]
@@ -148,8 +152,8 @@ def _hold(conn: sa.Connection, part: HeaderResult, state: _Chord) -> CompletedHe
     _update(conn, HOLD_LOG_ID, _lock(conn, HOLD_LOG_ID), ttl_s)
     last = conn.scalar(sa.select(sa.func.max(columns.task_id)).where(_OF_CHORD), log)
     offset, displaced = (f"{each:020}" for each in next_offsets(part, completed.entries, int(last or 0)))
-    _add_part(conn, chord_id=HOLD_LOG_ID, task_id=offset, is_result=_ADDED, entry=group_id.encode())
-    _add_part(conn, chord_id=group_id, task_id=part.task_id, is_result=_HELD, entry=offset.encode())
+    _add_part(conn, chord_id=HOLD_LOG_ID, task_id=offset, kind=_ADDED, entry=group_id.encode())
+    _add_part(conn, chord_id=group_id, task_id=part.task_id, kind=_HELD, entry=offset.encode())
     oldest = sa.select(columns.task_id, columns.entry).where(_OF_CHORD, columns.task_id <= displaced)
     for old, entry in conn.execute(oldest.order_by(columns.task_id).limit(DROPS_MAX), log).all():
         other = {"group_id": entry.decode()}
@@ -190,7 +194,7 @@ def withdraw_failures(
 def _withdraw(conn: sa.Connection, group_id: str, state: _Chord, failed_ids: Sequence[str]) -> _Chord:
     """Remove the results of failed tasks, and return the new state. The last failure ends the hold."""
     chord_id = {"group_id": group_id}
-    is_removed = chord_part.c.task_id.in_(failed_ids) & chord_part.c.is_result.in_((_RESULT, _FAILED))
+    is_removed = chord_part.c.task_id.in_(failed_ids) & chord_part.c.kind.in_((_RESULT, _FAILED))
     conn.execute(chord_part.delete().where(_OF_CHORD, is_removed), chord_id)
     counted, added = state.counted - len(failed_ids), state.added
     if conn.scalar(_FAILURES.limit(1), chord_id) is None:
@@ -204,8 +208,8 @@ def read_results(conn: sa.Connection, group_id: str) -> CompletedHeader:
     # Only the row of the task that completed the chord carries `saved`, which can be large.
     is_last = (chord.c.id == chord_part.c.chord_id) & (chord.c.completed_by == chord_part.c.task_id)
     query = sa.select(chord_part, chord.c.saved).outerjoin(chord, is_last)
-    rows = conn.execute(query.where(chord_part.c.chord_id == group_id, chord_part.c.is_result == _RESULT)).all()
-    entries = [row.entry or b"" for row in sorted(rows, key=lambda row: header_sort_key(row.place, row.task_id))]
+    rows = conn.execute(query.where(chord_part.c.chord_id == group_id, chord_part.c.kind == _RESULT)).all()
+    entries = [row.entry or b"" for row in sorted(rows, key=lambda row: header_sort_key(row.header_index, row.task_id))]
     return CompletedHeader(tuple(entries), next((row.saved for row in rows if row.saved), b""))
 
 

@@ -93,7 +93,8 @@ class Database:
         self.url = self._tls.url
         self.store_id = dialects.store_id(self.family, self.url, self.schema)
         self.is_shared = not dialects.is_in_memory(self.family, self.url)
-        self._where = f"the database {self.store_id.partition('#')[0]}"
+        self.description = f"the database {self.store_id.partition('#')[0]}"
+        """Names the database in error messages."""
         self._options = options
         self._timeout_s = parse_seconds_option(options, ("connect_timeout_s",), DEFAULT_CONNECT_TIMEOUT_S)
         self.fixed_timeout = Timeout(self._timeout_s)
@@ -109,7 +110,7 @@ class Database:
         """The connections. Raises StoreUnavailable unless the database is open."""
         pool = self._pool
         if pool is None:
-            raise StoreUnavailable(f"{self._where} is closed; call open() first")
+            raise StoreUnavailable(f"{self.description} is closed; call open() first")
         return pool
 
     def check_open(self) -> sa.Engine:
@@ -178,11 +179,13 @@ class Database:
             engine = sa.create_engine(self.url, **{"hide_parameters": True, **given, "future": True})
         except ImportError as exc:
             advice = dialects.INSTALL.get(self.family) or install_advice(self.family)
-            raise StoreMisconfigured(f"{self._where} needs a driver ({exc}); {advice}") from exc
+            raise StoreMisconfigured(f"{self.description} needs a driver ({exc}); {advice}") from exc
         except (TypeError, ValueError, sa_exc.ArgumentError) as exc:
-            raise StoreMisconfigured(f"{self._where}: {exc}; check the URL and the engine options") from exc
+            raise StoreMisconfigured(f"{self.description}: {exc}; check the URL and the engine options") from exc
         if engine.dialect.is_async:
-            raise StoreMisconfigured(f"{self._where}: {engine.driver} is an asyncio driver; leave it out of the URL")
+            raise StoreMisconfigured(
+                f"{self.description}: {engine.driver} is an asyncio driver; leave it out of the URL"
+            )
         if self._options.get("engine_setup"):
             self._options["engine_setup"](engine)
         self._tls.install(engine)
@@ -283,10 +286,10 @@ class Database:
 
     def error(self, exc: Exception, maybe_done: bool = False) -> Exception:
         """Return the store error for an error of SQLAlchemy or the driver."""
-        error = dialects.translate(exc, self._where)
+        error = dialects.translate(exc, self.description)
         if isinstance(exc, TimeoutError):
             error = StoreUnavailable(
-                f"{self._where} has not answered for {exc.args[0]:g} s; check the server and its locks, or raise "
+                f"{self.description} has not answered for {exc.args[0]:g} s; check the server and its locks, or raise "
                 "broker_connection_timeout if it is merely slow"
             )
         if isinstance(error, StoreUnavailable):

@@ -6,51 +6,55 @@ cannot deadlock on the other counts. Those that only acknowledge tasks never wai
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
 from typing import Any
 
 import msgspec
 import sqlalchemy as sa
 
 from celeriac.adapters.base import failures as base
-from celeriac.adapters.base.errors import STORE_ERRORS
 from celeriac.adapters.sql.database import BATCH_ROWS, Database
 from celeriac.adapters.sql.dialects import NOW
-from celeriac.adapters.sql.schema import DEAD, FAILED, PARKED, cancellation, letter, letter_count, message
+from celeriac.adapters.sql.schema import DEAD, FAILED, PARKED, cancellation, dead_letter, dead_letter_count, message
 from celeriac.model.failures import GROUPS_MAX, FailureGroup, FailureLimits, FailureTotals
 from celeriac.model.message import Bury, DeadLetter, Message
 from celeriac.runtime.batches import batched
 
 _GROUP, _QUEUE, _STORE = range(3)
-"""The values of ``celeriac_letter_count.kind``. Only failures are counted by queue."""
+"""The values of ``celeriac_dead_letter_count.kind``. Only failures are counted by queue."""
 _POSITION, _DROPPED = "position", "dropped"
 
 _decode_message = msgspec.msgpack.Decoder(Message).decode
-m, entry, counts = message.c, letter.c, letter_count.c
+m = message.c
+entry = dead_letter.c
+counts = dead_letter_count.c
 
 LETTERS = sa.select(m.data, m.reason, m.due_at, m.crashes, m.state, entry.buried_us, entry.error).select_from(
-    message.outerjoin(letter, entry.message_id == m.id)
+    message.outerjoin(dead_letter, entry.message_id == m.id)
 )
 """Selects the rows that `letter_of` reads."""
 # `state + 0` keeps the planner from reading an index on the state, where a few rows are wanted by id.
-_IS_BURIED = m.state + 0 >= DEAD
-_IS_INDEXED_STATE = (m.state + 0).in_((DEAD, FAILED))
+IS_BURIED = m.state + 0 >= DEAD
 
 
 def letter_of(row: Any) -> DeadLetter:
     """Return the letter of a row of `LETTERS`."""
-    is_parked = row.state == PARKED
-    at, error = (row.due_at, None) if is_parked or row.buried_us is None else (row.buried_us / 1e6, row.error)
-    reason, summary = row.reason.decode(), base.decode_error(error)
-    return DeadLetter(_decode_message(row.data), reason, at, row.crashes, is_parked, summary, row.state == FAILED)
+    is_parked = row.state == PARKED  # such a message is not in the index
+    return DeadLetter(
+        message=_decode_message(row.data),
+        reason=row.reason.decode(),
+        buried_at=row.due_at if is_parked else row.buried_us / 1e6,
+        crashes=row.crashes,
+        parked=is_parked,
+        error=base.decode_error(row.error),
+        failed=row.state == FAILED,
+    )
 
 
 def is_named(ids: Sequence[str], until_at: float | None = None) -> sa.ColumnElement[bool]:
     """Return the condition that a message is buried, has one of these task ids, and was not indexed after `until_at`."""
-    condition = m.task_id.in_([each for each in ids if "\0" not in each]) & _IS_BURIED
+    condition = m.task_id.in_([each for each in ids if "\0" not in each]) & IS_BURIED
     if until_at is None:
         return condition
     buried_us = sa.select(entry.buried_us).where(entry.message_id == m.id).scalar_subquery()
@@ -68,8 +72,10 @@ def _add(conn: sa.Connection, kind: int, name: str, number: int, size_bytes: int
         for column, end in (("first_us", sa.func.min), ("last_us", sa.func.max)):
             ends[column] = conn.scalar(sa.select(end(entry.buried_us)).where(entry.group_id == name))
     added = {"total": counts.total + number, "size_bytes": counts.size_bytes + size_bytes}
-    if not conn.execute(letter_count.update().where(_is_count(kind, name)).values(added | ends)).rowcount:
-        conn.execute(letter_count.insert().values(kind=kind, name=name, total=number, size_bytes=size_bytes, **ends))
+    if not conn.execute(dead_letter_count.update().where(_is_count(kind, name)).values(added | ends)).rowcount:
+        conn.execute(
+            dead_letter_count.insert().values(kind=kind, name=name, total=number, size_bytes=size_bytes, **ends)
+        )
 
 
 def lock_index(conn: sa.Connection) -> None:
@@ -86,14 +92,13 @@ def _count(conn: sa.Connection, entries: Iterable[Any], sign: int) -> None:
     for key, number in numbers.items():
         _add(conn, *key, number, sizes[key])
     if sign < 0:
-        conn.execute(letter_count.delete().where(counts.kind != _STORE, counts.total <= 0))
+        conn.execute(dead_letter_count.delete().where(counts.kind != _STORE, counts.total <= 0))
 
 
 def index(conn: sa.Connection, buried: Sequence[tuple[int, Bury]]) -> None:
     """Index the messages with these keys, which this transaction has buried."""
     lock_index(conn)
     keys = [key for key, _ in buried]
-    unindex(conn, keys)  # a release without the index may have revived them
     last, now = conn.execute(sa.select(counts.total, NOW).where(_is_count(_STORE, _POSITION))).one()
     groups = set(conn.scalars(sa.select(counts.name).where(counts.kind == _GROUP)))
     described = sa.select(m.id, m.queue, m.task, sa.func.length(m.data).label("size"))
@@ -116,7 +121,7 @@ def index(conn: sa.Connection, buried: Sequence[tuple[int, Bury]]) -> None:
                 "error": base.encode_error(verdict),
             }
         )
-    conn.execute(letter.insert(), entries)
+    conn.execute(dead_letter.insert(), entries)
     _count(conn, entries, 1)
     _add(conn, _STORE, _POSITION, first + len(buried) - 1 - last)
 
@@ -126,7 +131,7 @@ def unindex(conn: sa.Connection, keys: Sequence[int]) -> None:
     counted = sa.select(entry.group_id, entry.failed, entry.queue, entry.size_bytes)
     for some in batched(keys, BATCH_ROWS):
         if entries := conn.execute(counted.where(entry.message_id.in_(some))).mappings().all():
-            conn.execute(letter.delete().where(entry.message_id.in_(some)))
+            conn.execute(dead_letter.delete().where(entry.message_id.in_(some)))
             _count(conn, entries, -1)
 
 
@@ -144,31 +149,16 @@ def delete_where(conn: sa.Connection, condition: sa.ColumnElement[bool], limit: 
 def _delete(conn: sa.Connection, keys: Sequence[int]) -> None:
     unindex(conn, keys)
     for some in batched(keys, BATCH_ROWS):
-        conn.execute(message.delete().where(m.id.in_(some), _IS_BURIED))
-
-
-def unindex_removed(conn: sa.Connection, keys: Sequence[int]) -> None:
-    """Remove from the index those of these keys whose messages are no longer buried."""
-    lock_index(conn)
-    buried = conn.scalars(sa.select(m.id).where(m.id.in_(keys), _IS_INDEXED_STATE))
-    unindex(conn, sorted(set(keys).difference(buried)))
-
-
-def unindex_expired(conn: sa.Connection, dead_expires_s: float) -> None:
-    """Remove a batch of the entries of expired dead letters that a release without the index has deleted."""
-    is_expired = entry.buried_us < base.position_at(time.time() - dead_expires_s)
-    oldest = sa.select(entry.message_id).where(entry.failed == 0, is_expired).order_by(entry.buried_us)
-    if keys := conn.scalars(oldest.limit(BATCH_ROWS)).all():
-        unindex_removed(conn, keys)
+        conn.execute(message.delete().where(m.id.in_(some), IS_BURIED))
 
 
 def failed_by_queue(conn: sa.Connection) -> dict[str, int]:
     """Return the number of failures of each queue that has any."""
-    return {row.name: row.total for row in conn.execute(letter_count.select().where(counts.kind == _QUEUE))}
+    return {row.name: row.total for row in conn.execute(dead_letter_count.select().where(counts.kind == _QUEUE))}
 
 
 class SqlFailures(base.BaseFailureStore):
-    """Implements `FailureStore`. An older release may revive or delete a dead letter; reading repairs the index."""
+    """The failures and dead letters of a database."""
 
     def __init__(self, database: Database) -> None:
         self._db = database
@@ -195,19 +185,11 @@ class SqlFailures(base.BaseFailureStore):
         _, expired, dropped = self._db.read(_outside, limits, 1)
         return self._db.write(_trim, limits) if expired or dropped else (0, 0)
 
-    def _groups(self, *, may_repair: bool = True) -> list[FailureGroup]:
-        rows = self._db.read(_rows, letter_count.select().where(counts.kind == _GROUP))
-        query = sa.select(entry.buried_us, m.task_id, m.task, entry.error, entry.failed).where(entry.message_id == m.id)
-        is_newest = entry.failed.in_((0, 1)) & entry.buried_us.in_([row.last_us for row in rows])
-        examples = {row.buried_us: row for row in self._db.read(_rows, query.where(is_newest, _IS_INDEXED_STATE))}
-        groups = []
-        for row in rows:
-            if each := examples.get(row.last_us):
-                example = each.task_id, each.task, each.error, each.failed
-                groups.append(base.make_group(row.name, row.total, row.first_us, row.last_us, example))
-            elif may_repair:
-                self.page(row.name, limit=BATCH_ROWS)  # removes the entries that have no message
-        return self._groups(may_repair=False) if may_repair and len(groups) < len(rows) else groups
+    def _groups(self) -> list[FailureGroup]:
+        groups, is_complete = self._db.read(_groups)
+        if not is_complete:  # the newest letter of a group was removed between the two statements
+            groups, _ = self._db.read(_groups)
+        return groups
 
     def _between(
         self, group: str | None, low: int, high: int, limit: int, oldest_first: bool
@@ -220,11 +202,9 @@ class SqlFailures(base.BaseFailureStore):
         for part in (entry.failed == 1, entry.failed == 0) if group is None else (entry.group_id == group,):
             entries += map(tuple, self._db.read(_rows, query.where(part).order_by(order).limit(limit)))
         entries = sorted(entries, reverse=not oldest_first)[:limit]
-        rows = self._db.read(_rows, LETTERS.where(m.id.in_([key for _, key in entries]), _IS_INDEXED_STATE))
-        letters = {row.buried_us: letter_of(row) for row in rows}
-        if gone := [key for position, key in entries if position not in letters]:
-            with suppress(*STORE_ERRORS):  # the user may be allowed only to read
-                self._db.write(unindex_removed, gone)
+        rows = self._db.read(_rows, LETTERS.where(m.id.in_([key for _, key in entries])))
+        # A message that was revived meanwhile has no position, or a later one.
+        letters = {row.buried_us: letter_of(row) for row in rows if row.buried_us is not None}
         return [(position, letters.get(position)) for position, _ in entries]
 
 
@@ -232,8 +212,22 @@ def _rows(conn: sa.Connection, query: sa.Select[Any]) -> Sequence[Any]:
     return conn.execute(query).all()
 
 
+def _groups(conn: sa.Connection) -> tuple[list[FailureGroup], bool]:
+    """Return the groups whose newest letter was found, and whether those are all."""
+    rows = conn.execute(dead_letter_count.select().where(counts.kind == _GROUP)).all()
+    query = sa.select(entry.buried_us, m.task_id, m.task, entry.error, entry.failed).where(entry.message_id == m.id)
+    is_newest = entry.failed.in_((0, 1)) & entry.buried_us.in_([row.last_us for row in rows])
+    examples = {row.buried_us: row for row in conn.execute(query.where(is_newest))}
+    groups = []
+    for row in rows:
+        if newest := examples.get(row.last_us):
+            example = (newest.task_id, newest.task, newest.error, newest.failed)
+            groups.append(base.make_group(row.name, row.total, row.first_us, row.last_us, example))
+    return groups, len(groups) == len(rows)
+
+
 def _totals(conn: sa.Connection) -> FailureTotals:
-    rows = conn.execute(letter_count.select().where(counts.kind != _GROUP)).all()
+    rows = conn.execute(dead_letter_count.select().where(counts.kind != _GROUP)).all()
     queues = [row for row in rows if row.kind == _QUEUE]
     dropped = sum(row.total for row in rows if (row.kind, row.name) == (_STORE, _DROPPED))
     return FailureTotals(sum(row.total for row in queues), sum(row.size_bytes for row in queues), dropped)

@@ -12,7 +12,7 @@ from celeriac.adapters.base.priorities import LEVELS
 from celeriac.adapters.sql.database import BATCH_ROWS
 from celeriac.adapters.sql.dialects import NOW
 from celeriac.adapters.sql.messages import decode_message, in_state, m
-from celeriac.adapters.sql.schema import CLAIMED, DEAD, DELAYED, FAILED, IN_LANE, PARKED, READY, UNORDERED, message
+from celeriac.adapters.sql.schema import CLAIMED, DELAYED, IN_LANE, PARKED, UNORDERED, message
 from celeriac.model.message import MessageState, PeekedMessage
 from celeriac.model.ports.lanes import Lane
 
@@ -49,9 +49,7 @@ def lane(conn: sa.Connection, queue: str, name: str) -> Lane | None:
     values = {"source": queue, "name": name}
     parts = [(key, count) for key, count in zip(conn.execute(_FIRST_IDS, values).one(), _COUNTS, strict=True) if key]
     counts = [conn.execute(count, values).scalar_one() for _, count in parts]
-    is_live = (m.state + 0).not_in((DEAD, FAILED))
-    first = conn.execute(_FIRST.where(m.held_lane == name, m.queue + "" == queue, is_live)).first()
-    waiting = sum(counts) + (first is not None and first.state == READY)
+    first = conn.execute(_FIRST.where(m.held_lane == name, m.queue + "" == queue)).first()
     if first is None:
         keys = [key for key, _ in parts]
         firsts = conn.execute(_FIRST.where(m.id.in_(keys))).all() if keys else ()
@@ -64,7 +62,7 @@ def lane(conn: sa.Connection, queue: str, name: str) -> Lane | None:
     state: MessageState = "claimed" if first.state == CLAIMED else "delayed" if is_later or is_parked else "ready"
     due_at = first.due_at if is_later else None
     seen = PeekedMessage(decode_message(first.data), state, due_at, first.attempt, first.crashes)
-    return Lane(name, waiting, seen, _COUNTED_MAX in counts, is_parked)
+    return Lane(name, waiting=sum(counts), first=seen, is_estimate=_COUNTED_MAX in counts, is_parked=is_parked)
 
 
 def largest_lanes(conn: sa.Connection, queue: str, limit: int) -> list[Lane]:

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import groupby, islice
-from operator import itemgetter
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 import sqlalchemy as sa
@@ -26,7 +26,7 @@ import sqlalchemy as sa
 from celeriac.adapters.base.priorities import LEVELS
 from celeriac.adapters.sql.database import BATCH_ROWS, Database, Row
 from celeriac.adapters.sql.dialects import MYSQL, POSTGRESQL
-from celeriac.adapters.sql.schema import DEAD, DELAYED, FAILED, IN_LANE, READY, UNORDERED, message, paused_queue
+from celeriac.adapters.sql.schema import DELAYED, IN_LANE, READY, UNORDERED, message, paused_queue
 from celeriac.runtime.batches import batched
 
 m = message.c
@@ -65,16 +65,15 @@ _GROUPS = f"""SELECT * FROM (
 """MySQL cannot start a range of an index at a value from another row, but it can jump from one group to the next."""
 _PAGE = f"""
 SELECT lane, lane_rank, CASE WHEN lane_rank < {UNORDERED} THEN coalesce(
-    (SELECT CASE WHEN state = {IN_LANE} THEN id WHEN state IN ({DEAD}, {FAILED}) THEN -id ELSE 0 END
-        FROM {{table}} {{by_holder}} WHERE held_lane = head.lane AND {{unindexed_queue}} = :source),
+    (SELECT CASE WHEN state = {IN_LANE} THEN id ELSE 0 END
+        FROM {{table}} {{by_held_lane}} WHERE held_lane = head.lane AND {{unindexed_queue}} = :source),
     (SELECT CASE WHEN (lane_rank, id) < (head.lane_rank, head.id) THEN 0 END
         FROM {{table}} {{by_lane}} WHERE state = {DELAYED} AND {_AT_LEVEL} AND lane = head.lane
         ORDER BY lane_rank, id LIMIT 1),
     head.id
-) END FROM ({{heads}}) AS head
+) END AS first_id FROM ({{heads}}) AS head
 """
-"""For an ordered lane, the last column is the id of the message that can be claimed, 0 if the lane is held up, or the
-negative id of a holder that has been buried."""
+"""For an ordered lane, ``first_id`` is the id of the message that can be claimed, or 0 if the lane is held up."""
 _NEW = f"""SELECT id, lane FROM {{table}} {{by_order}} WHERE state = {IN_LANE} AND {_AT_LEVEL} AND {{position}} > :last_id
 ORDER BY {{position}} LIMIT {BATCH_ROWS}"""
 
@@ -111,9 +110,8 @@ def _share_out(turns: Iterator[_Turn], limit: int, take: Callable[[Mapping[_Turn
         rows = sorted(take(shares), key=lambda row: row.id)
         for row in rows:
             taken.setdefault(row.lane or "", []).append(row)
-        counts, limit = Counter(row.lane for row in rows), limit - len(rows)
-        # The rest came from outside the lanes, where an older release also puts the messages that it makes ready.
-        counts[""] = len(rows) - sum(counts[turn.name] for turn in shares)
+        counts = Counter(row.lane or "" for row in rows)
+        limit -= len(rows)
         unfinished = [
             turn for turn in serving if turn not in shares or (not turn.first_id and counts[turn.name] >= shares[turn])
         ]
@@ -129,7 +127,7 @@ def _shares(turns: Sequence[_Turn], limit: int) -> dict[_Turn, int]:
 
 
 _Head = tuple[str, "int | None"]
-"""The name of a lane and the last column of `_PAGE`."""
+"""The name of a lane and its ``first_id`` from `_PAGE`."""
 
 
 class _Walk:
@@ -317,7 +315,7 @@ def _names(db: Database) -> dict[str, str]:
         name: preparer.format_table(sa.table(table.name, schema=db.schema))
         for name, table in (("table", message), ("paused", paused_queue))
     }
-    for name in ("order", "lane", "holder"):
+    for name in ("order", "lane", "held_lane"):
         names[f"by_{name}"] = f"FORCE INDEX (celeriac_message_{name})" if db.family == MYSQL else ""
     return names | {
         "lock": "FOR UPDATE SKIP LOCKED" if db.family in {POSTGRESQL, MYSQL} else "",
@@ -327,21 +325,12 @@ def _names(db: Database) -> dict[str, str]:
 
 
 def _read_page(conn: sa.Connection, statement: sa.TextClause, values: Row) -> list[Any]:
-    """Return the rows of `_PAGE` in the order of their turns, after freeing the lanes whose holders have been buried.
-
-    A burial leaves that to the next claim, because it may be the work of a release that knows no lanes.
-    """
-    while True:
-        rows = conn.execute(statement, values).all()
-        if buried := [-key for _, _, key in rows if key is not None and key < 0][:BATCH_ROWS]:
-            query = sa.select(m.id).where(m.id.in_(buried), (m.state + 0).in_((DEAD, FAILED)))
-            buried = list(conn.scalars(query.with_for_update(skip_locked=True)))
-        if not buried:
-            return sorted((name <= values["after"], name, rank, key) for name, rank, key in rows)
-        conn.execute(message.update().where(m.id.in_(buried)).values(held_lane=None))
+    """Return the rows of `_PAGE` in the order of their turns: the lanes after ``after``, and then the others."""
+    after = values["after"]
+    return sorted(conn.execute(statement, values), key=lambda row: (row.lane <= after, row.lane, row.lane_rank))
 
 
 def _heads(page: Sequence[Any]) -> Iterator[_Head]:
-    for name, ranks in groupby(page, itemgetter(1)):
-        key = next(ranks)[3]
-        yield name, key and max(key, 0)
+    """Yield each lane of a page once, as its row of the lowest rank describes it."""
+    for name, ranks in groupby(page, attrgetter("lane")):
+        yield name, next(ranks).first_id

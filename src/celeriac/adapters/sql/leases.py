@@ -91,7 +91,6 @@ def delete_expired(conn: sa.Connection, dead_expires_s: float | None) -> int:
     if dead_expires_s:
         is_expired = in_state(DEAD) & (m.due_at < NOW - dead_expires_s)
         dead = failures.delete_where(conn, is_expired, BATCH_ROWS)
-        failures.unindex_expired(conn, dead_expires_s)
     return max(
         dead,
         atomic.delete_expired(conn),

@@ -103,17 +103,14 @@ def rows_of(messages: Iterable[Message]) -> list[Row]:
     return rows
 
 
-def as_retries(conn: sa.Connection, rows: Sequence[Row]) -> list[Row]:
-    """Return the rows of retries in ordered lanes so that they hold the lanes that this transaction has freed."""
-    taken: set[tuple[Any, ...]] = set()
-    for some in batched(rows, BATCH_ROWS):  # an older release may have delivered a message that did not hold its lane
-        holders = sa.select(m.queue, m.held_lane).where(m.held_lane.in_([row["lane"] for row in some]))
-        taken.update(map(tuple, conn.execute(holders)))
+def as_retries(rows: Sequence[Row]) -> list[Row]:
+    """Return the rows of retries in ordered lanes. The first of each lane holds it, in place of the settled message."""
+    held: set[tuple[str, str]] = set()
     retries = []
     for row in rows:
-        is_free = (key := (row["queue"], row["lane"])) not in taken
-        retries.append(row | {"lane_rank": RETRY, "held_lane": row["lane"] if is_free else None})
-        taken.add(key)
+        lane = (row["queue"], row["lane"])
+        retries.append(row | {"lane_rank": RETRY, "held_lane": None if lane in held else row["lane"]})
+        held.add(lane)
     return retries
 
 
@@ -343,11 +340,15 @@ _RELEASE_OR_BURY = (
     .where(m.id == sa.bindparam("key"))
     .values(owner=None, due_at=NOW + sa.bindparam("after_s", type_=SECONDS))
     .values(state=sa.case((_NEW_STATE == READY, READY_AGAIN), else_=_NEW_STATE))
+    .values(held_lane=sa.case(((_NEW_STATE == DEAD) | (_NEW_STATE == FAILED), sa.null()), else_=m.held_lane))
 )
 
 
 def release_or_bury(conn: sa.Connection, verdicts: Sequence[tuple[Any, Release | Bury]]) -> None:
-    """Release or bury locked messages. Each row has ``id``, ``queue``, ``crashes`` and ``history``."""
+    """Release or bury locked messages. A burial frees an ordered lane, unless it parks the message.
+
+    Each row has ``id``, ``queue``, ``crashes`` and ``history``.
+    """
     changes: list[Row] = []
     woken: list[Row] = []
     for row, verdict in verdicts:

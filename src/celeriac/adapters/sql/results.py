@@ -11,7 +11,7 @@ import math
 import re
 import time
 from collections.abc import Collection, Mapping, Sequence
-from contextlib import closing, suppress
+from contextlib import suppress
 from datetime import datetime, timezone
 from typing import Any
 
@@ -195,7 +195,9 @@ class Results:
         missing = [table for table in self.tables if not db.read(schema.has_table, table)]
         if missing and self._may_create:
             schema.change_schema(db, schema.create_tables, missing)
-        self.tasks, self.groups = (ResultTable(db, table, db.read(_column_names, table)) for table in self.tables)
+        tasks, groups = self.tables
+        self.tasks = ResultTable(db, tasks, db.read(schema.column_names, tasks))
+        self.groups = ResultTable(db, groups, db.read(schema.column_names, groups))
 
     def write(self, conn: sa.Connection, records: Sequence[Record]) -> None:
         """Store records and notify the processes that wait for them."""
@@ -276,11 +278,6 @@ def _by_table(ids: Sequence[str]) -> tuple[list[str], list[str]]:
         [each for each in ids if not each.startswith(SAVED_GROUP)],
         [each.removeprefix(SAVED_GROUP) for each in ids if each.startswith(SAVED_GROUP)],
     )
-
-
-def _column_names(conn: sa.Connection, table: sa.Table) -> set[str]:
-    with closing(conn.execute(sa.select(sa.text("*")).select_from(table).where(sa.false()))) as result:
-        return {name.lower() for name in result.keys()}  # noqa: SIM118 - a result iterates over its rows
 
 
 def _naive_utc(at: float) -> datetime:

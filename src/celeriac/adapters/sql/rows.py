@@ -1,7 +1,7 @@
 """Conversion between result records and the rows of Celery's tables, which have one column per field.
 
-Celery 5.7 encodes each binary column with the result serializer. Older releases pickle the result whatever the
-serializer is. A stored pickle is loaded only if the app accepts pickled results.
+Celery 5.7 encodes each binary column with the result serializer. Celery 5.6 and older pickle the result whatever
+the serializer is. A stored pickle is loaded only if the app accepts pickled results.
 """
 
 from __future__ import annotations

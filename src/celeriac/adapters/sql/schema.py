@@ -35,8 +35,9 @@ METADATA = sa.MetaData()
 versions = sa.Table(
     "celeriac_schema",
     METADATA,
-    sa.Column("component", name_type(50), primary_key=True),  # or NAME.oldest; see `adapters.base.versions`
+    sa.Column("component", name_type(50), primary_key=True),
     sa.Column("version", sa.Integer, nullable=False),
+    sa.Column("oldest_version", sa.Integer, nullable=False),  # see `adapters.base.versions`
 )
 
 kv = sa.Table(
@@ -66,8 +67,9 @@ chord_part = sa.Table(
     METADATA,
     sa.Column("chord_id", name_type(), primary_key=True),
     sa.Column("task_id", name_type(), primary_key=True),
-    sa.Column("is_result", sa.SmallInteger, primary_key=True, autoincrement=False),  # a kind of row; see chords.py
-    sa.Column("place", sa.Integer),
+    sa.Column("kind", sa.SmallInteger, primary_key=True, autoincrement=False),  # see `chords`
+    sa.Column("header_index", sa.Integer),
+    sa.Column("keep_s", sa.Integer),
     sa.Column("entry", BYTES),
 )
 
@@ -78,7 +80,7 @@ task_history = sa.Table(
 READY, DELAYED, CLAIMED, DEAD, PARKED, FAILED = range(6)
 """The values of ``celeriac_message.state``, with `IN_LANE`."""
 IN_LANE = -1
-"""The state of a ready message that has a lane. Releases without lanes neither claim it nor take it for buried."""
+"""The state of a ready message that has a lane. The claims of other messages then never read past it."""
 RETRY, ORDERED, UNORDERED = range(3)
 """The values of ``celeriac_message.lane_rank``. A retry in an ordered lane precedes the older messages by its rank."""
 
@@ -116,7 +118,7 @@ message = sa.Table(
     sa.Column("data", BYTES, nullable=False),
     sa.Column("lane", _LANE),
     sa.Column("lane_rank", sa.SmallInteger),
-    sa.Column("held_lane", _LANE),  # the lane of an ordered message, from its first claim on; see `lanes`
+    sa.Column("held_lane", _LANE),  # the lane of an ordered message, from its first claim until it ends; see `lanes`
     # The conditions on the queue and the state always hold. They reserve each index for the statements that name these
     # columns. Once the table has been analyzed while empty, PostgreSQL considers all indexes equally cheap, and would
     # read the whole of one to find a few rows.
@@ -137,13 +139,17 @@ message = sa.Table(
     ),
     # MySQL's check for duplicates locks the next entry too. With the lane first, that is never an uncommitted sender's.
     sa.Index(
-        "celeriac_message_holder", "held_lane", "queue", unique=True, postgresql_where=sa.text("held_lane IS NOT NULL")
+        "celeriac_message_held_lane",
+        "held_lane",
+        "queue",
+        unique=True,
+        postgresql_where=sa.text("held_lane IS NOT NULL"),
     ),
     sqlite_autoincrement=True,
 )
 
-letter = sa.Table(
-    "celeriac_letter",  # the index of the messages that are DEAD or FAILED; see `failures`
+dead_letter = sa.Table(
+    "celeriac_dead_letter",  # the index of the messages that are DEAD or FAILED; see `failures`
     METADATA,
     sa.Column("message_id", sa.BigInteger, primary_key=True, autoincrement=False),
     sa.Column("buried_us", sa.BigInteger, nullable=False),
@@ -152,12 +158,12 @@ letter = sa.Table(
     sa.Column("queue", name_type(), nullable=False),
     sa.Column("size_bytes", sa.BigInteger, nullable=False),
     sa.Column("error", BYTES, nullable=False),
-    sa.Index("celeriac_letter_order", "failed", "buried_us"),
-    sa.Index("celeriac_letter_group", "group_id", "buried_us"),
+    sa.Index("celeriac_dead_letter_order", "failed", "buried_us"),
+    sa.Index("celeriac_dead_letter_group", "group_id", "buried_us"),
 )
 
-letter_count = sa.Table(
-    "celeriac_letter_count",
+dead_letter_count = sa.Table(
+    "celeriac_dead_letter_count",
     METADATA,
     sa.Column("kind", sa.SmallInteger, primary_key=True, autoincrement=False),
     sa.Column("name", name_type(), primary_key=True),
@@ -220,6 +226,10 @@ broadcast = sa.Table(
 )
 
 
+class UnreleasedSchema(StoreMisconfigured):
+    """The tables are those of a development version, from which there is no upgrade."""
+
+
 class Upgrade(NamedTuple):
     """The step from one version of a component to the next."""
 
@@ -242,27 +252,17 @@ class Component(NamedTuple):
         """The version that this release creates."""
         return len(self.upgrades) + 1
 
-
-def _add_lanes(conn: sa.Connection) -> Iterator[Any]:
-    """Yield the statements for those columns of lanes that are missing. No row is rewritten."""
-    schema, inspector = conn.schema_for_object(message), sa.inspect(conn)
-    present = {each["name"] for each in inspector.get_columns(message.name, schema)}
-    for name in ("lane", "lane_rank", "held_lane"):
-        if name not in present:
-            column = sa.schema.CreateColumn(message.c[name]).compile(dialect=conn.dialect)
-            yield sa.DDL(f"ALTER TABLE %(fullname)s ADD {column}").against(message)  # type: ignore[no-untyped-call]
+    @property
+    def oldest_version(self) -> int:
+        """The oldest version whose releases can use the tables that this release creates."""
+        return oldest_version([False, *(upgrade.is_compatible for upgrade in self.upgrades)])
 
 
 RESULTS = Component("results", (kv, chord, chord_part))
 HISTORY = Component("history", (task_history,))
 BROKER = Component(
     "broker",
-    (message, lease, paused_queue, cancellation, subscription, broadcast, letter, letter_count, completion),
-    (
-        Upgrade(lambda _: (), is_compatible=True),
-        Upgrade(_add_lanes, is_compatible=True),
-        Upgrade(lambda _: (), is_compatible=True),
-    ),
+    (message, lease, paused_queue, cancellation, subscription, broadcast, dead_letter, dead_letter_count, completion),
 )
 
 
@@ -289,6 +289,7 @@ class Tables:
 
         Raises:
             StoreTooNew: A newer release has upgraded the tables.
+            UnreleasedSchema: A development version has created them.
             StoreMisconfigured: The tables are missing or outdated, and this process cannot change them.
         """
         now = time.monotonic()
@@ -300,7 +301,7 @@ class Tables:
             if not self._may_create:
                 raise StoreMisconfigured(f"{problem} and the option create_tables is off; {fix}")
             try:
-                change_schema(self.database, lambda conn: list(map(conn.execute, list(self._changes(conn, True)))))
+                change_schema(self.database, self._upgrade)
             except StoreMisconfigured as exc:
                 raise StoreMisconfigured(f"{problem} and cannot be created ({exc}); {fix}") from exc
         self._usable_until[component.name] = now + RECHECK_S
@@ -320,42 +321,60 @@ class Tables:
             options |= {"schema_translate_map": {None: db.schema}, "render_schema_translate": True}
 
         def run(conn: sa.Connection) -> list[str]:
-            statements = [*_creation(conn, self._unversioned), *self._changes(conn, may_upgrade)]
-            for statement in () if is_dry_run else statements:
-                conn.execute(statement)
+            statements = [*_creation(conn, self._unversioned), *self._changes(conn, may_upgrade=may_upgrade)]
+            if not is_dry_run:
+                for statement in statements:
+                    conn.execute(statement)
             return [str(each.compile(dialect=conn.dialect, **options)).strip() for each in statements]
 
         with closing(db):
             db.open(lambda: None)
             return db.read(run, timeout=BULK) if is_dry_run else change_schema(db, run)
 
-    def _versions(self, conn: sa.Connection) -> dict[str, int]:
-        exists = bool(self._usable_until) or has_table(conn, versions)
-        found = {row.component: row.version for row in conn.execute(versions.select())} if exists else {}
-        for each in self._components:
-            name = each.name
-            check_usable(f"the {name} tables", found.get(name, 0), found.get(f"{name}.oldest"), each.version)
-        return found
+    def _upgrade(self, conn: sa.Connection) -> None:
+        statements = list(self._changes(conn, may_upgrade=True))  # all of them are for the tables as they are now
+        for statement in statements:
+            conn.execute(statement)
 
-    def _changes(self, conn: sa.Connection, may_upgrade: bool) -> Iterator[Any]:
+    def _versions(self, conn: sa.Connection) -> dict[str, int]:
+        """Return the stored version of each component. Raises StoreTooNew or UnreleasedSchema."""
+        if not self._usable_until:
+            if not has_table(conn, versions):
+                return {}
+            _refuse_unreleased(conn, self.database)
+        found = {row.component: row for row in conn.execute(versions.select())}
+        for component in self._components:
+            if stored := found.get(component.name):
+                check_usable(f"the {component.name} tables", stored.version, stored.oldest_version, component.version)
+        return {name: stored.version for name, stored in found.items()}
+
+    def _changes(self, conn: sa.Connection, *, may_upgrade: bool) -> Iterator[Any]:
         """Yield the statements that bring all components to their versions. A version is recorded after its tables."""
         found = self._versions(conn)
         yield from _creation(conn, [versions])
-        for each in self._components:
-            version = found.get(each.name, 0)
-            if version >= each.version:
-                continue
-            if version and not may_upgrade:
-                raise StoreMisconfigured(f"the {each.name} tables are outdated; run `celeriac schema upgrade`")
-            for upgrade in each.upgrades[version - 1 :] if version else ():
-                yield from upgrade.statements(conn)
-            yield from _creation(conn, each.tables, _VACUUM)
-            oldest = oldest_version([False, *(upgrade.is_compatible for upgrade in each.upgrades)])
-            for name, number in ((f"{each.name}.oldest", oldest), (each.name, each.version)):
-                if name in found:
-                    yield versions.update().where(versions.c.component == name).values(version=number)
-                else:
-                    yield versions.insert().values(component=name, version=number)
+        for component in self._components:
+            version = found.get(component.name)
+            numbers = {"version": component.version, "oldest_version": component.oldest_version}
+            if version is None:
+                yield from _creation(conn, component.tables, _VACUUM)
+                yield versions.insert().values(component=component.name, **numbers)
+            elif version < component.version:
+                if not may_upgrade:
+                    raise StoreMisconfigured(f"the {component.name} tables are outdated; run `celeriac schema upgrade`")
+                for upgrade in component.upgrades[version - 1 :]:
+                    yield from upgrade.statements(conn)
+                yield from _creation(conn, component.tables, _VACUUM)
+                yield versions.update().where(versions.c.component == component.name).values(numbers)
+
+
+def _refuse_unreleased(conn: sa.Connection, db: Database) -> None:
+    """Raise UnreleasedSchema for the tables of a development version, whose version numbers also began at 1."""
+    if versions.c.oldest_version.name not in column_names(conn, versions):
+        raise UnreleasedSchema(
+            f"{db.description} has the tables of a development version of Celeriac, which cannot be upgraded; let that "
+            "version finish its tasks, drop all tables whose names begin with celeriac_, and run `celeriac schema "
+            "create` (for django://, `manage.py migrate`)"
+        )
 
 
 def create_tables(conn: sa.Connection, tables: Sequence[sa.Table]) -> None:
@@ -368,7 +387,8 @@ def _creation(conn: sa.Connection, tables: Sequence[sa.Table], storage: str = ""
     """Yield the statements that create the missing tables. `storage` has PostgreSQL's storage parameters for them."""
     dialect = conn.dialect
     for table in tables:
-        schema, indexes = conn.schema_for_object(table), sorted(table.indexes, key=lambda index: str(index.name))
+        schema = conn.schema_for_object(table)
+        indexes = sorted(table.indexes, key=lambda index: str(index.name))
         if not has_table(conn, table):
             for each in (column.default for column in table.c if dialect.supports_sequences):
                 if isinstance(each, sa.Sequence) and not dialect.has_sequence(conn, each.name, schema):
@@ -409,3 +429,9 @@ def change_schema(db: Database, change: Callable[..., T], *args: object) -> T:
 def has_table(conn: sa.Connection, table: sa.Table) -> bool:
     """Return whether the table exists."""
     return conn.dialect.has_table(conn, table.name, conn.schema_for_object(table))
+
+
+def column_names(conn: sa.Connection, table: sa.Table) -> set[str]:
+    """Return the names of the columns that the table has in the database, in lower case."""
+    with closing(conn.execute(sa.select(sa.text("*")).select_from(table).where(sa.false()))) as result:
+        return {name.lower() for name in result.keys()}  # noqa: SIM118 - a result iterates over its rows

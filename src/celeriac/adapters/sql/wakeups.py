@@ -258,7 +258,9 @@ class SqlWakeups:
         self._quiet_until = -math.inf if needs_polls else self._probe_at + _PROBE_LATE_S
         if is_ready and now - self._notified_at > _ANSWER_S and self.is_quiet:
             if now - self._notified_at > self._probe_each_s + _PROBE_LATE_S:
-                self._poll_for(_DISTRUST_S)  # the listener's connection is silent, or an earlier release has sent it
+                self._poll_for(
+                    _DISTRUST_S
+                )  # the listener's connection is silent, or a sender could not write its notice
             if self._rotation.is_listed:  # a member may be dead or frozen
                 self._change("reset")
         elif self._has_joined and now >= self._renew_at:

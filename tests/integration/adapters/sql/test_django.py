@@ -87,6 +87,10 @@ def test_every_way_to_send_is_committed_and_rolled_back_with_its_atomic_block(tm
     run(tmp_path, environment, "promises")
 
 
+def test_the_tables_of_a_development_version_are_refused_and_migrate_replaces_dropped_ones(tmp_path, environment):
+    assert run(tmp_path, environment, "development_tables").count("drop all tables whose names begin with") == 2
+
+
 RUNNERS = {
     "django": "django test django_site_tests",
     "simple": "django test django_site_tests.WithoutDatabase",

@@ -4,6 +4,7 @@ import os
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 import pytest
 import sqlalchemy as sa
@@ -83,6 +84,16 @@ def test_the_audit_log_shows_a_second_result_that_was_not_stored(url, opened):
         backend.write([Record(name, "SUCCESS", b"1")])
     assert [each.id for each in log.records()] == ["mark-1", "mark-1"]
     log.close()
+
+
+def test_erasing_an_audit_removes_its_dead_letters_from_the_counts(url, opened):
+    broker = opened(url)
+    with closing(SqlAuditLog(url, "mark-")) as log:
+        log.open()
+        broker.publish([message("other"), message("mark-1")])
+        broker.settle([Settlement(each.receipt, Bury("why")) for each in broker.take(["q"], 2, 0)])
+        log.erase("q")
+    assert [(group.example_id, group.count) for group in broker.failures.groups()] == [("other", 1)]
 
 
 def test_a_claim_whose_reply_was_lost_is_released(url, opened):

@@ -1,4 +1,4 @@
-"""Lanes on SQL databases: open transactions, simultaneous claims, the cost of a claim, and the previous release."""
+"""Lanes on SQL databases: open transactions, simultaneous claims, and the cost of a claim."""
 
 import threading
 import time
@@ -10,9 +10,8 @@ import pytest
 import sqlalchemy as sa
 from msgspec.structs import replace
 
-from celeriac.adapters.sql import bounds, lanes, schema
-from celeriac.adapters.sql.broker import SqlBroker
-from celeriac.exceptions import BrokerRejected, BrokerUnavailable
+from celeriac.adapters.sql import bounds, lanes
+from celeriac.exceptions import BrokerRejected
 from celeriac.model.message import Ack, Claim, Message, Release, Settlement
 from support.databases import WAIT_S, new_url, variants
 from support.servers.sql import sql
@@ -237,60 +236,3 @@ def test_blocked_and_skipped_lanes_are_not_read_again_for_each_claim(url, opened
     assert not take(broker)
     other.settle(acks(held[:1]))
     assert names(broker.take(["q"], 10, WAIT_S)) == [f"{names(held)[0][:-1]}1"]
-
-
-# ---------------------------------------------------------------- the previous release
-
-
-def remove_lanes(url):
-    """Make the tables those of the release before lanes."""
-    for index in ("celeriac_message_lane", "celeriac_message_holder"):
-        sql(url, f"DROP INDEX {index}" + " ON celeriac_message" * url.startswith("mysql"))
-    sql(url, "ALTER TABLE celeriac_message DROP lane, DROP lane_rank, DROP held_lane")
-    sql(url, "UPDATE celeriac_schema SET version = 2 WHERE component = 'broker'")
-
-
-@pytest.mark.parametrize("by_hand", [0, 2, 4], ids="{} statements by hand".format)
-def test_an_upgrade_keeps_the_messages_and_adds_only_what_is_missing(url, opened, by_hand):
-    opened(url).publish([message("p0", "", False)])
-    remove_lanes(url)
-    with closing(SqlBroker(url, {})) as broker:
-        printed = broker.sql_tables.migrate(True, True)
-    for statement in printed[:by_hand]:
-        sql(url, statement.replace("INDEX", "INDEX CONCURRENTLY" if url.startswith("postgresql") else "INDEX"))
-    broker = opened(url)
-    broker.publish([message("a0"), message("a1")])
-    assert sorted(names(take(broker))) == ["a0", "p0"]
-    indexes = broker.database.read(lambda conn: sa.inspect(conn).get_indexes(schema.message.name))
-    assert {each["name"] for each in indexes} == {each.name for each in schema.message.indexes}
-    assert sql(url, "SELECT version FROM celeriac_schema WHERE component = 'broker.oldest'") == [(1,)]
-
-
-def test_an_upgrade_gives_up_soon_if_a_transaction_keeps_the_table_in_use(url, opened, monkeypatch):
-    monkeypatch.setattr(schema, "_ALTER_WAIT_S", 1)
-    opened(url).close()
-    remove_lanes(url)
-    with transaction(url) as conn, closing(SqlBroker(url, {})) as broker:
-        conn.execute(sa.text("SELECT count(*) FROM celeriac_message"))
-        with pytest.raises(BrokerUnavailable, match="another session holds a lock"):
-            broker.open()
-    opened(url)
-
-
-def test_a_lane_keeps_its_order_when_the_previous_release_handles_its_first_message(url, opened):
-    broker = opened(url)
-    broker.publish([message(f"a{number}") for number in range(3)])
-    assert sql(url, f"SELECT id FROM celeriac_message WHERE state >= {schema.READY}") == []
-
-    def as_that_release(state):
-        sql(url, f"UPDATE celeriac_message SET state = {state}, owner = NULL, reason = '' WHERE task_id = 'a0'")
-
-    (first,) = take(broker)
-    retry = replace(first.message, eta_at=time.time() + 3600)
-    broker.settle([Settlement(first.receipt, Ack(), follow_ups=(retry,))])
-    as_that_release(schema.READY)
-    assert (broker.lanes.lane("q", "a").waiting, names(take(broker))) == (3, ["a0"])
-    as_that_release(schema.CLAIMED)
-    assert not take(broker)
-    as_that_release(schema.FAILED)
-    assert names(take(broker)) == ["a1"]

@@ -10,12 +10,15 @@ import sqlalchemy as sa
 from celeriac import chord
 from celeriac.adapters.sql import schema
 from celeriac.adapters.sql.backend import SqlBackend
+from celeriac.adapters.sql.broker import SqlBroker
 from celeriac.adapters.sql.database import Database
+from celeriac.adapters.sql.deadlines import BULK
 from celeriac.adapters.sqlite.connection import SqliteConnection
 from celeriac.adapters.sqlite.schema import MIGRATIONS, MigrationStep
 from celeriac.cli.program import run
-from celeriac.exceptions import BackendMisconfigured, BrokerMisconfigured, ImproperlyConfigured
+from celeriac.exceptions import BackendMisconfigured, BrokerMisconfigured, BrokerUnavailable, ImproperlyConfigured
 from celeriac.model.chords import ChordHeader
+from celeriac.model.message import Message
 from support.databases import WAIT_S, new_url, variants, working
 from support.servers.sql import sql
 from support.waiting import eventually
@@ -128,6 +131,58 @@ def test_only_upgrade_changes_older_tables_if_create_tables_is_off(url, make_app
     app().send_task("add")
 
 
+def upgrade_with_an_index(url, monkeypatch):
+    """Make this a release whose upgrade adds an index to the table of messages."""
+    sql(url, "DROP INDEX celeriac_message_lane" + " ON celeriac_message" * url.startswith("mysql"))
+    upgrade = schema.Upgrade(lambda _: (), is_compatible=True)
+    monkeypatch.setattr(schema, "BROKER", schema.BROKER._replace(upgrades=(upgrade,)))
+
+
+@pytest.mark.parametrize("by_hand", [0, 1], ids="{} statements by hand".format)
+def test_an_upgrade_keeps_the_messages_and_adds_only_what_is_missing(url, opened, monkeypatch, by_hand):
+    opened(url).publish([Message("kept", "add", "q", b"{}", b"[]")])
+    upgrade_with_an_index(url, monkeypatch)
+    printed = SqlBroker(url, {}).migrate_schema(may_upgrade=True, is_dry_run=True)
+    assert [statement.split()[0] for statement in printed] == ["CREATE", "UPDATE"]
+    for statement in printed[:by_hand]:
+        sql(url, statement.replace("INDEX", "INDEX CONCURRENTLY" if url.startswith("postgresql") else "INDEX"))
+    broker = opened(url)
+    assert [each.message.id for each in broker.take(["q"], 10, 0)] == ["kept"]
+    indexes = broker.database.read(lambda conn: sa.inspect(conn).get_indexes(schema.message.name))
+    assert {each["name"] for each in indexes} == {each.name for each in schema.message.indexes}
+    assert sql(url, "SELECT version, oldest_version FROM celeriac_schema WHERE component = 'broker'") == [(2, 1)]
+
+
+def test_an_upgrade_gives_up_soon_if_a_transaction_keeps_the_table_in_use(url, opened, monkeypatch):
+    monkeypatch.setattr(schema, "_ALTER_WAIT_S", 1)
+    sender = opened(url)
+    upgrade_with_an_index(url, monkeypatch)
+
+    def upgrade_during_a_write(conn):
+        conn.execute(schema.message.delete())
+        with closing(SqlBroker(url, {})) as broker, pytest.raises(BrokerUnavailable, match="session holds a lock"):
+            broker.open()
+
+    sender.database.write(upgrade_during_a_write, timeout=BULK)
+    opened(url)
+
+
+def test_the_tables_of_a_development_version_are_refused_until_they_are_dropped(url, opened, make_app, capsys):
+    opened(url).close()
+    sql(url, "ALTER TABLE celeriac_schema DROP oldest_version")
+    fix = "development version.*drop all tables whose names begin with celeriac_"
+    with pytest.raises(BrokerMisconfigured, match=fix):
+        opened(url)
+    with pytest.raises(BackendMisconfigured, match=fix):
+        opened(url, SqlBackend)
+    for action in ("create", "upgrade", "sql"):
+        assert command(make_app(url), action) == 78
+        assert "development version" in capsys.readouterr().err
+    sql(url, f"DROP TABLE {', '.join(tables_in(url) - CELERYS_TABLES)}")
+    assert command(make_app(url), "create") == 0
+    make_app(url).send_task("add")
+
+
 def test_the_command_says_if_there_is_no_sql_database(make_app, capsys):
     assert command(make_app(), "create") == 78
     assert "SQL database" in capsys.readouterr().err
@@ -192,7 +247,7 @@ def test_a_chord_that_an_old_worker_cannot_count_is_finished_by_another(postgres
         eventually(lambda: "a newer release" in worker.output(), WAIT_S)
         (tmp_path / "go").touch()
         assert worker.process.wait(WAIT_S) == 69
-    sql(url, "UPDATE celeriac_schema SET version = 1")  # this release now stands for the newer one
+    sql(url, "UPDATE celeriac_schema SET version = 1, oldest_version = 1")  # this release now stands for the newer one
     with working(tmp_path, url):
         assert result.get(WAIT_S) > 0
 

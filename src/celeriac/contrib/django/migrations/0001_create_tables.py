@@ -1,4 +1,4 @@
-"""Creates the table of the task history. It has no model."""
+"""Creates the tables of the broker, the result backend and the task history. They have no models."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from celeriac.contrib.django.models import create_tables
 
 
 class Migration(migrations.Migration):  # type: ignore[misc]
-    """Reversing it keeps the table."""
+    """Reversing it keeps the tables, because they may hold tasks."""
 
+    initial = True
     atomic = False  # the adapter uses its own connection and transaction
-    dependencies = (("celeriac", "0001_initial"),)
     operations = (migrations.RunPython(lambda _, editor: create_tables(editor.connection), migrations.RunPython.noop),)
