@@ -47,7 +47,7 @@ _VIEWS: dict[MessageState, list[Any]] = {
 
 
 def _count(conn: sa.Connection, queues: Sequence[str]) -> Sequence[Any]:
-    """Return (queue, state, number of messages, number that are due) for each state that a queue has messages in."""
+    """Return ``queue``, ``state``, ``total`` and ``due`` for each state that a queue has messages in."""
     messages = sa.select(m.queue, m.state, sa.case((_IS_DUE, 1)).label("due"))
     messages = messages.where(
         m.state.in_(range(IN_LANE, PARKED + 1)), m.queue.in_(queues) if queues else m.queue.is_not(None)
@@ -55,14 +55,14 @@ def _count(conn: sa.Connection, queues: Sequence[str]) -> Sequence[Any]:
 
     def grouped(rows: Any) -> Sequence[Any]:
         each = rows.subquery().c
-        query = sa.select(each.queue, each.state, sa.func.count(), sa.func.count(each.due))
+        query = sa.select(each.queue, each.state, sa.func.count().label("total"), sa.func.count(each.due).label("due"))
         return conn.execute(query.group_by(each.state, each.queue)).all()
 
     if queues:
         # PostgreSQL takes a queue with many failures for a long one, and would read the whole table to count it.
         # The order and the limit make it use the index.
         counts = grouped(messages.order_by(m.state, m.queue, m.precedence, POSITION).limit(_SHORT_QUEUE_MAX))
-        if sum(row[2] for row in counts) < _SHORT_QUEUE_MAX:
+        if sum(row.total for row in counts) < _SHORT_QUEUE_MAX:
             return counts
     return grouped(messages)
 
@@ -75,18 +75,19 @@ def depth(conn: sa.Connection, queues: Sequence[str]) -> list[Depth]:
         counts[queue, READY if state == IN_LANE else state] += total - due
         counts[queue, READY] += due
     paused = set(conn.scalars(sa.select(paused_queue.c.queue)))
+    names = set(queues) or paused.union(failed, (queue for queue, _ in counts))
     return [
         Depth(
-            q,
-            counts[q, READY],
-            counts[q, DELAYED],
-            counts[q, CLAIMED],
-            counts[q, DEAD],
-            counts[q, PARKED],
-            q in paused,
-            failed.get(q, 0),
+            queue,
+            ready=counts[queue, READY],
+            delayed=counts[queue, DELAYED],
+            claimed=counts[queue, CLAIMED],
+            dead=counts[queue, DEAD],
+            parked=counts[queue, PARKED],
+            paused=queue in paused,
+            failed=failed.get(queue, 0),
         )
-        for q in sorted(set(queues) or paused.union(failed, (queue for queue, _ in counts)))
+        for queue in sorted(names)
     ]
 
 
@@ -99,11 +100,13 @@ def peek(conn: sa.Connection, queue: str, limit: int, state: MessageState | None
             rows: list[Any] = [row for view in views for row in conn.execute(view.where(m.queue == queue).limit(left))]
             if name == "ready":
                 rows.sort(key=lambda row: (row.precedence, row.id))
-            for data, due_at, attempt, crashes, *_ in rows[:left]:
-                found.append(
-                    PeekedMessage(decode_message(data), name, due_at if name == "delayed" else None, attempt, crashes)
-                )
+            found += [_peeked(row, name) for row in rows[:left]]
     return found
+
+
+def _peeked(row: Any, state: MessageState) -> PeekedMessage:
+    due_at = row.due_at if state == "delayed" else None
+    return PeekedMessage(decode_message(row.data), state, due_at=due_at, attempt=row.attempt, crashes=row.crashes)
 
 
 def purge(conn: sa.Connection, queue: str) -> int:

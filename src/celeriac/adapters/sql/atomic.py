@@ -111,13 +111,20 @@ class SqlTaskTransaction(ABC):
     connection: sa.Connection | None = None
 
     def __init__(self, db: Database, callers: CallerTransactions) -> None:
-        self._db, self._callers = db, callers
+        self._db = db
+        self._callers = callers
         self._call: AtomicCall | None = None
         self._name = ""
         self._savepoint = f"SAVEPOINT celeriac_{id(self)}"
         """It can be released only if the transaction has neither ended nor failed since it began."""
         self._locks: list[int] = []
-        self._is_open = self._is_lost = self._is_stale = self._reads_current = False
+        self._is_open = False
+        self._is_lost = False
+        """Whether the connection was lost before the rollback."""
+        self._is_stale = False
+        """Whether the message is no longer known to be claimed."""
+        self._reads_current = False
+        """Whether statements in the transaction see what others have committed since it began."""
 
     @abstractmethod
     def _open(self) -> None:
@@ -142,7 +149,8 @@ class SqlTaskTransaction(ABC):
     @shielded
     def begin(self, call: AtomicCall | None) -> Record | None:
         """Begin the transaction, unless `call` has a completion record; then return that."""
-        found, self._call = None, call
+        found = None
+        self._call = call
         try:
             if call is not None:
                 self._callers.name_of(completion)  # the first lookup needs the broker's connection
@@ -163,9 +171,13 @@ class SqlTaskTransaction(ABC):
 
     def _take_over(self, call: AtomicCall) -> Record | None:
         """Take the locks, set the savepoint, and return the record. Raises StoreUnavailable if this run must not start."""
-        db, self._name = self._db, _digest(call.task, call.task_id).hex()
-        call_lock, message_lock = self._locks = [_lock_of(db, self._name), _lock_of(db, call.receipt.key)]
-        backoff, deadline = Backoff(0.005, 0.2), time.monotonic() + _TAKEOVER_S
+        db = self._db
+        self._name = _digest(call.task, call.task_id).hex()
+        call_lock = _lock_of(db, self._name)
+        message_lock = _lock_of(db, call.receipt.key)
+        self._locks = [call_lock, message_lock]
+        backoff = Backoff(0.005, 0.2)
+        deadline = time.monotonic() + _TAKEOVER_S
         while not self._query(_LOCK[db.family], (message_lock,))[0]:
             sessions = db.read(sessions_running, db, [call.receipt.key])
             self._require_held(call)  # after the lookup, so that none of them can be that of a later delivery
@@ -183,7 +195,10 @@ class SqlTaskTransaction(ABC):
         row = self._read(_COMPLETION, completion, self._name)
         if self._reads_current:  # unlocks the tables, or a migration would wait for the body and block the queue
             self._query(f"ROLLBACK TO {self._savepoint}")
-        return None if row is None else Record(call.task_id, SUCCESS, bytes(row[1]), content_type=row[0])
+        if row is None:
+            return None
+        content_type, data = row
+        return Record(call.task_id, SUCCESS, bytes(data), content_type=content_type)
 
     def _read(self, query: str, table: sa.Table, *parameters: object) -> Any:
         """Return the first row of a query on one of the broker's tables, as it is now."""
@@ -230,7 +245,8 @@ class SqlTaskTransaction(ABC):
             self._end()
 
     def _end(self) -> None:
-        self._is_open, is_clean = False, False
+        self._is_open = False
+        is_clean = False
         with suppress(Exception):  # the locks then end with the session
             if self._locks and self._db.family == MYSQL and not self._is_lost:
                 self._query(_UNLOCK_ON_MYSQL, self._locks)
@@ -249,7 +265,8 @@ class AlchemyTransaction(SqlTaskTransaction):
 
     def __init__(self, db: Database, callers: CallerTransactions, tasks: Database, outer: sa.Connection | None) -> None:
         super().__init__(db, callers)
-        self._tasks, self._outer = tasks, outer
+        self._tasks = tasks
+        self._outer = outer
 
     def _open(self) -> None:
         if self._outer is not None:

@@ -142,7 +142,8 @@ class SqlBackend(_FacadeStateBackend):
 
     def _read_while_waiting(self, ids: Sequence[str], left_s: float) -> Sequence[Record | None] | None:
         """Read within the time that a wait has left. Return None during an outage, until it has lasted `STALL_S`."""
-        db, began_at = self.database, time.monotonic()
+        db = self.database
+        began_at = time.monotonic()
         try:
             timeout = Timeout(min(db.fixed_timeout.first_s, max(left_s, _READ_MIN_S)))
             records = db.read(self.results.read, ids, timeout=timeout)

@@ -82,13 +82,15 @@ class SqlBacklog:
 def _view(row: Any) -> ScannedMessage:
     state: WaitingState = "ready" if row.later_at is None else "delayed"
     cursor = encode_cursor(row.state, row.precedence, row.id)
-    return ScannedMessage(decode_message(row.data), state, row.later_at, row.attempt, row.crashes, None, cursor)
+    return ScannedMessage(
+        decode_message(row.data), state, due_at=row.later_at, attempt=row.attempt, crashes=row.crashes, cursor=cursor
+    )
 
 
 def _scan(conn: sa.Connection, queue: str, state: WaitingState | None, start: Position, limit: int) -> ScanStep:
     """Return the next messages after `start`: the delayed rows, the ready ones, and then those in lanes."""
     stored, precedence, key = start
-    first = in_state(stored) if stored != DELAYED else _IS_DUE if state == "ready" else in_state(DELAYED)
+    first = _IS_DUE if stored == DELAYED and state == "ready" else in_state(stored)
     precedence = int(min(max(precedence, 0), LEVELS))
     ranges: list[Any] = [first & (m.precedence == precedence) & (key < POSITION), first & (m.precedence > precedence)]
     if state != "delayed":
@@ -106,30 +108,45 @@ def _change(
     conn: sa.Connection, queue: str, changes: Sequence[tuple[ScannedMessage, Row | None]], makes_ready: bool
 ) -> list[ScannedMessage]:
     """Replace each message that still waits, or delete it if it has no replacement. Return those messages."""
-    by_key = {decode_position(old.cursor)[2]: (old, new) for old, new in changes}
+    old_by_key: dict[int, ScannedMessage] = {}
+    new_by_key: dict[int, Row | None] = {}
+    for old, new in changes:
+        _, _, key = decode_position(old.cursor)
+        old_by_key[key] = old
+        new_by_key[key] = new
     # Only the primary key is named, so that no other index is read or locked.
-    query = sa.select(m.id, m.state, m.queue, m.lane).where(m.id.in_(by_key)).order_by(m.id)
+    query = sa.select(m.id, m.state, m.queue, m.lane).where(m.id.in_(old_by_key)).order_by(m.id)
     locked = conn.execute(query.with_for_update()).all()
-    allowed = (DELAYED,) if makes_ready else _WAITING
-    states = {row.id: max(row.state, READY) for row in locked if row.queue == queue and row.state in allowed}
     if any(row.lane for row in locked):
         notify_queues(conn, [queue])  # an ordered lane may have a new first message
-    if deleted := [key for key in states if by_key[key][1] is None]:
+    allowed = (DELAYED,) if makes_ready else _WAITING
+    waiting = [row for row in locked if row.queue == queue and row.state in allowed]
+    deleted: list[int] = []
+    replaced: dict[int, list[Row]] = {READY: [], DELAYED: []}
+    for row in waiting:
+        new = new_by_key[row.id]
+        if new is None:
+            deleted.append(row.id)
+        else:
+            state = DELAYED if row.state == DELAYED and not makes_ready else READY
+            replaced[state].append({"key": row.id, "queue": new["queue"], "data": new["data"]})
+    if deleted:
         conn.execute(message.delete().where(m.id.in_(deleted)))
-    for state in (READY, DELAYED):
-        rows = [
-            {"key": key, "queue": new["queue"], "data": new["data"]}
-            for key, before in states.items()
-            if (new := by_key[key][1]) is not None and state == (READY if makes_ready else before)
-        ]
+    for state, rows in replaced.items():
         if rows:
-            # `ScanBounds` finds a row that has become ready in a queue by its `due_at`.
-            update = message.update().where(m.id == sa.bindparam("key"))
-            if moved := [row["key"] for row in rows if row["queue"] != queue]:
-                conn.execute(message.update().where(m.id.in_(moved), HOLDS_LANE).values(held_lane=None))
-            conn.execute(update.values(state=READY_AGAIN, due_at=NOW) if state == READY else update, rows)
-            notify(conn, notifications_of(row | {"state": state} for row in rows))
-    return [by_key[key][0] for key in states]
+            _replace(conn, queue, rows, state)
+    return [old_by_key[row.id] for row in waiting]
+
+
+def _replace(conn: sa.Connection, queue: str, rows: Sequence[Row], state: int) -> None:
+    """Give locked messages of `queue`, named by ``key``, the ``queue`` and ``data`` of `rows`."""
+    if moved := [row["key"] for row in rows if row["queue"] != queue]:
+        conn.execute(message.update().where(m.id.in_(moved), HOLDS_LANE).values(held_lane=None))
+    update = message.update().where(m.id == sa.bindparam("key"))
+    if state == READY:  # `ScanBounds` finds a row that has become ready in a queue by its `due_at`
+        update = update.values(state=READY_AGAIN, due_at=NOW)
+    conn.execute(update, rows)
+    notify(conn, notifications_of(row | {"state": state} for row in rows))
 
 
 def _seek(conn: sa.Connection, queue: str, state: WaitingState, task_id: str) -> str | None:

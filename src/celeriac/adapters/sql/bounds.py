@@ -122,10 +122,9 @@ class ScanBounds:
     def __init__(self, db: Database) -> None:
         self._db = db
         dialect = postgresql.dialect(paramstyle="named")  # type: ignore[no-untyped-call]
-        self._table, paused = (
-            dialect.identifier_preparer.format_table(sa.table(each.name, schema=db.schema))
-            for each in (message, paused_queue)
-        )
+        quoted = dialect.identifier_preparer.format_table
+        self._table = quoted(sa.table(message.name, schema=db.schema))
+        paused = quoted(sa.table(paused_queue.name, schema=db.schema))
         self._names = {"table": self._table, "paused": paused}
         self._names |= {"now": str(NOW.compile(dialect=dialect)), "position": str(POSITION.compile(dialect=dialect))}
         self.next_ready = self._text(_NEXT).columns(message.c.id)
@@ -141,7 +140,8 @@ class ScanBounds:
         self._survey: _Survey | None = None
         self._check_at = time.monotonic() + CHECK_EACH_S if self._db.family == POSTGRESQL else math.inf
         self._check_at_claims = self._full_at = math.inf
-        self._mark, self._claims_at_mark = _Mark(), self.claims
+        self._mark = _Mark()
+        self._claims_at_mark = self.claims
         self._watched: tuple[int | None, float, int] = (None, 0.0, 0)
         """A transaction id, with the time and `claims` from which on snapshots that precede it count as old."""
 
@@ -155,7 +155,9 @@ class ScanBounds:
 
     def is_claimed(self, keys: Iterable[int | str] = ()) -> sa.ColumnElement[bool]:
         """Return the condition that a message is claimed. Beyond `keys`, it may miss those claimed within a lease."""
-        m, survey, claimed = message.c, self._survey, sa.literal_column(str(CLAIMED), sa.Integer)
+        m = message.c
+        survey = self._survey
+        claimed = sa.literal_column(str(CLAIMED), sa.Integer)
         if survey is None:
             return (m.state == claimed) & m.due_at.is_not(None)
         ids = sa.literal([_NO_ID, *survey.overdue, *keys], postgresql.ARRAY(sa.BigInteger))
@@ -184,32 +186,40 @@ class ScanBounds:
         """Look for an old snapshot, and survey the table if there is one. Most calls do nothing."""
         now = time.monotonic()
         may_wait = is_idle and self._survey is None and self.claims == self._claims_at_mark
-        is_due = now >= self._check_at + may_wait * _IDLE_CHECK_S or self.claims >= self._check_at_claims
+        check_at = self._check_at + _IDLE_CHECK_S if may_wait else self._check_at
+        is_due = now >= check_at or self.claims >= self._check_at_claims
         if not is_due or not self._lock.acquire(blocking=False):
             return
         try:
-            self._check_at, self._check_at_claims = now + CHECK_EACH_S, self.claims + _CHECK_EACH_CLAIMS
+            self._check_at = now + CHECK_EACH_S
+            self._check_at_claims = self.claims + _CHECK_EACH_CLAIMS
             self._refresh(now, timeout)
         except StoreMisconfigured as exc:  # the broker works without access to the server's statistics
             log.warning("cannot look for old snapshots, which make claims slower: %s", exc)
-            self._survey, self._check_at, self._check_at_claims = None, now + FULL_SURVEY_EACH_S, math.inf
+            self._survey = None
+            self._check_at = now + FULL_SURVEY_EACH_S
+            self._check_at_claims = math.inf
         finally:
             self._lock.release()
 
     def _refresh(self, now: float, timeout: Timeout | None) -> None:
         xid, watched_at, claims = self._watched
-        check, values = self._text(_CHECK), {"table": self._table, "xid": xid}
+        check = self._text(_CHECK)
+        values = {"table": self._table, "xid": xid}
         found = self._db.read(lambda conn: conn.execute(check, values).one(), timeout=timeout)
         last_id, at, next_xid, age, oldest_age = found
         mark = _Mark(last_id, at - _MARGIN_S)
         if xid is None or (oldest_age or 0) < age or age <= 0:
-            self._survey, self._watched = None, (next_xid, now, self._claims_at_mark)
+            self._survey = None
+            self._watched = (next_xid, now, self._claims_at_mark)
         elif now - watched_at >= _OLD_AFTER_S or self.claims - claims >= _OLD_AFTER_CLAIMS:
             previous = self._survey
             if previous is None or now - self._full_at >= FULL_SURVEY_EACH_S:
-                previous, self._full_at = _Survey(), now
+                previous = _Survey()
+                self._full_at = now
             self._survey = self._db.read(self._next_survey, previous, mark, timeout=timeout)
-        self._mark, self._claims_at_mark = mark, self.claims
+        self._mark = mark
+        self._claims_at_mark = self.claims
 
     def _next_survey(self, conn: sa.Connection, previous: _Survey, mark: _Mark) -> _Survey:
         # In this order: the mark, the writers, the rows. A row that is not yet visible then belongs to one of these
@@ -248,10 +258,12 @@ _instances = after_fork_each(ScanBounds._reset)  # noqa: SLF001 - our own class
 def _merged(spans: Iterable[Span]) -> list[Span]:
     merged: list[Span] = []
     for low, high in sorted(spans):
-        if merged and low <= merged[-1][1] + _GAP_IDS:
-            merged[-1] = (merged[-1][0], max(high, merged[-1][1]))
-        else:
-            merged.append((low, high))
+        if merged:
+            last_low, last_high = merged[-1]
+            if low <= last_high + _GAP_IDS:
+                merged[-1] = (last_low, max(high, last_high))
+                continue
+        merged.append((low, high))
     return merged
 
 

@@ -253,7 +253,12 @@ class SqlBroker(_FacadeBroker):
             return ()
         deliveries = None
         if len(claim.queues) == 1 and self._messages.claims_in_one_statement and self._has_no_lanes(claim):
-            values = {"source": claim.queues[0], "limit": claim.limit, "me": self._owner, "lease_s": self._lease_s}
+            values = {
+                "source": claim.queues[0],
+                "limit": claim.limit,
+                "owner_id": self._owner,
+                "lease_s": self._lease_s,
+            }
             deliveries = self.database.execute(self._messages.claim_plain, values)
         if deliveries is None:
             deliveries = self.database.write(self._messages.claim, self._owner, self._lease_s, claim)

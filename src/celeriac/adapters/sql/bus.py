@@ -50,7 +50,7 @@ _PUBLISH = (
 )
 _RECEIVE = (
     sa.select(broadcast.c.id, broadcast.c.topic, broadcast.c.data)
-    .where(broadcast.c.subscriber == sa.bindparam("me"))
+    .where(broadcast.c.subscriber == sa.bindparam("subscriber_id"))
     .order_by(broadcast.c.id)
     .limit(BATCH_ROWS)
 )
@@ -85,9 +85,8 @@ class SqlSubscription:
 
     def _renew(self) -> None:
         mine = subscription.update().where(subscription.c.subscriber == self._id).values(expires_at=NOW + _KEEP_S)
-        if self._renew_at == -math.inf or self._db.execute(lambda conn: conn.execute(mine).rowcount) < len(
-            self._topics
-        ):
+        is_new = self._renew_at == -math.inf
+        if is_new or self._db.execute(lambda conn: conn.execute(mine).rowcount) < len(self._topics):
             self._db.write(self._register)
         self._renew_at = time.monotonic() + _KEEP_S / 3
 
@@ -116,13 +115,14 @@ class SqlSubscription:
 
     def _poll(self) -> list[tuple[str, bytes]]:
         self._poll_at = -math.inf  # after an error or a full batch, no notification announces the rest
-        pause_s, found = self._listener.poll_s, self._db.read(self._take)
+        pause_s = self._listener.poll_s
+        found = self._db.read(self._take)
         if len(found) < BATCH_ROWS:
             self._poll_at = time.monotonic() + pause_s
         return found
 
     def _take(self, conn: sa.Connection) -> list[tuple[str, bytes]]:
-        rows = conn.execute(_RECEIVE, {"me": self._id}).all()
+        rows = conn.execute(_RECEIVE, {"subscriber_id": self._id}).all()
         if rows:
             conn.execute(broadcast.delete().where(broadcast.c.id.in_([row.id for row in rows])))
         return [(row.topic, row.data) for row in rows]

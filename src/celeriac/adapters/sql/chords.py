@@ -46,6 +46,10 @@ class _Chord(NamedTuple):
     expires_at: float
     now: float
 
+    @property
+    def is_expired(self) -> bool:
+        return self.expires_at <= self.now
+
 
 _LOCK = (
     sa.select(chord.c.expected, chord.c.added, chord.c.counted, chord.c.completed_by, chord.c.expires_at, NOW)
@@ -83,7 +87,8 @@ def add_result(conn: sa.Connection, part: HeaderResult) -> bool | CompletedHeade
 
     The results of a chord that has failed are returned at once, because they may change after this transaction.
     """
-    group_id, task_id = part.group_id, part.task_id
+    group_id = part.group_id
+    task_id = part.task_id
     state = _lock(conn, group_id)
     if state.completed_by is not None:
         return state.completed_by == task_id
@@ -111,7 +116,8 @@ def add_result(conn: sa.Connection, part: HeaderResult) -> bool | CompletedHeade
 
 def add_results(conn: sa.Connection, parts: Sequence[HeaderResult]) -> list[str]:
     """Count header results of one chord. Return the ids of those that would complete it, without counting them."""
-    group_id, by_id = parts[0].group_id, dict[str, HeaderResult]()
+    group_id = parts[0].group_id
+    by_id: dict[str, HeaderResult] = {}
     for part in parts:
         by_id.setdefault(part.task_id, part)
     state = _lock(conn, group_id)
@@ -145,8 +151,11 @@ def _read_failed(conn: sa.Connection, group_id: str) -> CompletedHeader:
 
 def _hold(conn: sa.Connection, part: HeaderResult, state: _Chord) -> CompletedHeader:
     """Keep a chord that has failed, in place of the oldest others if there is no room."""
-    group_id, columns, log = part.group_id, chord_part.c, {"group_id": HOLD_LOG_ID}
-    completed, dropped = _read_failed(conn, group_id), 0
+    group_id = part.group_id
+    columns = chord_part.c
+    log = {"group_id": HOLD_LOG_ID}
+    completed = _read_failed(conn, group_id)
+    dropped = 0
     ttl_s = held_ttl_s(completed.keep_s)
     _update(conn, group_id, state, None, counted=state.counted, added=state.added + 1, expires_at=state.now + ttl_s)
     _update(conn, HOLD_LOG_ID, _lock(conn, HOLD_LOG_ID), ttl_s)
@@ -172,16 +181,18 @@ def withdraw_failures(
     conn: sa.Connection, group_id: str, task_ids: Sequence[str], dry_run: bool
 ) -> ChordFailures | None:
     """Make a chord wait again for these failed tasks, and return its earlier state."""
-    chord_id, columns = {"group_id": group_id}, chord_part.c
+    chord_id = {"group_id": group_id}
     row = conn.execute(_LOCK, chord_id).first()
-    if row is None or (state := _Chord(*row)).expires_at <= state.now:
+    if row is None:
         return None
-    if state.expected is None or state.completed_by is not None:
+    state = _Chord(*row)
+    if state.is_expired or state.expected is None or state.completed_by is not None:
         return None
     kinds = _rows_of(conn, group_id, task_ids)
-    counted, failed = (frozenset(each for each, kind in kinds if kind == wanted) for wanted in (_RESULT, _FAILED))
+    counted = frozenset(task_id for task_id, kind in kinds if kind == _RESULT)
+    failed = frozenset(task_id for task_id, kind in kinds if kind == _FAILED)
     total = conn.scalar(sa.select(sa.func.count()).select_from(_FAILURES.subquery()), chord_id) or 0
-    held_by = conn.scalar(sa.select(columns.task_id).where(_IS_HOLD), chord_id) if total else None
+    held_by = conn.scalar(sa.select(chord_part.c.task_id).where(_IS_HOLD), chord_id) if total else None
     if failed and not dry_run:
         if held_by is not None and len(failed) == total:
             _update(conn, group_id, state, REOPENED_CHORD_TTL_S)
@@ -196,7 +207,8 @@ def _withdraw(conn: sa.Connection, group_id: str, state: _Chord, failed_ids: Seq
     chord_id = {"group_id": group_id}
     is_removed = chord_part.c.task_id.in_(failed_ids) & chord_part.c.kind.in_((_RESULT, _FAILED))
     conn.execute(chord_part.delete().where(_OF_CHORD, is_removed), chord_id)
-    counted, added = state.counted - len(failed_ids), state.added
+    counted = state.counted - len(failed_ids)
+    added = state.added
     if conn.scalar(_FAILURES.limit(1), chord_id) is None:
         added -= conn.execute(chord_part.delete().where(_IS_HOLD), chord_id).rowcount
     _update(conn, group_id, state, None, counted=counted, added=added)
@@ -226,7 +238,7 @@ def delete_expired(conn: sa.Connection) -> int:
 def _lock(conn: sa.Connection, group_id: str) -> _Chord:
     """Lock and return a chord, which starts empty if it is missing or has expired."""
     row = conn.execute(_LOCK, {"group_id": group_id}).first()
-    if row is not None and (state := _Chord(*row)).expires_at <= state.now:
+    if row is not None and _Chord(*row).is_expired:
         _expire(conn, [group_id])
         row = conn.execute(_LOCK, {"group_id": group_id}).first()
     if row is not None:

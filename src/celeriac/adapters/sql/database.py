@@ -61,12 +61,22 @@ _Mode = Literal["read", "execute", "write"]
 class _Call(WatchedCall):
     """A call with its timeouts for connecting and for its own statements, and the progress of its current attempt."""
 
-    __slots__ = ("connecting_s", "has_started", "is_committing", "is_lost", "running_s")
+    __slots__ = ("attempts", "connecting_s", "has_started", "is_committing", "is_lost", "running_s")
 
     def __init__(self, running_s: float, connecting_s: float) -> None:
         super().__init__(connecting_s)
-        self.running_s, self.connecting_s = running_s, connecting_s
-        self.has_started = self.is_committing = self.is_lost = False
+        self.running_s = running_s
+        self.connecting_s = connecting_s
+        self.attempts = 0
+        self.has_started = False
+        """Whether the connection is ready, so that the call's own statements run."""
+        self.is_committing = False
+        """Whether the call may have taken effect if the connection is lost now."""
+        self.is_lost = False
+
+    def has_timed_out(self, exc: Exception) -> bool:
+        """Return whether the attempt ended with `exc` because its own statements took too long."""
+        return self.has_started and (self.is_expired or dialects.is_lock_timeout(exc))
 
 
 class Database:
@@ -170,7 +180,8 @@ class Database:
 
     def _create_engine(self) -> sa.Engine:
         given = self._engine_options()
-        is_own, defaults = not self._options.get("for_tasks"), dialects.connect_arguments(self.url, self._timeout_s)
+        is_own = not self._options.get("for_tasks")
+        defaults = dialects.connect_arguments(self.url, self._timeout_s)
         may_prepare = is_own and "prepare_threshold" not in given.get("connect_args", {})
         if not is_own:
             defaults.pop("read_timeout", None)  # a task's statements may take as long as its time limit allows
@@ -224,38 +235,47 @@ class Database:
                 return cast("T", run_joined(body, args))
             except (sa_exc.SQLAlchemyError, ValueError) as exc:
                 raise self.error(exc) from exc
-        pool, kind = self.pool, getattr(body, "__code__", type(body))
-        limit_s = self._grown_s.get(kind, timeout.first_s) if timeout.max_s > timeout.first_s else timeout.first_s
-        call, attempt = _Call(limit_s, min(timeout.first_s, self._timeout_s)), 0
+        pool = self.pool
+        code = getattr(body, "__code__", type(body))
+        may_grow = timeout.max_s > timeout.first_s
+        running_s = self._grown_s.get(code, timeout.first_s) if may_grow else timeout.first_s
+        call = _Call(running_s, connecting_s=min(timeout.first_s, self._timeout_s))
         with pool.watching(call):
             while True:
-                attempt += 1
+                call.attempts += 1
                 try:
                     result = self._attempt(pool, call, body, args, mode)
-                    self._grown_s.pop(kind, None)
-                    return result
                 except (sa_exc.SQLAlchemyError, ValueError, OSError) as exc:
                     # On Windows, the wait for a socket that the watchdog has shut down raises OSError.
                     if isinstance(exc, OSError) and not (call.is_expired or isinstance(exc, TimeoutError)):
                         raise
-                    is_lost = call.is_expired or call.is_lost
-                    maybe_done = is_lost and call.is_committing
-                    if must_reconnect := is_lost or dialects.needs_new_connection(exc):
-                        pool.discard()
-                    if call.has_started and (call.is_expired or dialects.is_lock_timeout(exc)):
-                        self._grown_s[kind] = min(2 * limit_s, max(timeout))
+                    if call.has_timed_out(exc):
+                        self._grown_s[code] = min(2 * running_s, max(timeout))
                         pool.note_timeout()
-                    elif must_reconnect and attempt == 1 and not maybe_done:
-                        continue
-                    if call.is_expired or isinstance(exc, (TimeoutError, sa_exc.TimeoutError)):
-                        raise self.error(TimeoutError(call.limit_s), maybe_done) from exc
-                    if not dialects.is_conflict(exc) or attempt == _ATTEMPTS_MAX:
-                        raise self.error(exc, maybe_done) from exc
-                time.sleep(random.uniform(0, _CONFLICT_PAUSE_S * attempt))
+                    pause_s = self._prepare_repeat(pool, call, exc)
+                else:
+                    self._grown_s.pop(code, None)
+                    return result
+                time.sleep(pause_s)
+
+    def _prepare_repeat(self, pool: SqlPool, call: _Call, exc: Exception) -> float:
+        """Return the seconds to pause before a failed call is repeated. Raises its store error if it must not be."""
+        is_lost = call.is_expired or call.is_lost
+        maybe_done = is_lost and call.is_committing
+        if is_lost or dialects.needs_new_connection(exc):
+            pool.discard()
+            if call.attempts == 1 and not maybe_done and not call.has_timed_out(exc):
+                return 0.0
+        if call.is_expired or isinstance(exc, (TimeoutError, sa_exc.TimeoutError)):
+            raise self.error(TimeoutError(call.limit_s), maybe_done) from exc
+        if not dialects.is_conflict(exc) or call.attempts == _ATTEMPTS_MAX:
+            raise self.error(exc, maybe_done) from exc
+        return random.uniform(0, _CONFLICT_PAUSE_S * call.attempts)
 
     def _attempt(self, pool: SqlPool, call: _Call, body: Callable[..., T], args: Sequence[Any], mode: _Mode) -> T:
         call.is_expired = call.is_lost = call.has_started = call.is_committing = False
-        call.limit_s, generation = call.connecting_s, pool.generation
+        call.limit_s = call.connecting_s
+        generation = pool.generation
         begin = dialects.BEGIN.get(self.family)
         # Only a transaction has a lock timeout. Without one, each repeat would leave a session waiting on the server.
         in_transaction = mode == "write" or (self.family == POSTGRESQL and pool.has_timed_out())
@@ -263,7 +283,8 @@ class Database:
             try:
                 call.socket = conn.info.get("socket")
                 _ping_if_idle(conn, call)
-                call.limit_s, call.has_started = call.running_s, True
+                call.limit_s = call.running_s
+                call.has_started = True
                 call.is_committing = mode == "execute" and not in_transaction
                 if in_transaction and begin:
                     conn.exec_driver_sql(begin.format(timeout_s=call.limit_s))
@@ -394,7 +415,10 @@ def put(conn: sa.Connection, key: sa.Column[Any], value: Any, **values: Any) -> 
 
 
 def _lists(notifications: Sequence[tuple[str, str]]) -> Row:
-    return {"channels": [each[0] for each in notifications], "payloads": [each[1] for each in notifications]}
+    return {
+        "channels": [channel for channel, _ in notifications],
+        "payloads": [payload for _, payload in notifications],
+    }
 
 
 def _array_item(column: sa.Column[Any]) -> Any:
@@ -430,15 +454,19 @@ def _watch_new_connection(connection: Any, record: Any) -> None:
 
 def _ping_if_idle(conn: sa.Connection, call: WatchedCall) -> None:
     """Test a connection that may be dead. Once a statement is sent, nobody can tell whether it was carried out."""
-    now, info = time.monotonic(), conn.info
-    used_at, info["used_at"] = info.get("used_at", now), now
+    now = time.monotonic()
+    info = conn.info
+    was_idle = now - info.get("used_at", now) > _PING_AFTER_S
+    info["used_at"] = now
+    info["calls"] = info.get("calls", 0) + 1
     # A plan that was made for an empty queue is slow on a long one. Discarding the plans also serves as the ping.
-    info["calls"] = calls = info.get("calls", 0) + 1
-    has_old_plans = now - info.get("planned_at", now) > (_PING_AFTER_S if calls >= _FEW_CALLS else _RARE_PLANS_S)
-    if has_old_plans or now - used_at > _PING_AFTER_S or (call.socket and wait_readable([call.socket.descriptor], 0)):
+    keep_plans_s = _PING_AFTER_S if info["calls"] >= _FEW_CALLS else _RARE_PLANS_S
+    has_old_plans = now - info.get("planned_at", now) > keep_plans_s
+    if has_old_plans or was_idle or (call.socket and wait_readable([call.socket.descriptor], 0)):
         call.limit_s /= 2  # the other half is for a new connection
         if has_old_plans:
-            info["planned_at"], info["calls"] = now, 0
+            info["planned_at"] = now
+            info["calls"] = 0
             conn.exec_driver_sql(_DISCARD_PLANS)
         else:
             conn.execute(sa.select(1))
@@ -478,10 +506,10 @@ def _prepare_mysql_session(connection: Any, record: Any) -> None:
 
 
 def _fit_mysql_packet(
-    conn: sa.Connection, _cursor: Any, statement: str, parameters: Any, *rest: Any
+    conn: sa.Connection, _cursor: Any, statement: str, parameters: Any, _context: Any, is_many: bool
 ) -> tuple[str, Any]:
     """Refuse a row that exceeds ``max_allowed_packet``. The server would disconnect, which looks like an outage."""
-    limit, is_many = conn.info.get("packet_bytes"), rest[1]
+    limit = conn.info.get("packet_bytes")
     if limit is None:
         return statement, parameters
     rows = [fit_mysql_row(row, limit - len(statement)) for row in (parameters if is_many else [parameters])]

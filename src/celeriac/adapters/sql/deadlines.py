@@ -65,10 +65,12 @@ class WatchedCall:
     def check(self) -> None:
         """Count the time since the last check, and end the connection if the limit is reached."""
         # A late check counts as a short one: this process was suspended, which says nothing about the server.
-        self.silent_s, self.seen_at = self.limit_s - self.left_s, time.monotonic()
+        self.silent_s = self.limit_s - self.left_s
+        self.seen_at = time.monotonic()
         if (known := self.socket) is None or identity(known.descriptor) != known.identity:
             return
-        before, self.seen_bytes = self.seen_bytes, transferred_bytes(known.descriptor)
+        before = self.seen_bytes
+        self.seen_bytes = transferred_bytes(known.descriptor)
         if before not in {None, self.seen_bytes}:
             self.silent_s = 0.0
         elif self.silent_s >= self.limit_s:

@@ -22,7 +22,10 @@ from celeriac.model.urls import mask_url
 
 T = TypeVar("T")
 
-POSTGRESQL, MYSQL, SQLITE, ORACLE = "postgresql", "mysql", "sqlite", "oracle"
+POSTGRESQL = "postgresql"
+MYSQL = "mysql"
+SQLITE = "sqlite"
+ORACLE = "oracle"
 _FAMILIES = {POSTGRESQL: POSTGRESQL, MYSQL: MYSQL, "mariadb": MYSQL, SQLITE: SQLITE, ORACLE: ORACLE}
 _PORTS = {POSTGRESQL: 5432, MYSQL: 3306, ORACLE: 1521}
 _DRIVERS = {
@@ -230,13 +233,14 @@ def is_aborted_by_conflict(exc: BaseException) -> bool:
     """Return whether a deadlock or a serialization failure has caused `exc`, which may wrap the driver's error."""
     link: BaseException | None = exc
     for _ in range(_CAUSES_MAX):
-        if link is None or (isinstance(code := _code(link), (int, str)) and code in _CONFLICTS):
-            break
+        if link is None:
+            return False
+        code = _code(link)
+        if isinstance(code, (int, str)) and code in _CONFLICTS:
+            return True
         # MySQL's deadlock also ends the savepoints, so it may be hidden by the error of rolling back to one.
         link = link.__cause__ or link.__context__
-    else:
-        return False
-    return link is not None
+    return False
 
 
 def is_lost_connection(family: str, exc: BaseException) -> bool:
@@ -265,7 +269,8 @@ def needs_new_connection(exc: Exception) -> bool:
 def translate(exc: Exception, where: str) -> Exception:
     """Return the store error for an error of SQLAlchemy or a driver. `where` names the database."""
     error: BaseException = getattr(exc, "orig", None) or exc
-    code, text = _code(exc), str(error).strip().partition("\n")[0][:300]
+    code = _code(exc)
+    text = str(error).strip().partition("\n")[0][:300]
     if code in _TOO_LARGE or isinstance(exc, (sa_exc.DataError, sa_exc.IntegrityError, ValueError)):
         return StoreRejected(f"{where} refuses a value: {text}; store less, or enlarge the column that it names")
     for codes, fix in _TRANSIENT_FIXES:

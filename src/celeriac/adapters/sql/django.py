@@ -89,7 +89,8 @@ class DjangoBroker(SqlBroker):
         # Another id, because results are committed with acknowledgements only if both URLs are django://.
         self._facts = replace(self._facts, store_id=f"django+{self._facts.store_id}")
         if is_testing():
-            self._listener.is_possible, self._notice.renew_at = False, math.inf
+            self._listener.is_possible = False
+            self._notice.renew_at = math.inf
 
     def _prepare(self) -> None:
         if not self._may_create:
@@ -136,7 +137,9 @@ class _DjangoTaskTransaction(SqlTaskTransaction):
         except Exception:
             django.close_if_unusable_or_obsolete()
             raise
-        self._is_entered, self._driver, self._depth = True, django.connection, len(django.atomic_blocks)
+        self._is_entered = True
+        self._driver = django.connection
+        self._depth = len(django.atomic_blocks)
 
     def _query(self, statement: str, parameters: Sequence[Any] = ()) -> Any:
         with self._django.cursor() as cursor:
@@ -240,10 +243,12 @@ def _url_of(connection: Any) -> sa.URL:
             return sa.engine.URL.create(SQLITE, database=name)
         path, _, parameters = name.partition("?")
         return sa.engine.URL.create(SQLITE, database=path, query={**dict(parse_qsl(parameters)), "uri": "true"})
-    host, port = settings["HOST"] or None, str(settings["PORT"])
+    host = settings["HOST"] or None
+    port = str(settings["PORT"])
     query: dict[str, Any] = {}
     if host and host.startswith("/"):
-        host, query = None, {"host" if connection.vendor == POSTGRESQL else "unix_socket": host}
+        query["host" if connection.vendor == POSTGRESQL else "unix_socket"] = host
+        host = None
     driver = f"{connection.vendor}+{connection.Database.__name__.lower()}"
     number = int(port) if port.isdigit() else None
     return sa.engine.URL.create(driver, settings["USER"] or None, None, host, number, settings["NAME"] or None, query)
@@ -253,13 +258,15 @@ def _set_up_engine(alias: str, given: Mapping[str, Any], engine: sa.Engine) -> N
     """Ask Django where and how to connect for each new connection. Tokens expire, and tests rename the database."""
 
     def before_connect(_dialect: Any, record: Any, positional: list[Any], named: dict[str, Any]) -> None:
-        record.info["in_tests"], django = is_testing(), connections[alias]
+        record.info["in_tests"] = is_testing()
+        django = connections[alias]
         try:
             if is_testing():
                 with ThreadPoolExecutor(1) as thread:  # Django refuses the check on an event loop
                     thread.submit(_check_allowed_in_test, alias).result()
             if django.vendor == SQLITE:
-                positional[:], named["uri"] = [str(django.settings_dict["NAME"])], True
+                positional[:] = [str(django.settings_dict["NAME"])]
+                named["uri"] = True
             else:
                 named.pop("db", None)  # mysqlclient prefers it to Django's `database`
                 current = django.get_connection_params()
@@ -284,9 +291,8 @@ def _set_up_engine(alias: str, given: Mapping[str, Any], engine: sa.Engine) -> N
             raise sa_exc.DisconnectionError("opened before the tests began")  # the pool connects again
 
     def after_checkin(_connection: Any, record: Any) -> None:
-        if (
-            is_testing()
-        ):  # the next test may be refused access, and an open connection keeps its database from being dropped
+        # The next test may be refused access, and an open connection keeps its database from being dropped.
+        if is_testing():
             record.close()
 
     event.listen(engine, "do_connect", before_connect)
@@ -333,7 +339,8 @@ class _BorrowedConnection:
     """Lets SQLAlchemy run statements on Django's connection without ending its transaction."""
 
     def __init__(self, connection: Any, family: str) -> None:
-        self._connection, self._family = connection, family
+        self._connection = connection
+        self._family = family
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._connection, name)

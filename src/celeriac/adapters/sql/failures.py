@@ -23,7 +23,8 @@ from celeriac.runtime.batches import batched
 
 _GROUP, _QUEUE, _STORE = range(3)
 """The values of ``celeriac_dead_letter_count.kind``. Only failures are counted by queue."""
-_POSITION, _DROPPED = "position", "dropped"
+_POSITION = "position"
+_DROPPED = "dropped"
 
 _decode_message = msgspec.msgpack.Decoder(Message).decode
 m = message.c
@@ -84,9 +85,13 @@ def lock_index(conn: sa.Connection) -> None:
 
 
 def _count(conn: sa.Connection, entries: Iterable[Any], sign: int) -> None:
-    numbers, sizes = Counter[tuple[int, str]](), Counter[tuple[int, str]]()
+    numbers = Counter[tuple[int, str]]()
+    sizes = Counter[tuple[int, str]]()
     for each in entries:
-        for key in ((_GROUP, each["group_id"]), (_QUEUE, each["queue"]))[: 1 + each["failed"]]:
+        keys = [(_GROUP, each["group_id"])]
+        if each["failed"]:
+            keys.append((_QUEUE, each["queue"]))
+        for key in keys:
             numbers[key] += sign
             sizes[key] += sign * each["size_bytes"]
     for key, number in numbers.items():
@@ -235,12 +240,12 @@ def _totals(conn: sa.Connection) -> FailureTotals:
 
 def _outside(conn: sa.Connection, limits: FailureLimits, limit: int) -> tuple[list[int], int, int]:
     """Return the keys of up to `limit` failures that are outside the limits, and how many expired and are dropped."""
-    query = sa.select(entry.message_id, entry.buried_us, entry.size_bytes, NOW).where(entry.failed == 1)
+    query = sa.select(entry.message_id, entry.buried_us, entry.size_bytes, NOW.label("now_at")).where(entry.failed == 1)
     rows = conn.execute(query.order_by(entry.buried_us).limit(limit)).all()
     if not rows:
         return [], 0, 0
     oldest = [(row.buried_us, row.size_bytes) for row in rows]
-    expired, dropped = base.count_outside(oldest, _totals(conn), limits, float(rows[0][-1]))
+    expired, dropped = base.count_outside(oldest, _totals(conn), limits, float(rows[0].now_at))
     return [row.message_id for row in rows[: expired + dropped]], expired, dropped
 
 

@@ -76,7 +76,8 @@ class KombuTables(_FacadeBroker):
 
     def take(self, queues: Sequence[str], limit: int, wait_s: float) -> Sequence[Delivery]:
         """Return the next messages that no Celery worker has fetched, each once, or none after `wait_s` seconds."""
-        queue, message = self._queue.c, self._message.c
+        queue = self._queue.c
+        message = self._message.c
         query = (
             sa.select(message.id, message.payload, queue.name)
             .where(message.queue_id == queue.id, queue.name.in_(queues), message.visible, message.id > self._last_id)

@@ -58,10 +58,15 @@ def lane(conn: sa.Connection, queue: str, name: str) -> Lane | None:
         first = min(
             firsts, key=lambda row: (row.lane_rank, keys.index(row.id) if row.lane_rank == UNORDERED else row.id)
         )
-    is_later, is_parked = first.state == DELAYED and first.later, first.state == PARKED
-    state: MessageState = "claimed" if first.state == CLAIMED else "delayed" if is_later or is_parked else "ready"
+    is_later = first.state == DELAYED and first.later
+    is_parked = first.state == PARKED
+    state: MessageState = "ready"
+    if first.state == CLAIMED:
+        state = "claimed"
+    elif is_later or is_parked:
+        state = "delayed"
     due_at = first.due_at if is_later else None
-    seen = PeekedMessage(decode_message(first.data), state, due_at, first.attempt, first.crashes)
+    seen = PeekedMessage(decode_message(first.data), state, due_at=due_at, attempt=first.attempt, crashes=first.crashes)
     return Lane(name, waiting=sum(counts), first=seen, is_estimate=_COUNTED_MAX in counts, is_parked=is_parked)
 
 
@@ -70,14 +75,21 @@ def largest_lanes(conn: sa.Connection, queue: str, limit: int) -> list[Lane]:
     found = [conn.scalars(query, {"source": queue}).all() for query in _NAMES]
     sizes = Counter(name for names in found for name in names)
     if _COUNTED_MAX in map(len, found):
-        low, high = conn.execute(sa.select(sa.func.min(m.id), sa.func.max(m.id))).one()
-        low, span = (0, 0) if low is None else (low, high - low + 1)
-        sample = sa.select(m.lane, m.queue, m.state).where(m.id.in_([low + at for at in spread(span, BATCH_ROWS)]))
-        hits = Counter(row.lane for row in conn.execute(sample) if row.queue == queue and row.state in _WAITING)
-        # One hit says little about a lane's length.
-        sizes |= Counter({name: n * span // BATCH_ROWS for name, n in hits.items() if name and n > 1})
+        sizes |= _sampled_sizes(conn, queue)
     lanes = []
     for name, size in sizes.most_common(max(limit, 0)):
         if each := lane(conn, queue, name):
             lanes.append(each._replace(waiting=max(each.waiting, size)) if each.is_estimate else each)
     return sorted(lanes, key=lambda each: -each.waiting)
+
+
+def _sampled_sizes(conn: sa.Connection, queue: str) -> Counter[str]:
+    """Return the lengths of the long lanes of a queue, estimated from a sample of the whole table."""
+    low, high = conn.execute(sa.select(sa.func.min(m.id), sa.func.max(m.id))).one()
+    if low is None:
+        return Counter()
+    span = high - low + 1
+    sample = sa.select(m.lane, m.queue, m.state).where(m.id.in_([low + at for at in spread(span, BATCH_ROWS)]))
+    hits = Counter(row.lane for row in conn.execute(sample) if row.queue == queue and row.state in _WAITING)
+    # One hit says little about a lane's length.
+    return Counter({name: count * span // BATCH_ROWS for name, count in hits.items() if name and count > 1})

@@ -36,22 +36,30 @@ PASSED_MAX = 500
 SHORTLIST_PER_LANE_S = 0.0002
 """The life of a shortlist for each lane that it leaves out: about twenty times as long as it takes to pass over one."""
 _LISTED_MIN = 50
-_PAGE_MIN, _PAGE_MAX, _PAGE_GROWTH = 4, 20_000, 8
+_PAGE_MIN = 4
+_PAGE_MAX = 20_000
+_PAGE_GROWTH = 8
 _UNION_MAX = 200
 
-_LEVEL = """(SELECT precedence FROM {{table}} {{by_order}} WHERE state = {} AND queue = :source AND precedence >= :level
-    ORDER BY precedence {} LIMIT 1)"""
+_LEVEL = """(SELECT precedence FROM {{table}} {{by_order}} WHERE state = {state} AND queue = :source AND precedence >= :level
+    ORDER BY precedence {order} LIMIT 1) AS {name}"""
 _LEVELS = [
-    "SELECT EXISTS (SELECT 1 FROM {paused} WHERE queue = :source), (SELECT max(id) FROM {table})",
-    *(_LEVEL.format(state, order) for order in ("ASC", "DESC") for state in (IN_LANE, READY)),
+    "SELECT EXISTS (SELECT 1 FROM {paused} WHERE queue = :source) AS is_paused",
+    "(SELECT max(id) FROM {table}) AS last_id",
+    _LEVEL.format(name="first_in_lanes", state=IN_LANE, order="ASC"),
+    _LEVEL.format(name="first_plain", state=READY, order="ASC"),
+    _LEVEL.format(name="last_in_lanes", state=IN_LANE, order="DESC"),
+    _LEVEL.format(name="last_plain", state=READY, order="DESC"),
 ]
+"""One row with the first and last precedence, from ``level`` on, that has ready messages with and without a lane."""
 # Statistics describe the average lane. A plan that sorts is good for that one, and reads the whole of a long one.
 _PLAN_SETTINGS = {"enable_sort": "off", "enable_seqscan": "off", "jit": "off", "plan_cache_mode": "force_generic_plan"}
 
 _AT_LEVEL = "queue = :source AND precedence = :level"
 _EARLIER = "lane <= :after"
 _IN_LANES = f"{{table}} {{by_lane}} WHERE state = {IN_LANE} AND {_AT_LEVEL}"
-_HEADS, _FIRST = f"SELECT lane, lane_rank, id FROM {_IN_LANES}", "ORDER BY lane, lane_rank, id LIMIT 1"
+_HEADS = f"SELECT lane, lane_rank, id FROM {_IN_LANES}"
+_FIRST = "ORDER BY lane, lane_rank, id LIMIT 1"
 _STEPS = f"""(WITH RECURSIVE step AS (
     ({_HEADS} AND {{among}} {_FIRST})
     UNION ALL SELECT found.* FROM step, LATERAL ({_HEADS} AND lane > step.lane AND {{bound}} {_FIRST}) AS found
@@ -134,8 +142,10 @@ class _Walk:
     """One pass through lanes, which notes what it has seen."""
 
     def __init__(self, lanes: Iterator[_Head], skipped: frozenset[str]) -> None:
-        self._lanes, self._skipped = lanes, skipped
-        self.passed = self._offering = 0
+        self._lanes = lanes
+        self._skipped = skipped
+        self._offering = 0
+        self.passed = 0
         self.not_held: set[str] = set()
 
     def _offers(self, name: str, first_id: int | None) -> bool:
@@ -194,8 +204,10 @@ class LaneClaims:
         settings = [f"set_config('{name}', '{value}', true)" for name, value in _PLAN_SETTINGS.items()]
         self._levels = self._text(", ".join([*_LEVELS, *(settings if self._is_postgresql else ())]))
         steps = partial((_STEPS if self._is_postgresql else _GROUPS).format, limit="LIMIT :count", **self._names)
-        later, earlier = steps(among="lane > :after", bound="true"), steps(among=_EARLIER, bound=_EARLIER)
-        self._page = self._text(_PAGE, heads=f"{later} UNION ALL {earlier}" + " LIMIT :count" * self._is_postgresql)
+        later = steps(among="lane > :after", bound="true")
+        earlier = steps(among=_EARLIER, bound=_EARLIER)
+        limit = " LIMIT :count" if self._is_postgresql else ""
+        self._page = self._text(_PAGE, heads=f"{later} UNION ALL {earlier}{limit}")
         named = (_NAMED if self._is_postgresql else _GROUPS).format(among="lane IN :names", limit="", **self._names)
         self._named = self._text(_PAGE, heads=named).bindparams(
             sa.bindparam("names", expanding=not self._is_postgresql)
@@ -218,21 +230,26 @@ class LaneClaims:
     def claim(self, conn: sa.Connection, values: Row) -> list[Any] | None:
         """Claim messages in the caller's transaction. Return their rows, or None if the queue has no lanes any more.
 
-        `values` has the queue as ``source``, the ``limit``, and the parameters of `mark`.
+        `values` are those of `messages.claim_parameters`.
         """
-        queue, level, rows = values["source"], 0, list[Any]()
+        rows: list[Any] = []
+        level = 0
         while level < LEVELS and len(rows) < values["limit"]:
             found = conn.execute(self._levels, values | {"level": level}).one()
-            is_paused, last_id, lanes_at, plain_at, *last = found[:6]
-            if lanes_at is None and level == 0:
-                self.queues.discard(queue)
+            if found.first_in_lanes is None and level == 0:
+                self.queues.discard(values["source"])
                 return None
-            if is_paused or (lanes_at is None and plain_at is None):
+            firsts = [each for each in (found.first_in_lanes, found.first_plain) if each is not None]
+            if found.is_paused or not firsts:
                 break
-            level = min(each for each in (lanes_at, plain_at) if each is not None)
-            at_level = values | {"level": level, "limit": values["limit"] - len(rows), "last_id": last_id or 0}
-            rows += self._claim_at_level(conn, at_level, lanes_at == level, plain_at == level)
-            level = level + 1 if any((each or 0) > level for each in last) else LEVELS
+            level = min(firsts)
+            at_level = values | {"level": level, "limit": values["limit"] - len(rows), "last_id": found.last_id or 0}
+            rows += self._claim_at_level(
+                conn, at_level, has_lanes=found.first_in_lanes == level, has_plain=found.first_plain == level
+            )
+            if level >= max(found.last_in_lanes or 0, found.last_plain or 0):
+                break
+            level += 1
         return rows
 
     def note_freed(self, lanes: Iterable[tuple[str, str]]) -> None:
@@ -242,9 +259,10 @@ class LaneClaims:
                 if shortlist := self._shortlists.get((queue, level)):
                     shortlist.names.add(name)
 
-    def _claim_at_level(self, conn: sa.Connection, values: Row, has_lanes: bool, has_plain: bool) -> list[Any]:
+    def _claim_at_level(self, conn: sa.Connection, values: Row, *, has_lanes: bool, has_plain: bool) -> list[Any]:
         key = values["source"], values["level"]
-        start, shortlist = self._last.get(key, ""), self._shortlists.get(key)
+        start = self._last.get(key, "")
+        shortlist = self._shortlists.get(key)
         if shortlist is not None and time.monotonic() >= shortlist.until:
             shortlist = self._shortlists[key] = None
         if shortlist is not None and has_lanes:
@@ -262,13 +280,16 @@ class LaneClaims:
 
     def _all(self, conn: sa.Connection, values: Row, start: str) -> Iterator[_Head]:
         """Yield each lane that has a ready message, once around from `start`. The pages grow, so that there are few."""
-        reached, count = (False, start), min(values["limit"] + _PAGE_MIN, _PAGE_MAX)
+        after = start
+        has_wrapped = False
+        count = min(values["limit"] + _PAGE_MIN, _PAGE_MAX)
         while True:
-            page = _read_page(conn, self._page, values | {"after": reached[1], "count": count})[:count]
+            page = _read_page(conn, self._page, values | {"after": after, "count": count})[:count]
             for name, first_id in _heads(page):
-                if (name <= start, name) <= reached:
+                if (name <= start, name) <= (has_wrapped, after):
                     return
-                reached = (name <= start, name)
+                after = name
+                has_wrapped = name <= start
                 yield name, first_id
             if len(page) < count:
                 return
@@ -304,7 +325,7 @@ class LaneClaims:
                 ids += conn.scalars(self._text(" UNION ALL ".join(parts)), values | names)
         if not ids:
             return ()
-        conn.execute(self._mark, {name: values[name] for name in ("first_ids", "me", "lease_s")} | {"ids": ids})
+        conn.execute(self._mark, {name: values[name] for name in ("first_ids", "owner_id", "lease_s")} | {"ids": ids})
         return conn.execute(self._delivered, {"ids": ids}).all()
 
 

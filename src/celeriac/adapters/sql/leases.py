@@ -24,7 +24,7 @@ _LEASE_KEEP_S = 3600.0
 
 _RETURNED = sa.select(m.id, m.queue, m.crashes, m.history, m.owner)
 _IS_LOST = (m.due_at < NOW, ~sa.exists().where(lease.c.owner == m.owner, lease.c.expires_at > NOW))
-_CLAIMS = sa.select(m.id, m.attempt, m.due_at < NOW).where(m.owner == sa.bindparam("me"))
+_CLAIMS = sa.select(m.id, m.attempt, m.due_at < NOW).where(m.owner == sa.bindparam("owner_id"))
 _CANCELLATION_ENDED = cancellation.c.expires_at < NOW
 
 IsClaimed: TypeAlias = "sa.ColumnElement[bool]"
@@ -39,7 +39,7 @@ def renew(
     An old claim that is not in `known` is released: its commit succeeded, but the reply never reached the owner.
     """
     put(conn, lease.c.owner, owner, expires_at=NOW + lease_s)
-    rows = conn.execute(_CLAIMS.where(is_claimed), {"me": owner})
+    rows = conn.execute(_CLAIMS.where(is_claimed), {"owner_id": owner})
     claims = {Receipt(key, attempt): is_old for key, attempt, is_old in rows}
     unknown = [receipt for receipt, is_old in claims.items() if is_old and receipt not in known][:BATCH_ROWS]
     if unknown:
@@ -71,7 +71,8 @@ def recover(conn: sa.Connection, db: Database, is_claimed: IsClaimed) -> tuple[i
     ).all()
     owners = conn.execute(sa.select(lease.c.owner, lease.c.running).where(lease.c.owner.in_({r.owner for r in rows})))
     running = {(owner, key) for owner, keys in owners for key in json.loads(keys or b"[]")}
-    crashed, held = Release(crashed=True, cause=Cause.WORKER_LOST), Release(cause=Cause.HELD_BY_LOST_WORKER)
+    crashed = Release(crashed=True, cause=Cause.WORKER_LOST)
+    held = Release(cause=Cause.HELD_BY_LOST_WORKER)
     release_or_bury(conn, [(row, crashed if (row.owner, row.id) in running else held) for row in rows])
     return len(rows), atomic.sessions_running(conn, db, [row.id for row in rows])
 

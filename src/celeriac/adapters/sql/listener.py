@@ -6,7 +6,7 @@ import logging
 import threading
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
-from typing import Any
+from typing import Any, NamedTuple
 
 from celeriac.adapters.base.options import parse_seconds_option
 from celeriac.adapters.sql.database import Database, is_direct
@@ -25,6 +25,11 @@ _STOP_S = 1.0
 _POLL_S = 0.1
 _POLL_WHILE_LISTENING_S = 5.0
 _CHECK_POOL_S = 1.0
+
+
+class _Running(NamedTuple):
+    thread: threading.Thread
+    stop: Wakeup
 
 
 class Listener:
@@ -49,7 +54,7 @@ class Listener:
     def _reset(self) -> None:
         self._lock = threading.Lock()
         self._callbacks: tuple[Callback, ...] = ()
-        self._running: tuple[threading.Thread, Wakeup] | None = None
+        self._running: _Running | None = None
         self._has_tried = threading.Event()
         self.is_listening = False
 
@@ -76,7 +81,7 @@ class Listener:
         if self.is_possible and self._running is None:
             stop = Wakeup()
             thread = threading.Thread(target=self._run, args=(stop,), name="sql-listener", daemon=True)
-            self._running = (thread, stop)
+            self._running = _Running(thread, stop)
             self._has_tried.clear()
             thread.start()
 
@@ -90,9 +95,9 @@ class Listener:
         with self._lock:
             running, self._running = self._running, None
             if running is not None:
-                running[1].notify()
+                running.stop.notify()
         if running is not None:
-            running[0].join(_STOP_S)
+            running.thread.join(_STOP_S)
         self._dispatch(None)
 
     def _dispatch(self, payload: str | None) -> None:
@@ -127,7 +132,8 @@ class Listener:
         with ExitStack() as stack:
             with pool.watching(call := WatchedCall(self._db.fixed_timeout.first_s)):
                 pooled = pool.engine.raw_connection()
-                conn, call.socket = pooled.driver_connection, pooled.info.get("socket")
+                conn = pooled.driver_connection
+                call.socket = pooled.info.get("socket")
                 assert conn is not None
                 pooled.detach()
                 stack.callback(pooled.invalidate)

@@ -11,6 +11,7 @@ import time
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
+from operator import attrgetter
 from typing import Any
 
 import msgspec
@@ -70,37 +71,43 @@ def notify_queues(conn: sa.Connection, queues: Iterable[str]) -> None:
 
 def rows_of(messages: Iterable[Message]) -> list[Row]:
     """Return the rows for new messages. Raises BrokerRejected, naming the field, if one cannot be stored."""
-    now, rows = time.time(), []
-    for each in messages:
-        level = validate_message(each)
-        for field, text in (("queue", each.queue), ("id", each.id), ("task", each.task)):
-            if len(text) > _NAME_CHARS_MAX or "\0" in text:
-                raise BrokerRejected(
-                    f"message {each.id[:60]!r}: {field} has a zero byte or more than {_NAME_CHARS_MAX} characters"
-                )
-        try:
-            data = _encode(each)
-        except UnicodeEncodeError as exc:
-            raise BrokerRejected(f"message {each.id!r}: {exc.object!r} is not valid text") from exc
-        due_at = float(each.eta_at) if each.eta_at is not None and each.eta_at > now else None
-        values = (
-            READY if due_at is None else DELAYED,
-            each.queue,
-            LEVELS - 1 - level,
-            due_at,
-            each.id,
-            each.task,
-            data,
-        )
-        rows.append(dict(zip(ROW_COLUMNS, values, strict=True)))
-        if each.lane:
-            if not _is_lane_name(each.lane):
-                raise BrokerRejected(
-                    f"message {each.id!r}: lane must be at most {LANE_CHARS_MAX} printable ASCII characters without spaces"
-                )
-            rows[-1] |= NO_LANE | {"lane": each.lane, "lane_rank": ORDERED if each.ordered else UNORDERED}
-            rows[-1]["state"] = IN_LANE if due_at is None else DELAYED
-    return rows
+    now = time.time()
+    return [_row_of(each, now) for each in messages]
+
+
+def _row_of(new: Message, now: float) -> Row:
+    level = validate_message(new)
+    for field, text in (("queue", new.queue), ("id", new.id), ("task", new.task)):
+        if len(text) > _NAME_CHARS_MAX or "\0" in text:
+            raise BrokerRejected(
+                f"message {new.id[:60]!r}: {field} has a zero byte or more than {_NAME_CHARS_MAX} characters"
+            )
+    try:
+        data = _encode(new)
+    except UnicodeEncodeError as exc:
+        raise BrokerRejected(f"message {new.id!r}: {exc.object!r} is not valid text") from exc
+    row: Row = {
+        "state": READY,
+        "queue": new.queue,
+        "precedence": LEVELS - 1 - level,
+        "due_at": None,
+        "task_id": new.id,
+        "task": new.task,
+        "data": data,
+    }
+    if new.lane:
+        if not _is_lane_name(new.lane):
+            raise BrokerRejected(
+                f"message {new.id!r}: lane must be at most {LANE_CHARS_MAX} printable ASCII characters without spaces"
+            )
+        row["state"] = IN_LANE
+        row["lane"] = new.lane
+        row["lane_rank"] = ORDERED if new.ordered else UNORDERED
+        row["held_lane"] = None
+    if new.eta_at is not None and new.eta_at > now:
+        row["state"] = DELAYED
+        row["due_at"] = float(new.eta_at)
+    return row
 
 
 def as_retries(rows: Sequence[Row]) -> list[Row]:
@@ -197,12 +204,39 @@ def promote(conn: sa.Connection, due_from: float) -> int:
     return len(rows)
 
 
-def deliveries_of(rows: Iterable[Sequence[Any]]) -> list[Delivery]:
-    """Return the deliveries for the rows of a claim. The first column is for the caller."""
+_DELIVERY_ORDER = attrgetter("precedence", "id")
+
+
+def _deliveries_of(rows: Iterable[Any]) -> list[Delivery]:
+    """Return the deliveries for the rows of a claim."""
     return [
-        Delivery(decode_message(data), Receipt(key, attempt), crashes, attempt > 1, bool(flag), False, history)
-        for _, _, key, attempt, crashes, history, flag, data in rows
+        Delivery(
+            message=decode_message(row.data),
+            receipt=Receipt(row.id, row.attempt),
+            crashes=row.crashes,
+            redelivered=row.attempt > 1,
+            cancelled=bool(row.is_cancelled),
+            history=row.history,
+        )
+        for row in rows
     ]
+
+
+def claim_parameters(owner: str, lease_s: float, queue: str, limit: int) -> Row:
+    """Return the parameters of the statements that claim up to `limit` messages of one queue."""
+    return {"source": queue, "limit": limit, "owner_id": owner, "lease_s": lease_s}
+
+
+def _claim_statement(mark: sa.Update, chosen: Any, delivered: Sequence[Any]) -> sa.Select[Any]:
+    """Return PostgreSQL's statement that claims the `chosen` messages, unless their queue has lanes.
+
+    It returns at least one row. If nothing was claimed, all of its columns but ``in_lane`` are NULL.
+    """
+    # ARRAY makes the server run the subquery once; with IN, a plan may repeat it and exceed the limit.
+    is_chosen = m.id == sa.any_(sa.func.array(chosen.scalar_subquery()))
+    has_no_lanes = sa.select(_LANES.c.in_lane).scalar_subquery().is_(None)
+    claimed = mark.where(is_chosen, has_no_lanes).returning(*delivered).cte("claimed")
+    return sa.select(_LANES, claimed).select_from(_LANES.outerjoin(claimed, sa.true()))
 
 
 class Messages:
@@ -216,34 +250,26 @@ class Messages:
         is_cancelled = sa.exists().where(cancellation.c.task_id == m.task_id).correlate(message)
         delivered = (m.precedence, m.id, m.attempt, m.crashes, m.history, is_cancelled.label("is_cancelled"), m.data)
         limit = sa.bindparam("limit", type_=sa.Integer)
-        plain, either = (
-            _next_ready(sa.bindparam("source"), *states).limit(limit).with_for_update(skip_locked=True)
-            for states in ((READY,), (IN_LANE, READY))
-        )
+        source = sa.bindparam("source")
+        plain = _next_ready(source, READY).limit(limit).with_for_update(skip_locked=True)
+        either = _next_ready(source, IN_LANE, READY).limit(limit).with_for_update(skip_locked=True)
         self._next = either.add_columns(m.state)
         mark = message.update().values(
             state=CLAIMED,
-            owner=sa.bindparam("me"),
+            owner=sa.bindparam("owner_id"),
             attempt=m.attempt + 1,
             due_at=NOW + sa.bindparam("lease_s", type_=SECONDS),
         )
-        # ARRAY makes the server run the subquery once; with IN, a plan may repeat it and exceed the limit.
-        has_no_lanes = sa.select(_LANES.c.in_lane).scalar_subquery().is_(None)
-        claims = (
-            mark.where(m.id == sa.any_(sa.func.array(chosen.scalar_subquery())), has_no_lanes).returning(*delivered)
-            for chosen in (plain.correlate(None), self.bounds.next_ready)
-        )
-        self.claim_statements = [
-            sa.select(_LANES, claimed).select_from(_LANES.outerjoin(claimed, sa.true()))
-            for claimed in (each.cte("claimed") for each in claims)
-        ]
-        """PostgreSQL's claim, without and with the parameters of `ScanBounds.spans_of`. See `claimed`."""
+        self.unbounded_claim = _claim_statement(mark, plain.correlate(None), delivered)
+        """PostgreSQL's claim. `claimed` reads its rows."""
+        self.bounded_claim = _claim_statement(mark, self.bounds.next_ready, delivered)
+        """The same, with the parameters of `ScanBounds.spans_of`."""
         self.lanes = LaneClaims(db, mark, delivered)
         self._mark = mark.where(db.among(m.id, "ids"))
-        self._delivered = sa.select(sa.null(), *delivered).where(db.among(m.id, "ids"))
-        mine = (db.among(m.id, "ids"), m.owner == sa.bindparam("me"))
+        self._delivered = sa.select(*delivered).where(db.among(m.id, "ids"))
+        mine = (db.among(m.id, "ids"), m.owner == sa.bindparam("owner_id"))
         self._held = sa.select(m.id, m.attempt, m.queue, m.crashes, m.history).where(*mine).with_for_update()
-        self._delete = message.delete().where(*mine, m.attempt == sa.bindparam("number"))
+        self._delete = message.delete().where(*mine, m.attempt == sa.bindparam("held_attempt"))
 
     def insert(self, conn: sa.Connection, rows: Sequence[Row]) -> None:
         """Add the rows of new messages and wake their consumers."""
@@ -260,7 +286,8 @@ class Messages:
             filled = conn.scalars(_FILLED_QUEUES, {"limit": len(queues)}).all()
             if len(filled) < len(queues):
                 queues = tuple(filter(set(filled).__contains__, queues))
-        ready, states = (self.bounds.ready_queues(conn, spans), (IN_LANE,)) if spans else (set(), (IN_LANE, READY))
+        ready = self.bounds.ready_queues(conn, spans) if spans else set()
+        states = (IN_LANE,) if spans else (IN_LANE, READY)  # the bounds do not cover lanes
         for some in batched(queues, BATCH_ROWS):
             found = conn.execute(_first_ready(len(some), *states), {f"q{at}": each for at, each in enumerate(some)})
             ready.update(queue for queue, key in zip(some, found.one(), strict=True) if key is not None)
@@ -270,68 +297,82 @@ class Messages:
         """Claim messages from the queues in their given order, in the caller's transaction."""
         deliveries: list[Delivery] = []
         for queue in claim.queues:
-            values = {"source": queue, "limit": claim.limit - len(deliveries), "me": owner, "lease_s": lease_s}
-            rows = self.lanes.claim(conn, values) if queue in self.lanes.queues else None
-            if rows is None and (plain := self.claim_plain(conn, values)) is not None:
-                deliveries += plain
-            else:
-                deliveries += deliveries_of((self.lanes.claim(conn, values) or ()) if rows is None else rows)
+            values = claim_parameters(owner, lease_s, queue, limit=claim.limit - len(deliveries))
+            deliveries += self._claim_from_queue(conn, values)
             if len(deliveries) >= claim.limit:
                 break
         return deliveries
 
+    def _claim_from_queue(self, conn: sa.Connection, values: Row) -> list[Delivery]:
+        """Claim in the way that suited the queue last time, and in the other if it has gained or lost its lanes."""
+        if values["source"] in self.lanes.queues:
+            rows = self.lanes.claim(conn, values)
+            if rows is not None:
+                return _deliveries_of(rows)
+        deliveries = self.claim_plain(conn, values)
+        if deliveries is not None:
+            return deliveries
+        return _deliveries_of(self.lanes.claim(conn, values) or ())
+
     def claim_plain(self, conn: sa.Connection, values: Row) -> list[Delivery] | None:
-        """Claim from one queue, or return None if it has lanes. `values` are as for `LaneClaims.claim`."""
+        """Claim from one queue, or return None if it has lanes. `values` are those of `claim_parameters`."""
         queue = values["source"]
         if self.claims_in_one_statement:
             spans = self.bounds.spans_of((queue,)) or {}
-            return self.claimed(queue, conn.execute(self.claim_statements[bool(spans)], values | spans).all())
+            statement = self.bounded_claim if spans else self.unbounded_claim
+            return self.claimed(queue, conn.execute(statement, values | spans).all())
         found = conn.execute(self._next, values).all()
         if not found:
             return []
         if found[0].state == IN_LANE:
             self.lanes.queues.add(queue)
             return None
-        ids = [key for key, _ in found]
-        conn.execute(self._mark, {"ids": ids, "me": values["me"], "lease_s": values["lease_s"]})
-        return deliveries_of(sorted(map(tuple, conn.execute(self._delivered, {"ids": ids}))))
+        ids = [row.id for row in found]
+        conn.execute(self._mark, {"ids": ids, "owner_id": values["owner_id"], "lease_s": values["lease_s"]})
+        return _deliveries_of(sorted(conn.execute(self._delivered, {"ids": ids}), key=_DELIVERY_ORDER))
 
     def claimed(self, queue: str, rows: Sequence[Any]) -> list[Delivery] | None:
-        """Return the deliveries of one of `claim_statements`, or None if it made no claim because the queue has lanes."""
-        if rows[0][0] is not None:
+        """Return the deliveries of PostgreSQL's claim, or None if it claimed nothing because the queue has lanes."""
+        first = rows[0]
+        if first.in_lane is not None:
             self.lanes.queues.add(queue)
             return None
-        return [] if rows[0][2] is None else deliveries_of(sorted(map(tuple, rows)))
+        if first.id is None:
+            return []
+        return _deliveries_of(sorted(rows, key=_DELIVERY_ORDER))
 
     def acknowledge(self, conn: sa.Connection, owner: str, receipts: Sequence[Receipt]) -> bool:
         """Delete claimed messages. Return False if a receipt is stale; the caller must then roll back."""
         by_attempt: dict[int, list[int | str]] = defaultdict(list)
         for key, attempt in receipts:
             by_attempt[attempt].append(key)
-        return len(receipts) == sum(
-            conn.execute(self._delete, {"ids": ids, "me": owner, "number": attempt}).rowcount
-            for attempt, keys in by_attempt.items()
-            for ids in batched(keys, BATCH_ROWS)
-        )
+        deleted = 0
+        for attempt, keys in by_attempt.items():
+            for ids in batched(keys, BATCH_ROWS):
+                deleted += conn.execute(self._delete, {"ids": ids, "owner_id": owner, "held_attempt": attempt}).rowcount
+        return deleted == len(receipts)
 
     def apply(self, conn: sa.Connection, owner: str, verdicts: Sequence[tuple[Receipt, Verdict]]) -> list[bool]:
         """Apply verdicts, and return for each whether its receipt was still held."""
-        found = (
-            conn.execute(self._held, {"ids": ids, "me": owner})
-            for ids in batched([r.key for r, _ in verdicts], BATCH_ROWS)
-        )
-        held = {Receipt(row.id, row.attempt): row for rows in found for row in rows}
-        rows = [held.pop(receipt, None) for receipt, _ in verdicts]
+        held: dict[Receipt, Any] = {}
+        for ids in batched([receipt.key for receipt, _ in verdicts], BATCH_ROWS):
+            for row in conn.execute(self._held, {"ids": ids, "owner_id": owner}):
+                held[Receipt(row.id, row.attempt)] = row
+        were_held: list[bool] = []
         acked: list[Receipt] = []
         returned: list[tuple[Any, Release | Bury]] = []
-        for row, (receipt, verdict) in zip(rows, verdicts, strict=True):
-            if row is not None and isinstance(verdict, Ack):
+        for receipt, verdict in verdicts:
+            were_held.append(receipt in held)
+            if receipt not in held:
+                continue
+            row = held.pop(receipt)  # a second verdict for it is stale
+            if isinstance(verdict, Ack):
                 acked.append(receipt)
-            elif row is not None and not isinstance(verdict, Ack):
+            else:
                 returned.append((row, verdict))
         self.acknowledge(conn, owner, acked)
         release_or_bury(conn, returned)
-        return [row is not None for row in rows]
+        return were_held
 
 
 _NEW_STATE = sa.bindparam("new_state", type_=sa.Integer)
@@ -350,22 +391,42 @@ def release_or_bury(conn: sa.Connection, verdicts: Sequence[tuple[Any, Release |
     Each row has ``id``, ``queue``, ``crashes`` and ``history``.
     """
     changes: list[Row] = []
-    woken: list[Row] = []
+    released: list[Row] = []
+    buried: list[tuple[int, Bury]] = []
     for row, verdict in verdicts:
-        if isinstance(verdict, Bury):
-            state, after_s = PARKED if verdict.parked else FAILED if verdict.failed else DEAD, 0.0
-            history, reason = row.history if verdict.parked else 0, verdict.reason.encode("utf-8", "backslashreplace")
+        if isinstance(verdict, Release):
+            change = _release_parameters(row, verdict)
+            released.append({"queue": row.queue, "state": change["new_state"]})
         else:
-            state, after_s = (DELAYED, verdict.after_s) if verdict.after_s > 0 else (READY, 0.0)
-            history, reason = after(row.history, verdict.interruption), None
-            woken.append({"queue": row.queue, "state": state})
-        values = {"new_state": state, "crashes": row.crashes + verdict.crashed, "history": history, "reason": reason}
-        changes.append({"key": row.id, "after_s": after_s, **values})
+            change = _burial_parameters(row, verdict)
+            if not verdict.parked:
+                buried.append((row.id, verdict))
+        changes.append(change | {"key": row.id, "crashes": row.crashes + verdict.crashed})
     if changes:
         conn.execute(_RELEASE_OR_BURY, changes)
-        notify(conn, notifications_of(woken))
-    if buried := [(row.id, verdict) for row, verdict in verdicts if isinstance(verdict, Bury) and not verdict.parked]:
+        notify(conn, notifications_of(released))
+    if buried:
         failures.index(conn, buried)
+
+
+def _release_parameters(row: Any, verdict: Release) -> Row:
+    is_delayed = verdict.after_s > 0
+    return {
+        "new_state": DELAYED if is_delayed else READY,
+        "after_s": verdict.after_s if is_delayed else 0.0,
+        "history": after(row.history, verdict.interruption),
+        "reason": None,
+    }
+
+
+def _burial_parameters(row: Any, verdict: Bury) -> Row:
+    ended = FAILED if verdict.failed else DEAD
+    return {
+        "new_state": PARKED if verdict.parked else ended,
+        "after_s": 0.0,
+        "history": row.history if verdict.parked else 0,
+        "reason": verdict.reason.encode("utf-8", "backslashreplace"),
+    }
 
 
 def bury_acknowledged(conn: sa.Connection, verdicts: Iterable[Verdict]) -> None:

@@ -36,7 +36,8 @@ class SqlPool:
 
     def reset_after_fork(self) -> None:
         """Start an empty pool. The parent's connections stay referenced, so that no finalizer closes them."""
-        self.watchdog, self._slots = Watchdog(), None
+        self.watchdog = Watchdog()
+        self._slots = None
         self._inherited.append(self.engine.pool)
         self.engine.dispose(close=False)
 
@@ -67,7 +68,9 @@ class SqlPool:
     @contextmanager
     def watching(self, call: WatchedCall) -> Iterator[None]:
         """Apply the timeout of `call` to the block, which takes its connections from the engine."""
-        slots, watchdog, token = self._slots, self.watchdog, current_call.set(call)
+        slots = self._slots
+        watchdog = self.watchdog
+        token = current_call.set(call)
         watchdog.add(call)
         # Two slow calls must not keep a lease from being renewed, so a third one soon gets a connection of its own.
         has_slot = slots is not None and slots.acquire(timeout=call.limit_s / 4)

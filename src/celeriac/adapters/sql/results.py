@@ -37,7 +37,7 @@ _ADDRESS = re.compile(r"[0-9a-f-]{32,36}")
 
 
 def result_channel(reply_to: str) -> str:
-    """Return the channel on which the process with this address is told the ids of its new results."""
+    """Return the channel on which the process with this address receives the ids of its new results."""
     return f"celeriac_{reply_to}"
 
 
@@ -95,7 +95,8 @@ class ResultTable:
         named = db.among(key, "ids")
         self._read = sa.select(*(table.c[name] for name in self._names)).where(named, ~self._is_expired)
         self._read_one = sa.select(*self._read.selected_columns).where(key == sa.bindparam("key"), ~self._is_expired)
-        self._lock = sa.select(key, table.c.status if "status" in table.c else sa.null()).where(named).with_for_update()
+        status = table.c.status if "status" in table.c else sa.null()
+        self._lock = sa.select(key.label("record_id"), status.label("status")).where(named).with_for_update()
         self._update = table.update().where(key == sa.bindparam("record_id"), replaceable)
         self._touch = table.update().where(named, ~replaceable).values(id=table.c.id) if db.family == MYSQL else None
         self._delete = table.delete().where(named)
@@ -116,7 +117,7 @@ class ResultTable:
         return insert.returning(sa.case((channel.is_not(None), sa.func.pg_notify(channel, self._key)))).cte("stored")
 
     def parameters_of(self, key: str, row: Row, channel: str | None) -> Row:
-        """Return the parameters of `write_after`. `channel` is told the key."""
+        """Return the parameters of `write_after`. The key is sent to `channel`."""
         values = {f"{name}_": row.get(name) for name in self._names}
         return values | {f"{self._key.name}_": key, "channel": channel, "now": time.time()}
 
@@ -126,11 +127,9 @@ class ResultTable:
         # Sorted, so that concurrent writers lock in the same order.
         new = {key: {name: rows[key].get(name) for name in self._names} | {self._key.name: key} for key in sorted(rows)}
         if not self._upserts:
-            states = {
-                row[0]: row[1]
-                for ids in batched(list(new), BATCH_ROWS)
-                for row in conn.execute(self._lock, {"ids": ids})
-            }
+            states: dict[str, str | None] = {}
+            for ids in batched(list(new), BATCH_ROWS):
+                states |= {row.record_id: row.status for row in conn.execute(self._lock, {"ids": ids})}
             found = [key for key in states if key in new]
             if found:
                 # Changes nothing, but lets the audit log of a chaos test see the writes that a SUCCESS refuses.
@@ -155,7 +154,8 @@ class ResultTable:
 
     def delete_expired(self, conn: sa.Connection, expires_s: float) -> int:
         """Delete one batch of the rows that are older than `expires_s` and have no later expiry of their own."""
-        table, now = self.table, time.time()
+        table = self.table
+        now = time.time()
         conditions = [table.c.date_done < _naive_utc(max(0.0, now - expires_s))]
         if "expires_at" in self._names:
             conditions.append(sa.func.coalesce(table.c.expires_at, 0) <= now)
@@ -178,7 +178,8 @@ class Results:
         self._formats = options.get("result_formats", JSON_ONLY)
         self._expires_s: float | None = options.get("result_expires_s")
         self._may_create = options.get("create_tables", True)
-        names, schemas = options.get("database_table_names") or {}, options.get("database_table_schemas") or {}
+        names = options.get("database_table_names") or {}
+        schemas = options.get("database_table_schemas") or {}
         if not isinstance(names, Mapping) or not isinstance(schemas, Mapping):
             raise StoreMisconfigured(
                 "database_table_names and database_table_schemas must be dictionaries with the keys 'task' and 'group'"

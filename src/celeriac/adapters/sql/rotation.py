@@ -47,8 +47,10 @@ class Rotation:
     def receive(self, payload: str) -> bool:
         """Adopt the list of members in a payload that begins with `topic`. Return whether this consumer must claim."""
         change, *members = payload.removeprefix(self.topic).split()
-        was_listed, self.is_listed = self.is_listed, self._name in members
-        self._members, self._turn = members, 0
+        was_listed = self.is_listed
+        self.is_listed = self._name in members
+        self._members = members
+        self._turn = 0
         if not self.is_listed:
             return was_listed and change != "join"
         return change == "leave" and self._name in members[:_SUCCESSORS]

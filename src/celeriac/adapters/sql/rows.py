@@ -45,25 +45,33 @@ def columns_of(record: Record) -> dict[str, Any]:
 
 
 def _split(record: Record) -> dict[str, Any]:
-    payload, method = record.payload, ""
+    payload = record.payload
+    method = ""
     if payload.startswith(COMPRESSED_MARK):
-        payload, method = decompress_record(payload), payload[len(COMPRESSED_MARK) :].partition(b"\0")[0].decode()
-    columns: dict[str, Any] | None = _split_json(payload) if record.content_type == JSON.content_type else None
+        method = payload[len(COMPRESSED_MARK) :].partition(b"\0")[0].decode()
+        payload = decompress_record(payload)
+    columns = _split_json(payload) if record.content_type == JSON.content_type else None
     if columns is None:
-        serializer = by_content_type(record.content_type)
-        meta = serializer.loads(payload)
-        names = meta.get("stamped_headers")
-        stamps = names and {"stamped_headers": names, "stamps": {name: meta[name] for name in names if name in meta}}
-        meta = {**meta, "stamps": stamps or None, "children": meta.get("children") or None}
-        columns = {name: serializer.dumps(meta[name]) for name in _ENCODED if meta.get(name) is not None}
-        columns |= {name: meta[name] for name in _PLAIN if name in meta}
-        columns["result"] = columns.get("result") or serializer.dumps(meta["result"])
+        columns = _split_decoded(payload, by_content_type(record.content_type))
     for name in _PLAIN:
         if isinstance(text := columns.get(name), str):
             # PostgreSQL cannot store a zero byte in text. A long name is not worth losing the result.
             columns[name] = text.replace("\0", "\\x00")[: None if name == "traceback" else _NAME_CHARS_MAX]
     if method:
         columns["result"] = b"%b%b\0%b" % (COMPRESSED_MARK, method.encode(), compress(columns["result"], method)[0])
+    return columns
+
+
+def _split_decoded(payload: bytes, serializer: Serializer) -> dict[str, Any]:
+    """Decode a record, and encode each binary column by itself."""
+    meta = serializer.loads(payload)
+    stamps = None
+    if names := meta.get("stamped_headers"):
+        stamps = {"stamped_headers": names, "stamps": {name: meta[name] for name in names if name in meta}}
+    meta = {**meta, "stamps": stamps, "children": meta.get("children") or None}
+    columns = {name: serializer.dumps(meta[name]) for name in _ENCODED if meta.get(name) is not None}
+    columns |= {name: meta[name] for name in _PLAIN if name in meta}
+    columns["result"] = columns.get("result") or serializer.dumps(meta["result"])
     return columns
 
 
@@ -91,34 +99,56 @@ def record_of(record_id: str, state: str, row: Mapping[Any, Any], formats: Resul
     if result.startswith(_UNSPLIT):
         kind, _, payload = result[len(_UNSPLIT) :].partition(b"\0")
         return Record(record_id, state, payload, content_type=kind.decode("utf-8", "replace"))
-    meta: dict[str, Any] = {}
-    if not record_id.startswith(SAVED_GROUP):
-        done: datetime | None = row["date_done"] if state in READY_STATES else None
-        meta = {"status": state, "date_done": done and done.replace(tzinfo=done.tzinfo or timezone.utc).isoformat()}
-        meta |= {name: row[name] for name in _PLAIN if row.get(name) is not None}
-        meta |= {"task_id": record_id} if "children" in encoded else {"task_id": record_id, "children": []}
+    meta = {} if record_id.startswith(SAVED_GROUP) else _plain_fields(record_id, state, row)
     content_type = PickleSerializer.content_type if _is_pickle(result) else JSON.content_type
     try:
-        encoded = {n: decompress_record(d) if d.startswith(COMPRESSED_MARK) else d for n, d in encoded.items()}
+        encoded = {name: _decompressed(data) for name, data in encoded.items()}
         serializers = {name: _serializer_of(data, formats) for name, data in encoded.items()}
         if "stamps" not in encoded and all(each is JSON for each in serializers.values()):
-            fields = [b'"%b": %b' % (name.encode(), data) for name, data in encoded.items()]
-            return Record(
-                record_id, state, b"{%b}" % b", ".join([json.dumps(meta)[1:-1].encode()] * bool(meta) + fields)
-            )
+            return Record(record_id, state, _join_json(meta, encoded))
         serializer = serializers.get("result", JSON)
         content_type = serializer.content_type
         for each in serializers.values():
             require_accepted(each.content_type, formats.accepted)
         values = {name: serializers[name].loads(data) for name, data in encoded.items()}
-        stamps = values.pop("stamps", None) or {}
-        meta = {**stamps.get("stamps", {}), "stamped_headers": stamps.get("stamped_headers"), **meta, **values}
-        if "status" not in meta and hasattr(meta["result"], "as_tuple"):  # a group that was pickled as an object
-            meta["result"] = meta["result"].as_tuple()
-        return Record(record_id, state, serializer.dumps(meta), content_type=content_type)
+        return Record(record_id, state, serializer.dumps(_join_decoded(meta, values)), content_type=content_type)
     except (CeleriacError, LookupError, TypeError, AttributeError):
         # Empty for JSON, because a result that looks like a record must not be taken for one.
-        return Record(record_id, state, b"" if content_type == JSON.content_type else result, content_type=content_type)
+        payload = b"" if content_type == JSON.content_type else result
+        return Record(record_id, state, payload, content_type=content_type)
+
+
+def _plain_fields(task_id: str, state: str, row: Mapping[Any, Any]) -> dict[str, Any]:
+    """Return the fields of a task's record that need no serializer."""
+    fields: dict[str, Any] = {"status": state, "date_done": None}
+    done: datetime | None = row["date_done"]
+    if state in READY_STATES and done is not None:
+        fields["date_done"] = done.replace(tzinfo=done.tzinfo or timezone.utc).isoformat()
+    fields |= {name: row[name] for name in _PLAIN if row.get(name) is not None}
+    fields["task_id"] = task_id
+    if row.get("children") is None:
+        fields["children"] = []
+    return fields
+
+
+def _decompressed(data: bytes) -> bytes:
+    return decompress_record(data) if data.startswith(COMPRESSED_MARK) else data
+
+
+def _join_json(plain: Mapping[str, Any], encoded: Mapping[str, bytes]) -> bytes:
+    """Return a JSON record without decoding the columns that are JSON already."""
+    members = [json.dumps(plain)[1:-1].encode()] if plain else []
+    members += [b'"%b": %b' % (name.encode(), data) for name, data in encoded.items()]
+    return b"{%b}" % b", ".join(members)
+
+
+def _join_decoded(plain: Mapping[str, Any], values: dict[str, Any]) -> dict[str, Any]:
+    """Return the fields of a record, given the decoded values of the binary columns."""
+    stamps = values.pop("stamps", None) or {}
+    meta = {**stamps.get("stamps", {}), "stamped_headers": stamps.get("stamped_headers"), **plain, **values}
+    if "status" not in meta and hasattr(meta["result"], "as_tuple"):  # a group that was pickled as an object
+        meta["result"] = meta["result"].as_tuple()
+    return meta
 
 
 def _is_pickle(data: bytes) -> bool:

@@ -6,12 +6,12 @@ A worker that is not busy settles each task alone. As a transaction, that would 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import sqlalchemy as sa
 
 from celeriac.adapters.sql.dialects import STALL_S
-from celeriac.adapters.sql.messages import Messages, m
+from celeriac.adapters.sql.messages import Messages, claim_parameters, m
 from celeriac.adapters.sql.results import Results
 from celeriac.adapters.sql.schema import message
 from celeriac.model.message import Ack, Claim, Settlement, SettleResult
@@ -30,18 +30,34 @@ def is_single_ack(settlements: Sequence[Settlement], claim: Claim | None) -> boo
     return not any(record.id.startswith(SAVED_GROUP) for record in only.records)
 
 
+class _Statements(NamedTuple):
+    """A statement without and with the parameters of `ScanBounds.spans_of`."""
+
+    unbounded: sa.Select[Any]
+    bounded: sa.Select[Any]
+
+
 class SingleAck:
     """The statement for one database. The tables of `results` must have been prepared."""
 
     def __init__(self, messages: Messages, results: Results | None) -> None:
         self._messages = messages
         self._results = results
-        is_held = (m.id == sa.bindparam("key"), m.owner == sa.bindparam("me"), m.attempt == sa.bindparam("number"))
+        is_held = (
+            m.id == sa.bindparam("key"),
+            m.owner == sa.bindparam("owner_id"),
+            m.attempt == sa.bindparam("held_attempt"),
+        )
         acked = message.delete().where(*is_held, _BOUND_LOCK_WAITS).returning(m.id).cte("acked")
         was_acked = sa.select(acked.c.id).scalar_subquery().label("acked")
-        self._without_result = self._with_result = [each.add_columns(was_acked) for each in messages.claim_statements]
+        plain = _Statements(
+            unbounded=messages.unbounded_claim.add_columns(was_acked),
+            bounded=messages.bounded_claim.add_columns(was_acked),
+        )
+        self._without_result = self._with_result = plain
         if results is not None:
-            self._with_result = [each.add_cte(results.tasks.write_after(acked)) for each in self._without_result]
+            stored = results.tasks.write_after(acked)
+            self._with_result = _Statements(plain.unbounded.add_cte(stored), plain.bounded.add_cte(stored))
 
     def __call__(
         self, conn: sa.Connection, owner: str, lease_s: float, settlement: Settlement, claim: Claim | None
@@ -52,12 +68,22 @@ class SingleAck:
         """
         receipt = settlement.receipt
         assert receipt is not None, "is_single_ack has checked it"
-        values: dict[str, Any] = {"key": receipt.key, "number": receipt.attempt, "me": owner, "lease_s": lease_s}
-        values |= {"source": "", "limit": 0} if claim is None else {"source": claim.queues[0], "limit": claim.limit}
-        spans = (claim and self._messages.bounds.spans_of(claim.queues)) or {}
+        if claim is None:
+            values = claim_parameters(owner, lease_s, queue="", limit=0)
+            spans = None
+        else:
+            values = claim_parameters(owner, lease_s, queue=claim.queues[0], limit=claim.limit)
+            spans = self._messages.bounds.spans_of(claim.queues)
+        values["key"] = receipt.key
+        values["held_attempt"] = receipt.attempt
         statements = self._without_result
         if self._results is not None and settlement.records:
-            statements, values = self._with_result, values | self._results.parameters_of(settlement.records[0])
-        rows = conn.execute(statements[bool(spans)], values | spans).all()
-        stale = () if rows[0][-1] is not None else (receipt,)
-        return SettleResult(stale, tuple(self._messages.claimed(values["source"], [row[:-1] for row in rows]) or ()))
+            statements = self._with_result
+            values |= self._results.parameters_of(settlement.records[0])
+        if spans:
+            rows = conn.execute(statements.bounded, values | spans).all()
+        else:
+            rows = conn.execute(statements.unbounded, values).all()
+        stale = (receipt,) if rows[0].acked is None else ()
+        deliveries = self._messages.claimed(values["source"], rows) or ()
+        return SettleResult(stale, tuple(deliveries))

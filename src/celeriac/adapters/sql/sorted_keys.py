@@ -32,5 +32,6 @@ def read(conn: sa.Connection, keys: Sequence[bytes]) -> list[bytes | None]:
 def scan(conn: sa.Connection, span: KeyRange, limit: int, reverse: bool) -> list[bytes]:
     """Return up to `limit` keys from one end of a range."""
     name = table.c.name
-    query = sa.select(name).where(name >= span[0], name < span[1]).order_by(name.desc() if reverse else name)
+    start, end = span
+    query = sa.select(name).where(name >= start, name < end).order_by(name.desc() if reverse else name)
     return list(conn.scalars(query.limit(limit)))

@@ -58,7 +58,8 @@ class CallerTransactions:
             StoreRejected: `transaction` is not a connection to the broker's database, or the database refuses a row.
             StoreUnavailable: The connection failed, or its transaction is aborted.
         """
-        db, rows = self._db, [NO_LANE | row for row in rows]
+        db = self._db
+        rows = [NO_LANE | row for row in rows]
         try:
             connection = _connection_of(transaction, db.family)
             if isinstance(connection, sa.engine.Connection):

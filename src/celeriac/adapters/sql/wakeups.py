@@ -134,7 +134,10 @@ class SqlWakeups:
     def __init__(
         self, db: Database, listener: Listener, on_delay: Callable[[], None], lease_s: float, timeout: Timeout
     ) -> None:
-        self._db, self._listener, self._on_delay, self._timeout = db, listener, on_delay, timeout
+        self._db = db
+        self._listener = listener
+        self._on_delay = on_delay
+        self._timeout = timeout
         self._probe_each_s = min(PROBE_EACH_S, lease_s / 3)
         self._pipe: Wakeup | None = None
         self._queues: dict[str, str] = {}
@@ -151,7 +154,8 @@ class SqlWakeups:
     def listen(self, queues: Sequence[str]) -> int | None:
         """Implement `SupportsWakeup.listen`."""
         self._listener.remove(self._on_notification)
-        self._queues, self._quiet_until = {}, -math.inf
+        self._queues = {}
+        self._quiet_until = -math.inf
         self._leave()
         if not queues:
             return None
@@ -185,7 +189,8 @@ class SqlWakeups:
         self.wake(*self._queues.values())
 
     def _on_notification(self, payload: str | None) -> None:
-        queues, rotation = self._queues, self._rotation
+        queues = self._queues
+        rotation = self._rotation
         if payload is None:
             rotation.forget()
             self._on_delay()
@@ -210,14 +215,17 @@ class SqlWakeups:
 
     def end_claim(self, count: int, limit: int, *, has_lanes: bool, skips_lanes: bool) -> None:
         """Join or leave the rotation, given how many messages a claim has returned. Never raises."""
-        now, was_notified, self._was_notified = time.monotonic(), self._was_notified, False
+        now = time.monotonic()
+        was_notified, self._was_notified = self._was_notified, False
         if has_lanes and (count or was_notified):  # a claim from lanes can miss what another has locked
             self._poll_for(self._probe_each_s)
         self._losses = 0 if count else self._losses + was_notified
         if count >= limit or skips_lanes:
             self._leave()
         elif self._losses >= _LOSSES and self._queues and not self._rotation.is_listed and now >= self._join_at:
-            self._has_joined, self._join_at, self._renew_at = True, now + _JOIN_EACH_S, now + KEEP_S / 2
+            self._has_joined = True
+            self._join_at = now + _JOIN_EACH_S
+            self._renew_at = now + KEEP_S / 2
             self._change("join")
 
     def _leave(self) -> None:

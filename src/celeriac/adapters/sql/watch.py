@@ -58,15 +58,16 @@ class SqlWatch:
 
     def wait(self, wait_s: float) -> list[Record]:
         """Return the changed records, each change once, or none after about `wait_s` or after `wake`."""
-        wanted, deadline = self._wanted, time.monotonic() + wait_s
+        wanted = self._wanted
+        deadline = time.monotonic() + wait_s
         while True:
             began_at = time.monotonic()
             with self._changed:
                 is_poll = began_at >= self._poll_at
                 if is_poll:
                     wanted.schedule_recheck()
-                ids = [each for some in iter(lambda: wanted.unseen() or None, None) for each in some]
-            records = self._read(list(dict.fromkeys(ids)), deadline - began_at) if ids else ()
+                ids = self._ids_to_read()
+            records = self._read(ids, deadline - began_at) if ids else ()
             now = time.monotonic()
             with self._changed:
                 for record in filter(None, records or ()):
@@ -82,7 +83,15 @@ class SqlWatch:
                     wanted.woken = False
                     return found
                 if not wanted.has_unseen():
-                    self._changed.wait((min(self._poll_at, deadline) if len(wanted) else deadline) - now)
+                    wake_at = min(self._poll_at, deadline) if len(wanted) else deadline
+                    self._changed.wait(wake_at - now)
+
+    def _ids_to_read(self) -> list[str]:
+        """Take all ids that are scheduled to be read, each once."""
+        ids: list[str] = []
+        while some := self._wanted.unseen():
+            ids += some
+        return list(dict.fromkeys(ids))
 
     def wake(self) -> None:
         """Make a blocked `wait` return."""

@@ -33,9 +33,10 @@ from celeriac.wire.serialization.serializers import JSON
 log = logging.getLogger("celeriac.django")
 
 _PACKAGE = "django.tasks" if django.VERSION[0] >= 6 else "django_tasks"
-_api, _backends, _signals, _exceptions = (
-    importlib.import_module(f"{_PACKAGE}.{name}") for name in ("base", "backends.base", "signals", "exceptions")
-)
+_api = importlib.import_module(f"{_PACKAGE}.base")
+_backends = importlib.import_module(f"{_PACKAGE}.backends.base")
+_signals = importlib.import_module(f"{_PACKAGE}.signals")
+_exceptions = importlib.import_module(f"{_PACKAGE}.exceptions")
 _normalize = import_string(f"{'django.utils.json' if django.VERSION[0] >= 6 else 'django_tasks.utils'}.normalize_json")
 _HEADER = "django_task"
 _registered: dict[str, Any] = {}
@@ -63,8 +64,11 @@ class CeleriacBackend(_backends.BaseTaskBackend):  # type: ignore[misc,name-defi
     def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Send a task and return its `TaskResult`. Raises as `Task.apply_async` does."""
         self.validate_task(task)
-        task_id, args, kwargs = random_id(), _normalize(args), _normalize(kwargs)
-        header, options = _header(task, self.alias), _routing(task)
+        task_id = random_id()
+        args = _normalize(args)
+        kwargs = _normalize(kwargs)
+        header = _header(task, self.alias)
+        options = _routing(task)
         fields = {**header, "args": args, "kwargs": kwargs, "worker_ids": []}
         if task.run_after:
             options["eta"] = task.run_after.astimezone()
@@ -105,7 +109,11 @@ def _header(task: Any, backend: str) -> dict[str, Any]:
 def _routing(task: Any) -> dict[str, Any]:
     """Return the call options for a task's queue and priority."""
     # Brokers have different numeric scales, and rank a task without a priority differently. All know these names.
-    priority = "high" if task.priority > 0 else "low" if task.priority < 0 else "normal"
+    priority = "normal"
+    if task.priority > 0:
+        priority = "high"
+    elif task.priority < 0:
+        priority = "low"
     return {"queue": None if task.queue_name == "default" else task.queue_name, "priority": priority}
 
 
@@ -115,7 +123,8 @@ def _body(task: Any) -> Callable[..., Any]:
     def run(self: Task[Any, Any], /, *args: Any, **kwargs: Any) -> Any:
         return _run(self, *args, **kwargs)
 
-    own, bound = signature_of(task.func).parameters.values(), Parameter("__task", Parameter.POSITIONAL_ONLY)
+    own = signature_of(task.func).parameters.values()
+    bound = Parameter("__task", Parameter.POSITIONAL_ONLY)
     parameters = [one.replace(annotation=Parameter.empty) for one in own][int(task.takes_context) :]
     vars(run)["__signature__"] = Signature([bound, *parameters])
     return run
@@ -125,9 +134,11 @@ def _run(self: Task[Any, Any], /, *args: Any, **kwargs: Any) -> Any:
     """Run a Django task in a worker, and send Django's signals."""
     import traceback
 
-    request, now = self.request, timezone.now().timestamp()
+    request = self.request
+    now = timezone.now().timestamp()
     assert request.id is not None, "only a worker or an eager run calls this"
-    defined, header = _registered[self.name], (request.headers or {}).get(_HEADER)
+    defined = _registered[self.name]
+    header = (request.headers or {}).get(_HEADER)
     # A task that was sent by its name, as the scheduler does, has no header.
     fields = JSON.loads(header.encode()) if header else _header(defined, defined.backend)
     fields |= {"args": args, "kwargs": kwargs}
@@ -158,7 +169,8 @@ def _save(app: AppLike, task_id: str, fields: Mapping[str, Any]) -> None:
     if app.result_consumer.keeps_keys():
         ttl_s = app.conf.seconds("result_expires")
         delay_s = max((fields["run_after"] or 0) - timezone.now().timestamp(), 0)
-        store, hidden = app.result_consumer.keys(), app.tasks[fields["path"]].policy.hidden
+        store = app.result_consumer.keys()
+        hidden = app.tasks[fields["path"]].policy.hidden
         serializer = app_serializer(app.conf, "encrypted") if hidden and hidden.is_all else JSON
         with _with_messages(app):
             store.set(f"django-task:{task_id}", serializer.dumps(fields), ttl_s and ttl_s + delay_s)

@@ -20,7 +20,8 @@ def create_tables(connection: Any) -> None:
     """Create or upgrade the tables of the broker, the result backend and the task history. Idempotent."""
     if connection.vendor not in {"postgresql", "mysql", "sqlite"}:
         return  # a project may have further databases of other kinds
-    url, options = f"django://{connection.alias}", {"create_tables": True}
+    url = f"django://{connection.alias}"
+    options = {"create_tables": True}
     backend = cast("DjangoBackend", open_backend_class(url, options, {}))
     with closing(open_broker_class(url, options)) as broker, closing(backend):
         broker.open()
