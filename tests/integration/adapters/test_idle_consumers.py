@@ -170,7 +170,7 @@ def deliver(store, nodes, count=1, queue="q4", **fields):
 def is_member(store, node):
     if store.kind == "redis":
         return node.broker.wakeups.listener._wakeup._is_member
-    return node.broker._wakeups._rotation.is_listed
+    return node.broker.wakeups._rotation.is_listed
 
 
 @pytest.fixture
@@ -248,7 +248,7 @@ def test_a_poll_ends_the_turns_of_frozen_consumers(store, fleet, monkeypatch):
 
 def probe_now(store, node):
     if store.kind == "postgres":
-        node.broker._wakeups._probe_at = 0
+        node.broker.wakeups._probe_at = 0
 
 
 @pytest.fixture
@@ -304,7 +304,7 @@ def test_a_quiet_consumer_needs_no_probe_for_a_message(store, quiet, kind):
 @pytest.mark.parametrize("kind", ["ending lease", "unannounced message", "parked message", "newer schema"])
 def test_a_probe_finds_what_no_notification_announces(store, quiet, kind):
     broker, other = quiet.broker, store.open(lease_s=50)
-    other._notice.renew_at = float("inf")  # as if the notice could not be written
+    other.transactions.notice.renew_at = float("inf")  # as if the notice could not be written
     with other.database.pool.engine.begin() as conn:
         other.transactions.publish_in(conn, [message("q4" if kind == "unannounced message" else "elsewhere")])
         if kind == "newer schema":
@@ -319,7 +319,7 @@ def test_a_probe_finds_what_no_notification_announces(store, quiet, kind):
     assert broker.may_have_parked()
     assert bool(broker.wakeups.idle_s()) == (kind == "parked message")
     if kind == "newer schema":
-        broker.sql_tables._usable_until["broker"] = 0
+        broker._tables._usable_until["broker"] = 0
         with pytest.raises(SchemaTooNew):
             broker.sweep()
 
@@ -337,7 +337,7 @@ def test_a_consumer_that_freezes_while_it_leaves_the_rotation_holds_no_lock(stor
 
 @on_postgres
 def test_a_dead_consumer_loses_its_turns_although_no_probe_finds_a_message(store, fleet):
-    alive, dead = (node.broker._wakeups for node in fleet[:2])
+    alive, dead = (node.broker.wakeups for node in fleet[:2])
     sql(store.url, "UPDATE celeriac_subscription SET expires_at = 0 WHERE subscriber = :it", it=dead._rotation._name)
     alive._renew_at = 0
     assert not alive.probe()
@@ -385,7 +385,7 @@ def test_a_probe_does_not_read_the_delayed_claimed_and_failed_messages(store, qu
     sql(store.url, "ANALYZE celeriac_message")
     engine, sent = quiet.broker.database.pool.engine, []
     sa.event.listen(engine, "before_cursor_execute", lambda *args: sent.append(args[2:4]))
-    quiet.broker._wakeups.probe()
+    quiet.broker.wakeups.probe()
     statement, values = sent[-1]
     with engine.connect() as conn:
         plan = conn.exec_driver_sql("EXPLAIN " + statement, values).scalars().all()

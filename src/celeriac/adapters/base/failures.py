@@ -7,13 +7,14 @@ larger. It is the letter's time, its place in the order, and the cursor.
 from __future__ import annotations
 
 import hashlib
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from collections.abc import Iterable, Sequence
 
 import msgspec
 
 from celeriac.model.failures import PAGE_MAX, FailureGroup, FailureLimits, FailurePage, FailureTotals
 from celeriac.model.message import Bury, DeadLetter, ErrorSummary
+from celeriac.model.ports import FailureStore
 
 TRIM_MAX = 256
 """The most failures that one step deletes."""
@@ -97,7 +98,7 @@ def count_outside(
     return expired, dropped
 
 
-class BaseFailureStore(ABC):
+class BaseFailureStore(FailureStore):
     """The order of groups and the paging of a `FailureStore`."""
 
     def groups(self) -> Sequence[FailureGroup]:

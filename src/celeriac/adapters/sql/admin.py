@@ -1,4 +1,4 @@
-"""Queue administration in SQL tables. Each function runs on the caller's connection."""
+"""Queue administration in SQL tables."""
 
 from __future__ import annotations
 
@@ -9,9 +9,11 @@ from typing import Any
 import sqlalchemy as sa
 
 from celeriac.adapters.sql import failures
-from celeriac.adapters.sql.database import BATCH_ROWS, put
+from celeriac.adapters.sql.database import BATCH_ROWS, Database, put
+from celeriac.adapters.sql.deadlines import BULK, Timeout
 from celeriac.adapters.sql.dialects import NOW
 from celeriac.adapters.sql.messages import HOLDS_LANE, READY_AGAIN, decode_message, in_state, m, notify_queues
+from celeriac.adapters.sql.results import Results
 from celeriac.adapters.sql.schema import (
     CLAIMED,
     DEAD,
@@ -26,9 +28,12 @@ from celeriac.adapters.sql.schema import (
     message,
     paused_queue,
 )
+from celeriac.adapters.sql.wakeups import SqlWakeups
 from celeriac.model.message import DeadLetter, Depth, MessageState, PeekedMessage
+from celeriac.model.ports import BrokerAdmin
 from celeriac.runtime.batches import batched
 
+_DAY_S = 86400.0
 _SHORT_QUEUE_MAX = 5000
 _IS_DUE = in_state(DELAYED) & (m.due_at <= NOW)
 """Such a message counts as ready, although only a consumer changes its state."""
@@ -44,6 +49,71 @@ _VIEWS: dict[MessageState, list[Any]] = {
     "delayed": [_LISTED.where(in_state(DELAYED), ~_IS_DUE).order_by(m.due_at, m.id)],
     "claimed": [_LISTED.where(in_state(CLAIMED)).order_by(m.id)],
 }
+
+
+class SqlAdmin(BrokerAdmin):
+    """The queues and dead letters of a database.
+
+    Args:
+        results: The results in the same database, if the app has them there.
+        worker_timeout: For the lookup of parked messages, which workers make regularly.
+    """
+
+    def __init__(self, db: Database, results: Results | None, wakeups: SqlWakeups, worker_timeout: Timeout) -> None:
+        self._db = db
+        self._results = results
+        self._wakeups = wakeups
+        self._worker_timeout = worker_timeout
+
+    def depth(self, queues: Sequence[str] = ()) -> Sequence[Depth]:
+        """Return the message counts of the named queues, or of all that have messages or are paused."""
+        return self._db.read(_depth, queues, timeout=BULK)
+
+    def peek(self, queue: str, limit: int, state: MessageState | None = None) -> Sequence[PeekedMessage]:
+        """Return the next messages in delivery order, optionally only those in `state`."""
+        return self._db.read(_peek, queue, limit, state, timeout=BULK)
+
+    def purge(self, queue: str) -> int:
+        """Delete the ready and delayed messages of a queue and return their number."""
+        return self._db.write(_purge, queue, timeout=BULK)
+
+    def dead(self, queue: str | None, limit: int) -> Sequence[DeadLetter]:
+        """Return dead letters, including parked ones, newest first."""
+        return self._db.read(_dead, queue, limit, timeout=BULK)
+
+    def revive(
+        self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = (), until_at: float | None = None
+    ) -> int:
+        """Requeue dead letters, clearing their crash counts and failure results. Return their number."""
+        tasks: list[str] = []
+        if parked_tasks:
+            parked = self._db.read(_parked_tasks, timeout=self._worker_timeout)
+            tasks = sorted(parked.intersection(parked_tasks))
+        if not ids and not tasks:
+            return 0
+
+        def revive(conn: sa.Connection) -> int:
+            revived = _revive(conn, ids, tasks, until_at)
+            if self._results is not None:
+                self._results.tasks.delete(conn, revived, keep_success=True)
+            return len(revived)
+
+        count = self._db.write(revive, timeout=BULK)
+        if tasks:  # the consumer whose turn it is may not know them
+            self._wakeups.wake_all()
+        return count
+
+    def drop(self, ids: Sequence[str], *, until_at: float | None = None) -> int:
+        """Delete dead letters permanently and return their number."""
+        return self._db.write(_drop, ids, until_at)
+
+    def pause(self, queue: str, paused: bool) -> None:
+        """Pause or resume deliveries from a queue."""
+        self._db.write(_pause, queue, paused)
+
+    def cancel(self, ids: Sequence[str], keep_s: float = _DAY_S) -> None:
+        """Mark tasks as cancelled and requeue their parked messages."""
+        self._db.write(_cancel, ids, keep_s)
 
 
 def _count(conn: sa.Connection, queues: Sequence[str]) -> Sequence[Any]:
@@ -67,8 +137,7 @@ def _count(conn: sa.Connection, queues: Sequence[str]) -> Sequence[Any]:
     return grouped(messages)
 
 
-def depth(conn: sa.Connection, queues: Sequence[str]) -> list[Depth]:
-    """Return the message counts of the named queues, or of all that have messages or are paused, sorted by name."""
+def _depth(conn: sa.Connection, queues: Sequence[str]) -> list[Depth]:
     failed = failures.failed_by_queue(conn)
     counts = Counter[tuple[str, int]]()
     for queue, state, total, due in _count(conn, queues):
@@ -91,8 +160,7 @@ def depth(conn: sa.Connection, queues: Sequence[str]) -> list[Depth]:
     ]
 
 
-def peek(conn: sa.Connection, queue: str, limit: int, state: MessageState | None) -> list[PeekedMessage]:
-    """Return the next messages in delivery order, optionally only those in `state`."""
+def _peek(conn: sa.Connection, queue: str, limit: int, state: MessageState | None) -> list[PeekedMessage]:
     found: list[PeekedMessage] = []
     for name, views in _VIEWS.items():
         if state in {None, name} and len(found) < limit:
@@ -109,24 +177,22 @@ def _peeked(row: Any, state: MessageState) -> PeekedMessage:
     return PeekedMessage(decode_message(row.data), state, due_at=due_at, attempt=row.attempt, crashes=row.crashes)
 
 
-def purge(conn: sa.Connection, queue: str) -> int:
-    """Delete the ready and delayed messages of a queue and return their number."""
+def _purge(conn: sa.Connection, queue: str) -> int:
     return conn.execute(message.delete().where(m.state.in_((IN_LANE, READY, DELAYED)), m.queue == queue)).rowcount
 
 
-def dead(conn: sa.Connection, queue: str | None, limit: int) -> list[DeadLetter]:
-    """Return dead letters, including parked ones, newest first."""
+def _dead(conn: sa.Connection, queue: str | None, limit: int) -> list[DeadLetter]:
     query = failures.LETTERS.where(_IS_BURIED, sa.true() if queue is None else m.queue == queue)
     rows = conn.execute(query.order_by(m.due_at.desc(), m.id.desc()).limit(max(limit, 0)))
     return [failures.letter_of(row) for row in rows]
 
 
-def parked_tasks(conn: sa.Connection) -> set[str]:
+def _parked_tasks(conn: sa.Connection) -> set[str]:
     """Return the task names of the parked messages."""
     return set(conn.scalars(sa.select(m.task).where(_IS_PARKED).distinct()))
 
 
-def revive(conn: sa.Connection, ids: Sequence[str], tasks: Sequence[str], until_at: float | None) -> list[str]:
+def _revive(conn: sa.Connection, ids: Sequence[str], tasks: Sequence[str], until_at: float | None) -> list[str]:
     """Requeue the dead letters with these task ids and the parked messages of these tasks. Return their task ids."""
     conditions = [failures.is_named(some, until_at) for some in batched(ids, BATCH_ROWS)]
     conditions += [_IS_PARKED & m.task.in_(some) for some in batched(tasks, BATCH_ROWS)]
@@ -137,8 +203,7 @@ def revive(conn: sa.Connection, ids: Sequence[str], tasks: Sequence[str], until_
     return [row.task_id for row in rows]
 
 
-def drop(conn: sa.Connection, ids: Sequence[str], until_at: float | None) -> int:
-    """Delete dead letters and return their number."""
+def _drop(conn: sa.Connection, ids: Sequence[str], until_at: float | None) -> int:
     count = 0
     for some in batched(ids, BATCH_ROWS):
         is_named = failures.is_named(some, until_at)
@@ -147,8 +212,7 @@ def drop(conn: sa.Connection, ids: Sequence[str], until_at: float | None) -> int
     return count
 
 
-def pause(conn: sa.Connection, queue: str, paused: bool) -> None:
-    """Pause or resume deliveries from a queue."""
+def _pause(conn: sa.Connection, queue: str, paused: bool) -> None:
     conn.execute(paused_queue.delete().where(paused_queue.c.queue == queue))
     if paused:
         conn.execute(paused_queue.insert().values(queue=queue))
@@ -156,8 +220,7 @@ def pause(conn: sa.Connection, queue: str, paused: bool) -> None:
         notify_queues(conn, [queue])
 
 
-def cancel(conn: sa.Connection, ids: Sequence[str], keep_s: float) -> None:
-    """Mark tasks as cancelled and requeue their parked messages."""
+def _cancel(conn: sa.Connection, ids: Sequence[str], keep_s: float) -> None:
     for task_id in sorted(set(ids)):
         put(conn, cancellation.c.task_id, task_id, keep_s=keep_s, expires_at=NOW + float(keep_s))
     for some in batched(ids, BATCH_ROWS):

@@ -14,7 +14,7 @@ from __future__ import annotations
 import hashlib
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -26,7 +26,6 @@ from celeriac.adapters.sql.database import Database, delete_some
 from celeriac.adapters.sql.dialects import MYSQL, NOW, POSTGRESQL, is_aborted_by_conflict
 from celeriac.adapters.sql.messages import m
 from celeriac.adapters.sql.schema import CLAIMED, completion, message
-from celeriac.adapters.sql.transactions import CallerTransactions
 from celeriac.model.atomic import AtomicCall
 from celeriac.model.errors import CeleriacError, TransactionBroken
 from celeriac.model.message import Record
@@ -105,14 +104,14 @@ class SqlTaskTransaction(ABC):
 
     Args:
         db: The broker's database.
-        callers: Knows the names of its tables.
+        name_of: Returns the name by which any connection reaches one of its tables.
     """
 
     connection: sa.Connection | None = None
 
-    def __init__(self, db: Database, callers: CallerTransactions) -> None:
+    def __init__(self, db: Database, name_of: Callable[[sa.Table], str]) -> None:
         self._db = db
-        self._callers = callers
+        self._name_of = name_of
         self._call: AtomicCall | None = None
         self._name = ""
         self._savepoint = f"SAVEPOINT celeriac_{id(self)}"
@@ -153,7 +152,7 @@ class SqlTaskTransaction(ABC):
         self._call = call
         try:
             if call is not None:
-                self._callers.name_of(completion)  # the first lookup needs the broker's connection
+                self._name_of(completion)  # the first lookup needs the broker's connection
             self._open()
             self._is_open = True
             if call is None:
@@ -202,7 +201,7 @@ class SqlTaskTransaction(ABC):
 
     def _read(self, query: str, table: sa.Table, *parameters: object) -> Any:
         """Return the first row of a query on one of the broker's tables, as it is now."""
-        query = query.format(self._callers.name_of(table))
+        query = query.format(self._name_of(table))
         if self._reads_current:
             return self._query(query, parameters)
         return self._db.read(lambda conn: conn.exec_driver_sql(query, parameters).first())
@@ -218,7 +217,7 @@ class SqlTaskTransaction(ABC):
         assert self._call is not None, "only the transaction of a call is recorded"
         self._require_intact()
         self._require_held(self._call)
-        table = self._callers.name_of(completion)
+        table = self._name_of(completion)
         self._query(
             f"INSERT INTO {table} (name, task_id, content_type, data, expires_at) VALUES (%s, %s, %s, %s, %s)",  # noqa: S608 - our own name
             (self._name, self._call.task_id, record.content_type, record.payload, time.time() + KEEP_S),
@@ -263,8 +262,10 @@ class AlchemyTransaction(SqlTaskTransaction):
 
     connection: sa.Connection
 
-    def __init__(self, db: Database, callers: CallerTransactions, tasks: Database, outer: sa.Connection | None) -> None:
-        super().__init__(db, callers)
+    def __init__(
+        self, db: Database, name_of: Callable[[sa.Table], str], tasks: Database, outer: sa.Connection | None
+    ) -> None:
+        super().__init__(db, name_of)
         self._tasks = tasks
         self._outer = outer
 

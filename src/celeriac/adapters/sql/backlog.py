@@ -27,7 +27,7 @@ from celeriac.adapters.sql.messages import (
 )
 from celeriac.adapters.sql.schema import DELAYED, IN_LANE, POSITION, READY, message
 from celeriac.model.message import WaitingState
-from celeriac.model.ports.backlog import Change, QueueMeasure, ScannedMessage, ScanStep
+from celeriac.model.ports.backlog import Backlog, Change, QueueMeasure, ScannedMessage, ScanStep
 from celeriac.runtime.batches import batched
 
 _PROBES_PER_ROW_MAX = 10
@@ -40,7 +40,7 @@ _IS_READY = m.state.in_((IN_LANE, READY))
 _IS_DUE = in_state(DELAYED) & (m.due_at <= NOW)
 
 
-class SqlBacklog:
+class SqlBacklog(Backlog):
     """The `Backlog` of a database. Thread-safe."""
 
     def __init__(self, db: Database) -> None:

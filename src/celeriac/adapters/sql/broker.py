@@ -6,9 +6,9 @@ import itertools
 import math
 import threading
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 import sqlalchemy as sa
 
@@ -22,14 +22,18 @@ from celeriac.adapters.base.options import (
 )
 from celeriac.adapters.base.outages import OutageWatch
 from celeriac.adapters.base.priorities import rotated
-from celeriac.adapters.sql import admin, bus, lane_views, leases, schema
-from celeriac.adapters.sql.atomic import AlchemyTransaction, end_sessions
+from celeriac.adapters.sql import leases, schema
+from celeriac.adapters.sql.admin import SqlAdmin
+from celeriac.adapters.sql.atomic import end_sessions
 from celeriac.adapters.sql.backend import backend_database
 from celeriac.adapters.sql.backlog import SqlBacklog
+from celeriac.adapters.sql.bus import SqlBus
 from celeriac.adapters.sql.database import BATCH_ROWS, ENGINE_OPTIONS, Database, Row
-from celeriac.adapters.sql.deadlines import BULK, Timeout
+from celeriac.adapters.sql.deadlines import Timeout
+from celeriac.adapters.sql.delays import LOOKUP_EACH_S
 from celeriac.adapters.sql.dialects import MYSQL, ORACLE, POSTGRESQL, STALL_S
 from celeriac.adapters.sql.failures import SqlFailures
+from celeriac.adapters.sql.lane_views import SqlLanes
 from celeriac.adapters.sql.listener import Listener
 from celeriac.adapters.sql.messages import (
     CHANNEL,
@@ -37,54 +41,43 @@ from celeriac.adapters.sql.messages import (
     Messages,
     as_retries,
     bury_acknowledged,
-    next_due_at,
-    next_due_s,
+    claim_parameters,
     notify_queues,
-    promote,
     queue_payload,
     rows_of,
 )
 from celeriac.adapters.sql.results import Results
 from celeriac.adapters.sql.single_ack import SingleAck, is_single_ack
-from celeriac.adapters.sql.transactions import CallerTransactions
-from celeriac.adapters.sql.wakeups import SqlWakeups, TransactionNotice
+from celeriac.adapters.sql.transactions import SqlTransactions
+from celeriac.adapters.sql.wakeups import SqlWakeups
 from celeriac.model.facts import BrokerFacts
 from celeriac.model.ids import random_id
-from celeriac.model.message import (
-    Ack,
-    Claim,
-    DeadLetter,
-    Delivery,
-    Depth,
-    Message,
-    MessageState,
-    PeekedMessage,
-    Receipt,
-    Release,
-    Settlement,
-    SettleResult,
-)
-from celeriac.model.ports import FailureStore, Subscription, TaskTransaction
-from celeriac.model.ports._facade import _FacadeBroker
-from celeriac.model.ports.lanes import Lane
+from celeriac.model.message import Ack, Claim, Delivery, Message, Receipt, Release, Settlement, SettleResult
+from celeriac.model.ports import Broker
 from celeriac.system.fork import after_fork_each
 
-_DAY_S = 86400.0
 _CLEAN_EACH_S = 60.0
-_DUE_CHECK_S = 0.5
-"""The longest time between two lookups of the next delayed message, unless the consumer is quiet."""
-_LOCKED_RETRY_S = 0.01
 _RENEWAL_TIMEOUT_MIN_S = 2.0
 _SLOWEST_ROWS_PER_S = 2000
 _OPTIONS = ("schema", "create_tables", "engine_options", "credential_provider", "listen_url", "polling_interval")
+
+_QueueAndLane = tuple[str, str]
 
 
 class _StaleReceiptError(Exception):
     """Rolls back a batch of acknowledgements, which is then settled one by one."""
 
 
-class SqlBroker(_FacadeBroker):
-    """The SQL broker. Implements `Broker`, `BrokerAdmin`, `Bus`, `SupportsWakeup`, `SupportsSweep`, `SupportsRunTracking`, `SupportsLanes`, `SupportsTransactions` and `SupportsAtomicTasks`.
+class _Committed(NamedTuple):
+    """The outcome of the commit of settlements."""
+
+    result: SettleResult
+    is_claim_left: bool = False
+    """Whether the claim that was to go with it has still to be made."""
+
+
+class SqlBroker(Broker):
+    """The SQL broker.
 
     Args:
         url: A SQLAlchemy URL, optionally after ``sqla+`` or ``sqlalchemy+``.
@@ -94,45 +87,52 @@ class SqlBroker(_FacadeBroker):
     """
 
     handles_tls_options = True
-    """Tells a worker not to warn if `listen` returns None, because most databases have no notifications."""
+    transactions: SqlTransactions
+    wakeups: SqlWakeups
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         reject_misspelled_options(options, _OPTIONS + ENGINE_OPTIONS, "SQL")
         self.database = db = Database(url, options)
         if db.family == ORACLE:
             raise StoreMisconfigured("broker_url: Oracle can store results only; use PostgreSQL, MySQL or MariaDB")
-        self._results: Results | None = None
-        if backend := options.get("result_backend", {"url": url, "options": options}):
-            theirs, their_options = backend_database(backend["url"], backend["options"])
-            self._results = Results(db, their_options) if theirs.store_id == db.store_id else None
+        self._for_tasks = Database(url, {**options, "for_tasks": True})
+        self._results = _results_in(db, options.get("result_backend", {"url": url, "options": options}))
         self._may_create = options.get("create_tables", True)
-        components = (schema.BROKER, schema.RESULTS, schema.HISTORY)
-        unversioned = self._results and self._results.tables
-        self.sql_tables = schema.Tables(db, self._may_create, components, unversioned or ())
+        self._tables = schema.Tables(
+            db,
+            may_create=self._may_create,
+            components=(schema.BROKER, schema.RESULTS, schema.HISTORY),
+            unversioned=() if self._results is None else self._results.tables,
+        )
+
         self._lease_s = parse_seconds_option(options, ("lease_s",), DEFAULT_LEASE_S)
         # A silent connection must leave the thread that renews the lease enough time to try another.
         renewal_s = min(db.fixed_timeout.first_s, max(self._lease_s / 3, _RENEWAL_TIMEOUT_MIN_S))
         self._lease_timeout = Timeout(renewal_s, STALL_S)
         self._outages = OutageWatch(self._lease_s, renewal_s)
         self._dead_expires_s = options.get("dead_expires_s", DEFAULT_DEAD_EXPIRES_S)
+        self._clean_at = -math.inf
+
         self._messages = Messages(db)
-        self._bounds, self._lanes = self._messages.bounds, self._messages.lanes
+        self._bounds = self._messages.bounds
+        self._lane_claims = self._messages.lanes
         self._listener = Listener(db, lambda: CHANNEL, options)
-        self._callers, self._notice = CallerTransactions(db), TransactionNotice(db)
-        self._for_tasks = Database(url, {**options, "for_tasks": True})
         self._write_once = db.execute if db.family == POSTGRESQL else db.write
         """Runs a body that is a single statement on PostgreSQL."""
         self._single_ack: SingleAck | None = None
-        self._due_at: dict[tuple[str, ...], float | None] | None = None
-        """The answers of `next_due_at` since the last lookup of delayed messages, or None if it found none."""
-        self._turn = itertools.count()
-        self._check_due_at = self._checked_due_at = self._clean_at = self._poll_at = -math.inf
-        self.become_new_owner()
-        _brokers.add(self)
-        self._facts = BrokerFacts(
+        self._claim_numbers = itertools.count()
+
+        self.wakeups = SqlWakeups(
+            db, self._listener, self._bounds, outages=self._outages, lease_s=self._lease_s, timeout=self._lease_timeout
+        )
+        self.admin = SqlAdmin(db, self._results, self.wakeups, worker_timeout=self._lease_timeout)
+        self.backlog = SqlBacklog(db)
+        self.bus = SqlBus(db, self._listener)
+        self.failures = SqlFailures(db)
+        self.lanes = SqlLanes(db, self._lane_claims, self.wakeups)
+        self.transactions = SqlTransactions(db, self._for_tasks)
+        self.facts = BrokerFacts(
             name=db.family,
-            run_tracking="reported",
-            may_poll=True,
             lease="timed",
             durability="power" if db.is_shared else "none",
             shared=db.is_shared,
@@ -145,8 +145,12 @@ class SqlBroker(_FacadeBroker):
             counts_crashes=True,
             cancels=True,
             lanes="ordered",
+            run_tracking="reported",
+            may_poll=True,  # most databases have no notifications
             store_id=db.store_id,
         )
+        self.become_new_owner()
+        _brokers.add(self)
 
     def become_new_owner(self) -> None:
         """Take a new identity that holds no claims."""
@@ -154,21 +158,6 @@ class SqlBroker(_FacadeBroker):
         self._held: set[Receipt] = set()
         self._ordered: dict[Receipt, Message] = {}
         """The claimed messages of ordered lanes."""
-        self._wakeups = SqlWakeups(self.database, self._listener, self._on_delay, self._lease_s, self._lease_timeout)
-
-    @property
-    def facts(self) -> BrokerFacts:
-        """The capabilities of this broker."""
-        return self._facts
-
-    @property
-    def failures(self) -> FailureStore:
-        """The failures and dead letters."""
-        return SqlFailures(self.database)
-
-    def migrate_schema(self, *, may_upgrade: bool, is_dry_run: bool) -> Sequence[str]:
-        """Create or upgrade the tables, and return the statements."""
-        return self.sql_tables.migrate(may_upgrade=may_upgrade, is_dry_run=is_dry_run)
 
     def open(self) -> None:
         """Connect, and create or upgrade the tables. Idempotent."""
@@ -176,7 +165,7 @@ class SqlBroker(_FacadeBroker):
             self.database.open(self._prepare)
 
     def _prepare(self) -> None:
-        self.sql_tables.require(schema.BROKER)
+        self._tables.require(schema.BROKER)
         if self._results is not None:
             self._results.prepare()
         if self.database.family == POSTGRESQL:
@@ -184,67 +173,70 @@ class SqlBroker(_FacadeBroker):
 
     def close(self) -> None:
         """Close all connections. Claims remain until their lease expires. Idempotent."""
-        self.listen(())
+        self.wakeups.listen(())
         self.database.close()
         self._for_tasks.close()
         self._listener.close()
-        self._wakeups.close()
+        self.wakeups.close()
+
+    def migrate_schema(self, *, may_upgrade: bool, is_dry_run: bool) -> Sequence[str]:
+        """Create the tables of the broker and of a backend in the same database, and return the statements."""
+        return self._tables.migrate(may_upgrade=may_upgrade, is_dry_run=is_dry_run)
 
     def publish(self, messages: Sequence[Message]) -> None:
         """Store all of `messages` in one transaction, or none. After an error with `maybe_sent`, either may be true."""
-        if messages:
-            timeout = Timeout(self.database.fixed_timeout.first_s + len(messages) // _SLOWEST_ROWS_PER_S)
-            self.sql_tables.require(schema.BROKER, timeout)
-            try:
-                self._write_once(self._messages.insert, rows_of(messages), timeout=timeout)
-            except StoreUnavailable as exc:
-                exc.maybe_sent = exc.maybe_done
-                raise
-            if any(each.eta_at is not None for each in messages):
-                self._check_due_at = -math.inf
+        if not messages:
+            return
+        timeout = Timeout(self.database.fixed_timeout.first_s + len(messages) // _SLOWEST_ROWS_PER_S)
+        self._tables.require(schema.BROKER, timeout)
+        try:
+            self._write_once(self._messages.insert, rows_of(messages), timeout=timeout)
+        except StoreUnavailable as exc:
+            exc.maybe_sent = exc.maybe_done
+            raise
+        if any(each.eta_at is not None for each in messages):
+            self.wakeups.delays.note_new()
 
-    def publish_in(self, transaction: Any, messages: Sequence[Message]) -> None:
-        """Store `messages` in the caller's transaction: a SQLAlchemy session or connection, or a DB-API connection."""
-        self._callers.publish(transaction, rows_of(messages))
-        self._notice.renew_if_due()
-
-    def task_transaction(self, outer: TaskTransaction | None = None) -> TaskTransaction:
-        """Return the transaction of an atomic task, which has a connection of its own."""
-        return AlchemyTransaction(
-            self.database, self._callers, self._for_tasks, None if outer is None else outer.connection
-        )
+    # ---------------------------------------------------------------- claiming
 
     def take(self, queues: Sequence[str], limit: int, wait_s: float) -> Sequence[Delivery]:
         """Claim up to `limit` messages. Return as soon as there is one, or nothing after about `wait_s`."""
         claim = Claim(tuple(queues), limit)
-        if wait_s <= 0:
-            deliveries = self._take_once(claim)
-            self._end_claim(deliveries, claim)
-            return deliveries
-        deadline, notified = time.monotonic() + wait_s, threading.Event()
-        payloads = {None, NEW_DELAY, *map(queue_payload, queues)}
+        if wait_s > 0:
+            return self._take_waiting(claim, deadline=time.monotonic() + wait_s)
+        deliveries = self._take_once(claim)
+        self._end_claim(deliveries, claim)
+        return deliveries
+
+    def _take_waiting(self, claim: Claim, deadline: float) -> Sequence[Delivery]:
+        delays = self.wakeups.delays
+        notified = threading.Event()
+        payloads = {None, NEW_DELAY, *map(queue_payload, claim.queues)}
 
         def on_notification(payload: str | None) -> None:
             if payload == NEW_DELAY:
-                self._on_delay()
+                delays.note_new()
             if payload in payloads:
                 notified.set()
 
         self._listener.add(on_notification)
         try:
-            while not (deliveries := self._take_once(claim)) and (now := time.monotonic()) < deadline:
-                notified.wait(min(deadline - now, self._check_due_at - now, _DUE_CHECK_S, self._listener.interval_s))
+            while True:
+                deliveries = self._take_once(claim)
+                now = time.monotonic()
+                if deliveries or now >= deadline:
+                    return deliveries
+                notified.wait(min(deadline - now, delays.lookup_at - now, LOOKUP_EACH_S, self._listener.interval_s))
                 notified.clear()
-            return deliveries
         finally:
             self._listener.remove(on_notification)
 
-    def _on_delay(self) -> None:
-        self._check_due_at = -math.inf
-
     def _take_once(self, claim: Claim) -> Sequence[Delivery]:
-        self._promote_if_due()
-        claim = self._rotated(claim)
+        self.wakeups.prepare_claim()
+        return self._claim(self._rotated(claim))
+
+    def _claim(self, claim: Claim) -> Sequence[Delivery]:
+        """Claim from the queues in their given order."""
         if claim.limit <= 0:
             return ()
         if len(claim.queues) != 1 or not self._messages.claims_in_one_statement:
@@ -252,25 +244,27 @@ class SqlBroker(_FacadeBroker):
         if not claim.queues:
             return ()
         deliveries = None
-        if len(claim.queues) == 1 and self._messages.claims_in_one_statement and self._has_no_lanes(claim):
-            values = {
-                "source": claim.queues[0],
-                "limit": claim.limit,
-                "owner_id": self._owner,
-                "lease_s": self._lease_s,
-            }
+        if len(claim.queues) == 1 and self._messages.claims_in_one_statement and not self._has_lanes(claim):
+            values = claim_parameters(self._owner, self._lease_s, claim.queues[0], claim.limit)
             deliveries = self.database.execute(self._messages.claim_plain, values)
-        if deliveries is None:
+        if deliveries is None:  # it needs a transaction
             deliveries = self.database.write(self._messages.claim, self._owner, self._lease_s, claim)
         self._hold(deliveries)
         return deliveries
 
-    def _end_claim(self, deliveries: Sequence[Delivery], claim: Claim) -> None:
-        has_lanes, skips_lanes = not self._has_no_lanes(claim), bool(self._lanes.skipped)
-        self._wakeups.end_claim(len(deliveries), claim.limit, has_lanes=has_lanes, skips_lanes=skips_lanes)
+    def _rotated(self, claim: Claim) -> Claim:
+        """Return a claim in the order in which it is about to be made."""
+        self.wakeups.woken.difference_update(claim.queues)
+        return Claim(rotated(claim.queues, next(self._claim_numbers)), claim.limit)
 
-    def _has_no_lanes(self, claim: Claim | None) -> bool:
-        return claim is None or self._lanes.queues.isdisjoint(claim.queues)
+    def _end_claim(self, deliveries: Sequence[Delivery], claim: Claim) -> None:
+        self.wakeups.end_claim(
+            len(deliveries), claim.limit, has_lanes=self._has_lanes(claim), skips_lanes=bool(self._lane_claims.skipped)
+        )
+
+    def _has_lanes(self, claim: Claim | None) -> bool:
+        """Return whether one of the queues had messages in lanes when it was last read."""
+        return claim is not None and not self._lane_claims.queues.isdisjoint(claim.queues)
 
     def _hold(self, deliveries: Sequence[Delivery]) -> None:
         self._bounds.claims += len(deliveries)
@@ -281,138 +275,183 @@ class SqlBroker(_FacadeBroker):
 
     def _forget(self, receipts: Sequence[Any]) -> None:
         self._held.difference_update(receipts)
-        for receipt in receipts if self._ordered else ():
-            self._ordered.pop(receipt, None)
+        if self._ordered:
+            for receipt in receipts:
+                self._ordered.pop(receipt, None)
 
-    def _rotated(self, claim: Claim) -> Claim:
-        """Return a claim in the order in which it is about to be made."""
-        self._wakeups.woken.difference_update(claim.queues)
-        return Claim(rotated(claim.queues, next(self._turn)), claim.limit)
-
-    def _promote_if_due(self) -> None:
-        """Make the delayed messages of all queues ready if they are due. Most calls do nothing."""
-        now, is_quiet = time.monotonic(), self._wakeups.is_quiet
-        self._bounds.refresh_if_due(is_idle=is_quiet)
-        if now < self._check_due_at and (is_quiet or now < self._checked_due_at + _DUE_CHECK_S):
-            return
-        self._check_due_at, self._checked_due_at = math.inf, now
-        due_s = self.database.read(next_due_s, self._bounds.due_from)
-        self._due_at = None if due_s is None else {}
-        if due_s is not None and due_s <= 0:
-            due_s = 0.0 if self.database.write(promote, self._bounds.due_from) else _LOCKED_RETRY_S
-            self._poll_at = -math.inf
-        if due_s is not None:
-            self._check_due_at = min(self._check_due_at, time.monotonic() + due_s)
+    # ---------------------------------------------------------------- settling
 
     def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> SettleResult:
         """Apply verdicts, write records, publish follow-ups and make the next claim, in one transaction."""
         if self._results is None and any(each.records for each in settlements):
             raise StoreRejected("the result backend is not in the broker's database, so results cannot be committed")
         follow_ups = [rows_of(each.follow_ups) if each.follow_ups else [] for each in settlements]
-        claim = self._rotated(then_take) if then_take is not None and then_take.limit > 0 else None
-        if claim is not None:
-            self._promote_if_due()
-        only_acks = all(type(each.verdict) is Ack for each in settlements)
-        ends_turns = bool(self._ordered) and any(each.receipt in self._ordered for each in settlements)
-        # On MySQL, transactions that both free and take ordered lanes often deadlock on the index of the holders.
-        claims_later = ends_turns and self.database.family == MYSQL
-        now = None if claims_later else claim
+        claim = None
+        if then_take is not None and then_take.limit > 0:
+            claim = self._rotated(then_take)
+            self.wakeups.prepare_claim()
+
         try:
-            if self._single_ack and not ends_turns and self._has_no_lanes(claim) and is_single_ack(settlements, claim):
-                settled = self._settle_one(self._single_ack, settlements[0], claim)
-                claims_later = not settled.deliveries and not self._has_no_lanes(claim)
-            else:
-                settled = self.database.write(self._settle, settlements, follow_ups, now, only_acks)
-        except _StaleReceiptError:
-            settled = self.database.write(self._settle, settlements, follow_ups, now, False)
+            settled, is_claim_left = self._commit(settlements, follow_ups, claim)
         except StoreRejected as exc:
+            # With more in the transaction, the caller first has to find out which settlement is refused.
             if self._results is not None and len(settlements) == 1 and claim is None:
                 self._results.record_rejection(settlements[0].records, exc)
             raise
         self._forget([each.receipt for each in settlements])
         self._hold(settled.deliveries)
-        if claims_later and then_take is not None:
-            with suppress(*STORE_ERRORS):  # the settlement is committed, and the next claim reports the error
-                settled = SettleResult(settled.stale, tuple(self._take_once(then_take)))
+
         if claim is not None:
+            if is_claim_left:
+                settled = SettleResult(settled.stale, self._claim_after_commit(claim))
             self._end_claim(settled.deliveries, claim)
-        if any(row["due_at"] for rows in follow_ups for row in rows) or (
-            not only_acks and any(isinstance(each.verdict, Release) and each.verdict.after_s for each in settlements)
-        ):
-            self._check_due_at = -math.inf
+        if _adds_delayed_message(settlements, follow_ups):
+            self.wakeups.delays.note_new()
         if self._results is not None:
             self._results.clean_if_due()  # sweeps alone would not keep up with a busy worker
         return settled
 
-    def _settle_one(self, statement: SingleAck, settlement: Settlement, claim: Claim | None) -> SettleResult:
-        arguments = (self._owner, self._lease_s, settlement)
+    def _commit(
+        self, settlements: Sequence[Settlement], follow_ups: Sequence[list[Row]], claim: Claim | None
+    ) -> _Committed:
+        """Commit in the cheapest way that these settlements allow, together with the claim if that is possible."""
+        if self._ordered and any(each.receipt in self._ordered for each in settlements):
+            if self.database.family == MYSQL:
+                # There, transactions that both free and take ordered lanes often deadlock on the index of held lanes.
+                return _Committed(self._commit_transaction(settlements, follow_ups, None), is_claim_left=True)
+        elif self._single_ack and not self._has_lanes(claim) and is_single_ack(settlements, claim):
+            settled = self._commit_single_ack(self._single_ack, settlements[0], claim)
+            # The statement claims nothing from a queue in which it finds lanes.
+            return _Committed(settled, is_claim_left=not settled.deliveries and self._has_lanes(claim))
+        return _Committed(self._commit_transaction(settlements, follow_ups, claim))
+
+    def _commit_single_ack(self, statement: SingleAck, settlement: Settlement, claim: Claim | None) -> SettleResult:
         try:
-            return self.database.execute(statement, *arguments, claim)
+            return self.database.execute(statement, self._owner, self._lease_s, settlement, claim)
         except StoreUnavailable as exc:
             # The connection was lost, perhaps before the statement. If the receipt is still held, it had no effect.
             if exc.maybe_done:
                 with suppress(StoreUnavailable):
-                    if not (settled := self.database.execute(statement, *arguments, None)).stale:
+                    settled = self.database.execute(statement, self._owner, self._lease_s, settlement, None)
+                    if not settled.stale:
                         return settled
             raise
 
-    def _settle(
+    def _commit_transaction(
+        self, settlements: Sequence[Settlement], follow_ups: Sequence[list[Row]], claim: Claim | None
+    ) -> SettleResult:
+        if all(type(each.verdict) is Ack for each in settlements):
+            try:
+                return self.database.write(self._settle_acks, settlements, follow_ups, claim)
+            except _StaleReceiptError:
+                pass  # nothing was committed, and the slower transaction finds out which receipts are stale
+        return self.database.write(self._settle_each, settlements, follow_ups, claim)
+
+    def _claim_after_commit(self, claim: Claim) -> tuple[Delivery, ...]:
+        try:
+            return tuple(self._claim(claim))
+        except STORE_ERRORS:  # the settlements are committed, and the next claim reports the error
+            return ()
+
+    def _settle_acks(
         self,
         conn: sa.Connection,
         settlements: Sequence[Settlement],
         follow_ups: Sequence[list[Row]],
         claim: Claim | None,
-        only_acks: bool,
     ) -> SettleResult:
-        verdicts = [(each.receipt, each.verdict) for each in settlements if each.receipt is not None]
-        if not only_acks:
-            were_held = self._messages.apply(conn, self._owner, verdicts)
-            bury_acknowledged(conn, [each.verdict for each in settlements if each.receipt is None])
-        elif self._messages.acknowledge(conn, self._owner, [receipt for receipt, _ in verdicts]):
-            were_held = [True] * len(verdicts)
-        else:
+        """Delete the messages without reading them first. Raises _StaleReceiptError unless all were still held."""
+        receipts = [each.receipt for each in settlements if each.receipt is not None]
+        if not self._messages.acknowledge(conn, self._owner, receipts):
             raise _StaleReceiptError
-        in_turn = iter(were_held)
-        effective = [index for index, each in enumerate(settlements) if each.receipt is None or next(in_turn)]
+        return SettleResult((), self._write_and_claim(conn, settlements, follow_ups, claim))
+
+    def _settle_each(
+        self,
+        conn: sa.Connection,
+        settlements: Sequence[Settlement],
+        follow_ups: Sequence[list[Row]],
+        claim: Claim | None,
+    ) -> SettleResult:
+        """Apply verdicts of any kind. A settlement whose receipt is stale has no effect."""
+        verdicts = [(each.receipt, each.verdict) for each in settlements if each.receipt is not None]
+        were_held = iter(self._messages.apply(conn, self._owner, verdicts))
+        bury_acknowledged(conn, [each.verdict for each in settlements if each.receipt is None])
+        stale: list[Receipt] = []
+        applied: list[Settlement] = []
+        applied_follow_ups: list[list[Row]] = []
+        for settlement, rows in zip(settlements, follow_ups, strict=True):
+            if settlement.receipt is None or next(were_held):
+                applied.append(settlement)
+                applied_follow_ups.append(rows)
+            else:
+                stale.append(settlement.receipt)
+        return SettleResult(tuple(stale), self._write_and_claim(conn, applied, applied_follow_ups, claim))
+
+    def _write_and_claim(
+        self,
+        conn: sa.Connection,
+        applied: Sequence[Settlement],
+        follow_ups: Sequence[list[Row]],
+        claim: Claim | None,
+    ) -> tuple[Delivery, ...]:
+        """Write the records and follow-ups of settlements whose verdicts have been applied, and make the claim."""
         if self._results is not None:
-            self._results.write(conn, [record for index in effective for record in settlements[index].records])
-        rows, freed = [row for index in effective for row in follow_ups[index]], set[tuple[str, str]]()
+            self._results.write(conn, [record for each in applied for record in each.records])
+        freed: set[_QueueAndLane] = set()
         if self._ordered:
-            rows, freed = self._end_turns(conn, [(settlements[index], follow_ups[index]) for index in effective])
-            self._lanes.note_freed(freed)
+            freed = self._lanes_of(applied)
+            self._lane_claims.note_freed(freed)
+            rows = self._with_retries_in_place(applied, follow_ups)
+        else:
+            rows = [row for some in follow_ups for row in some]
         if rows:
             self._messages.insert(conn, rows)
-        if claim is not None and len(claim.queues) > 1:
-            claim = Claim(self._messages.ready_queues(conn, claim.queues), claim.limit)
-        deliveries = () if claim is None else self._messages.claim(conn, self._owner, self._lease_s, claim)
-        if freed:
+
+        deliveries: Sequence[Delivery] = ()
+        if claim is not None:
+            if len(claim.queues) > 1:
+                claim = Claim(self._messages.ready_queues(conn, claim.queues), claim.limit)
+            deliveries = self._messages.claim(conn, self._owner, self._lease_s, claim)
+        if freed:  # other consumers can claim from the lanes that this one has not taken again
             freed -= {(each.message.queue, each.message.lane) for each in deliveries}
             notify_queues(conn, (queue for queue, _ in freed))
-        stale = [receipt for (receipt, _), was_held in zip(verdicts, were_held, strict=True) if not was_held]
-        return SettleResult(tuple(stale), tuple(deliveries))
+        return tuple(deliveries)
 
-    def _end_turns(
-        self, conn: sa.Connection, applied: Sequence[tuple[Settlement, list[Row]]]
-    ) -> tuple[list[Row], set[tuple[str, str]]]:
-        """Return the rows of the follow-ups with each retry in its place, and the queues and lanes that may be free."""
-        rows, retries, freed = list[Row](), list[Row](), set[tuple[str, str]]()
-        for settlement, its_rows in applied:
-            ended = settlement.receipt and self._ordered.get(settlement.receipt)
-            if ended:
-                freed.add((ended.queue, ended.lane))
-            for follow_up, row in zip(settlement.follow_ups, its_rows, strict=True):
-                is_retry = ended and type(settlement.verdict) is Ack and is_retry_in_lane(ended, follow_up)
-                (retries if is_retry else rows).append(row)
-        return as_retries(retries) + rows, freed
+    def _ordered_message(self, settlement: Settlement) -> Message | None:
+        """Return the settled message if it is in an ordered lane."""
+        return None if settlement.receipt is None else self._ordered.get(settlement.receipt)
+
+    def _lanes_of(self, settlements: Iterable[Settlement]) -> set[_QueueAndLane]:
+        """Return the ordered lanes that these settlements may have freed."""
+        messages = map(self._ordered_message, settlements)
+        return {(each.queue, each.lane) for each in messages if each is not None}
+
+    def _with_retries_in_place(self, applied: Sequence[Settlement], follow_ups: Sequence[list[Row]]) -> list[Row]:
+        """Return the rows of all follow-ups, in which a retry inherits the place of its message in an ordered lane."""
+        retries: list[Row] = []
+        others: list[Row] = []
+        for settlement, rows in zip(applied, follow_ups, strict=True):
+            acked = self._ordered_message(settlement) if type(settlement.verdict) is Ack else None
+            for follow_up, row in zip(settlement.follow_ups, rows, strict=True):
+                if acked is not None and is_retry_in_lane(acked, follow_up):
+                    retries.append(row)
+                else:
+                    others.append(row)
+        return as_retries(retries) + others
+
+    # ---------------------------------------------------------------- leases
 
     def extend(self, receipts: Sequence[Receipt], lease_s: float) -> Sequence[Receipt]:
         """Renew the lease on all of this broker's claims and return the receipts that it no longer holds."""
         self.database.pool.limit_to_worker()
-        if not receipts and not self._held and self._wakeups.is_quiet:
+        if not receipts and not self._held and self.wakeups.is_quiet:
             return ()  # a new claim is valid for one lease period by itself
-        arguments = (self._owner, lease_s, self._held, self._bounds.is_claimed(each.key for each in receipts))
+        is_claimed = self._bounds.is_claimed(each.key for each in receipts)
         with self._outages.request():
-            held = self.database.write(leases.renew, *arguments, timeout=self._lease_timeout)
+            held = self.database.write(
+                leases.renew, self._owner, lease_s, self._held, is_claimed, timeout=self._lease_timeout
+            )
         lost = [receipt for receipt in receipts if receipt not in held]
         self._forget(lost)
         return lost
@@ -424,153 +463,49 @@ class SqlBroker(_FacadeBroker):
 
     def sweep(self) -> int:
         """Requeue the claims of dead owners and delete expired rows. Return the number of messages requeued."""
-        db, now, timeout, is_quiet = self.database, time.monotonic(), self._lease_timeout, self._wakeups.is_quiet
+        db = self.database
+        now = time.monotonic()
+        timeout = self._lease_timeout
+        is_quiet = self.wakeups.is_quiet  # then the last probe has found nothing to sweep
         with self._outages.request():
             if not is_quiet:
-                self.sql_tables.require(schema.BROKER, timeout)
+                self._tables.require(schema.BROKER, timeout)
             self._bounds.refresh_if_due(timeout, is_idle=is_quiet)
             is_claimed = self._bounds.is_claimed()
-            has_lost, has_ended = (
-                (False, False) if is_quiet else db.read(leases.needs_sweep, is_claimed, timeout=timeout)
-            )
-        may_recover = has_lost and self._outages.leases_may_end()
-        count, sessions = db.write(leases.recover, db, is_claimed, timeout=timeout) if may_recover else (0, {})
-        end_sessions(db, sessions)
-        if has_ended:
+            needs = leases.SweepNeeds() if is_quiet else db.read(leases.sweep_needs, is_claimed, timeout=timeout)
+        requeued = 0
+        if needs.has_lost_claims and self._outages.leases_may_end():
+            requeued, sessions = db.write(leases.recover, db, is_claimed, timeout=timeout)
+            end_sessions(db, sessions)
+        if needs.has_ended_cancellations:
             db.write(leases.expire_cancellations, timeout=timeout)
         if now >= self._clean_at:
             is_done = db.write(leases.delete_expired, self._dead_expires_s, timeout=timeout) < BATCH_ROWS
             self._clean_at = now + _CLEAN_EACH_S if is_done else now
         if self._results is not None:
             self._results.clean_if_due()
-        return count
-
-    # ---------------------------------------------------------------- SupportsWakeup
-
-    def listen(self, queues: Sequence[str]) -> int | None:
-        """Return a descriptor that is readable after a publish to `queues`, or None if there are no notifications."""
-        return self._wakeups.listen(queues)
-
-    def drain_wakeups(self) -> bool:
-        """Drain the descriptor and return whether a notification was pending."""
-        return self._wakeups.drain()
-
-    def woken_queues(self) -> Collection[str]:
-        """Return the queues that have had a notification since they were last named in a claim."""
-        return self._wakeups.woken.copy()
-
-    def has_changed(self) -> bool:
-        """Return True once per polling interval or, while notifications suffice, if a probe finds a ready message."""
-        is_ready = False
-        if self._wakeups.is_probe_due and not self._bounds.is_surveying:
-            with self._outages.request():
-                is_ready = self._wakeups.probe()
-        now = time.monotonic()
-        is_due = self._poll_at == -math.inf if self._wakeups.is_quiet else now >= self._poll_at
-        if is_ready or is_due:
-            self._poll_at = now + self._listener.interval_s
-        return is_ready or is_due
-
-    def idle_s(self) -> float:
-        """Return for how many seconds nothing needs attention without a notification."""
-        return self._wakeups.idle_s
+        return requeued
 
     def may_have_parked(self) -> bool:
         """Return False if a recent probe saw no parked messages."""
-        return self._wakeups.saw_parked or not self._wakeups.is_quiet
-
-    def next_due_at(self, queues: Sequence[str]) -> float | None:
-        """Return when the next delayed message of `queues` is due. Most calls answer from memory."""
-        self._promote_if_due()
-        known, key = self._due_at, tuple(queues)
-        if known is None:
-            return None
-        if key not in known:
-            known[key] = self.database.read(next_due_at, key, self._bounds.due_from)
-        return known[key]
-
-    def wake_listener(self, queue: str) -> None:
-        """Wake this broker's own listener. The others have received the same notification, or that it has left."""
-        self._wakeups.wake(queue)
-
-    # ---------------------------------------------------------------- SupportsLanes
-
-    def skip_lanes(self, names: frozenset[str]) -> None:
-        """Leave these lanes out of later claims."""
-        previous, self._lanes.skipped = self._lanes.skipped, names
-        if not previous <= names:
-            self._poll_at = -math.inf
-
-    def largest_lanes(self, queue: str, limit: int) -> Sequence[Lane]:
-        """Return up to `limit` lanes, the longest first."""
-        return self.database.read(lane_views.largest_lanes, queue, limit, timeout=BULK)
-
-    def lane(self, queue: str, name: str) -> Lane | None:
-        """Return one lane, or None if it is empty."""
-        return self.database.read(lane_views.lane, queue, name, timeout=BULK)
-
-    # ---------------------------------------------------------------- BrokerAdmin
-
-    @property
-    def backlog(self) -> SqlBacklog:
-        """The waiting messages of all queues."""
-        return SqlBacklog(self.database)
-
-    def depth(self, queues: Sequence[str] = ()) -> Sequence[Depth]:
-        """Return the message counts per queue, sorted by name."""
-        return self.database.read(admin.depth, queues, timeout=BULK)
-
-    def peek(self, queue: str, limit: int, state: MessageState | None = None) -> Sequence[PeekedMessage]:
-        """Return the next messages in delivery order, optionally only those in `state`."""
-        return self.database.read(admin.peek, queue, limit, state, timeout=BULK)
-
-    def purge(self, queue: str) -> int:
-        """Delete the ready and delayed messages of a queue and return their number."""
-        return self.database.write(admin.purge, queue, timeout=BULK)
-
-    def dead(self, queue: str | None, limit: int) -> Sequence[DeadLetter]:
-        """Return dead letters, including parked ones, newest first."""
-        return self.database.read(admin.dead, queue, limit, timeout=BULK)
-
-    def revive(
-        self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = (), until_at: float | None = None
-    ) -> int:
-        """Requeue dead letters, clearing their crash counts and failure results. Return their number."""
-        parked = self.database.read(admin.parked_tasks, timeout=self._lease_timeout) if parked_tasks else set()
-        tasks = sorted(parked.intersection(parked_tasks))
-
-        def revive(conn: sa.Connection) -> int:
-            revived = admin.revive(conn, ids, tasks, until_at)
-            if self._results is not None:
-                self._results.tasks.delete(conn, revived, keep_success=True)
-            return len(revived)
-
-        count = self.database.write(revive, timeout=BULK) if ids or tasks else 0
-        if tasks:  # the consumer whose turn it is may not know them
-            self._wakeups.wake_all()
-        return count
-
-    def drop(self, ids: Sequence[str], *, until_at: float | None = None) -> int:
-        """Delete dead letters permanently and return their number."""
-        return self.database.write(admin.drop, ids, until_at)
-
-    def pause(self, queue: str, paused: bool) -> None:
-        """Pause or resume deliveries from a queue."""
-        self.database.write(admin.pause, queue, paused)
-
-    def cancel(self, ids: Sequence[str], keep_s: float = _DAY_S) -> None:
-        """Mark tasks as cancelled and requeue their parked messages."""
-        self.database.write(admin.cancel, ids, keep_s)
-
-    # ---------------------------------------------------------------- Bus
-
-    def publish_topic(self, topic: str, data: bytes) -> int:
-        """Send `data` to the current subscribers of `topic` and return their number."""
-        return self.database.execute(bus.publish_topic, topic, data)
-
-    def subscribe(self, topics: Sequence[str]) -> Subscription:
-        """Return a subscription to the messages published to `topics` from now on."""
-        return bus.SqlSubscription(self.database, self._listener, topics)
+        return self.wakeups.saw_parked or not self.wakeups.is_quiet
 
 
 _brokers = after_fork_each(SqlBroker.become_new_owner)
+
+
+def _results_in(db: Database, backend: Mapping[str, Any] | None) -> Results | None:
+    """Return the results of a backend with this ``url`` and these ``options``, or None unless they are in `db`."""
+    if not backend:
+        return None
+    its_database, its_options = backend_database(backend["url"], backend["options"])
+    return Results(db, its_options) if its_database.store_id == db.store_id else None
+
+
+def _adds_delayed_message(settlements: Sequence[Settlement], follow_ups: Sequence[list[Row]]) -> bool:
+    for settlement, rows in zip(settlements, follow_ups, strict=True):
+        if isinstance(settlement.verdict, Release) and settlement.verdict.after_s:
+            return True
+        if rows and any(row["due_at"] for row in rows):
+            return True
+    return False

@@ -21,6 +21,7 @@ from celeriac.adapters.sql.listener import Listener
 from celeriac.adapters.sql.messages import CHANNEL
 from celeriac.adapters.sql.schema import broadcast, subscription
 from celeriac.model.ids import random_id
+from celeriac.model.ports import Bus, Subscription
 
 _KEEP_S = 60.0
 """The lifetime of a subscription that is not read, and of an unread broadcast."""
@@ -56,8 +57,23 @@ _RECEIVE = (
 )
 
 
-def publish_topic(conn: sa.Connection, topic: str, data: bytes) -> int:
-    """Send `data` to the current subscribers of `topic` and return their number. Needs no transaction."""
+class SqlBus(Bus):
+    """The broadcasts of a database."""
+
+    def __init__(self, db: Database, listener: Listener) -> None:
+        self._db = db
+        self._listener = listener
+
+    def publish_topic(self, topic: str, data: bytes) -> int:
+        """Send `data` to the current subscribers of `topic` and return their number."""
+        return self._db.execute(_publish, topic, data)
+
+    def subscribe(self, topics: Sequence[str]) -> Subscription:
+        """Return a subscription to the messages published to `topics` from now on."""
+        return SqlSubscription(self._db, self._listener, topics)
+
+
+def _publish(conn: sa.Connection, topic: str, data: bytes) -> int:
     count = conn.execute(_PUBLISH, {"name": topic, "body": data}).rowcount
     if count:
         notify(conn, [(CHANNEL, _PAYLOAD + topic)])

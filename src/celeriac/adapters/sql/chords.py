@@ -1,11 +1,11 @@
-"""Chord counting in SQL tables. Each function runs in the caller's transaction.
+"""Chord counting in SQL tables. The functions run in the transaction that `SqlChords` gives them.
 
 Every change locks the chord's row first, so exactly one header task sees the count become complete.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import sqlalchemy as sa
@@ -22,10 +22,12 @@ from celeriac.adapters.base.chords import (
     next_offsets,
     results_ttl_s,
 )
-from celeriac.adapters.sql.database import BATCH_ROWS
+from celeriac.adapters.sql.database import BATCH_ROWS, Database
 from celeriac.adapters.sql.dialects import NEVER, NOW, expiry
+from celeriac.adapters.sql.expiring import ExpiringTables
 from celeriac.adapters.sql.schema import chord, chord_part
 from celeriac.model.chords import ChordFailures, ChordHeader, CompletedHeader, HeaderResult
+from celeriac.model.ports import ChordStore
 from celeriac.runtime.batches import batched
 
 _ADDED, _RESULT, _FAILED, _HELD = range(4)
@@ -66,6 +68,42 @@ _FAILURES = sa.select(chord_part.c.task_id).where(_OF_CHORD, chord_part.c.kind =
 _IS_HOLD = _OF_CHORD & (chord_part.c.kind == _HELD)
 _KEEP_S = _FAILURES.with_only_columns(sa.func.max(chord_part.c.keep_s))
 _COMPLETE = _UPDATE.where(~_FAILURES.where(chord_part.c.keep_s > 0).exists())
+
+
+class SqlChords(ChordStore):
+    """The chords of a database."""
+
+    counts_in_batches = True
+    is_resumable = True
+
+    def __init__(self, db: Database, tables: ExpiringTables) -> None:
+        self._db = db
+        self._tables = tables
+
+    def register_chords(self, headers: Sequence[ChordHeader]) -> None:
+        """Record the sizes of these chords."""
+        self._tables.write(register_chords, headers)
+
+    def add_header_task(self, group_id: str, task_id: str, expires_s: float | None) -> None:
+        """Add one task to the header of a chord."""
+        self._tables.write(add_header_task, group_id, task_id, expires_s)
+
+    def add_result(self, part: HeaderResult) -> CompletedHeader | None:
+        """Count a header result. Return all header results if this task completed the chord, else None."""
+        completed = self._tables.write(add_result, part)
+        if isinstance(completed, CompletedHeader):
+            return completed
+        return self._db.read(read_results, part.group_id) if completed else None
+
+    def add_results(self, parts: Sequence[HeaderResult]) -> Sequence[str]:
+        """Count header results of one chord. Return the ids of those that would complete it, without counting them."""
+        return self._tables.write(add_results, parts)
+
+    def withdraw_failures(
+        self, group_id: str, tasks: Mapping[str, int | None], dry_run: bool = False
+    ) -> ChordFailures | None:
+        """Make a chord wait again for these failed tasks, and return its earlier state."""
+        return self._tables.write(withdraw_failures, group_id, [*tasks], dry_run)
 
 
 def register_chords(conn: sa.Connection, headers: Sequence[ChordHeader]) -> None:

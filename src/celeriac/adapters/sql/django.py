@@ -31,7 +31,9 @@ from celeriac.adapters.sql.backend import SqlBackend
 from celeriac.adapters.sql.broker import SqlBroker
 from celeriac.adapters.sql.database import Database
 from celeriac.adapters.sql.dialects import MYSQL, POSTGRESQL, SQLITE, STALL_S
-from celeriac.adapters.sql.transactions import CallerTransactions
+from celeriac.adapters.sql.expiring import ExpiringTables
+from celeriac.adapters.sql.kv import SqlKv
+from celeriac.adapters.sql.transactions import SqlTransactions
 from celeriac.model.context import TASK_SCOPED
 from celeriac.model.errors import TransactionBroken
 from celeriac.model.message import Message
@@ -47,7 +49,7 @@ _joined_alias: ContextVar[str | None] = ContextVar("celeriac_joined_alias", defa
 TASK_SCOPED.append(_joined_alias)
 
 
-class DjangoTransactions:
+class DjangoImplicitTransactions:
     """The `ImplicitTransactions` of one of Django's databases."""
 
     def __init__(self, alias: str) -> None:
@@ -59,8 +61,8 @@ class DjangoTransactions:
         return _in_test_thread(_innermost_block, self.alias)
 
     def includes(self, store: object) -> bool:
-        """Return whether `store` is ``django://`` with the same alias."""
-        return isinstance(store, DjangoBackend) and store.alias == self.alias
+        """Return whether `store` is the keys of ``django://`` with the same alias."""
+        return isinstance(store, _DjangoKv) and store.alias == self.alias
 
     @contextmanager
     def joined(self) -> Iterator[None]:
@@ -76,21 +78,38 @@ class DjangoTransactions:
         return sync_to_async(call)()
 
 
+class _DjangoTransactions(SqlTransactions):
+    """The transactions of one of Django's databases."""
+
+    implicit: DjangoImplicitTransactions
+
+    def __init__(self, db: Database, for_tasks: Database, alias: str) -> None:
+        super().__init__(db, for_tasks)
+        self.implicit = DjangoImplicitTransactions(alias)
+
+    def task_transaction(self, outer: TaskTransaction | None = None) -> TaskTransaction:
+        """Return the transaction of an atomic task, which is an ``atomic()`` block on Django's connection."""
+        return _DjangoTaskTransaction(self._db, self.name_of, self.implicit.alias)
+
+
 class DjangoBroker(SqlBroker):
     """A `SqlBroker` that publishes in Django's transaction if the calling thread has one."""
 
+    transactions: _DjangoTransactions
+
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         self.alias = _alias_of(url)
-        self.implicit_transactions = DjangoTransactions(self.alias)
         backend = options.get("result_backend")
         if backend:
-            backend = dict(zip(("url", "options"), _translate(backend["url"], backend["options"]), strict=True))
+            backend_url, backend_options = _translate(backend["url"], backend["options"])
+            backend = {"url": backend_url, "options": backend_options}
         super().__init__(*_translate(url, {**options, "result_backend": backend}))
+        self.transactions = _DjangoTransactions(self.database, self._for_tasks, self.alias)
         # Another id, because results are committed with acknowledgements only if both URLs are django://.
-        self._facts = replace(self._facts, store_id=f"django+{self._facts.store_id}")
+        self.facts = replace(self.facts, store_id=f"django+{self.facts.store_id}")
         if is_testing():
             self._listener.is_possible = False
-            self._notice.renew_at = math.inf
+            self.transactions.notice.renew_at = math.inf
 
     def _prepare(self) -> None:
         if not self._may_create:
@@ -100,14 +119,10 @@ class DjangoBroker(SqlBroker):
     def publish(self, messages: Sequence[Message]) -> None:
         """Store all of `messages` or none. Inside Django's transaction, they are committed or rolled back with it."""
         # On SQLite, every write joins the transaction; see `_join`.
-        if messages and self.database.family != SQLITE and self.implicit_transactions.current():
+        if messages and self.database.family != SQLITE and self.transactions.implicit.current():
             _in_test_thread(self._publish_joined, messages)
         else:
             super().publish(messages)
-
-    def task_transaction(self, outer: TaskTransaction | None = None) -> TaskTransaction:
-        """Return the transaction of an atomic task, which is an ``atomic()`` block on Django's connection."""
-        return _DjangoTaskTransaction(self.database, self._callers, self.alias)
 
     def _publish_joined(self, messages: Sequence[Message]) -> None:
         if connections[self.alias].closed_in_transaction:
@@ -115,12 +130,12 @@ class DjangoBroker(SqlBroker):
                 "Django's connection was closed inside atomic(), so nothing sent there can be committed"
             )
         with _atomic(self.alias):  # a savepoint, so that a failed send leaves the transaction usable
-            self.publish_in(connections[self.alias].connection, messages)
+            self.transactions.publish_in(connections[self.alias].connection, messages)
 
 
 class _DjangoTaskTransaction(SqlTaskTransaction):
-    def __init__(self, db: Database, callers: CallerTransactions, alias: str) -> None:
-        super().__init__(db, callers)
+    def __init__(self, db: Database, name_of: Callable[[sa.Table], str], alias: str) -> None:
+        super().__init__(db, name_of)
         self._django = connections[alias]
         self._block: Any = _atomic(alias)
         self._is_entered = False
@@ -176,13 +191,23 @@ class DjangoBackend(SqlBackend):
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         self.alias = _alias_of(url)
         super().__init__(*_translate(url, options, is_backend=True))
-        self._facts = replace(self._facts, store_id=f"django+{self._facts.store_id}")
-        self._listener.is_possible &= not is_testing()
+        self.kv = _DjangoKv(self._expiring, self.database.family, self.alias)
+        self.facts = replace(self.facts, store_id=f"django+{self.facts.store_id}")
+        if is_testing():
+            self.waits.listener.is_possible = False
 
     def _prepare(self) -> None:
         if not self._may_create:
             _check_migrated(self.database, schema.kv, self.alias)
         super()._prepare()
+
+
+class _DjangoKv(SqlKv):
+    """Keys that may be written in the caller's transaction, which cannot be repeated after a conflict."""
+
+    def __init__(self, tables: ExpiringTables, family: str, alias: str) -> None:
+        super().__init__(tables, family)
+        self.alias = alias
 
     def add_if_absent(self, key: str, value: bytes, ttl_s: float | None) -> bool:
         """Set `key` unless it exists, and return whether it was set."""

@@ -13,12 +13,12 @@ from celeriac.adapters.sql.database import BATCH_ROWS, Database
 from celeriac.adapters.sql.schema import has_table
 from celeriac.model.facts import BrokerFacts
 from celeriac.model.message import Ack, Claim, Delivery, Message, Receipt, Settlement, SettleResult
-from celeriac.model.ports._facade import _FacadeBroker
+from celeriac.model.ports import Broker
 from celeriac.runtime.batches import batched
 from celeriac.wire.envelope import decode_envelope
 
 
-class KombuTables(_FacadeBroker):
+class KombuTables(Broker):
     """A `Broker` that only reads waiting messages and deletes acknowledged ones. It locks nothing, so use one at a time.
 
     Args:
@@ -93,9 +93,8 @@ class KombuTables(_FacadeBroker):
 
     def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> SettleResult:
         """Delete the acknowledged messages. The others stay as they are."""
-        for ids in batched(
-            [each.receipt.key for each in settlements if each.receipt and isinstance(each.verdict, Ack)], BATCH_ROWS
-        ):
+        keys = [each.receipt.key for each in settlements if each.receipt and isinstance(each.verdict, Ack)]
+        for ids in batched(keys, BATCH_ROWS):
             self._db.write(sa.engine.Connection.execute, self._message.delete().where(self._message.c.id.in_(ids)))
         return SettleResult()
 

@@ -1,17 +1,19 @@
-"""Keys with lifetimes in a SQL table. Each function runs on the caller's connection."""
+"""Keys with lifetimes in a SQL table. The functions run on the connection that `SqlKv` gives them."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import cache
 from typing import Any
 
 import sqlalchemy as sa
 
-from celeriac.adapters.base.kv import add_to_counter
+from celeriac.adapters.base.kv import add_to_counter, check_entry, check_key, check_swap, check_ttl
 from celeriac.adapters.sql.database import BATCH_ROWS, delete_some, put
-from celeriac.adapters.sql.dialects import NOW, expiry
+from celeriac.adapters.sql.dialects import NOW, ORACLE, POSTGRESQL, expiry
+from celeriac.adapters.sql.expiring import ExpiringTables
 from celeriac.adapters.sql.schema import kv
+from celeriac.model.ports import AtomicKvStore
 from celeriac.runtime.batches import batched
 
 _IS_ALIVE = kv.c.expires_at > NOW
@@ -19,6 +21,62 @@ _EXPIRY = NOW + sa.bindparam("ttl_s", type_=kv.c.expires_at.type)
 _MATCHES = (kv.c.name == sa.bindparam("key"), kv.c.data == sa.bindparam("old"), _IS_ALIVE)
 _REPLACE = kv.update().where(*_MATCHES).values(data=sa.bindparam("new"), expires_at=_EXPIRY)
 _REPLACE_FOR_EVER = _REPLACE.values(expires_at=expiry(None))
+
+
+class SqlKv(AtomicKvStore):
+    """The keys of a database.
+
+    Args:
+        family: The kind of database, as in `Database.family`.
+    """
+
+    def __init__(self, tables: ExpiringTables, family: str) -> None:
+        self._tables = tables
+        self._family = family
+
+    def get_many(self, keys: Sequence[str]) -> Sequence[bytes | None]:
+        """Return the values in the order of `keys`, with None for missing keys."""
+        db = self._tables.database()
+        return db.read(get_many, keys, timeout=db.fixed_timeout)
+
+    def set(self, key: str, value: bytes, ttl_s: float | None) -> None:
+        """Set the value and lifetime of `key`, replacing any existing ones."""
+        check_entry(key, value, ttl_s)
+        self._tables.write(set_value, key, value, ttl_s)
+
+    def delete_many(self, keys: Sequence[str]) -> None:
+        """Delete `keys`."""
+        self._tables.database().write(delete_many, keys)
+
+    def scan(self, prefix: str) -> Iterator[str]:
+        """Yield the keys that start with `prefix`, in order, reading them in batches."""
+        last: str | None = None
+        while True:
+            keys = self._tables.database().read(scan_after, prefix, last)
+            yield from keys
+            if len(keys) < BATCH_ROWS:
+                return
+            last = keys[-1]
+
+    def add_if_absent(self, key: str, value: bytes, ttl_s: float | None) -> bool:
+        """Set `key` unless it exists, and return whether it was set."""
+        check_entry(key, value, ttl_s)
+        return self.compare_and_set(key, None, value, ttl_s)
+
+    def incr(self, key: str, by: int, ttl_s: float | None) -> int:
+        """Add `by` to the counter at `key` and return the new value. Only the first increment sets the lifetime."""
+        check_key(key)
+        check_ttl(key, ttl_s)
+        return self._tables.write(incr, key, by, ttl_s)
+
+    def compare_and_set(self, key: str, old: bytes | None, new: bytes | None, ttl_s: float | None) -> bool:
+        """Set `key` to `new` if its value is `old`, and return whether it was. None means a missing key."""
+        check_swap(key, new, ttl_s)
+        if old is not None and new is not None and self._family != ORACLE:  # Oracle cannot compare large values
+            return self._tables.write(replace_value, key, old, new, ttl_s, is_one_statement=True)
+        if old is None and new is not None and ttl_s is not None and self._family == POSTGRESQL:
+            return self._tables.write(add_on_postgresql, key, new, ttl_s, is_one_statement=True)
+        return self._tables.write(compare_and_set, key, old, new, ttl_s)
 
 
 def get_many(conn: sa.Connection, keys: Sequence[str]) -> list[bytes | None]:

@@ -1,20 +1,24 @@
-"""What operators see of lanes. Each function runs on the caller's connection and reads a bounded number of rows."""
+"""The part `Broker.lanes`: what operators see of lanes, and which ones a consumer skips. Claims are in `lanes`."""
 
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Sequence
 from typing import Any
 
 import sqlalchemy as sa
 
 from celeriac.adapters.base.backlog import spread
 from celeriac.adapters.base.priorities import LEVELS
-from celeriac.adapters.sql.database import BATCH_ROWS
+from celeriac.adapters.sql.database import BATCH_ROWS, Database
+from celeriac.adapters.sql.deadlines import BULK
 from celeriac.adapters.sql.dialects import NOW
+from celeriac.adapters.sql.lanes import LaneClaims
 from celeriac.adapters.sql.messages import decode_message, in_state, m
 from celeriac.adapters.sql.schema import CLAIMED, DELAYED, IN_LANE, PARKED, UNORDERED, message
+from celeriac.adapters.sql.wakeups import SqlWakeups
 from celeriac.model.message import MessageState, PeekedMessage
-from celeriac.model.ports.lanes import Lane
+from celeriac.model.ports.lanes import Lane, Lanes
 
 _COUNTED_MAX = 10_000
 _WAITING = (IN_LANE, DELAYED)
@@ -42,8 +46,31 @@ _NAMES = [
 ]
 
 
-def lane(conn: sa.Connection, queue: str, name: str) -> Lane | None:
-    """Return one lane, or None if it is empty."""
+class SqlLanes(Lanes):
+    """The lanes of a database. Each method reads a bounded number of rows."""
+
+    def __init__(self, db: Database, claims: LaneClaims, wakeups: SqlWakeups) -> None:
+        self._db = db
+        self._claims = claims
+        self._wakeups = wakeups
+
+    def skip_lanes(self, names: frozenset[str]) -> None:
+        """Leave these lanes out of later claims."""
+        previous = self._claims.skipped
+        self._claims.skipped = names
+        if not previous <= names:
+            self._wakeups.poll_now()
+
+    def largest_lanes(self, queue: str, limit: int) -> Sequence[Lane]:
+        """Return up to `limit` lanes, the longest first."""
+        return self._db.read(_largest_lanes, queue, limit, timeout=BULK)
+
+    def lane(self, queue: str, name: str) -> Lane | None:
+        """Return one lane, or None if it is empty."""
+        return self._db.read(_lane, queue, name, timeout=BULK)
+
+
+def _lane(conn: sa.Connection, queue: str, name: str) -> Lane | None:
     if not name.isascii() or "\0" in name:
         return None
     values = {"source": queue, "name": name}
@@ -70,7 +97,7 @@ def lane(conn: sa.Connection, queue: str, name: str) -> Lane | None:
     return Lane(name, waiting=sum(counts), first=seen, is_estimate=_COUNTED_MAX in counts, is_parked=is_parked)
 
 
-def largest_lanes(conn: sa.Connection, queue: str, limit: int) -> list[Lane]:
+def _largest_lanes(conn: sa.Connection, queue: str, limit: int) -> list[Lane]:
     """Return the longest lanes. In a long queue, they are chosen among the first ones and by a sample of the table."""
     found = [conn.scalars(query, {"source": queue}).all() for query in _NAMES]
     sizes = Counter(name for names in found for name in names)
@@ -78,7 +105,7 @@ def largest_lanes(conn: sa.Connection, queue: str, limit: int) -> list[Lane]:
         sizes |= _sampled_sizes(conn, queue)
     lanes = []
     for name, size in sizes.most_common(max(limit, 0)):
-        if each := lane(conn, queue, name):
+        if each := _lane(conn, queue, name):
             lanes.append(each._replace(waiting=max(each.waiting, size)) if each.is_estimate else each)
     return sorted(lanes, key=lambda each: -each.waiting)
 

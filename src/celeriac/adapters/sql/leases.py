@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Collection, Sequence
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 import sqlalchemy as sa
 
@@ -53,11 +53,18 @@ def report_running(conn: sa.Connection, owner: str, keys: Sequence[int]) -> None
     put(conn, lease.c.owner, owner, running=json.dumps(list(keys)).encode())
 
 
-def needs_sweep(conn: sa.Connection, is_claimed: IsClaimed) -> tuple[bool, bool]:
+class SweepNeeds(NamedTuple):
+    """What a sweep has to do."""
+
+    has_lost_claims: bool = False
+    has_ended_cancellations: bool = False
+
+
+def sweep_needs(conn: sa.Connection, is_claimed: IsClaimed) -> SweepNeeds:
     """Return whether there are lost claims, and whether there are cancellations to expire."""
     query = sa.select(sa.exists().where(is_claimed, *_IS_LOST), sa.exists().where(_CANCELLATION_ENDED))
     has_lost, has_ended = conn.execute(query).one()
-    return bool(has_lost), bool(has_ended)
+    return SweepNeeds(has_lost_claims=bool(has_lost), has_ended_cancellations=bool(has_ended))
 
 
 def recover(conn: sa.Connection, db: Database, is_claimed: IsClaimed) -> tuple[int, dict[int, int]]:

@@ -172,38 +172,6 @@ _LANES = sa.select(
 """One row. ``in_lane`` is NULL unless the queue has a ready message in a lane."""
 
 
-_IS_DELAYED = in_state(DELAYED) & (m.due_at >= sa.bindparam("due_from", type_=SECONDS))
-"""``due_from`` is `ScanBounds.due_from`."""
-_NEXT_DUE_S = sa.select(sa.func.min(m.due_at) - NOW).where(_IS_DELAYED)
-
-
-def next_due_s(conn: sa.Connection, due_from: float) -> float | None:
-    """Return the seconds until the next delayed message of any queue is due, or None if there is none."""
-    due_s: float | None = conn.scalar(_NEXT_DUE_S, {"due_from": due_from})
-    return due_s
-
-
-_DUE_FIRST = sa.select(m.queue, m.due_at).where(_IS_DELAYED).order_by(m.due_at).limit(BATCH_ROWS).subquery()
-
-
-def next_due_at(conn: sa.Connection, queues: Sequence[str], due_from: float) -> float | None:
-    """Return when the next delayed message of `queues` is due, if it is among the first batch of all queues."""
-    due_at: float | None = conn.scalar(
-        sa.select(sa.func.min(_DUE_FIRST.c.due_at)).where(_DUE_FIRST.c.queue.in_(queues)), {"due_from": due_from}
-    )
-    return due_at
-
-
-def promote(conn: sa.Connection, due_from: float) -> int:
-    """Make one batch of the delayed messages that are due ready, and return their number."""
-    due = sa.select(m.id, m.queue).where(_IS_DELAYED, m.due_at <= NOW).order_by(m.due_at)
-    rows = conn.execute(due.limit(BATCH_ROWS).with_for_update(skip_locked=True), {"due_from": due_from}).all()
-    if rows:
-        conn.execute(message.update().where(m.id.in_([row.id for row in rows])).values(state=READY_AGAIN, due_at=NOW))
-        notify_queues(conn, (row.queue for row in rows))
-    return len(rows)
-
-
 _DELIVERY_ORDER = attrgetter("precedence", "id")
 
 
@@ -250,7 +218,7 @@ class Messages:
         is_cancelled = sa.exists().where(cancellation.c.task_id == m.task_id).correlate(message)
         delivered = (m.precedence, m.id, m.attempt, m.crashes, m.history, is_cancelled.label("is_cancelled"), m.data)
         limit = sa.bindparam("limit", type_=sa.Integer)
-        source = sa.bindparam("source")
+        source: sa.BindParameter[str] = sa.bindparam("source")
         plain = _next_ready(source, READY).limit(limit).with_for_update(skip_locked=True)
         either = _next_ready(source, IN_LANE, READY).limit(limit).with_for_update(skip_locked=True)
         self._next = either.add_columns(m.state)

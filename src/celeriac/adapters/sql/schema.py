@@ -313,7 +313,7 @@ class Tables:
             self._noticed_at = now
             self.database.read(self._versions)
 
-    def migrate(self, may_upgrade: bool, is_dry_run: bool) -> list[str]:
+    def migrate(self, *, may_upgrade: bool, is_dry_run: bool) -> list[str]:
         """Connect, create and upgrade all tables, and disconnect. Return the statements that this takes."""
         db = self.database
         options: dict[str, Any] = {"compile_kwargs": {"literal_binds": True}}

@@ -16,10 +16,14 @@ import sqlalchemy as sa
 from sqlalchemy import exc as sa_exc
 
 from celeriac.adapters.base.errors import StoreRejected
+from celeriac.adapters.sql.atomic import AlchemyTransaction
 from celeriac.adapters.sql.database import Database, Row, fit_mysql_row
 from celeriac.adapters.sql.dialects import MYSQL, POSTGRESQL, SQLITE, family_of
-from celeriac.adapters.sql.messages import NO_LANE, ROW_COLUMNS
+from celeriac.adapters.sql.messages import NO_LANE, ROW_COLUMNS, rows_of
 from celeriac.adapters.sql.schema import message
+from celeriac.adapters.sql.wakeups import TransactionNotice
+from celeriac.model.message import Message
+from celeriac.model.ports import TaskTransaction, Transactions
 
 _IDENTITY = {
     POSTGRESQL: "SELECT current_database() || ' ' || extract(epoch FROM pg_postmaster_start_time())",
@@ -41,40 +45,54 @@ _COLUMNS = (*ROW_COLUMNS, *NO_LANE)
 _ACCEPTED = "pass a SQLAlchemy Session or Connection, or a DB-API connection such as psycopg's"
 
 
-class CallerTransactions:
-    """Inserts messages on connections that the caller owns, after checking that they lead to the broker's database."""
+class SqlTransactions(Transactions):
+    """Inserts messages on connections that the caller owns, after checking that they lead to the broker's database.
 
-    def __init__(self, db: Database) -> None:
+    Args:
+        for_tasks: The same database, with the connections for the transactions of atomic tasks.
+    """
+
+    def __init__(self, db: Database, for_tasks: Database) -> None:
         self._db = db
+        self._for_tasks = for_tasks
+        self.notice = TransactionNotice(db)
         self._identity: object = None
         self._table = sa.table(message.name)
         self._insert = ""
         self._packet_bytes: int | None = None
 
-    def publish(self, transaction: Any, rows: Sequence[Row]) -> None:
-        """Insert rows. Never commits, rolls back or repeats anything.
+    def publish_in(self, transaction: Any, messages: Sequence[Message]) -> None:
+        """Store messages on a SQLAlchemy session or connection, or a DB-API connection. Never ends its transaction.
 
         Raises:
             StoreRejected: `transaction` is not a connection to the broker's database, or the database refuses a row.
             StoreUnavailable: The connection failed, or its transaction is aborted.
         """
-        db = self._db
-        rows = [NO_LANE | row for row in rows]
+        rows = [NO_LANE | row for row in rows_of(messages)]
         try:
-            connection = _connection_of(transaction, db.family)
-            if isinstance(connection, sa.engine.Connection):
-                self._check_identity(connection.exec_driver_sql(_IDENTITY[db.family]).scalar())
-                connection.execute(self._table.insert(), self._fitted(rows))
-                return
-            with closing(_plain_cursor(connection)) as cursor:
-                cursor.execute(_IDENTITY[db.family])
-                found = cursor.fetchone()
-                self._check_identity(next(iter(found.values() if isinstance(found, Mapping) else found)))
-                cursor.executemany(self._insert, [tuple(map(row.get, _COLUMNS)) for row in self._fitted(rows)])
+            self._insert_rows(_connection_of(transaction, self._db.family), rows)
         except Exception as exc:
             if isinstance(exc, sa_exc.SQLAlchemyError) or _driver_of(exc):
-                raise db.error(exc) from exc
+                raise self._db.error(exc) from exc
             raise
+        self.notice.renew_if_due()
+
+    def task_transaction(self, outer: TaskTransaction | None = None) -> TaskTransaction:
+        """Return the transaction of an atomic task, which has a connection of its own."""
+        connection = None if outer is None else outer.connection
+        return AlchemyTransaction(self._db, self.name_of, tasks=self._for_tasks, outer=connection)
+
+    def _insert_rows(self, connection: Any, rows: Sequence[Row]) -> None:
+        identify = _IDENTITY[self._db.family]
+        if isinstance(connection, sa.engine.Connection):
+            self._check_identity(connection.exec_driver_sql(identify).scalar())
+            connection.execute(self._table.insert(), self._fitted(rows))
+            return
+        with closing(_plain_cursor(connection)) as cursor:
+            cursor.execute(identify)
+            found = cursor.fetchone()
+            self._check_identity(next(iter(found.values() if isinstance(found, Mapping) else found)))
+            cursor.executemany(self._insert, [tuple(map(row.get, _COLUMNS)) for row in self._fitted(rows)])
 
     def name_of(self, table: sa.Table) -> str:
         """Return the quoted name by which any connection to the database reaches one of the broker's tables."""

@@ -8,15 +8,18 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 
 import sqlalchemy as sa
 from sqlalchemy.dialects import postgresql
 
 from celeriac.adapters.base.errors import STORE_ERRORS
+from celeriac.adapters.base.outages import OutageWatch
+from celeriac.adapters.sql.bounds import ScanBounds
 from celeriac.adapters.sql.database import Database, notify, put
 from celeriac.adapters.sql.deadlines import Timeout
+from celeriac.adapters.sql.delays import DelayedMessages
 from celeriac.adapters.sql.dialects import NOW, POSTGRESQL, SECONDS
 from celeriac.adapters.sql.listener import Listener
 from celeriac.adapters.sql.messages import CHANNEL, NEW_DELAY, in_state, m, queue_payload
@@ -37,6 +40,8 @@ from celeriac.adapters.sql.schema import (
     subscription,
     versions,
 )
+from celeriac.model.ports import Wakeups
+from celeriac.system.fork import after_fork_each
 from celeriac.system.sockets import Wakeup
 
 PROBE_EACH_S = 1.8
@@ -45,10 +50,10 @@ _PROBE_LATE_S = 0.5
 """A consumer is no longer quiet if its probe is this late, as when it has no demand."""
 _ANSWER_S = 0.25
 """A message that is still ready this long after the last notification has not been announced, or not been answered."""
-_DISTRUST_S = 600.0
+_FALLBACK_POLLING_S = 600.0
 """For how long a consumer polls after it has found a message that was not announced."""
 _JOIN_EACH_S = 1.0
-_LOSSES = 2
+_EMPTY_CLAIMS_MAX = 2
 """A consumer joins the rotation after so many claims in a row have answered a notification in vain."""
 _TRANSACTIONS = "transactions"
 """The payload, and the row among the subscriptions, which say that messages arrive without notifications."""
@@ -123,36 +128,57 @@ class TransactionNotice:
         notify(conn, [(CHANNEL, _TRANSACTIONS)])
 
 
-class SqlWakeups:
+class SqlWakeups(Wakeups):
     """The wakeups of one consumer. The listener's thread adds them while another thread claims.
 
     Args:
-        on_delay: Called when a delayed message may have been added.
         timeout: For the statements of this object.
     """
 
     def __init__(
-        self, db: Database, listener: Listener, on_delay: Callable[[], None], lease_s: float, timeout: Timeout
+        self,
+        db: Database,
+        listener: Listener,
+        bounds: ScanBounds,
+        *,
+        outages: OutageWatch,
+        lease_s: float,
+        timeout: Timeout,
     ) -> None:
         self._db = db
         self._listener = listener
-        self._on_delay = on_delay
+        self._bounds = bounds
+        self._outages = outages
         self._timeout = timeout
         self._probe_each_s = min(PROBE_EACH_S, lease_s / 3)
+        self._poll_at = -math.inf
+        self.delays = DelayedMessages(db, bounds)
+        self.reset()
+        _instances.add(self)
+
+    def reset(self) -> None:
+        """Start as a consumer that does not listen and is in no rotation, as a forked child must."""
         self._pipe: Wakeup | None = None
         self._queues: dict[str, str] = {}
         """By their payloads, the queues on which the consumer listens."""
-        self._rotation = Rotation((), None)
-        self._has_joined = self._was_notified = False
-        self._losses = 0
-        self._join_at = self._renew_at = self._probe_at = self._notified_at = -math.inf
-        self._quiet_until = self._polls_until = -math.inf
         self.woken: set[str] = set()
         """The queues that have had a wakeup since they were last named in a claim."""
+        self._was_notified = False
+        self._notified_at = -math.inf
+
+        self._rotation = Rotation((), None)
+        self._has_joined = False
+        self._empty_claims = 0
+        self._join_at = -math.inf
+        self._renew_at = -math.inf
+
+        self._probe_at = -math.inf
+        self._quiet_until = -math.inf
+        self._polls_until = -math.inf
         self.saw_parked = True
 
     def listen(self, queues: Sequence[str]) -> int | None:
-        """Implement `SupportsWakeup.listen`."""
+        """Return a descriptor that is readable after a publish to `queues`, or None if there are no notifications."""
         self._listener.remove(self._on_notification)
         self._queues = {}
         self._quiet_until = -math.inf
@@ -174,11 +200,47 @@ class SqlWakeups:
         if pipe is not None:
             pipe.close()
 
-    def drain(self) -> bool:
+    def drain_wakeups(self) -> bool:
         """Drain the descriptor and return whether a wakeup was pending."""
         return self._pipe is not None and self._pipe.drain()
 
-    def wake(self, *queues: str) -> None:
+    def woken_queues(self) -> Collection[str]:
+        """Return the queues that have had a notification since they were last named in a claim."""
+        return self.woken.copy()
+
+    def has_changed(self) -> bool:
+        """Return True once per polling interval or, while notifications suffice, if a probe finds a ready message."""
+        is_ready = False
+        if self._is_probe_due() and not self._bounds.is_surveying:
+            with self._outages.request():
+                is_ready = self.probe()
+        now = time.monotonic()
+        is_due = self._poll_at == -math.inf if self.is_quiet else now >= self._poll_at
+        if is_ready or is_due:
+            self._poll_at = now + self._listener.interval_s
+        return is_ready or is_due
+
+    def poll_now(self) -> None:
+        """Make the next `has_changed` return True."""
+        self._poll_at = -math.inf
+
+    def next_due_at(self, queues: Sequence[str]) -> float | None:
+        """Return when the next delayed message of `queues` is due. Most calls answer from memory."""
+        self.prepare_claim()
+        return self.delays.next_due_at(tuple(queues))
+
+    def prepare_claim(self) -> None:
+        """Refresh the bounds of scans, and make the delayed messages ready that are due. Most calls do nothing."""
+        is_quiet = self.is_quiet
+        self._bounds.refresh_if_due(is_idle=is_quiet)
+        if self.delays.promote_if_due(is_quiet=is_quiet):
+            self.poll_now()
+
+    def wake_listener(self, queue: str) -> None:
+        """Wake this consumer itself. The others have received the same notification, or that it has left."""
+        self._wake([queue])
+
+    def _wake(self, queues: Iterable[str]) -> None:
         """Make the consumer claim from these queues."""
         if self._queues and (pipe := self._pipe) is not None:
             self.woken.update(queues)
@@ -186,26 +248,26 @@ class SqlWakeups:
 
     def wake_all(self) -> None:
         """Make the consumer claim from all its queues."""
-        self.wake(*self._queues.values())
+        self._wake(self._queues.values())
 
     def _on_notification(self, payload: str | None) -> None:
         queues = self._queues
         rotation = self._rotation
         if payload is None:
             rotation.forget()
-            self._on_delay()
+            self.delays.note_new()
             self.wake_all()
         elif payload in queues:
             self._notified_at = time.monotonic()
             if rotation.is_my_turn():
                 self._was_notified = True
-                self.wake(queues[payload])
+                self._wake([queues[payload]])
         elif payload == NEW_DELAY:
-            self._on_delay()
-            self.wake()
+            self.delays.note_new()
+            self._wake(())
         elif payload == _TRANSACTIONS:
             self._poll_for(2 * (self._probe_each_s + _PROBE_LATE_S))  # until a probe has seen the row
-            self.wake()
+            self._wake(())
         elif payload.startswith(rotation.topic):
             self._notified_at = time.monotonic()
             if rotation.receive(payload):
@@ -219,10 +281,15 @@ class SqlWakeups:
         was_notified, self._was_notified = self._was_notified, False
         if has_lanes and (count or was_notified):  # a claim from lanes can miss what another has locked
             self._poll_for(self._probe_each_s)
-        self._losses = 0 if count else self._losses + was_notified
+        self._empty_claims = 0 if count else self._empty_claims + was_notified
         if count >= limit or skips_lanes:
             self._leave()
-        elif self._losses >= _LOSSES and self._queues and not self._rotation.is_listed and now >= self._join_at:
+        elif (
+            self._empty_claims >= _EMPTY_CLAIMS_MAX
+            and self._queues
+            and not self._rotation.is_listed
+            and now >= self._join_at
+        ):
             self._has_joined = True
             self._join_at = now + _JOIN_EACH_S
             self._renew_at = now + KEEP_S / 2
@@ -245,14 +312,11 @@ class SqlWakeups:
         """Whether a notification or the next probe will show everything that needs attention. Thread-safe."""
         return self._polls_until <= time.monotonic() < self._quiet_until and self._listener.is_listening
 
-    @property
     def idle_s(self) -> float:
-        """The seconds until the next probe, or 0 unless the consumer is quiet."""
+        """Return the seconds until the next probe, or 0 unless the consumer is quiet."""
         return self._probe_at - time.monotonic() if self.is_quiet else 0.0
 
-    @property
-    def is_probe_due(self) -> bool:
-        """Whether it is time to call `probe`."""
+    def _is_probe_due(self) -> bool:
         return time.monotonic() >= self._probe_at and bool(self._queues) and self._listener.is_listening
 
     def probe(self) -> bool:
@@ -267,7 +331,7 @@ class SqlWakeups:
         if is_ready and now - self._notified_at > _ANSWER_S and self.is_quiet:
             if now - self._notified_at > self._probe_each_s + _PROBE_LATE_S:
                 self._poll_for(
-                    _DISTRUST_S
+                    _FALLBACK_POLLING_S
                 )  # the listener's connection is silent, or a sender could not write its notice
             if self._rotation.is_listed:  # a member may be dead or frozen
                 self._change("reset")
@@ -279,3 +343,6 @@ class SqlWakeups:
 
     def _poll_for(self, seconds: float) -> None:
         self._polls_until = max(self._polls_until, time.monotonic() + seconds)
+
+
+_instances = after_fork_each(SqlWakeups.reset)

@@ -4,18 +4,104 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
+from typing import Any, NamedTuple
 
+from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.base.watch import WatchState
+from celeriac.adapters.sql.database import Database
+from celeriac.adapters.sql.deadlines import Timeout
+from celeriac.adapters.sql.dialects import STALL_S
 from celeriac.adapters.sql.listener import Listener
+from celeriac.adapters.sql.results import Results, result_channel
+from celeriac.model.ids import random_id
 from celeriac.model.message import Record
+from celeriac.model.ports import ResultWaits, ResultWatch
+from celeriac.model.states import READY_STATES
 from celeriac.runtime.backoff import Backoff, PollPacer
+from celeriac.system.fork import after_fork_each
 
 _POLL_FIRST_S = 0.01
 _POLL_MAX_S = 0.1
 _POLL_AFTER_FAILURE_S = 0.5
 _PAUSE_PER_READ = 3
 """A pause lasts at least this many times as long as the reads before it, which limits the load of a large watch."""
+_READ_MIN_S = 1.0
+"""The time that a read gets even if the wait that it belongs to has less left."""
+
+
+class _Outage(NamedTuple):
+    """When the reads of waiting callers began to fail, and when the last one did, in monotonic seconds."""
+
+    first_at: float
+    last_at: float
+
+
+class SqlWaits(ResultWaits):
+    """The waits of one process for the results in a database.
+
+    Args:
+        options: Those of `Listener`.
+    """
+
+    def __init__(self, db: Database, results: Results, options: Mapping[str, Any]) -> None:
+        self._db = db
+        self._results = results
+        self._outage: _Outage | None = None
+        self.listener = Listener(db, lambda: result_channel(self._address), options)
+        self.renew_address()
+        _instances.add(self)
+
+    @property
+    def address(self) -> str:
+        """The `reply_to` value with which this process is notified of results. It differs in a forked child."""
+        return self._address
+
+    def renew_address(self) -> None:
+        """Choose a new address."""
+        self._address = random_id()
+
+    def wait(self, ids: Sequence[str], wait_s: float, final: bool = False) -> Sequence[Record]:
+        """Block until one of `ids` has a record (with `final`, in a ready state). Return nothing after about `wait_s`."""
+        deadline = time.monotonic() + wait_s
+        with closing(self.watch()) as watch:
+            watch.add(ids)
+            while True:
+                found = watch.wait(deadline - time.monotonic())
+                found = [record for record in found if not final or record.state in READY_STATES]
+                if found or time.monotonic() >= deadline:
+                    return found
+
+    def watch(self) -> ResultWatch:
+        """Return a new watch, a long-lived wait for many results."""
+        self._db.check_open()
+        return SqlWatch(self._read, self.listener)
+
+    def _read(self, ids: Sequence[str], left_s: float) -> Sequence[Record | None] | None:
+        """Read within the time that a wait has left. Return None during an outage, until it has lasted `STALL_S`."""
+        began_at = time.monotonic()
+        timeout = Timeout(min(self._db.fixed_timeout.first_s, max(left_s, _READ_MIN_S)))
+        try:
+            records = self._db.read(self._results.read, ids, timeout=timeout)
+        except StoreUnavailable:
+            self._db.check_open()
+            if self._note_failure(began_at) > STALL_S:
+                raise
+            return None
+        self._outage = None
+        return records
+
+    def _note_failure(self, began_at: float) -> float:
+        """Record that a read has failed, and return the seconds for which reads have been failing."""
+        known = self._outage
+        first_at = known.first_at if known and began_at - known.last_at < STALL_S else began_at
+        now = time.monotonic()
+        self._outage = _Outage(first_at, last_at=now)
+        return now - first_at
+
+
+_instances = after_fork_each(SqlWaits.renew_address)
 
 
 class SqlWatch:

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import closing
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any
 
 from django.apps import apps
 from django.db import connections, router
@@ -12,21 +11,16 @@ from django.db.models.signals import post_migrate
 
 from celeriac.adapters.registry import open_backend_class, open_broker_class
 
-if TYPE_CHECKING:
-    from celeriac.adapters.sql.django import DjangoBackend
-
 
 def create_tables(connection: Any) -> None:
     """Create or upgrade the tables of the broker, the result backend and the task history. Idempotent."""
     if connection.vendor not in {"postgresql", "mysql", "sqlite"}:
         return  # a project may have further databases of other kinds
     url = f"django://{connection.alias}"
-    options = {"create_tables": True}
-    backend = cast("DjangoBackend", open_backend_class(url, options, {}))
-    with closing(open_broker_class(url, options)) as broker, closing(backend):
-        broker.open()
-        backend.open()
-        backend.prepare_history()
+    backend = open_backend_class(url, {}, {})
+    assert backend is not None, "the URL names a backend"
+    for store in (open_broker_class(url, {}), backend):
+        store.migrate_schema(may_upgrade=True, is_dry_run=False)
 
 
 def _create_without_migrations(using: str, plan: object = None, **_: Any) -> None:

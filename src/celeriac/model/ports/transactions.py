@@ -48,7 +48,7 @@ class ImplicitTransactions(Protocol):
         ...
 
     def includes(self, store: object) -> bool:
-        """Return whether a result or state store is in the same database."""
+        """Return whether the `Backend.kv` of a result or state store is in the same database."""
         ...
 
     def joined(self) -> AbstractContextManager[None]:

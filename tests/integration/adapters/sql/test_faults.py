@@ -182,7 +182,7 @@ def test_expired_rows_are_deleted_from_every_table(url, opened):
         sql(url, f"UPDATE {table.name} SET expires_at = 1")
     sql(url, "UPDATE celeriac_message SET due_at = 1")
     opened(url).sweep()
-    opened(url, SqlBackend).compare_and_set("absent", b"", None, None)
+    opened(url, SqlBackend).kv.compare_and_set("absent", b"", None, None)
     names = [table.name for table in (*tables, schema.message, schema.chord_part)]
     assert {name for name in names if sql(url, f"SELECT * FROM {name}")} == set()
 

@@ -69,7 +69,9 @@ def upgrade_as_a_newer_release(url, component, is_compatible):
         with closing(SqliteConnection(url.removeprefix("sqlite:///"), WAIT_S, False, (*MIGRATIONS, step))) as file:
             file.read(lambda _: None)
     else:
-        schema.Tables(Database(url, {}), True, [upgraded(component, is_compatible)], ()).migrate(True, False)
+        schema.Tables(Database(url, {}), True, [upgraded(component, is_compatible)], ()).migrate(
+            may_upgrade=True, is_dry_run=False
+        )
 
 
 def test_the_first_send_creates_all_tables_so_that_data_rights_suffice_afterwards(postgres_server, make_app, tmp_path):
