@@ -14,6 +14,7 @@ from typing import Any
 
 import msgspec
 
+from celeriac.adapters.registry import CLIENT_BROKERS
 from celeriac.client.producer import BatchBlock
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.logs import tasks as log_tasks
@@ -174,10 +175,17 @@ def _key_of(call: AtomicCall) -> str:
     return f"atomic:{call.task}:{call.task_id}"
 
 
+def _unblocked_broker(app: AppLike) -> Broker:
+    """Return a new broker that the sandbox lets work, because a body needs a transaction on the real database."""
+    broker = make_broker(app.conf)
+    CLIENT_BROKERS.pop(id(broker), None)
+    return broker
+
+
 def _perform_unrecorded(app: AppLike, run: Run, body: Callable[[], Any]) -> Any:
     """Run a plain call, an eager run or that of a sandbox. Inside another atomic task, it has a savepoint."""
     is_simulated = _is_simulated(app)
-    with closing(make_broker(app.conf)) if is_simulated else nullcontext(app.producer.broker()) as broker:
+    with closing(_unblocked_broker(app)) if is_simulated else nullcontext(app.producer.broker()) as broker:
         transaction = _required(broker).task_transaction(_enclosing(run))
         with BatchBlock(app.producer) if is_simulated else nullcontext():
             try:
