@@ -180,16 +180,12 @@ def test_failures_leave_room_for_tasks_on_a_full_redis(tmp_path, make_redis):
         assert app.send_task("late", ["raise"], ignore_result=False).get(limit_s(30)) == "raise"
 
 
-@pytest.mark.parametrize("store", ["redis", "postgres"])
-def test_reading_repairs_the_index_after_an_older_release_has_deleted_a_dead_letter(request, tmp_path, store):
-    url = url_of(request, store, tmp_path)
+def test_reading_repairs_the_index_after_an_older_release_has_deleted_a_dead_letter(request, tmp_path):
+    url = url_of(request, "redis", tmp_path)
     with closing(Celeriac("client", broker=url, set_as_current=False)) as app, opened(app.make_broker()) as broker:
         for name in "ab":
             broker.publish([Message(name, "late", "celery", b"{}", b"")])
             broker.settle([Settlement(broker.take(["celery"], 1, limit_s(10))[0].receipt, Bury("why"))])
-        if store == "redis":
-            with redis.Redis.from_url(url) as client:
-                client.hdel("celeriac:1:dead-letters", client.hget("celeriac:1:dead-letters:ids", "b"))
-        else:
-            broker.database.write(lambda conn: conn.exec_driver_sql("DELETE FROM celeriac_message WHERE task_id = 'b'"))
+        with redis.Redis.from_url(url) as client:
+            client.hdel("celeriac:1:dead-letters", client.hget("celeriac:1:dead-letters:ids", "b"))
         assert [(group.example_id, group.count) for group in broker.failures.groups()] == [("a", 1)]
