@@ -142,7 +142,7 @@ class System:
         """Stop the workers' processes for the block, so that a backlog builds up without a new worker start."""
         with ExitStack() as stack:
             if self._database:  # no worker may be stopped while it holds a lock for writing
-                fcntl.flock(stack.enter_context(Path(f"{self._database}-gate").open("rb")), fcntl.LOCK_EX)
+                fcntl.flock(stack.enter_context(Path(f"{self._database}-lock").open("rb")), fcntl.LOCK_EX)
                 stack.enter_context(closing(sqlite3.connect(self._database, timeout=30))).execute("BEGIN IMMEDIATE")
             _signal(self._pids, signal.SIGSTOP)
             time.sleep(_COMMIT_S)

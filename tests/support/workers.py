@@ -69,9 +69,9 @@ def stop_between_writes(pid: int, folder: Path) -> None:
     def stopped() -> bool:
         os.kill(pid, signal.SIGSTOP)
         eventually(lambda: stands_still(pid))
-        if not (folder / "celeriac.db-gate").exists():  # a server's store, which no client can keep to itself
+        if not (folder / "celeriac.db-lock").exists():  # a server's store, which no client can keep to itself
             return True
-        gate = os.open(folder / "celeriac.db-gate", os.O_RDWR)
+        gate = os.open(folder / "celeriac.db-lock", os.O_RDWR)
         try:
             lock_file(gate, TRY_EXCLUSIVE)
         except BlockingIOError:

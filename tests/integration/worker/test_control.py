@@ -421,14 +421,14 @@ for number in range({ASKERS}):
 def test_askers_that_are_killed_leave_nothing_in_the_store(start: Start, control: Control, folder: Path) -> None:
     start("-c", "1", "-n", "w1@h")
     subprocess.run([sys.executable, "-c", _ASKERS], cwd=folder, check=True, timeout=60 * SCALE)
-    assert _rows(folder, "ear") > 1, "the killed ones have left their ears behind"
-    assert _rows(folder, "word") > 0
+    assert _rows(folder, "subscription") > 1, "the killed ones have left their subscriptions behind"
+    assert _rows(folder, "broadcast") > 0
     # They are a minute older now: the life of an ear, and of a word.
     with closing(sqlite3.connect(folder / "celeriac.db", timeout=10)) as conn, conn:
-        conn.execute("update ear set until=until-61 where topic like 'reply.%'")
-        conn.execute("update word set at=at-61")
-    eventually(lambda: _rows(folder, "word") == 0, 15)
-    eventually(lambda: _rows(folder, "ear") == 1, 15)
+        conn.execute("update subscription set lease_until=lease_until-61 where topic like 'reply.%'")
+        conn.execute("update broadcast set published_at=published_at-61")
+    eventually(lambda: _rows(folder, "broadcast") == 0, 15)
+    eventually(lambda: _rows(folder, "subscription") == 1, 15)
     assert nodes_there(control) == ["w1@h"]
 
 

@@ -187,7 +187,7 @@ class OnSqlite:
     @contextmanager
     def silence(self):
         """A process is suspended while it writes."""
-        with Path(f"{self.path}-gate").open() as gate:
+        with Path(f"{self.path}-lock").open() as gate:
             fcntl.flock(gate, fcntl.LOCK_EX)
             yield
 

@@ -197,7 +197,7 @@ def cancel(conn: sqlite3.Connection, ids: Sequence[str], keep_s: float) -> list[
     """Flag tasks as cancelled and requeue their parked messages. Return the queue of each requeued message."""
     until_at = time.time() + keep_s
     conn.executemany(
-        "insert or replace into cancel(id, until_at, keep_s, upto) select ?, ?, ?, ifnull(max(key), 0) from message",
+        "insert or replace into cancellation(id, until_at, keep_s, last_key) select ?, ?, ?, ifnull(max(key), 0) from message",
         [(task_id, until_at, keep_s) for task_id in ids],
     )
     if not has_parked(conn):

@@ -13,30 +13,31 @@ import sqlite3
 
 from celeriac.adapters.base.audit import ClaimEntry, RecordEntry, check_mark
 from celeriac.adapters.sqlite.connection import SqliteConnection
+from celeriac.adapters.sqlite.schema import run_script
 
 _TIMEOUT_S = 20.0
 """Generous, because the log is read while many processes write."""
 
-_TABLES = ("book_task", "book_claim", "book_record")
+_TABLES = ("audit_task", "audit_claim", "audit_record")
 _OF_MESSAGES = ("ready", "due", "claimed", "dead", "message")
-_TRIGGERS = ("book_accepts", "book_claims", "book_returns", "book_completes")
+_TRIGGERS = ("audit_published", "audit_claimed", "audit_unclaimed", "audit_recorded")
 
 _SCHEMA = """
-create table book_task(key integer primary key, id text not null);
-create table book_claim(number integer primary key, key int not null, node int, at real not null);
-create table book_record(number integer primary key, id text not null, state text not null, payload blob not null,
+create table audit_task(key integer primary key, id text not null);
+create table audit_claim(number integer primary key, key int not null, node int, at real not null);
+create table audit_record(number integer primary key, id text not null, state text not null, payload blob not null,
                          at real not null);
-create trigger book_accepts after insert on message when instr(new.data, {mark_bytes}) begin
-  insert into book_task values(new.key, cast(substr(new.data, instr(new.data, {mark_bytes}), {id_bytes}) as text));
+create trigger audit_published after insert on message when instr(new.data, {mark_bytes}) begin
+  insert into audit_task values(new.key, cast(substr(new.data, instr(new.data, {mark_bytes}), {id_bytes}) as text));
 end;
-create trigger book_claims after insert on claimed when exists(select 1 from book_task where key=new.key) begin
-  insert into book_claim(key, node, at) values(new.key, new.node, {now});
+create trigger audit_claimed after insert on claimed when exists(select 1 from audit_task where key=new.key) begin
+  insert into audit_claim(key, node, at) values(new.key, new.node, {now});
 end;
-create trigger book_returns after delete on claimed when exists(select 1 from book_task where key=old.key) begin
-  insert into book_claim(key, node, at) values(old.key, null, {now});
+create trigger audit_unclaimed after delete on claimed when exists(select 1 from audit_task where key=old.key) begin
+  insert into audit_claim(key, node, at) values(old.key, null, {now});
 end;
-create trigger book_completes before insert on result when new.id glob '{mark}*' begin
-  insert into book_record(id, state, payload, at) values(new.id, new.state, new.payload, {now});
+create trigger audit_recorded before insert on result when new.id glob '{mark}*' begin
+  insert into audit_record(id, state, payload, at) values(new.id, new.state, new.payload, {now});
 end;
 """
 # `before insert` fires for every attempted write, even if the store then keeps an older record. An `after` trigger
@@ -72,12 +73,7 @@ class SqliteAuditLog:
             id_bytes=self._id_length,
             now="(julianday('now') - 2440587.5) * 86400",
         )
-        statement = ""
-        for line in script.splitlines():
-            statement += line + "\n"
-            if sqlite3.complete_statement(statement):
-                conn.execute(statement)
-                statement = ""
+        run_script(conn, script)
 
     def erase(self, queue: str) -> None:
         """Remove the audited tasks in any state, their results, their queue and the log itself, which must be open."""
@@ -85,7 +81,7 @@ class SqliteAuditLog:
 
     def _erase(self, conn: sqlite3.Connection, queue: str) -> None:
         for table in _OF_MESSAGES:
-            conn.execute(f"delete from {table} where key in (select key from book_task)")  # noqa: S608 - our own text
+            conn.execute(f"delete from {table} where key in (select key from audit_task)")  # noqa: S608 - our own text
         conn.execute("delete from result where id glob ?", (f"{self._mark}*",))
         conn.execute("delete from queue where name=?", (queue,))
         _drop(conn)
@@ -97,7 +93,7 @@ class SqliteAuditLog:
     def completed(self) -> int:
         """Return the number of logged result writes. Cheap."""
         return self._connection.read(
-            lambda conn: int(conn.execute("select ifnull(max(number), 0) from book_record").fetchone()[0])
+            lambda conn: int(conn.execute("select ifnull(max(number), 0) from audit_record").fetchone()[0])
         )
 
     def waiting(self) -> int:
@@ -105,7 +101,7 @@ class SqliteAuditLog:
         return self._connection.read(
             lambda conn: int(
                 conn.execute(
-                    "select count(*) from book_task t cross join message m on m.key=t.key "
+                    "select count(*) from audit_task t cross join message m on m.key=t.key "
                     "where not exists(select 1 from dead d where d.key=t.key)"
                 ).fetchone()[0]
             )
@@ -117,7 +113,7 @@ class SqliteAuditLog:
             lambda conn: [
                 ClaimEntry(*row)
                 for row in conn.execute(
-                    "select t.id, c.node, c.at from book_claim c cross join book_task t on t.key=c.key order by c.number"
+                    "select t.id, c.node, c.at from audit_claim c cross join audit_task t on t.key=c.key order by c.number"
                 )
             ]
         )
@@ -127,7 +123,7 @@ class SqliteAuditLog:
         return self._connection.read(
             lambda conn: [
                 RecordEntry(*row)
-                for row in conn.execute("select id, state, payload, at from book_record order by number")
+                for row in conn.execute("select id, state, payload, at from audit_record order by number")
             ]
         )
 

@@ -33,21 +33,23 @@ def publish_topic(store: SqliteStore, topic: str, data: bytes) -> int:
 
     def subscribers(conn: sqlite3.Connection) -> list[str]:
         rows = conn.execute(
-            "select distinct oid from ear where (topic=? or substr(topic, -1)='*'"
-            " and substr(?, 1, length(topic)-1)=substr(topic, 1, length(topic)-1)) and boot_id=? and until>?",
+            "select distinct subscriber from subscription where (topic=? or substr(topic, -1)='*'"
+            " and substr(?, 1, length(topic)-1)=substr(topic, 1, length(topic)-1)) and boot_id=? and lease_until>?",
             (topic, topic, BOOT_ID, lease_now()),
         ).fetchall()
         return [oid for (oid,) in rows]
 
-    oids = [oid for oid in store.main.read(subscribers) if not store.wakeups.is_abandoned(f"e-{oid}")]
+    oids = [oid for oid in store.main.read(subscribers) if not store.wakeups.is_abandoned(f"s-{oid}")]
     if oids:
         store.main.write(
             lambda conn: (
-                conn.execute("insert into word(topic, data, at) values(?,?,?)", (topic, data, time.time())).lastrowid
+                conn.execute(
+                    "insert into broadcast(topic, data, published_at) values(?,?,?)", (topic, data, time.time())
+                ).lastrowid
             )
         )
         for oid in oids:
-            store.wakeups.notify_once(f"e-{oid}")
+            store.wakeups.notify_once(f"s-{oid}")
     return len(oids)
 
 
@@ -59,7 +61,7 @@ class SqliteSubscription:
         self._topics = tuple(dict.fromkeys(topics))
         self._prefixes = tuple(topic[:-1] for topic in self._topics if topic.endswith("*"))
         self._oid = random_id()
-        self._listener = store.wakeups.listen([f"e-{self._oid}"])
+        self._listener = store.wakeups.listen([f"s-{self._oid}"])
         self._until = 0.0
         self._closed = False
         self._last_id = store.main.write(self._register)
@@ -67,12 +69,12 @@ class SqliteSubscription:
     def _register(self, conn: sqlite3.Connection) -> int:
         """Register or renew the subscription and return the id of the last message published so far."""
         self._until = lease_now() + _SUBSCRIPTION_TTL_S
-        conn.execute("delete from ear where oid=?", (self._oid,))
+        conn.execute("delete from subscription where subscriber=?", (self._oid,))
         conn.executemany(
-            "insert into ear(topic, oid, boot_id, until) values(?,?,?,?)",
+            "insert into subscription(topic, subscriber, boot_id, lease_until) values(?,?,?,?)",
             [(topic, self._oid, BOOT_ID, self._until) for topic in self._topics],
         )
-        row = conn.execute("select seq from sqlite_sequence where name='word'").fetchone()
+        row = conn.execute("select seq from sqlite_sequence where name='broadcast'").fetchone()
         return int(row[0]) if row else 0
 
     def receive(self, wait_s: float) -> Sequence[tuple[str, bytes]]:
@@ -93,7 +95,7 @@ class SqliteSubscription:
 
     def _read_messages(self, conn: sqlite3.Connection) -> list[tuple[str, bytes]]:
         rows = conn.execute(
-            "select id, topic, data from word where id>? order by id limit ?", (self._last_id, _READ_MAX)
+            "select id, topic, data from broadcast where id>? order by id limit ?", (self._last_id, _READ_MAX)
         ).fetchall()
         if rows:
             self._last_id = rows[-1][0]
@@ -108,11 +110,13 @@ class SqliteSubscription:
             return
         self._closed = True
         # Another thread may be waiting.
-        self._store.wakeups.notify_once(f"e-{self._oid}")
+        self._store.wakeups.notify_once(f"s-{self._oid}")
         if self._listener is not None:
             self._listener.close()
         with suppress(*STORE_ERRORS):
-            self._store.main.write(lambda conn: conn.execute("delete from ear where oid=?", (self._oid,)).rowcount)
+            self._store.main.write(
+                lambda conn: conn.execute("delete from subscription where subscriber=?", (self._oid,)).rowcount
+            )
             # Delete the row first: a FIFO without a reader marks the subscriber as dead, but a missing FIFO does not.
             if self._store.folder is not None:
-                Path(f"{self._store.folder}/e-{self._oid}").unlink(missing_ok=True)
+                Path(f"{self._store.folder}/s-{self._oid}").unlink(missing_ok=True)

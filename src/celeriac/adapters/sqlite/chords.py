@@ -5,8 +5,8 @@ hidden immediately and removed a few rows per write and by each sweep.
 
 The row of a completed chord is renamed and expires with its results. A new row remembers which task completed the chord.
 
-Failures and the hold of a failed chord are marked by parts without an entry, whose ids start with a line break. The place
-of a failure's mark is its `keep_s`, and that of a hold is its offset. The log of holds has the chords' keys as places.
+Failures and the hold of a failed chord are marked by parts without an entry, whose ids start with a line break. The position
+of a failure's mark is its `keep_s`, and that of a hold is its offset. The log of holds has the chords' keys as positions.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ from celeriac.model.chords import KEEP_S_DEFAULT, ChordFailures, ChordHeader, Co
 
 # More than one write can add, so that expired rows never accumulate.
 _REMOVE_WITH_EACH_WRITE = 4
-_LIFE = "expires_at=:wall + :ttl, until=:mono + :ttl, boot_id=:boot"
-_FIND = f"select key, size + more, told, taker, {ALIVE} from chord where id=:id"  # noqa: S608 - our own text, here and below
-_NEW = "insert into chord(id, taker, expires_at, until, boot_id) values(:id, :task, :wall + :ttl, :mono + :ttl, :boot)"
+_LIFE = "expires_at=:wall + :ttl, expires_monotonic=:mono + :ttl, boot_id=:boot"
+_FIND = f"select key, size + extra_size, counted, completed_by, {ALIVE} from chord where id=:id"  # noqa: S608 - our own text, here and below
+_NEW = "insert into chord(id, completed_by, expires_at, expires_monotonic, boot_id) values(:id, :task, :wall + :ttl, :mono + :ttl, :boot)"
 # A chord without an id is being removed.
-_END = "update chord set id=null, expires_at=0, until=0 where id=:id"
+_END = "update chord set id=null, expires_at=0, expires_monotonic=0 where id=:id"
 # Never shortens the lifetime. The remainder is taken from the wall clock, as the monotonic one restarts at boot.
 _RENEW = (
-    "update chord set until=:mono + max(:ttl, coalesce(expires_at, 0) - :wall), "
+    "update chord set expires_monotonic=:mono + max(:ttl, coalesce(expires_at, 0) - :wall), "
     "expires_at=max(:wall + :ttl, coalesce(expires_at, 0)), boot_id=:boot where key=:key"
 )
 _SIZE = "update chord set size=:size where key=:key"
@@ -48,31 +48,31 @@ _ANNOUNCE = (
     "insert into chord_part(chord, task_id, announced) values(:key, :task, 1) "
     "on conflict(chord, task_id) do update set announced=1 where not announced"
 )
-_MORE = "update chord set more=more + :added where key=:key"
+_ADD_TO_SIZE = "update chord set extra_size=extra_size + :added where key=:key"
 _ADD_RESULT = (
-    "insert into chord_part(chord, task_id, place, entry) values(:key, :task, :place, :entry) "
-    "on conflict(chord, task_id) do update set place=excluded.place, entry=excluded.entry where entry is null"
+    "insert into chord_part(chord, task_id, position, entry) values(:key, :task, :position, :entry) "
+    "on conflict(chord, task_id) do update set position=excluded.position, entry=excluded.entry where entry is null"
 )
-_COUNT = "update chord set told=told + :added where key=:key"
+_COUNT = "update chord set counted=counted + :added where key=:key"
 _IS_COUNTED = "select 1 from chord_part where chord=:key and task_id=:task and entry is not null"
 _COMPLETE = f"update chord set id=:id, {_LIFE} where key=:key"  # noqa: S608
 _FAILED, _HELD = "\nfailed ", "\nheld "
 """The prefixes of markers. A task id follows: that of the failed task, or of the task that completed the chord."""
-_MARK = "insert into chord_part(chord, task_id, place) values(:key, :mark, :place)"
+_MARK = "insert into chord_part(chord, task_id, position) values(:key, :mark, :position)"
 _UNMARK = "delete from chord_part where chord=:key and task_id=:mark"
 _MARKS = "from chord_part where chord=:key and task_id>=:mark and task_id<rtrim(:mark) || '!'"
-_KEEP_S = f"select coalesce(max(coalesce(place, {KEEP_S_DEFAULT})), 0) {_MARKS}"
+_KEEP_S = f"select coalesce(max(coalesce(position, {KEEP_S_DEFAULT})), 0) {_MARKS}"
 _SET_LIFE = f"update chord set {_LIFE} where key=:key"  # noqa: S608
-_DISPLACED = "select task_id, place from chord_part where chord=? and task_id<=? order by task_id limit ?"
-_DROP = f"update chord set id=null, expires_at=0, until=0 where key=:key and {ALIVE} and exists(select 1 {_MARKS} and place=:offset)"  # noqa: S608
+_DISPLACED = "select task_id, position from chord_part where chord=? and task_id<=? order by task_id limit ?"
+_DROP = f"update chord set id=null, expires_at=0, expires_monotonic=0 where key=:key and {ALIVE} and exists(select 1 {_MARKS} and position=:offset)"  # noqa: S608
 _UNCOUNT = "update chord_part set entry=null where chord=:key and task_id=:task"
 _IS_MARKED = "select 1 from chord_part where chord=:key and task_id=:mark"
 _NO_RESULTS = -1
 """A key that no row has."""
 _READ_RESULTS = (
-    "select saved, 0 as after, 0 as place, '' as task_id from chord_header where chord=:key "
-    "union all select entry, 1 + (place is null), place, task_id from chord_part where chord=:key and entry is not null "
-    "order by after, place, task_id"
+    "select saved, 0 as after, 0 as position, '' as task_id from chord_header where chord=:key "
+    "union all select entry, 1 + (position is null), position, task_id from chord_part where chord=:key and entry is not null "
+    "order by after, position, task_id"
 )
 _EXPIRED = f"select key from chord where expires_at<=:wall and not {ALIVE} order by expires_at limit 1"  # noqa: S608
 _REMOVE = (
@@ -84,13 +84,13 @@ _REMOVE = (
 class _Row:
     """The state of an existing or new chord."""
 
-    __slots__ = ("counted", "key", "size", "taker")
+    __slots__ = ("completed_by", "counted", "key", "size")
 
-    def __init__(self, key: int, size: int | None = None, counted: int = 0, taker: str | None = None) -> None:
+    def __init__(self, key: int, size: int | None = None, counted: int = 0, completed_by: str | None = None) -> None:
         self.key = key
         self.size = size
         self.counted = counted
-        self.taker = taker
+        self.completed_by = completed_by
 
 
 def register_chords(conn: sqlite3.Connection, headers: Sequence[ChordHeader]) -> None:
@@ -108,7 +108,7 @@ def add_header_task(conn: sqlite3.Connection, group_id: str, task_id: str, expir
     """Add one task to the header of a chord. Idempotent."""
     row = _get_or_create(conn, group_id, expires_s, clocks())
     if conn.execute(_ANNOUNCE, {"key": row.key, "task": task_id}).rowcount:
-        conn.execute(_MORE, {"key": row.key, "added": 1})
+        conn.execute(_ADD_TO_SIZE, {"key": row.key, "added": 1})
 
 
 def add_result(conn: sqlite3.Connection, part: HeaderResult) -> int | CompletedHeader | None:
@@ -118,12 +118,12 @@ def add_result(conn: sqlite3.Connection, part: HeaderResult) -> int | CompletedH
     """
     now, results_id = clocks(), f"{part.group_id}\nresults"
     row = _get_or_create(conn, part.group_id, part.expires_s, now)
-    if row.taker == part.task_id:
+    if row.completed_by == part.task_id:
         found = conn.execute(_FIND, {**now, "id": results_id}).fetchone()
         return found[0] if found and found[-1] else _NO_RESULTS
-    if row.taker is not None:
+    if row.completed_by is not None:
         return None
-    params = {"key": row.key, "task": part.task_id, "place": part.index, "entry": part.entry}
+    params = {"key": row.key, "task": part.task_id, "position": part.index, "entry": part.entry}
     is_added = is_new = conn.execute(_ADD_RESULT, params).rowcount
     if not is_new and not part.is_failure and _withdraw(conn, row, part.task_id):
         is_added = conn.execute(_ADD_RESULT, params).rowcount
@@ -131,7 +131,7 @@ def add_result(conn: sqlite3.Connection, part: HeaderResult) -> int | CompletedH
         conn.execute(_COUNT, {"key": row.key, "added": 1})
         row.counted += 1
         if part.is_failure:
-            conn.execute(_MARK, {"key": row.key, "mark": _FAILED + part.task_id, "place": keep_s_of(part)})
+            conn.execute(_MARK, {"key": row.key, "mark": _FAILED + part.task_id, "position": keep_s_of(part)})
             if _first_mark(conn, row, _HELD) is not None:
                 conn.execute(_RENEW, {**now, "key": row.key, "ttl": keep_s_of(part)})
     remove_expired(conn, now)
@@ -156,9 +156,9 @@ def _hold(conn: sqlite3.Connection, row: _Row, part: HeaderResult, keep_s: float
     log = _get_or_create(conn, HOLD_LOG_ID, ttl_s, now).key
     (last,) = conn.execute("select max(task_id) from chord_part where chord=?", (log,)).fetchone()
     offset, displaced = next_offsets(part, completed.entries, int(last or 0))
-    conn.execute(_MARK, {"key": log, "mark": f"{offset:020}", "place": row.key})
-    conn.execute(_MARK, {"key": row.key, "mark": _HELD + part.task_id, "place": offset})
-    conn.execute(_MORE, {"key": row.key, "added": 1})
+    conn.execute(_MARK, {"key": log, "mark": f"{offset:020}", "position": row.key})
+    conn.execute(_MARK, {"key": row.key, "mark": _HELD + part.task_id, "position": offset})
+    conn.execute(_ADD_TO_SIZE, {"key": row.key, "added": 1})
     conn.execute(_SET_LIFE, {**now, "key": row.key, "ttl": ttl_s})
     for old, key in conn.execute(_DISPLACED, (log, f"{displaced:020}", DROPS_MAX)).fetchall():
         conn.execute(_UNMARK, {"key": log, "mark": old})
@@ -170,15 +170,15 @@ def add_results(conn: sqlite3.Connection, parts: Sequence[HeaderResult]) -> list
     """Count header results of one chord. Return the ids of those that would complete it, without counting them."""
     now = clocks()
     row = _get_or_create(conn, parts[0].group_id, parts[0].expires_s, now)
-    if row.taker is not None:
-        return [part.task_id for part in parts if part.task_id == row.taker]
+    if row.completed_by is not None:
+        return [part.task_id for part in parts if part.task_id == row.completed_by]
     added, refused, held = 0, list[str](), None
     if _first_mark(conn, row, _FAILED) is not None:
         for part in parts:
             _withdraw(conn, row, part.task_id)
         held = _first_mark(conn, row, _HELD)
     for part in parts:
-        params = {"key": row.key, "task": part.task_id, "place": part.index, "entry": part.entry}
+        params = {"key": row.key, "task": part.task_id, "position": part.index, "entry": part.entry}
         if held == _HELD + part.task_id:
             refused.append(part.task_id)
         elif row.size is None or row.counted + added + 1 < row.size:
@@ -196,7 +196,7 @@ def withdraw_failures(
     """Make a chord wait again for these failed tasks, and return its earlier state."""
     now = clocks()
     found = conn.execute(_FIND, {**now, "id": group_id}).fetchone()
-    if found is None or not found[-1] or (row := _Row(*found[:-1])).size is None or row.taker is not None:
+    if found is None or not found[-1] or (row := _Row(*found[:-1])).size is None or row.completed_by is not None:
         return None
     key, held = {"key": row.key}, _first_mark(conn, row, _HELD)
     counted = frozenset(each for each in task_ids if conn.execute(_IS_COUNTED, {**key, "task": each}).fetchall())
@@ -223,7 +223,7 @@ def _withdraw(conn: sqlite3.Connection, row: _Row, task_id: str) -> bool:
     row.counted -= 1
     if _first_mark(conn, row, _FAILED) is None and (held := _first_mark(conn, row, _HELD)) is not None:
         conn.execute(_UNMARK, {**key, "mark": held})
-        conn.execute(_MORE, {**key, "added": -1})
+        conn.execute(_ADD_TO_SIZE, {**key, "added": -1})
         assert row.size is not None
         row.size -= 1
     return True
@@ -248,7 +248,7 @@ def _get_or_create(conn: sqlite3.Connection, group_id: str, expires_s: float | N
         *columns, is_alive = found
         row = _Row(*columns)
         if is_alive:
-            if expires_s is not None and row.taker is None:
+            if expires_s is not None and row.completed_by is None:
                 conn.execute(_RENEW, {**now, "key": row.key, "ttl": expires_s})
             return row
         conn.execute(_END, {"id": group_id})

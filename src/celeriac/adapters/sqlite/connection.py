@@ -126,7 +126,7 @@ class SqliteConnection:
         """The monotonic time at which a write last failed or waited long for another writer."""
         self._migrations = migrations
         self._lock = threading.RLock()
-        self._writer_lock = WriterLock(f"{path}-gate")
+        self._writer_lock = WriterLock(f"{path}-lock")
         self._conn: sqlite3.Connection | None = None
         self._file = (0, 0)
         self._recheck_at = 0.0
@@ -261,7 +261,7 @@ class SqliteConnection:
             conn.execute(f"pragma mmap_size={_MMAP_BYTES}")
             conn.execute("pragma temp_store=MEMORY")
             if not check_version(conn, self._migrations):
-                # The lock file's size tells open connections of older releases to read the version again.
+                # The lock file's size tells connections that are already open to read the version again.
                 os.ftruncate(self._writer_lock.fd, len(self._migrations))
                 _execute_with_retry(conn, "begin immediate", deadline)
                 migrate(conn, self._migrations)

@@ -1,6 +1,6 @@
 """The failures and dead letters of a SQLite store.
 
-Both are rows of ``dead``. Triggers keep the counts, so that they stay right when an older release removes a row.
+Both are rows of ``dead``. Triggers keep their counts per group and per queue.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class SqliteFailures(base.BaseFailureStore):
 
     def cancelled(self, ids: Sequence[str]) -> frozenset[str]:
         """Return those of these letters' task ids that are cancelled."""
-        query = "select 1 from cancel c join dead d on d.task_id=c.id where c.id=? and (upto>=key or until_at*1e6>key)"
+        query = "select 1 from cancellation c join dead d on d.task_id=c.id where c.id=? and (last_key>=key or until_at*1e6>key)"
         return self._connection().read(
             lambda conn: frozenset(task_id for task_id in ids if conn.execute(query, (task_id,)).fetchall())
         )

@@ -19,11 +19,11 @@ from celeriac.adapters.sqlite.leases import BOOT_ID, lease_now
 _REMOVE_WITH_EACH_WRITE = 4
 # A scan reads this many keys per transaction.
 SCAN_MAX = 500
-ALIVE = "(expires_at is null or case when boot_id=:boot then until>:mono else expires_at>:wall end)"
+ALIVE = "(expires_at is null or case when boot_id=:boot then expires_monotonic>:mono else expires_at>:wall end)"
 _GET = f"select value from kv where key=:key and {ALIVE}"  # noqa: S608 - our own text, here and below
 _GET_MANY = f"select key, value from kv where key in (select value from json_each(:keys)) and {ALIVE}"  # noqa: S608
 _PUT = (
-    "insert or replace into kv(key, value, expires_at, until, boot_id) "
+    "insert or replace into kv(key, value, expires_at, expires_monotonic, boot_id) "
     "values(:key, :value, :wall + :ttl, :mono + :ttl, case when :ttl is not null then :boot end)"
 )
 _SCAN = f"select key from kv where key>=:low and key<:high and {ALIVE} order by key limit {SCAN_MAX}"  # noqa: S608

@@ -1,11 +1,11 @@
 """Lanes in a SQLite store.
 
 The rank of a message in a lane has a fraction, which is a digest of the lane's name. The primary key of ``ready`` thus
-sorts by priority, lane and position, and every state row carries the lane, also through the hands of an older release.
+sorts by priority, lane and position, and every state row carries the lane.
 Two lanes with the same digest (one pair in 2**49) count as one.
 
 Only the first message of an ordered lane has a state row. The others wait in ``ordered``, where a claim never looks,
-and a trigger moves the next one when the first is deleted or buried, by whichever release.
+and a trigger moves the next one when the first is deleted or buried.
 
 The functions run inside the caller's transaction.
 """

@@ -188,7 +188,7 @@ def queue_status(conn: sqlite3.Connection, node: int, queues: Sequence[str]) -> 
     placeholders = ",?" * (len(queues) - 1)
     rows = conn.execute(
         "select name, id, exists(select 1 from ready where queue=q.id), "  # noqa: S608 - question marks only
-        "exists(select 1 from due where queue=q.id and due_at<=?), exists(select 1 from cancel), "
+        "exists(select 1 from due where queue=q.id and due_at<=?), exists(select 1 from cancellation), "
         f"(select lease_until from node where id=?), {_HAS_LANES} from queue q "
         f"where not paused and name in (?{placeholders})",
         (time.time(), node, *queues),
@@ -309,7 +309,7 @@ def _cancelled(conn: sqlite3.Connection, taken: Iterable[TakenRow]) -> frozenset
         with suppress(*UNREADABLE):
             task_id = decode_message(data).id
             if conn.execute(
-                "select 1 from cancel where id=? and (upto>=? or until_at*1e6>?)", (task_id, key, key)
+                "select 1 from cancellation where id=? and (last_key>=? or until_at*1e6>?)", (task_id, key, key)
             ).fetchone():
                 keys.add(key)
     return frozenset(keys)
@@ -378,7 +378,7 @@ def settle_acks(conn: sqlite3.Connection, node: int, receipts: Sequence[Receipt]
 
 def any_cancellation(conn: sqlite3.Connection) -> bool:
     """Return whether any task is flagged as cancelled."""
-    return conn.execute("select 1 from cancel limit 1").fetchone() is not None
+    return conn.execute("select 1 from cancellation limit 1").fetchone() is not None
 
 
 def settle_one(conn: sqlite3.Connection, node: int, receipt: Receipt, verdict: Verdict) -> int | None:
@@ -533,6 +533,6 @@ def start_cancellation_expiry(conn: sqlite3.Connection, keys: Iterable[int | str
             with suppress(*UNREADABLE):
                 task_id = decode_message(row[0]).id
                 conn.execute(
-                    "update cancel set until_at=?+keep_s where id=? and (upto>=? or until_at*1e6>?)",
+                    "update cancellation set until_at=?+keep_s where id=? and (last_key>=? or until_at*1e6>?)",
                     (now, task_id, key, key),
                 )

@@ -29,10 +29,10 @@ _PAUSE_FACTOR = 50
 _PAUSE_MAX_S = 3600.0
 _NEVER = 1e18
 
-SOONEST = "results_soonest"
+EARLIEST_EXPIRY = "results_earliest_expiry"
 """Key in `meta` of the earliest expiry time. During a scan it covers only the rows already passed."""
-_SCAN_STATE = "results_walk"
-LOWER_SOONEST = "update meta set value=? where name='results_soonest' and value>?"
+_SCAN_STATE = "results_scan"
+LOWER_EARLIEST_EXPIRY = "update meta set value=? where name='results_earliest_expiry' and value>?"
 """Statement to run in every transaction that writes an expiring result. Both parameters are the expiry time."""
 _SET_META = "insert or replace into meta(name, value) values(?, ?)"
 
@@ -68,18 +68,20 @@ def expire_results(connection: SqliteConnection, clock: Callable[[], float], unt
 
 def _load(conn: sqlite3.Connection) -> tuple[ExpiryScan, float]:
     """Return the scan state and the earliest expiry time, or initial values if they are missing or unreadable."""
-    found = dict(conn.execute("select name, value from meta where name in (?, ?)", (_SCAN_STATE, SOONEST)).fetchall())
+    found = dict(
+        conn.execute("select name, value from meta where name in (?, ?)", (_SCAN_STATE, EARLIEST_EXPIRY)).fetchall()
+    )
     try:
-        return _decode(found.get(_SCAN_STATE) or b"{}"), float(found.get(SOONEST) or 0.0)
+        return _decode(found.get(_SCAN_STATE) or b"{}"), float(found.get(EARLIEST_EXPIRY) or 0.0)
     except (msgspec.MsgspecError, ValueError, TypeError):
         return _NOT_STARTED, 0.0
 
 
 def _is_due(conn: sqlite3.Connection, now: float) -> bool:
-    scan, soonest_at = _load(conn)
+    scan, earliest_at = _load(conn)
     # A pause longer than the maximum was computed before the clock was changed.
     is_paused = now < scan.paused_until <= now + _PAUSE_MAX_S
-    return scan.after is not None or (soonest_at <= now and not is_paused)
+    return scan.after is not None or (earliest_at <= now and not is_paused)
 
 
 def _step(conn: sqlite3.Connection, now: float) -> tuple[ExpiryScan, int]:
@@ -88,7 +90,7 @@ def _step(conn: sqlite3.Connection, now: float) -> tuple[ExpiryScan, int]:
     scan, _ = _load(conn)
     if scan.after is None:
         scan = ExpiryScan("")
-        conn.execute(_SET_META, (SOONEST, _NEVER))
+        conn.execute(_SET_META, (EARLIEST_EXPIRY, _NEVER))
     rows = conn.execute(
         "select id, expires_at from result where id>? order by id limit ?", (scan.after, _STEP)
     ).fetchall()
@@ -96,7 +98,7 @@ def _step(conn: sqlite3.Connection, now: float) -> tuple[ExpiryScan, int]:
     conn.executemany("delete from result where id=?", expired)
     left = [at for _, at in rows if at is not None and at > now]
     if left:
-        conn.execute(LOWER_SOONEST, (min(left), min(left)))
+        conn.execute(LOWER_EARLIEST_EXPIRY, (min(left), min(left)))
     seen, removed = scan.seen + len(rows), scan.removed + len(expired)
     worked_s = scan.worked_s + time.monotonic() - began_at
     if len(rows) == _STEP:
@@ -135,8 +137,8 @@ def write_records(conn: sqlite3.Connection, records: Sequence[Record]) -> bool:
     kept = conn.executemany(_RECORD, rows).rowcount == len(rows)
     lifetimes = [one.expires_s for one in records if one.expires_s is not None]
     if lifetimes:
-        soonest_at = now + min(lifetimes)
-        conn.execute(LOWER_SOONEST, (soonest_at, soonest_at))
+        earliest_at = now + min(lifetimes)
+        conn.execute(LOWER_EARLIEST_EXPIRY, (earliest_at, earliest_at))
     return kept
 
 

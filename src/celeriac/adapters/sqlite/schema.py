@@ -1,4 +1,4 @@
-"""The schema of a SQLite store and its migrations.
+"""The schema of a SQLite store, and the mechanism that upgrades it.
 
 A message's key is the microsecond at which it was accepted, or the largest existing key plus one if that is larger.
 Keys therefore grow in publishing order and serve as timestamps, without a counter.
@@ -12,69 +12,39 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Callable, Sequence
-from functools import partial
 from typing import NamedTuple
 
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.base.versions import check_usable, oldest_version
 
-_FIRST = """
+_SCHEMA = """
 create table meta(name text primary key, value) without rowid;
+
+-- Messages. `rank` is 9 minus the priority level, so that ascending order is delivery order. A lane adds a fraction.
 create table queue(id integer primary key, name text not null unique, paused int not null default 0);
-create table message(key integer primary key, data blob not null);
+create table message(key integer primary key, data blob not null, history int not null default 0);
 create table ready(queue int not null, rank int not null, key int not null, attempt int not null, crashes int not null,
                    primary key(queue, rank, key)) without rowid;
 create table due(queue int not null, due_at real not null, key int not null, rank int not null, attempt int not null,
                  crashes int not null, primary key(queue, due_at, key)) without rowid;
 create table claimed(key integer primary key, node int not null, attempt int not null, crashes int not null,
                      queue int not null, rank int not null);
-create table dead(key integer primary key, attempt int not null, crashes int not null, queue int not null,
-                  rank int not null, parked int not null, reason text not null, buried_at real not null,
-                  task_id text not null, task text not null);
-create index dead_by_id on dead(task_id);
-create index dead_by_time on dead(buried_at);
-create index parked_by_task on dead(task) where parked;
-create table cancel(id text primary key, until_at real not null, keep_s real not null, upto int not null) without rowid;
-create table result(id text primary key, state text not null, payload blob not null, content_type text not null,
-                    expires_at int) without rowid;
-create index result_by_expiry on result(expires_at) where expires_at is not null;
+
+-- Lease owners. `region` and `units` locate the slot table in the nodes file.
 create table node(id integer primary key autoincrement, boot_id text not null, lease_until real not null, region int,
                   units int not null default 0, oid text not null);
-create table ear(id integer primary key autoincrement, topic text not null, oid text not null, boot_id text not null,
-                 until real not null);
-create index ear_by_topic on ear(topic);
-create table word(id integer primary key autoincrement, topic text not null, data blob not null, at real not null);
-"""
-_KV = """
-create table kv(key text primary key, value blob not null, expires_at real, until real, boot_id text) without rowid;
-create index kv_by_expiry on kv(expires_at) where expires_at is not null;
-"""
-_UNINDEXED_RESULTS = """
-alter table result rename to result_before;
-create table result(id text primary key, expires_at real, state text not null, content_type text not null,
-                    payload blob not null) without rowid;
-insert into result select id, expires_at, state, content_type, payload from result_before;
-drop table result_before;
-insert or replace into meta values('results_soonest', 0);
-"""
-# `expires_at` precedes the payload so that the expiry scan need not read payloads. `celeriac.adapters.sqlite.results`
-# explains why there is no index.
-_CHORDS = """
-create table chord(key integer primary key, id text unique, size int, more int not null default 0,
-                   told int not null default 0, taker text, expires_at real, until real, boot_id text);
-create index chord_by_expiry on chord(expires_at) where expires_at is not null;
-create table chord_header(chord integer primary key, saved blob not null);
-create table chord_part(chord int not null, task_id text not null, place int, announced int not null default 0,
-                        entry blob, primary key(chord, task_id)) without rowid;
-"""
-_RUN_HISTORY = "alter table message add column history int not null default 0"
-_TASK_HISTORY = "create table task_history(key blob not null unique, value blob not null)"
-_FAILURES = """
-alter table dead add column failed int not null default 0;
-alter table dead add column position int;
-alter table dead add column group_id text;
-alter table dead add column size int not null default 0;
-alter table dead add column error blob;
+
+-- A cancellation covers the keys up to `last_key`, and all messages that are published before `until_at`.
+create table cancellation(id text primary key, until_at real not null, keep_s real not null,
+                          last_key int not null) without rowid;
+
+-- Dead letters, parked messages and failures. The triggers keep the counts per group and per queue.
+create table dead(key integer primary key, attempt int not null, crashes int not null, queue int not null,
+                  rank int not null, parked int not null, reason text not null, buried_at real not null,
+                  task_id text not null, task text not null, failed int not null default 0, position int,
+                  group_id text, size int not null default 0, error blob);
+create index dead_by_id on dead(task_id);
+create index parked_by_task on dead(task) where parked;
 create index dead_by_position on dead(position) where position is not null;
 create index dead_by_group on dead(group_id, position) where group_id is not null;
 create index failed_by_position on dead(position, size) where failed;
@@ -92,8 +62,8 @@ create trigger dead_removed after delete on dead when old.group_id is not null b
   delete from dead_group where id=old.group_id and count=0;
   update failed_queue set count=count-1, size=size-old.size where queue=old.queue and old.failed;
 end;
-"""
-_LANES = """
+
+-- Lanes. lanes.py explains these, and adds one more trigger.
 create index ready_in_lane on ready(queue) where typeof(rank)='real';
 create index due_in_lane on due(queue, rank) where typeof(rank)='real';
 create table ordered(key integer primary key, queue int not null, rank real not null, is_blocked int not null,
@@ -110,14 +80,39 @@ create trigger ordered_unblocked after update of is_blocked on ordered begin
   insert into due(queue, due_at, key, rank, attempt, crashes)
     select new.queue, new.due_at, new.key, new.rank, new.attempt, new.crashes where new.due_at is not null;
 end;
-"""
-# `celeriac.adapters.sqlite.lanes` explains these, and adds one more trigger.
-# cancel.upto is the largest key at the time of cancelling. A cancellation covers all keys up to it, and all messages
-# published before `until_at`.
-# rank is 9 minus the priority level, so that ascending order is delivery order. A lane adds a fraction to it.
 
-# "CelQ": distinguishes this file from another program's database.
-APPLICATION_ID = 0x43656C51
+-- The bus.
+create table subscription(id integer primary key autoincrement, topic text not null, subscriber text not null,
+                          boot_id text not null, lease_until real not null);
+create index subscription_by_topic on subscription(topic);
+create table broadcast(id integer primary key autoincrement, topic text not null, data blob not null,
+                       published_at real not null);
+
+-- `expires_at` precedes the payload so that the expiry scan need not read payloads. results.py says why it has no index.
+create table result(id text primary key, expires_at real, state text not null, content_type text not null,
+                    payload blob not null) without rowid;
+insert into meta values('results_earliest_expiry', 0);
+
+-- Keys and chords expire by `expires_monotonic` until the machine is restarted, and by `expires_at` afterwards.
+create table kv(key text primary key, value blob not null, expires_at real, expires_monotonic real,
+                boot_id text) without rowid;
+create index kv_by_expiry on kv(expires_at) where expires_at is not null;
+create table chord(key integer primary key, id text unique, size int, extra_size int not null default 0,
+                   counted int not null default 0, completed_by text, expires_at real, expires_monotonic real,
+                   boot_id text);
+create index chord_by_expiry on chord(expires_at) where expires_at is not null;
+create table chord_header(chord integer primary key, saved blob not null);
+create table chord_part(chord int not null, task_id text not null, position int, announced int not null default 0,
+                        entry blob, primary key(chord, task_id)) without rowid;
+
+-- The sorted keys.
+create table task_history(key blob not null unique, value blob not null);
+"""
+
+APPLICATION_ID = int.from_bytes(b"Clrc", "big")
+"""Distinguishes this file from another program's database."""
+_PRERELEASE_ID = int.from_bytes(b"CelQ", "big")
+"""Marks the files of development versions before 0.1.0, whose version numbers mean other schemas."""
 
 
 class MigrationStep(NamedTuple):
@@ -129,39 +124,38 @@ class MigrationStep(NamedTuple):
     so a new column that has a default is compatible."""
 
 
-def _run(conn: sqlite3.Connection, statements: str) -> None:
+def run_script(conn: sqlite3.Connection, script: str) -> None:
+    """Execute statements inside the caller's transaction, which `executescript` would commit."""
     statement = ""
-    for part in statements.split(";"):
-        statement += part + ";"
-        if sqlite3.complete_statement(statement):  # a trigger has several parts
+    for line in script.splitlines(keepends=True):
+        statement += line
+        if sqlite3.complete_statement(statement):
             conn.execute(statement)
             statement = ""
+    assert not statement.strip(), "the last statement lacks its semicolon"
 
 
 def _create(conn: sqlite3.Connection) -> None:
-    _run(conn, _FIRST)
+    run_script(conn, _SCHEMA)
     conn.execute(f"pragma application_id={APPLICATION_ID}")
 
 
-MIGRATIONS: tuple[MigrationStep, ...] = (
-    MigrationStep(_create, is_compatible=False),
-    MigrationStep(partial(_run, statements=_KV), is_compatible=False),
-    MigrationStep(partial(_run, statements=_UNINDEXED_RESULTS), is_compatible=False),
-    MigrationStep(partial(_run, statements=_CHORDS), is_compatible=False),
-    MigrationStep(partial(_run, statements=_RUN_HISTORY), is_compatible=False),
-    MigrationStep(partial(_run, statements=_TASK_HISTORY), is_compatible=True),
-    MigrationStep(partial(_run, statements=_FAILURES), is_compatible=True),
-    MigrationStep(partial(_run, statements=_LANES), is_compatible=True),
-)
-"""Entry n migrates version n to n + 1. Never change a released migration; add a new one."""
+MIGRATIONS: tuple[MigrationStep, ...] = (MigrationStep(_create, is_compatible=False),)
+"""Entry n migrates version n to n + 1. Until the first release, change the schema in place. After it, add an entry."""
 
 
 def version_of(conn: sqlite3.Connection) -> int:
-    """Return the file's schema version, 0 if it is empty. Raises StoreMisconfigured for another program's file."""
+    """Return the file's schema version, 0 if it is empty. Raises StoreMisconfigured if it has another format."""
     (application_id,) = conn.execute("pragma application_id").fetchone()
     if application_id == APPLICATION_ID:
         row = conn.execute("select value from meta where name='schema'").fetchone()
         return int(row[0]) if row else 0
+    if application_id == _PRERELEASE_ID:
+        _, _, path = conn.execute("pragma database_list").fetchone()
+        raise StoreMisconfigured(
+            f"{path!r} was written by a development version before Celeriac 0.1.0 and cannot be upgraded; "
+            "let that version finish its tasks, then delete the file, or use another file"
+        )
     # Celery's sqla+sqlite transport may have used the file before. Its tables are left for `celeriac migrate`.
     (tables,) = conn.execute(
         "select count(*) from sqlite_master where tbl_name not in ('kombu_queue', 'kombu_message', 'sqlite_sequence')"

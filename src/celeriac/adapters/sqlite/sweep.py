@@ -45,7 +45,7 @@ _REFUSED_MAX = 3
 # Interval between checks for sockets and FIFOs left behind by dead processes.
 _CLEAN_EACH_S = 60.0
 # The cancellation has expired and covers no remaining message, because all of them are newer.
-_CANCEL_EXPIRED = "until_at<=? and max(upto, until_at*1e6) < ifnull((select min(key) from message), 9e18)"
+_CANCEL_EXPIRED = "until_at<=? and max(last_key, until_at*1e6) < ifnull((select min(key) from message), 9e18)"
 
 
 class SqliteSweeper:
@@ -133,10 +133,10 @@ class SqliteSweeper:
     def _any_expired(self, conn: sqlite3.Connection) -> bool:
         now = time.time()
         (due,) = conn.execute(
-            "select ifnull((select at from word order by id limit 1)<=?, 0) "  # noqa: S608 - our own text
+            "select ifnull((select published_at from broadcast order by id limit 1)<=?, 0) "  # noqa: S608 - our own text
             "or exists(select 1 from dead indexed by unfailed_by_time where not failed and buried_at<=?) "
-            "or exists(select 1 from ear where until<=? or boot_id<>?) "
-            f"or exists(select 1 from cancel where {_CANCEL_EXPIRED})",
+            "or exists(select 1 from subscription where lease_until<=? or boot_id<>?) "
+            f"or exists(select 1 from cancellation where {_CANCEL_EXPIRED})",
             (now - _BROADCAST_TTL_S, now - self._dead_expires_s, lease_now(), BOOT_ID, now),
         ).fetchone()
         return bool(due) or chords.any_expired(conn)
@@ -145,17 +145,19 @@ class SqliteSweeper:
         """Remove one batch of each kind of expired row and return whether there may be more."""
         now = time.time()
         # Ids are in time order, so only the first rows can have expired.
-        broadcasts = conn.execute("select id, at from word order by id limit ?", (_EXPIRE_MAX,)).fetchall()
+        broadcasts = conn.execute(
+            "select id, published_at from broadcast order by id limit ?", (_EXPIRE_MAX,)
+        ).fetchall()
         old_broadcasts = [(number,) for number, at in broadcasts if at <= now - _BROADCAST_TTL_S]
-        conn.executemany("delete from word where id=?", old_broadcasts)
-        conn.execute("delete from ear where until<=? or boot_id<>?", (lease_now(), BOOT_ID))
+        conn.executemany("delete from broadcast where id=?", old_broadcasts)
+        conn.execute("delete from subscription where lease_until<=? or boot_id<>?", (lease_now(), BOOT_ID))
         dead_letters = conn.execute(
             "select key from dead indexed by unfailed_by_time where not failed and buried_at<=? limit ?",
             (now - self._dead_expires_s, _EXPIRE_MAX),
         ).fetchall()
         messages_sql.delete_dead(conn, [key for (key,) in dead_letters])
         flags = conn.execute(
-            f"delete from cancel where id in (select id from cancel where {_CANCEL_EXPIRED} limit ?)",  # noqa: S608
+            f"delete from cancellation where id in (select id from cancellation where {_CANCEL_EXPIRED} limit ?)",  # noqa: S608
             (now, _EXPIRE_MAX),
         ).rowcount
         had_chord = chords.remove_expired(conn, kv.clocks(), _EXPIRE_MAX)
@@ -166,11 +168,13 @@ class SqliteSweeper:
         folder = self._store.folder
         if folder is None:
             return
-        alive = self._store.main.read(lambda conn: {oid for (oid,) in conn.execute("select oid from ear").fetchall()})
+        alive = self._store.main.read(
+            lambda conn: {oid for (oid,) in conn.execute("select subscriber from subscription").fetchall()}
+        )
         with suppress(OSError):
             for path in Path(folder).iterdir():
                 is_stale = (path.name.startswith("r-") and not is_bound(str(path))) or (
-                    path.name.startswith("e-") and path.name[2:] not in alive and _age_s(path) > _CLEAN_EACH_S
+                    path.name.startswith("s-") and path.name[2:] not in alive and _age_s(path) > _CLEAN_EACH_S
                 )
                 if is_stale:
                     path.unlink(missing_ok=True)

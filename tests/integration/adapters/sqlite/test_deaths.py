@@ -272,7 +272,7 @@ def test_a_subscriber_that_was_killed_is_not_counted_and_nothing_is_kept_for_it(
     assert broker.bus.publish_topic("t", b"2") == 1
     assert broker.bus.publish_topic("u", b"2") == 0
     assert [data for _, data in listener.receive(1.0)] == [b"1", b"2"]
-    kept = broker._store.main.read(lambda conn: conn.execute("select count(*) from word").fetchone())
+    kept = broker._store.main.read(lambda conn: conn.execute("select count(*) from broadcast").fetchone())
     assert kept == (3,)
     listener.close()
 

@@ -106,7 +106,7 @@ def test_a_process_that_stops_within_its_turn_at_the_gate_is_an_error_in_time(
         say("in")
         sys.stdin.read()
         """,
-        f"{path}-gate",
+        f"{path}-lock",
     )
     assert owner.stdout.readline() == "in\n"  # type: ignore[attr-defined]
     with pytest.raises(BrokerUnavailable, match="timed out waiting for other"):
@@ -153,7 +153,7 @@ def test_a_read_only_file_is_a_wrong_configuration(
     broker.close()
     reachable.chmod(0o777)
     path.chmod(0o444)
-    Path(f"{path}-gate").chmod(0o666)
+    Path(f"{path}-lock").chmod(0o666)
     assert output(AS_NOBODY) == "True True\nTrue True\n"
 
 
@@ -233,7 +233,7 @@ def test_the_last_one_out_leaves_a_single_sound_file(broker: SqliteBroker, backe
     broker.register_owner(64)
     broker.close()
     backend.close()
-    assert {found.name for found in path.parent.iterdir()} == {"store.db", "store.db-gate", "store.db-nodes"}
+    assert {found.name for found in path.parent.iterdir()} == {"store.db", "store.db-lock", "store.db-nodes"}
     left = sqlite3.connect(path)
     assert left.execute("pragma integrity_check").fetchone() == ("ok",)
     assert left.execute("select count(*) from node").fetchone() == (0,)

@@ -363,7 +363,7 @@ def test_what_has_expired_is_swept_in_batches_and_its_space_is_used_again(
     broker.settle([Settlement(one.receipt, Bury("why")) for one in taken])
     broker.admin.cancel(["gone"], keep_s=-1.0)
     make(dead_expires_s=0.0).sweep()
-    assert (broker.admin.dead(None, 9), count("message"), count("cancel")) == ([], 0, 0)
+    assert (broker.admin.dead(None, 9), count("message"), count("cancellation")) == ([], 0, 0)
 
 
 def test_a_cancellation_outlasts_its_time_while_its_message_waits(broker: SqliteBroker) -> None:

@@ -10,8 +10,6 @@ import pytest
 from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.sqlite import kv as sqlite_kv
 from celeriac.adapters.sqlite.backend import SqliteBackend
-from celeriac.adapters.sqlite.connection import SqliteConnection
-from celeriac.adapters.sqlite.schema import MIGRATIONS
 
 
 class Clock:
@@ -88,15 +86,4 @@ def test_memory_keeps_no_keys_that_are_over():
         backend.kv.set(f"k{number}", b"1", 5.0)
         clock.now += 0.01
     assert len(backend._store.kv._entries) < 3000
-    backend.close()
-
-
-def test_a_file_of_the_release_before_is_given_its_table(tmp_path):
-    path = tmp_path / "q.db"
-    old = SqliteConnection(str(path), 5.0, durable=False, migrations=MIGRATIONS[:1])
-    old.read(lambda conn: conn.execute("select 1").fetchone())
-    old.close()
-    backend = SqliteBackend(f"sqlite:///{path}", {})
-    backend.open()
-    assert backend.kv.incr("n", 5, None) == 5
     backend.close()

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import random
-import sqlite3
 import time
 from collections.abc import Iterator
-from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -15,7 +13,6 @@ from celeriac.adapters.sqlite import results
 from celeriac.adapters.sqlite import results as sqlite_results
 from celeriac.adapters.sqlite.connection import SqliteConnection
 from celeriac.adapters.sqlite.results import expire_results, write_records
-from celeriac.adapters.sqlite.schema import MIGRATIONS
 from celeriac.model.message import Record
 
 _HOUR_S = 3600.0
@@ -142,7 +139,7 @@ def test_a_clock_that_was_set_back_does_not_put_it_to_sleep_for_good(store: Stor
 
 def test_what_is_unreadable_of_an_earlier_walk_is_no_hindrance(store: Store):
     store.write("a", lifetime_s=1)
-    store.link.write(lambda conn: conn.execute("insert or replace into meta values('results_walk', 'x')"))
+    store.link.write(lambda conn: conn.execute("insert or replace into meta values('results_scan', 'x')"))
     store.now += 2
     store.sweep()
     assert store.ids() == []
@@ -171,25 +168,3 @@ def test_whatever_happens_nobody_loses_a_result_and_what_is_over_goes(store: Sto
         store.now += 1
         store.sweep()
     assert store.ids() == []
-
-
-def test_a_file_from_before_the_walk_keeps_its_results_and_loses_its_index(tmp_path: Path):
-    path = tmp_path / "old.db"
-    before = SqliteConnection(str(path), 5.0, durable=False, migrations=MIGRATIONS[:2])
-    now = time.time()
-    before.write(
-        lambda conn: conn.executemany(
-            "insert into result values(?,?,?,?,?)",
-            [("a", "SUCCESS", b"1", "application/json", now + 99), ("b", "FAILURE", b"2", "x/y", now - 1)],
-        )
-    )
-    before.close(permanently=True)
-    link = SqliteConnection(str(path), 5.0, durable=False)
-    found = link.read(sqlite_results.read_records, ["a", "b"])
-    assert found == [Record("a", "SUCCESS", b"1", content_type="application/json"), None]
-    expire_results(link, time.time, until=0.0)
-    link.close(permanently=True)
-    with closing(sqlite3.connect(path)) as connection:
-        assert connection.execute("select id from result").fetchall() == [("a",)]
-        names = [row[0] for row in connection.execute("select name from sqlite_master where tbl_name='result'")]
-        assert [name for name in names if not name.startswith("sqlite_")] == ["result"]

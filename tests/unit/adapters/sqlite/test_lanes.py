@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
@@ -80,13 +79,3 @@ def test_a_waiting_consumer_does_not_pass_over_the_skipped_lanes_again_and_again
     assert steps(broker, lambda: broker.take(["q"], 8, 0.5)) < 2.5 * once
     broker.publish([in_lane("free")])
     assert len(broker.take(["q"], 8, 0.0)) == 1
-
-
-def test_the_statements_of_a_release_without_lanes_keep_a_lane_in_order(broker: SqliteBroker, tmp_path: Path) -> None:
-    broker.publish([in_lane("a", ordered=True, name=str(number)) for number in range(3)])
-    with closing(sqlite3.connect(tmp_path / "queue.db", isolation_level=None)) as older:
-        ((key,),) = older.execute("select key from ready order by rank, key").fetchall()
-        older.execute("delete from ready where key=?", (key,))
-        assert not broker.take(["q"], 8, 0.0)
-        older.execute("delete from message where key=?", (key,))
-    assert [each.message.id for each in broker.take(["q"], 8, 0.0)] == ["1"]

@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 import sqlite3
 import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -92,3 +94,27 @@ def test_many_who_open_a_fresh_file_at_once_all_succeed(tmp_path: Path) -> None:
     for thread in threads:
         thread.join(20)
     assert seen == [str(len(MIGRATIONS))] * 8
+
+
+def test_an_upgrade_that_many_connections_start_at_once_is_applied_once(tmp_path: Path) -> None:
+    path = tmp_path / "x.db"
+    versions(path, MIGRATIONS)
+    applied: list[None] = []
+    upgrade = MigrationStep(lambda _: applied.append(None), is_compatible=False)
+    with ThreadPoolExecutor(8) as pool:
+        seen = list(pool.map(lambda _: versions(path, (*MIGRATIONS, upgrade)), range(8)))
+    assert seen == [str(len(MIGRATIONS) + 1)] * 8
+    assert len(applied) == 1
+
+
+@pytest.mark.parametrize("version", [1, 8])
+def test_a_file_of_a_development_version_is_refused_by_name_and_left_alone(tmp_path: Path, version: int) -> None:
+    path = tmp_path / "early.db"
+    with closing(sqlite3.connect(path, isolation_level=None)) as conn:
+        conn.execute("pragma application_id=0x43656C51")
+        conn.execute("create table meta(name text primary key, value) without rowid")
+        conn.execute("insert into meta values('schema', ?)", (version,))
+    with pytest.raises(StoreMisconfigured, match=r"early\.db' was written by a development version.*delete the file"):
+        versions(path, MIGRATIONS)
+    with closing(sqlite3.connect(path)) as conn:
+        assert conn.execute("select name from sqlite_master").fetchall() == [("meta",)]
