@@ -5,13 +5,14 @@ Each function runs inside the caller's read or write transaction.
 
 from __future__ import annotations
 
-import sqlite3
-import time
 from collections.abc import Iterable, Sequence
+from typing import NamedTuple
 
 from celeriac.adapters.base.failures import decode_error
 from celeriac.adapters.sqlite import lanes
 from celeriac.adapters.sqlite import messages as messages_sql
+from celeriac.adapters.sqlite.driver import Connection
+from celeriac.adapters.sqlite.schema import StateRow
 from celeriac.model.message import DeadLetter, Depth, Message, MessageState, PeekedMessage
 
 _DEPTH = """
@@ -29,13 +30,19 @@ _NAMED = "task_id=? and ifnull(position<=round(?*1e6), 1)"
 # Maximum number of rows that one `purge` call deletes from each table.
 _PURGE_MAX = 1000
 
-_DeadRow = tuple[int, int, float, int, int, str]
-"""The key, queue, rank, attempt, parked flag and task id of a dead letter."""
+
+class _DeadRow(NamedTuple):
+    key: int
+    queue: int
+    rank: float
+    attempt: int
+    parked: bool
+    task_id: str
 
 
-def depth(conn: sqlite3.Connection, queues: Sequence[str]) -> list[Depth]:
+def depth(conn: Connection, queues: Sequence[str]) -> list[Depth]:
     """Return the message counts of the named queues (default: all), sorted by name."""
-    now = time.time()
+    now = conn.clock.wall()
     if queues:
         rows = [
             conn.execute(f"{_DEPTH} where q.name=:name", {"now": now, "name": name}).fetchone()
@@ -45,7 +52,16 @@ def depth(conn: sqlite3.Connection, queues: Sequence[str]) -> list[Depth]:
     else:
         rows = conn.execute(f"{_DEPTH} order by q.name", {"now": now}).fetchall()
     return [
-        Depth(name, ready, delayed, claimed, dead, parked, bool(paused), failed)
+        Depth(
+            name,
+            ready=ready,
+            delayed=delayed,
+            claimed=claimed,
+            dead=dead,
+            parked=parked,
+            paused=bool(paused),
+            failed=failed,
+        )
         for name, paused, ready, delayed, claimed, dead, parked, failed in rows
     ]
 
@@ -58,12 +74,13 @@ def decode_or_placeholder(key: int, data: bytes) -> Message:
         return messages_sql.damaged_message(key, data)
 
 
-def peek(conn: sqlite3.Connection, queue: str, limit: int, wanted: MessageState | None = None) -> list[PeekedMessage]:
+def peek(conn: Connection, queue: str, limit: int, wanted: MessageState | None = None) -> list[PeekedMessage]:
     """Return the next messages in delivery order, optionally only those in the state `wanted`."""
-    now = time.time()
+    now = conn.clock.wall()
     row = conn.execute("select id from queue where name=?", (queue,)).fetchone()
     if row is None or limit <= 0:
         return []
+    (queue_id,) = row
     views: list[PeekedMessage] = []
     # A message that is due but not yet promoted is listed as ready, in its delivery position.
     sources: tuple[tuple[str, MessageState], ...] = (
@@ -83,7 +100,7 @@ def peek(conn: sqlite3.Connection, queue: str, limit: int, wanted: MessageState 
         if wanted not in {None, state}:
             continue
         rows = conn.execute(
-            f"{source} limit :limit", {"queue": row[0], "now": now, "limit": limit - len(views)}
+            f"{source} limit :limit", {"queue": queue_id, "now": now, "limit": limit - len(views)}
         ).fetchall()
         for _, key, attempt, crashes, due_at in rows:
             body = conn.execute("select data from message where key=?", (key,)).fetchone()
@@ -92,12 +109,12 @@ def peek(conn: sqlite3.Connection, queue: str, limit: int, wanted: MessageState 
     return views
 
 
-def purge(conn: sqlite3.Connection, queue: str) -> int:
+def purge(conn: Connection, queue: str) -> int:
     """Delete one batch of ready and delayed messages and return their number, 0 once the queue is empty."""
     row = conn.execute("select id from queue where name=?", (queue,)).fetchone()
     if row is None:
         return 0
-    queue_id = row[0]
+    (queue_id,) = row
     keys = conn.execute(
         "select key from ordered where queue=? and is_blocked=1 limit ?", (queue_id, _PURGE_MAX)
     ).fetchall()
@@ -105,7 +122,7 @@ def purge(conn: sqlite3.Connection, queue: str) -> int:
     batch = (queue_id, 0 if keys else _PURGE_MAX)
     ready = conn.execute("select queue, rank, key from ready where queue=? limit ?", batch).fetchall()
     due = conn.execute("select queue, due_at, key from due where queue=? limit ?", batch).fetchall()
-    keys += [(one[2],) for one in ready + due]
+    keys += [(key,) for _, _, key in ready + due]
     messages_sql.start_cancellation_expiry(conn, [key for (key,) in keys])
     conn.executemany("delete from ready where queue=? and rank=? and key=?", ready)
     conn.executemany("delete from due where queue=? and due_at=? and key=?", due)
@@ -113,7 +130,7 @@ def purge(conn: sqlite3.Connection, queue: str) -> int:
     return len(keys)
 
 
-def dead(conn: sqlite3.Connection, queue: str | None, limit: int) -> list[DeadLetter]:
+def dead(conn: Connection, queue: str | None, limit: int) -> list[DeadLetter]:
     """Return dead letters, including parked ones, newest first."""
     clauses = (
         "indexed by unfailed_by_time where not failed and (? is null or queue=(select id from queue where name=?)) "
@@ -122,7 +139,7 @@ def dead(conn: sqlite3.Connection, queue: str | None, limit: int) -> list[DeadLe
     return read_letters(conn, clauses, queue, queue, max(limit, 0))
 
 
-def read_letters(conn: sqlite3.Connection, clauses: str, *values: object) -> list[DeadLetter]:
+def read_letters(conn: Connection, clauses: str, *values: object) -> list[DeadLetter]:
     """Return the rows of ``dead`` that `clauses` select, with their messages."""
     rows = conn.execute(
         "select key, (select data from message m where m.key=dead.key), reason, buried_at, crashes, parked, error, "  # noqa: S608 - our own text
@@ -132,60 +149,60 @@ def read_letters(conn: sqlite3.Connection, clauses: str, *values: object) -> lis
     return [
         DeadLetter(
             decode_or_placeholder(key, data or b""),
-            reason,
-            at,
-            crashes,
-            bool(parked),
-            decode_error(error),
-            bool(failed),
+            reason=reason,
+            buried_at=at,
+            crashes=crashes,
+            parked=bool(parked),
+            error=decode_error(error),
+            failed=bool(failed),
         )
         for key, data, reason, at, crashes, parked, error, failed in rows
     ]
 
 
-def revive(
-    conn: sqlite3.Connection, ids: Iterable[str], parked_tasks: Iterable[str], until_at: float | None
-) -> list[str]:
+def revive(conn: Connection, ids: Iterable[str], parked_tasks: Iterable[str], until_at: float | None) -> list[str]:
     """Requeue dead letters, clearing their crash counts and failure results. Return the queue of each."""
-    found = {row[0]: row for task_id in ids for row in _dead_rows(conn, _NAMED, task_id, until_at)}
-    found.update({row[0]: row for task in parked_tasks for row in _dead_rows(conn, "parked and task=?", task)})
-    conn.executemany(
-        "delete from result where id=? and state<>'SUCCESS'", [(task_id,) for *_, task_id in found.values()]
-    )
+    found = {row.key: row for task_id in ids for row in _dead_rows(conn, _NAMED, task_id, until_at)}
+    found.update({row.key: row for task in parked_tasks for row in _dead_rows(conn, "parked and task=?", task)})
+    conn.executemany("delete from result where id=? and state<>'SUCCESS'", [(row.task_id,) for row in found.values()])
     return _requeue_dead(conn, found.values())
 
 
-def _requeue_dead(conn: sqlite3.Connection, rows: Iterable[_DeadRow]) -> list[str]:
+def _requeue_dead(conn: Connection, rows: Iterable[_DeadRow]) -> list[str]:
     queues: list[str] = []
-    for key, queue, rank, attempt, parked, _ in sorted(rows):
-        conn.execute("delete from dead where key=?", (key,))
-        (messages_sql.enqueue if parked else messages_sql.enqueue_as_new)(conn, key, (queue, rank, attempt, 0), None)
-        queues.append(messages_sql.queue_name(conn, queue))
+    for row in sorted(rows):
+        conn.execute("delete from dead where key=?", (row.key,))
+        state = StateRow(row.queue, row.rank, row.attempt, crashes=0)
+        if row.parked:  # it has kept its place in an ordered lane
+            messages_sql.enqueue(conn, row.key, state, due_at=None)
+        else:
+            messages_sql.enqueue_as_new(conn, row.key, state, due_at=None)
+        queues.append(messages_sql.queue_name(conn, row.queue))
     return queues
 
 
-def has_parked(conn: sqlite3.Connection) -> bool:
+def has_parked(conn: Connection) -> bool:
     """Return whether any message is parked, waiting for a worker that knows its task."""
     return conn.execute("select 1 from dead where parked limit 1").fetchone() is not None
 
 
-def _dead_rows(conn: sqlite3.Connection, where: str, *values: object) -> list[_DeadRow]:
-    rows: list[_DeadRow] = conn.execute(
+def _dead_rows(conn: Connection, where: str, *values: object) -> list[_DeadRow]:
+    rows = conn.execute(
         f"select key, queue, rank, attempt, parked, task_id from dead where {where}",  # noqa: S608 - our own text
         values,
     ).fetchall()
-    return rows
+    return [_DeadRow(*row) for row in rows]
 
 
-def drop(conn: sqlite3.Connection, ids: Iterable[str], until_at: float | None) -> tuple[int, set[str]]:
+def drop(conn: Connection, ids: Iterable[str], until_at: float | None) -> tuple[int, set[str]]:
     """Delete dead letters permanently. Return their number, and the queues in which that has freed a lane."""
-    keys = {row[0] for task_id in ids for row in _dead_rows(conn, _NAMED, task_id, until_at)}
+    keys = {row.key for task_id in ids for row in _dead_rows(conn, _NAMED, task_id, until_at)}
     freed = lanes.queues_of(conn, keys)
     messages_sql.delete_dead(conn, keys)
     return len(keys), freed
 
 
-def pause(conn: sqlite3.Connection, queue: str, paused: bool) -> None:
+def pause(conn: Connection, queue: str, paused: bool) -> None:
     """Pause or resume deliveries from a queue, creating the queue if necessary."""
     conn.execute(
         "insert into queue(name, paused) values(?,?) on conflict(name) do update set paused=excluded.paused",
@@ -193,28 +210,14 @@ def pause(conn: sqlite3.Connection, queue: str, paused: bool) -> None:
     )
 
 
-def cancel(conn: sqlite3.Connection, ids: Sequence[str], keep_s: float) -> list[str]:
+def cancel(conn: Connection, ids: Sequence[str], keep_s: float) -> list[str]:
     """Flag tasks as cancelled and requeue their parked messages. Return the queue of each requeued message."""
-    until_at = time.time() + keep_s
+    until_at = conn.clock.wall() + keep_s
     conn.executemany(
         "insert or replace into cancellation(id, until_at, keep_s, last_key) select ?, ?, ?, ifnull(max(key), 0) from message",
         [(task_id, until_at, keep_s) for task_id in ids],
     )
     if not has_parked(conn):
         return []
-    found = {row[0]: row for task_id in ids for row in _dead_rows(conn, "parked and task_id=?", task_id)}
+    found = {row.key: row for task_id in ids for row in _dead_rows(conn, "parked and task_id=?", task_id)}
     return _requeue_dead(conn, found.values())
-
-
-def next_due_at(conn: sqlite3.Connection, queues: Iterable[str]) -> float | None:
-    """Return when the next delayed message of these queues is due. A single statement: idle consumers call it often."""
-    names = tuple(queues)
-    if not names:
-        return None
-    placeholders = ",?" * (len(names) - 1)
-    (first,) = conn.execute(
-        "select min((select min(due_at) from due where queue=q.id)) from queue q "  # noqa: S608 - question marks only
-        f"where not paused and name in (?{placeholders})",
-        names,
-    ).fetchone()
-    return None if first is None else float(first)

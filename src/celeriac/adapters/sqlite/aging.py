@@ -7,15 +7,22 @@ first: the backlog does not count as starved, because it was being consumed unti
 
 from __future__ import annotations
 
-import sqlite3
-import time
+from typing import NamedTuple
 
+from celeriac.adapters.sqlite.driver import Connection
 from celeriac.adapters.sqlite.lanes import LaneTurns, priorities
 
 CHECK_EVERY = 100
 """Number of claimed messages between two checks for a starved one."""
 STARVED_AFTER_S = 60.0
 """Minimum wait before a message counts as starved, so that a short burst of urgent tasks still runs first."""
+
+
+class StarvedMessage(NamedTuple):
+    """The position of a ready message that has waited for too long."""
+
+    rank: float
+    key: int
 
 
 class StarvationGuard:
@@ -35,19 +42,22 @@ class StarvationGuard:
         before, worst = self._taken.get(queue, (0, 0))
         self._taken[queue] = (before + count, max(worst, int(rank)))
 
-    def find_starved(self, conn: sqlite3.Connection, queue: int, turns: LaneTurns) -> tuple[float, int] | None:
-        """Return the (rank, key) of a starved message to claim ahead of more urgent ones, or None."""
+    def find_starved(self, conn: Connection, queue: int, turns: LaneTurns) -> StarvedMessage | None:
+        """Return a starved message to claim ahead of more urgent ones, or None."""
         count, worst = self._taken.get(queue, (0, 0))
         if count < CHECK_EVERY:
             return None
         del self._taken[queue]
-        oldest: tuple[float, int] | None = None
+        oldest: StarvedMessage | None = None
         # Of each of the ten priorities, only the lane whose turn it is: a check must not visit all lanes.
         for priority in priorities(conn, queue, worst + 1):
             for rank in turns.next_lanes(conn, queue, priority, 1):
                 turns.end_turn(queue, rank)
                 (key,) = conn.execute("select min(key) from ready where queue=? and rank=?", (queue, rank)).fetchone()
-                if oldest is None or key < oldest[1]:
-                    oldest = rank, key
+                if oldest is None or key < oldest.key:
+                    oldest = StarvedMessage(rank, key)
+        if oldest is None:
+            return None
         # A key is the microsecond at which its message was accepted.
-        return oldest if oldest is not None and time.time() - oldest[1] / 1e6 > STARVED_AFTER_S else None
+        waited_s = conn.clock.wall() - oldest.key / 1e6
+        return oldest if waited_s > STARVED_AFTER_S else None

@@ -6,16 +6,17 @@ A cursor is 0, a due time and a key in the table ``due``, or 1, a rank and a key
 from __future__ import annotations
 
 import math
-import sqlite3
-import time
-from collections.abc import Iterable, Sequence
-from typing import Any
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
 
 from celeriac.adapters.base.backlog import Position, decode_position, encode_cursor, spread
 from celeriac.adapters.base.priorities import LEVELS
 from celeriac.adapters.sqlite import messages as messages_sql
 from celeriac.adapters.sqlite.admin import decode_or_placeholder
+from celeriac.adapters.sqlite.driver import Connection
 from celeriac.adapters.sqlite.lanes import HAS_LANE, LAST_FRACTION
+from celeriac.adapters.sqlite.messages import PackedMessage, QueueIds
+from celeriac.adapters.sqlite.schema import StateRow
 from celeriac.adapters.sqlite.store import SqliteStore
 from celeriac.adapters.sqlite.wakeup import queue_fifo_name
 from celeriac.model.ids import created_at
@@ -23,9 +24,16 @@ from celeriac.model.message import WaitingState
 from celeriac.model.ports.backlog import Change, QueueMeasure, ScannedMessage, ScanStep
 
 _QUEUE = "queue=(select id from queue where name=:queue)"
-_DUE, _READY, _BLOCKED = f"due where {_QUEUE}", f"ready where {_QUEUE}", f"ordered where {_QUEUE} and is_blocked=1"
-# A message keeps its position when its lane is freed, so a scan cannot miss it.
+_DUE = f"due where {_QUEUE}"
+_READY = f"ready where {_QUEUE}"
+_BLOCKED = f"ordered where {_QUEUE} and is_blocked=1"
+_DUE_PART = 0
+_READY_PART = 1
+# The sort column and the tables of each part. A message keeps its position when its lane is freed, so a scan cannot miss it.
 _PARTS = (("due_at", (_DUE,)), ("rank", (_READY, _BLOCKED)))
+_DUE_START: Position = (_DUE_PART, 0.0, 0)
+_READY_START: Position = (_READY_PART, 0, 0)
+_ABOVE_ALL_KEYS = 1 << 62
 _FRONT_LANES_MAX = 100
 """How many lanes of a priority are searched for its oldest message."""
 _NEAR_MAX = 2000
@@ -51,7 +59,7 @@ class SqliteBacklog:
         changes = [(old, None if isinstance(new, str) else messages_sql.pack([new])[0]) for old, new in rewritten]
         if not changes:
             return ScanStep([], step.cursor)
-        changed = self._store.main.write(_change, queue, changes, change.makes_ready)
+        changed = self._store.main.write(_change, self._store.queues, queue, changes, change.makes_ready)
         freed = {queue for old in changed if old.message.ordered}
         for target in freed | {new.queue for _, new in changes if new is not None}:
             self._store.wakeups.notify(queue_fifo_name(target))
@@ -74,10 +82,13 @@ class SqliteBacklog:
         return self._store.main.read(_measure, queue, mark)
 
 
-def _read(conn: sqlite3.Connection, queue: str, start: Position, limit: int, **bounds: float) -> list[ScannedMessage]:
+def _read(
+    conn: Connection, queue: str, start: Position, limit: int, *, until: float = math.inf, skip: int = 0
+) -> list[ScannedMessage]:
     """Return the messages of one part after `start`. `until` bounds the due time or rank, and `skip` is an offset."""
     part, place, key = start
-    (column, sources), now = _PARTS[part], time.time()
+    column, sources = _PARTS[part]
+    now = conn.clock.wall()
     # Two ranges, because SQLite does not seek to a pair of values that ends with the rowid.
     ranges = (f"{column}=:place and key>:key", f"{column}>:place and {column}<=:until")
     columns = f"select {column}, key, attempt, crashes from"
@@ -86,77 +97,113 @@ def _read(conn: sqlite3.Connection, queue: str, start: Position, limit: int, **b
         f"select {column}, w.key, attempt, crashes, data from ({' union all '.join(selects)} "  # noqa: S608
         f"order by {column}, key limit :limit offset :skip"
         f") w cross join message m on m.key=w.key order by {column}, w.key",
-        {"queue": queue, "place": place, "key": key, "limit": limit, "until": math.inf, "skip": 0, **bounds},
+        {"queue": queue, "place": place, "key": key, "limit": limit, "until": until, "skip": skip},
     )
-    return [
-        ScannedMessage(
+    found: list[ScannedMessage] = []
+    for place, key, attempt, crashes, data in rows:
+        is_delayed = part == _DUE_PART and place > now
+        scanned = ScannedMessage(
             decode_or_placeholder(key, data),
-            "delayed" if not part and place > now else "ready",
-            place if not part and place > now else None,
+            "delayed" if is_delayed else "ready",
+            place if is_delayed else None,
             attempt,
             crashes,
-            key / 1e6,
-            encode_cursor(part, place, key),
+            stored_at=key / 1e6,
+            cursor=encode_cursor(part, place, key),
         )
-        for place, key, attempt, crashes, data in rows
-    ]
+        found.append(scanned)
+    return found
 
 
-def _scan(conn: sqlite3.Connection, queue: str, state: WaitingState | None, cursor: str | None, limit: int) -> ScanStep:
+def _scan(conn: Connection, queue: str, state: WaitingState | None, cursor: str | None, limit: int) -> ScanStep:
     """Return the next messages after `cursor`."""
-    now = time.time()
-    part, place, key = decode_position(cursor) if cursor else (0, now if state == "delayed" else 0.0, 0)
-    found = [] if part else _read(conn, queue, (0, place, key), limit, until=now if state == "ready" else math.inf)
+    now = conn.clock.wall()
+    if cursor:
+        start = decode_position(cursor)
+    elif state == "delayed":
+        start = (_DUE_PART, now, 0)
+    else:
+        start = _DUE_START
+    part, _, _ = start
+    found: list[ScannedMessage] = []
+    if part == _DUE_PART:
+        found = _read(conn, queue, start, limit, until=now if state == "ready" else math.inf)
+        start = _READY_START
     if state != "delayed" and len(found) < limit:
-        found += _read(conn, queue, (1, place, key) if part else (1, 0, 0), limit - len(found))
+        found += _read(conn, queue, start, limit - len(found))
     after = found[-1].cursor if len(found) == limit else None
     return ScanStep([each for each in found if state in {None, each.state}], after)
 
 
+class _Waiting(NamedTuple):
+    """The state row of a waiting message."""
+
+    key: int
+    state: StateRow
+    due_at: float | None
+    is_blocked: bool
+    """Whether it waits for an earlier message of its ordered lane."""
+    clause: str
+    """The ``from`` and ``where`` that select the row, given `values`."""
+    values: Mapping[str, object]
+
+
+def _find_waiting(conn: Connection, queue: str, cursor: str) -> _Waiting | None:
+    """Return the state row at a cursor, or None if the message no longer waits there."""
+    part, place, key = decode_position(cursor)
+    column, sources = _PARTS[part]
+    values = {"queue": queue, "place": place, "key": key}
+    for source in sources:
+        clause = f"from {source} and {column}=:place and key=:key"
+        due_column = "null" if source == _READY else "due_at"
+        row = conn.execute(f"select {due_column}, queue, rank, attempt, crashes {clause}", values).fetchone()
+        if row is not None:
+            due_at, *state = row
+            return _Waiting(key, StateRow(*state), due_at, is_blocked=source == _BLOCKED, clause=clause, values=values)
+    return None
+
+
 def _change(
-    conn: sqlite3.Connection,
+    conn: Connection,
+    queues: QueueIds,
     queue: str,
-    changes: Iterable[tuple[ScannedMessage, messages_sql.PackedMessage | None]],
+    changes: Iterable[tuple[ScannedMessage, PackedMessage | None]],
     makes_ready: bool,
 ) -> list[ScannedMessage]:
     """Replace each message that still waits, or delete it if it has no replacement. Return those messages."""
     changed: list[ScannedMessage] = []
     deleted: list[int] = []
-    targets: dict[str, int] = {}
     for old, new in changes:
-        part, place, key = decode_position(old.cursor)
-        column, sources = _PARTS[part]
-        values = {"queue": queue, "place": place, "key": key}
-        for source in sources:
-            where = f"from {source} and {column}=:place and key=:key"
-            due_at = "null" if source == _READY else "due_at"
-            if row := conn.execute(f"select rank, attempt, crashes, {due_at} {where}", values).fetchone():
-                break
-        else:
+        waiting = _find_waiting(conn, queue, old.cursor)
+        if waiting is None:
             continue
-        if source == _BLOCKED and new is not None and new.queue == queue:
-            conn.execute("update ordered set due_at=null where key=?", (key,))
-        else:
-            conn.execute(f"delete {where}", values)
         changed.append(old)
         if new is None:
-            deleted.append(key)
-            continue
-        conn.execute("update message set data=? where key=?", (new.data, key))
-        if new.queue not in targets:
-            conn.execute("insert or ignore into queue(name) values(?)", (new.queue,))
-            (targets[new.queue],) = conn.execute("select id from queue where name=?", (new.queue,)).fetchone()
-        state_row = targets[new.queue], row[0], row[1], row[2]
-        if new.queue != queue:
-            messages_sql.enqueue_as_new(conn, key, state_row, None if makes_ready else row[3])
-        elif source != _BLOCKED:
-            messages_sql.enqueue(conn, key, state_row, None if makes_ready else row[3])
+            conn.execute(f"delete {waiting.clause}", waiting.values)
+            deleted.append(waiting.key)
+        else:
+            target = queues.known().get(new.queue) or queues.declare(conn, new.queue)
+            _replace(conn, waiting, new.data, target, due_at=None if makes_ready else waiting.due_at)
     messages_sql.start_cancellation_expiry(conn, deleted)
     conn.executemany("delete from message where key=?", [(key,) for key in deleted])
     return changed
 
 
-def _seek(conn: sqlite3.Connection, queue: str, state: WaitingState, task_id: str) -> str | None:
+def _replace(conn: Connection, waiting: _Waiting, data: bytes, target: int, due_at: float | None) -> None:
+    """Give a waiting message new bytes, and put it into the queue with the id `target`."""
+    conn.execute("update message set data=? where key=?", (data, waiting.key))
+    stays = target == waiting.state.queue
+    if stays and waiting.is_blocked:
+        conn.execute("update ordered set due_at=null where key=?", (waiting.key,))
+        return
+    conn.execute(f"delete {waiting.clause}", waiting.values)
+    if stays:
+        messages_sql.enqueue(conn, waiting.key, waiting.state, due_at)
+    else:
+        messages_sql.enqueue_as_new(conn, waiting.key, waiting.state._replace(queue=target), due_at)
+
+
+def _seek(conn: Connection, queue: str, state: WaitingState, task_id: str) -> str | None:
     """Look for a task among the messages that were stored soon after its id was generated."""
     if (at := created_at(task_id)) is None:
         return None
@@ -168,40 +215,43 @@ def _seek(conn: sqlite3.Connection, queue: str, state: WaitingState, task_id: st
         message = decode_or_placeholder(key, data)
         if (message.id, message.queue) == (task_id, queue):
             if state == "delayed":
-                return None if message.eta_at is None else encode_cursor(0, message.eta_at, key - 1)
-            return encode_cursor(1, messages_sql.pack([message])[0].rank, key - 1)
+                return None if message.eta_at is None else encode_cursor(_DUE_PART, message.eta_at, key - 1)
+            return encode_cursor(_READY_PART, messages_sql.pack([message])[0].rank, key - 1)
     return None
 
 
-def _sample(conn: sqlite3.Connection, queue: str, state: WaitingState, size: int, total: int) -> list[ScannedMessage]:
+def _sample(conn: Connection, queue: str, state: WaitingState, size: int, total: int) -> list[ScannedMessage]:
     """Return messages at evenly spread positions. Keys are times, so positions have to be counted in the index."""
-    now = time.time()
-    starts: list[Position] = [(0, now, 0)] if state == "delayed" else [(0, 0.0, 0), (1, 0, 0)]
+    now = conn.clock.wall()
+    starts: list[Position] = [(_DUE_PART, now, 0)] if state == "delayed" else [_DUE_START, _READY_START]
     until = now if state == "ready" else math.inf
     found: list[ScannedMessage] = []
-    one: Sequence[ScannedMessage] = []
     passed = 0
     for index in spread(total, size):
-        while starts and not (one := _read(conn, queue, starts[0], 1, skip=index - passed, until=until)):
+        while starts:
+            one = _read(conn, queue, starts[0], 1, skip=index - passed, until=until)
+            if one:
+                found += one
+                starts[0] = decode_position(one[0].cursor)
+                passed = index + 1
+                break
             del starts[0]
-        if not starts:
-            break
-        found += one
-        starts[0], passed = decode_position(one[0].cursor), index + 1
     return found
 
 
-def _fronts(conn: sqlite3.Connection, queue: str) -> list[ScannedMessage]:
+def _fronts(conn: Connection, queue: str) -> list[ScannedMessage]:
     """Return the first message that is due, and the oldest ready one of each priority."""
-    found = _read(conn, queue, (0, 0.0, 0), 1, until=time.time())
+    found = _read(conn, queue, _DUE_START, 1, until=conn.clock.wall())
     for priority in range(LEVELS):
         firsts: list[ScannedMessage] = []
-        start: Position = (1, priority, 0)
-        while len(firsts) < _FRONT_LANES_MAX and (
-            first := _read(conn, queue, start, 1, until=priority + LAST_FRACTION)
-        ):
+        start: Position = (_READY_PART, priority, 0)
+        for _ in range(_FRONT_LANES_MAX):
+            first = _read(conn, queue, start, 1, until=priority + LAST_FRACTION)
+            if not first:
+                break
             firsts += first
-            start = (1, decode_position(first[0].cursor)[1], 2**62)
+            _, rank, _ = decode_position(first[0].cursor)
+            start = (_READY_PART, rank, _ABOVE_ALL_KEYS)
         found += sorted(firsts, key=lambda each: each.stored_at or 0.0)[:1]
     return found
 
@@ -215,8 +265,10 @@ select (select count(*) from {_READY}) + (select count(*) from {_BLOCKED}),
 """  # noqa: S608 - our own constants
 
 
-def _measure(conn: sqlite3.Connection, queue: str, mark: object) -> QueueMeasure:
+def _measure(conn: Connection, queue: str, mark: object) -> QueueMeasure:
     """Count the waiting messages, and those whose keys are larger than `mark`."""
     row: Sequence[Any] = conn.execute(_MEASURE, {"queue": queue, "mark": mark}).fetchone()
     ready, new_ready, delayed, new_delayed, last_key = row
-    return QueueMeasure(ready + delayed, new_ready + new_delayed if mark and ready > new_ready else None, last_key)
+    has_earlier_ready = bool(mark) and ready > new_ready
+    arrived = new_ready + new_delayed if has_earlier_ready else None
+    return QueueMeasure(waiting=ready + delayed, arrived=arrived, mark=last_key)

@@ -11,7 +11,7 @@ from typing import Any
 
 from celeriac.adapters.base.errors import STORE_ERRORS
 from celeriac.adapters.base.options import DEFAULT_DEAD_EXPIRES_S, DEFAULT_LEASE_S
-from celeriac.adapters.sqlite import admin, lane_views
+from celeriac.adapters.sqlite import admin, claims, lane_views
 from celeriac.adapters.sqlite.backlog import SqliteBacklog
 from celeriac.adapters.sqlite.bus import SqliteSubscription, publish_topic
 from celeriac.adapters.sqlite.connection import SqliteConnection
@@ -260,7 +260,7 @@ class SqliteBroker(_FacadeBroker):
 
     def next_due_at(self, queues: Sequence[str]) -> float | None:
         """Return the wall-clock time at which the next delayed message is due, or None."""
-        return self._store.main.read(admin.next_due_at, queues)
+        return self._store.main.read(claims.next_due_at, queues)
 
     def wake_listener(self, queue: str) -> None:
         """Wake another listener of this queue."""

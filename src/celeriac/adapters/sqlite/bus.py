@@ -5,14 +5,14 @@ Nothing is written for a topic without subscribers.
 
 from __future__ import annotations
 
-import sqlite3
 import time
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
 from celeriac.adapters.base.errors import STORE_ERRORS
-from celeriac.adapters.sqlite.leases import BOOT_ID, lease_now
+from celeriac.adapters.sqlite.driver import Connection
+from celeriac.adapters.sqlite.leases import BOOT_ID
 from celeriac.adapters.sqlite.store import POLL_INTERVAL_S, SqliteStore
 from celeriac.adapters.sqlite.wakeup import wait_for_wakeup
 from celeriac.model.ids import random_id
@@ -31,11 +31,11 @@ def publish_topic(store: SqliteStore, topic: str, data: bytes) -> int:
     `STORE_ERRORS`.
     """
 
-    def subscribers(conn: sqlite3.Connection) -> list[str]:
+    def subscribers(conn: Connection) -> list[str]:
         rows = conn.execute(
             "select distinct subscriber from subscription where (topic=? or substr(topic, -1)='*'"
             " and substr(?, 1, length(topic)-1)=substr(topic, 1, length(topic)-1)) and boot_id=? and lease_until>?",
-            (topic, topic, BOOT_ID, lease_now()),
+            (topic, topic, BOOT_ID, conn.clock.monotonic()),
         ).fetchall()
         return [oid for (oid,) in rows]
 
@@ -44,7 +44,7 @@ def publish_topic(store: SqliteStore, topic: str, data: bytes) -> int:
         store.main.write(
             lambda conn: (
                 conn.execute(
-                    "insert into broadcast(topic, data, published_at) values(?,?,?)", (topic, data, time.time())
+                    "insert into broadcast(topic, data, published_at) values(?,?,?)", (topic, data, conn.clock.wall())
                 ).lastrowid
             )
         )
@@ -66,9 +66,9 @@ class SqliteSubscription:
         self._closed = False
         self._last_id = store.main.write(self._register)
 
-    def _register(self, conn: sqlite3.Connection) -> int:
+    def _register(self, conn: Connection) -> int:
         """Register or renew the subscription and return the id of the last message published so far."""
-        self._until = lease_now() + _SUBSCRIPTION_TTL_S
+        self._until = conn.clock.monotonic() + _SUBSCRIPTION_TTL_S
         conn.execute("delete from subscription where subscriber=?", (self._oid,))
         conn.executemany(
             "insert into subscription(topic, subscriber, boot_id, lease_until) values(?,?,?,?)",
@@ -84,7 +84,7 @@ class SqliteSubscription:
         """
         deadline = time.monotonic() + wait_s
         while not self._closed:
-            if self._until - lease_now() < _RENEW_BELOW_S:
+            if self._until - self._store.main.clock.monotonic() < _RENEW_BELOW_S:
                 self._store.main.write(self._register)
             messages = self._store.main.read(self._read_messages)
             left_s = deadline - time.monotonic()
@@ -93,12 +93,12 @@ class SqliteSubscription:
             wait_for_wakeup(self._listener, min(left_s, POLL_INTERVAL_S))
         return ()
 
-    def _read_messages(self, conn: sqlite3.Connection) -> list[tuple[str, bytes]]:
+    def _read_messages(self, conn: Connection) -> list[tuple[str, bytes]]:
         rows = conn.execute(
             "select id, topic, data from broadcast where id>? order by id limit ?", (self._last_id, _READ_MAX)
         ).fetchall()
         if rows:
-            self._last_id = rows[-1][0]
+            self._last_id, _, _ = rows[-1]
         return [(topic, data) for _, topic, data in rows if self._matches(topic)]
 
     def _matches(self, topic: str) -> bool:

@@ -11,9 +11,9 @@ of a failure's mark is its `keep_s`, and that of a hold is its offset. The log o
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Sequence
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac.adapters.base.chords import (
@@ -26,6 +26,7 @@ from celeriac.adapters.base.chords import (
     next_offsets,
     results_ttl_s,
 )
+from celeriac.adapters.sqlite.driver import Connection
 from celeriac.adapters.sqlite.kv import ALIVE, Clocks, clocks
 from celeriac.model.chords import KEEP_S_DEFAULT, ChordFailures, ChordHeader, CompletedHeader, HeaderResult
 
@@ -56,7 +57,8 @@ _ADD_RESULT = (
 _COUNT = "update chord set counted=counted + :added where key=:key"
 _IS_COUNTED = "select 1 from chord_part where chord=:key and task_id=:task and entry is not null"
 _COMPLETE = f"update chord set id=:id, {_LIFE} where key=:key"  # noqa: S608
-_FAILED, _HELD = "\nfailed ", "\nheld "
+_FAILED = "\nfailed "
+_HELD = "\nheld "
 """The prefixes of markers. A task id follows: that of the failed task, or of the task that completed the chord."""
 _MARK = "insert into chord_part(chord, task_id, position) values(:key, :mark, :position)"
 _UNMARK = "delete from chord_part where chord=:key and task_id=:mark"
@@ -69,10 +71,12 @@ _UNCOUNT = "update chord_part set entry=null where chord=:key and task_id=:task"
 _IS_MARKED = "select 1 from chord_part where chord=:key and task_id=:mark"
 _NO_RESULTS = -1
 """A key that no row has."""
+# The saved header comes first, then the results with a position, then the others.
+_SAVED_SECTION = 0
 _READ_RESULTS = (
-    "select saved, 0 as after, 0 as position, '' as task_id from chord_header where chord=:key "
+    "select saved, 0 as section, 0 as position, '' as task_id from chord_header where chord=:key "
     "union all select entry, 1 + (position is null), position, task_id from chord_part where chord=:key and entry is not null "
-    "order by after, position, task_id"
+    "order by section, position, task_id"
 )
 _EXPIRED = f"select key from chord where expires_at<=:wall and not {ALIVE} order by expires_at limit 1"  # noqa: S608
 _REMOVE = (
@@ -81,21 +85,24 @@ _REMOVE = (
 )
 
 
-class _Row:
+class _Row(Struct):
     """The state of an existing or new chord."""
 
-    __slots__ = ("completed_by", "counted", "key", "size")
-
-    def __init__(self, key: int, size: int | None = None, counted: int = 0, completed_by: str | None = None) -> None:
-        self.key = key
-        self.size = size
-        self.counted = counted
-        self.completed_by = completed_by
+    key: int
+    size: int | None = None
+    counted: int = 0
+    completed_by: str | None = None
+    is_alive: bool = True
 
 
-def register_chords(conn: sqlite3.Connection, headers: Sequence[ChordHeader]) -> None:
+def _find(conn: Connection, chord_id: str, now: Clocks) -> _Row | None:
+    found = conn.execute(_FIND, {**now, "id": chord_id}).fetchone()
+    return None if found is None else _Row(*found)
+
+
+def register_chords(conn: Connection, headers: Sequence[ChordHeader]) -> None:
     """Record the sizes of these chords."""
-    now = clocks()
+    now = clocks(conn)
     for header in headers:
         row = _get_or_create(conn, header.group_id, header.expires_s, now)
         conn.execute(_SIZE, {"key": row.key, "size": header.size})
@@ -104,36 +111,27 @@ def register_chords(conn: sqlite3.Connection, headers: Sequence[ChordHeader]) ->
     remove_expired(conn, now)
 
 
-def add_header_task(conn: sqlite3.Connection, group_id: str, task_id: str, expires_s: float | None) -> None:
+def add_header_task(conn: Connection, group_id: str, task_id: str, expires_s: float | None) -> None:
     """Add one task to the header of a chord. Idempotent."""
-    row = _get_or_create(conn, group_id, expires_s, clocks())
+    row = _get_or_create(conn, group_id, expires_s, clocks(conn))
     if conn.execute(_ANNOUNCE, {"key": row.key, "task": task_id}).rowcount:
         conn.execute(_ADD_TO_SIZE, {"key": row.key, "added": 1})
 
 
-def add_result(conn: sqlite3.Connection, part: HeaderResult) -> int | CompletedHeader | None:
+def add_result(conn: Connection, part: HeaderResult) -> int | CompletedHeader | None:
     """Count a header result. If this task completed the chord, return the key to pass to `read_results`.
 
     The results of a chord that has failed are returned at once, because they may change after this transaction.
     """
-    now, results_id = clocks(), f"{part.group_id}\nresults"
+    now = clocks(conn)
+    results_id = f"{part.group_id}\nresults"
     row = _get_or_create(conn, part.group_id, part.expires_s, now)
     if row.completed_by == part.task_id:
-        found = conn.execute(_FIND, {**now, "id": results_id}).fetchone()
-        return found[0] if found and found[-1] else _NO_RESULTS
+        results = _find(conn, results_id, now)
+        return results.key if results is not None and results.is_alive else _NO_RESULTS
     if row.completed_by is not None:
         return None
-    params = {"key": row.key, "task": part.task_id, "position": part.index, "entry": part.entry}
-    is_added = is_new = conn.execute(_ADD_RESULT, params).rowcount
-    if not is_new and not part.is_failure and _withdraw(conn, row, part.task_id):
-        is_added = conn.execute(_ADD_RESULT, params).rowcount
-    if is_added:
-        conn.execute(_COUNT, {"key": row.key, "added": 1})
-        row.counted += 1
-        if part.is_failure:
-            conn.execute(_MARK, {"key": row.key, "mark": _FAILED + part.task_id, "position": keep_s_of(part)})
-            if _first_mark(conn, row, _HELD) is not None:
-                conn.execute(_RENEW, {**now, "key": row.key, "ttl": keep_s_of(part)})
+    is_new = _count(conn, row, part, now)
     remove_expired(conn, now)
     if row.size is None or row.counted < row.size:
         is_repeated = not is_new and _first_mark(conn, row, _HELD) == _HELD + part.task_id
@@ -146,13 +144,31 @@ def add_result(conn: sqlite3.Connection, part: HeaderResult) -> int | CompletedH
     return row.key
 
 
-def _keep_s(conn: sqlite3.Connection, row: _Row) -> float:
+def _count(conn: Connection, row: _Row, part: HeaderResult, now: Clocks) -> bool:
+    """Count a result unless its task has one; a success replaces a failure. Return whether the task had none."""
+    params = {"key": row.key, "task": part.task_id, "position": part.index, "entry": part.entry}
+    is_new = bool(conn.execute(_ADD_RESULT, params).rowcount)
+    if not is_new:
+        if part.is_failure or not _withdraw(conn, row, part.task_id):
+            return False
+        conn.execute(_ADD_RESULT, params)
+    conn.execute(_COUNT, {"key": row.key, "added": 1})
+    row.counted += 1
+    if part.is_failure:
+        conn.execute(_MARK, {"key": row.key, "mark": _FAILED + part.task_id, "position": keep_s_of(part)})
+        if _first_mark(conn, row, _HELD) is not None:
+            conn.execute(_RENEW, {**now, "key": row.key, "ttl": keep_s_of(part)})
+    return is_new
+
+
+def _keep_s(conn: Connection, row: _Row) -> float:
     return float(conn.execute(_KEEP_S, {"key": row.key, "mark": _FAILED}).fetchone()[0])
 
 
-def _hold(conn: sqlite3.Connection, row: _Row, part: HeaderResult, keep_s: float, now: Clocks) -> CompletedHeader:
+def _hold(conn: Connection, row: _Row, part: HeaderResult, keep_s: float, now: Clocks) -> CompletedHeader:
     """Keep a chord that has failed, in place of the oldest others if there is no room."""
-    completed, ttl_s, dropped = read_results(conn, row.key), held_ttl_s(keep_s), 0
+    completed = read_results(conn, row.key)
+    ttl_s = held_ttl_s(keep_s)
     log = _get_or_create(conn, HOLD_LOG_ID, ttl_s, now).key
     (last,) = conn.execute("select max(task_id) from chord_part where chord=?", (log,)).fetchone()
     offset, displaced = next_offsets(part, completed.entries, int(last or 0))
@@ -160,19 +176,22 @@ def _hold(conn: sqlite3.Connection, row: _Row, part: HeaderResult, keep_s: float
     conn.execute(_MARK, {"key": row.key, "mark": _HELD + part.task_id, "position": offset})
     conn.execute(_ADD_TO_SIZE, {"key": row.key, "added": 1})
     conn.execute(_SET_LIFE, {**now, "key": row.key, "ttl": ttl_s})
+    dropped = 0
     for old, key in conn.execute(_DISPLACED, (log, f"{displaced:020}", DROPS_MAX)).fetchall():
         conn.execute(_UNMARK, {"key": log, "mark": old})
         dropped += conn.execute(_DROP, {**now, "key": key, "mark": _HELD, "offset": int(old)}).rowcount
     return replace(completed, keep_s=keep_s, dropped=dropped)
 
 
-def add_results(conn: sqlite3.Connection, parts: Sequence[HeaderResult]) -> list[str]:
+def add_results(conn: Connection, parts: Sequence[HeaderResult]) -> list[str]:
     """Count header results of one chord. Return the ids of those that would complete it, without counting them."""
-    now = clocks()
+    now = clocks(conn)
     row = _get_or_create(conn, parts[0].group_id, parts[0].expires_s, now)
     if row.completed_by is not None:
         return [part.task_id for part in parts if part.task_id == row.completed_by]
-    added, refused, held = 0, list[str](), None
+    added = 0
+    refused: list[str] = []
+    held = None
     if _first_mark(conn, row, _FAILED) is not None:
         for part in parts:
             _withdraw(conn, row, part.task_id)
@@ -190,15 +209,16 @@ def add_results(conn: sqlite3.Connection, parts: Sequence[HeaderResult]) -> list
     return refused
 
 
-def withdraw_failures(
-    conn: sqlite3.Connection, group_id: str, task_ids: Sequence[str], dry_run: bool
-) -> ChordFailures | None:
+def withdraw_failures(conn: Connection, group_id: str, task_ids: Sequence[str], dry_run: bool) -> ChordFailures | None:
     """Make a chord wait again for these failed tasks, and return its earlier state."""
-    now = clocks()
-    found = conn.execute(_FIND, {**now, "id": group_id}).fetchone()
-    if found is None or not found[-1] or (row := _Row(*found[:-1])).size is None or row.completed_by is not None:
+    now = clocks(conn)
+    row = _find(conn, group_id, now)
+    if row is None or not row.is_alive:
         return None
-    key, held = {"key": row.key}, _first_mark(conn, row, _HELD)
+    if row.size is None or row.completed_by is not None:
+        return None
+    key = {"key": row.key}
+    held = _first_mark(conn, row, _HELD)
     counted = frozenset(each for each in task_ids if conn.execute(_IS_COUNTED, {**key, "task": each}).fetchall())
     failed = frozenset(each for each in counted if conn.execute(_IS_MARKED, {**key, "mark": _FAILED + each}).fetchall())
     (total,) = conn.execute(f"select count(*) {_MARKS}", {**key, "mark": _FAILED}).fetchone()
@@ -213,7 +233,7 @@ def withdraw_failures(
     return ChordFailures(total, held is not None, failed, counted - failed)
 
 
-def _withdraw(conn: sqlite3.Connection, row: _Row, task_id: str) -> bool:
+def _withdraw(conn: Connection, row: _Row, task_id: str) -> bool:
     """Remove a task's result if it is a failure, and return whether it is. The last failure ends the hold."""
     key = {"key": row.key}
     if not conn.execute(_UNMARK, {**key, "mark": _FAILED + task_id}).rowcount:
@@ -221,7 +241,10 @@ def _withdraw(conn: sqlite3.Connection, row: _Row, task_id: str) -> bool:
     conn.execute(_UNCOUNT, {**key, "task": task_id})
     conn.execute(_COUNT, {**key, "added": -1})
     row.counted -= 1
-    if _first_mark(conn, row, _FAILED) is None and (held := _first_mark(conn, row, _HELD)) is not None:
+    if _first_mark(conn, row, _FAILED) is not None:
+        return True
+    held = _first_mark(conn, row, _HELD)
+    if held is not None:
         conn.execute(_UNMARK, {**key, "mark": held})
         conn.execute(_ADD_TO_SIZE, {**key, "added": -1})
         assert row.size is not None
@@ -229,25 +252,24 @@ def _withdraw(conn: sqlite3.Connection, row: _Row, task_id: str) -> bool:
     return True
 
 
-def _first_mark(conn: sqlite3.Connection, row: _Row, prefix: str) -> str | None:
+def _first_mark(conn: Connection, row: _Row, prefix: str) -> str | None:
     found = conn.execute(f"select task_id {_MARKS} limit 1", {"key": row.key, "mark": prefix}).fetchone()
     return None if found is None else str(found[0])
 
 
-def read_results(conn: sqlite3.Connection, key: int) -> CompletedHeader:
+def read_results(conn: Connection, key: int) -> CompletedHeader:
     """Return all header results of a completed chord."""
     rows = conn.execute(_READ_RESULTS, {"key": key}).fetchall()
-    saved = rows.pop(0)[0] if rows and rows[0][1] == 0 else b""
-    return CompletedHeader(tuple([row[0] for row in rows]), saved)
+    saved = next((data for data, section, _, _ in rows[:1] if section == _SAVED_SECTION), b"")
+    entries = [data for data, section, _, _ in rows if section != _SAVED_SECTION]
+    return CompletedHeader(tuple(entries), saved)
 
 
-def _get_or_create(conn: sqlite3.Connection, group_id: str, expires_s: float | None, now: Clocks) -> _Row:
+def _get_or_create(conn: Connection, group_id: str, expires_s: float | None, now: Clocks) -> _Row:
     """Return the chord with this id and renew its lifetime. Create it if it is missing or expired."""
-    found = conn.execute(_FIND, {**now, "id": group_id}).fetchone()
-    if found is not None:
-        *columns, is_alive = found
-        row = _Row(*columns)
-        if is_alive:
+    row = _find(conn, group_id, now)
+    if row is not None:
+        if row.is_alive:
             if expires_s is not None and row.completed_by is None:
                 conn.execute(_RENEW, {**now, "key": row.key, "ttl": expires_s})
             return row
@@ -257,12 +279,12 @@ def _get_or_create(conn: sqlite3.Connection, group_id: str, expires_s: float | N
     return _Row(key)
 
 
-def any_expired(conn: sqlite3.Connection) -> bool:
+def any_expired(conn: Connection) -> bool:
     """Return whether `remove_expired` has anything to delete."""
-    return conn.execute(_EXPIRED, clocks()).fetchone() is not None
+    return conn.execute(_EXPIRED, clocks(conn)).fetchone() is not None
 
 
-def remove_expired(conn: sqlite3.Connection, now: Clocks, many: int = _REMOVE_WITH_EACH_WRITE) -> bool:
+def remove_expired(conn: Connection, now: Clocks, many: int = _REMOVE_WITH_EACH_WRITE) -> bool:
     """Delete a few header results of one expired chord, and the chord once none are left. Return whether there was one."""
     expired = conn.execute(_EXPIRED, now).fetchone()
     if expired is not None and conn.execute(_REMOVE, {"key": expired[0], "many": many}).rowcount < many:

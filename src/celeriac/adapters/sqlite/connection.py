@@ -19,7 +19,9 @@ from pathlib import Path
 from typing import Concatenate, ParamSpec, TypeVar
 
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.sqlite.driver import Connection, MachineClock
 from celeriac.adapters.sqlite.schema import MIGRATIONS, MigrationStep, check_version, migrate
+from celeriac.model.clock import Clock
 from celeriac.model.shield import shield
 from celeriac.model.urls import mask_url, parse_url
 from celeriac.runtime.backoff import Backoff
@@ -64,7 +66,7 @@ class WriterLock:
                 return
             time.sleep(backoff.next_delay())
 
-    def leave(self) -> None:
+    def release(self) -> None:
         """Release the lock."""
         lock_file(self.fd, UNLOCK)
 
@@ -88,7 +90,7 @@ _CHECKPOINT_PAGES = 4000
 _CACHE_KIB = 16 * 1024
 _MMAP_BYTES = 256 * 1024 * 1024
 # Larger than the number of distinct statements, so that none is parsed twice.
-_STATEMENTS = 256
+STATEMENTS_CACHED = 256
 # How long a fork waits for other threads' transactions. After that it proceeds and the child abandons the handle.
 _FORK_WAIT_S = 5.0
 
@@ -120,6 +122,7 @@ class SqliteConnection:
         self.path = path
         self.timeout_s = timeout_s
         self.durable = durable
+        self.clock: Clock = MachineClock()
         self.generation = 0
         """Incremented by every connect and rollback, so that callers can invalidate their caches."""
         self.stalled_at = -inf
@@ -127,13 +130,13 @@ class SqliteConnection:
         self._migrations = migrations
         self._lock = threading.RLock()
         self._writer_lock = WriterLock(f"{path}-lock")
-        self._conn: sqlite3.Connection | None = None
+        self._conn: Connection | None = None
         self._file = (0, 0)
         self._recheck_at = 0.0
         self._inside = False
         self._closed_permanently = False
 
-    def write(self, work: Callable[Concatenate[sqlite3.Connection, P], T], *args: P.args, **kwargs: P.kwargs) -> T:
+    def write(self, work: Callable[Concatenate[Connection, P], T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Run `work` as one write transaction. On a database error, roll back and raise one of `STORE_ERRORS`."""
         # Helper calls are inlined here, because every message takes this path.
         now = time.monotonic()
@@ -178,7 +181,7 @@ class SqliteConnection:
             if (now := time.monotonic()) - since >= _STALLED_S:
                 self.stalled_at = now
 
-    def read(self, work: Callable[Concatenate[sqlite3.Connection, P], T], *args: P.args, **kwargs: P.kwargs) -> T:
+    def read(self, work: Callable[Concatenate[Connection, P], T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Run `work`, which must only read. Raises one of `STORE_ERRORS`."""
         now = time.monotonic()
         deadline = now + self.timeout_s
@@ -218,16 +221,11 @@ class SqliteConnection:
         self._lock.release()
         shield.mine.leave()
 
-    def _connected(self, now: float, deadline: float) -> sqlite3.Connection:
+    def _connected(self, now: float, deadline: float) -> Connection:
         """Return the connection, opening it if needed and checking that the file was not replaced or upgraded (cached briefly)."""
         conn = self._conn
         if conn is not None:
-            try:
-                found = Path(self.path).stat()
-            except OSError:
-                found = None
-            # Windows may report no number for a file that is in use, but does not let it be replaced either.
-            if found is not None and ((found.st_ino, found.st_dev) == self._file or 0 in (found.st_ino, self._file[0])):
+            if self._is_same_file():
                 if os.fstat(self._writer_lock.fd).st_size > len(self._migrations):
                     check_version(conn, self._migrations)
                 self._recheck_at = now + _RECHECK_S
@@ -243,16 +241,34 @@ class SqliteConnection:
         try:
             conn = self._connect(deadline)
         finally:
-            self._writer_lock.leave()
+            self._writer_lock.release()
         self._conn = conn
         self._recheck_at = now + _RECHECK_S
         self.generation += 1
         return conn
 
-    def _connect(self, deadline: float) -> sqlite3.Connection:
+    def _is_same_file(self) -> bool:
+        """Return whether the path still names the file that was opened."""
+        try:
+            found = Path(self.path).stat()
+        except OSError:
+            return False
+        inode, device = self._file
+        # Windows may report no number for a file that is in use, but does not let it be replaced either.
+        if not found.st_ino or not inode:
+            return True
+        return found.st_ino == inode and found.st_dev == device
+
+    def _connect(self, deadline: float) -> Connection:
         conn = sqlite3.connect(
-            self.path, timeout=0, isolation_level=None, check_same_thread=False, cached_statements=_STATEMENTS
+            self.path,
+            timeout=0,
+            isolation_level=None,
+            check_same_thread=False,
+            cached_statements=STATEMENTS_CACHED,
+            factory=Connection,
         )
+        conn.clock = self.clock
         try:
             _execute_with_retry(conn, "pragma journal_mode=WAL", deadline)
             conn.execute(f"pragma synchronous={'FULL' if self.durable else 'NORMAL'}")

@@ -5,13 +5,12 @@ Both are rows of ``dead``. Triggers keep their counts per group and per queue.
 
 from __future__ import annotations
 
-import sqlite3
-import time
 from collections.abc import Callable, Sequence
 
 from celeriac.adapters.base import failures as base
 from celeriac.adapters.sqlite.admin import read_letters
 from celeriac.adapters.sqlite.connection import SqliteConnection
+from celeriac.adapters.sqlite.driver import Connection
 from celeriac.adapters.sqlite.messages import delete_dead
 from celeriac.model.failures import FailureGroup, FailureLimits, FailureTotals
 from celeriac.model.message import DeadLetter
@@ -75,18 +74,18 @@ class SqliteFailures(base.BaseFailureStore):
         return [(base.position_at(letter.buried_at), letter) for letter in letters]
 
 
-def _totals(conn: sqlite3.Connection) -> FailureTotals:
+def _totals(conn: Connection) -> FailureTotals:
     return FailureTotals(*conn.execute(_TOTALS).fetchone())
 
 
-def _count_outside(conn: sqlite3.Connection, limits: FailureLimits, limit: int) -> tuple[int, int]:
+def _count_outside(conn: Connection, limits: FailureLimits, limit: int) -> tuple[int, int]:
     oldest = conn.execute(
         "select position, size from dead indexed by failed_by_position where failed order by position limit ?", (limit,)
     ).fetchall()
-    return base.count_outside(oldest, _totals(conn), limits, time.time())
+    return base.count_outside(oldest, _totals(conn), limits, conn.clock.wall())
 
 
-def _trim(conn: sqlite3.Connection, limits: FailureLimits) -> tuple[int, int]:
+def _trim(conn: Connection, limits: FailureLimits) -> tuple[int, int]:
     expired, dropped = _count_outside(conn, limits, base.TRIM_MAX)
     rows = conn.execute(
         "select key from dead indexed by failed_by_position where failed order by position limit ?",

@@ -8,12 +8,11 @@ file that is only a result store has no node to sweep it.
 from __future__ import annotations
 
 import json
-import sqlite3
-import time
 from collections.abc import Iterable, Sequence
 
 from celeriac.adapters.base.kv import add_to_counter
-from celeriac.adapters.sqlite.leases import BOOT_ID, lease_now
+from celeriac.adapters.sqlite.driver import Connection
+from celeriac.adapters.sqlite.leases import BOOT_ID
 
 # More than one write can add, so that expired rows never accumulate.
 _REMOVE_WITH_EACH_WRITE = 4
@@ -39,14 +38,14 @@ Clocks = dict[str, object]
 """The named parameters of statements that check expiry."""
 
 
-def clocks() -> Clocks:
+def clocks(conn: Connection) -> Clocks:
     """Return the current times as the parameters of `ALIVE`."""
-    return {"boot": BOOT_ID, "mono": lease_now(), "wall": time.time()}
+    return {"boot": BOOT_ID, "mono": conn.clock.monotonic(), "wall": conn.clock.wall()}
 
 
-def get_many(conn: sqlite3.Connection, keys: Sequence[str]) -> list[bytes | None]:
+def get_many(conn: Connection, keys: Sequence[str]) -> list[bytes | None]:
     """Return the values in the order of `keys`, with None for missing keys."""
-    now = clocks()
+    now = clocks(conn)
     if len(keys) == 1:
         return [_get(conn, keys[0], now)]
     rows = conn.execute(_GET_MANY, {**now, "keys": json.dumps(list(keys))}).fetchall()
@@ -54,42 +53,42 @@ def get_many(conn: sqlite3.Connection, keys: Sequence[str]) -> list[bytes | None
     return [_get(conn, key, now) if _NUL in key else found.get(key) for key in keys]
 
 
-def _get(conn: sqlite3.Connection, key: str, now: Clocks) -> bytes | None:
+def _get(conn: Connection, key: str, now: Clocks) -> bytes | None:
     row = conn.execute(_GET, {**now, "key": key}).fetchone()
     return None if row is None else row[0]
 
 
-def put(conn: sqlite3.Connection, key: str, value: bytes, ttl_s: float | None) -> None:
+def put(conn: Connection, key: str, value: bytes, ttl_s: float | None) -> None:
     """Set the value and lifetime of `key`."""
-    _put(conn, key, value, ttl_s, clocks())
+    _put(conn, key, value, ttl_s, clocks(conn))
 
 
-def _put(conn: sqlite3.Connection, key: str, value: bytes, ttl_s: float | None, now: Clocks) -> None:
+def _put(conn: Connection, key: str, value: bytes, ttl_s: float | None, now: Clocks) -> None:
     conn.execute(_PUT, {**now, "key": key, "value": value, "ttl": ttl_s})
     conn.execute(_DELETE_EXPIRED, now)
 
 
-def put_many(conn: sqlite3.Connection, entries: Iterable[tuple[str, bytes]], ttl_s: float) -> None:
+def put_many(conn: Connection, entries: Iterable[tuple[str, bytes]], ttl_s: float) -> None:
     """Set the value and lifetime of each key."""
     for key, value in entries:
         put(conn, key, value, ttl_s)
 
 
-def add_many(conn: sqlite3.Connection, entries: Iterable[tuple[str, bytes]], ttl_s: float) -> list[bool]:
+def add_many(conn: Connection, entries: Iterable[tuple[str, bytes]], ttl_s: float) -> list[bool]:
     """Set each key that does not exist, and return whether each one was set."""
     return [compare_and_set(conn, key, None, value, ttl_s) for key, value in entries]
 
 
-def delete_many(conn: sqlite3.Connection, keys: Iterable[str]) -> None:
+def delete_many(conn: Connection, keys: Iterable[str]) -> None:
     """Delete `keys`."""
     conn.executemany("delete from kv where key=?", [(key,) for key in keys])
 
 
-def scan_after(conn: sqlite3.Connection, prefix: str, last: str | None) -> list[str]:
+def scan_after(conn: Connection, prefix: str, last: str | None) -> list[str]:
     """Return up to SCAN_MAX unexpired keys that start with `prefix` and sort after `last`, in order."""
     # The smallest string greater than `last` is `last` followed by the smallest character.
     low = prefix if last is None else last + _NUL
-    rows = conn.execute(_SCAN, {**clocks(), "low": low, "high": _above(prefix)}).fetchall()
+    rows = conn.execute(_SCAN, {**clocks(conn), "low": low, "high": _above(prefix)}).fetchall()
     return [key for (key,) in rows]
 
 
@@ -102,9 +101,9 @@ def _above(prefix: str) -> str | bytes:
     return stem[:-1] + chr(0xE000 if code == 0xD800 else code)  # skip the surrogate range
 
 
-def incr(conn: sqlite3.Connection, key: str, by: int, ttl_s: float | None) -> int:
+def incr(conn: Connection, key: str, by: int, ttl_s: float | None) -> int:
     """Add `by` to the counter at `key`. Only the first increment sets the lifetime. Raises StoreRejected."""
-    now = clocks()
+    now = clocks(conn)
     value = _get(conn, key, now)
     total = add_to_counter(key, value, by)
     if value is None:
@@ -114,11 +113,9 @@ def incr(conn: sqlite3.Connection, key: str, by: int, ttl_s: float | None) -> in
     return total
 
 
-def compare_and_set(
-    conn: sqlite3.Connection, key: str, old: bytes | None, new: bytes | None, ttl_s: float | None
-) -> bool:
+def compare_and_set(conn: Connection, key: str, old: bytes | None, new: bytes | None, ttl_s: float | None) -> bool:
     """Set `key` to `new` if its value is `old`, and return whether it was. None means a missing key."""
-    now = clocks()
+    now = clocks(conn)
     if _get(conn, key, now) != old:
         return False
     if new is None:

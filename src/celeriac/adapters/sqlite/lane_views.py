@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import sqlite3
-import time
 from collections import Counter
 
 from celeriac.adapters.base.priorities import LEVELS
 from celeriac.adapters.sqlite.admin import decode_or_placeholder
+from celeriac.adapters.sqlite.driver import Connection
 from celeriac.adapters.sqlite.lanes import HAS_LANE, fraction_of
 from celeriac.model.message import MessageState, PeekedMessage
 from celeriac.model.ports.lanes import Lane
@@ -29,9 +28,10 @@ _FIRST: tuple[tuple[str, MessageState], ...] = (
 )
 
 
-def largest_lanes(conn: sqlite3.Connection, queue: str, limit: int) -> list[Lane]:
+def largest_lanes(conn: Connection, queue: str, limit: int) -> list[Lane]:
     """Return up to `limit` lanes, the longest first. Among very many lanes, only the first ones are compared."""
-    number, counts = _queue_id(conn, queue), Counter[float]()
+    number = _queue_id(conn, queue)
+    counts = Counter[float]()
     for source in (*_WAITING, "ordered where queue=:queue and is_blocked=0"):
         query = f"select rank, count(*) from (select rank from {source} and rank>:rank order by rank limit :most) group by 1"  # noqa: S608
         rank = 0.0
@@ -47,16 +47,16 @@ def largest_lanes(conn: sqlite3.Connection, queue: str, limit: int) -> list[Lane
     return sorted((each for each in found if each is not None and each.name), key=lambda each: -each.waiting)
 
 
-def lane(conn: sqlite3.Connection, queue: str, name: str) -> Lane | None:
+def lane(conn: Connection, queue: str, name: str) -> Lane | None:
     """Return one lane, or None if it is empty."""
     return _describe(conn, _queue_id(conn, queue), fraction_of(name))
 
 
-def _queue_id(conn: sqlite3.Connection, queue: str) -> int:
+def _queue_id(conn: Connection, queue: str) -> int:
     return int(conn.execute("select ifnull(max(id), 0) from queue where name=?", (queue,)).fetchone()[0])
 
 
-def _describe(conn: sqlite3.Connection, queue: int, fraction: float) -> Lane | None:
+def _describe(conn: Connection, queue: int, fraction: float) -> Lane | None:
     places = [{"queue": queue, "rank": rank + fraction, "most": COUNT_MAX} for rank in range(LEVELS)]
     counts = [
         conn.execute(f"select count(*) from (select 1 from {source} and rank=:rank limit :most)", place).fetchone()[0]  # noqa: S608
@@ -65,12 +65,15 @@ def _describe(conn: sqlite3.Connection, queue: int, fraction: float) -> Lane | N
     ]
     for source, state in _FIRST:
         for place in places:
-            if row := conn.execute(f"select key, attempt, crashes, {source} limit 1", place).fetchone():
-                key, attempt, crashes, due_at, is_parked = row
-                (data,) = conn.execute("select data from message where key=?", (key,)).fetchone()
-                message, is_due = decode_or_placeholder(key, data), due_at is not None and due_at <= time.time()
-                first = PeekedMessage(
-                    message, "ready" if is_due else state, None if is_due else due_at, attempt, crashes
-                )
-                return Lane(message.lane, sum(counts), first, COUNT_MAX in counts, bool(is_parked))
+            row = conn.execute(f"select key, attempt, crashes, {source} limit 1", place).fetchone()
+            if row is None:
+                continue
+            key, attempt, crashes, due_at, is_parked = row
+            (data,) = conn.execute("select data from message where key=?", (key,)).fetchone()
+            message = decode_or_placeholder(key, data)
+            if due_at is not None and due_at <= conn.clock.wall():
+                first = PeekedMessage(message, "ready", None, attempt, crashes)
+            else:
+                first = PeekedMessage(message, state, due_at, attempt, crashes)
+            return Lane(message.lane, sum(counts), first, is_estimate=COUNT_MAX in counts, is_parked=bool(is_parked))
     return None

@@ -1,6 +1,6 @@
 """Lease owners in a SQLite store: their leases, and the file locks that reveal their death.
 
-One row per owner holds the lease for all of its claims, on a monotonic clock. An owner that has joined also locks a
+One row per owner holds the lease for all of its claims, on a monotonic clock. An owner that has registered also locks a
 region of the file ``<database>-nodes``, and the kernel releases that lock as soon as the process dies. The region holds
 the slot table, which records the message that each of the owner's children is running.
 """
@@ -8,7 +8,6 @@ the slot table, which records the message that each of the owner's children is r
 from __future__ import annotations
 
 import os
-import sqlite3
 import struct
 from contextlib import suppress
 from pathlib import Path
@@ -16,6 +15,7 @@ from typing import NamedTuple
 
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.sqlite.aging import StarvationGuard
+from celeriac.adapters.sqlite.driver import Connection
 from celeriac.adapters.sqlite.lanes import LaneTurns
 from celeriac.system import machine
 from celeriac.system.files import (
@@ -34,16 +34,6 @@ _RECORD_BYTES = 64
 _UNITS_MAX = 1 << 20
 
 BOOT_ID = machine.BOOT_ID
-
-
-def lease_now() -> float:
-    """Return the time on the lease clock, in seconds.
-
-    The clock is shared by all processes of the machine, cannot be set, and restarts at boot. It stops while the machine
-    is suspended, when no process could renew a lease. A system that cannot tell one boot from the next uses the wall
-    clock instead.
-    """
-    return machine.now()
 
 
 def open_nodes(path: str) -> int:
@@ -84,33 +74,38 @@ class SqliteLeaseOwner:
         """Further descriptors that hold the lock, on systems that need them."""
         self._slot_table_fd = -1
 
-    def ensure(self, conn: sqlite3.Connection) -> int:
+    def needs_renewal(self, lease_until: float | None, now: float) -> bool:
+        """Return whether a lease is missing or has less than half of its time left."""
+        return lease_until is None or lease_until < now + self.lease_s / 2
+
+    def ensure(self, conn: Connection) -> int:
         """Return this owner's row id, ensuring that at least half a lease is left. Recreate the row if it was swept."""
-        now = lease_now()
+        now = conn.clock.monotonic()
         row = conn.execute("select lease_until from node where id=?", (self.node,)).fetchone()
         if row is None:
             self._register(conn, now)
-        elif row[0] < now + self.lease_s / 2:
+        elif self.needs_renewal(row[0], now):
             self.renew(conn, self.lease_s)
         return self.node
 
-    def _register(self, conn: sqlite3.Connection, now: float) -> None:
+    def _register(self, conn: Connection, now: float) -> None:
         region = self.region if self.region >= 0 else None
         row = (BOOT_ID, now + self.lease_s, region, self.units, self.oid)
-        self.node = (
-            conn.execute("insert into node(boot_id, lease_until, region, units, oid) values(?,?,?,?,?)", row).lastrowid
-            or 0
-        )
+        node = conn.execute(
+            "insert into node(boot_id, lease_until, region, units, oid) values(?,?,?,?,?)", row
+        ).lastrowid
+        assert node is not None
+        self.node = node
 
-    def renew(self, conn: sqlite3.Connection, lease_s: float) -> bool:
+    def renew(self, conn: Connection, lease_s: float) -> bool:
         """Renew the lease. If the row was swept, create a new one and return False."""
-        now = lease_now()
+        now = conn.clock.monotonic()
         done = conn.execute("update node set lease_until=? where id=?", (now + lease_s, self.node)).rowcount
         if not done:
             self._register(conn, now)
         return bool(done)
 
-    def register_owner(self, conn: sqlite3.Connection, slot_table_bytes: int) -> int:
+    def register_owner(self, conn: Connection, slot_table_bytes: int) -> int:
         """Lock and zero a free region of at least `slot_table_bytes`. Return a descriptor of the file that holds no lock."""
         if self._lock_fd < 0:
             units = max(1, -(-slot_table_bytes // UNIT_BYTES))
@@ -124,7 +119,9 @@ class SqliteLeaseOwner:
                 os.close(lock_fd)
                 self.close_files()
                 raise
-            self._lock_fd, self.region, self.units = lock_fd, region, units
+            self._lock_fd = lock_fd
+            self.region = region
+            self.units = units
         self.ensure(conn)
         conn.execute("update node set region=?, units=? where id=?", (self.region, self.units, self.node))
         return self._slot_table_fd
@@ -132,19 +129,20 @@ class SqliteLeaseOwner:
     def is_registered(self) -> bool:
         """Return False if the nodes file was replaced, so that other processes no longer see this owner's lock.
 
-        A missing file counts as joined: it either returns with its directory or is recreated by the next process that
+        A missing file counts as registered: it either returns with its directory or is recreated by the next process that
         checks.
         """
         if self._lock_fd < 0:
             return True
         try:
-            found, held = Path(f"{self._path}-nodes").stat(), os.fstat(self._lock_fd)
+            found = Path(f"{self._path}-nodes").stat()
+            held = os.fstat(self._lock_fd)
         except OSError:
             return True
         # The number is 0 where the system cannot tell it, as for a file that another process has mapped.
         return not found.st_ino or (found.st_ino, found.st_dev) == (held.st_ino, held.st_dev)
 
-    def _free_region(self, conn: sqlite3.Connection, lock_fd: int, units: int) -> int:
+    def _free_region(self, conn: Connection, lock_fd: int, units: int) -> int:
         start = 0
         rows = conn.execute("select region, units from node where region is not null order by region").fetchall()
         for region, its_units in [*rows, (_UNITS_MAX, 0)]:
@@ -158,7 +156,7 @@ class SqliteLeaseOwner:
             start = max(start, region + its_units)
         raise OSError(f"all {_UNITS_MAX} regions of the nodes file are in use; remove stale nodes")
 
-    def leave(self, conn: sqlite3.Connection) -> None:
+    def leave(self, conn: Connection) -> None:
         """Unregister at shutdown. The row is deleted unless it has claims, whose lease then runs out normally."""
         conn.execute(
             "delete from node where id=? and not exists(select 1 from claimed where claimed.node=node.id)", (self.node,)
@@ -171,7 +169,9 @@ class SqliteLeaseOwner:
             if fd >= 0:
                 with suppress(OSError):
                     os.close(fd)
-        self._lock_fd = self._slot_table_fd = self.region = -1
+        self._lock_fd = -1
+        self._slot_table_fd = -1
+        self.region = -1
         self._unit_fds = []
         self.units = 0
 
@@ -192,9 +192,9 @@ class LostOwner(NamedTuple):
     """True if its process is dead. Otherwise only its lease has expired, and it may be about to renew it."""
 
 
-def find_lost_owners(conn: sqlite3.Connection, fd: int, path: str) -> list[LostOwner]:
+def find_lost_owners(conn: Connection, fd: int, path: str) -> list[LostOwner]:
     """Return the owners whose lock is free, whose boot id is outdated or whose lease has expired."""
-    now = lease_now()
+    now = conn.clock.monotonic()
     lost: list[LostOwner] = []
     for node, boot, lease_until, region, units in conn.execute(
         "select id, boot_id, lease_until, region, units from node union all "

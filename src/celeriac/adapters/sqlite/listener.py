@@ -292,7 +292,8 @@ class SqliteResultListener:
             path = f"{self._folder}/r-{address}"
             with suppress(OSError):  # without a socket, waiters poll the database
                 self._wakeup_socket = self._wakeup_socket or datagram_sender()
-                self._socket, self._path = datagram_receiver(path), path
+                self._socket = datagram_receiver(path)
+                self._path = path
 
     def close(self) -> None:
         """Remove the socket. Waiters continue by polling. Idempotent."""
@@ -356,7 +357,8 @@ class SqliteWatch:
             guard.leave()
 
     def _wait(self, deadline: float) -> list[Record]:
-        result_listener, wanted = self._result_listener, self._wanted
+        result_listener = self._result_listener
+        wanted = self._wanted
         while True:
             with result_listener.lock:
                 unseen = wanted.unseen()

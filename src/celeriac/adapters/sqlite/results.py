@@ -9,13 +9,13 @@ in id order.
 from __future__ import annotations
 
 import json
-import sqlite3
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 
 import msgspec
 
 from celeriac.adapters.sqlite.connection import SqliteConnection
+from celeriac.adapters.sqlite.driver import Connection
 from celeriac.model.message import Record
 
 _STEP = 500
@@ -54,19 +54,19 @@ _encode = msgspec.json.Encoder().encode
 _decode = msgspec.json.Decoder(ExpiryScan).decode
 
 
-def expire_results(connection: SqliteConnection, clock: Callable[[], float], until: float) -> None:
+def expire_results(connection: SqliteConnection, until: float) -> None:
     """Advance the scan briefly if it is due, or up to the monotonic time `until` while many rows are expired."""
-    if not connection.read(_is_due, clock()):
+    if not connection.read(_is_due, connection.clock.wall()):
         return
     ends_at = time.monotonic() + _SCAN_FOR_S
     while True:
-        scan, removed = connection.write(_step, clock())
+        scan, removed = connection.write(_step, connection.clock.wall())
         now = time.monotonic()
         if scan.after is None or now >= until or (now >= ends_at and removed < _WORTHWHILE):
             return
 
 
-def _load(conn: sqlite3.Connection) -> tuple[ExpiryScan, float]:
+def _load(conn: Connection) -> tuple[ExpiryScan, float]:
     """Return the scan state and the earliest expiry time, or initial values if they are missing or unreadable."""
     found = dict(
         conn.execute("select name, value from meta where name in (?, ?)", (_SCAN_STATE, EARLIEST_EXPIRY)).fetchall()
@@ -77,14 +77,14 @@ def _load(conn: sqlite3.Connection) -> tuple[ExpiryScan, float]:
         return _NOT_STARTED, 0.0
 
 
-def _is_due(conn: sqlite3.Connection, now: float) -> bool:
+def _is_due(conn: Connection, now: float) -> bool:
     scan, earliest_at = _load(conn)
     # A pause longer than the maximum was computed before the clock was changed.
     is_paused = now < scan.paused_until <= now + _PAUSE_MAX_S
     return scan.after is not None or (earliest_at <= now and not is_paused)
 
 
-def _step(conn: sqlite3.Connection, now: float) -> tuple[ExpiryScan, int]:
+def _step(conn: Connection, now: float) -> tuple[ExpiryScan, int]:
     """Scan one batch and return the new state and the number of results removed."""
     began_at = time.monotonic()
     scan, _ = _load(conn)
@@ -99,10 +99,12 @@ def _step(conn: sqlite3.Connection, now: float) -> tuple[ExpiryScan, int]:
     left = [at for _, at in rows if at is not None and at > now]
     if left:
         conn.execute(LOWER_EARLIEST_EXPIRY, (min(left), min(left)))
-    seen, removed = scan.seen + len(rows), scan.removed + len(expired)
+    seen = scan.seen + len(rows)
+    removed = scan.removed + len(expired)
     worked_s = scan.worked_s + time.monotonic() - began_at
     if len(rows) == _STEP:
-        scan = ExpiryScan(rows[-1][0], worked_s, seen, removed)
+        last_id, _ = rows[-1]
+        scan = ExpiryScan(after=last_id, worked_s=worked_s, seen=seen, removed=removed)
     else:
         # A scan that removed most of its rows was worth its cost and needs no pause.
         pause_s = 0.0 if removed * 2 > seen else min(worked_s * _PAUSE_FACTOR, _PAUSE_MAX_S)
@@ -127,9 +129,9 @@ _READ_MANY = (
 _NUL = "\0"
 
 
-def write_records(conn: sqlite3.Connection, records: Sequence[Record]) -> bool:
+def write_records(conn: Connection, records: Sequence[Record]) -> bool:
     """Store records, never replacing an unexpired SUCCESS. Return False if a record was skipped for that reason."""
-    now = time.time()
+    now = conn.clock.wall()
     rows = [
         (one.id, None if one.expires_s is None else now + one.expires_s, one.state, one.content_type, one.payload, now)
         for one in records
@@ -142,7 +144,7 @@ def write_records(conn: sqlite3.Connection, records: Sequence[Record]) -> bool:
     return kept
 
 
-def read_records(conn: sqlite3.Connection, ids: Sequence[str]) -> list[Record | None]:
+def read_records(conn: Connection, ids: Sequence[str]) -> list[Record | None]:
     """Return the records in the order of `ids`, with None for unknown or expired ones.
 
     One statement reads them all, so they come from one snapshot.
@@ -153,7 +155,7 @@ def read_records(conn: sqlite3.Connection, ids: Sequence[str]) -> list[Record | 
         rows = conn.execute(_READ_MANY, (json.dumps(list(ids)),)).fetchall() if ids else []
         for odd in [task_id for task_id in ids if _NUL in task_id]:
             rows += conn.execute(_READ_ONE, (odd,)).fetchall()
-    now = time.time()
+    now = conn.clock.wall()
     found = {
         task_id: Record(task_id, state, payload, content_type=content_type)
         for task_id, state, payload, content_type, expires_at in rows
@@ -162,6 +164,6 @@ def read_records(conn: sqlite3.Connection, ids: Sequence[str]) -> list[Record | 
     return [found.get(task_id) for task_id in ids]
 
 
-def forget_records(conn: sqlite3.Connection, ids: Iterable[str]) -> None:
+def forget_records(conn: Connection, ids: Iterable[str]) -> None:
     """Delete records; unknown ids are ignored."""
     conn.executemany("delete from result where id=?", [(task_id,) for task_id in ids])

@@ -115,6 +115,15 @@ _PRERELEASE_ID = int.from_bytes(b"CelQ", "big")
 """Marks the files of development versions before 0.1.0, whose version numbers mean other schemas."""
 
 
+class StateRow(NamedTuple):
+    """The columns that every table of message states has, besides the key."""
+
+    queue: int
+    rank: float
+    attempt: int
+    crashes: int
+
+
 class MigrationStep(NamedTuple):
     """The step from one version of the schema to the next."""
 

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import json
-import sqlite3
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from celeriac.adapters.sqlite import kv
 from celeriac.adapters.sqlite.broker import SqliteBroker
-from celeriac.adapters.sqlite.leases import BOOT_ID, lease_now
+from celeriac.adapters.sqlite.driver import Connection
+from celeriac.adapters.sqlite.leases import BOOT_ID
 from celeriac.adapters.sqlite.sweep import running_key
 from celeriac.model.message import Receipt
 
@@ -44,7 +44,7 @@ class ServedBroker(SqliteBroker):
     def report_running(self, keys: Sequence[int]) -> None:
         """Record which messages count a crash if the lease ends."""
 
-        def work(conn: sqlite3.Connection) -> None:
+        def work(conn: Connection) -> None:
             if keys:
                 kv.put(conn, running_key(self._owner.node), json.dumps(keys).encode(), _RUNNING_S)
             else:
@@ -59,5 +59,5 @@ class ServedBroker(SqliteBroker):
             "update node set boot_id=:boot, lease_until=:until "
             "where oid like :sessions and (boot_id<>:boot or lease_until<:until)"
         )
-        values = {"boot": BOOT_ID, "until": lease_now() + lease_s, "sessions": f"{_PREFIX}%"}
+        values = {"boot": BOOT_ID, "until": self._store.main.clock.monotonic() + lease_s, "sessions": f"{_PREFIX}%"}
         self._store.main.write(lambda conn: conn.execute(update, values).rowcount)

@@ -2,22 +2,20 @@
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Iterable, Mapping, Sequence
 
 from celeriac.adapters.sqlite import lanes
+from celeriac.adapters.sqlite.claims import NOTHING_CLAIMED, QueueStatus, claim, queue_status
+from celeriac.adapters.sqlite.driver import Connection
 from celeriac.adapters.sqlite.leases import SqliteLeaseOwner
 from celeriac.adapters.sqlite.messages import (
-    NOTHING_CLAIMED,
     PackedMessage,
     QueueIds,
     any_cancellation,
     bury_acknowledged,
-    claim,
     insert,
     pack,
     queue_name,
-    queue_status,
     retry_in_lane,
     settle_acks,
     settle_one,
@@ -62,50 +60,59 @@ class SettleTransaction:
             if one.records:
                 self.records += one.records
             if one.follow_ups:
-                self._packed_by_index[index] = packed_messages = pack(one.follow_ups)
+                packed_messages = pack(one.follow_ups)
+                self._packed_by_index[index] = packed_messages
                 self._packed += packed_messages
                 if any(packed.ordered for packed in packed_messages):
                     self.only_acks = False
         self.touched = {packed.queue for packed in self._packed} if self._packed else set[str]()
         """Queues whose consumers must be notified."""
 
-    def settle_all_acks(self, conn: sqlite3.Connection) -> None:
+    def settle_all_acks(self, conn: Connection) -> None:
         """Settle a batch of acknowledgements (the fast path). Raises StaleReceipt if one is no longer held."""
         request = self._request
-        freed = lanes.queues_of(conn, (key for key, _ in self._receipts)) if self._owner.turns.is_used else None
-        seen = queue_status(conn, self._owner.node, request.queues) if request is not None and request.queues else {}
+        freed = self._queues_with_ordered(conn) if self._owner.turns.is_used else None
+        statuses: dict[str, QueueStatus] = {}
+        if request is not None and request.queues:
+            statuses = queue_status(conn, self._owner.node, request.queues)
         if self._receipts:
-            some = next(iter(seen.values()), None)
-            settle_acks(conn, self._owner.node, self._receipts, bool(some[4]) if some else any_cancellation(conn))
+            status = next(iter(statuses.values()), None)
+            has_cancellations = any_cancellation(conn) if status is None else status.has_cancellations
+            settle_acks(conn, self._owner.node, self._receipts, has_cancellations)
         if self.records:
             self.all_stored = write_records(conn, self.records)
         if self._packed:
             insert(conn, self._queues, self._packed)
         if request is not None:
-            self.claimed_rows = claim(
-                conn, self._owner, request, self._rotation, None if self._packed or freed else seen
-            )
+            are_outdated = self._packed or freed
+            self.claimed_rows = claim(conn, self._owner, request, self._rotation, None if are_outdated else statuses)
         if freed:
             self._touch_freed(conn, freed)
 
-    def _touch_freed(self, conn: sqlite3.Connection, queues: Iterable[str]) -> None:
+    def _queues_with_ordered(self, conn: Connection) -> set[str]:
+        """Return the queues in which these settlements may free an ordered lane."""
+        return lanes.queues_of(conn, [receipt.key for receipt in self._receipts])
+
+    def _touch_freed(self, conn: Connection, queues: Iterable[str]) -> None:
         """Notify the queues in which lanes were freed, unless this call has claimed all that they had."""
         self.touched.update(queue for queue in queues if lanes.has_ready(conn, queue))
 
-    def settle_each(self, conn: sqlite3.Connection) -> None:
+    def settle_each(self, conn: Connection) -> None:
         """Settle messages one at a time, allowing any verdict and stale receipts."""
         self.stale = []
         released: set[str] = set()
-        freed = lanes.queues_of(conn, (key for key, _ in self._receipts)) if self._owner.turns.is_used else ()
+        freed = self._queues_with_ordered(conn) if self._owner.turns.is_used else None
         effective: list[int] = []
         retries: dict[int, int] = {}
         for index, settlement in enumerate(self._settlements):
             if settlement.receipt is None:
-                if isinstance(verdict := settlement.verdict, Bury) and verdict.message is not None:
+                verdict = settlement.verdict
+                if isinstance(verdict, Bury) and verdict.message is not None:
                     bury_acknowledged(conn, self._queues, verdict.message, verdict)
                 effective.append(index)
                 continue
-            if (place := self._retry_in_lane(conn, settlement.receipt, settlement)) is not None:
+            place = self._retry_in_lane(conn, settlement.receipt, settlement)
+            if place is not None:
                 retries[index] = place
                 released.add(settlement.follow_ups[place].queue)
                 effective.append(index)
@@ -124,16 +131,19 @@ class SettleTransaction:
         if freed:
             self._touch_freed(conn, freed)
 
-    def _retry_in_lane(self, conn: sqlite3.Connection, receipt: Receipt, settlement: Settlement) -> int | None:
+    def _retry_in_lane(self, conn: Connection, receipt: Receipt, settlement: Settlement) -> int | None:
         """Let a follow-up replace an acknowledged message in its ordered lane, and return its index if one did."""
-        for place, follow_up in enumerate(settlement.follow_ups if type(settlement.verdict) is Ack else ()):
+        if type(settlement.verdict) is not Ack:
+            return None
+        for place, follow_up in enumerate(settlement.follow_ups):
             if follow_up.ordered and retry_in_lane(conn, self._owner.node, receipt, follow_up):
                 return place
         return None
 
-    def _store_effects(self, conn: sqlite3.Connection, effective: Iterable[int], retries: Mapping[int, int]) -> None:
+    def _store_effects(self, conn: Connection, effective: Iterable[int], retries: Mapping[int, int]) -> None:
         """Store the records and follow-ups of the settlements that were not stale, except the `retries` by index."""
-        self.records, packed_messages = [], list[PackedMessage]()
+        self.records = []
+        packed_messages: list[PackedMessage] = []
         for index in effective:
             self.records += self._settlements[index].records
             follow_ups = enumerate(self._packed_by_index.get(index, ()))

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Mapping, Sequence
 
+from celeriac.adapters.sqlite.driver import Connection
 from celeriac.model.ports import KeyRange
 
 _ROWS_PER_INSERT = 32
@@ -14,7 +14,7 @@ _INSERT_MANY = _INSERT + ",(?,?)" * (_ROWS_PER_INSERT - 1)
 _SCAN = "select key from task_history where key>=? and key<? order by key {} limit ?"
 
 
-def write(conn: sqlite3.Connection, entries: Mapping[bytes, bytes], delete: Sequence[bytes]) -> None:
+def write(conn: Connection, entries: Mapping[bytes, bytes], delete: Sequence[bytes]) -> None:
     """Add or replace `entries` and delete the keys in `delete`."""
     rows = list(entries.items())
     while len(rows) >= _ROWS_PER_INSERT:
@@ -24,12 +24,12 @@ def write(conn: sqlite3.Connection, entries: Mapping[bytes, bytes], delete: Sequ
     conn.executemany("delete from task_history where key=?", [(key,) for key in delete])
 
 
-def read(conn: sqlite3.Connection, keys: Sequence[bytes]) -> list[bytes | None]:
+def read(conn: Connection, keys: Sequence[bytes]) -> list[bytes | None]:
     """Return the values in the order of `keys`, with None for missing keys."""
     rows = (conn.execute("select value from task_history where key=?", (key,)).fetchone() for key in keys)
     return [None if row is None else row[0] for row in rows]
 
 
-def scan(conn: sqlite3.Connection, span: KeyRange, limit: int, reverse: bool) -> list[bytes]:
+def scan(conn: Connection, span: KeyRange, limit: int, reverse: bool) -> list[bytes]:
     """Return up to `limit` keys from one end of a range."""
     return [key for (key,) in conn.execute(_SCAN.format("desc" if reverse else "asc"), (*span, limit))]

@@ -7,7 +7,6 @@ one store per file and handles forks.
 
 from __future__ import annotations
 
-import sqlite3
 import threading
 import time
 import weakref
@@ -18,19 +17,16 @@ from typing import Any
 
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreUnavailable
 from celeriac.adapters.base.options import DEFAULT_CONNECT_TIMEOUT_S
-from celeriac.adapters.sqlite import admin
 from celeriac.adapters.sqlite import messages as messages_sql
+from celeriac.adapters.sqlite.claims import ClaimedRows, claim, decode_deliveries, has_claimable, next_due_at
 from celeriac.adapters.sqlite.connection import SqliteConnection, check_location, database_path
+from celeriac.adapters.sqlite.driver import Connection
 from celeriac.adapters.sqlite.leases import SqliteLeaseOwner
 from celeriac.adapters.sqlite.listener import DatagramSender, SqliteResultListener
 from celeriac.adapters.sqlite.messages import (
-    ClaimedRows,
     PackedMessage,
     QueueIds,
     StaleReceipt,
-    claim,
-    decode_deliveries,
-    has_claimable,
     insert,
     pack,
 )
@@ -263,8 +259,8 @@ class SqliteStore:
 
     def _until_due_s(self, queues: Sequence[str]) -> float:
         """Return how long to wait for a wakeup. Due messages and other users' writes cause none, so the wait is short."""
-        due_at = self.main.read(admin.next_due_at, queues)
-        return POLL_INTERVAL_S if due_at is None else min(max(due_at - time.time(), 0.001), POLL_INTERVAL_S)
+        due_at = self.main.read(next_due_at, queues)
+        return POLL_INTERVAL_S if due_at is None else min(max(due_at - self.main.clock.wall(), 0.001), POLL_INTERVAL_S)
 
     def _decode_claimed(self, owner: SqliteLeaseOwner, claimed_rows: ClaimedRows) -> list[Delivery]:
         good, damaged = decode_deliveries(claimed_rows)
@@ -304,7 +300,7 @@ class SqliteStore:
     def renew(self, owner: SqliteLeaseOwner, lease_s: float) -> set[tuple[int, int]]:
         """Renew the owner's lease on the renewal connection and return the key and attempt of each of its claims."""
 
-        def work(conn: sqlite3.Connection) -> set[tuple[int, int]]:
+        def work(conn: Connection) -> set[tuple[int, int]]:
             if owner.node:
                 owner.renew(conn, lease_s)
             return set(conn.execute("select key, attempt from claimed where node=?", (owner.node,)).fetchall())

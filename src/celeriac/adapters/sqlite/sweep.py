@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import os
-import sqlite3
 import time
 from collections.abc import Iterable
 from contextlib import suppress
@@ -15,16 +14,17 @@ from pathlib import Path
 
 from celeriac.adapters.sqlite import chords, kv
 from celeriac.adapters.sqlite import messages as messages_sql
+from celeriac.adapters.sqlite.driver import Connection
 from celeriac.adapters.sqlite.leases import (
     BOOT_ID,
     LostOwner,
     find_lost_owners,
-    lease_now,
     lock_sweeper,
     open_nodes,
     running_keys,
 )
 from celeriac.adapters.sqlite.results import expire_results
+from celeriac.adapters.sqlite.schema import StateRow
 from celeriac.adapters.sqlite.store import SqliteStore
 from celeriac.adapters.sqlite.wakeup import queue_fifo_name, remove_orphaned_dirs
 from celeriac.model.history import Cause
@@ -103,7 +103,7 @@ class SqliteSweeper:
         if not reclaimable:
             return 0, set()
 
-        def work(conn: sqlite3.Connection) -> tuple[int, set[str]]:
+        def work(conn: Connection) -> tuple[int, set[str]]:
             requeued, queues = 0, set[str]()
             # Check again: an owner may have renewed its lease while this process waited for the writer lock.
             # If this process could not write, no owner could, so each gets another lease period.
@@ -128,29 +128,29 @@ class SqliteSweeper:
             full = self._store.main.write(self._remove_expired)
             if not full or time.monotonic() > until:
                 break
-        expire_results(self._store.main, time.time, until)
+        expire_results(self._store.main, until)
 
-    def _any_expired(self, conn: sqlite3.Connection) -> bool:
-        now = time.time()
+    def _any_expired(self, conn: Connection) -> bool:
+        now = conn.clock.wall()
         (due,) = conn.execute(
             "select ifnull((select published_at from broadcast order by id limit 1)<=?, 0) "  # noqa: S608 - our own text
             "or exists(select 1 from dead indexed by unfailed_by_time where not failed and buried_at<=?) "
             "or exists(select 1 from subscription where lease_until<=? or boot_id<>?) "
             f"or exists(select 1 from cancellation where {_CANCEL_EXPIRED})",
-            (now - _BROADCAST_TTL_S, now - self._dead_expires_s, lease_now(), BOOT_ID, now),
+            (now - _BROADCAST_TTL_S, now - self._dead_expires_s, conn.clock.monotonic(), BOOT_ID, now),
         ).fetchone()
         return bool(due) or chords.any_expired(conn)
 
-    def _remove_expired(self, conn: sqlite3.Connection) -> bool:
+    def _remove_expired(self, conn: Connection) -> bool:
         """Remove one batch of each kind of expired row and return whether there may be more."""
-        now = time.time()
+        now = conn.clock.wall()
         # Ids are in time order, so only the first rows can have expired.
         broadcasts = conn.execute(
             "select id, published_at from broadcast order by id limit ?", (_EXPIRE_MAX,)
         ).fetchall()
         old_broadcasts = [(number,) for number, at in broadcasts if at <= now - _BROADCAST_TTL_S]
         conn.executemany("delete from broadcast where id=?", old_broadcasts)
-        conn.execute("delete from subscription where lease_until<=? or boot_id<>?", (lease_now(), BOOT_ID))
+        conn.execute("delete from subscription where lease_until<=? or boot_id<>?", (conn.clock.monotonic(), BOOT_ID))
         dead_letters = conn.execute(
             "select key from dead indexed by unfailed_by_time where not failed and buried_at<=? limit ?",
             (now - self._dead_expires_s, _EXPIRE_MAX),
@@ -160,7 +160,7 @@ class SqliteSweeper:
             f"delete from cancellation where id in (select id from cancellation where {_CANCEL_EXPIRED} limit ?)",  # noqa: S608
             (now, _EXPIRE_MAX),
         ).rowcount
-        had_chord = chords.remove_expired(conn, kv.clocks(), _EXPIRE_MAX)
+        had_chord = chords.remove_expired(conn, kv.clocks(conn), _EXPIRE_MAX)
         return had_chord or max(len(old_broadcasts), len(dead_letters), flags) >= _EXPIRE_MAX
 
     def _remove_stale_files(self) -> None:
@@ -186,13 +186,13 @@ def running_key(node: int) -> str:
     return f"celeriac-running:{node}"
 
 
-def _pop_running(conn: sqlite3.Connection, node: int) -> set[int]:
+def _pop_running(conn: Connection, node: int) -> set[int]:
     (listed,) = kv.get_many(conn, [running_key(node)])
     kv.delete_many(conn, [running_key(node)])
     return set(json.loads(listed or b"[]"))
 
 
-def _return_claims(conn: sqlite3.Connection, node: int, running: set[int]) -> int:
+def _return_claims(conn: Connection, node: int, running: set[int]) -> int:
     """Requeue the messages of a dead lease owner, and count a crash for those that were running."""
     keys = conn.execute("select key from claimed where node=?", (node,)).fetchall()
     for (key,) in keys:
@@ -204,7 +204,8 @@ def _return_claims(conn: sqlite3.Connection, node: int, running: set[int]) -> in
         ).fetchone()
         if row is not None:
             conn.execute("delete from claimed where key=?", (key,))
-            messages_sql.release(conn, key, row, _PAUSE_AFTER_CRASH_S.get(row[3], 0.0))
+            state = StateRow(*row)
+            messages_sql.release(conn, key, state, _PAUSE_AFTER_CRASH_S.get(state.crashes, 0.0))
     conn.execute(
         "insert into ready(queue, rank, key, attempt, crashes) "
         "select queue, rank, key, attempt, crashes from claimed where node=?",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
+import time
 from pathlib import Path
 
 import pytest
@@ -10,6 +11,7 @@ import pytest
 from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.sqlite import kv as sqlite_kv
 from celeriac.adapters.sqlite.backend import SqliteBackend
+from celeriac.system import machine
 
 
 class Clock:
@@ -41,8 +43,8 @@ def rows(tmp_path: Path) -> int:
 
 def test_a_step_of_the_wall_clock_ends_no_lifetime_and_prolongs_none(kv, monkeypatch):
     wall, mono = 1.7e9, 500.0
-    monkeypatch.setattr(sqlite_kv.time, "time", lambda: wall)
-    monkeypatch.setattr(sqlite_kv, "lease_now", lambda: mono)
+    monkeypatch.setattr(time, "time", lambda: wall)
+    monkeypatch.setattr(machine, "now", lambda: mono)
     kv.set("lock", b"mine", 10.0)
     wall += 86400
     assert kv.get_many(["lock"]) == [b"mine"], "the clock was put forward"
@@ -56,20 +58,20 @@ def test_a_step_of_the_wall_clock_ends_no_lifetime_and_prolongs_none(kv, monkeyp
 
 def test_after_a_new_start_of_the_machine_the_wall_clock_counts(kv, monkeypatch):
     wall = 1.7e9
-    monkeypatch.setattr(sqlite_kv.time, "time", lambda: wall)
+    monkeypatch.setattr(time, "time", lambda: wall)
     kv.set("short", b"1", 60.0)
     kv.set("long", b"2", 3600.0)
     kv.set("ever", b"3", None)
     monkeypatch.setattr(sqlite_kv, "BOOT_ID", "the-next-one")
-    monkeypatch.setattr(sqlite_kv, "lease_now", lambda: 3.0)
+    monkeypatch.setattr(machine, "now", lambda: 3.0)
     wall += 120
     assert kv.get_many(["short", "long", "ever"]) == [None, b"2", b"3"]
 
 
 def test_what_is_over_is_removed_by_those_who_write(kv, tmp_path, monkeypatch):
     mono = 500.0
-    monkeypatch.setattr(sqlite_kv, "lease_now", lambda: mono)
-    monkeypatch.setattr(sqlite_kv.time, "time", lambda: 1.7e9 + mono)
+    monkeypatch.setattr(machine, "now", lambda: mono)
+    monkeypatch.setattr(time, "time", lambda: 1.7e9 + mono)
     for number in range(100):
         kv.set(f"k{number}", b"1", 10.0)
     mono += 11.0

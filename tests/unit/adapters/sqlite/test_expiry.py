@@ -31,7 +31,7 @@ class Store:
 
     def sweep(self) -> None:
         """One sweep's share, without time to go on beyond it."""
-        expire_results(self.link, lambda: self.now, until=0.0)
+        expire_results(self.link, until=0.0)
 
     def ids(self) -> list[str]:
         return self.link.read(lambda conn: [row[0] for row in conn.execute("select id from result order by id")])

@@ -1,0 +1,289 @@
+"""Claiming messages in a SQLite store. Each function runs inside the caller's transaction."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from itertools import starmap, zip_longest
+from typing import NamedTuple
+
+from msgspec import Struct
+
+from celeriac.adapters.base.priorities import rotated
+from celeriac.adapters.sqlite import lanes
+from celeriac.adapters.sqlite.driver import Connection
+from celeriac.adapters.sqlite.leases import SqliteLeaseOwner
+from celeriac.adapters.sqlite.messages import UNREADABLE, DamagedRow, decode_message
+from celeriac.model.message import Claim, Delivery, Receipt
+
+# Due messages promoted per claim, so that a flood of them never holds the writer lock for long.
+_PROMOTE_MAX = 256
+_ABOVE_ALL_KEYS = 1 << 62
+_NO_KEYS = frozenset[int]()
+
+# `cross join` fixes the order of the loops: the planner, knowing no statistics, may choose the other one.
+_READY = (
+    "select r.key, r.rank, r.attempt, r.crashes, m.data, m.history from ready r cross join message m on m.key=r.key"
+)
+_TAKE = f"{_READY} where r.queue=? order by r.rank, r.key limit ?"
+_TAKE_OF_LANE = f"{_READY} where r.queue=? and r.rank=? and r.key>? order by r.key limit ?"
+_HAS_LANES = f"exists(select 1 from ready indexed by ready_in_lane where queue=q.id and {lanes.HAS_LANE})"  # noqa: S608
+
+
+class QueueStatus(Struct, frozen=True, gc=False):
+    """What a claim needs to know about one queue. The last two fields are the same for all queues."""
+
+    name: str
+    id: int
+    has_ready: bool
+    has_due: bool
+    has_lanes: bool
+    """Whether a ready message is in a lane."""
+    has_cancellations: bool
+    lease_until: float | None
+    """When the lease of the claiming owner ends, or None if it has none."""
+
+
+class TakenRow(Struct, frozen=True, gc=False):
+    """A claimed message that is not yet decoded."""
+
+    key: int
+    rank: float
+    earlier_attempts: int
+    crashes: int
+    data: bytes
+    history: int
+
+
+class ClaimedRows(NamedTuple):
+    """The result of a claim, before decoding."""
+
+    rows: list[TakenRow]
+    more: list[str]
+    """Queues that still have ready messages after the limit was reached."""
+    cancelled: frozenset[int]
+    """Keys of messages whose tasks were cancelled."""
+    retries: frozenset[int]
+    """Keys of retries in ordered lanes that are delivered for the first time, although they continue the attempts."""
+
+
+NOTHING_CLAIMED = ClaimedRows(rows=[], more=[], cancelled=_NO_KEYS, retries=_NO_KEYS)
+
+
+def queue_status(conn: Connection, node: int, queues: Sequence[str]) -> dict[str, QueueStatus]:
+    """Return the status of each existing, unpaused queue by its name, in one statement."""
+    placeholders = ",?" * (len(queues) - 1)
+    rows = conn.execute(
+        "select name, id, exists(select 1 from ready where queue=q.id), "  # noqa: S608 - question marks only
+        f"exists(select 1 from due where queue=q.id and due_at<=?), {_HAS_LANES}, "
+        "exists(select 1 from cancellation), (select lease_until from node where id=?) from queue q "
+        f"where not paused and name in (?{placeholders})",
+        (conn.clock.wall(), node, *queues),
+    ).fetchall()
+    return {status.name: status for status in starmap(QueueStatus, rows)}
+
+
+def has_claimable(conn: Connection, queues: Sequence[str], turns: lanes.LaneTurns) -> bool:
+    """Return whether a claim would find a message. Needs no writer lock."""
+    for status in queue_status(conn, 0, queues).values():
+        if status.has_due:
+            return True
+        if not status.has_ready:
+            continue
+        if not (status.has_lanes and turns.skipped):
+            return True
+        if any(turns.next_lanes(conn, status.id, priority, 1) for priority in lanes.priorities(conn, status.id)):
+            return True
+    return False
+
+
+def next_due_at(conn: Connection, queues: Iterable[str]) -> float | None:
+    """Return when the next delayed message of these queues is due. A single statement: idle consumers call it often."""
+    names = tuple(queues)
+    if not names:
+        return None
+    placeholders = ",?" * (len(names) - 1)
+    (first,) = conn.execute(
+        "select min((select min(due_at) from due where queue=q.id)) from queue q "  # noqa: S608 - question marks only
+        f"where not paused and name in (?{placeholders})",
+        names,
+    ).fetchone()
+    return None if first is None else float(first)
+
+
+def claim(
+    conn: Connection,
+    owner: SqliteLeaseOwner,
+    request: Claim,
+    rotation: int,
+    statuses: dict[str, QueueStatus] | None = None,
+) -> ClaimedRows:
+    """Claim messages for `owner`.
+
+    `rotation` selects the first queue, so that the queues take turns. `statuses` is the result of `queue_status` in this
+    transaction, if no message has become ready since.
+    """
+    if not request.queues or request.limit <= 0:
+        return NOTHING_CLAIMED
+    if statuses is None:
+        statuses = queue_status(conn, owner.node, request.queues)
+    taken: list[TakenRow] = []
+    more: list[str] = []
+    has_cancellations = False
+    for name in rotated(request.queues, rotation):
+        status = statuses.get(name)
+        if status is None or not (status.has_ready or status.has_due):
+            continue
+        has_cancellations = status.has_cancellations
+        if not taken and owner.needs_renewal(status.lease_until, conn.clock.monotonic()):
+            owner.ensure(conn)
+        taken += _claim_from_queue(conn, owner, status, request.limit - len(taken))
+        if len(taken) == request.limit:
+            if conn.execute("select 1 from ready where queue=? limit 1", (status.id,)).fetchone():
+                more.append(name)
+            break
+    cancelled = _cancelled(conn, taken) if has_cancellations else _NO_KEYS
+    retries = _retries(conn, taken) if owner.turns.is_used else _NO_KEYS
+    return ClaimedRows(taken, more, cancelled, retries)
+
+
+def _claim_from_queue(conn: Connection, owner: SqliteLeaseOwner, status: QueueStatus, limit: int) -> list[TakenRow]:
+    """Claim up to `limit` messages of one queue: a starved one if there is one, then the others in delivery order."""
+    has_lanes = status.has_lanes
+    if status.has_due:
+        _promote(conn, status.id, max(limit, _PROMOTE_MAX))
+        has_lanes = has_lanes or lanes.has_ready(conn, status.name)
+    starved = owner.starvation_guard.find_starved(conn, status.id, owner.turns)
+    first: Sequence[TakenRow] = ()
+    if starved is not None:
+        first = _read_lane(conn, status.id, starved.rank, after_key=starved.key - 1, limit=1)
+        _move_to_claimed(conn, owner.node, status.id, first)
+        limit -= 1
+    if has_lanes:
+        owner.turns.is_used = True
+        rows = _read_in_turns(conn, owner.turns, status.id, limit)
+        _move_to_claimed(conn, owner.node, status.id, rows)
+    else:
+        rows = _claim_front(conn, owner.node, status.id, limit)
+    if rows:
+        owner.starvation_guard.record_claim(status.id, len(rows), rows[-1].rank)
+    return [*first, *rows] if first else rows
+
+
+def _claim_front(conn: Connection, node: int, queue: int, limit: int) -> list[TakenRow]:
+    """Claim the first messages of a queue without lanes, in three statements however many there are."""
+    rows = list(starmap(TakenRow, conn.execute(_TAKE, (queue, limit)).fetchall()))
+    if rows:
+        conn.execute(
+            "insert into claimed(key, node, attempt, crashes, queue, rank) "
+            "select key, ?, attempt + 1, crashes, queue, rank from ready where queue=? order by rank, key limit ?",
+            (node, queue, limit),
+        )
+        last = rows[-1]
+        conn.execute("delete from ready where queue=? and (rank, key) <= (?, ?)", (queue, last.rank, last.key))
+    return rows
+
+
+def _read_lane(conn: Connection, queue: int, rank: float, *, after_key: int, limit: int) -> list[TakenRow]:
+    return list(starmap(TakenRow, conn.execute(_TAKE_OF_LANE, (queue, rank, after_key, limit)).fetchall()))
+
+
+def _read_in_turns(conn: Connection, turns: lanes.LaneTurns, queue: int, limit: int) -> list[TakenRow]:
+    """Read up to `limit` ready messages: by priority, and within one an equal share of each of the next lanes."""
+    found: list[TakenRow] = []
+    for priority in lanes.priorities(conn, queue):
+        remaining = limit - len(found)
+        shares = _read_shares(conn, queue, turns.next_lanes(conn, queue, priority, remaining), remaining)
+        interleaved = [row for turn in zip_longest(*shares) for row in turn if row is not None]
+        if interleaved:
+            turns.end_turn(queue, interleaved[-1].rank)
+            found += interleaved
+        if len(found) == limit:
+            break
+    return found
+
+
+def _read_shares(conn: Connection, queue: int, ranks: list[float], limit: int) -> Iterable[list[TakenRow]]:
+    """Read up to `limit` messages in equal shares from these lanes. What a short lane leaves goes to the others."""
+    shares: dict[float, list[TakenRow]] = {rank: [] for rank in ranks}
+    while ranks and limit:
+        size = max(1, limit // len(ranks))
+        unfinished: list[float] = []
+        for rank in ranks[:limit]:
+            share = shares[rank]
+            rows = _read_lane(conn, queue, rank, after_key=share[-1].key if share else 0, limit=size)
+            share += rows
+            limit -= len(rows)
+            if len(rows) == size:
+                unfinished.append(rank)
+        ranks = unfinished
+    return shares.values()
+
+
+def _move_to_claimed(conn: Connection, node: int, queue: int, rows: Sequence[TakenRow]) -> None:
+    conn.executemany(
+        "insert into claimed(key, node, attempt, crashes, queue, rank) values(?,?,?,?,?,?)",
+        [(row.key, node, row.earlier_attempts + 1, row.crashes, queue, row.rank) for row in rows],
+    )
+    conn.executemany(
+        "delete from ready where queue=? and rank=? and key=?", [(queue, row.rank, row.key) for row in rows]
+    )
+
+
+def _retries(conn: Connection, taken: Iterable[TakenRow]) -> frozenset[int]:
+    query = "select 1 from ordered where key=? and retried_attempt=?"
+    return frozenset(
+        row.key
+        for row in taken
+        if row.earlier_attempts and conn.execute(query, (row.key, row.earlier_attempts)).fetchone()
+    )
+
+
+def _cancelled(conn: Connection, taken: Iterable[TakenRow]) -> frozenset[int]:
+    query = "select 1 from cancellation where id=? and (last_key>=? or until_at*1e6>?)"
+    keys: set[int] = set()
+    for row in taken:
+        with suppress(*UNREADABLE):
+            task_id = decode_message(row.data).id
+            if conn.execute(query, (task_id, row.key, row.key)).fetchone():
+                keys.add(row.key)
+    return frozenset(keys)
+
+
+def _promote(conn: Connection, queue: int, limit: int) -> None:
+    """Move up to `limit` due messages to the `ready` table."""
+    now = conn.clock.wall()
+    last = conn.execute(
+        "select due_at, key from due where queue=? and due_at<=? order by due_at, key limit 1 offset ?",
+        (queue, now, limit - 1),
+    ).fetchone() or (now, _ABOVE_ALL_KEYS)
+    args = (queue, *last)
+    conn.execute(
+        "insert into ready(queue, rank, key, attempt, crashes) select queue, rank, key, attempt, crashes from due "
+        "where queue=? and (due_at, key) <= (?, ?)",
+        args,
+    )
+    conn.execute("delete from due where queue=? and (due_at, key) <= (?, ?)", args)
+
+
+def decode_deliveries(claimed: ClaimedRows) -> tuple[list[Delivery], list[DamagedRow]]:
+    """Decode claimed rows into deliveries, and return the undecodable rows separately."""
+    deliveries: list[Delivery] = []
+    damaged: list[DamagedRow] = []
+    for row in claimed.rows:
+        receipt = Receipt(row.key, row.earlier_attempts + 1)
+        try:
+            message = decode_message(row.data)
+        except UNREADABLE as exc:
+            damaged.append(DamagedRow(receipt, f"the stored message is damaged: {exc}", row.data))
+            continue
+        delivery = Delivery(
+            message,
+            receipt,
+            crashes=row.crashes,
+            redelivered=row.earlier_attempts > 0 and row.key not in claimed.retries,
+            cancelled=row.key in claimed.cancelled,
+            history=row.history,
+        )
+        deliveries.append(delivery)
+    return deliveries, damaged
