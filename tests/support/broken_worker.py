@@ -10,8 +10,7 @@ from typing import Any
 from msgspec import structs
 
 from celeriac.adapters.sqlite import settle as sqlite_settle
-from celeriac.adapters.sqlite.leases import SqliteLeaseOwner
-from celeriac.adapters.sqlite.store import SqliteStore
+from celeriac.adapters.sqlite.broker import SqliteBroker
 from celeriac.adapters.sqlite.sweep import SqliteSweeper
 from celeriac.model.message import Ack, Claim, Receipt, Record, Settlement, SettleResult
 
@@ -50,18 +49,16 @@ def forgets_acknowledgements() -> None:
 def stores_before_it_acknowledges() -> None:
     """Stores results in one transaction and acknowledges in the next: who dies in between leaves a task that is done
     and comes again."""
-    whole = SqliteStore.settle
+    whole = SqliteBroker.settle
 
-    def settle(
-        self: SqliteStore, owner: SqliteLeaseOwner, settlements: Sequence[Settlement], then_take: Claim | None
-    ) -> SettleResult:
+    def settle(self: SqliteBroker, settlements: Sequence[Settlement], then_take: Claim | None = None) -> SettleResult:
         records = [record for one in settlements for record in one.records]
         if records:
-            self.write_records(records)
+            whole(self, [Settlement(None, Ack(), tuple(records))], None)
             time.sleep(_BETWEEN_S)
-        return whole(self, owner, [structs.replace(one, records=()) for one in settlements], then_take)
+        return whole(self, [structs.replace(one, records=()) for one in settlements], then_take)
 
-    SqliteStore.settle = settle  # type: ignore[method-assign]
+    SqliteBroker.settle = settle  # type: ignore[method-assign]
 
 
 def sweeps_nothing() -> None:

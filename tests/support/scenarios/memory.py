@@ -16,18 +16,18 @@ _BACKLOG = 10_000
 _FAILING_EACH = 10
 _SAMPLES = 60
 _LEAK = """
-from celeriac.adapters.sqlite.store import SqliteStore
+from celeriac.adapters.sqlite.broker import SqliteBroker
 
 kept = []
-whole = SqliteStore.settle
+whole = SqliteBroker.settle
 
 
-def settle(self, holder, settlements, then_take):
+def settle(self, settlements, then_take=None):
     kept.extend(bytes({leak_bytes}) for one in settlements if one.receipt is not None)
-    return whole(self, holder, settlements, then_take)
+    return whole(self, settlements, then_take)
 
 
-SqliteStore.settle = settle
+SqliteBroker.settle = settle
 """
 
 Sample = tuple[float, float]

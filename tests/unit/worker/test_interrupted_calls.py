@@ -9,7 +9,7 @@ import pytest
 
 import celeriac
 from celeriac import Celeriac
-from celeriac.adapters.sqlite.store import _Batch
+from celeriac.adapters.sqlite.group_commit import _Batch
 from celeriac.client.listener import ResultSubscription
 from celeriac.wire.records import RecordHead, encode_success
 from support.interrupts import (
@@ -55,7 +55,7 @@ def test_sends_beside_others_that_are_broken_into_keep_nobody_from_sending(app):
     line = 1
 
     def beside() -> None:
-        store._waiting.append(_Batch([]))
+        store.group_commit._waiting.append(_Batch([]))
         noop.delay()
 
     while broken_at(line, beside):

@@ -1,6 +1,6 @@
 """Administrative operations on the queues of a SQLite store.
 
-Each function runs inside the caller's read or write transaction.
+Each function that takes `conn` is the body of a transaction.
 """
 
 from __future__ import annotations
@@ -13,7 +13,9 @@ from celeriac.adapters.sqlite import lanes
 from celeriac.adapters.sqlite import messages as messages_sql
 from celeriac.adapters.sqlite.driver import Connection
 from celeriac.adapters.sqlite.schema import StateRow
+from celeriac.adapters.sqlite.store import StoreHandle
 from celeriac.model.message import DeadLetter, Depth, Message, MessageState, PeekedMessage
+from celeriac.model.ports import BrokerAdmin
 
 _DEPTH = """
 select q.name, q.paused,
@@ -40,7 +42,69 @@ class _DeadRow(NamedTuple):
     task_id: str
 
 
-def depth(conn: Connection, queues: Sequence[str]) -> list[Depth]:
+class SqliteAdmin(BrokerAdmin):
+    """The administration of a SQLite store's queues."""
+
+    def __init__(self, handle: StoreHandle) -> None:
+        self._handle = handle
+
+    def depth(self, queues: Sequence[str] = ()) -> Sequence[Depth]:
+        """Return the message counts per queue, sorted by name."""
+        return self._handle.connection().read(_depth, queues)
+
+    def peek(self, queue: str, limit: int, state: MessageState | None = None) -> Sequence[PeekedMessage]:
+        """Return the next messages in delivery order, optionally only those in `state`."""
+        return self._handle.connection().read(_peek, queue, limit, state)
+
+    def purge(self, queue: str) -> int:
+        """Delete the ready and delayed messages of a queue, in several transactions, and return their number."""
+        connection = self._handle.connection()
+        total = 0
+        while count := connection.write(_purge, queue):
+            total += count
+        return total
+
+    def dead(self, queue: str | None, limit: int) -> Sequence[DeadLetter]:
+        """Return dead letters, including parked ones, newest first."""
+        clauses = (
+            "indexed by unfailed_by_time where not failed and (? is null or queue=(select id from queue where name=?)) "
+            "order by buried_at desc, key desc limit ?"
+        )
+        return self._handle.connection().read(read_letters, clauses, queue, queue, max(limit, 0))
+
+    def revive(
+        self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = (), until_at: float | None = None
+    ) -> int:
+        """Requeue dead letters, clearing their crash counts and failure results. Return their number."""
+        connection = self._handle.connection()
+        if not ids and not connection.read(_has_parked):
+            return 0
+        queues = connection.write(_revive, ids, parked_tasks, until_at)
+        self._notify(queues)
+        return len(queues)
+
+    def drop(self, ids: Sequence[str], *, until_at: float | None = None) -> int:
+        """Delete dead letters permanently and return their number."""
+        count, freed = self._handle.connection().write(_drop, ids, until_at)
+        self._notify(freed)
+        return count
+
+    def pause(self, queue: str, paused: bool) -> None:
+        """Pause or resume deliveries from a queue, creating the queue if necessary."""
+        upsert = "insert into queue(name, paused) values(?,?) on conflict(name) do update set paused=excluded.paused"
+        self._handle.connection().write(lambda conn: conn.execute(upsert, (queue, int(paused))).rowcount)
+        self._notify([queue])
+
+    def cancel(self, ids: Sequence[str], keep_s: float = 86400.0) -> None:
+        """Flag tasks as cancelled and requeue their parked messages."""
+        self._notify(self._handle.connection().write(_cancel, ids, keep_s))
+
+    def _notify(self, queues: Iterable[str]) -> None:
+        for queue in set(queues):
+            self._handle.store.notify_queue(queue)
+
+
+def _depth(conn: Connection, queues: Sequence[str]) -> list[Depth]:
     """Return the message counts of the named queues (default: all), sorted by name."""
     now = conn.clock.wall()
     if queues:
@@ -74,7 +138,7 @@ def decode_or_placeholder(key: int, data: bytes) -> Message:
         return messages_sql.damaged_message(key, data)
 
 
-def peek(conn: Connection, queue: str, limit: int, wanted: MessageState | None = None) -> list[PeekedMessage]:
+def _peek(conn: Connection, queue: str, limit: int, wanted: MessageState | None = None) -> list[PeekedMessage]:
     """Return the next messages in delivery order, optionally only those in the state `wanted`."""
     now = conn.clock.wall()
     row = conn.execute("select id from queue where name=?", (queue,)).fetchone()
@@ -109,7 +173,7 @@ def peek(conn: Connection, queue: str, limit: int, wanted: MessageState | None =
     return views
 
 
-def purge(conn: Connection, queue: str) -> int:
+def _purge(conn: Connection, queue: str) -> int:
     """Delete one batch of ready and delayed messages and return their number, 0 once the queue is empty."""
     row = conn.execute("select id from queue where name=?", (queue,)).fetchone()
     if row is None:
@@ -128,15 +192,6 @@ def purge(conn: Connection, queue: str) -> int:
     conn.executemany("delete from due where queue=? and due_at=? and key=?", due)
     conn.executemany("delete from message where key=?", keys)
     return len(keys)
-
-
-def dead(conn: Connection, queue: str | None, limit: int) -> list[DeadLetter]:
-    """Return dead letters, including parked ones, newest first."""
-    clauses = (
-        "indexed by unfailed_by_time where not failed and (? is null or queue=(select id from queue where name=?)) "
-        "order by buried_at desc, key desc limit ?"
-    )
-    return read_letters(conn, clauses, queue, queue, max(limit, 0))
 
 
 def read_letters(conn: Connection, clauses: str, *values: object) -> list[DeadLetter]:
@@ -160,7 +215,7 @@ def read_letters(conn: Connection, clauses: str, *values: object) -> list[DeadLe
     ]
 
 
-def revive(conn: Connection, ids: Iterable[str], parked_tasks: Iterable[str], until_at: float | None) -> list[str]:
+def _revive(conn: Connection, ids: Iterable[str], parked_tasks: Iterable[str], until_at: float | None) -> list[str]:
     """Requeue dead letters, clearing their crash counts and failure results. Return the queue of each."""
     found = {row.key: row for task_id in ids for row in _dead_rows(conn, _NAMED, task_id, until_at)}
     found.update({row.key: row for task in parked_tasks for row in _dead_rows(conn, "parked and task=?", task)})
@@ -181,7 +236,7 @@ def _requeue_dead(conn: Connection, rows: Iterable[_DeadRow]) -> list[str]:
     return queues
 
 
-def has_parked(conn: Connection) -> bool:
+def _has_parked(conn: Connection) -> bool:
     """Return whether any message is parked, waiting for a worker that knows its task."""
     return conn.execute("select 1 from dead where parked limit 1").fetchone() is not None
 
@@ -194,7 +249,7 @@ def _dead_rows(conn: Connection, where: str, *values: object) -> list[_DeadRow]:
     return [_DeadRow(*row) for row in rows]
 
 
-def drop(conn: Connection, ids: Iterable[str], until_at: float | None) -> tuple[int, set[str]]:
+def _drop(conn: Connection, ids: Iterable[str], until_at: float | None) -> tuple[int, set[str]]:
     """Delete dead letters permanently. Return their number, and the queues in which that has freed a lane."""
     keys = {row.key for task_id in ids for row in _dead_rows(conn, _NAMED, task_id, until_at)}
     freed = lanes.queues_of(conn, keys)
@@ -202,22 +257,14 @@ def drop(conn: Connection, ids: Iterable[str], until_at: float | None) -> tuple[
     return len(keys), freed
 
 
-def pause(conn: Connection, queue: str, paused: bool) -> None:
-    """Pause or resume deliveries from a queue, creating the queue if necessary."""
-    conn.execute(
-        "insert into queue(name, paused) values(?,?) on conflict(name) do update set paused=excluded.paused",
-        (queue, int(paused)),
-    )
-
-
-def cancel(conn: Connection, ids: Sequence[str], keep_s: float) -> list[str]:
+def _cancel(conn: Connection, ids: Sequence[str], keep_s: float) -> list[str]:
     """Flag tasks as cancelled and requeue their parked messages. Return the queue of each requeued message."""
     until_at = conn.clock.wall() + keep_s
     conn.executemany(
         "insert or replace into cancellation(id, until_at, keep_s, last_key) select ?, ?, ?, ifnull(max(key), 0) from message",
         [(task_id, until_at, keep_s) for task_id in ids],
     )
-    if not has_parked(conn):
+    if not _has_parked(conn):
         return []
     found = {row.key: row for task_id in ids for row in _dead_rows(conn, "parked and task_id=?", task_id)}
     return _requeue_dead(conn, found.values())

@@ -17,11 +17,10 @@ from celeriac.adapters.sqlite.driver import Connection
 from celeriac.adapters.sqlite.lanes import HAS_LANE, LAST_FRACTION
 from celeriac.adapters.sqlite.messages import PackedMessage, QueueIds
 from celeriac.adapters.sqlite.schema import StateRow
-from celeriac.adapters.sqlite.store import SqliteStore
-from celeriac.adapters.sqlite.wakeup import queue_fifo_name
+from celeriac.adapters.sqlite.store import StoreHandle
 from celeriac.model.ids import created_at
 from celeriac.model.message import WaitingState
-from celeriac.model.ports.backlog import Change, QueueMeasure, ScannedMessage, ScanStep
+from celeriac.model.ports.backlog import Backlog, Change, QueueMeasure, ScannedMessage, ScanStep
 
 _QUEUE = "queue=(select id from queue where name=:queue)"
 _DUE = f"due where {_QUEUE}"
@@ -40,46 +39,53 @@ _NEAR_MAX = 2000
 """How many of the messages that were stored after an id was generated are searched for that id."""
 
 
-class SqliteBacklog:
+class SqliteBacklog(Backlog):
     """The `Backlog` of a SQLite store. Thread-safe."""
 
-    def __init__(self, store: SqliteStore) -> None:
-        self._store = store
+    def __init__(self, handle: StoreHandle) -> None:
+        self._handle = handle
 
     def scan(self, queue: str, state: WaitingState | None, cursor: str | None, limit: int) -> ScanStep:
         """Read the next waiting messages after `cursor`."""
-        return self._store.main.read(_scan, queue, state, cursor, limit)
+        return self._handle.connection().read(_scan, queue, state, cursor, limit)
 
     def change(
         self, queue: str, state: WaitingState | None, cursor: str | None, limit: int, change: Change
     ) -> ScanStep:
         """Change the next waiting messages after `cursor`."""
         step = self.scan(queue, state, cursor, limit)
-        rewritten = [(old, new) for old in step.messages if (new := change.rewrite(old)) != "keep"]
-        changes = [(old, None if isinstance(new, str) else messages_sql.pack([new])[0]) for old, new in rewritten]
+        changes: list[tuple[ScannedMessage, PackedMessage | None]] = []
+        for old in step.messages:
+            rewritten = change.rewrite(old)
+            if rewritten == "delete":
+                changes.append((old, None))
+            elif rewritten != "keep":
+                changes.append((old, messages_sql.pack([rewritten])[0]))
         if not changes:
             return ScanStep([], step.cursor)
-        changed = self._store.main.write(_change, self._store.queues, queue, changes, change.makes_ready)
+        changed = self._handle.connection().write(
+            _change, self._handle.store.queues, queue, changes, change.makes_ready
+        )
         freed = {queue for old in changed if old.message.ordered}
         for target in freed | {new.queue for _, new in changes if new is not None}:
-            self._store.wakeups.notify(queue_fifo_name(target))
+            self._handle.store.notify_queue(target)
         return ScanStep(changed, step.cursor)
 
     def seek(self, queue: str, state: WaitingState, task_id: str) -> str | None:
         """Return a cursor shortly before a task, if one is found."""
-        return self._store.main.read(_seek, queue, state, task_id)
+        return self._handle.connection().read(_seek, queue, state, task_id)
 
     def sample(self, queue: str, state: WaitingState, size: int, total: int) -> Sequence[ScannedMessage]:
         """Return about `size` messages from all parts of a queue."""
-        return self._store.main.read(_sample, queue, state, size, total)
+        return self._handle.connection().read(_sample, queue, state, size, total)
 
     def fronts(self, queue: str) -> Sequence[ScannedMessage]:
         """Return the first ready message of each priority."""
-        return self._store.main.read(_fronts, queue)
+        return self._handle.connection().read(_fronts, queue)
 
     def measure(self, queue: str, mark: object = None) -> QueueMeasure:
         """Count the waiting messages, and those that have arrived since `mark`."""
-        return self._store.main.read(_measure, queue, mark)
+        return self._handle.connection().read(_measure, queue, mark)
 
 
 def _read(

@@ -1,4 +1,4 @@
-"""Publish/subscribe in a SQLite store: a table of broadcast messages and a wakeup FIFO per subscriber.
+"""Publish/subscribe in a SQLite store: a table of broadcast messages and a wakeup channel per subscriber.
 
 Nothing is written for a topic without subscribers.
 """
@@ -11,11 +11,12 @@ from contextlib import suppress
 from pathlib import Path
 
 from celeriac.adapters.base.errors import STORE_ERRORS
+from celeriac.adapters.sqlite.channels import POLL_INTERVAL_S, wait_for_wakeup
 from celeriac.adapters.sqlite.driver import Connection
 from celeriac.adapters.sqlite.leases import BOOT_ID
-from celeriac.adapters.sqlite.store import POLL_INTERVAL_S, SqliteStore
-from celeriac.adapters.sqlite.wakeup import wait_for_wakeup
+from celeriac.adapters.sqlite.store import SqliteStore, StoreHandle
 from celeriac.model.ids import random_id
+from celeriac.model.ports import Bus, Subscription
 
 # A subscriber that has not called `receive` for this long is considered dead.
 _SUBSCRIPTION_TTL_S = 60.0
@@ -24,33 +25,46 @@ _RENEW_BELOW_S = 40.0
 _READ_MAX = 1000
 
 
-def publish_topic(store: SqliteStore, topic: str, data: bytes) -> int:
-    """Store `data` for the current subscribers of `topic`, notify them and return their number.
+class SqliteBus(Bus):
+    """The bus of a SQLite store."""
 
-    Subscribers that died without unsubscribing are detected by their FIFOs and not counted. Raises one of
-    `STORE_ERRORS`.
-    """
+    def __init__(self, handle: StoreHandle) -> None:
+        self._handle = handle
 
-    def subscribers(conn: Connection) -> list[str]:
-        rows = conn.execute(
-            "select distinct subscriber from subscription where (topic=? or substr(topic, -1)='*'"
-            " and substr(?, 1, length(topic)-1)=substr(topic, 1, length(topic)-1)) and boot_id=? and lease_until>?",
-            (topic, topic, BOOT_ID, conn.clock.monotonic()),
-        ).fetchall()
-        return [oid for (oid,) in rows]
+    def publish_topic(self, topic: str, data: bytes) -> int:
+        """Store `data` for the current subscribers of `topic`, notify them and return their number.
 
-    oids = [oid for oid in store.main.read(subscribers) if not store.wakeups.is_abandoned(f"s-{oid}")]
-    if oids:
-        store.main.write(
-            lambda conn: (
-                conn.execute(
-                    "insert into broadcast(topic, data, published_at) values(?,?,?)", (topic, data, conn.clock.wall())
-                ).lastrowid
-            )
-        )
-        for oid in oids:
-            store.wakeups.notify_once(f"s-{oid}")
-    return len(oids)
+        Subscribers that died without unsubscribing are detected by their channels and not counted.
+        """
+        store = self._handle.checked_store()
+        channels = [_channel_of(subscriber) for subscriber in store.main.read(_subscribers, topic)]
+        alive = [channel for channel in channels if not store.channels.is_abandoned(channel)]
+        if alive:
+            store.main.write(_insert_broadcast, topic, data)
+        for channel in alive:
+            store.channels.notify_once(channel)
+        return len(alive)
+
+    def subscribe(self, topics: Sequence[str]) -> Subscription:
+        """Return a subscription to the messages published to `topics` from now on."""
+        return SqliteSubscription(self._handle.checked_store(), topics)
+
+
+def _channel_of(subscriber: str) -> str:
+    return f"s-{subscriber}"
+
+
+def _subscribers(conn: Connection, topic: str) -> list[str]:
+    rows = conn.execute(
+        "select distinct subscriber from subscription where (topic=? or substr(topic, -1)='*'"
+        " and substr(?, 1, length(topic)-1)=substr(topic, 1, length(topic)-1)) and boot_id=? and lease_until>?",
+        (topic, topic, BOOT_ID, conn.clock.monotonic()),
+    ).fetchall()
+    return [subscriber for (subscriber,) in rows]
+
+
+def _insert_broadcast(conn: Connection, topic: str, data: bytes) -> None:
+    conn.execute("insert into broadcast(topic, data, published_at) values(?,?,?)", (topic, data, conn.clock.wall()))
 
 
 class SqliteSubscription:
@@ -60,19 +74,19 @@ class SqliteSubscription:
         self._store = store
         self._topics = tuple(dict.fromkeys(topics))
         self._prefixes = tuple(topic[:-1] for topic in self._topics if topic.endswith("*"))
-        self._oid = random_id()
-        self._listener = store.wakeups.listen([f"s-{self._oid}"])
-        self._until = 0.0
+        self._subscriber = random_id()
+        self._listener = store.channels.listen([_channel_of(self._subscriber)])
+        self._lease_until = 0.0
         self._closed = False
         self._last_id = store.main.write(self._register)
 
     def _register(self, conn: Connection) -> int:
         """Register or renew the subscription and return the id of the last message published so far."""
-        self._until = conn.clock.monotonic() + _SUBSCRIPTION_TTL_S
-        conn.execute("delete from subscription where subscriber=?", (self._oid,))
+        self._lease_until = conn.clock.monotonic() + _SUBSCRIPTION_TTL_S
+        conn.execute("delete from subscription where subscriber=?", (self._subscriber,))
         conn.executemany(
             "insert into subscription(topic, subscriber, boot_id, lease_until) values(?,?,?,?)",
-            [(topic, self._oid, BOOT_ID, self._until) for topic in self._topics],
+            [(topic, self._subscriber, BOOT_ID, self._lease_until) for topic in self._topics],
         )
         row = conn.execute("select seq from sqlite_sequence where name='broadcast'").fetchone()
         return int(row[0]) if row else 0
@@ -84,7 +98,7 @@ class SqliteSubscription:
         """
         deadline = time.monotonic() + wait_s
         while not self._closed:
-            if self._until - self._store.main.clock.monotonic() < _RENEW_BELOW_S:
+            if self._lease_until - self._store.main.clock.monotonic() < _RENEW_BELOW_S:
                 self._store.main.write(self._register)
             messages = self._store.main.read(self._read_messages)
             left_s = deadline - time.monotonic()
@@ -110,13 +124,13 @@ class SqliteSubscription:
             return
         self._closed = True
         # Another thread may be waiting.
-        self._store.wakeups.notify_once(f"s-{self._oid}")
+        self._store.channels.notify_once(_channel_of(self._subscriber))
         if self._listener is not None:
             self._listener.close()
         with suppress(*STORE_ERRORS):
             self._store.main.write(
-                lambda conn: conn.execute("delete from subscription where subscriber=?", (self._oid,)).rowcount
+                lambda conn: conn.execute("delete from subscription where subscriber=?", (self._subscriber,)).rowcount
             )
             # Delete the row first: a FIFO without a reader marks the subscriber as dead, but a missing FIFO does not.
-            if self._store.folder is not None:
-                Path(f"{self._store.folder}/s-{self._oid}").unlink(missing_ok=True)
+            if self._store.channels.folder is not None:
+                Path(self._store.channels.folder, _channel_of(self._subscriber)).unlink(missing_ok=True)

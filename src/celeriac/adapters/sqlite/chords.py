@@ -1,4 +1,4 @@
-"""Chord counting in a SQLite store. Each function runs inside the caller's read or write transaction.
+"""Chord counting in a SQLite store. Each function that takes `conn` is the body of a transaction.
 
 Each chord has a row that counts its header results, so adding one costs the same for any chord size. Expired chords are
 hidden immediately and removed a few rows per write and by each sweep.
@@ -11,7 +11,7 @@ of a failure's mark is its `keep_s`, and that of a hold is its offset. The log o
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -28,7 +28,9 @@ from celeriac.adapters.base.chords import (
 )
 from celeriac.adapters.sqlite.driver import Connection
 from celeriac.adapters.sqlite.kv import ALIVE, Clocks, clocks
+from celeriac.adapters.sqlite.store import StoreHandle
 from celeriac.model.chords import KEEP_S_DEFAULT, ChordFailures, ChordHeader, CompletedHeader, HeaderResult
+from celeriac.model.ports import ChordStore
 
 # More than one write can add, so that expired rows never accumulate.
 _REMOVE_WITH_EACH_WRITE = 4
@@ -85,6 +87,43 @@ _REMOVE = (
 )
 
 
+class SqliteChords(ChordStore):
+    """The chords of a SQLite store."""
+
+    counts_in_batches = True
+    is_resumable = True
+
+    def __init__(self, handle: StoreHandle) -> None:
+        self._handle = handle
+
+    def register_chords(self, headers: Sequence[ChordHeader]) -> None:
+        """Record the sizes of these chords."""
+        self._handle.connection().write(_register_chords, headers)
+
+    def add_header_task(self, group_id: str, task_id: str, expires_s: float | None) -> None:
+        """Add one task to the header of a chord."""
+        self._handle.connection().write(_add_header_task, group_id, task_id, expires_s)
+
+    def add_result(self, part: HeaderResult) -> CompletedHeader | None:
+        """Count a header result. Return all header results if this task completed the chord, else None."""
+        connection = self._handle.connection()
+        found = connection.write(_add_result, part)
+        # Read outside the write transaction: there may be many results, and they no longer change.
+        return connection.read(_read_results, found) if isinstance(found, int) else found
+
+    def add_results(self, parts: Sequence[HeaderResult]) -> Sequence[str]:
+        """Count header results of one chord. Return the ids of those that would complete it, without counting them."""
+        return self._handle.connection().write(_add_results, parts)
+
+    def withdraw_failures(
+        self, group_id: str, tasks: Mapping[str, int | None], dry_run: bool = False
+    ) -> ChordFailures | None:
+        """Make a chord wait again for these failed tasks, and return its earlier state."""
+        connection = self._handle.connection()
+        run = connection.read if dry_run else connection.write
+        return run(_withdraw_failures, group_id, list(tasks), dry_run)
+
+
 class _Row(Struct):
     """The state of an existing or new chord."""
 
@@ -100,8 +139,7 @@ def _find(conn: Connection, chord_id: str, now: Clocks) -> _Row | None:
     return None if found is None else _Row(*found)
 
 
-def register_chords(conn: Connection, headers: Sequence[ChordHeader]) -> None:
-    """Record the sizes of these chords."""
+def _register_chords(conn: Connection, headers: Sequence[ChordHeader]) -> None:
     now = clocks(conn)
     for header in headers:
         row = _get_or_create(conn, header.group_id, header.expires_s, now)
@@ -111,15 +149,14 @@ def register_chords(conn: Connection, headers: Sequence[ChordHeader]) -> None:
     remove_expired(conn, now)
 
 
-def add_header_task(conn: Connection, group_id: str, task_id: str, expires_s: float | None) -> None:
-    """Add one task to the header of a chord. Idempotent."""
+def _add_header_task(conn: Connection, group_id: str, task_id: str, expires_s: float | None) -> None:
     row = _get_or_create(conn, group_id, expires_s, clocks(conn))
     if conn.execute(_ANNOUNCE, {"key": row.key, "task": task_id}).rowcount:
         conn.execute(_ADD_TO_SIZE, {"key": row.key, "added": 1})
 
 
-def add_result(conn: Connection, part: HeaderResult) -> int | CompletedHeader | None:
-    """Count a header result. If this task completed the chord, return the key to pass to `read_results`.
+def _add_result(conn: Connection, part: HeaderResult) -> int | CompletedHeader | None:
+    """Count a header result. If this task completed the chord, return the key to pass to `_read_results`.
 
     The results of a chord that has failed are returned at once, because they may change after this transaction.
     """
@@ -135,7 +172,7 @@ def add_result(conn: Connection, part: HeaderResult) -> int | CompletedHeader | 
     remove_expired(conn, now)
     if row.size is None or row.counted < row.size:
         is_repeated = not is_new and _first_mark(conn, row, _HELD) == _HELD + part.task_id
-        return replace(read_results(conn, row.key), keep_s=_keep_s(conn, row)) if is_repeated else None
+        return replace(_read_results(conn, row.key), keep_s=_keep_s(conn, row)) if is_repeated else None
     if keep_s := _keep_s(conn, row):
         return _hold(conn, row, part, keep_s, now)
     conn.execute(_END, {"id": results_id})  # an earlier chord with this id may not have been removed yet
@@ -167,7 +204,7 @@ def _keep_s(conn: Connection, row: _Row) -> float:
 
 def _hold(conn: Connection, row: _Row, part: HeaderResult, keep_s: float, now: Clocks) -> CompletedHeader:
     """Keep a chord that has failed, in place of the oldest others if there is no room."""
-    completed = read_results(conn, row.key)
+    completed = _read_results(conn, row.key)
     ttl_s = held_ttl_s(keep_s)
     log = _get_or_create(conn, HOLD_LOG_ID, ttl_s, now).key
     (last,) = conn.execute("select max(task_id) from chord_part where chord=?", (log,)).fetchone()
@@ -183,8 +220,7 @@ def _hold(conn: Connection, row: _Row, part: HeaderResult, keep_s: float, now: C
     return replace(completed, keep_s=keep_s, dropped=dropped)
 
 
-def add_results(conn: Connection, parts: Sequence[HeaderResult]) -> list[str]:
-    """Count header results of one chord. Return the ids of those that would complete it, without counting them."""
+def _add_results(conn: Connection, parts: Sequence[HeaderResult]) -> list[str]:
     now = clocks(conn)
     row = _get_or_create(conn, parts[0].group_id, parts[0].expires_s, now)
     if row.completed_by is not None:
@@ -209,8 +245,7 @@ def add_results(conn: Connection, parts: Sequence[HeaderResult]) -> list[str]:
     return refused
 
 
-def withdraw_failures(conn: Connection, group_id: str, task_ids: Sequence[str], dry_run: bool) -> ChordFailures | None:
-    """Make a chord wait again for these failed tasks, and return its earlier state."""
+def _withdraw_failures(conn: Connection, group_id: str, task_ids: Sequence[str], dry_run: bool) -> ChordFailures | None:
     now = clocks(conn)
     row = _find(conn, group_id, now)
     if row is None or not row.is_alive:
@@ -257,7 +292,7 @@ def _first_mark(conn: Connection, row: _Row, prefix: str) -> str | None:
     return None if found is None else str(found[0])
 
 
-def read_results(conn: Connection, key: int) -> CompletedHeader:
+def _read_results(conn: Connection, key: int) -> CompletedHeader:
     """Return all header results of a completed chord."""
     rows = conn.execute(_READ_RESULTS, {"key": key}).fetchall()
     saved = next((data for data, section, _, _ in rows[:1] if section == _SAVED_SECTION), b"")

@@ -315,6 +315,10 @@ class SqliteConnection:
             with suppress(sqlite3.Error):
                 conn.close()
 
+    def check_location(self) -> None:
+        """Raise StoreMisconfigured unless the path can hold a database."""
+        check_location(self.path)
+
     def allow_reopen(self) -> None:
         """Allow the connection to open again after `close(permanently=True)`."""
         self._closed_permanently = False

@@ -5,15 +5,16 @@ Both are rows of ``dead``. Triggers keep their counts per group and per queue.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from celeriac.adapters.base import failures as base
 from celeriac.adapters.sqlite.admin import read_letters
-from celeriac.adapters.sqlite.connection import SqliteConnection
 from celeriac.adapters.sqlite.driver import Connection
 from celeriac.adapters.sqlite.messages import delete_dead
+from celeriac.adapters.sqlite.store import StoreHandle
 from celeriac.model.failures import FailureGroup, FailureLimits, FailureTotals
 from celeriac.model.message import DeadLetter
+from celeriac.model.ports import FailureStore
 
 _GROUPS = """
 select g.id, g.count, (select min(position) from dead where group_id=g.id), d.position, d.task_id, d.task, d.error,
@@ -26,19 +27,15 @@ from failed_queue
 """
 
 
-class SqliteFailures(base.BaseFailureStore):
-    """Implements `FailureStore`.
+class SqliteFailures(base.BaseFailureStore, FailureStore):
+    """The failures and dead letters of a SQLite store."""
 
-    Args:
-        connection: Returns the store's connection, or raises if the broker is closed.
-    """
-
-    def __init__(self, connection: Callable[[], SqliteConnection]) -> None:
-        self._connection = connection
+    def __init__(self, handle: StoreHandle) -> None:
+        self._handle = handle
 
     def find(self, ids: Sequence[str]) -> Sequence[DeadLetter]:
         """Return the letters with these task ids, newest first."""
-        found = self._connection().read(
+        found = self._handle.connection().read(
             lambda conn: [one for task_id in set(ids) for one in read_letters(conn, "where task_id=?", task_id)]
         )
         return sorted(found, key=lambda letter: -letter.buried_at)
@@ -46,21 +43,21 @@ class SqliteFailures(base.BaseFailureStore):
     def cancelled(self, ids: Sequence[str]) -> frozenset[str]:
         """Return those of these letters' task ids that are cancelled."""
         query = "select 1 from cancellation c join dead d on d.task_id=c.id where c.id=? and (last_key>=key or until_at*1e6>key)"
-        return self._connection().read(
+        return self._handle.connection().read(
             lambda conn: frozenset(task_id for task_id in ids if conn.execute(query, (task_id,)).fetchall())
         )
 
     def totals(self) -> FailureTotals:
         """Return the number and size of the failures, and how many were dropped."""
-        return self._connection().read(_totals)
+        return self._handle.connection().read(_totals)
 
     def trim(self, limits: FailureLimits) -> tuple[int, int]:
         """Delete a batch of the oldest failures that are outside the limits. Return how many expired and were dropped."""
-        connection = self._connection()
+        connection = self._handle.connection()
         return connection.write(_trim, limits) if any(connection.read(_count_outside, limits, 1)) else (0, 0)
 
     def _groups(self) -> list[FailureGroup]:
-        rows = self._connection().read(lambda conn: conn.execute(_GROUPS).fetchall())
+        rows = self._handle.connection().read(lambda conn: conn.execute(_GROUPS).fetchall())
         return [base.make_group(name, count, first, last, tuple(newest)) for name, count, first, last, *newest in rows]
 
     def _between(
@@ -70,7 +67,7 @@ class SqliteFailures(base.BaseFailureStore):
         clauses = (
             f"where {of_group} position between ? and ? order by position {'' if oldest_first else 'desc'} limit ?"
         )
-        letters = self._connection().read(read_letters, clauses, *values, low, high, limit)
+        letters = self._handle.connection().read(read_letters, clauses, *values, low, high, limit)
         return [(base.position_at(letter.buried_at), letter) for letter in letters]
 
 

@@ -1,4 +1,4 @@
-"""Key-value storage in a SQLite store. Each function runs inside the caller's read or write transaction.
+"""Key-value storage in a SQLite store. Each function that takes `conn` is the body of a transaction.
 
 Each expiry time is stored twice: on the monotonic lease clock together with the machine's boot id, and on the wall
 clock for readers after a reboot. Expired keys are hidden immediately. Writers remove a few with each write, because a
@@ -8,16 +8,18 @@ file that is only a result store has no node to sweep it.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
-from celeriac.adapters.base.kv import add_to_counter
+from celeriac.adapters.base.kv import add_to_counter, check_entries, check_entry, check_key, check_swap, check_ttl
 from celeriac.adapters.sqlite.driver import Connection
 from celeriac.adapters.sqlite.leases import BOOT_ID
+from celeriac.adapters.sqlite.store import StoreHandle
+from celeriac.model.ports import AtomicKvStore
 
 # More than one write can add, so that expired rows never accumulate.
 _REMOVE_WITH_EACH_WRITE = 4
 # A scan reads this many keys per transaction.
-SCAN_MAX = 500
+_SCAN_MAX = 500
 ALIVE = "(expires_at is null or case when boot_id=:boot then expires_monotonic>:mono else expires_at>:wall end)"
 _GET = f"select value from kv where key=:key and {ALIVE}"  # noqa: S608 - our own text, here and below
 _GET_MANY = f"select key, value from kv where key in (select value from json_each(:keys)) and {ALIVE}"  # noqa: S608
@@ -25,7 +27,7 @@ _PUT = (
     "insert or replace into kv(key, value, expires_at, expires_monotonic, boot_id) "
     "values(:key, :value, :wall + :ttl, :mono + :ttl, case when :ttl is not null then :boot end)"
 )
-_SCAN = f"select key from kv where key>=:low and key<:high and {ALIVE} order by key limit {SCAN_MAX}"  # noqa: S608
+_SCAN = f"select key from kv where key>=:low and key<:high and {ALIVE} order by key limit {_SCAN_MAX}"  # noqa: S608
 _DELETE_EXPIRED = (
     "delete from kv where key in "  # noqa: S608
     f"(select key from kv where expires_at<=:wall order by expires_at limit {_REMOVE_WITH_EACH_WRITE}) and not {ALIVE}"
@@ -36,6 +38,65 @@ _LAST = "\U0010ffff"
 
 Clocks = dict[str, object]
 """The named parameters of statements that check expiry."""
+
+
+class SqliteKv(AtomicKvStore):
+    """The keys and values of a SQLite store."""
+
+    def __init__(self, handle: StoreHandle) -> None:
+        self._handle = handle
+
+    def get_many(self, keys: Sequence[str]) -> Sequence[bytes | None]:
+        """Return the values in the order of `keys`, with None for missing keys."""
+        connection = self._handle.connection()
+        return connection.read(get_many, keys) if keys else []
+
+    def set(self, key: str, value: bytes, ttl_s: float | None) -> None:
+        """Set the value and lifetime of `key`, replacing any existing ones."""
+        check_entry(key, value, ttl_s)
+        self._handle.connection().write(put, key, value, ttl_s)
+
+    def set_many(self, entries: Sequence[tuple[str, bytes]], ttl_s: float) -> None:
+        """Set the value and lifetime of each key, in one transaction."""
+        check_entries(entries, ttl_s)
+        self._handle.connection().write(_put_many, entries, ttl_s)
+
+    def delete_many(self, keys: Sequence[str]) -> None:
+        """Delete `keys`."""
+        connection = self._handle.connection()
+        if keys:
+            connection.write(delete_many, keys)
+
+    def scan(self, prefix: str) -> Iterator[str]:
+        """Yield the keys that start with `prefix`, in order, reading them in batches."""
+        last: str | None = None
+        while True:
+            keys = self._handle.connection().read(_scan_after, prefix, last)
+            yield from keys
+            if len(keys) < _SCAN_MAX:
+                return
+            last = keys[-1]
+
+    def add_if_absent(self, key: str, value: bytes, ttl_s: float | None) -> bool:
+        """Set `key` unless it exists, and return whether it was set."""
+        check_entry(key, value, ttl_s)
+        return self._handle.connection().write(_compare_and_set, key, None, value, ttl_s)
+
+    def add_many(self, entries: Sequence[tuple[str, bytes]], ttl_s: float) -> Sequence[bool]:
+        """Set each key that does not exist, in one transaction, and return whether each one was set."""
+        check_entries(entries, ttl_s)
+        return self._handle.connection().write(_add_many, entries, ttl_s)
+
+    def incr(self, key: str, by: int, ttl_s: float | None) -> int:
+        """Add `by` to the counter at `key` and return the new value. Only the first increment sets the lifetime."""
+        check_key(key)
+        check_ttl(key, ttl_s)
+        return self._handle.connection().write(_incr, key, by, ttl_s)
+
+    def compare_and_set(self, key: str, old: bytes | None, new: bytes | None, ttl_s: float | None) -> bool:
+        """Set `key` to `new` if its value is `old`, and return whether it was. None means a missing key."""
+        check_swap(key, new, ttl_s)
+        return self._handle.connection().write(_compare_and_set, key, old, new, ttl_s)
 
 
 def clocks(conn: Connection) -> Clocks:
@@ -68,15 +129,13 @@ def _put(conn: Connection, key: str, value: bytes, ttl_s: float | None, now: Clo
     conn.execute(_DELETE_EXPIRED, now)
 
 
-def put_many(conn: Connection, entries: Iterable[tuple[str, bytes]], ttl_s: float) -> None:
-    """Set the value and lifetime of each key."""
+def _put_many(conn: Connection, entries: Iterable[tuple[str, bytes]], ttl_s: float) -> None:
     for key, value in entries:
         put(conn, key, value, ttl_s)
 
 
-def add_many(conn: Connection, entries: Iterable[tuple[str, bytes]], ttl_s: float) -> list[bool]:
-    """Set each key that does not exist, and return whether each one was set."""
-    return [compare_and_set(conn, key, None, value, ttl_s) for key, value in entries]
+def _add_many(conn: Connection, entries: Iterable[tuple[str, bytes]], ttl_s: float) -> list[bool]:
+    return [_compare_and_set(conn, key, None, value, ttl_s) for key, value in entries]
 
 
 def delete_many(conn: Connection, keys: Iterable[str]) -> None:
@@ -84,8 +143,8 @@ def delete_many(conn: Connection, keys: Iterable[str]) -> None:
     conn.executemany("delete from kv where key=?", [(key,) for key in keys])
 
 
-def scan_after(conn: Connection, prefix: str, last: str | None) -> list[str]:
-    """Return up to SCAN_MAX unexpired keys that start with `prefix` and sort after `last`, in order."""
+def _scan_after(conn: Connection, prefix: str, last: str | None) -> list[str]:
+    """Return up to _SCAN_MAX unexpired keys that start with `prefix` and sort after `last`, in order."""
     # The smallest string greater than `last` is `last` followed by the smallest character.
     low = prefix if last is None else last + _NUL
     rows = conn.execute(_SCAN, {**clocks(conn), "low": low, "high": _above(prefix)}).fetchall()
@@ -101,8 +160,7 @@ def _above(prefix: str) -> str | bytes:
     return stem[:-1] + chr(0xE000 if code == 0xD800 else code)  # skip the surrogate range
 
 
-def incr(conn: Connection, key: str, by: int, ttl_s: float | None) -> int:
-    """Add `by` to the counter at `key`. Only the first increment sets the lifetime. Raises StoreRejected."""
+def _incr(conn: Connection, key: str, by: int, ttl_s: float | None) -> int:
     now = clocks(conn)
     value = _get(conn, key, now)
     total = add_to_counter(key, value, by)
@@ -113,8 +171,7 @@ def incr(conn: Connection, key: str, by: int, ttl_s: float | None) -> int:
     return total
 
 
-def compare_and_set(conn: Connection, key: str, old: bytes | None, new: bytes | None, ttl_s: float | None) -> bool:
-    """Set `key` to `new` if its value is `old`, and return whether it was. None means a missing key."""
+def _compare_and_set(conn: Connection, key: str, old: bytes | None, new: bytes | None, ttl_s: float | None) -> bool:
     now = clocks(conn)
     if _get(conn, key, now) != old:
         return False

@@ -1,15 +1,17 @@
-"""Describes the lanes of a SQLite store for tools. Each function runs inside the caller's read transaction."""
+"""The part through which nodes skip the lanes of a SQLite store, and tools describe them."""
 
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Sequence
 
 from celeriac.adapters.base.priorities import LEVELS
 from celeriac.adapters.sqlite.admin import decode_or_placeholder
 from celeriac.adapters.sqlite.driver import Connection
-from celeriac.adapters.sqlite.lanes import HAS_LANE, fraction_of
+from celeriac.adapters.sqlite.lanes import HAS_LANE, LaneTurns, fraction_of
+from celeriac.adapters.sqlite.store import StoreHandle
 from celeriac.model.message import MessageState, PeekedMessage
-from celeriac.model.ports.lanes import Lane
+from celeriac.model.ports.lanes import Lane, Lanes
 
 COUNT_MAX = 10_000
 """The most rows that one statement counts."""
@@ -28,7 +30,27 @@ _FIRST: tuple[tuple[str, MessageState], ...] = (
 )
 
 
-def largest_lanes(conn: Connection, queue: str, limit: int) -> list[Lane]:
+class SqliteLanes(Lanes):
+    """The lanes of a SQLite store, as one lease owner sees them."""
+
+    def __init__(self, handle: StoreHandle, turns: LaneTurns) -> None:
+        self._handle = handle
+        self._turns = turns
+
+    def skip_lanes(self, names: frozenset[str]) -> None:
+        """Leave these lanes out of this broker's later claims."""
+        self._turns.skip(names)
+
+    def largest_lanes(self, queue: str, limit: int) -> Sequence[Lane]:
+        """Return up to `limit` named lanes, the longest first."""
+        return self._handle.connection().read(_largest_lanes, queue, limit)
+
+    def lane(self, queue: str, name: str) -> Lane | None:
+        """Return one lane, or None if it is empty."""
+        return self._handle.connection().read(lambda conn: _describe(conn, _queue_id(conn, queue), fraction_of(name)))
+
+
+def _largest_lanes(conn: Connection, queue: str, limit: int) -> list[Lane]:
     """Return up to `limit` lanes, the longest first. Among very many lanes, only the first ones are compared."""
     number = _queue_id(conn, queue)
     counts = Counter[float]()
@@ -45,11 +67,6 @@ def largest_lanes(conn: Connection, queue: str, limit: int) -> list[Lane]:
     del counts[0]
     found = (_describe(conn, number, fraction) for fraction, _ in counts.most_common(max(limit, 0)))
     return sorted((each for each in found if each is not None and each.name), key=lambda each: -each.waiting)
-
-
-def lane(conn: Connection, queue: str, name: str) -> Lane | None:
-    """Return one lane, or None if it is empty."""
-    return _describe(conn, _queue_id(conn, queue), fraction_of(name))
 
 
 def _queue_id(conn: Connection, queue: str) -> int:

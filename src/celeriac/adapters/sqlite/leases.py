@@ -61,7 +61,6 @@ class SqliteLeaseOwner:
     def __init__(self, path: str, lease_s: float, oid: str) -> None:
         self.lease_s = lease_s
         self.oid = oid
-        self.is_open = False
         self.starvation_guard = StarvationGuard()
         self.turns = LaneTurns()
         self.node = 0
@@ -104,6 +103,12 @@ class SqliteLeaseOwner:
         if not done:
             self._register(conn, now)
         return bool(done)
+
+    def renew_claims(self, conn: Connection, lease_s: float) -> set[tuple[int, int]]:
+        """Renew the lease if there is one, and return the key and attempt of each claim."""
+        if self.node:
+            self.renew(conn, lease_s)
+        return set(conn.execute("select key, attempt from claimed where node=?", (self.node,)).fetchall())
 
     def register_owner(self, conn: Connection, slot_table_bytes: int) -> int:
         """Lock and zero a free region of at least `slot_table_bytes`. Return a descriptor of the file that holds no lock."""

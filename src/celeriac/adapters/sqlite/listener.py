@@ -256,11 +256,6 @@ class SqliteResultListener:
 
     # ---------------------------------------------------------------- watches
 
-    def watch(self, address: str) -> SqliteWatch:
-        """Return a new watch, a long-lived wait for many results."""
-        self.bind(address)
-        return SqliteWatch(self)
-
     def add_watch(self, wanted: WatchState) -> None:
         """Start passing incoming records to a watch."""
         with self.lock:

@@ -6,6 +6,8 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from msgspec.structs import replace
+
 from celeriac.adapters.sqlite import kv
 from celeriac.adapters.sqlite.broker import SqliteBroker
 from celeriac.adapters.sqlite.driver import Connection
@@ -18,7 +20,7 @@ _RUNNING_S = 30 * 86400.0
 
 
 class ServedBroker(SqliteBroker):
-    """A broker that holds the claims of one client. Implements `SupportsRunTracking`.
+    """A broker that holds the claims of one client.
 
     Args:
         url: A ``sqlite:///`` URL.
@@ -29,6 +31,7 @@ class ServedBroker(SqliteBroker):
         super().__init__(url, {name: value for name, value in options.items() if value is not None})
         self._owner.oid = _PREFIX + options["session"]
         self._owner.turns.is_used = True  # by the session, before the server was restarted
+        self.facts = replace(self.facts, run_tracking="reported")
 
     def open(self) -> None:
         """Open the file, and take over the claims that the session has there."""
@@ -38,8 +41,8 @@ class ServedBroker(SqliteBroker):
 
     def renew(self, lease_s: float) -> Sequence[Receipt]:
         """Renew the lease and return all claims of the session."""
-        self._check_open()
-        return [Receipt(*claim) for claim in self._store.renew(self._owner, lease_s)]
+        held = self._handle.checked_store().renewal.write(self._owner.renew_claims, lease_s)
+        return [Receipt(key, attempt) for key, attempt in held]
 
     def report_running(self, keys: Sequence[int]) -> None:
         """Record which messages count a crash if the lease ends."""
@@ -50,8 +53,7 @@ class ServedBroker(SqliteBroker):
             else:
                 kv.delete_many(conn, [running_key(self._owner.node)])
 
-        self._check_open()
-        self._store.main.write(work)
+        self._handle.connection().write(work)
 
     def prolong_sessions(self, lease_s: float) -> None:
         """Restart the leases of all sessions, which could not renew them while the server was down."""

@@ -8,12 +8,14 @@ from __future__ import annotations
 import json
 import os
 import time
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from contextlib import suppress
+from math import inf
 from pathlib import Path
 
 from celeriac.adapters.sqlite import chords, kv
 from celeriac.adapters.sqlite import messages as messages_sql
+from celeriac.adapters.sqlite.channels import remove_orphaned_dirs
 from celeriac.adapters.sqlite.driver import Connection
 from celeriac.adapters.sqlite.leases import (
     BOOT_ID,
@@ -26,7 +28,6 @@ from celeriac.adapters.sqlite.leases import (
 from celeriac.adapters.sqlite.results import expire_results
 from celeriac.adapters.sqlite.schema import StateRow
 from celeriac.adapters.sqlite.store import SqliteStore
-from celeriac.adapters.sqlite.wakeup import queue_fifo_name, remove_orphaned_dirs
 from celeriac.model.history import Cause
 from celeriac.system.notifications import is_bound
 
@@ -38,7 +39,7 @@ _EXPIRE_FOR_S = 0.1
 _PAUSE_AFTER_CRASH_S = {2: 1.0}
 # How long broadcast messages are kept for slow subscribers.
 _BROADCAST_TTL_S = 60.0
-_SWEEP_IN_TAKE_EACH_S = 0.5
+SWEEP_IN_TAKE_EACH_S = 0.5
 _RENEW_WITHIN_S = 0.4
 # After finding the sweeper lock taken this many times in a row, sweep anyway. A sweep takes milliseconds.
 _REFUSED_MAX = 3
@@ -55,7 +56,8 @@ class SqliteSweeper:
         self._store = store
         self._lease_s = lease_s
         self._dead_expires_s = dead_expires_s
-        self._cleaned_at = self._swept_at = 0.0
+        self._cleaned_at = 0.0
+        self._swept_at = -inf
         self._refused = 0
         """Number of consecutive sweeps that found the sweeper lock taken."""
         self._expired_since: dict[int, float] = {}
@@ -64,7 +66,7 @@ class SqliteSweeper:
     def sweep(self) -> int:
         """Requeue lost claims and remove expired rows. Return the number requeued, 0 if another process is sweeping."""
         self._swept_at = time.monotonic()
-        fd = open_nodes(self._store.path)
+        fd = open_nodes(self._store.main.path)
         try:
             if lock_sweeper(fd):
                 self._refused = 0
@@ -76,7 +78,7 @@ class SqliteSweeper:
                     return 0
             requeued, queues = self._reclaim(fd)
             for queue in queues:
-                self._store.wakeups.notify(queue_fifo_name(queue))
+                self._store.notify_queue(queue)
             self._expire()
             if time.monotonic() - self._cleaned_at > _CLEAN_EACH_S:
                 self._cleaned_at = time.monotonic()
@@ -87,7 +89,7 @@ class SqliteSweeper:
 
     def sweep_if_due(self) -> int:
         """Sweep unless the last sweep was recent. For consumers in programs where no node sweeps every second."""
-        return self.sweep() if time.monotonic() - self._swept_at > _SWEEP_IN_TAKE_EACH_S else 0
+        return self.sweep() if time.monotonic() - self._swept_at > SWEEP_IN_TAKE_EACH_S else 0
 
     def _reclaimable(self, lost: Iterable[LostOwner]) -> set[int]:
         """Return the ids of owners that are dead, or whose lease this process has seen expired for a grace period.
@@ -99,24 +101,23 @@ class SqliteSweeper:
         return {one.node for one in lost if one.is_dead or now - self._expired_since[one.node] >= _RENEW_WITHIN_S}
 
     def _reclaim(self, fd: int) -> tuple[int, set[str]]:
-        reclaimable = self._reclaimable(self._store.main.read(find_lost_owners, fd, self._store.path))
+        reclaimable = self._reclaimable(self._store.main.read(find_lost_owners, fd, self._store.main.path))
         if not reclaimable:
             return 0, set()
 
         def work(conn: Connection) -> tuple[int, set[str]]:
-            requeued, queues = 0, set[str]()
+            requeued = 0
+            queues: set[str] = set()
             # Check again: an owner may have renewed its lease while this process waited for the writer lock.
             # If this process could not write, no owner could, so each gets another lease period.
             stalled_at = max(self._store.main.stalled_at, self._store.renewal.stalled_at)
             was_stalled = time.monotonic() - stalled_at < self._lease_s
-            for node, region, units, is_dead in find_lost_owners(conn, fd, self._store.path):
+            for node, region, units, is_dead in find_lost_owners(conn, fd, self._store.main.path):
                 if not is_dead and (was_stalled or node not in reclaimable):
                     continue
                 running = running_keys(fd, region, units) if region is not None else _pop_running(conn, node)
-                rows = conn.execute("select distinct queue from claimed where node=?", (node,)).fetchall()
-                queues.update(messages_sql.queue_name(conn, queue) for (queue,) in rows)
-                requeued += _return_claims(conn, node, running)
-                conn.execute("delete from node where id=?", (node,))
+                queues.update(claimed_queues(conn, node))
+                requeued += remove_owner(conn, node, running)
             return requeued, queues
 
         return self._store.main.write(work)
@@ -165,7 +166,7 @@ class SqliteSweeper:
 
     def _remove_stale_files(self) -> None:
         """Remove result sockets and subscriber FIFOs that no process owns any more."""
-        folder = self._store.folder
+        folder = self._store.channels.folder
         if folder is None:
             return
         alive = self._store.main.read(
@@ -173,10 +174,7 @@ class SqliteSweeper:
         )
         with suppress(OSError):
             for path in Path(folder).iterdir():
-                is_stale = (path.name.startswith("r-") and not is_bound(str(path))) or (
-                    path.name.startswith("s-") and path.name[2:] not in alive and _age_s(path) > _CLEAN_EACH_S
-                )
-                if is_stale:
+                if _is_stale(path, alive):
                     path.unlink(missing_ok=True)
         remove_orphaned_dirs(folder)
 
@@ -192,8 +190,14 @@ def _pop_running(conn: Connection, node: int) -> set[int]:
     return set(json.loads(listed or b"[]"))
 
 
-def _return_claims(conn: Connection, node: int, running: set[int]) -> int:
-    """Requeue the messages of a dead lease owner, and count a crash for those that were running."""
+def claimed_queues(conn: Connection, node: int) -> list[str]:
+    """Return the queues from which a lease owner holds messages."""
+    rows = conn.execute("select name from queue where id in (select queue from claimed where node=?)", (node,))
+    return [name for (name,) in rows]
+
+
+def remove_owner(conn: Connection, node: int, running: Collection[int]) -> int:
+    """Remove a dead lease owner, requeue its messages and return their number. Those in `running` count a crash."""
     keys = conn.execute("select key from claimed where node=?", (node,)).fetchall()
     for (key,) in keys:
         # A message that is not marked as running may have finished without being committed.
@@ -212,7 +216,16 @@ def _return_claims(conn: Connection, node: int, running: set[int]) -> int:
         (node,),
     )
     conn.execute("delete from claimed where node=?", (node,))
+    conn.execute("delete from node where id=?", (node,))
     return len(keys)
+
+
+def _is_stale(path: Path, subscribers: Collection[str]) -> bool:
+    """Return whether a file is a result socket without a process, or the channel of a subscriber that is long gone."""
+    kind, _, owner = path.name.partition("-")
+    if kind == "r":
+        return not is_bound(str(path))
+    return kind == "s" and owner not in subscribers and _age_s(path) > _CLEAN_EACH_S
 
 
 def _age_s(path: Path) -> float:

@@ -21,9 +21,9 @@ Program = Callable[..., "subprocess.Popen[str]"]
 OWNER = """
     import mmap, struct
     broker = opened(lease_s=float(sys.argv[2]))
-    fd = broker.register_owner(65536)
+    fd, offset = broker.register_owner(65536)
     taken = broker.take(["q"], 3, 5)
-    marks = mmap.mmap(fd, 65536, offset=broker.slot_table_offset)
+    marks = mmap.mmap(fd, 65536, offset=offset)
     # Two children: the first one runs the second message, the other is idle.
     marks[64:72] = struct.pack("=Q", taken[1].receipt.key)
     say(*[one.message.id for one in taken])
@@ -101,8 +101,9 @@ def test_an_owner_that_hangs_loses_its_claims_with_its_lease_and_learns_it(
 
 def test_a_region_is_used_again_after_its_owner_is_gone(broker: SqliteBroker, program: Program, path: Path) -> None:
     broker.publish([message("a"), message("b"), message("c")])
-    assert broker.register_owner(64) is not None
-    assert broker.slot_table_offset == 0
+    slot_table = broker.register_owner(64)
+    assert slot_table is not None
+    assert slot_table.offset == 0
     for _ in range(3):
         owner = program(OWNER, 3600)
         assert owner.stdout is not None

@@ -16,7 +16,7 @@ import pytest
 
 from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.adapters.sqlite.broker import SqliteBroker
-from celeriac.adapters.sqlite.wakeup import SqliteWakeups, remove_orphaned_dirs, runtime_dir
+from celeriac.adapters.sqlite.channels import FileChannels, remove_orphaned_dirs, runtime_dir
 from celeriac.model.message import Ack, Claim, Message, Record, Settlement
 from support.waiting import SCALE, eventually
 
@@ -42,8 +42,8 @@ def test_the_runtime_directory_is_private(tmp_path: Path, monkeypatch: pytest.Mo
 def test_the_last_one_out_removes_the_directory_and_the_next_one_makes_it_again(
     broker: SqliteBroker, backend: SqliteBackend, make: Callable[..., SqliteBroker], output: Output
 ) -> None:
-    assert broker._store.folder is not None
-    folder = Path(broker._store.folder)
+    assert broker._store.channels.folder is not None
+    folder = Path(broker._store.channels.folder)
     broker.wakeups.listen(["q"])
     backend.waits.wait(["a"], 0.01)
     output("""
@@ -105,7 +105,7 @@ def test_a_runtime_directory_that_somebody_else_may_have_made_is_not_used(
 WITHOUT_WAKEUPS = """
     broker, backend = opened(), SqliteBackend(url, {})
     backend.open()
-    assert broker._store.folder is None
+    assert broker._store.channels.folder is None
     assert broker.wakeups.listen(["q"]) is None
     (one,) = broker.take(["q"], 1, 20)
     backend.write([Record(one.message.id, "SUCCESS", b"1", reply_to=one.message.reply_to)])
@@ -159,7 +159,7 @@ def test_who_takes_less_than_there_is_wakes_the_next_listener(
 
 
 def test_a_wakeup_whose_file_was_cleaned_away_is_found_again(tmp_path: Path) -> None:
-    notifier, listener = SqliteWakeups(str(tmp_path), "x.db"), SqliteWakeups(str(tmp_path), "x.db")
+    notifier, listener = FileChannels(str(tmp_path), "x.db"), FileChannels(str(tmp_path), "x.db")
     first = listener.listen(["b"])
     assert first is not None
     notifier.notify("b")
@@ -226,8 +226,8 @@ def test_small_and_large_results_reach_several_waiting_threads(
 
 
 def test_an_address_that_leads_out_of_the_directory_is_not_followed(backend: SqliteBackend) -> None:
-    assert backend._store.folder is not None
-    folder = Path(backend._store.folder)
+    assert backend._store.channels.folder is not None
+    folder = Path(backend._store.channels.folder)
     # Short, for a socket's address has little room.
     victim_path = folder.parent.parent / f"v{os.getpid()}"
     (folder / "r-x").mkdir()
@@ -262,8 +262,8 @@ def test_leftovers_of_dead_processes_are_swept_away_and_living_ones_stay(
         os._exit(0)
         """
     ).strip()
-    assert broker._store.folder is not None
-    folder = Path(broker._store.folder)
+    assert broker._store.channels.folder is not None
+    folder = Path(broker._store.channels.folder)
     assert (folder / f"r-{dead}").exists()
     broker._sweeper._cleaned_at = -1e9
     broker.sweep()
@@ -293,10 +293,10 @@ def test_threads_that_publish_at_once_share_transactions_and_get_their_own_error
     sizes = {f"m{number}": 200_000 if number == 5 and hasattr(os, "fork") else 10 for number in range(20)}
     threads = [threading.Thread(target=publish, args=pair) for pair in sizes.items()]
     # While the leader's place is taken, all others gather behind it.
-    with broker._store._leader_lock:
+    with broker._store.group_commit._leader_lock:
         for thread in threads:
             thread.start()
-        while len(broker._store._waiting) < len(threads):
+        while len(broker._store.group_commit._waiting) < len(threads):
             time.sleep(0.001)
     for thread in threads:
         thread.join(10 * SCALE)

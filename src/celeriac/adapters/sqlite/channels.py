@@ -1,4 +1,4 @@
-"""Cross-process wakeups, which let a waiting process notice a commit immediately.
+"""Wakeup channels, which let a waiting process notice a commit immediately.
 
 The channels are in a directory private to this user and database. Wakeups are only an optimization: without the
 directory (another user, a container, a read-only /tmp) waiters poll.
@@ -14,6 +14,7 @@ import weakref
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import Protocol
 
 from celeriac.system.notifications import ChannelListener, Notifier, is_abandoned, is_private_dir, user_runtime_dir
 
@@ -21,6 +22,63 @@ from celeriac.system.notifications import ChannelListener, Notifier, is_abandone
 _OWNER = "database"
 _LOST_AFTER_S = 3600.0
 _CLEAN_MAX = 1000
+POLL_INTERVAL_S = 0.05
+"""How often a blocked consumer polls without a wakeup. Writers that run as another user cannot notify this process."""
+
+
+class Listener(Protocol):
+    """A listener on some channels."""
+
+    def fileno(self) -> int:
+        """Return a descriptor that is readable after a notification."""
+        ...
+
+    def wait(self, wait_s: float) -> bool:
+        """Wait up to `wait_s` for a notification and consume it. Return whether there was one."""
+        ...
+
+    def drain(self) -> bool:
+        """Consume pending notifications. Return whether there were any."""
+        ...
+
+    def close(self) -> None:
+        """Stop listening. Idempotent."""
+        ...
+
+
+class Channels(Protocol):
+    """The named wakeup channels of one database. No method blocks or raises."""
+
+    folder: str | None
+    """The directory of the channels and of the result sockets, or None if there is none."""
+
+    def open(self) -> None:
+        """Prepare the channels for use. Idempotent."""
+        ...
+
+    def close(self) -> None:
+        """Release what notifying has acquired. Idempotent."""
+        ...
+
+    def listen(self, names: Sequence[str]) -> Listener | None:
+        """Return a listener for these channels, or None if wakeups are unavailable."""
+        ...
+
+    def notify(self, name: str) -> None:
+        """Wake at least one listener of a channel."""
+        ...
+
+    def notify_once(self, name: str) -> None:
+        """Like `notify`, for a channel that is not worth caching."""
+        ...
+
+    def is_abandoned(self, name: str) -> bool:
+        """Return whether a channel exists but its listener died."""
+        ...
+
+    def after_fork_in_child(self) -> None:
+        """Drop the listeners of the parent, regardless of locks held by its threads."""
+        ...
 
 
 def runtime_dir(path: str) -> str | None:
@@ -64,18 +122,28 @@ def remove_orphaned_dirs(folder: str) -> None:
 
 
 @functools.lru_cache(maxsize=1024)
-def queue_fifo_name(queue: str) -> str:
+def queue_channel(queue: str) -> str:
     """Return the file name of a queue's wakeup channel."""
     return "q-" + hashlib.blake2s(queue.encode("utf-8", "surrogatepass"), digest_size=8).hexdigest()
 
 
-class SqliteWakeups(Notifier):
-    """This process's access to the wakeup channels of one database."""
+class FileChannels(Notifier):
+    """This process's access to the wakeup channels of the database at `path`. Implements `Channels`."""
 
     def __init__(self, folder: str | None, path: str) -> None:
         super().__init__(folder)
         self._path = path
         self._listeners: weakref.WeakSet[ChannelListener] = weakref.WeakSet()
+
+    def open(self) -> None:
+        """Create the directory again, because the last process to close may have removed it."""
+        runtime_dir(self._path)
+
+    def close(self) -> None:
+        """Close all descriptors and remove the unused channels. Idempotent."""
+        super().close()
+        if self.folder is not None:
+            clean_runtime_dir(self.folder)
 
     def is_abandoned(self, name: str) -> bool:
         """Return whether a channel exists but its listener died. Never blocks or raises."""
@@ -107,7 +175,7 @@ class SqliteWakeups(Notifier):
             listener.after_fork_in_child()
 
 
-def wait_for_wakeup(listener: ChannelListener | None, wait_s: float) -> None:
+def wait_for_wakeup(listener: Listener | None, wait_s: float) -> None:
     """Wait up to `wait_s` for a notification, or sleep for that long if wakeups are unavailable."""
     if listener is None:
         time.sleep(wait_s)
