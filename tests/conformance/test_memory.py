@@ -7,7 +7,7 @@ from celeriac_conformance.broker_suite import BrokerSuite
 from celeriac_conformance.bus_suite import BusSuite
 from celeriac_conformance.chord_suite import ChordSuite
 from celeriac_conformance.kv_suite import KvSuite
-from conformance.probes import MemoryProbe
+from conformance.probes import SqliteProbe
 
 
 class _Memory:
@@ -15,7 +15,7 @@ class _Memory:
         return f"memory://{folder.name}"
 
     def cost_probe(self, adapter):
-        return MemoryProbe(adapter)
+        return SqliteProbe(adapter)
 
 
 class TestMemoryBroker(_Memory, BrokerSuite):

@@ -93,7 +93,7 @@ class Node:
         self.cluster.log += [(self.cluster.clock.monotonic(), "killed", *call) for _, call in self.running.values()]
         self.cluster.nodes.remove(self)
         self.permits.close()
-        get_memory_store(URL.partition("//")[2]).end_lease(self.broker.owner)
+        self.broker.end_lease()
 
 
 class Cluster:

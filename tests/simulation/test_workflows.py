@@ -8,7 +8,7 @@ import itertools
 import pytest
 from msgspec.structs import replace
 
-from celeriac.adapters.memory.chords import MemoryChordStore
+from celeriac.adapters.sqlite.chords import SqliteChords
 from celeriac.execution import workflow as child_workflow
 from support.workflow_bench import CRASHES, Case
 from support.workflow_meaning import Chain, Chord, Group, Leaf, leaves, numbered
@@ -56,16 +56,16 @@ def test_wherever_its_worker_is_killed_each_task_is_done_once(point):
 
 
 def counts_runs_not_parts(patch):
-    original, runs = MemoryChordStore.add_result, itertools.count()
+    original, runs = SqliteChords.add_result, itertools.count()
 
     def add_result(chord_store, part):
         return original(chord_store, replace(part, task_id=f"{part.task_id}/{next(runs)}"))
 
-    patch.setattr(MemoryChordStore, "add_result", add_result)
+    patch.setattr(SqliteChords, "add_result", add_result)
 
 
 def begins_a_body_for_the_first_who_asks_alone(patch):
-    original, told = MemoryChordStore.add_result, set()
+    original, told = SqliteChords.add_result, set()
 
     def add_result(chord_store, part):
         whole = None if part.group_id in told else original(chord_store, part)
@@ -73,7 +73,7 @@ def begins_a_body_for_the_first_who_asks_alone(patch):
             told.add(part.group_id)
         return whole
 
-    patch.setattr(MemoryChordStore, "add_result", add_result)
+    patch.setattr(SqliteChords, "add_result", add_result)
 
 
 def forgets_the_chord_of_a_chain_that_has_failed(patch):

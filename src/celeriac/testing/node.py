@@ -28,7 +28,7 @@ from celeriac.model.context import Run
 from celeriac.model.errors import SoftTimeLimitExceeded
 from celeriac.model.message import Delivery, Message, Receipt, Settlement
 from celeriac.model.policy import BATCH_POOL, Batching
-from celeriac.model.ports import Backend, Clock
+from celeriac.model.ports import Clock, StateBackend
 from celeriac.model.run import JobResult, Runnable
 from celeriac.model.states import SKIPPED
 from celeriac.testing.batches import perform_batch
@@ -63,10 +63,17 @@ class SandboxResources(NamedTuple):
     """The broker, backend, clock and queues that a sandbox node uses."""
 
     broker: MemoryBroker
-    backend: Backend
+    backend: StateBackend
     clock: Clock
     queues: Callable[[], Sequence[str]]
     """Returns the current names of the queues to consume from."""
+
+
+class _TimeLimit(NamedTuple):
+    """A time limit of a running batch."""
+
+    at: float
+    error: BaseException
 
 
 class _Child(Struct, eq=False):
@@ -89,18 +96,21 @@ class _Child(Struct, eq=False):
     batch: Batching | None = None
     """Set in the pool of a batch task. Its jobs wait in `members`, each with the time at which it is due."""
     members: list[tuple[float, fx.Job]] = field(default_factory=list[tuple[float, fx.Job]])
-    limits: list[tuple[float, BaseException]] = field(default_factory=list[tuple[float, BaseException]])
+    limits: list[_TimeLimit] = field(default_factory=list[_TimeLimit])
     """The time limits that the running batch has not reached yet."""
 
     def batch_due_at(self) -> float | None:
         """Return the time at which the next batch runs or the running one is interrupted, if there is one."""
         if self.running or self.batch is None:
-            return self.limits[0][0] if self.limits else None
-        return 0.0 if len(self.members) >= self.batch.size else min((at for at, _ in self.members), default=None)
+            return self.limits[0].at if self.limits else None
+        if len(self.members) >= self.batch.size:
+            return 0.0
+        return min((at for at, _ in self.members), default=None)
 
 
 def _frame_of(job: fx.Job) -> JobFrame:
-    delivery, final = job.arrival.delivery, None if job.final_state is None else astuple(job.final_state)
+    delivery = job.arrival.delivery
+    final = None if job.final_state is None else astuple(job.final_state)
     return JobFrame(job.seq, 0, delivery.message, delivery.receipt.attempt, delivery.history or 0, final)
 
 
@@ -139,7 +149,9 @@ class SandboxNode:
         self._config = config
         self._tasks = tasks
         self._resources = resources
-        self._broker, self._backend, self._clock = resources.broker, resources.backend, resources.clock
+        self._broker = resources.broker
+        self._backend = resources.backend
+        self._clock = resources.clock
         self._crashes = crashes
         self._on_ran = on_ran
         self._committer = Committer(self._broker, self._backend, log_server_error)
@@ -171,15 +183,25 @@ class SandboxNode:
         if due_at is not None and due_at <= self._clock.monotonic():
             events += [*self._started_events(), ev.Tick()]
         if not events and self._demand:
-            # With several pools, a node takes more than it can run, which would show in the order of the runs.
-            limit = int(not self._state.default_pool.backlog) if self._state.mixed else self._demand
-            deliveries = self._broker.take(self._resources.queues(), limit, 0.0) if limit else ()
-            if deliveries:
-                self._demand = 0
-                events.append(ev.Delivered(tuple(self._arrived(one) for one in deliveries)))
+            events = self._claim()
         if events:
             self._apply_effects(step(self._state, events, self._now()))
-        return bool(events) or any(map(self._run_batch, tuple(self._children.values())))
+            return True
+        return any(map(self._run_batch, tuple(self._children.values())))
+
+    def _claim(self) -> list[ev.Event]:
+        """Take the messages that the engine has asked for, and return the event of their delivery, if there are any."""
+        limit = self._demand
+        if self._state.mixed:
+            # With several pools, a node asks for more than it can run, which would show in the order of the runs.
+            if self._state.default_pool.backlog:
+                return []
+            limit = 1
+        deliveries = self._broker.take(self._resources.queues(), limit, 0.0)
+        if not deliveries:
+            return []
+        self._demand = 0
+        return [ev.Delivered(tuple(self._arrived(one) for one in deliveries))]
 
     @property
     def is_busy(self) -> bool:
@@ -198,9 +220,11 @@ class SandboxNode:
     def raise_pending_interrupt(self) -> None:
         """Interrupt the innermost running task if it has exceeded a time limit. Called after the clock advances."""
         child = max((one for one in self._children.values() if one.running), key=lambda one: one.running, default=None)
-        if child is not None and child.limits and child.limits[0][0] <= self._clock.monotonic():
-            raise child.limits.pop(0)[1]
-        if child is not None and child.pending_interrupt is not None:
+        if child is None:
+            return
+        if child.limits and child.limits[0].at <= self._clock.monotonic():
+            raise child.limits.pop(0).error
+        if child.pending_interrupt is not None:
             error, child.pending_interrupt = child.pending_interrupt, None
             child.slot.break_in(error)
 
@@ -249,7 +273,8 @@ class SandboxNode:
 
         def call_body(runs: Sequence[Run], items: BatchItems) -> object:
             task: Any = runs[0].task
-            child.limits = [(self._clock.monotonic() + limit_s, error) for limit_s, error in limits_of_batch(runs)]
+            now = self._clock.monotonic()
+            child.limits = [_TimeLimit(now + limit_s, error) for limit_s, error in limits_of_batch(runs)]
             try:
                 return child.slot.run_coroutine(task(items)) if task.runs_on_loop else task(items)
             finally:
@@ -270,7 +295,9 @@ class SandboxNode:
         """Run one job, or the jobs of one batch."""
         frames = [_frame_of(job) for job in jobs]
         messages = [frame.message for frame in frames if frame.final_state is None]
-        child.running, child.start_reported, child.began_at = jobs[0].seq, bool(child.batch), self._clock.monotonic()
+        child.running = jobs[0].seq
+        child.start_reported = bool(child.batch)
+        child.began_at = self._clock.monotonic()
         died = any(self._crashes.should_crash("before_body", message) for message in messages)
         results: Sequence[JobResult] = ()
         if not died:
@@ -290,10 +317,15 @@ class SandboxNode:
             self._died(child, tuple(job.seq for job in (*jobs, *waiting)), "killed in the sandbox")
         else:
             self._events += [_finished(child, job, result) for job, result in zip(jobs, results, strict=True)]
-        for index, frame in enumerate(frames):
-            state = CRASHED if died else results[index].state
-            self.only_timers_since = min(self.only_timers_since, self._clock.monotonic()) if state == SKIPPED else inf
-            if frame.final_state is None and state != SKIPPED:
+        self._record_runs(frames, [CRASHED] * len(frames) if died else [result.state for result in results])
+
+    def _record_runs(self, frames: Sequence[JobFrame], states: Sequence[str]) -> None:
+        for frame, state in zip(frames, states, strict=True):
+            if state == SKIPPED:
+                self.only_timers_since = min(self.only_timers_since, self._clock.monotonic())
+                continue
+            self.only_timers_since = inf
+            if frame.final_state is None:
                 self._on_ran(SandboxRun(frame.message.task, frame.message.id, state, self._clock.wall()))
 
     def _died(self, child: _Child, running: tuple[int, ...], reason: str) -> None:

@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from msgspec.structs import replace
 
 from celeriac._state import use_as_current
-from celeriac.adapters.memory.broker import MemoryBroker
 from celeriac.adapters.memory.store import discard_memory_store, get_memory_store
 from celeriac.beat.store_scheduler import StoreScheduler
 from celeriac.client.control import make_control_channel
@@ -33,6 +32,7 @@ from celeriac.result import AsyncResult
 from celeriac.runtime.event_loop import running_loop
 from celeriac.runtime.signals import task_failure
 from celeriac.settings.serializers import accepted_content
+from celeriac.testing.broker import LEASE_S, BrokerHooks, SandboxBroker
 from celeriac.testing.clock import SandboxClock
 from celeriac.testing.crashes import CrashInjector, Point, SandboxKill
 from celeriac.testing.isolation import brokers_blocked
@@ -58,8 +58,6 @@ _ENDLESS_S = 400 * 86400.0
 """Durable tasks that have done nothing but wait for this long are taken to wait for an event that nobody sends."""
 _OTHERS_S = 0.005
 """Real time that other coroutines get to send a task before the sandbox polls again."""
-_LEASE_S = 1e12
-"""Effectively infinite, so that advancing the clock never expires the worker's lease."""
 
 _names = itertools.count(1)
 
@@ -73,18 +71,6 @@ class _Failure(NamedTuple):
     error: BaseException
     trace: TracebackType | None
     """Kept apart, because the run clears the traceback of the error."""
-
-
-class _SandboxBroker(MemoryBroker):
-    """The memory broker of a sandbox. Its node has no listener thread, so control messages are passed to it directly."""
-
-    def __init__(self, url: str, on_topic: Callable[[str, bytes], None]) -> None:
-        super().__init__(url, {})
-        self._on_topic = on_topic
-
-    def publish_topic(self, topic: str, data: bytes) -> int:
-        self._on_topic(topic, data)
-        return super().publish_topic(topic, data)
 
 
 class Sandbox:
@@ -116,16 +102,16 @@ class Sandbox:
         self.ran: list[SandboxRun] = []
         """All runs, in order."""
         self._worker = worker
-        self._url = f"memory://sandbox-{next(_names)}"
-        self._store = get_memory_store(self._url.partition("://")[2], self.clock)
-        self._store.on_messages = self._record_sent
+        self._store_name = f"sandbox-{next(_names)}"
+        self._url = get_memory_store(self._store_name, self.clock).store_id
+        self._hooks = BrokerHooks(on_messages=self._record_sent, on_topic=self._on_control, lock=threading.RLock())
         self._crashes = CrashInjector()
         self._lock = threading.RLock()
         self._helper = threading.local()
         """Has the attribute `lock` on the threads of `_call_exclusively`."""
         self._depth = 0
         """The number of task bodies in progress. They nest when a task waits for another."""
-        self._broker: MemoryBroker | None = None
+        self._broker: SandboxBroker | None = None
         self._node: SandboxNode | None = None
         self._undo: ExitStack | None = None
 
@@ -136,8 +122,8 @@ class Sandbox:
             raise RuntimeError("this sandbox is open already")
         app = self.app
 
-        def make_broker(*_args: object, **_kwargs: object) -> _SandboxBroker:
-            return _SandboxBroker(self._url, self._on_control)
+        def make_broker(*_args: object, **_kwargs: object) -> SandboxBroker:
+            return SandboxBroker(self._url, self._hooks)
 
         def make_backend(*_args: object) -> SandboxBackend:
             return SandboxBackend(self._url, self)
@@ -188,7 +174,7 @@ class Sandbox:
         self._crashes.clear()
         if self._node is not None:
             self._call_exclusively(self._node.close)
-        discard_memory_store(self._store.name)
+        discard_memory_store(self._store_name)
         if error is None:
             self._raise_failure()
         if unreached and error is None:
@@ -284,7 +270,7 @@ class Sandbox:
 
     def dead(self, queue: str | None = None) -> Sequence[DeadLetter]:
         """Return the dead letters, including messages parked because their task is unknown, newest first."""
-        return self._worker_broker().dead(queue, _RUNS_MAX)
+        return self._worker_broker().admin.dead(queue, _RUNS_MAX)
 
     def steps(self, result: AsyncResult[Any] | str) -> list[str]:
         """Return the names of the recorded steps of a durable task, given by its result or its id, in order.
@@ -360,7 +346,8 @@ class Sandbox:
         return found
 
     def _run_until(self, poll: Callable[[], Sequence[T]], wait_s: float, mode: WaitMode) -> Sequence[T]:
-        ends_at, failed_before = self.clock.monotonic() + wait_s, len(self._failures)
+        ends_at = self.clock.monotonic() + wait_s
+        failed_before = len(self._failures)
         while True:
             found = poll()
             self._forget_received(found, failed_before)
@@ -404,8 +391,9 @@ class Sandbox:
             return inf
         if self._scheduler is None:
             self._worker_node()  # raises if the sandbox is closed
-            self._scheduler = StoreScheduler(self.app, lease_s=_LEASE_S)
-        if (declared := self.app.load_schedule()) != self._declared:
+            self._scheduler = StoreScheduler(self.app, lease_s=LEASE_S)
+        declared = self.app.load_schedule()
+        if declared != self._declared:
             self._declared = dict(declared)
             self._scheduler.merge_inplace(declared)
         sent = len(self.sent)
@@ -457,7 +445,7 @@ class Sandbox:
         if self._node is node:
             self._node = None
             node.close()
-            self._store.end_lease(self._worker_broker().owner)
+            self._worker_broker().end_lease()
             self._broker = None
 
     def _next_at(self) -> float | None:
@@ -465,9 +453,9 @@ class Sandbox:
         at = self._worker_node().next_at()
         return None if at is None else max(at, self.clock.monotonic() + _SOON_S)
 
-    def _worker_broker(self) -> MemoryBroker:
+    def _worker_broker(self) -> SandboxBroker:
         if self._broker is None:
-            self._broker = MemoryBroker(self._url, {"lease_s": _LEASE_S})
+            self._broker = SandboxBroker(self._url, self._hooks)
             self._broker.open()
         return self._broker
 
@@ -492,18 +480,22 @@ class Sandbox:
             queues = config.queues if "queues" in self._worker else None
             broker = self._worker_broker()
             revive_known(broker, tasks)
+            backend = app.result_consumer.backend()
+            assert isinstance(backend, SandboxBackend)
             resources = SandboxResources(
-                broker,
-                app.result_consumer.backend(),
-                self.clock,
-                lambda: tuple(self._store.queues_by_name) if queues is None else queues,
+                broker=broker,
+                backend=backend,
+                clock=self.clock,
+                queues=broker.queue_names if queues is None else lambda: queues,
             )
             self._node = SandboxNode(config, tasks, resources, self._crashes, self.ran.append)
         return self._node
 
 
 def _name_of(task: object) -> str | None:
-    name = task if task is None or isinstance(task, str) else getattr(task, "name", None) or getattr(task, "task", None)
+    if task is None or isinstance(task, str):
+        return task
+    name = getattr(task, "name", None) or getattr(task, "task", None)
     if name is not None and not isinstance(name, str):
         raise TypeError(f"{task!r} is neither a task nor a task name")
     return name

@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 from weakref import WeakKeyDictionary
 
 from celeriac.adapters.memory.backend import MemoryBackend
+from celeriac.adapters.sqlite.backend import SqliteWaits
+from celeriac.adapters.sqlite.store import StoreHandle
 from celeriac.client.listener import ResultListener
 from celeriac.client.results import ResultConsumer
 from celeriac.model.context import get_worker_run
@@ -47,7 +49,8 @@ class _LoopListener(ResultListener):
     """The listener of a coroutine task. It waits on the task's event loop, because only that thread may run the sandbox."""
 
     def _start_locked(self) -> None:
-        self._thread, self._watch = threading.current_thread(), self._open_watch()
+        self._thread = threading.current_thread()
+        self._watch = self._open_watch()
         self._watch.add(list(self._subscriptions))
         self._poll_soon(self._watch)
 
@@ -116,6 +119,12 @@ class SandboxBackend(MemoryBackend):
 
     def __init__(self, url: str, driver: SandboxDriver) -> None:
         super().__init__(url, {})
+        self.waits = _SandboxWaits(self._handle, driver)
+
+
+class _SandboxWaits(SqliteWaits):
+    def __init__(self, handle: StoreHandle, driver: SandboxDriver) -> None:
+        super().__init__(handle)
         self._driver = driver
 
     def wait(self, ids: Sequence[str], wait_s: float, final: bool = False) -> Sequence[Record]:

@@ -7,6 +7,7 @@ import subprocess
 import sys
 import threading
 import time
+import uuid
 from pathlib import Path
 
 import msgspec
@@ -15,7 +16,7 @@ from msgspec.structs import replace
 
 from celeriac import Celeriac
 from celeriac.adapters.base.blob_folder import BlobFolder
-from celeriac.adapters.memory.kv import MemoryKv
+from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.client.blobs import BlobOffloader, KvBlobStore
 from celeriac.exceptions import BackendUnavailable, DecodeError, ImproperlyConfigured
 from celeriac.model.blobs import BLOB
@@ -46,7 +47,9 @@ def clock():
 def shelf(request, tmp_path, clock):
     if request.param == "folder":
         return BlobFolder(str(tmp_path / "deep" / "blobs"), clock)
-    return KvBlobStore(MemoryKv(threading.RLock(), clock))
+    backend = MemoryBackend(f"memory://{uuid.uuid4().hex}", {"clock": clock})
+    backend.open()
+    return KvBlobStore(backend.kv)
 
 
 @pytest.fixture

@@ -83,7 +83,8 @@ def node(bus: MemoryBroker) -> Iterator[Callable[..., Node]]:
 
 def listeners(bus: MemoryBroker) -> int:
     """How many listen, to whatever."""
-    return len(bus._store.topics._subscriptions)
+    query = "select count(distinct subscriber) from subscription"
+    return bus._store.main.read(lambda conn: int(conn.execute(query).fetchone()[0]))
 
 
 def test_the_answers_of_all_who_listen_come_at_once(bus: MemoryBroker, node: Callable[..., Node]):

@@ -1,1 +1,1 @@
-"""In-process broker and result store (``memory://``)."""
+"""``memory://``: the SQLite store on a database in this process's memory. It uses no file."""

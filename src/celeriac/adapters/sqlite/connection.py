@@ -116,6 +116,9 @@ class SqliteConnection:
         durable: Whether each commit must survive a power loss.
     """
 
+    _is_shared = True
+    """Whether other processes can open the database, so that a write needs the writer lock."""
+
     def __init__(
         self, path: str, timeout_s: float, durable: bool, migrations: Sequence[MigrationStep] = MIGRATIONS
     ) -> None:
@@ -148,7 +151,8 @@ class SqliteConnection:
             try:
                 # From here on, an asynchronous exception at any point leaves neither a lock nor a transaction behind.
                 try:
-                    lock_file(self._writer_lock.fd, TRY_EXCLUSIVE)
+                    if self._is_shared:
+                        lock_file(self._writer_lock.fd, TRY_EXCLUSIVE)
                 except BlockingIOError:
                     self._wait(now, self._writer_lock.acquire, deadline)
                 try:
@@ -165,7 +169,8 @@ class SqliteConnection:
                         conn.execute("rollback")
                 raise
             finally:
-                lock_file(self._writer_lock.fd, UNLOCK)
+                if self._is_shared:
+                    lock_file(self._writer_lock.fd, UNLOCK)
         except (sqlite3.Error, OverflowError, UnicodeError, OSError) as exc:
             if isinstance(exc, sqlite3.OperationalError):
                 self.stalled_at = time.monotonic()

@@ -87,5 +87,5 @@ def test_memory_keeps_no_keys_that_are_over():
     for number in range(5000):
         backend.kv.set(f"k{number}", b"1", 5.0)
         clock.now += 0.01
-    assert len(backend._store.kv._entries) < 3000
+    assert backend._store.main.read(lambda conn: conn.execute("select count(*) from kv").fetchone()[0]) < 3000
     backend.close()

@@ -64,6 +64,7 @@ def test_a_lease_that_ends_returns_the_message_to_its_old_place(broker: MemoryBr
     broker.publish([message("a"), message("b")])
     (first,) = broker.take(["q"], 1, 0)
     clock.advance(6.1)
+    assert broker.sweep() == 1
     again = broker.take(["q"], 9, 0)
     assert [d.message.id for d in again] == ["a", "b"]
     assert (again[0].receipt.attempt, again[0].redelivered, again[0].crashes) == (2, True, 0)
@@ -77,6 +78,7 @@ def test_extend_renews_everything_and_names_what_is_lost(broker: MemoryBroker, c
         clock.advance(4)
         assert list(broker.extend([held.receipt], 6.0)) == []
     clock.advance(6.1)
+    assert broker.sweep() == 1
     assert list(broker.extend([held.receipt], 6.0)) == [held.receipt]
 
 
@@ -84,7 +86,8 @@ def test_a_jump_of_the_wall_clock_ends_no_lease(broker: MemoryBroker, clock: Man
     broker.publish([message("a")])
     (held,) = broker.take(["q"], 1, 0)
     clock.jump(1e6)
-    assert broker.take(["q"], 1, 0) == []
+    assert broker.sweep() == 0
+    assert list(broker.take(["q"], 1, 0)) == []
     assert list(broker.extend([held.receipt], 6.0)) == []
 
 
@@ -113,7 +116,7 @@ def test_release_later_waits_for_its_time_and_counts_the_crash(broker: MemoryBro
     broker.publish([message("a")])
     (held,) = broker.take(["q"], 1, 0)
     broker.settle([Settlement(held.receipt, Release(10.0, crashed=True))])
-    assert broker.take(["q"], 1, 0) == []
+    assert list(broker.take(["q"], 1, 0)) == []
     clock.advance(10.1)
     assert [d.crashes for d in broker.take(["q"], 1, 0)] == [1]
 
@@ -141,7 +144,7 @@ def test_a_cancellation_covers_what_came_before_it_ran_out(broker: MemoryBroker,
 def test_a_priority_that_is_none_is_refused_by_name(broker: MemoryBroker, priority: object) -> None:
     with pytest.raises(BrokerRejected, match="priority="):
         broker.publish([message("ok"), message("a", priority=priority)])
-    assert broker.take(["q"], 9, 0) == []
+    assert list(broker.take(["q"], 9, 0)) == []
 
 
 def test_close_frees_a_thread_that_waits_in_take(broker: MemoryBroker) -> None:
@@ -164,7 +167,7 @@ def test_a_closed_backend_says_so(backend: MemoryBackend) -> None:
 @pytest.mark.posix("needs fork")
 def test_a_forked_child_starts_empty_with_free_locks(broker: MemoryBroker) -> None:
     broker.publish([message("a")])
-    with broker._store.lock:
+    with broker._store.main._lock:
         pid = os.fork()
         if pid == 0:
             thread = threading.Thread(target=lambda: os._exit(len(broker.take(["q"], 9, 0))))
@@ -173,3 +176,38 @@ def test_a_forked_child_starts_empty_with_free_locks(broker: MemoryBroker) -> No
             os._exit(99)
     assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 0
     assert [d.message.id for d in broker.take(["q"], 9, 0)] == ["a"]
+
+
+def test_a_receipt_is_not_used_again_while_the_clock_stands_still(broker: MemoryBroker) -> None:
+    receipts = set()
+    for batch in (["a"], ["b", "c"], ["d"]):
+        broker.publish([message(name) for name in batch])
+        taken = [each.receipt for each in broker.take(["q"], 9, 0)]
+        assert broker.settle([Settlement(receipt, Ack()) for receipt in taken]).stale == ()
+        receipts.update(taken)
+    assert len(receipts) == 4
+
+
+def test_ending_a_lease_returns_only_the_claims_of_that_broker(broker: MemoryBroker, url: str) -> None:
+    other = MemoryBroker(url, {})
+    other.open()
+    broker.publish([message("a"), message("b")])
+    assert broker.take(["q"], 1, 0)
+    assert other.take(["q"], 1, 0)
+    broker.end_lease()
+    assert [each.message.id for each in other.take(["q"], 9, 0)] == ["a"]
+
+
+def test_the_data_outlives_the_last_open_adapter(broker: MemoryBroker, url: str) -> None:
+    broker.publish([message("a")])
+    broker.close()
+    other = MemoryBroker(url, {})
+    other.open()
+    assert [each.message.id for each in other.take(["q"], 9, 0)] == ["a"]
+
+
+def test_a_backend_without_a_worker_removes_expired_results(backend: MemoryBackend, clock: ManualClock) -> None:
+    for number in range(2000):
+        backend.write([Record(f"t{number}", "SUCCESS", b"1", expires_s=1.0)])
+        clock.advance(0.1)
+    assert backend._store.main.read(lambda conn: conn.execute("select count(*) from result").fetchone()[0]) < 1000

@@ -1,0 +1,61 @@
+"""The broker of a sandbox, which reports what passes through it."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Sequence
+from math import inf
+from typing import NamedTuple
+
+from celeriac.adapters.memory.broker import MemoryBroker
+from celeriac.adapters.sqlite.bus import SqliteBus
+from celeriac.adapters.sqlite.store import StoreHandle
+from celeriac.model.message import Claim, Message, Settlement, SettleResult
+
+LEASE_S = 1e12
+"""Effectively infinite, so that advancing the clock never expires a lease."""
+
+
+class BrokerHooks(NamedTuple):
+    """What all brokers of one sandbox share."""
+
+    on_messages: Callable[[Sequence[Message]], None]
+    """Called with the messages that were stored."""
+    on_topic: Callable[[str, bytes], None]
+    """Called with each broadcast, because the node of a sandbox has no thread that listens."""
+    lock: threading.RLock
+    """Keeps the calls of `on_messages` in the order in which the messages were stored."""
+
+
+class _SandboxBus(SqliteBus):
+    def __init__(self, handle: StoreHandle, hooks: BrokerHooks) -> None:
+        super().__init__(handle)
+        self._hooks = hooks
+
+    def publish_topic(self, topic: str, data: bytes) -> int:
+        self._hooks.on_topic(topic, data)
+        return super().publish_topic(topic, data)
+
+
+class SandboxBroker(MemoryBroker):
+    """A memory broker that calls `hooks`, and whose leases and dead letters never expire."""
+
+    def __init__(self, url: str, hooks: BrokerHooks) -> None:
+        super().__init__(url, {"lease_s": LEASE_S, "dead_expires_s": inf})
+        self._hooks = hooks
+        self.bus = _SandboxBus(self._handle, hooks)
+
+    def publish(self, messages: Sequence[Message]) -> None:
+        """Store and report messages."""
+        with self._hooks.lock:
+            super().publish(messages)
+            self._hooks.on_messages(messages)
+
+    def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> SettleResult:
+        """Commit settlements, and report the follow-ups of those that were not stale."""
+        with self._hooks.lock:
+            settled = super().settle(settlements, then_take)
+            for settlement in settlements:
+                if settlement.follow_ups and settlement.receipt not in settled.stale:
+                    self._hooks.on_messages(settlement.follow_ups)
+        return settled
