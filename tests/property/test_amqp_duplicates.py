@@ -21,6 +21,7 @@ from celeriac.adapters.amqp.dedupe import (
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.base.state import StateStore
 from celeriac.adapters.memory.backend import MemoryBackend
+from celeriac.adapters.sqlite.kv import SqliteKv
 from celeriac.model.errors import BackendUnavailable
 from celeriac.model.message import Message
 
@@ -37,7 +38,7 @@ def is_copy(text: str) -> bool:
     return parse_copy_id(text).generation > 0
 
 
-class WeakBackend(MemoryBackend):
+class WeakKv(SqliteKv):
     """A store that may fail a call, before or after it has its effect."""
 
     fails: str = ""
@@ -52,18 +53,19 @@ class WeakBackend(MemoryBackend):
         return answer
 
     def get_many(self, keys: Sequence[str]) -> Sequence[bytes | None]:
-        return self._failing(lambda: MemoryBackend.get_many(self, keys))
+        return self._failing(lambda: SqliteKv.get_many(self, keys))
 
     def add_if_absent(self, key: str, value: bytes, ttl_s: float | None) -> bool:
-        return self._failing(lambda: MemoryBackend.add_if_absent(self, key, value, ttl_s))
+        return self._failing(lambda: SqliteKv.add_if_absent(self, key, value, ttl_s))
 
     def compare_and_set(self, key: str, old: bytes | None, new: bytes | None, ttl_s: float | None) -> bool:
-        return self._failing(lambda: MemoryBackend.compare_and_set(self, key, old, new, ttl_s))
+        return self._failing(lambda: SqliteKv.compare_and_set(self, key, old, new, ttl_s))
 
 
-def make_store() -> tuple[WeakBackend, StateStore]:
-    backend = WeakBackend(f"memory://doubles-{next(_numbers)}", {})
-    return backend, StateStore(backend, lambda: "here")
+def make_store() -> tuple[WeakKv, StateStore]:
+    backend = MemoryBackend(f"memory://doubles-{next(_numbers)}", {})
+    backend.kv = WeakKv(backend._handle)
+    return backend.kv, StateStore(backend, lambda: "here")
 
 
 @dataclass(eq=False)
@@ -93,7 +95,7 @@ class DuplicatesMachine(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.backend, self.store = make_store()
+        self.kv, self.store = make_store()
         self.lying = [Lying(self.first())]
         self.connections = count()
         self.owners = [self.new_owner() for _ in range(3)]
@@ -202,13 +204,13 @@ class DuplicatesMachine(RuleBasedStateMachine):
     @rule(fails=st.sampled_from(["before", "after"]))
     def fail(self, fails: str) -> None:
         """The next call of the store fails."""
-        self.backend.fails = fails
+        self.kv.fails = fails
 
     @precondition(lambda self: not self.honest)
     @rule()
     def forget(self) -> None:
         """The lifetime of what is recorded is over."""
-        self.backend.fails = ""
+        self.kv.fails = ""
         with self.store.session() as kv:
             kv.delete_many(list(kv.scan("")))
 
@@ -236,7 +238,7 @@ class DuplicatesMachine(RuleBasedStateMachine):
 
     def teardown(self) -> None:
         """All nodes die; whoever comes after them ends what is left."""
-        self.backend.fails = ""
+        self.kv.fails = ""
         for at in range(3):
             self.die(at)
         while self.lying:

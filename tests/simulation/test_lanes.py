@@ -82,7 +82,7 @@ class Node:
             elif isinstance(effect, fx.RequestMessages):
                 self.want = effect.limit
             elif isinstance(effect, fx.SkipLanes):
-                self.broker.skip_lanes(effect.names)
+                self.broker.lanes.skip_lanes(effect.names)
             elif isinstance(effect, fx.RequestPermits):
                 self.events.append(self.permits.request(effect))
             elif isinstance(effect, fx.ReleasePermits):
@@ -123,7 +123,7 @@ class Cluster:
             turns = count()
             while sum(node.turn() for node in self.nodes):
                 assert next(turns) < 50_000, "the nodes never come to rest"
-            due_at = self.broker.next_due_at(["q"]) or 0
+            due_at = self.broker.wakeups.next_due_at(["q"]) or 0
             times = [until, *(node.state.wake_at or inf for node in self.nodes)]
             times += [ends_at for node in self.nodes for ends_at, _ in node.running.values()]
             times += [self.clock.monotonic() + due_at - self.clock.wall()] if due_at > self.clock.wall() else []
@@ -214,7 +214,7 @@ def test_the_tasks_behind_a_purged_flood_start_at_their_rate(make):
     cluster = make(TaskLimits(0.1))
     cluster.send("a" * 2000)
     cluster.run(1)
-    cluster.broker.purge("q")
+    cluster.broker.admin.purge("q")
     cluster.send("b" * 30)
     cluster.run(2 + 3.1)  # those in line, and then these
     assert len(cluster.starts("b")) == 30

@@ -20,7 +20,7 @@ def store(request, tmp_path):
         made = SqliteBackend(f"sqlite:///{tmp_path}/state.db", {})
     made.open()
     with closing(made):
-        yield made
+        yield made.kv
 
 
 def test_entries_are_written_in_order(store):

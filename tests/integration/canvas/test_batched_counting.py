@@ -32,7 +32,7 @@ def entries(size: int) -> tuple[bytes, ...]:
 
 @pytest.fixture
 def store(flows):
-    return flows.app.result_consumer.backend()
+    return flows.app.result_consumer.chord_store()
 
 
 @on_stores

@@ -22,10 +22,10 @@ def rows(path, table):
 def test_a_sweep_deletes_them_on_sqlite(tmp_path):
     url = f"sqlite:///{tmp_path}/q.db"
     with opened(SqliteBackend(url, {})) as store, opened(SqliteBroker(url, {})) as broker:
-        store.register_chords([ChordHeader("g", 1)])
-        store.add_result(LAST)
+        store.chords.register_chords([ChordHeader("g", 1)])
+        store.chords.add_result(LAST)
         eventually(lambda: broker.sweep() == 0 and not rows(tmp_path / "q.db", "chord_part"))
-        assert store.add_result(LAST) == CompletedHeader(())
+        assert store.chords.add_result(LAST) == CompletedHeader(())
 
 
 def test_they_are_deleted_with_the_expired_results_of_a_sql_database(tmp_path):
@@ -37,7 +37,7 @@ def test_they_are_deleted_with_the_expired_results_of_a_sql_database(tmp_path):
         return not rows(tmp_path / "r.db", "celeriac_chord_part")
 
     with opened(SqlBackend(url, {})) as store:
-        store.register_chords([ChordHeader("g", 1)])
-        store.add_result(LAST)
+        store.chords.register_chords([ChordHeader("g", 1)])
+        store.chords.add_result(LAST)
         eventually(are_deleted)
-        assert store.add_result(LAST) == CompletedHeader(())
+        assert store.chords.add_result(LAST) == CompletedHeader(())

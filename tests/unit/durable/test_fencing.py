@@ -5,10 +5,10 @@ import itertools
 import pytest
 
 from celeriac import Celeriac, durable
+from celeriac.adapters.sqlite.kv import SqliteKv
 from celeriac.exceptions import BackendUnavailable
 from celeriac.model.message import Release
 from celeriac.testing import Sandbox
-from celeriac.testing.waiting import SandboxBackend
 from celeriac.wire.ipc import JobFrame
 from celeriac.wire.serialization.registry import enable_insecure_serializers, unregister
 from celeriac.worker.child.execute import JobSlot
@@ -111,7 +111,7 @@ def test_a_run_that_is_taken_over_starts_no_further_step_and_releases_its_messag
 @pytest.mark.parametrize("write", range(1, 12))
 @pytest.mark.parametrize("fault", ["lost reply", "event first", "event first and lost reply"])
 def test_each_write_survives_an_event_before_it_and_the_loss_of_its_reply(app, monkeypatch, write, fault):
-    did, won, writes, original = [], [], itertools.count(1), SandboxBackend.compare_and_set
+    did, won, writes, original = [], [], itertools.count(1), SqliteKv.compare_and_set
 
     def compare_and_set(store, *args):
         number = next(writes)
@@ -123,7 +123,7 @@ def test_each_write_survives_an_event_before_it_and_the_loss_of_its_reply(app, m
             raise BackendUnavailable("the reply was lost")
         return is_written
 
-    monkeypatch.setattr(SandboxBackend, "compare_and_set", compare_and_set)
+    monkeypatch.setattr(SqliteKv, "compare_and_set", compare_and_set)
     with Sandbox(app, schedules=False) as sandbox:
         make_order(app, did).delay()
         sandbox.advance("1 minute")

@@ -62,12 +62,13 @@ class SqliteBroker(Broker):
         self._sweeper = self._sweeper_class(self._store, dead_expires_s, lease_s)
         self._rotation = 0
         """Grows with each claim, so that the queues take turns."""
+        self._wakeups = SqliteWakeups(self._handle)
         self.admin = SqliteAdmin(self._handle)
         self.backlog = SqliteBacklog(self._handle)
         self.bus = SqliteBus(self._handle)
         self.failures = SqliteFailures(self._handle)
         self.lanes = SqliteLanes(self._handle, self._owner.turns)
-        self.wakeups = SqliteWakeups(self._handle)
+        self.wakeups = self._wakeups
         self.facts = BrokerFacts(
             name="sqlite",
             lease="timed",
@@ -95,7 +96,7 @@ class SqliteBroker(Broker):
         if not self._handle.is_open:
             return
         self._handle.is_open = False  # first, so that other threads start no further claim
-        self.wakeups.listen(())
+        self._wakeups.listen(())
         try:
             if self._owner.node:
                 # A lease that cannot be released now simply expires.
@@ -121,9 +122,9 @@ class SqliteBroker(Broker):
         """Claim up to `limit` messages. Return as soon as there is one, or nothing after about `wait_s`."""
         self._handle.checked_store()
         request = Claim(tuple(queues), limit)
-        if self.wakeups.was_notified:
+        if self._wakeups.was_notified:
             # A wakeup announced a message, so skip the read-only check before claiming.
-            self.wakeups.was_notified = False
+            self._wakeups.was_notified = False
             deliveries = self._claim(request)
             if deliveries or wait_s <= 0:
                 return deliveries

@@ -125,17 +125,17 @@ def test_a_revived_dead_letter_is_pending_again(broker: MemoryBroker, backend: M
     broker.publish([message("a")])
     (held,) = broker.take(["q"], 1, 0)
     broker.settle([Settlement(held.receipt, Bury("why"), (Record("a", "FAILURE", b"x"),))])
-    assert broker.revive(["a"]) == 1
+    assert broker.admin.revive(["a"]) == 1
     assert backend.read(["a"]) == [None]
-    assert broker.dead(None, 9) == []
+    assert broker.admin.dead(None, 9) == []
     assert [d.message.id for d in broker.take(["q"], 9, 0)] == ["a"]
 
 
 def test_a_cancellation_covers_what_came_before_it_ran_out(broker: MemoryBroker, clock: ManualClock) -> None:
     broker.publish([message("a")])
-    broker.cancel(["a", "later"], keep_s=5.0)
+    broker.admin.cancel(["a", "later"], keep_s=5.0)
     clock.advance(60)
-    broker.cancel(["other"])
+    broker.admin.cancel(["other"])
     broker.publish([message("later")])
     assert [(d.message.id, d.cancelled) for d in broker.take(["q"], 9, 0)] == [("a", True), ("later", False)]
 

@@ -177,7 +177,7 @@ def test_what_is_kept_is_not_told_as_done_when_something_else_is(broker, link, h
 def test_who_got_all_that_he_wished_for_finds_more_though_nothing_changed_since(broker, link):
     # As where senders cannot ring, and what a node does itself is no change.
     changes = [True]
-    broker.has_changed = lambda: bool(changes and changes.pop())
+    broker.wakeups.has_changed = lambda: bool(changes and changes.pop())
     link.want(1)
     # Once more after it began to listen.
     assert not link.step()
