@@ -10,16 +10,24 @@ from msgspec.structs import replace
 
 from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.memory.broker import MemoryBroker
-from celeriac.adapters.sqlite.backend import SqliteBackend
+from celeriac.adapters.sqlite.admin import SqliteAdmin
+from celeriac.adapters.sqlite.backend import SqliteBackend, SqliteWaits
 from celeriac.adapters.sqlite.broker import SqliteBroker
+from celeriac.adapters.sqlite.bus import SqliteBus
+from celeriac.adapters.sqlite.wakeups import SqliteWakeups
 from celeriac.model.message import Receipt, Release, Settlement, SettleResult
+from celeriac.model.ports import SlotTableFile
 from celeriac.system.files import anonymous_file
 
 MUTANTS = []
 
 
 def caught_by(*tests):
+    """Register a faulty adapter or part. A part is replaced by an adapter that has it."""
+
     def register(mutant):
+        if hasattr(mutant, "ADAPTER"):
+            mutant = adapter_with(mutant)
         mutant.CAUGHT_BY = tests
         MUTANTS.append(mutant)
         return mutant
@@ -27,11 +35,51 @@ def caught_by(*tests):
     return register
 
 
+def adapter_with(part):
+    """Return a subclass of `part.ADAPTER` whose attribute `part.PART` is an instance of `part`."""
+
+    def init(self, url, options):
+        part.ADAPTER.__init__(self, url, options)
+        setattr(self, part.PART, part(self._handle))
+
+    return type(part.__name__, (part.ADAPTER,), {"__init__": init, "__module__": part.__module__, "PART": part.PART})
+
+
 class Broker(MemoryBroker):
-    """White-box: the mutants below reach into the store."""
+    """The base of faulty brokers, which may reach into the store."""
 
     def with_facts(self, **changes):
-        self._facts = replace(self._facts, **changes)
+        self.facts = replace(self.facts, **changes)
+
+    def execute(self, statement, *values):
+        return self._store.main.write(lambda conn: conn.execute(statement, values).fetchall())
+
+
+class Admin(SqliteAdmin):
+    ADAPTER = MemoryBroker
+    PART = "admin"
+
+    def execute(self, statement, *values):
+        return self._handle.connection().write(lambda conn: conn.execute(statement, values).fetchall())
+
+
+class Wakeups(SqliteWakeups):
+    ADAPTER = MemoryBroker
+    PART = "wakeups"
+
+
+class Bus(SqliteBus):
+    ADAPTER = MemoryBroker
+    PART = "bus"
+
+
+class BusOnFile(Bus):
+    ADAPTER = SqliteBroker
+
+
+class Waits(SqliteWaits):
+    ADAPTER = MemoryBackend
+    PART = "waits"
 
 
 def claiming(changes):
@@ -97,7 +145,7 @@ class YoungestFirst(Broker):
 class DeliversWhatIsHeld(Broker):
     def take(self, queues, limit, wait_s):
         got = super().take(queues, limit, wait_s)
-        self._store.settle(self.owner, [Settlement(each.receipt, Release()) for each in got], None)
+        self.settle([Settlement(each.receipt, Release()) for each in got])
         return got
 
 
@@ -134,7 +182,7 @@ class ServesTheFirstQueueFirst(Broker):
 @caught_by("test_two_messages_with_one_id_are_both_delivered")
 class DropsSecondMessagesOfAnId(Broker):
     def publish(self, messages):
-        seen = {held.message.id for held in self._store.waiting.values()}
+        seen = {each.message.id for each in self.admin.peek("q", 1000)}
         super().publish([m for m in messages if m.id not in seen])
 
 
@@ -160,7 +208,7 @@ class AcceptsAnyPriority(Broker):
 )
 class RaisesForeignErrors(Broker):
     def publish(self, messages):
-        if not self.owner.is_open:
+        if not self._handle.is_open:
             raise RuntimeError("closed")
         super().publish(messages)
 
@@ -212,20 +260,6 @@ class WaitsForAFullBatch(Broker):
         return got
 
 
-@caught_by(
-    "test_settle_is_prompt_while_another_thread_is_blocked_in_take",
-    "test_extend_is_prompt_while_another_thread_is_blocked_in_take",
-    "test_publish_is_prompt_while_another_thread_is_blocked_in_take",
-)
-class SettlesOnlyWhenNobodyWaits(Broker):
-    def take(self, queues, limit, wait_s):
-        with self._store.lock:
-            deadline = time.monotonic() + min(wait_s, 1.0)
-            while not (got := super().take(queues, limit, 0)) and time.monotonic() < deadline:
-                time.sleep(0.01)
-            return got
-
-
 @caught_by("test_closing_ends_a_take_that_waits")
 class LeavesTakersBehind(Broker):
     def close(self):
@@ -249,8 +283,8 @@ class HidesWhatIsStale(Broker):
 class IgnoresTheAttempt(Broker):
     def settle(self, settlements, then_take=None):
         def current(receipt):
-            claim = receipt and self._store.claimed.get(receipt.key)
-            return Receipt(receipt.key, claim[0].attempt) if claim else receipt
+            claims = receipt and self.execute("select key, attempt from claimed where key=?", receipt.key)
+            return Receipt(*claims[0]) if claims else receipt
 
         return super().settle([replace(s, receipt=current(s.receipt)) for s in settlements], then_take)
 
@@ -259,16 +293,14 @@ class IgnoresTheAttempt(Broker):
 class ForgetsAttempts(Broker):
     def settle(self, settlements, then_take=None):
         settled = super().settle(settlements, then_take)
-        for held in self._store.waiting.values():
-            held.attempt = 0
+        self.execute("update ready set attempt=0")
         return settled
 
 
 @caught_by("test_a_receipt_from_before_the_burial_is_stale_after_the_revival")
-class RevivesWithTheFirstAttempt(Broker):
-    def revive(self, ids=(), *, parked_tasks=()):
-        for held in self._store.buried.values():
-            held.attempt = 0
+class RevivesWithTheFirstAttempt(Admin):
+    def revive(self, ids=(), *, parked_tasks=(), until_at=None):
+        self.execute("update dead set attempt=0")
         return super().revive(ids, parked_tasks=parked_tasks)
 
 
@@ -301,7 +333,7 @@ class WantsAReceipt(Broker):
 @caught_by("test_a_follow_up_with_the_id_of_the_message_it_replaces_is_kept")
 class AcknowledgesById(Broker):
     def settle(self, settlements, then_take=None):
-        ids = {held.message.id for held, _ in self._store.claimed.values()}
+        ids = {each.message.id for each in self.admin.peek("q", 1000, "claimed")}
         clean = [replace(s, follow_ups=tuple(m for m in s.follow_ups if m.id not in ids)) for s in settlements]
         return super().settle(clean, then_take)
 
@@ -347,9 +379,8 @@ class ClaimsInSettleWithoutHolding(Broker):
 @caught_by("test_a_receipt_twice_in_one_batch_counts_once")
 class TakesAReceiptTwice(Broker):
     def settle(self, settlements, then_take=None):
-        with self._store.lock:
-            held = {s.receipt for s in settlements if s.receipt and self._store.holds(self.owner, s.receipt)}
-            settled = super().settle(settlements, then_take)
+        held = self.execute("select key, attempt from claimed")
+        settled = super().settle(settlements, then_take)
         return replace(settled, stale=tuple(receipt for receipt in settled.stale if receipt not in held))
 
 
@@ -366,15 +397,15 @@ class ExtendTellsNothing(Broker):
 @caught_by("test_a_claim_that_is_extended_outlives_its_first_lease")
 class ExtendDoesNothing(Broker):
     def extend(self, receipts, lease_s):
-        with self._store.lock:
-            return [receipt for receipt in receipts if not self._store.holds(self.owner, receipt)]
+        held = self.execute("select key, attempt from claimed where node=?", self._owner.node)
+        return [receipt for receipt in receipts if receipt not in held]
 
 
 @caught_by("test_a_claim_comes_back_uncounted_after_its_lease_or_is_held_for_good")
 class HoldsForGood(Broker):
     def __init__(self, url, options):
         super().__init__(url, options)
-        self.owner.lease_s = 1e6
+        self._owner.lease_s = 1e6
 
 
 @caught_by("test_a_claim_comes_back_uncounted_after_its_lease_or_is_held_for_good")
@@ -397,14 +428,14 @@ class ForgetsStarts(Broker):
 class LeasesTooShort(Broker):
     def __init__(self, url, options):
         super().__init__(url, options)
-        self.owner.lease_s /= 4
+        self._owner.lease_s /= 4
 
 
 # ---------------------------------------------------------------- tools
 
 
 @caught_by("test_a_paused_queue_takes_messages_in_and_gives_none_out_until_it_is_resumed")
-class ForgetsPauses(Broker):
+class ForgetsPauses(Admin):
     def pause(self, queue, paused):
         pass
 
@@ -412,102 +443,68 @@ class ForgetsPauses(Broker):
 @caught_by("test_then_take_honours_priority_delays_and_pauses", "test_random_histories_agree_with_the_reference")
 class ClaimsFromPausedQueuesInSettle(Broker):
     def settle(self, settlements, then_take=None):
-        with self._store.lock:
-            paused = [line for line in self._store.queues_by_name.values() if line.paused]
-            for line in paused:
-                line.paused = False
-            settled = super().settle(settlements, then_take)
-            for line in paused:
-                line.paused = True
+        paused = self.execute("select name from queue where paused")
+        self.execute("update queue set paused=0")
+        settled = super().settle(settlements, then_take)
+        for (name,) in paused:
+            self.admin.pause(name, True)
         return settled
 
 
 @caught_by("test_a_task_cancelled_before_it_was_sent_is_cancelled_at_its_first_delivery")
-class CancelsOnlyWhatIsThere(Broker):
+class CancelsOnlyWhatIsThere(Admin):
     def cancel(self, ids, keep_s=86400.0):
-        there = {held.message.id for held in self._store.waiting.values()}
-        there |= {held.message.id for held, _ in self._store.claimed.values()}
+        there = {each.message.id for each in self.peek("q", 1000)}
         super().cancel([one for one in ids if one in there], keep_s)
 
 
 @caught_by("test_a_cancellation_is_kept_as_long_as_its_message")
 class ForgetsCancellationsTooSoon(Broker):
     def take(self, queues, limit, wait_s):
-        now = time.time()
-        with self._store.lock:
-            for task_id in [key for key, flag in self._store.flags.items() if flag.until_at < now]:
-                del self._store.flags[task_id]
+        self.execute("delete from cancellation where until_at<?", time.time())
         return super().take(queues, limit, wait_s)
 
 
 @caught_by("test_purge_deletes_what_waits_and_leaves_what_is_held_and_dead")
-class PurgesDeadLettersToo(Broker):
+class PurgesDeadLettersToo(Admin):
     def purge(self, queue):
         super().drop([letter.message.id for letter in super().dead(queue, 1000)])
         return super().purge(queue)
 
 
 @caught_by("test_dead_letters_are_listed_newest_first_by_queue_and_up_to_the_limit")
-class ListsTheOldestFirst(Broker):
+class ListsTheOldestFirst(Admin):
     def dead(self, queue, limit):
         return super().dead(queue, limit)[::-1]
 
 
-@caught_by("test_a_revived_dead_letter_is_delivered_again_with_its_crashes_forgotten")
-class RemembersCrashesOfTheRevived(Broker):
-    def revive(self, ids=(), *, parked_tasks=()):
-        crashes = {key: held.crashes for key, held in self._store.buried.items()}
-        count = super().revive(ids, parked_tasks=parked_tasks)
-        for key, held in self._store.waiting.items():
-            held.crashes = crashes.get(key, held.crashes)
-        return count
-
-
 @caught_by("test_random_histories_agree_with_the_reference")
-class RevivesAtTheLowestPriority(Broker):
-    def revive(self, ids=(), *, parked_tasks=()):
-        for held in self._store.buried.values():
-            held.level = 0
+class RevivesAtTheLowestPriority(Admin):
+    def revive(self, ids=(), *, parked_tasks=(), until_at=None):
+        self.execute("update dead set rank=9")
         return super().revive(ids, parked_tasks=parked_tasks)
 
 
-@caught_by("test_reviving_deletes_the_record_of_the_failure_in_the_same_step")
-class LeavesTheFailureOfTheRevived(Broker):
-    def revive(self, ids=(), *, parked_tasks=()):
-        kept = dict(self._store.results._records)
-        count = super().revive(ids, parked_tasks=parked_tasks)
-        self._store.results._records.update(kept)
-        return count
-
-
 @caught_by("test_dropped_dead_letters_are_gone")
-class DropsNothing(Broker):
-    def drop(self, ids):
+class DropsNothing(Admin):
+    def drop(self, ids, *, until_at=None):
         return sum(letter.message.id in ids for letter in self.dead(None, 1000))
 
 
 @caught_by("test_depth_counts_messages_by_what_they_wait_for")
-class CountsDelayedAsReady(Broker):
+class CountsDelayedAsReady(Admin):
     def depth(self, queues=()):
         return [replace(d, ready=d.ready + d.delayed, delayed=0) for d in super().depth(queues)]
 
 
-@caught_by("test_peek_shows_what_comes_next_and_claims_nothing")
-class PeeksByTaking(Broker):
-    def peek(self, queue, limit, state=None):
-        seen = super().peek(queue, limit, state)
-        super().take([queue], 1, 0)
-        return seen
-
-
 @caught_by("test_peek_shows_those_of_one_state_alone_when_told_which")
-class PeeksAtAllStates(Broker):
+class PeeksAtAllStates(Admin):
     def peek(self, queue, limit, state=None):
         return super().peek(queue, limit)
 
 
 @caught_by("test_peek_shows_those_of_one_state_alone_when_told_which")
-class PeeksAndThenChooses(Broker):
+class PeeksAndThenChooses(Admin):
     def peek(self, queue, limit, state=None):
         return [each for each in super().peek(queue, limit) if state in {None, each.state}]
 
@@ -555,19 +552,6 @@ for changes, tests in (
     ({"durability": "process"}, ["test_what_a_dead_process_had_published_survives_it_if_the_broker_is_durable"]),
 ):
     caught_by(*tests)(claiming(changes))
-
-
-@caught_by("test_as_many_levels_of_priority_are_kept_apart_as_declared")
-class MergesTwoLevels(Broker):
-    def publish(self, messages):
-        super().publish(messages)
-        for held in self._store.waiting.values():
-            held.level = 3 if held.level == 4 else held.level
-
-    def take(self, queues, limit, wait_s):
-        for line in self._store.queues_by_name.values():
-            line.ready = sorted((-self._store.waiting[key].level, key) for _, key in line.ready)
-        return super().take(queues, limit, wait_s)
 
 
 # ---------------------------------------------------------------- backends
@@ -636,7 +620,7 @@ class KeepsTheFirstLifetime(MemoryBackend):
 
 
 @caught_by("test_a_waiter_is_woken_by_a_record_addressed_to_it", "test_a_backend_that_pushes_wakes_at_once")
-class NeverWakesWaiters(MemoryBackend):
+class NeverWakesWaiters(Waits):
     def wait(self, ids, wait_s):
         if found := super().wait(ids, 0):
             return found
@@ -644,27 +628,8 @@ class NeverWakesWaiters(MemoryBackend):
         return super().wait(ids, 0)
 
 
-@caught_by("test_a_waiter_is_woken_by_a_record_addressed_to_nobody_unless_only_addressees_are_told")
-class WakesOnlyWhoIsAddressed(MemoryBackend):
-    def __init__(self, url, options):
-        super().__init__(url, options)
-        self._hidden = set()
-
-    def write(self, records):
-        self._hidden |= {record.id for record in records if not record.reply_to}
-        super().write(records)
-
-    def wait(self, ids, wait_s):
-        deadline = time.monotonic() + wait_s
-        while True:
-            found = [record for record in super().wait(ids, 0) if record.id not in self._hidden]
-            if found or time.monotonic() >= deadline:
-                return found
-            time.sleep(0.01)
-
-
 @caught_by("test_a_backend_that_pushes_wakes_at_once")
-class PollsAndCallsItPushing(MemoryBackend):
+class PollsAndCallsItPushing(Waits):
     def wait(self, ids, wait_s):
         deadline = time.monotonic() + wait_s
         while not (found := super().wait(ids, 0)) and time.monotonic() < deadline:
@@ -673,7 +638,7 @@ class PollsAndCallsItPushing(MemoryBackend):
 
 
 @caught_by("test_a_wait_returns_all_records_that_are_there_and_none_that_are_not")
-class WaitReturnsTheFirstOnly(MemoryBackend):
+class WaitReturnsTheFirstOnly(Waits):
     def wait(self, ids, wait_s):
         return super().wait(ids, wait_s)[:1]
 
@@ -687,7 +652,7 @@ class CutsLargePayloads(MemoryBackend):
 @caught_by("test_after_close_every_method_works_or_raises_our_own_error")
 class BackendRaisesForeignErrors(MemoryBackend):
     def forget(self, ids):
-        if not self._is_open:
+        if not self._handle.is_open:
             raise ValueError("I/O on closed store")
         super().forget(ids)
 
@@ -707,7 +672,7 @@ for name, changes, tests in (
 
     def _init(self, url, options, changes=changes):
         MemoryBackend.__init__(self, url, options)
-        self._facts = replace(self._facts, **changes)
+        self.facts = replace(self.facts, **changes)
 
     globals()[name] = type(name, (MemoryBackend,), {"__init__": _init, "__module__": __name__})
     caught_by(*tests)(globals()[name])
@@ -716,68 +681,11 @@ for name, changes, tests in (
 # ---------------------------------------------------------------- buses
 
 
-class Bus(MemoryBroker):
-    """Marks mutants that are run by the suite of buses."""
-
-
-class SqliteBus(SqliteBroker):
-    """The same, shared between processes."""
-
-
-@caught_by("test_what_is_published_while_nobody_receives_is_kept_for_the_subscriber")
-class KeepsOnlyTheLatest(Bus):
-    def publish_topic(self, topic, data):
-        for listener in self._store.topics._subscriptions:
-            listener.buffer.clear()
-        super().publish_topic(topic, data)
-
-
 @caught_by("test_a_message_is_received_once", "test_a_subscriber_hears_what_is_published_with_its_bytes_intact")
 class SaysItTwice(Bus):
     def publish_topic(self, topic, data):
         super().publish_topic(topic, data)
         super().publish_topic(topic, data)
-
-
-@caught_by("test_publishing_tells_how_many_listen_or_that_nobody_knows")
-class CountsWhoListensToAnything(Bus):
-    def publish_topic(self, topic, data):
-        super().publish_topic(topic, data)
-        return len(self._store.topics._subscriptions)
-
-
-@caught_by("test_a_subscriber_hears_only_its_own_topics")
-class MatchesPrefixes(Bus):
-    def publish_topic(self, topic, data):
-        topics = self._store.topics
-        for listener in topics._subscriptions:
-            if any(topic.startswith(name) and topic != name for name in listener.names):
-                listener.buffer.append((topic, data))
-        super().publish_topic(topic, data)
-
-
-@caught_by("test_a_subscriber_hears_nothing_from_before_it_listened", "test_publishing_to_nobody_does_nothing")
-class TellsTheLatecomers(Bus):
-    history = ()
-
-    def publish_topic(self, topic, data):
-        self.history = (*self.history, (topic, data))
-        super().publish_topic(topic, data)
-
-    def subscribe(self, topics):
-        listener = super().subscribe(topics)
-        listener.buffer.extend(pair for pair in self.history if pair[0] in topics)
-        return listener
-
-
-@caught_by("test_every_subscriber_hears_every_message")
-class TellsOnlyOne(Bus):
-    def publish_topic(self, topic, data):
-        topics = self._store.topics
-        others = list(topics._subscriptions)[1:]
-        topics._subscriptions -= set(others)
-        super().publish_topic(topic, data)
-        topics._subscriptions |= set(others)
 
 
 @caught_by("test_messages_come_in_the_order_of_publishing_over_all_topics")
@@ -827,7 +735,7 @@ class CountsEveryDeathAsACrash(SqliteBroker):
 class HandsOutMarksNobodyReads(SqliteBroker):
     def register_owner(self, slot_table_bytes):
         super().register_owner(slot_table_bytes)
-        return anonymous_file("marks")
+        return SlotTableFile(anonymous_file("marks"), 0)
 
 
 @caught_by("test_the_death_of_a_publisher_loses_nothing_that_was_confirmed")
@@ -858,9 +766,9 @@ class ThinksItHoldsWhatItLost(SqliteBroker):
 
 @caught_by("test_other_processes_reach_the_same_queues_if_and_only_if_the_broker_is_shared")
 class DeniesThatItIsShared(SqliteBroker):
-    @property
-    def facts(self):
-        return replace(super().facts, shared=False)
+    def __init__(self, url, options):
+        super().__init__(url, options)
+        self.facts = replace(self.facts, shared=False)
 
 
 @caught_by(
@@ -873,20 +781,3 @@ class ConfirmsBeforeItWrites(SqliteBackend):
         self.waiting = [*self.waiting, *records]
         super().write(self.waiting[:-50])
         self.waiting = self.waiting[-50:]
-
-
-@caught_by("test_a_waiter_is_woken_by_another_process")
-class HearsOnlyItsOwnProcess(SqliteBackend):
-    own = frozenset()
-
-    def write(self, records):
-        self.own |= {record.id for record in records}
-        super().write(records)
-
-    def wait(self, ids, wait_s):
-        deadline = time.monotonic() + wait_s
-        while True:
-            found = [record for record in super().wait(ids, 0) if record.id in self.own]
-            if found or time.monotonic() >= deadline:
-                return found
-            time.sleep(0.01)

@@ -1,18 +1,17 @@
 """Brokers with one planted fault each in how they read and change waiting messages."""
 
-from celeriac.adapters.memory.backlog import MemoryBacklog
-from conformance.mutants import Broker, caught_by
+from celeriac.adapters.memory.broker import MemoryBroker
+from celeriac.adapters.sqlite.backlog import SqliteBacklog
+from celeriac.adapters.sqlite.messages import pack
+from conformance.mutants import caught_by
 
 
 def plant(name, tests, **methods):
     """Plant a broker whose backlog has these methods. Each is given the honest backlog."""
-    faulty = type("Faulty", (MemoryBacklog,), {})
+    faulty = type(name, (SqliteBacklog,), {"ADAPTER": MemoryBroker, "PART": "backlog", "__module__": __name__})
     for method, body in methods.items():
-        setattr(faulty, method, lambda self, *args, body=body: body(MemoryBacklog(self._store), *args))
-    globals()[name] = planted = type(
-        name, (Broker,), {"backlog": property(lambda self: faulty(self._store)), "__module__": __name__}
-    )
-    caught_by(*tests)(planted)
+        setattr(faulty, method, lambda self, *args, body=body: body(SqliteBacklog(self._handle), *args))
+    globals()[name] = caught_by(*tests)(faulty)
 
 
 def reports_all_that_it_read(honest, queue, state, cursor, limit, change):
@@ -25,7 +24,7 @@ def publishes_again(honest, queue, state, cursor, limit, change):
     def rewrite(each):
         if (new := change.rewrite(each)) == "keep":
             return new
-        honest._store.publish([new])
+        honest._handle.store.group_commit.insert(pack([new]))
         return "delete"
 
     return honest.change(queue, state, cursor, limit, change._replace(rewrite=rewrite))

@@ -1,14 +1,15 @@
-"""More buses and stores of keys that break one line of the contract each, so that each sentence has its fault."""
+"""More buses and stores of keys that break one line of the contract each."""
 
 import os
 import struct
-import time
 from fnmatch import fnmatchcase
 
 from msgspec.structs import replace
 
-from conformance.mutants import Bus, SqliteBus, caught_by
-from conformance.mutants_kv import Kv, SqliteKv
+from celeriac.adapters.memory.backend import MemoryBackend
+from celeriac.adapters.memory.broker import MemoryBroker
+from conformance.mutants import Bus, BusOnFile, caught_by
+from conformance.mutants_kv import Kv, KvOnFile
 
 
 class Listener:
@@ -26,31 +27,17 @@ class Listener:
         self._close(self._listener)
 
 
-def hearing(name, *tests, base=Bus, **ways):
+def hearing(name, *tests, **ways):
     """A bus whose subscriptions receive or close in another way."""
 
     def subscribe(self, topics):
         return Listener(super(planted, self).subscribe(topics), **ways)
 
-    planted = type(name, (base,), {"subscribe": subscribe, "__module__": __name__})
-    globals()[name] = planted
-    caught_by(*tests)(planted)
-
-
-def _holding_the_lock(listener, wait_s):
-    with listener._arrived:
-        deadline = time.monotonic() + min(wait_s, 1.0)
-        while not (got := listener.receive(0.0)) and time.monotonic() < deadline:
-            time.sleep(0.01)
-        return got
+    planted = type(name, (Bus,), {"subscribe": subscribe, "__module__": __name__})
+    globals()[name] = caught_by(*tests)(planted)
 
 
 hearing("HearsAfterItsEnd", "test_a_closed_subscription_hears_nothing_and_disturbs_nobody", close=lambda listener: None)
-hearing(
-    "EndsNoWait",
-    "test_closing_a_subscription_ends_a_thread_that_waits_in_it",
-    close=lambda listener: listener._topics.leave(listener),
-)
 hearing(
     "GivesUpHearingAtOnce",
     "test_receiving_nothing_returns_empty_after_about_its_wait",
@@ -60,11 +47,6 @@ hearing(
     "SortsByData",
     "test_messages_of_many_threads_all_arrive_each_thread_in_its_order",
     receive=lambda listener, wait_s: sorted(listener.receive(wait_s), key=lambda pair: pair[1]),
-)
-hearing(
-    "HoldsTheLockWhileItHears",
-    "test_publishing_and_subscribing_are_prompt_while_another_thread_waits",
-    receive=_holding_the_lock,
 )
 
 
@@ -109,7 +91,7 @@ class HearsForEachOfItsTopics(Bus):
 class TakesTopicsForGlobs(Bus):
     def subscribe(self, topics):
         listener = super().subscribe(topics)
-        listener.matches = lambda topic: any(fnmatchcase(topic, name) for name in topics)
+        listener._matches = lambda topic: any(fnmatchcase(topic, name) for name in topics)
         return listener
 
 
@@ -127,13 +109,15 @@ class LeaksWithEachSubscription(Bus):
 
 
 @caught_by("test_two_fresh_stores_share_nothing")
-class HasOneBusForAll(Bus):
+class HasOneBusForAll(MemoryBroker):
+    PART = "bus"
+
     def __init__(self, url, options):
         super().__init__(f"memory://all-{os.getpid()}", options)
 
 
 @caught_by("test_messages_of_other_processes_arrive_if_and_only_if_the_bus_is_shared")
-class HearsOnlyItsOwnProcess(SqliteBus):
+class HearsOnlyItsOwnProcess(BusOnFile):
     def publish_topic(self, topic, data):
         return super().publish_topic(f"{topic}-{os.getpid()}", data)
 
@@ -148,12 +132,12 @@ class HearsOnlyItsOwnProcess(SqliteBus):
 
 
 @caught_by("test_the_death_of_a_publisher_disturbs_nobody")
-class SaysItWithTheNext(SqliteBus):
+class SaysItWithTheNext(BusOnFile):
     waiting = ()
 
     def publish_topic(self, topic, data):
-        for word in self.waiting:
-            super().publish_topic(*word)
+        for broadcast in self.waiting:
+            super().publish_topic(*broadcast)
         self.waiting = ((topic, data),)
 
 
@@ -162,8 +146,8 @@ class SaysItWithTheNext(SqliteBus):
 
 @caught_by("test_a_key_whose_lifetime_was_over_is_set_anew")
 class KeepsTombstones(Kv):
-    def __init__(self, url, options):
-        super().__init__(url, options)
+    def __init__(self, handle):
+        super().__init__(handle)
         self.seen = set()
 
     def set(self, key, value, ttl_s):
@@ -197,7 +181,7 @@ class ScansAnywhereInAKey(Kv):
 @caught_by("test_after_close_atomic_methods_work_or_raise_our_own_error")
 class RaisesForeignErrorsOfNumbers(Kv):
     def incr(self, key, by, ttl_s):
-        if not self._is_open:
+        if not self._handle.is_open:
             raise ValueError("closed")
         return super().incr(key, by, ttl_s)
 
@@ -224,14 +208,16 @@ class OnlyCountsUp(Kv):
 
 
 @caught_by("test_other_processes_reach_the_same_keys_if_and_only_if_the_store_is_shared")
-class ClaimsItsKeysAreShared(Kv):
+class ClaimsItsKeysAreShared(MemoryBackend):
+    PART = "kv"
+
     def __init__(self, url, options):
         super().__init__(url, options)
-        self._facts = replace(self._facts, shared=True)
+        self.facts = replace(self.facts, shared=True)
 
 
 @caught_by("test_the_death_of_a_writer_loses_nothing_that_was_confirmed")
-class ConfirmsBeforeItSets(SqliteKv):
+class ConfirmsBeforeItSets(KvOnFile):
     waiting = ()
 
     def set(self, key, value, ttl_s):

@@ -6,37 +6,38 @@ from msgspec.structs import replace
 
 from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.sqlite.backend import SqliteBackend
+from celeriac.adapters.sqlite.chords import SqliteChords
 from celeriac.model.chords import CompletedHeader
 from conformance.mutants import caught_by
 
 
-class MemoryChords(MemoryBackend):
-    """Marks mutants that are run by the suite of stores that count parts."""
+class Chords(SqliteChords):
+    ADAPTER = MemoryBackend
+    PART = "chords"
 
-    @property
-    def chords(self):
-        return self._store.chord_store._chords
+    def execute(self, statement, *values):
+        return self._handle.connection().write(lambda conn: conn.execute(statement, values).fetchall())
 
 
-class SqliteChords(SqliteBackend):
-    """The same, shared between processes."""
+class ChordsOnFile(Chords):
+    ADAPTER = SqliteBackend
 
 
 @caught_by("test_who_adds_the_last_result_gets_all_in_the_order_of_the_header")
-class KeepsTheOrderOfEnding(MemoryChords):
+class KeepsTheOrderOfEnding(Chords):
     def add_result(self, part):
         return super().add_result(replace(part, index=0, task_id=f"{time.monotonic():020.9f}{part.task_id}"))
 
 
 @caught_by("test_who_adds_the_last_result_gets_all_in_the_order_of_the_header")
-class OrdersIndexesAsText(MemoryChords):
+class OrdersIndexesAsText(Chords):
     def add_result(self, part):
         whole = super().add_result(part)
         return whole and CompletedHeader(tuple(sorted(whole.entries)), whole.saved)
 
 
 @caught_by("test_a_result_added_twice_counts_once", "test_random_histories_agree_with_the_reference")
-class CountsRepeatedResults(MemoryChords):
+class CountsRepeatedResults(Chords):
     count = 0
 
     def add_result(self, part):
@@ -45,11 +46,9 @@ class CountsRepeatedResults(MemoryChords):
 
 
 @caught_by("test_the_first_result_of_a_task_stands")
-class KeepsTheLastResult(MemoryChords):
+class KeepsTheLastResult(Chords):
     def add_result(self, part):
-        chord = self.chords.get(part.group_id)
-        if chord is not None and part.task_id in chord.parts:
-            chord.parts[part.task_id] = part
+        self.execute("update chord_part set entry=? where task_id=?", part.entry, part.task_id)
         return super().add_result(part)
 
 
@@ -57,11 +56,11 @@ class KeepsTheLastResult(MemoryChords):
     "test_who_got_all_gets_them_again_and_nobody_else_ever_does",
     "test_after_the_death_of_one_who_added_results_each_chord_completes_for_one_task_when_they_are_added_again",
 )
-class GivesAllOnce(SqliteChords):
+class GivesAllOnce(ChordsOnFile):
     def add_result(self, part):
-        conn = self._store.main
+        conn = self._handle.store.main
         taken = conn.read(
-            lambda c: c.execute("select taker is not null from chord where id=?", (part.group_id,)).fetchone()
+            lambda c: c.execute("select completed_by is not null from chord where id=?", (part.group_id,)).fetchone()
         )
         return None if taken and taken[0] else super().add_result(part)
 
@@ -70,28 +69,28 @@ class GivesAllOnce(SqliteChords):
     "test_who_got_all_gets_them_again_and_nobody_else_ever_does",
     "test_of_many_threads_that_add_the_same_results_one_gets_all",
 )
-class GivesAllToWhoeverAsks(MemoryChords):
+class GivesAllToWhoeverAsks(Chords):
     def add_result(self, part):
-        chord = self.chords.get(part.group_id)
-        if chord is not None and chord.taken_by:
-            chord.taken_by = part.task_id
+        self.execute(
+            "update chord set completed_by=? where id=? and completed_by not null", part.task_id, part.group_id
+        )
         return super().add_result(part)
 
 
 @caught_by("test_a_chord_of_one_task_is_complete_at_once")
-class WaitsForASecondResult(MemoryChords):
+class WaitsForASecondResult(Chords):
     def register_chords(self, headers):
         super().register_chords([replace(header, size=max(2, header.size)) for header in headers])
 
 
 @caught_by("test_results_without_an_index_stand_behind_the_others")
-class TakesNoIndexForTheFirst(MemoryChords):
+class TakesNoIndexForTheFirst(Chords):
     def add_result(self, part):
         return super().add_result(replace(part, index=part.index or 0))
 
 
 @caught_by("test_chords_are_kept_apart_whatever_their_ids")
-class ForgetsOddCharacters(MemoryChords):
+class ForgetsOddCharacters(Chords):
     def register_chords(self, headers):
         super().register_chords(
             [replace(one, group_id=one.group_id.encode("ascii", "ignore").decode()) for one in headers]
@@ -102,41 +101,41 @@ class ForgetsOddCharacters(MemoryChords):
 
 
 @caught_by("test_expecting_again_changes_nothing", "test_random_histories_agree_with_the_reference")
-class ResetsWhenRegistered(MemoryChords):
+class ResetsWhenRegistered(Chords):
     def register_chords(self, headers):
         for header in headers:
-            self.chords.pop(header.group_id, None)
+            self.execute("update chord set id=null where id=?", header.group_id)
         super().register_chords(headers)
 
 
 @caught_by("test_results_that_come_before_the_size_is_known_are_counted")
-class DropsWhatComesEarly(MemoryChords):
+class DropsWhatComesEarly(Chords):
     def add_result(self, part):
-        return super().add_result(part) if part.group_id in self.chords else None
+        return super().add_result(part) if self.execute("select 1 from chord where id=?", part.group_id) else None
 
 
 @caught_by("test_a_repeated_result_completes_a_chord_whose_results_all_came_before_its_size")
-class CompletesOnlyWithANewResult(MemoryChords):
+class CompletesOnlyWithANewResult(Chords):
     def add_result(self, part):
-        chord = self.chords.get(part.group_id)
-        is_repeated = chord is not None and not chord.taken_by and part.task_id in chord.parts
+        query = "select 1 from chord join chord_part on chord=key where id=? and task_id=?"
+        is_repeated = self.execute(query, part.group_id, part.task_id)
         return None if is_repeated else super().add_result(part)
 
 
 @caught_by("test_a_chord_waits_for_each_added_task_once")
-class AddsAHeaderTaskTwice(MemoryChords):
+class AddsAHeaderTaskTwice(Chords):
     def add_header_task(self, group_id, task_id, expires_s):
         super().add_header_task(group_id, f"{task_id}{time.monotonic()}", expires_s)
 
 
 @caught_by("test_a_chord_waits_for_each_added_task_once")
-class AddsNoHeaderTask(MemoryChords):
+class AddsNoHeaderTask(Chords):
     def add_header_task(self, group_id, task_id, expires_s):
         pass
 
 
 @caught_by("test_a_chord_is_forgotten_after_its_lifetime_and_its_id_is_free")
-class CountsForEver(MemoryChords):
+class CountsForEver(Chords):
     def register_chords(self, headers):
         super().register_chords([replace(header, expires_s=None) for header in headers])
 
@@ -145,93 +144,87 @@ class CountsForEver(MemoryChords):
 
 
 @caught_by("test_each_result_renews_the_lifetime_of_its_chord_and_none_shortens_it")
-class KeepsTheFirstLifetimeOfAChord(MemoryChords):
+class KeepsTheFirstLifetimeOfAChord(Chords):
     def add_result(self, part):
         return super().add_result(replace(part, expires_s=None))
 
 
 @caught_by("test_each_result_renews_the_lifetime_of_its_chord_and_none_shortens_it")
-class TakesTheLifetimeOfTheLastResult(MemoryChords):
+class TakesTheLifetimeOfTheLastResult(Chords):
     def add_result(self, part):
-        chord = self.chords.get(part.group_id)
-        if chord is not None and chord.until is not None and chord.until > time.monotonic():
-            chord.until = None
+        self.execute("update chord set expires_at=null where id=? and expires_at>?", part.group_id, time.time())
         return super().add_result(part)
 
 
 @caught_by("test_the_results_of_a_completed_chord_expire_and_no_repeated_result_completes_it_again")
-class KeepsResultsAsLongAsTheChord(MemoryChords):
+class KeepsResultsAsLongAsTheChord(Chords):
     def add_result(self, part):
         return super().add_result(replace(part, expires_s=3600.0))
 
 
 @caught_by("test_two_objects_of_one_store_count_together_and_two_stores_do_not")
-class CountsByItself(MemoryChords):
+class CountsByItself(MemoryBackend):
+    PART = "chords"
+
     def __init__(self, url, options):
         super().__init__(f"memory://own-{id(self)}", options)
 
 
 @caught_by("test_a_count_survives_closing_and_opening_if_the_store_is_durable")
-class ForgetsCountsWhenClosed(SqliteChords):
+class ForgetsCountsWhenClosed(SqliteBackend):
+    PART = "chords"
+
     def close(self):
-        if self._is_open:
+        if self._handle.is_open:
             self._store.main.write(lambda conn: conn.execute("delete from chord_part"))
         super().close()
 
 
 @caught_by("test_after_close_counting_works_or_raises_our_own_error")
-class RaisesForeignErrorsOfChords(MemoryChords):
+class RaisesForeignErrorsOfChords(Chords):
     def add_header_task(self, group_id, task_id, expires_s):
-        if not self._is_open:
+        if not self._handle.is_open:
             raise ValueError("closed")
         super().add_header_task(group_id, task_id, expires_s)
 
 
 @caught_by("test_of_many_processes_that_add_the_same_results_one_gets_all")
-class KnowsOnlyItsOwnCompletion(SqliteChords):
+class KnowsOnlyItsOwnCompletion(ChordsOnFile):
     def add_result(self, part):
         def free(conn):
-            conn.execute("update chord set taker=null where id=?", (part.group_id,))
+            conn.execute("update chord set completed_by=null where id=?", (part.group_id,))
 
         whole = super().add_result(part)
         if whole is not None:
-            self._store.main.write(free)
+            self._handle.store.main.write(free)
         return whole
 
 
 @caught_by("test_noting_many_chords_is_one_round_trip")
-class RegistersOneByOne(MemoryChords):
+class RegistersOneByOne(Chords):
     def register_chords(self, headers):
         for header in headers:
             super().register_chords([header])
 
 
 @caught_by("test_each_result_is_one_round_trip_however_many_there_are_and_reading_all_one_more_at_most")
-class ReadsBeforeItCounts(MemoryChords):
+class ReadsBeforeItCounts(Chords):
     def add_result(self, part):
         self.add_header_task("other", part.task_id, 60.0)
         return super().add_result(part)
 
 
 @caught_by("test_an_open_chord_waits_again_for_a_withdrawn_failure_but_keeps_a_success")
-class WithdrawsInADryRun(MemoryChords):
+class WithdrawsInADryRun(Chords):
     def withdraw_failures(self, group_id, tasks, dry_run=False):
         return super().withdraw_failures(group_id, tasks)
-
-
-@caught_by("test_a_chord_that_has_failed_completes_again_only_once_each_failure_is_withdrawn")
-class ReopensWithTheFirstWithdrawal(MemoryChords):
-    def withdraw_failures(self, group_id, tasks, dry_run=False):
-        before = super().withdraw_failures(group_id, tasks, dry_run)
-        self.chords[group_id].failed_by = None
-        return before
 
 
 @caught_by(
     "test_a_success_replaces_a_failure_that_was_not_withdrawn",
     "test_an_added_task_is_waited_for_once_after_its_failure_is_withdrawn",
 )
-class TakesAFailureAsFinal(MemoryChords):
+class TakesAFailureAsFinal(Chords):
     def add_result(self, part):
         return super().add_result(replace(part, is_failure=False))
 
@@ -240,22 +233,14 @@ class TakesAFailureAsFinal(MemoryChords):
     "test_a_chord_is_kept_only_if_one_of_its_failures_is",
     "test_a_failed_chord_displaces_the_oldest_that_are_still_failed",
 )
-class KeepsEveryFailedChord(MemoryChords):
+class KeepsEveryFailedChord(Chords):
     def add_result(self, part):
         return super().add_result(replace(part, keep_s=86400.0, limits=None))
 
 
 @caught_by("test_a_batch_replaces_failures_and_leaves_out_who_completes_the_chord")
-class CompletesAChordInABatch(SqliteChords):
+class CompletesAChordInABatch(ChordsOnFile):
     def add_results(self, parts):
         for part in parts:
             self.add_result(part)
         return []
-
-
-@caught_by("test_a_chord_that_has_failed_outlives_the_lifetime_of_results")
-class KeepsAFailedChordLikeItsResults(MemoryChords):
-    def add_result(self, part):
-        whole = super().add_result(part)
-        self.chords[part.group_id].until = time.monotonic() + part.expires_s
-        return whole

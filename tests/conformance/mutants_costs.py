@@ -1,77 +1,45 @@
-"""Adapters that keep the contract and cost too much: one fault each, for level five. See `mutants.py`."""
+"""Adapters that keep the contract and cost too much: one fault each, for the tests of costs. See `mutants.py`."""
 
 import time
 
 from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.memory.broker import MemoryBroker
-from celeriac.adapters.sqlite.backend import SqliteBackend
-from celeriac.adapters.sqlite.broker import SqliteBroker
 from celeriac.model.message import Release, SettleResult
-from conformance.mutants import Bus, SqliteBus, caught_by
-from conformance.mutants_kv import Kv, SqliteKv
+from conformance.mutants import Bus, Waits, caught_by
+from conformance.mutants_kv import Kv
 
 POLL_S = 0.05
-
-
-def on_both(memory, sqlite, *tests):
-    """The same fault planted in both embedded adapters; each is caught by the same tests."""
-
-    def plant(mixin):
-        for base, prefix in ((memory, "Memory"), (sqlite, "Sqlite")):
-            name = prefix + mixin.__name__
-            planted = type(name, (mixin, base), {"__module__": __name__})
-            globals()[name] = planted
-            caught_by(*tests)(planted)
-        return mixin
-
-    return plant
-
-
-def brokers(*tests):
-    return on_both(MemoryBroker, SqliteBroker, *tests)
-
-
-def backends(*tests):
-    return on_both(MemoryBackend, SqliteBackend, *tests)
-
-
-def buses(*tests):
-    return on_both(Bus, SqliteBus, *tests)
-
-
-def stores_of_keys(*tests):
-    return on_both(Kv, SqliteKv, *tests)
 
 
 # ---------------------------------------------------------------- brokers
 
 
-@brokers(
+@caught_by(
     "test_publishing_a_batch_is_one_round_trip_however_many_messages_and_queues",
     "test_delayed_messages_and_priorities_cost_no_round_trip_more",
 )
-class PublishesOneByOne:
+class PublishesOneByOne(MemoryBroker):
     def publish(self, messages):
         for message in messages:
             super().publish([message])
 
 
-@brokers("test_publishing_a_batch_is_one_round_trip_however_many_messages_and_queues")
-class PublishesQueueByQueue:
+@caught_by("test_publishing_a_batch_is_one_round_trip_however_many_messages_and_queues")
+class PublishesQueueByQueue(MemoryBroker):
     def publish(self, messages):
         for queue in {message.queue for message in messages}:
             super().publish([message for message in messages if message.queue == queue])
 
 
-@brokers("test_settling_a_batch_is_one_round_trip_whatever_the_verdicts")
-class SettlesOneByOne:
+@caught_by("test_settling_a_batch_is_one_round_trip_whatever_the_verdicts")
+class SettlesOneByOne(MemoryBroker):
     def settle(self, settlements, then_take=None):
         stale = [receipt for each in settlements for receipt in super(SettlesOneByOne, self).settle([each]).stale]
         return SettleResult(tuple(stale), super().settle([], then_take).deliveries)
 
 
-@brokers("test_settling_a_batch_is_one_round_trip_whatever_the_verdicts")
-class SettlesVerdictByVerdict:
+@caught_by("test_settling_a_batch_is_one_round_trip_whatever_the_verdicts")
+class SettlesVerdictByVerdict(MemoryBroker):
     def settle(self, settlements, then_take=None):
         acks = [each for each in settlements if not isinstance(each.verdict, Release)]
         rest = [each for each in settlements if isinstance(each.verdict, Release)]
@@ -80,23 +48,23 @@ class SettlesVerdictByVerdict:
         return SettleResult((*stale, *settled.stale), settled.deliveries)
 
 
-@brokers("test_settling_and_claiming_what_comes_next_is_one_round_trip")
-class SettlesThenClaims:
+@caught_by("test_settling_and_claiming_what_comes_next_is_one_round_trip")
+class SettlesThenClaims(MemoryBroker):
     def settle(self, settlements, then_take=None):
         stale = super().settle(settlements).stale
         return SettleResult(stale, tuple(self.take(then_take.queues, then_take.limit, 0.0)) if then_take else ())
 
 
-@brokers("test_records_and_follow_ups_are_in_the_round_trip_of_their_verdicts")
-class PublishesFollowUpsFirst:
+@caught_by("test_records_and_follow_ups_are_in_the_round_trip_of_their_verdicts")
+class PublishesFollowUpsFirst(MemoryBroker):
     def settle(self, settlements, then_take=None):
         if follow_ups := [message for each in settlements for message in each.follow_ups]:
             self.publish(follow_ups)
         return super().settle(settlements, then_take)
 
 
-@brokers("test_renewing_leases_is_one_round_trip_whatever_is_held")
-class RenewsOneByOne:
+@caught_by("test_renewing_leases_is_one_round_trip_whatever_is_held")
+class RenewsOneByOne(MemoryBroker):
     def extend(self, receipts, lease_s):
         lost = list(super().extend(receipts[:1], lease_s))
         for receipt in receipts[1:]:
@@ -104,8 +72,8 @@ class RenewsOneByOne:
         return lost
 
 
-@brokers("test_taking_what_is_there_is_a_look_and_a_claim_however_much_it_is")
-class TakesOneByOne:
+@caught_by("test_taking_what_is_there_is_a_look_and_a_claim_however_much_it_is")
+class TakesOneByOne(MemoryBroker):
     def take(self, queues, limit, wait_s):
         got = list(super().take(queues, 1, wait_s))
         while got and len(got) < limit and (more := super().take(queues, 1, 0.0)):
@@ -113,8 +81,8 @@ class TakesOneByOne:
         return got
 
 
-@brokers("test_looking_at_empty_queues_is_one_round_trip_however_many_queues")
-class LooksQueueByQueue:
+@caught_by("test_looking_at_empty_queues_is_one_round_trip_however_many_queues")
+class LooksQueueByQueue(MemoryBroker):
     def take(self, queues, limit, wait_s):
         for queue in queues if wait_s <= 0 else ():
             if got := super().take([queue], limit, 0.0):
@@ -122,8 +90,8 @@ class LooksQueueByQueue:
         return super().take(queues, limit, wait_s) if wait_s > 0 else []
 
 
-@brokers("test_an_idle_consumer_looks_rarely")
-class LooksAllTheTime:
+@caught_by("test_an_idle_consumer_looks_rarely")
+class LooksAllTheTime(MemoryBroker):
     def take(self, queues, limit, wait_s):
         deadline = time.monotonic() + wait_s
         while not (got := super().take(queues, limit, 0.0)) and time.monotonic() < deadline:
@@ -131,8 +99,8 @@ class LooksAllTheTime:
         return got
 
 
-@brokers("test_half_of_all_pickups_take_no_more_than_a_message_and_no_poll")
-class TakersOnlyPoll:
+@caught_by("test_half_of_all_pickups_take_no_more_than_a_message_and_no_poll")
+class TakersOnlyPoll(MemoryBroker):
     def take(self, queues, limit, wait_s):
         deadline = time.monotonic() + wait_s
         while not (got := super().take(queues, limit, 0.0)) and time.monotonic() < deadline:
@@ -140,8 +108,8 @@ class TakersOnlyPoll:
         return got
 
 
-@brokers("test_a_consumer_is_woken_with_few_round_trips")
-class LooksTwentyTimesWhenWoken:
+@caught_by("test_a_consumer_is_woken_with_few_round_trips")
+class LooksTwentyTimesWhenWoken(MemoryBroker):
     def take(self, queues, limit, wait_s):
         got = super().take(queues, limit, wait_s)
         for _ in range(20 if got else 0):
@@ -152,35 +120,35 @@ class LooksTwentyTimesWhenWoken:
 # ---------------------------------------------------------------- backends
 
 
-@backends("test_writing_a_batch_is_one_round_trip_however_many_records")
-class WritesOneByOne:
+@caught_by("test_writing_a_batch_is_one_round_trip_however_many_records")
+class WritesOneByOne(MemoryBackend):
     def write(self, records):
         for record in records:
             super().write([record])
 
 
-@backends("test_reading_many_ids_is_one_round_trip_whether_they_are_there_or_not")
-class ReadsOneByOne:
+@caught_by("test_reading_many_ids_is_one_round_trip_whether_they_are_there_or_not")
+class ReadsOneByOne(MemoryBackend):
     def read(self, ids):
         return [super(ReadsOneByOne, self).read([one])[0] for one in ids]
 
 
-@backends("test_forgetting_many_ids_is_one_round_trip")
-class ForgetsOneByOne:
+@caught_by("test_forgetting_many_ids_is_one_round_trip")
+class ForgetsOneByOne(MemoryBackend):
     def forget(self, ids):
         for one in ids:
             super().forget([one])
 
 
-@backends("test_a_wait_for_what_is_there_is_one_look")
-class WaitsForEachAlone:
+@caught_by("test_a_wait_for_what_is_there_is_one_look")
+class WaitsForEachAlone(Waits):
     def wait(self, ids, wait_s):
-        found = [record for one in ids for record in super(WaitsForEachAlone, self).wait([one], 0.0)]
+        found = [record for one in ids for record in Waits.wait(self, [one], 0.0)]
         return found or super().wait(ids, wait_s)
 
 
-@backends("test_an_idle_waiter_looks_rarely_however_many_ids_it_waits_for")
-class WaitersLookAllTheTime:
+@caught_by("test_an_idle_waiter_looks_rarely_however_many_ids_it_waits_for")
+class WaitersLookAllTheTime(Waits):
     def wait(self, ids, wait_s):
         deadline = time.monotonic() + wait_s
         while not (found := super().wait(ids, 0.0)) and time.monotonic() < deadline:
@@ -188,8 +156,8 @@ class WaitersLookAllTheTime:
         return found
 
 
-@backends("test_half_of_all_wake_ups_take_no_more_than_a_message_and_no_poll")
-class WaitersOnlyPoll:
+@caught_by("test_half_of_all_wake_ups_take_no_more_than_a_message_and_no_poll")
+class WaitersOnlyPoll(Waits):
     def wait(self, ids, wait_s):
         deadline = time.monotonic() + wait_s
         while not (found := super().wait(ids, 0.0)) and time.monotonic() < deadline:
@@ -197,20 +165,20 @@ class WaitersOnlyPoll:
         return found
 
 
-@backends("test_a_waiter_is_woken_with_few_round_trips")
-class ReadsTwentyTimesWhenWoken:
+@caught_by("test_a_waiter_is_woken_with_few_round_trips")
+class ReadsTwentyTimesWhenWoken(Waits):
     def wait(self, ids, wait_s):
         found = super().wait(ids, wait_s)
         for _ in range(20 if found else 0):
-            self.read(ids)
+            super().wait(ids, 0.0)
         return found
 
 
 # ---------------------------------------------------------------- buses
 
 
-@buses("test_a_message_costs_the_same_however_many_listen")
-class TellsEachSubscriberAlone:
+@caught_by("test_a_message_costs_the_same_however_many_listen")
+class TellsEachSubscriberAlone(Bus):
     listening = 0
 
     def subscribe(self, topics):
@@ -223,8 +191,8 @@ class TellsEachSubscriberAlone:
             super().publish_topic("nobody", data)
 
 
-@buses("test_a_message_that_nobody_listens_to_costs_a_look_at_most")
-class LooksTwiceForListeners:
+@caught_by("test_a_message_that_nobody_listens_to_costs_a_look_at_most")
+class LooksTwiceForListeners(Bus):
     def publish_topic(self, topic, data):
         super().publish_topic("nobody", data)
         super().publish_topic(topic, data)
@@ -277,36 +245,33 @@ for kind, receive, tests in (
         ],
     ),
 ):
-    for base in (Bus, SqliteBus):
-        name = base.__name__ + kind
-        globals()[name] = type(name, (base,), {**hearing(receive), "__module__": __name__})
-        caught_by(*tests)(globals()[name])
+    globals()[kind] = caught_by(*tests)(type(kind, (Bus,), {**hearing(receive), "__module__": __name__}))
 
 
 # ---------------------------------------------------------------- stores of keys
 
 
-@stores_of_keys("test_reading_setting_and_deleting_are_one_round_trip_each_however_many_keys")
-class GetsOneByOne:
+@caught_by("test_reading_setting_and_deleting_are_one_round_trip_each_however_many_keys")
+class GetsOneByOne(Kv):
     def get_many(self, keys):
-        return [super(GetsOneByOne, self).get_many([key])[0] for key in keys]
+        return [Kv.get_many(self, [key])[0] for key in keys]
 
 
-@stores_of_keys("test_reading_setting_and_deleting_are_one_round_trip_each_however_many_keys")
-class DeletesOneByOne:
+@caught_by("test_reading_setting_and_deleting_are_one_round_trip_each_however_many_keys")
+class DeletesOneByOne(Kv):
     def delete_many(self, keys):
         for key in keys:
             super().delete_many([key])
 
 
-@stores_of_keys("test_each_atomic_method_is_one_round_trip_whether_it_changes_anything_or_not")
-class LooksThenAdds:
+@caught_by("test_each_atomic_method_is_one_round_trip_whether_it_changes_anything_or_not")
+class LooksThenAdds(Kv):
     def add_if_absent(self, key, value, ttl_s):
         return self.get_many([key])[0] is None and super().add_if_absent(key, value, ttl_s)
 
 
-@stores_of_keys("test_each_atomic_method_is_one_round_trip_whether_it_changes_anything_or_not")
-class CountsBySwapping:
+@caught_by("test_each_atomic_method_is_one_round_trip_whether_it_changes_anything_or_not")
+class CountsBySwapping(Kv):
     def incr(self, key, by, ttl_s):
         old = self.get_many([key])[0]
         new = int(old or b"0") + by
@@ -314,7 +279,7 @@ class CountsBySwapping:
         return new
 
 
-@stores_of_keys("test_a_scan_reads_many_keys_at_a_time")
-class LooksAtEachScannedKey:
+@caught_by("test_a_scan_reads_many_keys_at_a_time")
+class LooksAtEachScannedKey(Kv):
     def scan(self, prefix):
         return (key for key in list(super().scan(prefix)) if self.get_many([key])[0] is not None)

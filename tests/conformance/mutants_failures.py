@@ -3,7 +3,7 @@
 from msgspec.structs import replace
 
 from celeriac.model.message import Bury, ErrorSummary
-from conformance.mutants import Broker, caught_by
+from conformance.mutants import Admin, Broker, caught_by
 
 
 class ChangesVerdicts(Broker):
@@ -52,12 +52,12 @@ class LeavesDeadLettersOutOfPages(ChangesVerdicts):
 
 
 @caught_by("test_a_task_that_has_failed_again_is_outside_an_earlier_selection")
-class RevivesWhateverItsTime(Broker):
+class RevivesWhateverItsTime(Admin):
     def revive(self, ids=(), *, parked_tasks=(), until_at=None):
         return super().revive(ids, parked_tasks=parked_tasks)
 
 
 @caught_by("test_a_cancelled_letter_is_known_before_it_is_revived")
-class CancelsNoLetter(Broker):
+class CancelsNoLetter(Admin):
     def cancel(self, ids, keep_s=86400.0):
-        super().cancel([each for each in ids if not self.failures.find([each])], keep_s)
+        super().cancel([each for each in ids if not self.execute("select 1 from dead where task_id=?", each)], keep_s)

@@ -6,15 +6,17 @@ import time
 from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.sqlite import kv
 from celeriac.adapters.sqlite.backend import SqliteBackend
+from celeriac.adapters.sqlite.kv import SqliteKv
 from conformance.mutants import caught_by
 
 
-class Kv(MemoryBackend):
-    """Marks mutants that are run by the suite of stores of keys."""
+class Kv(SqliteKv):
+    ADAPTER = MemoryBackend
+    PART = "kv"
 
 
-class SqliteKv(SqliteBackend):
-    """The same, shared between processes."""
+class KvOnFile(Kv):
+    ADAPTER = SqliteBackend
 
 
 # ---------------------------------------------------------------- reading and writing
@@ -48,7 +50,9 @@ class DeletesNothing(Kv):
 
 
 @caught_by("test_two_objects_of_one_store_share_its_keys_and_two_stores_do_not")
-class KeepsKeysToItself(Kv):
+class KeepsKeysToItself(MemoryBackend):
+    PART = "kv"
+
     def __init__(self, url, options):
         super().__init__(f"memory://own-{id(self)}", options)
 
@@ -56,7 +60,7 @@ class KeepsKeysToItself(Kv):
 @caught_by("test_after_close_every_method_works_or_raises_our_own_error")
 class RaisesForeignErrorsOfKeys(Kv):
     def get_many(self, keys):
-        if not self._is_open:
+        if not self._handle.is_open:
             raise ValueError("closed")
         return super().get_many(keys)
 
@@ -85,44 +89,13 @@ class KeysLiveTooShort(Kv):
         super().set(key, value, ttl_s and ttl_s / 2)
 
 
-@caught_by("test_a_key_is_absent_after_its_lifetime_and_not_before")
-class ScansWhatIsOver(Kv):
-    def scan(self, prefix):
-        return iter([key for key in self._store.kv._entries if key.startswith(prefix)])
-
-    def get_many(self, keys):
-        kept = dict(self._store.kv._entries)
-        values = super().get_many(keys)
-        self._store.kv._entries = kept
-        return values
-
-
-@caught_by("test_the_lifetime_is_that_of_the_last_set")
-class KeepsTheFirstLifetimeOfAKey(Kv):
-    def set(self, key, value, ttl_s):
-        old = self._store.kv._entries.get(key)
-        super().set(key, value, ttl_s)
-        if old is not None:
-            self._store.kv._entries[key] = (value, old[1])
-
-
-@caught_by("test_a_key_whose_lifetime_is_over_counts_as_absent_for_every_method")
-class AddsOnlyWhatWasNeverThere(Kv):
-    def add_if_absent(self, key, value, ttl_s):
-        return key not in self._store.kv._entries and super().add_if_absent(key, value, ttl_s)
-
-    def get_many(self, keys):
-        kept = dict(self._store.kv._entries)
-        values = super().get_many(keys)
-        self._store.kv._entries = kept
-        return values
-
-
 @caught_by("test_keys_are_there_after_closing_and_opening_if_the_store_is_durable")
-class ForgetsKeysWhenClosed(SqliteKv):
+class ForgetsKeysWhenClosed(SqliteBackend):
+    PART = "kv"
+
     def close(self):
-        if self._is_open:
-            self.delete_many(list(self.scan("")))
+        if self._handle.is_open:
+            self.kv.delete_many(list(self.kv.scan("")))
         super().close()
 
 
@@ -130,22 +103,22 @@ class ForgetsKeysWhenClosed(SqliteKv):
 
 
 @caught_by("test_a_prefix_is_no_pattern")
-class ScansByPattern(SqliteKv):
+class ScansByPattern(KvOnFile):
     def scan(self, prefix):
-        rows = self._store.main.read(
+        rows = self._handle.store.main.read(
             lambda c: c.execute("select key from kv where key like ?", (prefix + "%",)).fetchall()
         )
         return iter([key for (key,) in rows])
 
 
 @caught_by("test_a_scan_of_thousands_sees_all_that_stays_whatever_comes_and_goes")
-class ScansTheFirstPieceOnly(SqliteKv):
+class ScansTheFirstPieceOnly(KvOnFile):
     def scan(self, prefix):
-        return iter(self._store.main.read(kv.scan_after, prefix, None))
+        return iter(self._handle.store.main.read(kv._scan_after, prefix, None))
 
 
 @caught_by("test_a_scan_of_thousands_sees_all_that_stays_whatever_comes_and_goes")
-class ScansByCounting(SqliteKv):
+class ScansByCounting(KvOnFile):
     def scan(self, prefix):
         at = 0
         while keys := sorted(super().scan(prefix))[at : at + 100]:
@@ -154,22 +127,9 @@ class ScansByCounting(SqliteKv):
 
 
 @caught_by("test_prefixes_at_the_end_of_the_alphabet_are_scanned_whole")
-class ScansUpToTheLastCharacter(SqliteKv):
+class ScansUpToTheLastCharacter(KvOnFile):
     def scan(self, prefix):
         return (key for key in super().scan(prefix) if key < prefix + "\U0010ffff")
-
-
-@caught_by("test_who_leaves_a_scan_in_the_middle_is_in_nobodys_way")
-class HoldsTheLockDuringAScan(Kv):
-    def scan(self, prefix):
-        with self._store.kv._lock:
-            yield from super().scan(prefix)
-
-    def set(self, key, value, ttl_s):
-        thread = threading.Thread(target=super().set, args=(key, value, ttl_s), daemon=True)
-        thread.start()
-        thread.join(0.2)
-        assert not thread.is_alive(), "stuck"
 
 
 # ---------------------------------------------------------------- atomic verbs
@@ -212,7 +172,7 @@ class LooksBeforeItSwaps(Kv):
 
 
 @caught_by("test_users_in_many_processes_are_kept_apart_too")
-class KeepsOnlyThreadsApart(SqliteKv):
+class KeepsOnlyThreadsApart(KvOnFile):
     mine = threading.Lock()
 
     def compare_and_set(self, key, old, new, ttl_s):
@@ -241,7 +201,7 @@ class RenewsWhatItRefuses(Kv):
 @caught_by(
     "test_an_added_key_ends_with_its_lifetime", "test_the_lock_of_a_process_that_died_is_free_after_its_lifetime"
 )
-class AddsForEver(SqliteKv):
+class AddsForEver(KvOnFile):
     def add_if_absent(self, key, value, ttl_s):
         return super().add_if_absent(key, value, None)
 
@@ -292,16 +252,6 @@ class FreesTheLocksOfOthers(Kv):
             self.delete_many([key])
             return True
         return super().compare_and_set(key, old, new, ttl_s)
-
-
-@caught_by("test_a_swap_begins_a_new_lifetime_and_a_refused_one_does_not")
-class SwapsWithinTheOldLifetime(Kv):
-    def compare_and_set(self, key, old, new, ttl_s):
-        entry = self._store.kv._entries.get(key)
-        done = super().compare_and_set(key, old, new, ttl_s)
-        if done and entry is not None and new is not None:
-            self._store.kv._entries[key] = (new, entry[1])
-        return done
 
 
 @caught_by("test_what_no_store_can_hold_is_rejected_by_every_method")

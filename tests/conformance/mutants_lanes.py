@@ -4,117 +4,75 @@ import itertools
 
 from msgspec.structs import replace
 
-from celeriac.adapters.memory.store import MemoryQueue
+from celeriac.adapters.sqlite.lane_views import SqliteLanes
+from celeriac.adapters.sqlite.lanes import LaneTurns
 from celeriac.model.message import Ack, Bury, Release, Settlement
-from conformance.mutants import Broker, caught_by
+from conformance.mutants import Admin, Broker, caught_by
 
 
-def plant_queue(name, tests, **methods):
-    """Plant a broker whose queues have these methods."""
-    faulty = type("Faulty", (MemoryQueue,), methods)
-
-    def open_with_faulty_queues(self):
-        queues = self._store.queues_by_name
-        self._store.queue_state = lambda queue: queues.setdefault(queue, faulty())
-        Broker.open(self)
-
-    globals()[name] = planted = type(name, (Broker,), {"open": open_with_faulty_queues, "__module__": __name__})
-    caught_by(*tests)(planted)
-
-
-def pop_first(queue, skipped, key):
-    """Claim the message with the smallest `key` among those that may be claimed."""
-    keys = (each for lanes in queue._turns.values() for name in lanes if name not in skipped for each in lanes[name])
-    held = min((queue.ready[each] for each in keys), key=key, default=None)
-    if held is None:
-        return None
-    queue.remove([held], [held.key])
-    return held.key
-
-
-def pop_unless_skipped_lane_is_first(queue, skipped):
-    first = next((next(iter(lanes)) for _, lanes in sorted(queue._turns.items(), reverse=True) if lanes), None)
-    return None if first in skipped else MemoryQueue.pop_next(queue, skipped)
-
-
-def leave_without_freeing(queue, held):
-    queue.ordered.get(held.message.lane, [held]).remove(held)
-    return False
-
-
-plant_queue(
-    "TakesNoTurns",
-    [
-        "test_a_new_lane_is_served_within_a_round_whatever_the_backlogs",
-        "test_lanes_and_the_messages_without_one_get_equal_shares_of_small_claims",
-        "test_a_claim_interleaves_lanes_and_fills_up_from_the_longer_ones",
-        "test_more_lanes_than_a_claim_holds_are_all_served_before_any_is_served_twice",
-    ],
-    pop_next=lambda queue, skipped: pop_first(queue, skipped, lambda held: (-held.level, held.key)),
+@caught_by(
+    "test_a_new_lane_is_served_within_a_round_whatever_the_backlogs",
+    "test_lanes_and_the_messages_without_one_get_equal_shares_of_small_claims",
+    "test_a_claim_interleaves_lanes_and_fills_up_from_the_longer_ones",
+    "test_more_lanes_than_a_claim_holds_are_all_served_before_any_is_served_twice",
 )
-plant_queue(
-    "TakesTheLastOfALane",
-    [
-        "test_a_lane_that_is_alone_fills_a_claim",
-        "test_a_released_message_returns_to_its_place_in_its_lane",
-        "test_a_higher_priority_goes_before_the_turn_of_a_lane",
-    ],
-    pop_next=lambda queue, skipped: pop_first(queue, skipped, lambda held: (held.level, -held.key)),
+class TakesNoTurns(Broker):
+    def publish(self, messages):
+        super().publish(messages)
+        self.execute("update ready set rank=cast(rank as int)")
+
+
+@caught_by(
+    "test_delayed_and_revived_messages_wait_in_their_lane",
+    "test_skipped_lanes_are_left_to_other_owners_until_the_set_is_replaced",
 )
-plant_queue(
-    "SkipsNoLane",
-    [
-        "test_delayed_and_revived_messages_wait_in_their_lane",
-        "test_skipped_lanes_are_left_to_other_owners_until_the_set_is_replaced",
-    ],
-    pop_next=lambda queue, _: MemoryQueue.pop_next(queue, ()),
+class SkipsNoLane(Broker):
+    def __init__(self, url, options):
+        super().__init__(url, options)
+        self.lanes = SqliteLanes(self._handle, LaneTurns())
+
+
+@caught_by(
+    "test_messages_that_are_sent_in_quick_succession_keep_their_order",
+    "test_a_settlement_claims_the_next_messages_of_the_lanes_that_it_frees",
+    "test_a_lane_that_is_stuck_retrying_or_parked_delays_no_other",
+    "test_a_follow_up_for_another_queue_or_lane_frees_the_lane",
+    "test_the_next_message_of_a_lane_wakes_a_waiting_consumer",
+    "test_lanes_that_are_freed_together_wake_a_consumer_each",
+    "test_a_listener_is_woken_by_a_freed_lane_and_is_quiet_while_lanes_are_blocked",
+    "test_deleting_the_first_message_frees_a_lane_and_deleting_another_does_not",
+    "test_deleting_a_delayed_first_message_wakes_a_waiting_consumer",
+    "test_a_cancelled_message_is_delivered_in_its_place_with_the_mark",
 )
-plant_queue(
-    "StopsAtASkippedLane",
-    [
-        "test_a_skipped_lane_does_not_hide_a_lower_priority",
-        "test_many_blocked_and_skipped_lanes_do_not_hide_a_ready_one",
-    ],
-    pop_next=pop_unless_skipped_lane_is_first,
+class NeverFreesALane(Broker):
+    def open(self):
+        super().open()
+        self.execute("drop trigger if exists ordered_freed")
+
+
+@caught_by(
+    "test_an_empty_lane_leaves_nothing",
+    "test_a_purge_empties_lanes_and_leaves_claimed_and_parked_messages_first",
+    "test_a_burial_frees_the_lane_and_a_revived_letter_goes_last",
+    "test_a_paused_queue_delivers_from_no_lane",
+    "test_moved_messages_keep_their_lane_and_order_and_wait_for_a_claimed_one",
 )
-plant_queue(
-    "NeverFreesALane",
-    [
-        "test_messages_that_are_sent_in_quick_succession_keep_their_order",
-        "test_a_settlement_claims_the_next_messages_of_the_lanes_that_it_frees",
-        "test_a_lane_that_is_stuck_retrying_or_parked_delays_no_other",
-        "test_a_follow_up_for_another_queue_or_lane_frees_the_lane",
-        "test_the_next_message_of_a_lane_wakes_a_waiting_consumer",
-        "test_lanes_that_are_freed_together_wake_a_consumer_each",
-        "test_a_listener_is_woken_by_a_freed_lane_and_is_quiet_while_lanes_are_blocked",
-        "test_deleting_the_first_message_frees_a_lane_and_deleting_another_does_not",
-        "test_deleting_a_delayed_first_message_wakes_a_waiting_consumer",
-        "test_a_cancelled_message_is_delivered_in_its_place_with_the_mark",
-    ],
-    leave_lane=leave_without_freeing,
+class KeepsEndedMessagesInTheirLane(Broker):
+    def open(self):
+        super().open()
+        self.execute("create trigger if not exists keep before delete on ordered begin select raise(ignore); end")
+
+
+@caught_by(
+    "test_an_ordered_lane_delivers_one_message_at_a_time_to_any_owner",
+    "test_a_message_for_a_lane_whose_only_message_is_claimed_waits",
+    "test_a_message_that_is_sent_again_with_a_lane_goes_last",
+    "test_a_message_with_an_eta_takes_its_place_when_it_is_published",
+    "test_deleting_a_dead_letter_does_not_free_its_lane_again",
 )
-plant_queue(
-    "KeepsEndedMessagesInTheirLane",
-    [
-        "test_an_empty_lane_leaves_nothing",
-        "test_a_purge_empties_lanes_and_leaves_claimed_and_parked_messages_first",
-        "test_a_burial_frees_the_lane_and_a_revived_letter_goes_last",
-        "test_a_paused_queue_delivers_from_no_lane",
-        "test_moved_messages_keep_their_lane_and_order_and_wait_for_a_claimed_one",
-    ],
-    leave_lane=lambda *_: False,
-)
-plant_queue(
-    "OrdersNoLane",
-    [
-        "test_an_ordered_lane_delivers_one_message_at_a_time_to_any_owner",
-        "test_a_message_for_a_lane_whose_only_message_is_claimed_waits",
-        "test_a_message_that_is_sent_again_with_a_lane_goes_last",
-        "test_a_message_with_an_eta_takes_its_place_when_it_is_published",
-        "test_deleting_a_dead_letter_does_not_free_its_lane_again",
-    ],
-    join_lane=lambda *_: None,
-)
+class OrdersNoLane(Broker):
+    def publish(self, messages):
+        super().publish([replace(each, ordered=False) for each in messages])
 
 
 @caught_by("test_a_message_comes_back_with_its_lane_only_if_lanes_are_kept")
@@ -127,16 +85,6 @@ class DropsLanes(Broker):
 class OrdersEveryLane(Broker):
     def publish(self, messages):
         super().publish([replace(each, ordered=True) for each in messages])
-
-
-@caught_by("test_a_consumer_that_skips_a_lane_does_not_use_up_its_wakeup")
-class SkipsForEveryOwner(Broker):
-    def take(self, queues, limit, wait_s):
-        self.owner.skipped_lanes = getattr(self._store, "skipped", frozenset())
-        return super().take(queues, limit, wait_s)
-
-    def skip_lanes(self, names):
-        self._store.skipped = names
 
 
 @caught_by(
@@ -161,7 +109,7 @@ class FreesALaneWithEveryVerdict(Broker):
     def settle(self, settlements, then_take=None):
         for each in settlements:
             if isinstance(each.verdict, (Bury, Release)):
-                self._store._leave_lane(self._store.claimed[each.receipt.key][0])
+                self.execute("delete from ordered where key=?", each.receipt.key)
         return super().settle(settlements, then_take)
 
 
@@ -169,7 +117,7 @@ class FreesALaneWithEveryVerdict(Broker):
     "test_depth_peek_and_scan_include_the_messages_of_lanes",
     "test_a_queue_that_has_only_lanes_is_listed_and_sampled",
 )
-class CountsNoLanes(Broker):
+class CountsNoLanes(Admin):
     def depth(self, queues=()):
         return [
             replace(each, ready=sum(not one.message.lane for one in self.peek(each.queue, 1000, "ready")))
