@@ -46,7 +46,7 @@ class IdleNode:
         node = LeaseOwner(tuple, tuple, self._clock.monotonic, tuple, lambda: os._exit(1))
         self._renewer = LeaseRenewer(self._broker, LEASE_S, node, mailbox, self._clock, _trouble)
         options = EventOptions(version="bench", heartbeat_s=None if "--without-heartbeat" in sys.argv else 2.0)
-        self._emitter = EventEmitter(f"idle{number}@bench", options, self._broker, LogicalClock(), self._clock)
+        self._emitter = EventEmitter(f"idle{number}@bench", options, self._broker.bus, LogicalClock(), self._clock)
         self._listener = self._broker.bus.subscribe(["celery.pidbox"])
 
     def start(self) -> None:

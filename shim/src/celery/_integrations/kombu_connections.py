@@ -129,11 +129,11 @@ class AdapterConnection(Connection):
 
     def queue_declare(self, queue: str, passive: bool = False, **_: Any) -> QueueInfo:
         """Return the number of messages that are ready in a queue. Consumers are not counted."""
-        return QueueInfo(queue, sum(depth.ready for depth in self.broker.depth([queue])), 0)
+        return QueueInfo(queue, sum(depth.ready for depth in self.broker.admin.depth([queue])), 0)
 
     def queue_purge(self, queue: str, **_: Any) -> int:
         """Delete the waiting messages of a queue and return their number."""
-        return self.broker.purge(queue)
+        return self.broker.admin.purge(queue)
 
 
 class ProducerPool:
