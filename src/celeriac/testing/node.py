@@ -47,6 +47,8 @@ from celeriac.worker.node.permits import PermitStore
 CRASHED = "CRASHED"
 """The state of a run during which the process died."""
 
+_Perform = Callable[[Sequence[JobFrame]], Sequence[JobResult]]
+
 
 class SandboxRun(Struct, frozen=True):
     """One run of a task."""
@@ -289,35 +291,42 @@ class SandboxNode:
         self._run_jobs(child, jobs, perform)
         return True
 
-    def _run_jobs(
-        self, child: _Child, jobs: Sequence[fx.Job], perform: Callable[[Sequence[JobFrame]], Sequence[JobResult]]
-    ) -> None:
+    def _run_jobs(self, child: _Child, jobs: Sequence[fx.Job], perform: _Perform) -> None:
         """Run one job, or the jobs of one batch."""
         frames = [_frame_of(job) for job in jobs]
-        messages = [frame.message for frame in frames if frame.final_state is None]
         child.running = jobs[0].seq
         child.start_reported = bool(child.batch)
         child.began_at = self._clock.monotonic()
-        died = any(self._crashes.should_crash("before_body", message) for message in messages)
-        results: Sequence[JobResult] = ()
-        if not died:
-            try:
-                with self._crashes.inside(messages[0] if messages else None):
-                    results = child.context.run(perform, frames)
-            except SandboxKill:
-                died = True
-                self._crashes.pop_killed()
-            died = died or self._crashes.pop_killed()
-            died = died or any(self._crashes.should_crash("after_body", message) for message in messages)
+        results = self._perform_or_crash(child, frames, perform)
         child.running = 0
         if self.is_dead:
             return  # the child died with its node
-        if died:
+        if results is None:
             waiting = [job for _, job in child.members]
             self._died(child, tuple(job.seq for job in (*jobs, *waiting)), "killed in the sandbox")
+            self._record_runs(frames, [CRASHED] * len(frames))
         else:
             self._events += [_finished(child, job, result) for job, result in zip(jobs, results, strict=True)]
-        self._record_runs(frames, [CRASHED] * len(frames) if died else [result.state for result in results])
+            self._record_runs(frames, [result.state for result in results])
+
+    def _perform_or_crash(
+        self, child: _Child, frames: Sequence[JobFrame], perform: _Perform
+    ) -> Sequence[JobResult] | None:
+        """Return the results of the jobs, or None if the child crashes before, in or after their body."""
+        messages = [frame.message for frame in frames if frame.final_state is None]
+        if any(self._crashes.should_crash("before_body", message) for message in messages):
+            return None
+        try:
+            with self._crashes.inside(messages[0] if messages else None):
+                results = child.context.run(perform, frames)
+        except SandboxKill:
+            self._crashes.pop_killed()
+            return None
+        if self._crashes.pop_killed():  # the task has caught the exception
+            return None
+        if any(self._crashes.should_crash("after_body", message) for message in messages):
+            return None
+        return results
 
     def _record_runs(self, frames: Sequence[JobFrame], states: Sequence[str]) -> None:
         for frame, state in zip(frames, states, strict=True):
