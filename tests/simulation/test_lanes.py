@@ -37,7 +37,7 @@ class Node:
         self.cluster, self.want, self.events, self.queued, self.running = cluster, 0, [], [], {}
         self.broker = MemoryBroker(URL, {"lease_s": 1e6})
         self.broker.open()
-        self.permits = PermitStore(cluster.store, 1e6, cluster.clock)
+        self.permits = PermitStore(cluster.store.kv, 1e6, cluster.clock)
         pools = (PoolPolicy("threads", 1, SLOTS, kills=False),)
         self.state = new_state(EnginePolicy(pools=pools, **policy), cluster.tasks)
         configure_limits(self.state.limits, self.broker.facts, ["json"])

@@ -48,7 +48,7 @@ def test_a_scheduler_that_dies_after_sending_delays_the_others_by_its_lease_and_
     world, survivor_is_new
 ):
     doomed, other = world.start(often={"schedule": 1, "missed": "skip"}), world.start()
-    store = world.app.state_store.open("test")
+    store = world.app.state_store.backend("test")
 
     def cut_off(**_):
         store.close()
@@ -84,7 +84,7 @@ def test_missed_runs_follow_the_policy_of_each_entry(world, outage, caplog):
         world.clock.advance(3700)
         scheduler = world.start()
     else:
-        server = world.app.producer.broker() if outage == "broker" else world.app.state_store.open("test")
+        server = world.app.producer.broker() if outage == "broker" else world.app.state_store.backend("test")
         server.close()
         for _ in range(37):
             world.clock.advance(100)

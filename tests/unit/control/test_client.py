@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from celeriac.adapters.memory.broker import MemoryBroker
+from celeriac.adapters.sqlite.bus import SqliteBus
 from celeriac.control.client import ControlChannel, ControlReplies
 from celeriac.control.client import request_replies as ask_by
 from celeriac.control.client import send_request as tell_by
@@ -25,18 +26,18 @@ LONG_S = 30.0
 Answer = Callable[[Request], Any]
 
 
-def ask(bus: MemoryBroker, request: Request, timeout_s: float, **options: Any) -> ControlReplies:
+def ask(bus: SqliteBus, request: Request, timeout_s: float, **options: Any) -> ControlReplies:
     return ask_by(ControlChannel(bus, LogicalClock()), request, timeout_s, **options)
 
 
-def tell(bus: MemoryBroker, request: Request) -> int | None:
+def tell(bus: SqliteBus, request: Request) -> int | None:
     return tell_by(ControlChannel(bus, LogicalClock()), request)
 
 
 class Node(threading.Thread):
     """Answers each request with what `answer` returns; `None` is silence."""
 
-    def __init__(self, bus: MemoryBroker, name: str, answer: Answer) -> None:
+    def __init__(self, bus: SqliteBus, name: str, answer: Answer) -> None:
         super().__init__(name=name, daemon=True)
         self.bus = bus
         self.answer = answer
@@ -61,15 +62,15 @@ class Node(threading.Thread):
 
 
 @pytest.fixture
-def bus() -> Iterator[MemoryBroker]:
+def bus() -> Iterator[SqliteBus]:
     broker = MemoryBroker(f"memory://asking-{next(_numbers)}", {})
     broker.open()
-    yield broker
+    yield broker.bus
     broker.close()
 
 
 @pytest.fixture
-def node(bus: MemoryBroker) -> Iterator[Callable[..., Node]]:
+def node(bus: SqliteBus) -> Iterator[Callable[..., Node]]:
     made: list[Node] = []
 
     def make(name: str, answer: Answer = lambda _: "here") -> Node:
@@ -81,13 +82,13 @@ def node(bus: MemoryBroker) -> Iterator[Callable[..., Node]]:
         one.end()
 
 
-def listeners(bus: MemoryBroker) -> int:
+def listeners(bus: SqliteBus) -> int:
     """How many listen, to whatever."""
     query = "select count(distinct subscriber) from subscription"
-    return bus._store.main.read(lambda conn: int(conn.execute(query).fetchone()[0]))
+    return bus._handle.connection().read(lambda conn: int(conn.execute(query).fetchone()[0]))
 
 
-def test_the_answers_of_all_who_listen_come_at_once(bus: MemoryBroker, node: Callable[..., Node]):
+def test_the_answers_of_all_who_listen_come_at_once(bus: SqliteBus, node: Callable[..., Node]):
     node("a")
     node("b")
     began = time.monotonic()
@@ -97,7 +98,7 @@ def test_the_answers_of_all_who_listen_come_at_once(bus: MemoryBroker, node: Cal
     assert answers.listeners == 2
 
 
-def test_nobody_listens_and_nobody_is_waited_for(bus: MemoryBroker):
+def test_nobody_listens_and_nobody_is_waited_for(bus: SqliteBus):
     began = time.monotonic()
     answers = ask(bus, Request("ping"), LONG_S)
     assert time.monotonic() - began < LONG_S / 2
@@ -105,7 +106,7 @@ def test_nobody_listens_and_nobody_is_waited_for(bus: MemoryBroker):
     assert answers.listeners == 0
 
 
-def test_a_node_that_is_silent_is_waited_for_no_longer_than_asked(bus: MemoryBroker, node: Callable[..., Node]):
+def test_a_node_that_is_silent_is_waited_for_no_longer_than_asked(bus: SqliteBus, node: Callable[..., Node]):
     node("a")
     node("b", lambda _: None)
     answers = ask(bus, Request("ping"), 0.3)
@@ -113,7 +114,7 @@ def test_a_node_that_is_silent_is_waited_for_no_longer_than_asked(bus: MemoryBro
     assert answers.listeners == 2
 
 
-def test_those_who_are_named_are_enough(bus: MemoryBroker, node: Callable[..., Node]):
+def test_those_who_are_named_are_enough(bus: SqliteBus, node: Callable[..., Node]):
     node("a")
     node("b", lambda _: None)
     began = time.monotonic()
@@ -122,7 +123,7 @@ def test_those_who_are_named_are_enough(bus: MemoryBroker, node: Callable[..., N
     assert [reply.node for reply in answers.replies] == ["a"]
 
 
-def test_no_more_answers_come_than_the_limit(bus: MemoryBroker, node: Callable[..., Node]):
+def test_no_more_answers_come_than_the_limit(bus: SqliteBus, node: Callable[..., Node]):
     for name in "abc":
         node(name)
     told: list[Reply] = []
@@ -131,7 +132,7 @@ def test_no_more_answers_come_than_the_limit(bus: MemoryBroker, node: Callable[.
     assert told[:2] == list(answers.replies)
 
 
-def test_replies_to_others_and_nonsense_are_passed_over(bus: MemoryBroker, node: Callable[..., Node]):
+def test_replies_to_others_and_nonsense_are_passed_over(bus: SqliteBus, node: Callable[..., Node]):
     def answer(request: Request) -> str:
         bus.publish_topic(request.reply_to, b"\xff nonsense")
         bus.publish_topic(request.reply_to, encode_reply(Reply("another ticket", "stranger", 1), request.reply_to))
@@ -142,7 +143,7 @@ def test_replies_to_others_and_nonsense_are_passed_over(bus: MemoryBroker, node:
     assert [(reply.node, reply.answer) for reply in replies] == [("a", "mine")]
 
 
-def test_asking_leaves_no_subscription_behind_whatever_happens(bus: MemoryBroker, node: Callable[..., Node]):
+def test_asking_leaves_no_subscription_behind_whatever_happens(bus: SqliteBus, node: Callable[..., Node]):
     node("a")
 
     def stop(_: Reply) -> None:
@@ -156,7 +157,7 @@ def test_asking_leaves_no_subscription_behind_whatever_happens(bus: MemoryBroker
     assert listeners(bus) == 1  # the node's own
 
 
-def test_every_request_ends_some_time_also_one_that_wants_no_reply(bus: MemoryBroker, node: Callable[..., Node]):
+def test_every_request_ends_some_time_also_one_that_wants_no_reply(bus: SqliteBus, node: Callable[..., Node]):
     one = node("a")
     assert tell(bus, Request("shutdown")) == 1
     ask(bus, Request("ping"), 5.0)
@@ -167,7 +168,7 @@ def test_every_request_ends_some_time_also_one_that_wants_no_reply(bus: MemoryBr
     assert 4.0 < asked.expires_at - told.expires_at + 10.0 < 60.0
 
 
-def test_clocks_go_past_what_was_received(bus: MemoryBroker, node: Callable[..., Node]):
+def test_clocks_go_past_what_was_received(bus: SqliteBus, node: Callable[..., Node]):
     one = node("a")
     clock = LogicalClock(6)
     ask_by(ControlChannel(bus, clock), Request("ping"), LONG_S)
@@ -175,13 +176,13 @@ def test_clocks_go_past_what_was_received(bus: MemoryBroker, node: Callable[...,
     assert clock.value == 42
 
 
-def test_nodes_of_another_control_exchange_hear_nothing(bus: MemoryBroker, node: Callable[..., Node]):
+def test_nodes_of_another_control_exchange_hear_nothing(bus: SqliteBus, node: Callable[..., Node]):
     one = node("a")
     answers = ask_by(ControlChannel(bus, LogicalClock(), "other"), Request("ping"), LONG_S)
     assert (answers.replies, answers.listeners, one.heard) == ((), 0, [])
 
 
-def test_many_ask_at_once_and_each_gets_its_own_answers(bus: MemoryBroker, node: Callable[..., Node]):
+def test_many_ask_at_once_and_each_gets_its_own_answers(bus: SqliteBus, node: Callable[..., Node]):
     node("a", lambda request: request.arguments["n"])
     node("b", lambda request: request.arguments["n"])
     wrong: list[Any] = []

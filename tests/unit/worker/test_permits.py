@@ -25,7 +25,7 @@ def nodes(clock):
     get_memory_store("permits", clock)
     store = MemoryBackend("memory://permits", {})
     store.open()
-    yield [PermitStore(store, LEASE_S, clock) for _ in range(10)]
+    yield [PermitStore(store.kv, LEASE_S, clock) for _ in range(10)]
     store.close()
     discard_memory_store("permits")
 

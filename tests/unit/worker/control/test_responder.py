@@ -53,7 +53,7 @@ class ControlNode:
         )
         self.ended = 0
         self.responder = ControlResponder(
-            "w1@h", self.commands, ControlChannel(self.broker, self.app.clock), self.end, time.time
+            "w1@h", self.commands, ControlChannel(self.broker.bus, self.app.clock), self.end, time.time
         )
         self.state = EngineState(config.policy, {})
         self.listener = self.broker.bus.subscribe([REPLY_TO])
@@ -281,7 +281,7 @@ def test_clocks_of_nodes_go_on_with_each_answer(control_node: ControlNode):
 
 def test_who_asks_by_a_pattern_that_cannot_be_used_is_told_so_and_nothing_is_done(control_node: ControlNode):
     mailbox = EventQueue()
-    voice = ControlChannel(control_node.broker, control_node.app.clock)
+    voice = ControlChannel(control_node.broker.bus, control_node.app.clock)
     listener = ControlListener(voice, "w1@h", mailbox, SystemClock(), lambda *_: None)
     endless = Request("shutdown", pattern=".*" * 60 + "!", matcher="pcre", ticket="t", reply_to=REPLY_TO)
     listener.start()
