@@ -546,12 +546,20 @@ for changes, tests in (
     ),
     ({"pauses": False}, ["test_a_queue_can_be_paused_or_that_is_refused"]),
     ({"cancels": False}, ["test_a_task_cancelled_before_it_was_sent_is_cancelled_at_its_first_delivery"]),
-    ({"lease": "connection"}, ["test_a_claim_comes_back_uncounted_after_its_lease_or_is_held_for_good"]),
     ({"body_bytes_max": 1000}, ["test_a_body_over_the_limit_is_rejected_and_one_at_the_limit_is_not"]),
     ({"store_id": "memory://"}, ["test_the_store_id_is_that_of_the_store"]),
     ({"durability": "process"}, ["test_what_a_dead_process_had_published_survives_it_if_the_broker_is_durable"]),
 ):
     caught_by(*tests)(claiming(changes))
+
+
+@caught_by("test_a_claim_comes_back_uncounted_after_its_lease_or_is_held_for_good")
+class ClaimsLeasesOfConnections(Broker):
+    SCALE = "1"  # a consumer sweeps only twice a second
+
+    def __init__(self, url, options):
+        super().__init__(url, options)
+        self.with_facts(lease="connection")
 
 
 # ---------------------------------------------------------------- backends

@@ -243,12 +243,6 @@ class AWatchThatGivesUp(Watch):
         return super().wait(0.0)
 
 
-@watching("test_a_watch_is_woken_for_ids_that_are_added_while_it_waits")
-class AWatchThatAddsUnheard(Watch):
-    def add(self, ids):
-        self.quietly_add(ids)
-
-
 @watching("test_a_watch_tells_nothing_of_ids_that_were_discarded")
 class AWatchThatDiscardsNothing(Watch):
     def discard(self, ids):

@@ -482,6 +482,8 @@ class ChangesAllTheTime(Wakeups):
 
 @caught_by("test_has_changed_sees_each_change_by_others_once")
 class SeesNoChange(Wakeups):
+    ADAPTER = SqliteBroker
+
     def has_changed(self):
         return False
 

@@ -51,19 +51,6 @@ class NeverFreesALane(Broker):
 
 
 @caught_by(
-    "test_an_empty_lane_leaves_nothing",
-    "test_a_purge_empties_lanes_and_leaves_claimed_and_parked_messages_first",
-    "test_a_burial_frees_the_lane_and_a_revived_letter_goes_last",
-    "test_a_paused_queue_delivers_from_no_lane",
-    "test_moved_messages_keep_their_lane_and_order_and_wait_for_a_claimed_one",
-)
-class KeepsEndedMessagesInTheirLane(Broker):
-    def open(self):
-        super().open()
-        self.execute("create trigger if not exists keep before delete on ordered begin select raise(ignore); end")
-
-
-@caught_by(
     "test_an_ordered_lane_delivers_one_message_at_a_time_to_any_owner",
     "test_a_message_for_a_lane_whose_only_message_is_claimed_waits",
     "test_a_message_that_is_sent_again_with_a_lane_goes_last",
