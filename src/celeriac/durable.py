@@ -365,7 +365,8 @@ def _converters(function: Any) -> tuple[Converter | None, Converter | None]:
 
 @lru_cache(maxsize=1024)
 def _read_converters(function: Callable[..., Any], is_method: bool) -> tuple[Converter | None, Converter | None]:
-    hints, first = resolved_hints(function), None
+    hints = resolved_hints(function)
+    first = None
     with suppress(TypeError, ValueError, IndexError):  # it has no such parameter
         first = hints.get([*signature_of(function).parameters][is_method])
     return make_converter(hints.get("return")), make_converter(first)

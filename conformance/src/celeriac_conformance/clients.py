@@ -230,7 +230,8 @@ class ClientProcess:
 
     def close(self) -> None:
         """Stop the process gracefully, or kill it if it does not exit. Idempotent."""
-        stdin, stdout = self._process.stdin, self._process.stdout
+        stdin = self._process.stdin
+        stdout = self._process.stdout
         if stdin is not None and not stdin.closed:
             try:
                 stdin.close()
@@ -264,5 +265,6 @@ class ClientProcess:
             if not chunk:
                 raise EOFError(f"process {self.pid} ended before it answered {command!r}")
             self._buffer += chunk
-        head, self._buffer = self._buffer[:count], self._buffer[count:]
+        head = self._buffer[:count]
+        self._buffer = self._buffer[count:]
         return head

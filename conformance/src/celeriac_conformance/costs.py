@@ -70,9 +70,11 @@ class CostTestBase(StoreTestBase):
     def assert_idle(self, probe: CostProbe, call: BackgroundCall[Any]) -> None:
         """Assert that the waiter blocked in `call` stays within the allowed poll rate."""
         call.allow_to_block()
-        began, before = time.monotonic(), probe.count()
+        began = time.monotonic()
+        before = probe.count()
         sleep_for(IDLE_S)
-        polls, took_s = probe.count() - before, time.monotonic() - began
+        polls = probe.count() - before
+        took_s = time.monotonic() - began
         assert call.running, "the idle wait returned early"
         allowed = self.polls_per_s_max * took_s + 2
         assert polls <= allowed, f"{polls} polls in {took_s:.2f} s of waiting; {allowed:.0f} are allowed"
@@ -82,10 +84,12 @@ class CostTestBase(StoreTestBase):
     ) -> None:
         """Assert that `wake` and the woken call make at most `trips` round trips, plus the allowed idle polls."""
         waiting.allow_to_block()
-        began, before = time.monotonic(), probe.count()
+        began = time.monotonic()
+        before = probe.count()
         wake()
         waiting.result(LONG_WAIT_S * scale())
-        cost, took_s = probe.count() - before, time.monotonic() - began
+        cost = probe.count() - before
+        took_s = time.monotonic() - began
         allowed = trips + self.polls_per_s_max * took_s
         assert cost <= allowed, f"a wake-up cost {cost} round trips; {allowed:.0f} are allowed"
 

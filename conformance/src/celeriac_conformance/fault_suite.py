@@ -238,7 +238,8 @@ class BrokerFaultSuite(FaultTestBase, BrokerTestBase):
             self.reopen()
 
     def test_a_publish_whose_reply_is_lost_is_stored_once_or_says_that_it_may_be(self) -> None:
-        broker, proxy = self.open_faulty(timeout_s=4.0), self.proxy
+        broker = self.open_faulty(timeout_s=4.0)
+        proxy = self.proxy
         allowed: dict[str, set[int]] = {}
         for cut in range(_CUTS):
             names = [f"{cut}-{number}" for number in range(1 + cut % 2)]

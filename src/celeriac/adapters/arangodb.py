@@ -14,7 +14,10 @@ from celeriac.model.errors import CeleriacError
 from celeriac.model.facts import BackendFacts
 from celeriac.model.urls import parse_url
 
-_CONFLICT, _NO_DOCUMENT, _DUPLICATE_NAME, _DUPLICATE_KEY = 1200, 1202, 1207, 1210
+_CONFLICT = 1200
+_NO_DOCUMENT = 1202
+_DUPLICATE_NAME = 1207
+_DUPLICATE_KEY = 1210
 _KEYS = "FOR d IN @@collection FILTER STARTS_WITH(d._key, @start) RETURN d._key"
 
 
@@ -59,7 +62,8 @@ class ArangoBackend(AtomicKeyValueBackend):
         )
 
     def _connect(self) -> None:
-        given, name = self._given, self._given["collection"]
+        given = self._given
+        name = self._given["collection"]
         endpoint = f"{given.get('http_protocol', 'http')}://{given['host']}:{given['port']}"
         self._client = ArangoClient(endpoint, verify_override=given.get("verify", True), resolver_max_tries=2)
         self._database = self._client.db(

@@ -71,7 +71,8 @@ class CassandraBackend(AtomicKeyValueBackend):
                 raise StoreMisconfigured(f"{name} must be set to a name of letters, digits and underscores")
         self._table = f"{options['cassandra_keyspace']}.{options['cassandra_table']}"
         self._serializer = find_serializer(self.formats.written) or JSON
-        servers, bundle = options.get("cassandra_servers"), options.get("cassandra_secure_bundle_path")
+        servers = options.get("cassandra_servers")
+        bundle = options.get("cassandra_secure_bundle_path")
         if bool(servers) == bool(bundle):
             raise StoreMisconfigured("set either cassandra_servers or cassandra_secure_bundle_path")
         self._where: dict[str, Any] = {"cloud": {"secure_connect_bundle": bundle}}
@@ -149,7 +150,8 @@ class CassandraBackend(AtomicKeyValueBackend):
             current = self._run(query, self._record_key(record.id)).one()
             if current is None:
                 return
-            record, at_ms = record_of(record.id, bytes(current.value), self.formats), _version_ms(current.version)
+            record = record_of(record.id, bytes(current.value), self.formats)
+            at_ms = _version_ms(current.version)
             query = (
                 "INSERT INTO {tasks} (task_id, status, result, traceback, children, date_done) "
                 "VALUES (%s, %s, %s, %s, %s, %s) USING TTL %s"
@@ -180,7 +182,8 @@ class CassandraBackend(AtomicKeyValueBackend):
 
     def _read(self, task_id: str) -> Record | None:
         # In this order, a row that Celeriac has copied is never newer than the value that is read.
-        row, stored = self._last_row(task_id), self._get(self._record_key(task_id))
+        row = self._last_row(task_id)
+        stored = self._get(self._record_key(task_id))
         own = self._record(task_id, stored)
         if row is None or (own is not None and own.state == SUCCESS):
             return own

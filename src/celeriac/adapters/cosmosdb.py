@@ -40,7 +40,8 @@ class CosmosBackend(AtomicKeyValueBackend):
         parsed = parse_url(url)
         if not (parsed.host and parsed.password):
             raise StoreMisconfigured("result_backend: write cosmosdbsql://:KEY@host:443")
-        self._key, port = parsed.password, parsed.port or 443
+        self._key = parsed.password
+        port = parsed.port or 443
         self._endpoint = f"{'https' if port == 443 else 'http'}://{netloc(parsed.host, port)}"
         self._database = options.get("cosmosdbsql_database_name", "celerydb")
         self._name = options.get("cosmosdbsql_collection_name", "celerycol")
@@ -113,6 +114,7 @@ class CosmosBackend(AtomicKeyValueBackend):
             self._items.delete_item(_id(key), _id(key))
 
     def _keys(self, prefix: str) -> Iterable[str]:
-        query, start = "SELECT c.id FROM c WHERE STARTSWITH(c.id, @start)", {"name": "@start", "value": _id(prefix)}
+        query = "SELECT c.id FROM c WHERE STARTSWITH(c.id, @start)"
+        start = {"name": "@start", "value": _id(prefix)}
         found = self._items.query_items(query, parameters=[start], enable_cross_partition_query=True)
         return (each["id"].replace("(", "%") for each in found)

@@ -37,9 +37,11 @@ class CouchbaseBackend(AtomicKeyValueBackend):
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         super().__init__(url, options)
-        parsed, given = parse_url(url), options.get("couchbase_backend_settings", {})
+        parsed = parse_url(url)
+        given = options.get("couchbase_backend_settings", {})
         refuse_tls_options("", given, "Couchbase", "connect through a tunnel")
-        host, port = parsed.host or given.get("host", "localhost"), int(parsed.port or given.get("port", _CONSOLE_PORT))
+        host = parsed.host or given.get("host", "localhost")
+        port = int(parsed.port or given.get("port", _CONSOLE_PORT))
         self._address = f"couchbase://{host}" + ("" if port == _CONSOLE_PORT else f":{port}")
         self._bucket = parsed.path.strip("/") or given.get("bucket", "default")
         self._login = (parsed.user or given.get("username"), parsed.password or given.get("password"))

@@ -30,8 +30,10 @@ class DynamoBackend(AtomicKeyValueBackend):
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         super().__init__(url, options)
-        self._parsed = parsed = parse_url(url)
-        self._table, self._region = parsed.path or "celery", parsed.host
+        parsed = parse_url(url)
+        self._parsed = parsed
+        self._table = parsed.path or "celery"
+        self._region = parsed.host
         self._endpoint = options.get("dynamodb_endpoint_url")
         if parsed.host == "localhost" or parsed.port:
             self._region = "us-east-1"
@@ -55,7 +57,8 @@ class DynamoBackend(AtomicKeyValueBackend):
     def _connect(self) -> None:
         keys = {"aws_access_key_id": self._parsed.user, "aws_secret_access_key": self._parsed.password}
         client = aws.make_client("dynamodb", self._endpoint, self.timeout_s, region_name=self._region, **keys)
-        self._client, wants_expiry = client, self._ttl_s is not None and self._ttl_s >= 0
+        self._client = client
+        wants_expiry = self._ttl_s is not None and self._ttl_s >= 0
         try:
             self._get("celeriac-probe")
         except client.exceptions.ResourceNotFoundException:
@@ -94,7 +97,8 @@ class DynamoBackend(AtomicKeyValueBackend):
         if item is None:
             return None
         # DynamoDB may take days to delete an expired item.
-        value, expiry = item["result"]["B"], item.get(EXPIRY) or item.get("ttl")
+        value = item["result"]["B"]
+        expiry = item.get(EXPIRY) or item.get("ttl")
         return Stored(value, value, float(expiry["N"]) if expiry else None)
 
     def _set(self, key: str, value: bytes, ttl_s: float | None, **condition: Any) -> None:

@@ -66,7 +66,8 @@ class ElasticsearchBackend(AtomicKeyValueBackend):
         )
 
     def _connect(self) -> None:
-        at, tls = self._endpoint, dict[str, Any]()
+        at = self._endpoint
+        tls = dict[str, Any]()
         if at.tls is not None:
             tls = {"ssl_context": at.tls.context(), "verify_certs": at.tls.verifies}
         node = elastic_transport.NodeConfig(at.scheme, at.host, at.port, request_timeout=self._request_timeout_s, **tls)
@@ -81,7 +82,8 @@ class ElasticsearchBackend(AtomicKeyValueBackend):
             # and check the host name itself.
             pool = self._transport.node_pool.get().pool
             pool.conn_kw["ssl_context"] = at.tls.context()
-            pool.ca_certs, pool.assert_hostname = None, None if at.tls.check_hostname else False
+            pool.ca_certs = None
+            pool.assert_hostname = None if at.tls.check_hostname else False
         if self._request("GET", f"{self._index}/_doc/celeriac-probe", None, {404}).get("error"):
             # A user who may not create the index can still read it, and may create it by a write.
             error = self._request("PUT", self._index, None, {400, 403}).get("error") or {}
@@ -136,7 +138,8 @@ class ElasticsearchBackend(AtomicKeyValueBackend):
         self._request("POST", f"{self._index}/_refresh")
         query = {"exists": {"field": _VALUE}} if prefix.startswith(self.prefix + KV_PREFIX) else {"match_all": {}}
         search = {"query": query, "_source": False, "sort": ["_doc"], "size": _PAGE}
-        page, keys = self._request("POST", f"{self._index}/_search?scroll=1m", search), list[str]()
+        page = self._request("POST", f"{self._index}/_search?scroll=1m", search)
+        keys = list[str]()
         while hits := page["hits"]["hits"]:
             keys += [hit["_id"] for hit in hits if hit["_id"].startswith(prefix)]
             page = self._request("POST", "/_search/scroll", {"scroll": "1m", "scroll_id": page["_scroll_id"]})

@@ -140,7 +140,8 @@ class MemcachedBackend(AtomicKeyValueBackend):
         try:
             return self._first_answering(others)
         except _NO_ANSWER:
-            self._down_since, self._retry_at = {}, {}
+            self._down_since = {}
+            self._retry_at = {}
             raise
 
     def _for_key(self, command: str, key: str, *arguments: Any) -> Any:
@@ -152,7 +153,8 @@ class MemcachedBackend(AtomicKeyValueBackend):
         except _ServerLost as lost:
             if record.state != FAILURE:
                 raise
-            key, value = self._record_key(record.id), value_of(record, self.formats)
+            key = self._record_key(record.id)
+            value = value_of(record, self.formats)
             with self._calling():
                 self._clients[lost.substitute].set(key, value, _expiry(record.expires_s))
 

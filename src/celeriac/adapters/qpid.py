@@ -62,15 +62,18 @@ class _Connection:
 
     def __init__(self, url: Url, options: Mapping[str, Any], timeout_s: float, tls: TlsOptions | None) -> None:
         self.error: Exception | None = None
-        self._prefix, self._timeout_s = options.get("queue_name_prefix", ""), timeout_s
+        self._prefix = options.get("queue_name_prefix", "")
+        self._timeout_s = timeout_s
         self._changed = threading.Condition()
         self._ids = itertools.count()
         self._senders: dict[str, Any] = {}
         self._receivers: dict[str, Any] = {}
         self._receiving: dict[str, threading.Lock] = defaultdict(threading.Lock)
         self._claimed: dict[int, Any] = {}
-        host, context = url.host or "localhost", tls and tls.context()
-        self._engine = engine = proton.Connection()
+        host = url.host or "localhost"
+        context = tls and tls.context()
+        engine = proton.Connection()
+        self._engine = engine
         engine.container, engine.hostname = f"celeriac-{uuid.uuid4()}", url.path.strip("/") or host
         self._transport = proton.Transport()
         self._transport.idle_timeout = 2 * parse_seconds_option(options, ("heartbeat",), 30.0)
@@ -78,7 +81,8 @@ class _Connection:
         sasl.allow_insecure_mechs = True
         sasl.allowed_mechs(options.get("login_method") or ("PLAIN" if url.user else "ANONYMOUS"))
         if url.user:
-            engine.user, engine.password = url.user, url.password or ""
+            engine.user = url.user
+            engine.password = url.password or ""
         self._transport.bind(engine)
         self._session = engine.session()
         engine.open()
@@ -127,7 +131,8 @@ class _Connection:
 
     def _advance(self, is_readable: bool) -> None:
         """Pass input to the engine, send its output, and notice the end of the connection."""
-        data, is_over = b"", False
+        data = b""
+        is_over = False
         if is_readable:
             self._socket.setblocking(False)  # a TLS record may be incomplete, or hold no data
             with suppress(BlockingIOError, ssl.SSLWantReadError):
@@ -211,7 +216,8 @@ class _Connection:
                 if queue in self._receivers:
                     return self._fetch(self._receivers[queue], limit, wait_s)
                 link = self._link(queue, is_sender=False)
-                received, self._receivers[queue] = self._fetch(link, limit, wait_s), link
+                received = self._fetch(link, limit, wait_s)
+                self._receivers[queue] = link
                 return received
         finally:
             receiving.release()
@@ -233,7 +239,8 @@ class _Connection:
         while link.credit > 0:
             self._wait(lambda: has_message() or link.credit <= 0, link)
             if has_message():
-                handle, delivery = next(self._ids), link.current
+                handle = next(self._ids)
+                delivery = link.current
                 self._claimed[handle] = delivery
                 received.append(_decode(handle, link.recv(delivery.pending) or b""))
                 link.advance()
@@ -251,7 +258,8 @@ class _Connection:
 
     def _browse(self, queue: str) -> list[bytes]:
         # A server that cannot send copies sends the messages themselves, so they are released afterwards.
-        link, found = self._link(queue, is_sender=False, copies=True), list[Received]()
+        link = self._link(queue, is_sender=False, copies=True)
+        found = list[Received]()
         with suppress(StoreRejected):  # a queue that does not exist is empty
             while len(found) < _COUNT_MAX and (more := self._fetch(link, _WINDOW, 0.0)):
                 found += more

@@ -36,12 +36,16 @@ class SlmqBroker(SimpleBroker):
     """Queues with Celery's names and environment variables. The transport option ``secure=False`` selects plain HTTP."""
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
-        parsed, env = parse_url(url), os.environ
-        account, host = env.get("SLMQ_ACCOUNT", parsed.path), env.get("SLMQ_HOST", parsed.host)
-        user, key = env.get("SL_USERNAME", parsed.user), env.get("SL_API_KEY", parsed.password)
+        parsed = parse_url(url)
+        env = os.environ
+        account = env.get("SLMQ_ACCOUNT", parsed.path)
+        host = env.get("SLMQ_HOST", parsed.host)
+        user = env.get("SL_USERNAME", parsed.user)
+        key = env.get("SL_API_KEY", parsed.password)
         if not (account and host and user and key):
             raise StoreMisconfigured("broker_url: write slmq://USER:API_KEY@host/ACCOUNT")
-        port, scheme = env.get("SLMQ_PORT", parsed.port), "http" if options.get("secure") is False else "https"
+        port = env.get("SLMQ_PORT", parsed.port)
+        scheme = "http" if options.get("secure") is False else "https"
         address = f"{host}:{port}" if port else host
         self._base_url = f"{scheme}://{address}/v1/{quote(account, safe='')}/"
         self._credentials = {"X-Auth-User": user, "X-Auth-Key": key}
@@ -120,6 +124,7 @@ class SlmqBroker(SimpleBroker):
         return Depth(queue, 0 if answer.status_code == 404 else answer.json()["visible_message_count"])
 
     def _queues(self) -> Iterable[str]:
-        prefix, own = self._name(""), {self._name(queue) for queue in (DEAD_QUEUE, PARKED_QUEUE)}
+        prefix = self._name("")
+        own = {self._name(queue) for queue in (DEAD_QUEUE, PARKED_QUEUE)}
         names = [each["name"] for each in self._request("GET", "queues", allow=()).json()["items"]]
         return [name.removeprefix(prefix) for name in names if name.startswith(prefix) and name not in own]

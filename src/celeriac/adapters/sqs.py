@@ -86,7 +86,8 @@ class SqsBroker(SimpleBroker):
         self._endpoint = None
         wants_tls = parse_tls_options(url, options, supported=()) is not None  # boto3 has AWS_CA_BUNDLE
         if parsed.host:
-            port, is_secure = parsed.port or options.get("port"), options.get("is_secure")
+            port = parsed.port or options.get("port")
+            is_secure = options.get("is_secure")
             scheme = "https" if wants_tls or is_secure or (is_secure is None and port in {None, 443}) else "http"
             self._endpoint = f"{scheme}://{netloc(parsed.host, port)}"
         self._region = options.get("region") or make_session().region_name or "us-east-1"
@@ -147,7 +148,8 @@ class SqsBroker(SimpleBroker):
         return self._predefined.get(self._name(queue)) or self._predefined.get(queue) or {}
 
     def _client(self, queue: str, wait_s: int = 0) -> Any:
-        entry, keys = self._entry(queue), self._keys_in_url
+        entry = self._entry(queue)
+        keys = self._keys_in_url
         if entry.get("access_key_id"):
             keys = {"aws_access_key_id": entry["access_key_id"], "aws_secret_access_key": entry["secret_access_key"]}
         region = entry.get("region") or self._region
@@ -166,7 +168,8 @@ class SqsBroker(SimpleBroker):
         config = Config(**{**settings, **self.options.get("client-config", {})})
         if wait_s:
             config = config.merge(Config(read_timeout=wait_s + self.timeout_s))
-        session, until = make_session(region_name=region, **keys), math.inf
+        session = make_session(region_name=region, **keys)
+        until = math.inf
         if role := self.options.get("sts_role_arn"):
             life_s = int(self.options.get("sts_token_timeout", 900))
             until = time.monotonic() + life_s - max(60, self.options.get("sts_token_buffer_time", 0))
@@ -194,7 +197,8 @@ class SqsBroker(SimpleBroker):
 
     def _url(self, queue: str) -> str:
         """Return the URL of a queue, which is created if necessary."""
-        url, name = self._find(queue), self._name(queue)
+        url = self._find(queue)
+        name = self._name(queue)
         if url is None:
             if self._predefined:
                 raise StoreRejected(f"the queue {name!r} is not in the transport option predefined_queues; add it")
@@ -256,7 +260,8 @@ class SqsBroker(SimpleBroker):
         if verdict == Release() and not self._policy(claim.source).redrives:
             return self._leave(claim, 0.0)
         # A copy would go to the end of its group, so this process delivers the message again.
-        receipt, old = Receipt(next(self._keys), claim.receipt.attempt + 1), claim.envelope
+        receipt = Receipt(next(self._keys), claim.receipt.attempt + 1)
+        old = claim.envelope
         history = after(old.history, verdict.interruption)
         kept = replace(
             claim,
@@ -309,7 +314,8 @@ class SqsBroker(SimpleBroker):
 
     def _long_poll(self, queue: str, source: str, polls: dict[str, float]) -> None:
         """Receive one message, for as long as `take` waits for it. After an error, `take` polls and raises it."""
-        lease_s, got = self._lease_s + self._wait_s, list[Received]()
+        lease_s = self._lease_s + self._wait_s
+        got = list[Received]()
         with suppress(*STORE_ERRORS), self._translating():
             try:
                 while not got and self._is_open:
@@ -446,7 +452,8 @@ def _batches(entries: Sequence[dict[str, Any]]) -> Iterator[list[dict[str, Any]]
         size = len(entry.get("MessageBody", "").encode())
         if batch and (len(batch) == _BATCH or total + size > _BYTES_MAX):
             yield batch
-            batch, total = [], 0
+            batch = []
+            total = 0
         batch.append({**entry, "Id": str(len(batch))})
         total += size
     if batch:

@@ -75,7 +75,9 @@ class _Connection:
     def __init__(self, options: Mapping[str, Any], timeout_s: float, idle_s: float) -> None:
         self.error: Exception | None = None
         self.has_scheduler = True
-        self._options, self._timeout_s, self._idle_s = options, timeout_s, idle_s
+        self._options = options
+        self._timeout_s = timeout_s
+        self._idle_s = idle_s
         self._changed = threading.Condition()
         """Guards the attributes below. It is never held during a write, because the driver's thread needs it."""
         self._writing = threading.RLock()
@@ -93,7 +95,7 @@ class _Connection:
         """Connect to the first server that answers, with the credentials of the first URL."""
         hosts = [(url.host or "localhost", url.port or 61613) for url in urls]
         beat_ms = int(parse_seconds_option(self._options, ("heartbeat",), 30.0) * 1000)
-        self._client = client = stomp.Connection12(
+        client = stomp.Connection12(
             hosts,
             prefer_localhost=False,
             try_loopback_connect=False,
@@ -103,6 +105,7 @@ class _Connection:
             heart_beat_receive_scale=2.0,
             auto_decode=False,
         )
+        self._client = client
         if tls:
             tls.context()  # reports an unusable file by the name of its option
             files = (tls.keyfile or None, tls.certfile or None, tls.ca_certs or None)
@@ -133,7 +136,8 @@ class _Connection:
 
     def _fail(self, error: Exception) -> None:
         with self._changed:
-            is_first, self.error = self.error is None, self.error or error
+            is_first = self.error is None
+            self.error = self.error or error
             self._changed.notify_all()
         self._ended.set()
         if is_first and self._client is not None:
@@ -179,7 +183,8 @@ class _Connection:
             self._changed.notify_all()
 
     def on_message(self, frame: Any) -> None:
-        headers, slot = frame.headers, frame.headers.get("subscription")
+        headers = frame.headers
+        slot = frame.headers.get("subscription")
         with self._changed:
             if slot in self._browsed and headers.get("browser") == "end":
                 self._answered.add(slot)
@@ -196,7 +201,8 @@ class _Connection:
     def _write(self, frames: Sequence[_Frame]) -> str:
         """Send frames, and return the id of the receipt for the last one."""
         with self._writing:
-            receipt = frames[-1][1]["receipt"] = next(self._ids)
+            receipt = next(self._ids)
+            frames[-1][1]["receipt"] = receipt
             try:
                 for frame in frames:
                     self._client.send_frame(*frame)
@@ -260,7 +266,8 @@ class _Connection:
             self._list(queue, {"selector": "JMSPriority < 0"})
         with self._changed:
             self._changed.wait_for(lambda: state.pushed or self.error, deadline - time.monotonic())
-            received, state.pushed = state.pushed[:limit], state.pushed[limit:]
+            received = state.pushed[:limit]
+            state.pushed = state.pushed[limit:]
             for each in received:
                 state.slots[each.handle.slot].add(each.handle)
             state.polled_until = time.monotonic()
@@ -288,7 +295,8 @@ class _Connection:
     def _list(self, queue: str, headers: Mapping[str, str]) -> list[Any]:
         with self._writing:
             name = next(self._ids)
-            frames = self._browsed[name] = []
+            frames = []
+            self._browsed[name] = frames
             browser = {"destination": self._destination(queue), "id": name, "browser": "true", **headers}
             receipt = self._write([("SUBSCRIBE", browser, b"")])
         self._wait_for(receipt)

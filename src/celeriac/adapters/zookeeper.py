@@ -83,7 +83,8 @@ class ZooKeeperBroker(SimpleBroker):
         self._hosts = ",".join(sorted(netloc(*server) for server in self._servers))
         self._tls = parse_tls_options(url, options, supported=FILE_NAMES)
         self._root = f"/{urls[0].path.strip('/')}".rstrip("/")
-        self._user, self._password = urls[0].user, urls[0].password or ""
+        self._user = urls[0].user
+        self._password = urls[0].password or ""
         self._client: Any = None
         self._listings: dict[str, tuple[float, list[str]]] = {}
         super().__init__(url, options, _TRAITS, f"zookeeper://{self._hosts}{self._root}")
@@ -153,7 +154,8 @@ class ZooKeeperBroker(SimpleBroker):
     def _ready(self, queue: str) -> list[str]:
         """Make messages ready whose delay or lease has ended, and list the ready ones in order."""
         folder, hidden_folder = self._folders(queue)
-        now, hidden = time.time(), sorted(self._hidden(queue))
+        now = time.time()
+        hidden = sorted(self._hidden(queue))
         claimed = [name for name in hidden if name.deliveries and self._outages.leases_may_end()]
         leases = dict(zip(claimed, self._read(f"{hidden_folder}/{name}/lease" for name in claimed), strict=True))
         due = [name for name in hidden if not name.deliveries and name.due_ms <= now * 1000]
@@ -177,7 +179,8 @@ class ZooKeeperBroker(SimpleBroker):
     def _storing(self, queue: str, message: QueueItem, replaced: str = "") -> Any:
         """Start the transaction that stores a message, and deletes the claimed message `replaced`."""
         folder, hidden_folder = self._folders(queue)
-        transaction, rank = self._deleting(replaced) if replaced else self._client.transaction(), 9 - message.level
+        transaction = self._deleting(replaced) if replaced else self._client.transaction()
+        rank = 9 - message.level
         if message.delay_s:
             transaction.create(f"{hidden_folder}/{_hide(message.delay_s, rank, 0)}", message.data)
         else:
@@ -204,10 +207,12 @@ class ZooKeeperBroker(SimpleBroker):
     def _receive(self, queue: str, limit: int, lease_s: float, wait_s: float) -> Sequence[Received]:
         listed_at, names = self._listings.pop(queue, (0.0, []))
         if len(names) < _LONG_QUEUE or time.monotonic() > listed_at + _LISTING_S:
-            names, listed_at = self._ready(queue), time.monotonic()
+            names = self._ready(queue)
+            listed_at = time.monotonic()
         received: list[Received] = []
         while names and not received:
-            received, names = self._claim(queue, names[:limit], lease_s), names[limit:]
+            received = self._claim(queue, names[:limit], lease_s)
+            names = names[limit:]
         self._listings[queue] = listed_at, names
         return received
 
@@ -223,10 +228,8 @@ class ZooKeeperBroker(SimpleBroker):
         for name, found in zip(names, stored, strict=True):
             if found and (entry := _ENTRY.match(name)):
                 hidden = _hide(0.0, int(entry[1]), int(entry[2] or 0) + 1)
-                claim, move = (
-                    Received(f"{hidden_folder}/{hidden}", found[0] or b"", hidden.deliveries),
-                    self._client.transaction(),
-                )
+                claim = Received(f"{hidden_folder}/{hidden}", found[0] or b"", hidden.deliveries)
+                move = self._client.transaction()
                 move.delete(f"{folder}/{name}")
                 move.create(claim.handle, claim.data)
                 move.create(f"{claim.handle}/lease", _lease_end(lease_s))
@@ -249,7 +252,8 @@ class ZooKeeperBroker(SimpleBroker):
         return bool(self._results([self._storing(target, message, handle)])[0])
 
     def _count(self, queue: str) -> Depth:
-        ready, is_claimed = self._ready(queue), [name.deliveries > 0 for name in self._hidden(queue)]
+        ready = self._ready(queue)
+        is_claimed = [name.deliveries > 0 for name in self._hidden(queue)]
         return Depth(queue, len(ready), is_claimed.count(False), sum(is_claimed))
 
     def _purge(self, queue: str) -> int:

@@ -363,7 +363,8 @@ class Celeriac(MissingAttributeHints):
         if cls is None:
             return BaseTask
         if isinstance(cls, str):
-            cls = self._task_cls = resolve(cls)
+            cls = resolve(cls)
+            self._task_cls = cls
         assert isinstance(cls, type)
         return cls
 

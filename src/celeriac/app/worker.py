@@ -130,7 +130,8 @@ class AppWorker(WorkController):
 
         if self.beat is not None:
             raise ImproperlyConfigured("beat=True needs a worker that is started on the main thread")
-        embedded = self._embedded = EmbeddedWorker(self, self._after_logging_setup(None), self.concurrency)
+        embedded = EmbeddedWorker(self, self._after_logging_setup(None), self.concurrency)
+        self._embedded = embedded
         if self._stop_signal is not None:
             embedded.signal(self._stop_signal.name)
         return embedded.run()

@@ -246,7 +246,8 @@ class Scheduler:
 
     def add(self, **kwargs: Any) -> Any:
         """Add an entry with the arguments of `ScheduleEntry`, and return it."""
-        entry = self.schedule[kwargs["name"]] = self.Entry(app=self.app, **kwargs)
+        entry = self.Entry(app=self.app, **kwargs)
+        self.schedule[kwargs["name"]] = entry
         return entry
 
     def update_from_dict(self, dict_: Mapping[str, Any]) -> None:
@@ -347,7 +348,8 @@ class Scheduler:
 
     def reserve(self, entry: ScheduleEntry) -> ScheduleEntry:
         """Record a run of an entry, and return the entry that replaces it."""
-        following = self.schedule[entry.name] = next(entry)
+        following = next(entry)
+        self.schedule[entry.name] = following
         return following
 
     # Sending

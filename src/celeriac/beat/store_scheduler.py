@@ -154,7 +154,8 @@ class StoreScheduler(Scheduler):
         """A heap by time, and then by bucket, so that a batch touches few keys."""
         self._numbers = itertools.count()
         self._running_since = 0.0
-        self._announced_at = self._ticked_at = -inf
+        self._announced_at = -inf
+        self._ticked_at = -inf
         self._send_error: BaseException | None = None
         self._is_failing = False
         self._backoff = Backoff(0.1, min(2.0, self._lease_s / 3))

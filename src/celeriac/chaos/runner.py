@@ -226,7 +226,8 @@ class _ChaosRun:
         """Kill processes until all tasks are done or progress stops. Raises ChaosError, also if sending failed."""
         plan = self._plan
         kill_at = time.monotonic() + self._next_kill_s()
-        moved_at = counted_at = 0.0
+        moved_at = 0.0
+        counted_at = 0.0
         done = -1
         while True:
             now = time.monotonic()

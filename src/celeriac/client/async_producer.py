@@ -170,7 +170,8 @@ class AsyncProducer:
         loop = asyncio.get_running_loop()
         buffer = self._buffers.get(loop)
         if buffer is None:
-            buffer = self._buffers[loop] = _LoopBuffer(self._submit)
+            buffer = _LoopBuffer(self._submit)
+            self._buffers[loop] = buffer
         await buffer.send(loop, messages, retries)
 
     def _submit(self, sends: list[_PendingSend]) -> None:

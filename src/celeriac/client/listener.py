@@ -168,7 +168,8 @@ class ResultListener:
                 goes_on = self._dispatch_once(watch)
         except BaseException as exc:  # noqa: BLE001 - raised again where it is waited for
             with self._lock:
-                self._thread = self._watch = None
+                self._thread = None
+                self._watch = None
             self._fail(exc)
         finally:
             if watch is not None:
@@ -199,7 +200,8 @@ class ResultListener:
                 watch.discard(over)
             goes_on = bool(self._subscriptions or records)
             if not goes_on:
-                self._thread = self._watch = None
+                self._thread = None
+                self._watch = None
         dispatch_calls(calls_due)
         return goes_on
 

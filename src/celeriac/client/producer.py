@@ -224,7 +224,8 @@ class MessageProducer:
 
     def facts(self) -> BrokerFacts:
         """Return the facts of the broker without connecting to it. Raises BrokerMisconfigured."""
-        facts = self._facts = self._facts or (self._broker or self._make_broker()).facts
+        facts = self._facts or (self._broker or self._make_broker()).facts
+        self._facts = facts
         return facts
 
     def send(self, message: Message, retries: PublishRetries, on_published: Callable[[], None] | None = None) -> None:

@@ -72,7 +72,8 @@ class TrytonIntegration(Integration):
         pool = self._load_pool(database)
         locks: dict[str, Any] = {}
         conflicts = 0
-        value = replaced = None
+        value = None
+        replaced = None
         queued = Transaction().tasks  # one list per thread
         while True:
             queued.clear()  # left by an attempt that was rolled back

@@ -102,7 +102,8 @@ class _CommitThenSend:
 def _current_commit() -> _CommitThenSend:
     commit = current.response.custom_commit
     if not isinstance(commit, _CommitThenSend):
-        commit = current.response.custom_commit = _CommitThenSend(commit)
+        commit = _CommitThenSend(commit)
+        current.response.custom_commit = commit
     return commit
 
 

@@ -224,7 +224,8 @@ def _report_outcome(
     elif state == states.RETRY and "on_retry" in own:
         _call(run, "on_retry", hook_failed, task.on_retry, error, task_id, args, kwargs, outcome.einfo)
     # It refers to the run, so dropping it here lets the run be freed without a garbage collection.
-    on_outcome, run.on_outcome = run.on_outcome, None
+    on_outcome = run.on_outcome
+    run.on_outcome = None
     if on_outcome is not None:
         on_outcome(outcome)
 

@@ -360,7 +360,8 @@ def _edit_distance(one: str, other: str) -> int:
             if i > 1 and j > 1 and a == other[j - 2] and one[i - 2] == b:
                 cost = min(cost, before[j - 2] + 1)
             new.append(cost)
-        before, row = row, new
+        before = row
+        row = new
     return row[-1]
 
 

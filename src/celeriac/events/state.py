@@ -169,7 +169,8 @@ class State:
                 worker.update(fields)
                 self.workers.move_to_end(hostname)
                 return worker, False
-            worker = self.workers[hostname] = Worker(hostname, **fields)
+            worker = Worker(hostname, **fields)
+            self.workers[hostname] = worker
             _shorten(self.workers, self.max_workers_in_memory)
             return worker, True
 
@@ -180,7 +181,8 @@ class State:
             if task is not None:
                 self.tasks.move_to_end(uuid)
                 return task, False
-            task = self.tasks[uuid] = Task(uuid)
+            task = Task(uuid)
+            self.tasks[uuid] = task
             self.task_count += 1
             for gone in _shorten(self.tasks, self.max_tasks_in_memory):
                 self._forget(gone)
@@ -194,7 +196,8 @@ class State:
             child.parent = None
         for waiting in (task.parent_id, task.uuid):
             self._orphans.pop(waiting or "", None)
-        task.root = task.parent = None
+        task.root = None
+        task.parent = None
         task.children = set()
 
     # queries
@@ -261,7 +264,8 @@ class State:
         with self._lock:
             self.clear_tasks(ready)
             self.workers.clear()
-            self.event_count = self.task_count = 0
+            self.event_count = 0
+            self.task_count = 0
 
     def __repr__(self) -> str:
         return f"<State: events={self.event_count} tasks={self.task_count}>"

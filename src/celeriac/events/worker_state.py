@@ -39,9 +39,12 @@ class Worker:
         self.freq = freq
         self.heartbeats = []
         self.clock = 0
-        self.active = self.processed = None
+        self.active = None
+        self.processed = None
         self.loadavg = None
-        self.sw_ident = self.sw_ver = self.sw_sys = None
+        self.sw_ident = None
+        self.sw_ver = None
+        self.sw_sys = None
         self.update(fields)
 
     def event(self, kind: str, received_at: float, fields: Mapping[str, Any]) -> None:

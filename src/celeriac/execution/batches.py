@@ -173,7 +173,8 @@ class BatchBuffer:
         call: asyncio.Future[Any]
         if self._task.runs_on_loop:
             coroutine: Any = InterruptibleCoroutine(self._await_body(items))
-            call = coroutine.task = asyncio.Task(coroutine, loop=loop)
+            call = asyncio.Task(coroutine, loop=loop)
+            coroutine.task = call
             interrupt = coroutine.break_in
         else:
             call = on_thread = ThreadCall(loop, Run(self._task, Context()))

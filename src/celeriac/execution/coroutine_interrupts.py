@@ -161,5 +161,6 @@ def _class_of(kind: type[BaseException]) -> type[BaseException]:
 
         names = {"__module__": kind.__module__, "__qualname__": kind.__qualname__, "__doc__": kind.__doc__}
         bases: tuple[Any, ...] = (kind, CancelledError)
-        made = _classes[kind] = type(kind.__name__, bases, names)
+        made = type(kind.__name__, bases, names)
+        _classes[kind] = made
     return made

@@ -107,7 +107,8 @@ class CoroutineRunner:
 
     def close(self) -> None:
         """Cancel the remaining tasks of the runner's own loop and close it. Idempotent."""
-        loop, self._loop = self._loop, None
+        loop = self._loop
+        self._loop = None
         if loop is not None and not loop.is_closed() and self._pid == os.getpid():
             close_loop(loop)
 
@@ -119,7 +120,8 @@ class CoroutineRunner:
             and interruptible is self.interruptible
             and isinstance(guard.pending_interrupt, BaseException)
         ):
-            error, guard.pending_interrupt = guard.pending_interrupt, None
+            error = guard.pending_interrupt
+            guard.pending_interrupt = None
             interruptible.break_in(error)
 
     def _run_on_shared_loop(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
@@ -157,7 +159,8 @@ class CoroutineRunner:
         # The type stubs require a real coroutine; asyncio only requires its methods.
         body: Any = interruptible
         # Bypass any task factory set by user code, which is meant for the user's own asyncio tasks.
-        task = interruptible.task = asyncio.Task(body, loop=loop)
+        task = asyncio.Task(body, loop=loop)
+        interruptible.task = task
         self.interruptible = interruptible
         try:
             return loop.run_until_complete(task)

@@ -90,7 +90,8 @@ class TaskHistory:
         wanted = RunFilter(**conditions)
         words = Search(wanted.text, self._load_tasks, "text")
         found: list[TaskRun] = []
-        segments = scanned = 0
+        segments = 0
+        scanned = 0
         for runs, unread_before_at in self._read_backwards(wanted):
             found += _matching(runs, wanted, words)
             segments = segments + 1

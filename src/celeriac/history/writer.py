@@ -126,7 +126,8 @@ class HistoryWriter:
             # These are all segments, so the counter can be corrected, in case someone has emptied the history.
             excess += self._kv.incr(_TOTAL_KEY, min(0, sum(head.count for head in heads) - total), None) - total
         delete: list[bytes] = []
-        segments = runs = 0
+        segments = 0
+        runs = 0
         for key, head in zip(keys, heads, strict=True):
             if runs >= excess and bounds_of(key).last_at > before_at:
                 break

@@ -41,7 +41,8 @@ class TimeOrderedIds:
         """Return a new id as a string of 36 characters."""
         with self._lock:
             ticks = time.time_ns() * _TICKS_PER_MS // 1_000_000
-            self._last = ticks = ticks if ticks > self._last else self._last + 1
+            ticks = ticks if ticks > self._last else self._last + 1
+            self._last = ticks
             if not self._random:
                 self._random = os.urandom(8 * self._BLOCK).hex(" ", 8).split()
             random = self._random.pop()

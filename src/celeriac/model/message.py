@@ -73,7 +73,7 @@ class Message(Struct, frozen=True, gc=False, array_like=True):
     routing_key: str = ""
     """The key by which `exchange` routes the message."""
     lane: str = ""
-    """The part of the queue that the message waits in (see `SupportsLanes`), or empty for none.
+    """The part of the queue that the message waits in (see `Lanes`), or empty for none.
 
     It has at most `LANE_CHARS_MAX` printable ASCII characters and no space. A broker returns a message with a lane only
     if it has kept the message in that lane.
@@ -108,7 +108,7 @@ class Delivery(Struct, frozen=True, gc=False):
     needs_start_record: bool = False
     """Whether the message may have crashed a worker, and the broker would not notice another crash.
 
-    If so, call `SupportsRedeliveryGuard.record_start` once it has a slot, before its body runs.
+    If so, call `Broker.record_start` once it has a slot, before its body runs.
     """
     history: int | None = None
     """Earlier starts of the task (see `celeriac.model.history`). None if the broker keeps no history: then every earlier delivery

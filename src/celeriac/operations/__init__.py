@@ -106,7 +106,8 @@ class Operations:
     """
 
     def __init__(self, app: AppLike, make_broker: Callable[[], Broker], *, allow_pickle: bool = True) -> None:
-        self._connections = connections = Connections(app, make_broker, allow_pickle=allow_pickle)
+        connections = Connections(app, make_broker, allow_pickle=allow_pickle)
+        self._connections = connections
         self.queues = QueueOperations(connections)
         """Queues and the tasks that wait in them."""
         self.results = ResultOperations(connections)

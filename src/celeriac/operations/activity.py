@@ -97,9 +97,8 @@ class ActivityOperations:
     def record(self, depths: Iterable[Depth]) -> None:
         """Record the number of ready tasks in these queues for `report`. The console does so every two seconds."""
         with self._lock:
-            self._writer = writer = self._writer or HistoryWriter(
-                self._connections.app.state_store.backend("the task history")
-            )
+            writer = self._writer or HistoryWriter(self._connections.app.state_store.backend("the task history"))
+            self._writer = writer
             writer.add_activity(time.time(), Activity(waiting={depth.queue: depth.ready for depth in depths}))
             writer.flush()
             if time.monotonic() >= self._trim_at:

@@ -67,11 +67,12 @@ class LetterQuery:
                 raise InvalidArgument(name, "it is empty; give a value or leave it out")
         self._connections = connections
         self._has_failures = isinstance(selection, FailureFilter)
-        self.wanted = wanted = (
+        wanted = (
             selection
             if isinstance(selection, FailureFilter)
             else FailureFilter(queue=selection.queue, task=selection.task, search=selection.search)
         )
+        self.wanted = wanted
         self.words = connections.search(wanted.search)
         self.since_at = 0.0 if wanted.since is None else since_at(wanted.since, time.time())
         self.until_at = math.inf if wanted.until is None else since_at(wanted.until, time.time(), "until")

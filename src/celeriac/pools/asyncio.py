@@ -132,7 +132,8 @@ class AsyncioHost:
         finish.
         """
         channel = self._channel
-        loop = self._loop = process_loop.take()
+        loop = process_loop.take()
+        self._loop = loop
         track_thread_calls(loop)
         sys.setswitchinterval(_SWITCH_S)
         loop.set_exception_handler(_log_loop_error)
@@ -341,7 +342,8 @@ class AsyncioHost:
 
     def _send_outcomes(self) -> None:
         """Send the buffered outcomes and free their slots."""
-        ended, self._ended = self._ended, []
+        ended = self._ended
+        self._ended = []
         registry = self._registry
         try:
             self._channel.flush()
@@ -355,7 +357,8 @@ class AsyncioHost:
                     loop_slot.seq = 0
                 if loop_slot.interruptible is not None:
                     loop_slot.interruptible.release_references()
-                loop_slot.task = loop_slot.interruptible = None
+                loop_slot.task = None
+                loop_slot.interruptible = None
                 self._free.append(loop_slot)
             self._wake_threads_locked()
             self._begin_locked()

@@ -66,7 +66,8 @@ class NodeChannel:
             if not self._out:
                 self.data.sendall(data)
                 return
-            out, self._out = self._out, bytearray()
+            out = self._out
+            self._out = bytearray()
             self.data.sendall(out + data)
 
     def send_frame(self, frame: FromChild) -> None:
@@ -84,7 +85,8 @@ class NodeChannel:
         """Send the buffered bytes."""
         with self._lock:
             if self._out:
-                data, self._out = self._out, bytearray()
+                data = self._out
+                self._out = bytearray()
                 self.data.sendall(data)
 
     def receive(self) -> list[JobFrame] | None:

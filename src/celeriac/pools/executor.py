@@ -126,7 +126,8 @@ class ThreadExecutor:
 
     def wake_some_locked(self) -> bool:
         """Wake threads in growing batches, unless jobs are starting quickly. Return whether to call again soon."""
-        started, self._started = self._started, 0
+        started = self._started
+        self._started = 0
         if not self._wanted_locked():
             self._wave = 1
             return False
@@ -182,7 +183,8 @@ class ThreadExecutor:
         """Stop all idle threads at shutdown, waiting at most `_JOIN_S` seconds."""
         with self._registry.lock:
             assert self._registry.is_leaving
-            idle, self._idle = self._idle, []
+            idle = self._idle
+            self._idle = []
             for slot in idle:
                 slot.wake.release()
         until = time.monotonic() + _JOIN_S
@@ -250,7 +252,8 @@ class ThreadExecutor:
                 if ended:
                     self._busy.discard(ended)
                     registry.ends_locked(ended)
-                    ended = slot.seq = 0
+                    ended = 0
+                    slot.seq = 0
                     if registry.on_capacity_locked is not None:
                         registry.on_capacity_locked()
                 if is_woken:
@@ -300,7 +303,8 @@ def perform_elsewhere(start: Callable[[Callable[..., None]], None], perform: Cal
 
     def target(*_args: object) -> None:
         # Time limits must reach the task there.
-        own, shield.mine = shield.mine, guard
+        own = shield.mine
+        shield.mine = guard
         if isinstance(guard, ThreadGuard):
             guard.adopt()
         try:

@@ -150,7 +150,8 @@ class InspectedChild:
                 continue
             area = b""
             for _ in range(_READS_MAX):  # until the child has not written in between
-                before, area = area, read_at(self._fd, _AREA_BYTES, at)
+                before = area
+                area = read_at(self._fd, _AREA_BYTES, at)
                 if area == before:
                     break
             seq, length = _AREA_HEAD.unpack_from(area)
@@ -201,7 +202,8 @@ class InspectedChild:
         dump = b""
         for _ in range(_DUMP_POLLS_MAX):
             time.sleep(_DUMP_POLL_S)
-            before, dump = dump, read_at(self._fd, _DUMP_BYTES_MAX, end)
+            before = dump
+            dump = read_at(self._fd, _DUMP_BYTES_MAX, end)
             if dump and dump == before:
                 break
         return dump.decode("ascii", "replace") or None

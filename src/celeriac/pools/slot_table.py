@@ -137,7 +137,8 @@ class SlotTable:
     def take_signal(self, record: int) -> int:
         """Return and clear the signal that `name_signal` has set, or 0."""
         at = record * _WORDS + _REQUEST
-        signum, self._words[at] = self._words[at], 0
+        signum = self._words[at]
+        self._words[at] = 0
         return signum
 
     def set_stopping(self, is_stopping: bool) -> None:

@@ -163,7 +163,8 @@ class _RateLimit:
         if self._tokens < 1 or (self._last is not None and self._last.is_alive()):
             return None
         self._tokens -= 1
-        self._last = thread = threading.Thread(target=lookup, name="celeriac-diagnosis", daemon=True)
+        thread = threading.Thread(target=lookup, name="celeriac-diagnosis", daemon=True)
+        self._last = thread
         thread.start()
         return thread
 

@@ -12,7 +12,8 @@ class LogThrottle:
         self._limit = limit
         self._window_s = window_s
         self._window_start = -window_s
-        self._count = self._suppressed = 0
+        self._count = 0
+        self._suppressed = 0
 
     def allow(self, now: float) -> bool:
         """Count one event and return whether to log it."""

@@ -102,7 +102,8 @@ class CrashInjector:
 
     def pop_killed(self) -> bool:
         """Return whether a body was killed since the last call, even if it caught the exception."""
-        killed, self._killed = self._killed, False
+        killed = self._killed
+        self._killed = False
         return killed
 
     def unreached(self) -> list[str]:

@@ -180,7 +180,8 @@ class SandboxNode:
                 if child.jobs and not child.running:
                     self._run(child, child.jobs.popleft())
                     return True
-        events, self._events = self._events, []
+        events = self._events
+        self._events = []
         due_at = self._state.wake_at
         if due_at is not None and due_at <= self._clock.monotonic():
             events += [*self._started_events(), ev.Tick()]
@@ -227,7 +228,8 @@ class SandboxNode:
         if child.limits and child.limits[0].at <= self._clock.monotonic():
             raise child.limits.pop(0).error
         if child.pending_interrupt is not None:
-            error, child.pending_interrupt = child.pending_interrupt, None
+            error = child.pending_interrupt
+            child.pending_interrupt = None
             child.slot.break_in(error)
 
     def revoke_stamps(self, revoked: StampsRevoked) -> None:
@@ -406,7 +408,8 @@ class SandboxNode:
         env.on_started = lambda record: self._backend.write((record,))
         env.on_record = self._crashes.on_record
         env.propagates = (SandboxKill, KeyboardInterrupt)  # Ctrl-C must stop the test
-        child = self._children[number] = _Child(number, JobSlot(self._tasks, env, waiting=waiting))
+        child = _Child(number, JobSlot(self._tasks, env, waiting=waiting))
+        self._children[number] = child
         if pool.startswith(BATCH_POOL):
             child.batch = Batching(1, 0.0) if is_alone else self._tasks[pool.removeprefix(BATCH_POOL)].policy.batch
         self._events.append(ev.ChildReady(number, self._state.pools[pool].policy.slots if child.batch else 1))

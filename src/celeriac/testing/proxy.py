@@ -140,7 +140,8 @@ class FaultyProxy:
 
     def stop(self) -> None:
         """Close all connections and stop listening. Idempotent."""
-        thread, self._thread = self._thread, None
+        thread = self._thread
+        self._thread = None
         if thread is None:
             return
         self._is_ending = True
@@ -383,7 +384,8 @@ class FaultyProxy:
         self._selector.register(self._listener, selectors.EVENT_READ)
 
     def _unlisten(self) -> None:
-        listener, self._listener = self._listener, None
+        listener = self._listener
+        self._listener = None
         if listener is not None:
             self._selector.unregister(listener)
             listener.close()

@@ -169,7 +169,8 @@ class Sandbox:
         if self._undo is None:
             return
         unreached = self._crashes.unreached()
-        undo, self._undo = self._undo, None
+        undo = self._undo
+        self._undo = None
         undo.close()
         self._crashes.clear()
         if self._node is not None:
@@ -419,7 +420,8 @@ class Sandbox:
             ]
 
     def _raise_failure(self) -> None:
-        failures, self._failures = self._failures, []
+        failures = self._failures
+        self._failures = []
         if failures:
             raise failures[0].error.with_traceback(failures[0].trace)
 

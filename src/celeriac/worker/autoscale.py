@@ -229,7 +229,8 @@ class PoolScaling:
             threading.Thread(target=self._run, args=(worker, stopping), name="autoscaler", daemon=True).start()
 
     def _run(self, worker: object, stopping: threading.Event) -> None:
-        autoscaler = self._autoscaler = self._create(worker)
+        autoscaler = self._create(worker)
+        self._autoscaler = autoscaler
         self._created.set()
         throttle = LogThrottle(1, _ERROR_LOG_S)
         while not stopping.is_set():

@@ -113,7 +113,8 @@ class _ThreadSpawner:
         """Start a child thread."""
         data_ours, data_theirs = socket_pair()
         control_ours, control_theirs = socket_pair()
-        thread = self._threads[child] = _Thread(data_theirs)
+        thread = _Thread(data_theirs)
+        self._threads[child] = thread
         self._mail.post(Spawned(child, os.getpid(), data_ours, control_ours))
         sockets = Sockets(data_theirs, control_theirs)
         threading.Thread(
@@ -152,7 +153,8 @@ class _ThreadSpawner:
         env = make_env(self._config, self._tasks, self._slot_table.is_stopping)
         start_inspector(env, sockets, SlotRef(self._slot_table, record), os.getpid(), owns_process=False)
         capture_logs()
-        thread.job_slot = job_slot = JobSlot(self._tasks, env, thread.guard)
+        job_slot = JobSlot(self._tasks, env, thread.guard)
+        thread.job_slot = job_slot
         config = self._config
         allowance = ChildLimits(config.tasks_per_child_max, config.memory_per_child_max_kib)
 
@@ -193,7 +195,8 @@ class EmbeddedWorker:
         self.hostname = config.hostname
         pool = PoolPolicy("solo", children=concurrency, kills=False)
         tasks = self.app.load_tasks()
-        self.config = config = replace(config, policy=replace(config.policy, pools=(pool,)))
+        config = replace(config, policy=replace(config.policy, pools=(pool,)))
+        self.config = config
         warn_of_single_items(task.policy for task in tasks.values())
         worker.create_steps(config, tasks)
         records = records_needed([pool])

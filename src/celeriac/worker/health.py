@@ -40,7 +40,8 @@ class StallDetector:
         self._stall_s = stall_s
         self._since: dict[str, float] = {}
         """The current problems, with the time at which each was first seen."""
-        self._delivered_at = self._observed_at = 0.0
+        self._delivered_at = 0.0
+        self._observed_at = 0.0
 
     def observe(self, status: NodeStatus, depths: Sequence[Depth], now: float) -> None:
         """Record a sample. `depths` are those of the node's queues, or empty if they are not known."""

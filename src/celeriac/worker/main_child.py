@@ -196,7 +196,8 @@ class MainChild:
                 self._is_expected = True
                 self._rendezvous.send(ReplaceMain())
             return
-        request = self._serving = self._requests.popleft()
+        request = self._requests.popleft()
+        self._serving = request
         table = self._owner.slot_table_file
         assert table is not None  # the node shares it before it requests a child
         node_data, main_data = descriptor_pair()

@@ -169,7 +169,8 @@ class _MainProcess:
         for sock in self._sockets or ():  # only now is it certain that no thread of the last host uses them
             sock.close()
         data_fd, control_fd, table_fd = descriptors
-        self._sockets = sockets = Sockets(socket.socket(fileno=data_fd), socket.socket(fileno=control_fd))
+        sockets = Sockets(socket.socket(fileno=data_fd), socket.socket(fileno=control_fd))
+        self._sockets = sockets
         for sock in sockets:
             sock.setblocking(True)  # the app may have set a default timeout
         slot_table = map_slot_table(table_fd, message.slot_table.offset, message.slot_table.size)

@@ -78,7 +78,8 @@ class MainSignals:
                 log.error(text, extra={"action": "restart_failed"})
             if self._is_stopping or not CAN_FORK:
                 return None
-            self._is_stopping = self._wants_restart = True
+            self._is_stopping = True
+            self._wants_restart = True
             if self.restarts:
                 log.warning("the worker restarts when its running tasks have finished", extra={"action": "restart"})
             return "SIGTERM"

@@ -92,7 +92,8 @@ class ProcessStarter:
         `lifeline_fd` is the reading end of the pipe that closes when the supervisor dies.
         """
         self._kept.pop(position.index, ExitStack()).close()  # the node is done with the last child of this index
-        kept = self._kept[position.index] = ExitStack()
+        kept = ExitStack()
+        self._kept[position.index] = kept
         node_ends, child_ends = connect_child(kept)
         pid, channel = _start(f"celeriac-{position.index + 1}", position.pool)
         kept.callback(channel.close)

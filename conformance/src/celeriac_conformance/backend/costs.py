@@ -75,7 +75,8 @@ class BackendCostTests(BackendTestBase, CostTestBase):
         assert cost <= _FIND_TRIPS, f"{cost} round trips"
 
     def test_an_idle_waiter_looks_rarely_however_many_ids_it_waits_for(self) -> None:
-        waiter, probe = self.waiter, self.probe()
+        waiter = self.waiter
+        probe = self.probe()
         names = [f"i{number}" for number in range(_MANY)]
         call = BackgroundCall(lambda: waiter.wait(names, LONG_WAIT_S * scale()))
         self.assert_idle(probe, call)
@@ -83,7 +84,8 @@ class BackendCostTests(BackendTestBase, CostTestBase):
         self.assert_woken(call, "i5")
 
     def test_a_waiter_is_woken_with_few_round_trips(self) -> None:
-        waiter, probe = self.waiter, self.probe()
+        waiter = self.waiter
+        probe = self.probe()
         self.assert_woken_cheaply(
             probe, self.blocked_wait("a"), lambda: self.write("a", reply_to=waiter.address), _WAKE_TRIPS
         )

@@ -46,7 +46,8 @@ class BrokerBacklogTests(BrokerTestBase):
     ) -> list[str]:
         """Scan or change a whole queue in small steps, and return the ids."""
         found: list[ScannedMessage] = []
-        cursor, backlog = None, self.backlog
+        cursor = None
+        backlog = self.backlog
         while True:
             step = backlog.change(queue, state, cursor, 7, change) if change else backlog.scan(queue, state, cursor, 7)
             found += step.messages
@@ -57,7 +58,9 @@ class BrokerBacklogTests(BrokerTestBase):
     def publish_both_states(self) -> tuple[list[str], list[str]]:
         """Publish ready and delayed messages, of which a consumer has seen some, and return their ids."""
         assert self.backlog is not None
-        ready, delayed, eta_at = _numbered(20), _numbered(20, "d"), time.time() + NEVER_S
+        ready = _numbered(20)
+        delayed = _numbered(20, "d")
+        eta_at = time.time() + NEVER_S
         self.publish(*delayed[:10], eta_at=eta_at)
         assert not self.take()
         self.publish(*ready[:10], priority="high")
@@ -125,7 +128,8 @@ class BrokerBacklogTests(BrokerTestBase):
         assert (self.walk(None), self.walk(None, queue="to")) == ([], ["m2", "m3", "m4"])
 
     def test_seek_and_sample_reach_the_far_parts_of_a_queue(self) -> None:
-        backlog, ids = self.backlog, []
+        backlog = self.backlog
+        ids = []
         for _ in range(12):
             ids += [new_id() for _ in range(100)]
             self.publish(*ids[-100:])

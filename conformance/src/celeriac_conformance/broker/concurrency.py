@@ -170,7 +170,8 @@ class BrokerConcurrencyTests(BrokerTestBase):
         wait_until(nothing_lost, prompt_s(), "all messages confirmed before the close are delivered")
 
     def _publish_until(self, stop: threading.Event, prefix: int, confirmed: list[str]) -> None:
-        number, is_last = 0, False
+        number = 0
+        is_last = False
         while not is_last:
             is_last = stop.is_set()  # so that one call always follows the close
             name = f"{prefix}-{number}"

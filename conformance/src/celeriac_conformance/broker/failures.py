@@ -37,7 +37,8 @@ class BrokerFailureTests(BrokerTestBase):
         self, ids: Iterable[str], error: ErrorSummary = KEY_ERROR, failed: bool = True, **fields: Any
     ) -> FailureStore:
         """Publish one message per id, bury them in one call, and return the store of failures."""
-        store, ids = self.failures, list(ids)
+        store = self.failures
+        ids = list(ids)
         self.publish(*ids, **fields)
         taken = self.take_all(len(ids), fields.get("queue", "q"))
         self.broker.settle([Settlement(one.receipt, Bury("why", error=error, failed=failed)) for one in taken])
@@ -77,7 +78,8 @@ class BrokerFailureTests(BrokerTestBase):
         assert not store.page("no such group", limit=10).letters
 
     def test_errors_beyond_the_most_groups_share_one(self) -> None:
-        store, count = self.failures, GROUPS_MAX + 3
+        store = self.failures
+        count = GROUPS_MAX + 3
         self.publish(*map(str, range(count)))
         errors = (ErrorSummary("KeyError", "", f"a.py:{line}") for line in (*range(count - 1), 0))
         verdicts = (Bury("why", error=error, failed=True) for error in errors)
@@ -92,7 +94,8 @@ class BrokerFailureTests(BrokerTestBase):
         store = self.fail("ef")
         times = {one.message.id: one.buried_at for one in store.page(limit=10).letters}
         assert _ids(store.page(limit=10, since_at=times["b"], until_at=times["e"]).letters) == "edcb"
-        first, oldest = store.page(limit=2), store.page(limit=4, oldest_first=True)
+        first = store.page(limit=2)
+        oldest = store.page(limit=4, oldest_first=True)
         assert (_ids(first.letters), _ids(oldest.letters)) == ("fe", "abcd")
         assert _ids(store.page(limit=4, cursor=oldest.cursor, oldest_first=True).letters) == "ef"
         self.admin.drop(["e", "c"])

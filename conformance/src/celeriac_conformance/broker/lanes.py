@@ -82,7 +82,8 @@ class BrokerLaneTests(BrokerTestBase):
         if self.broker.backlog is None:
             pytest.skip(f"{self.facts.name} has no backlog")
         change = Change(lambda each: act(each.message) if each.message.id in ids else "keep", makes_ready)
-        cursor, backlog = None, self.broker.backlog
+        cursor = None
+        backlog = self.broker.backlog
         while (cursor := backlog.change("q", "delayed" if makes_ready else None, cursor, 3, change).cursor) is not None:
             pass
 
@@ -186,7 +187,8 @@ class BrokerLaneTests(BrokerTestBase):
 
     def test_a_consumer_that_skips_a_lane_does_not_use_up_its_wakeup(self) -> None:
         self.lanes.skip_lanes(frozenset("a"))
-        skipping, other = self.blocked_take(), self.blocked_take(broker=self.open_broker())
+        skipping = self.blocked_take()
+        other = self.blocked_take(broker=self.open_broker())
         self.fair("a0")
         self.assert_woken(other, "a0")
         self.fair("a1", "b0")
@@ -218,7 +220,8 @@ class BrokerLaneTests(BrokerTestBase):
 
     def test_messages_that_are_sent_in_quick_succession_keep_their_order(self) -> None:
         assert self.lanes is not None
-        ids, senders = _numbered("a", 20)[::-1], (self.broker, self.open_broker())
+        ids = _numbered("a", 20)[::-1]
+        senders = (self.broker, self.open_broker())
         for number, name in enumerate(ids):
             senders[number % 2].publish([self.in_lane(name)])
         assert self.order(20) == ids
@@ -295,7 +298,8 @@ class BrokerLaneTests(BrokerTestBase):
         self.ordered("a0", "a1", "b0", "b1")
         for each in self.only("a0", "b0"):
             self.retry(each) if each.message.id == "a0" else self.settle(each.receipt, Release())
-        lost, got = self.open_broker(SHORT_LEASE_S), list[Delivery]()
+        lost = self.open_broker(SHORT_LEASE_S)
+        got = list[Delivery]()
         receipts = [each.receipt for each in lost.take(["q"], 10, prompt_s())]
 
         def has_returned() -> bool:
@@ -356,7 +360,8 @@ class BrokerLaneTests(BrokerTestBase):
 
     def test_the_next_message_of_a_lane_wakes_a_waiting_consumer(self) -> None:
         self.ordered(*_numbered("a", 4))
-        holder, other = self.broker, self.open_broker()
+        holder = self.broker
+        other = self.open_broker()
         (held,) = self.only("a0")
         verdicts: list[Verdict] = [Ack(), Bury("why"), _PARK]
         for number, verdict in enumerate(verdicts, 1):
@@ -396,9 +401,11 @@ class BrokerLaneTests(BrokerTestBase):
         assert wait_readable([wakeup_fd], prompt_s())
 
     def test_concurrent_consumers_never_overlap_in_a_lane_or_leave_one_asleep(self) -> None:
-        lanes, each = "abcde", self.sized(20)
+        lanes = "abcde"
+        each = self.sized(20)
         log: dict[str, list[str]] = {lane: [] for lane in lanes}
-        lock, done = threading.Lock(), threading.Event()
+        lock = threading.Lock()
+        done = threading.Event()
 
         def consume(broker: Broker) -> None:
             while not done.is_set():
@@ -451,10 +458,13 @@ class BrokerLaneTests(BrokerTestBase):
         assert {each.message.lane for each in seen} == {"", *"abcd"}
         assert len(self.admin.peek("q", 4, "ready")) == 4
         if self.broker.backlog is not None:
-            backlog, cursor, found = self.broker.backlog, None, list[str]()
+            backlog = self.broker.backlog
+            cursor = None
+            found = list[str]()
             while cursor is not None or not found:
                 step = backlog.scan("q", None, cursor, 2)
-                found, cursor = [*found, *(each.message.id for each in step.messages)], step.cursor
+                found = [*found, *(each.message.id for each in step.messages)]
+                cursor = step.cursor
             assert (sorted(found), backlog.measure("q").waiting) == (sorted([*ready, "b0"]), 12)
 
     def test_a_queue_that_has_only_lanes_is_listed_and_sampled(self) -> None:

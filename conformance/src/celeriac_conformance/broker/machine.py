@@ -173,7 +173,8 @@ class BrokerMachine(RuleBasedStateMachine):
     @rule(picks=_picks, queue=_a_queue, claim=st.booleans())
     def settle(self, picks: Sequence[_Pick], queue: str, claim: bool) -> None:
         """Settle a batch, including outdated receipts, with follow-ups if the broker supports them."""
-        held, late = self.model.held(), self.model.late()
+        held = self.model.held()
+        late = self.model.late()
         settlements: list[Settlement] = []
         for index, verdict, is_late, follows in picks:
             receipts = (late if is_late else held) or self.model.receipts

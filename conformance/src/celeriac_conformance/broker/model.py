@@ -186,11 +186,13 @@ class ReferenceBroker:
         for entry in reversed(in_order):
             if self._returns(entry) == "front":
                 self._first_position -= 1
-                entry.position, entry.unordered = self._first_position, False
+                entry.position = self._first_position
+                entry.unordered = False
         for entry in in_order:
             if self._returns(entry) == "last":
                 self._last_position += 1
-                entry.position, entry.unordered = self._last_position, False
+                entry.position = self._last_position
+                entry.unordered = False
 
     def _returns(self, entry: ReferenceMessage) -> str:
         crashed = self.facts.crash_requeue_position
@@ -241,7 +243,9 @@ class ReferenceBroker:
             if entry.message.ordered and entry.state == "dead":
                 self._last_position += 1
                 entry.position = self._last_position
-            entry.state, entry.crashes, entry.unordered = "ready", 0, True
+            entry.state = "ready"
+            entry.crashes = 0
+            entry.unordered = True
         return len(chosen)
 
     def cancel(self, name: str) -> None:

@@ -210,7 +210,8 @@ class BrokerWaitTests(BrokerTestBase):
     def test_next_due_at_is_that_of_the_next_delayed_message(self) -> None:
         wakeups = self._wakeups()
         assert wakeups.next_due_at(["q"]) is None
-        soon, later = time.time() + NEVER_S, time.time() + 2 * NEVER_S
+        soon = time.time() + NEVER_S
+        later = time.time() + 2 * NEVER_S
         self.publish("later", eta_at=later)
         self.publish("soon", eta_at=soon)
         self.publish("sooner-elsewhere", queue="other", eta_at=soon - 5)

@@ -152,7 +152,8 @@ class BusDeliveryTests(BusTestBase):
         assert list(call.result(prompt_s())) == [("t", b"2")]
 
     def test_a_closed_subscription_hears_nothing_and_disturbs_nobody(self) -> None:
-        closed, subscription = self.subscribe("t"), self.subscribe("t")
+        closed = self.subscribe("t")
+        subscription = self.subscribe("t")
         closed.close()
         closed.close()
         self.bus.publish_topic("t", b"1")

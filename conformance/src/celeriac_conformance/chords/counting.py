@@ -128,7 +128,8 @@ class ChordCountingTests(ChordTestBase):
         self.register_chords("long", 2, b"saved")
         self.add_result("long", "a", 0, _SHORT_S)
         for life_s in growing_durations(_SHORT_S, "a chord is registered and a header result recorded"):
-            began, group = time.monotonic(), f"for-{life_s:g}"
+            began = time.monotonic()
+            group = f"for-{life_s:g}"
             self.register_chords(group, 2, b"saved", life_s)
             self.add_result(group, "a", 0)
             if time.monotonic() - began < life_s:

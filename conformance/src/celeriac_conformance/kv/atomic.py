@@ -54,7 +54,8 @@ class KvAtomicTests(KvTestBase):
         kv.set("ever", b"1", None)
         assert not kv.add_if_absent("ever", b"2", 0.01)
         for life_s in growing_durations(_SHORT_LIFE_S, "a key is set and another addition refused"):
-            began, short = time.monotonic(), f"for-{life_s:g}"
+            began = time.monotonic()
+            short = f"for-{life_s:g}"
             kv.set(short, b"1", life_s)
             was_added = kv.add_if_absent(short, b"2", None)
             if time.monotonic() - began < life_s:
@@ -116,7 +117,8 @@ class KvAtomicTests(KvTestBase):
         kv.incr("ever", 1, None)
         kv.incr("ever", 1, 0.01)
         for life_s in growing_durations(_SHORT_LIFE_S, "a number is added to twice"):
-            began, short = time.monotonic(), f"for-{life_s:g}"
+            began = time.monotonic()
+            short = f"for-{life_s:g}"
             kv.incr(short, 1, life_s)
             kv.incr(short, 1, None)
             if time.monotonic() - began < life_s:
@@ -156,7 +158,9 @@ class KvAtomicTests(KvTestBase):
     def test_a_swap_begins_a_new_lifetime_and_a_refused_one_does_not(self) -> None:
         kv = self.atomic
         for life_s in growing_durations(_SHORT_LIFE_S, "a key is set and swapped"):
-            began, renewed, refused = time.monotonic(), f"renewed-{life_s:g}", f"refused-{life_s:g}"
+            began = time.monotonic()
+            renewed = f"renewed-{life_s:g}"
+            refused = f"refused-{life_s:g}"
             kv.set(renewed, b"1", life_s)
             kv.set(refused, b"1", life_s)
             was_swapped = kv.compare_and_set(renewed, b"1", b"1", 3600.0)
@@ -172,7 +176,8 @@ class KvAtomicTests(KvTestBase):
     # ---------------------------------------------------------------- invalid input
 
     def test_what_no_store_can_hold_is_rejected_by_every_method(self) -> None:
-        kv, wrong = self.atomic, "text"
+        kv = self.atomic
+        wrong = "text"
         anything: Any = wrong
         calls: list[tuple[str, Callable[[], object]]] = [
             ("value", lambda: kv.add_if_absent("a", anything, None)),

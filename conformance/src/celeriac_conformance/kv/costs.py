@@ -33,7 +33,8 @@ class KvCostTests(KvTestBase, CostTestBase):
             assert self.trips(probe, self.kv.delete_many, some) == 1, f"deleting {count}"
 
     def test_each_atomic_method_is_one_round_trip_whether_it_changes_anything_or_not(self) -> None:
-        kv, probe = self.atomic, self.probe()
+        kv = self.atomic
+        probe = self.probe()
         kv.set("a", b"1", None)
         operations: tuple[tuple[str, Callable[[], object]], ...] = (
             ("an addition", lambda: kv.add_if_absent("new", b"1", 60.0)),

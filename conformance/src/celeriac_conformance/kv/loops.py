@@ -25,7 +25,8 @@ def swap_on(kv: AtomicKvStore, key: str, times: int) -> int:
         TimeoutError: The increments did not finish in time.
     """
     ends_at = time.monotonic() + _BOUND_S
-    done = refused = 0
+    done = 0
+    refused = 0
     while done < times:
         old = kv.get_many([key])[0]
         new = b"%d" % (int(old or b"0") + 1)
@@ -44,7 +45,9 @@ def lock_on(kv: AtomicKvStore, name: str, own: str, times: int) -> None:
         TimeoutError: The increments did not finish in time.
     """
     ends_at = time.monotonic() + _BOUND_S
-    lock, value, token = f"{name}:lock", f"{name}:value", own.encode()
+    lock = f"{name}:lock"
+    value = f"{name}:value"
+    token = own.encode()
     for _ in range(times):
         while not kv.add_if_absent(lock, token, _HELD_S):
             time.sleep(_SLEEP_S)

@@ -360,7 +360,8 @@ class AmqpBus(Bus):
         self._is_open = False
         for subscription in list(self._open):
             subscription.close()
-        channel, self._channel = self._channel, None
+        channel = self._channel
+        self._channel = None
         if channel is not None:
             channel.close()
 
@@ -495,7 +496,8 @@ class _BusSubscription:
         with self._buffer_lock:
             taken = [buffer.popleft() for _ in range(min(len(buffer), _RECEIVE_BATCH_MAX))]
             self._bytes -= sum(len(deliver.body) for deliver in taken)
-            dropped, self._lost = self._lost, 0
+            dropped = self._lost
+            self._lost = 0
         got: list[tuple[str, bytes]] = []
         for deliver in taken:
             topic = self._plan.topic_of(deliver.exchange, deliver.routing_key)

@@ -116,14 +116,19 @@ def _conflicting(error: Mapping[str, Any]) -> int:
 
 def _batches(groups: Sequence[Sequence[Operation]]) -> Iterator[list[int]]:
     """Yield the positions of the groups, in batches that fit into one transaction."""
-    batch, count, size = list[int](), 0, 0
+    batch = list[int]()
+    count = 0
+    size = 0
     for number, group in enumerate(groups):
         group_size = len(json.dumps(group))
         if count + len(group) > _OPERATIONS_MAX or size + group_size > _TRANSACTION_BYTES_MAX:
             yield batch
-            batch, count, size = [], 0, 0
+            batch = []
+            count = 0
+            size = 0
         batch.append(number)
-        count, size = count + len(group), size + group_size
+        count = count + len(group)
+        size = size + group_size
     yield batch
 
 

@@ -109,7 +109,8 @@ class CouchBroker(DocumentBroker):
         return sorted({entry.stem: entry for entry in (*fresh, *due)}.values())[:wanted]
 
     def _claim(self, queue: str, entries: Sequence[Entry], lease_s: float) -> Sequence[Received]:
-        claim, changed = uuid.uuid4().hex, list[Document]()
+        claim = uuid.uuid4().hex
+        changed = list[Document]()
         for entry, found in zip(entries, self._database.get_many([each.place.key for each in entries]), strict=True):
             if found is not None and found["_rev"] == entry.place.revision:
                 held = entry.claimed(lease_s)

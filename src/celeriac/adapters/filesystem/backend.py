@@ -50,7 +50,8 @@ class FileBackend(AtomicKeyValueBackend):
     def _get(self, key: str) -> Stored | None:
         try:
             with retry_if_in_use(lambda: (self._folder / key).open("rb")) as file:
-                value, written_at = file.read(), os.fstat(file.fileno()).st_mtime
+                value = file.read()
+                written_at = os.fstat(file.fileno()).st_mtime
         except FileNotFoundError:
             return None
         if not value:  # Celery writes in place, and has only just opened the file
@@ -78,7 +79,8 @@ class FileBackend(AtomicKeyValueBackend):
 
     @contextmanager
     def _locked(self, key: str) -> Iterator[None]:
-        deadline, backoff = time.monotonic() + _LOCK_WAIT_S, Backoff(0.0002, 0.02)
+        deadline = time.monotonic() + _LOCK_WAIT_S
+        backoff = Backoff(0.0002, 0.02)
         with (self._locks / str(zlib.crc32(key.encode()) % _LOCKS)).open("ab") as file:
             while True:
                 try:

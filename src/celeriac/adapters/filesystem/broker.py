@@ -48,7 +48,8 @@ class FileBroker(DocumentBroker):
     """
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
-        parsed, base = parse_url(url), Path(options.get("base_dir") or Path.cwd())
+        parsed = parse_url(url)
+        base = Path(options.get("base_dir") or Path.cwd())
         if parsed.host not in {None, "localhost"}:
             raise StoreMisconfigured("broker_url: write filesystem:///path, or filesystem:// and set data_folder_in")
         both = Path("/", parsed.path) if parsed.path else None
@@ -59,9 +60,11 @@ class FileBroker(DocumentBroker):
             base / options.get("processed_folder", "processed") if options.get("store_processed") else None
         )
         # A producer and its consumer may have the two folders swapped, and machines may mount them elsewhere.
-        home, namespace = min(self._in, self._out), ""
+        home = min(self._in, self._out)
+        namespace = ""
         if options.get("state") is None:
-            options, namespace = {**options, "state": FileBackend((home / ".celeriac-state").as_uri(), {})}, "files"
+            options = {**options, "state": FileBackend((home / ".celeriac-state").as_uri(), {})}
+            namespace = "files"
         super().__init__(url, options, _TRAITS, f"filesystem://{home}", namespace)
 
     def _connect(self) -> None:
@@ -87,7 +90,8 @@ class FileBroker(DocumentBroker):
         return True
 
     def _list(self, queue: str) -> Iterable[Entry]:
-        ending, entries = f"{escape_queue(queue)}.msg", list[Entry]()
+        ending = f"{escape_queue(queue)}.msg"
+        entries = list[Entry]()
         for claim in map(_CLAIM.fullmatch, os.listdir(self._claimed)):
             if claim and claim["name"].partition(".")[2] == ending:
                 with suppress(FileNotFoundError):  # its owner or another consumer was faster
@@ -138,7 +142,8 @@ class FileBroker(DocumentBroker):
         return lost
 
     def _renew(self, queue: str, handles: Sequence[Any], lease_s: float) -> Collection[Any]:
-        until, lost = time.time() + lease_s, list[Any]()
+        until = time.time() + lease_s
+        lost = list[Any]()
         for handle in handles:
             try:
                 os.utime(self._claimed / handle, (until, until))

@@ -57,7 +57,8 @@ class MongoBroker(SimpleBroker):
         if options.get("state") is None:
             settings = {"database": self._database}
             state = MongoBackend(url, {**options, "mongodb_backend_settings": settings})
-            options, namespace = {**options, "state": state}, self._collection
+            options = {**options, "state": state}
+            namespace = self._collection
         store_id = f"mongodb://{hosts_of(url)}/{self._database}/{self._collection}"
         super().__init__(url, options, _TRAITS, store_id, namespace)
 
@@ -92,7 +93,8 @@ class MongoBroker(SimpleBroker):
 
     def _receive(self, queue: str, limit: int, lease_s: float, wait_s: float) -> Sequence[Received]:
         self._make_due_ready(queue)
-        ready, claim = {"queue": queue, "due_at": None}, ObjectId()
+        ready = {"queue": queue, "due_at": None}
+        claim = ObjectId()
         while ids := [each["_id"] for each in self._messages.find(ready, {"_id": 1}, sort=_ORDER, limit=limit)]:
             change = {
                 "$set": {"home": queue, "due_at": time.time() + lease_s, "claim": claim},
@@ -123,7 +125,8 @@ class MongoBroker(SimpleBroker):
 
     def _count(self, queue: str) -> Depth:
         # Counting and listing end no lease, because a tool that has just started knows of no outage.
-        count, later = self._messages.count_documents, {"home": queue, "due_at": {"$gt": time.time()}}
+        count = self._messages.count_documents
+        later = {"home": queue, "due_at": {"$gt": time.time()}}
         ready = count({"queue": queue, "due_at": None}) + count(_due(queue))
         return Depth(queue, ready, count(later | {"claim": None}), count(later | {"queue": None}))
 

@@ -63,7 +63,8 @@ def tls_arguments(url: str, options: Mapping[str, Any]) -> dict[str, Any]:
 
 def connect(url: str, timeout_s: float, arguments: Mapping[str, Any]) -> Any:
     """Return a client. Options in the URL override our defaults, and `arguments` override both."""
-    parsed, timeout_ms = parse_url(url), int(timeout_s * 1000)
+    parsed = parse_url(url)
+    timeout_ms = int(timeout_s * 1000)
     defaults = {"connectTimeoutMS": timeout_ms, "serverSelectionTimeoutMS": timeout_ms, "socketTimeoutMS": 60_000}
     # After an error, the driver may not use a server until its next heartbeat, which is 10 s by default.
     defaults["heartbeatFrequencyMS"] = _HEARTBEAT_MS

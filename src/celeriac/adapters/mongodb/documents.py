@@ -50,7 +50,8 @@ def to_document(record: Record, value: bytes, formats: ResultFormats) -> dict[st
 
 
 def _celery_fields(record: Record, value: bytes, formats: ResultFormats) -> dict[str, Any]:
-    is_group, fields = record.id.startswith(SAVED_GROUP), dict[str, Any]()
+    is_group = record.id.startswith(SAVED_GROUP)
+    fields = dict[str, Any]()
     if value.startswith(b"{") and record.content_type == JSON.content_type and not is_group:
         parts = _split(value)
         result = bytes(parts.pop("result"))
@@ -90,7 +91,8 @@ def to_record(record_id: str, document: Mapping[str, Any], formats: ResultFormat
     own = document.get("celeriac")
     if own is not None:
         return record_of(record_id, own if isinstance(own, bytes) else document["result"].encode().join(own), formats)
-    serializer, result = find_serializer(formats.written) or JSON, document.get("result")
+    serializer = find_serializer(formats.written) or JSON
+    result = document.get("result")
     meta = {name: value for name, value in document.items() if name != "_id"}
     if isinstance(meta.get("date_done"), datetime):
         meta["date_done"] = meta["date_done"].replace(tzinfo=timezone.utc).isoformat()

@@ -62,7 +62,8 @@ class CancellationExpirer:
         if scan is None:
             if not any_expired or time.monotonic() < self._pause_until:
                 return
-            scan = self._scan = self._start_scan()
+            scan = self._start_scan()
+            self._scan = scan
         scan.rounds += 1
         seen = 0
         while scan.location is not None and seen < _SCAN_MAX:

@@ -68,7 +68,8 @@ class RedisBindings:
         if bound is None:
             members = self._shared.call("SMEMBERS", self._keys.binding(exchange))
             read = (decode_binding(member, self._keys.sep) for member in members)
-            bound = self._bound[exchange] = [each for each in read if each is not None]
+            bound = [each for each in read if each is not None]
+            self._bound[exchange] = bound
         return bound
 
     def queues_of(self, exchange: str, key: str) -> list[str]:

@@ -88,7 +88,8 @@ class RedisKeys:
         self.sep = sep
         self.steps = tuple(steps)
         self.unacked, self.unacked_index, self.unacked_mutex = (prefix + name for name in unacked)
-        self.own_prefix = own_prefix = prefix + _OURS
+        own_prefix = prefix + _OURS
+        self.own_prefix = own_prefix
         self.queues = own_prefix + "queues"
         self.leases = own_prefix + "leases"
         self.due_sequence = own_prefix + "due-sequence"

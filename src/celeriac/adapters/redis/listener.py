@@ -112,7 +112,8 @@ class RedisResultListener:
     def unsubscribe(self, ids: Iterable[str]) -> None:
         """Unsubscribe from these ids."""
         gone = [task_id for task_id in ids if task_id in self._subscribed]
-        succeeded, self._succeeded = self._succeeded, ""
+        succeeded = self._succeeded
+        self._succeeded = ""
         if gone and self.conn is not None:
             self._subscribed.difference_update(gone)
             keys = list(map(self._layout.key, gone))
@@ -282,7 +283,8 @@ class RedisResultListener:
     def attach(self, conn: RedisConnection) -> None:
         """Start using this connection, and subscribe to and look up all wanted ids."""
         self.conn = conn
-        seen, self._seen = self._seen, []
+        seen = self._seen
+        self._seen = []
         for record in seen:
             self._on_record(record)
         self._recheck_backoff.reset()
@@ -299,7 +301,8 @@ class RedisResultListener:
 
     def disconnect(self) -> None:
         """Drop the connection. The wanted ids are resubscribed after a reconnect."""
-        conn, self.conn = self.conn, None
+        conn = self.conn
+        self.conn = None
         if conn is not None:
             conn.close()
             self._record_outage()

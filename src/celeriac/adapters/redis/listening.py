@@ -91,7 +91,8 @@ class RedisWakeups(Wakeups):
             if listener is not None:
                 self._stop_listening()
                 listener.close()
-            listener = self.listener = self._pool.new_listener(queues)
+            listener = self._pool.new_listener(queues)
+            self.listener = listener
         # If blocking fails now, the caller polls instead and gets the error then.
         with suppress(*STORE_ERRORS):
             listener.arm(self._demand)

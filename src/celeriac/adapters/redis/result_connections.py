@@ -71,7 +71,8 @@ def _connections_for(layout: RecordLayout) -> _Connections:
     with _lock:
         connections = _by_layout.get(layout)
         if connections is None:
-            connections = _by_layout[layout] = _Connections(layout)
+            connections = _Connections(layout)
+            _by_layout[layout] = connections
             # Close them explicitly if they are garbage collected without having been closed.
             weakref.finalize(connections, _close, connections.shared, connections.mailbox)
         return connections

@@ -141,7 +141,8 @@ class RedisWakeupSubscriber:
 
         `is_poll` marks the regular claim, which no wakeup has caused.
         """
-        was_named, self._was_list_named = self._was_list_named, False
+        was_named = self._was_list_named
+        self._was_list_named = False
         if self._is_standing_by:
             if count and is_poll:  # the consumer whose turn it is may be dead or frozen
                 self._action = "skip"
@@ -153,7 +154,8 @@ class RedisWakeupSubscriber:
 
     def rotate(self) -> None:
         """Join, advance or leave the rotation if the last claim calls for that. Never raises."""
-        action, self._action = self._action, None
+        action = self._action
+        self._action = None
         if action is None or not self._is_subscribed:
             return
         self._is_member = action != "leave"

@@ -53,8 +53,10 @@ class PyroConnection:
 
     def __init__(self, address: Address, timeout_s: float) -> None:
         self._proxy: Any = api.Proxy(f"PYRO:{_NAME}@{address.location}")
-        self._proxy._pyroSerializer, self._proxy._pyroHandshake = _NAME, address.key
-        self._proxy._pyroTimeout, self._proxy._pyroMaxRetries = timeout_s, 0
+        self._proxy._pyroSerializer = _NAME
+        self._proxy._pyroHandshake = address.key
+        self._proxy._pyroTimeout = timeout_s
+        self._proxy._pyroMaxRetries = 0
         try:
             self._proxy._pyroBind()
         except errors.CommunicationError as exc:
@@ -109,8 +111,11 @@ class PyroListener:
         for serializer_id in serializers.serializers_by_id:
             serializers.serializers_by_id[serializer_id] = _SERIALIZER
         config: Any = api.config
-        config.SERVERTYPE, config.THREADPOOL_SIZE, config.SOCK_NODELAY = "thread", 4000, True
-        config.COMMTIMEOUT, config.POLLTIMEOUT = 300.0, 0.5
+        config.SERVERTYPE = "thread"
+        config.THREADPOOL_SIZE = 4000
+        config.SOCK_NODELAY = True
+        config.COMMTIMEOUT = 300.0
+        config.POLLTIMEOUT = 0.5
         self._daemon: Any = api.Daemon(address.host, address.port)
         self._daemon.validateHandshake = check_key
         self._daemon.register(api.expose(RemoteObject)(handle), _NAME)
@@ -122,7 +127,9 @@ class PyroListener:
 
 
 class _Pyro(RemoteStore):
-    name, default_port, connection_class = "pyro", _PORT, PyroConnection
+    name = "pyro"
+    default_port = _PORT
+    connection_class = PyroConnection
 
 
 class PyroBroker(_Pyro, RemoteBroker):

@@ -36,7 +36,9 @@ def _secret_keys(address: Address) -> tuple[bytes, bytes]:
 
 def _new_socket(context: Any, kind: int, address: Address) -> Any:
     made = context.socket(kind)
-    made.linger, made.ipv6, made.tcp_keepalive = 0, ":" in address.host, 1
+    made.linger = 0
+    made.ipv6 = ":" in address.host
+    made.tcp_keepalive = 1
     return made
 
 
@@ -50,7 +52,8 @@ class ZeromqConnection:
             if address.key:
                 server, client = _secret_keys(address)
                 self._socket.curve_serverkey = zmq.curve_public(server)
-                self._socket.curve_publickey, self._socket.curve_secretkey = zmq.curve_public(client), client
+                self._socket.curve_publickey = zmq.curve_public(client)
+                self._socket.curve_secretkey = client
             self._socket.connect(f"tcp://{address.location}")
             event = recv_monitor_message(self._monitor)["event"] if self._monitor.poll(timeout_s * 1000) else 0
             if event & (_REFUSALS | zmq.EVENT_DISCONNECTED):
@@ -109,7 +112,8 @@ class ZeromqListener:
             self._authenticator = ThreadAuthenticator(context)
             self._authenticator.start()
             self._authenticator.configure_curve_callback("*", _OnlyKey(zmq.curve_public(client)))
-            self._socket.curve_server, self._socket.curve_secretkey = True, server
+            self._socket.curve_server = True
+            self._socket.curve_secretkey = server
         try:
             host = address.host if ":" in address.host else socket.gethostbyname(address.host)
             self._socket.bind(f"tcp://{address._replace(host=host).location}")
@@ -144,7 +148,9 @@ class ZeromqListener:
 
 
 class _Zeromq(RemoteStore):
-    name, default_port, connection_class = "zeromq", _PORT, ZeromqConnection
+    name = "zeromq"
+    default_port = _PORT
+    connection_class = ZeromqConnection
 
 
 class ZeromqBroker(_Zeromq, RemoteBroker):

@@ -278,7 +278,8 @@ class AlchemyTransaction(SqlTaskTransaction):
         self.connection = self._tasks.check_open().connect()  # pyright: ignore[reportIncompatibleVariableOverride]
         self._driver: Any = self.connection.connection.dbapi_connection
         self._transaction = self.connection.begin()
-        self._may_commit = may_commit = [False]
+        may_commit = [False]
+        self._may_commit = may_commit
 
         def refuse(_: object) -> None:
             if not may_commit[0]:

@@ -139,7 +139,8 @@ class ScanBounds:
         self._lock = threading.Lock()
         self._survey: _Survey | None = None
         self._check_at = time.monotonic() + CHECK_EACH_S if self._db.family == POSTGRESQL else math.inf
-        self._check_at_claims = self._full_at = math.inf
+        self._check_at_claims = math.inf
+        self._full_at = math.inf
         self._mark = _Mark()
         self._claims_at_mark = self.claims
         self._watched: tuple[int | None, float, int] = (None, 0.0, 0)

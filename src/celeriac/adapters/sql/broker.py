@@ -92,7 +92,8 @@ class SqlBroker(Broker):
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         reject_misspelled_options(options, _OPTIONS + ENGINE_OPTIONS, "SQL")
-        self.database = db = Database(url, options)
+        db = Database(url, options)
+        self.database = db
         if db.family == ORACLE:
             raise StoreMisconfigured("broker_url: Oracle can store results only; use PostgreSQL, MySQL or MariaDB")
         self._for_tasks = Database(url, {**options, "for_tasks": True})

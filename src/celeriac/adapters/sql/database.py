@@ -145,7 +145,8 @@ class Database:
 
     def close(self) -> None:
         """Give up the pool, whose last user closes the connections. Idempotent."""
-        pool, self._pool = self._pool, None
+        pool = self._pool
+        self._pool = None
         if pool is not None:
             pool.leave(self)
 
@@ -273,7 +274,10 @@ class Database:
         return random.uniform(0, _CONFLICT_PAUSE_S * call.attempts)
 
     def _attempt(self, pool: SqlPool, call: _Call, body: Callable[..., T], args: Sequence[Any], mode: _Mode) -> T:
-        call.is_expired = call.is_lost = call.has_started = call.is_committing = False
+        call.is_expired = False
+        call.is_lost = False
+        call.has_started = False
+        call.is_committing = False
         call.limit_s = call.connecting_s
         generation = pool.generation
         begin = dialects.BEGIN.get(self.family)

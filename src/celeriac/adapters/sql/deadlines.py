@@ -121,7 +121,8 @@ class Watchdog:
     def release(self, call: WatchedCall) -> None:
         """Stop watching the connection of a call, so that it can go back to the pool."""
         with self._lock:
-            call.socket = call.seen_bytes = None
+            call.socket = None
+            call.seen_bytes = None
 
     def _run(self) -> None:
         while True:

@@ -264,7 +264,8 @@ class LaneClaims:
         start = self._last.get(key, "")
         shortlist = self._shortlists.get(key)
         if shortlist is not None and time.monotonic() >= shortlist.until:
-            shortlist = self._shortlists[key] = None
+            shortlist = None
+            self._shortlists[key] = None
         if shortlist is not None and has_lanes:
             lanes = self._listed(conn, values, start, shortlist)
         else:

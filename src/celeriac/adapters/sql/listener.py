@@ -93,7 +93,8 @@ class Listener:
     def close(self) -> None:
         """Stop the thread, and call every callback so that waiters notice. Idempotent."""
         with self._lock:
-            running, self._running = self._running, None
+            running = self._running
+            self._running = None
             if running is not None:
                 running.stop.notify()
         if running is not None:

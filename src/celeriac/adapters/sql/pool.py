@@ -104,6 +104,7 @@ def shared_pool(key: object, user: object, create_engine: Callable[[], sa.Engine
     """Add `user` to the pool whose key has the same `repr`, which is created if it has no other user."""
     pool = _by_key.get(repr(key))
     if pool is None or not pool.users:
-        pool = _by_key[repr(key)] = SqlPool(create_engine(), key)
+        pool = SqlPool(create_engine(), key)
+        _by_key[repr(key)] = pool
     pool.users.add(user)
     return pool

@@ -84,7 +84,8 @@ class ResultTable:
 
     def __init__(self, db: Database, table: sa.Table, present: Collection[str]) -> None:
         self.table = table
-        self._key = key = table.c["task_id" if "task_id" in table.c else "taskset_id"]
+        key = table.c["task_id" if "task_id" in table.c else "taskset_id"]
+        self._key = key
         self._names = [each.name for each in table.c if each.name in present and each.name != "id"]
         self._upserts = db.family == POSTGRESQL
         now = sa.bindparam("now", type_=SECONDS)

@@ -46,7 +46,8 @@ class DatabaseTls:
     """
 
     def __init__(self, url: sa.URL, options: Mapping[str, Any]) -> None:
-        self._driver = driver = url.drivername.partition("+")[2]
+        driver = url.drivername.partition("+")[2]
+        self._driver = driver
         in_url = {name: values[-1] for name, values in url.normalized_query.items() if is_tls_option(name)}
         self.options = None
         if driver in _LIBPQ_DRIVERS:

@@ -119,7 +119,8 @@ class SqlTransactions(Transactions):
         schema = self._db.schema
         if not schema and self._db.family == POSTGRESQL:
             schema = conn.scalar(_SCHEMA_IN_SEARCH_PATH, {"name": message.name})
-        self._table = table = sa.table(message.name, *map(sa.column, _COLUMNS), schema=schema)
+        table = sa.table(message.name, *map(sa.column, _COLUMNS), schema=schema)
+        self._table = table
         marks = ", ".join(["?" if self._db.family == SQLITE else "%s"] * len(_COLUMNS))
         name = conn.dialect.identifier_preparer.format_table(table)
         self._insert = f"INSERT INTO {name} ({', '.join(_COLUMNS)}) VALUES ({marks})"  # noqa: S608 - our own names

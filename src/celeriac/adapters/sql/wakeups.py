@@ -196,7 +196,8 @@ class SqlWakeups(Wakeups):
 
     def close(self) -> None:
         """Close the descriptor. Call `listen` without queues first."""
-        pipe, self._pipe = self._pipe, None
+        pipe = self._pipe
+        self._pipe = None
         if pipe is not None:
             pipe.close()
 
@@ -278,7 +279,8 @@ class SqlWakeups(Wakeups):
     def end_claim(self, count: int, limit: int, *, has_lanes: bool, skips_lanes: bool) -> None:
         """Join or leave the rotation, given how many messages a claim has returned. Never raises."""
         now = time.monotonic()
-        was_notified, self._was_notified = self._was_notified, False
+        was_notified = self._was_notified
+        self._was_notified = False
         if has_lanes and (count or was_notified):  # a claim from lanes can miss what another has locked
             self._poll_for(self._probe_each_s)
         self._empty_claims = 0 if count else self._empty_claims + was_notified

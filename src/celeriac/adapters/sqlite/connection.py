@@ -72,7 +72,8 @@ class WriterLock:
 
     def close(self) -> None:
         """Close the lock file. Idempotent."""
-        fd, self.fd = self.fd, -1
+        fd = self.fd
+        self.fd = -1
         if fd >= 0:
             os.close(fd)
 
@@ -314,7 +315,8 @@ class SqliteConnection:
         return StoreUnavailable(f"access to {self.path!r} failed; the next attempt reopens it (SQLite: {text})")
 
     def _disconnect(self) -> None:
-        conn, self._conn = self._conn, None
+        conn = self._conn
+        self._conn = None
         self._recheck_at = 0.0
         if conn is not None:
             with suppress(sqlite3.Error):

@@ -102,7 +102,8 @@ class DatagramSender:
     def close(self) -> None:
         """Close the socket. Idempotent; sending opens it again."""
         with self._lock:
-            sender, self._socket = self._socket, None
+            sender = self._socket
+            self._socket = None
             if sender is not None:
                 sender.close()
 
@@ -293,8 +294,10 @@ class SqliteResultListener:
     def close(self) -> None:
         """Remove the socket. Waiters continue by polling. Idempotent."""
         with self.lock:
-            receiver, self._socket = self._socket, None
-            wakeup_socket, self._wakeup_socket = self._wakeup_socket, None
+            receiver = self._socket
+            self._socket = None
+            wakeup_socket = self._wakeup_socket
+            self._wakeup_socket = None
             if receiver is not None:
                 receiver.close()
                 with suppress(OSError):
@@ -307,7 +310,8 @@ class SqliteResultListener:
         for inherited in (self._socket, self._wakeup_socket):
             if inherited is not None:
                 inherited.close()
-        self._socket = self._wakeup_socket = None
+        self._socket = None
+        self._wakeup_socket = None
         self.lock = threading.RLock()
         self.changed = threading.Condition(self.lock)
         self._reading = False

@@ -256,7 +256,9 @@ def _bury(conn: Connection, key: int | str, state: StateRow, verdict: Bury) -> N
     data = _data_of(conn, key)
     message = decode_message(data)
     buried_at = conn.clock.wall()
-    position = group = error = None
+    position = None
+    group = None
+    error = None
     if not verdict.parked:
         conn.execute("update message set history=0 where key=? and history", (key,))
         position, group = _next_position_and_group(conn, buried_at, message.task, verdict)

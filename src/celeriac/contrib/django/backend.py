@@ -46,7 +46,9 @@ _registered: dict[str, Any] = {}
 class CeleriacBackend(_backends.BaseTaskBackend):  # type: ignore[misc,name-defined]
     """Sends Django's tasks through the current app. Name it as ``BACKEND`` in the setting ``TASKS``."""
 
-    supports_defer = supports_priority = supports_async_task = True
+    supports_defer = True
+    supports_priority = True
+    supports_async_task = True
 
     @property
     def supports_get_result(self) -> bool:

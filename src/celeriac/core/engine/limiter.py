@@ -142,7 +142,7 @@ class LimitState:
         """When the next limited job is due."""
         self.sweep_at = -inf
         self.has_lanes = False
-        """Whether the broker is a `SupportsLanes`. The following attributes are used only if it is."""
+        """Whether the broker has `lanes`. The following attributes are used only if it has."""
         self.skipped: set[str] = set()
         self.has_new_skips = False
         """Whether `skipped` has changed in this step."""

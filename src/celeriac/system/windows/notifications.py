@@ -105,7 +105,8 @@ class Notifier:
         """Wake the processes that wait on this channel. Never blocks and never raises."""
         if self.folder is not None:
             with suppress(OSError):
-                sender = self._socket = self._socket or _PathSocket()
+                sender = self._socket or _PathSocket()
+                self._socket = sender
                 sender.sendto(b"!", f"{self.folder}/{name}")
 
     notify_once = notify

@@ -209,7 +209,8 @@ def _count_parts(value: Any, known: dict[int, int]) -> int:
     if count is None:
         known[id(value)] = _YAML_PARTS_MAX  # reached again before it is counted, the value is circular
         inner = (*value, *value.values()) if isinstance(value, dict) else value
-        count = known[id(value)] = 1 + sum(_count_parts(part, known) for part in inner)
+        count = 1 + sum(_count_parts(part, known) for part in inner)
+        known[id(value)] = count
     if count > _YAML_PARTS_MAX:
         raise ValueError(f"its aliases expand to more than {_YAML_PARTS_MAX} elements")
     return count

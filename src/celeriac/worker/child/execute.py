@@ -108,7 +108,8 @@ def perform(
     run.guard = slot.guard
     slot.run = run
     if slot.early is not None:
-        run.broken_by, slot.early = slot.early, None
+        run.broken_by = slot.early
+        slot.early = None
     try:
         if builder.signals is not None:
             builder.signals.prerun()

@@ -93,7 +93,8 @@ class ControlResponder(threading.Thread):
         self._requests: queue.Queue[tuple[ControlRequest, NodeSnapshot] | None] = queue.Queue(_REQUESTS_MAX)
         """A None item wakes the thread so that it can stop."""
         self._stopping = threading.Event()
-        self._overflow_logged = self._is_shut = False
+        self._overflow_logged = False
+        self._is_shut = False
         self._throttle = LogThrottle(_FAILURE_LOGS_MAX, _LOG_INTERVAL_S)
 
     def submit(self, asked: Sequence[ControlRequest], snapshot: NodeSnapshot) -> None:

@@ -66,7 +66,8 @@ def take_snapshot(state: EngineState, pids: Mapping[int, int], totals: Mapping[s
     """Copy the engine's state. Runs on the node's thread, so it must be fast."""
     running: list[HeldTask] = []
     waiting: list[HeldTask] = []
-    running_count = waiting_count = 0
+    running_count = 0
+    waiting_count = 0
     for child in state.children.values():
         pid = pids.get(child.id)
         running_count += child.seen

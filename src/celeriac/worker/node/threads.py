@@ -256,7 +256,8 @@ class ControlListener(threading.Thread):
             try:
                 if subscription is None:
                     topics = [control_topic(self._channel.name)]
-                    subscription = self._subscription = self._channel.bus.subscribe(topics)
+                    subscription = self._channel.bus.subscribe(topics)
+                    self._subscription = subscription
                 for _, data in subscription.receive(_RECEIVE_S):
                     self._on_message(data)
                 self._report.clear("control_not_received")

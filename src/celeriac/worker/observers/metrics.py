@@ -30,7 +30,8 @@ class WorkerMetrics(NodeObserver):
 
     def __init__(self, tasks: Collection[str]) -> None:
         self._tasks = tasks
-        self._registry = registry = CollectorRegistry()
+        registry = CollectorRegistry()
+        self._registry = registry
         self._outcomes = Counter("celeriac_tasks", "Task runs by outcome.", ("task", "state"), registry=registry)
         self._run_s, self._wait_s = (
             Histogram(name, text, ("task", "queue"), buckets=_BUCKETS_S, registry=registry)

@@ -212,7 +212,8 @@ class _QueueReader(threading.Thread):
         self._is_idle = threading.Event()
         """Set while no claimed message waits for its callbacks."""
         self._has_settled = threading.Event()
-        self._is_declared = self._is_stopping = False
+        self._is_declared = False
+        self._is_stopping = False
         self._report = LogOnce(log_server_error)
 
     def start(self) -> None:

@@ -125,7 +125,8 @@ class ReadCoordinator:
         """Wake all threads in `watch`, passing them `error`."""
         if self._watchers:
             with self.mutex:
-                watchers, self._watchers = self._watchers, []
+                watchers = self._watchers
+                self._watchers = []
             for each in watchers:
                 each.resolve(error=error)
 

@@ -288,7 +288,8 @@ class AmqpPublisher:
                 self._returned(event)
         elif type(event) is ChannelEnded:
             with self._lock:
-                pending, self._pending = self._pending, {}
+                pending = self._pending
+                self._pending = {}
             batches = {id(each): each for each, _ in pending.values()}
             for batch in batches.values():
                 batch.was_alone = len(batches) == 1

@@ -128,7 +128,8 @@ class SharedAmqpConnection(AmqpConnection):
             sock.shut()
             self._finish_if_failed()
         if self._wakeup is not None:
-            wakeup, self._wakeup = self._wakeup, None
+            wakeup = self._wakeup
+            self._wakeup = None
             wakeup.close()
 
     def forget_parent(self) -> None:
@@ -143,7 +144,8 @@ class SharedAmqpConnection(AmqpConnection):
         if sock is not None:
             sock.close()
         if self._wakeup is not None:
-            wakeup, self._wakeup = self._wakeup, None
+            wakeup = self._wakeup
+            self._wakeup = None
             wakeup.close()
 
     # ---------------------------------------------------------------- channels
@@ -297,7 +299,8 @@ class SharedAmqpConnection(AmqpConnection):
     @contextmanager
     def reading_here(self) -> Iterator[None]:
         """Let waiting threads read the socket themselves, because the dedicated reader is about to block."""
-        has_reader, self.has_reader = self.has_reader, False
+        has_reader = self.has_reader
+        self.has_reader = False
         try:
             yield
         finally:

@@ -105,7 +105,8 @@ class AmqpSocket:
 
     def close(self) -> None:
         """Close the descriptor. Idempotent. Sends nothing to the server, so it is safe in a forked child."""
-        sock, self._sock = self._sock, None
+        sock = self._sock
+        self._sock = None
         if sock is not None:
             with suppress(OSError):
                 sock.close()

@@ -217,7 +217,8 @@ class HoldQueues:
 
     def delete_queues(self) -> None:
         """Delete the empty hold queues at shutdown, when nothing is held. The others expire later. Raises a store error."""
-        feeds, self._feeds = self._feeds, {}
+        feeds = self._feeds
+        self._feeds = {}
         self._delete_leaderless()
         # If a queue briefly had no consumer, messages may be leaving it by dead-lettering, which no count shows.
         had_gaps = next(self._numbers) > len(feeds) + 1
@@ -245,7 +246,8 @@ class HoldQueues:
 
     def _delete_leaderless(self) -> None:
         """Delete leaderless hold queues, which never expire. Does not wait, because the server takes seconds for it."""
-        dead, self._leaderless = self._leaderless, []
+        dead = self._leaderless
+        self._leaderless = []
         if dead:
             with suppress(*STORE_ERRORS):
                 channel = self._connection.open_channel(timeout_s=_DELETE_S)

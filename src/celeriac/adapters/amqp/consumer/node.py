@@ -289,7 +289,8 @@ class NodeConsumer:
 
     def stop(self) -> None:
         """Stop the maintenance thread and stop listening. Idempotent."""
-        maintenance, self._maintenance = self._maintenance, None
+        maintenance = self._maintenance
+        self._maintenance = None
         if maintenance is not None:
             maintenance.stop()
         self._connection.has_reader = False

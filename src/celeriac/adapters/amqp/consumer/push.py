@@ -135,7 +135,8 @@ class PushConsumer:
         if not self._dispatcher.done:
             return
         with self._table.lock:
-            done, self._dispatcher.done = self._dispatcher.done, []
+            done = self._dispatcher.done
+            self._dispatcher.done = []
         acknowledge(done)
 
     def _pop(self, queues: Sequence[str], limit: int) -> list[UnackedDelivery]:

@@ -149,7 +149,8 @@ class HoldRelay:
 
     def recheck_owners(self) -> None:
         """Queue another check of the owners that are still missing."""
-        missing, self.missing = self.missing, []
+        missing = self.missing
+        self.missing = []
         if missing:
             with self._table.lock:
                 self._dispatcher.pending_work.extend((Disposition.ISOLATE, held) for held in missing)

@@ -155,7 +155,8 @@ class RedisConnection(RedisTransport):
         resumes it does not know that it was replaced, so a slow handshake triggers another check.
         """
         while True:
-            self._master = target = self._elected or find_master(self.address, deadline)
+            target = self._elected or find_master(self.address, deadline)
+            self._master = target
             self._elected = None
             began = time.monotonic()
             try:
@@ -194,7 +195,8 @@ class RedisConnection(RedisTransport):
 
     def _connect_node(self, deadline: float) -> None:
         """Connect to the standalone server, or to the cluster node that holds the app's keys."""
-        redirect, self.redirect = self.redirect, None
+        redirect = self.redirect
+        self.redirect = None
         targets = list(self.address.endpoints)
         if isinstance(redirect, tuple):
             targets.insert(0, redirect)

@@ -139,7 +139,8 @@ class SharedRedisConnection:
                 replies = conn.exchange(data, len(commands), _time_left(deadline))
             if conn.errors_seen != errors:
                 replies = self._retry_recoverable(commands, replies, deadline)
-            self._used_at = done_at = time.monotonic()
+            done_at = time.monotonic()
+            self._used_at = done_at
             if done_at - now > SLOW_S:
                 self._suspect_until = done_at + _SUSPECT_FOR_S
                 self._check_at = 0.0

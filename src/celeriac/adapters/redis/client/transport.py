@@ -152,7 +152,8 @@ class RedisTransport:
 
     def close(self) -> None:
         """Close the socket. Idempotent. Sends nothing to the server, so it is safe in a forked child."""
-        sock, self._sock = self._sock, None
+        sock = self._sock
+        self._sock = None
         if sock is not None:
             with suppress(OSError):
                 sock.close()

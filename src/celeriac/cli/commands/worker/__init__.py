@@ -230,9 +230,8 @@ def _run(invocation: Invocation, app: Celeriac, params: dict[str, Any]) -> int:
         with surviving_bad_code(invocation, params):
             load_tasks(app)  # first, to report an import error with a hint
             instance = _make_worker(invocation, app, params)
-        config = instance.config = structs.replace(
-            instance.config, autoreload=params["autoreload"], loaded_at=params["loaded_at"]
-        )
+        config = structs.replace(instance.config, autoreload=params["autoreload"], loaded_at=params["loaded_at"])
+        instance.config = config
         _check_root(config)
         for option, why in ineffective_options(config, params["concurrency"] or None, params["async_slots"] or None):
             notice(invocation, f"{option} has no effect: {why}.")
