@@ -15,7 +15,7 @@ SYSTEM = harness.System(
     no_celery="Celery has no STOMP transport",
     skips={
         "TestBus": "the bus is in the state store, and is tested with the file system broker",
-        "what_others_hold_is_counted": "a listing does not tell which messages other consumers hold",
+        "claims_of_other_owners_are_counted": "a listing does not tell which messages other consumers hold",
     },
 )
 globals().update(harness.tests_of(SYSTEM))

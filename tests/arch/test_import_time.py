@@ -39,7 +39,7 @@ def _import(touch: str) -> dict:
     return json.loads(done.stdout)
 
 
-def test_importing_the_package_loads_no_driver_nothing_for_people_and_starts_no_thread():
+def test_importing_the_package_loads_no_driver_or_slow_library_and_starts_no_thread():
     found = _import("pass")
     assert found["file"].startswith(str(PACKAGE))
     loaded = {name.split(".")[0] for name in found["modules"]}

@@ -23,15 +23,17 @@ if os.environ.get("HYPOTHESIS_PROFILE") != "proof":
 
 PROOF_TESTS = (
     # These measure latency.
-    "test_half_of_all_pickups_take_no_more_than_a_message_and_no_poll",
-    "test_half_of_all_wake_ups_take_no_more_than_a_message_and_no_poll",
+    "test_the_median_pickup_is_as_fast_as_a_push_and_needs_no_poll",
+    "test_the_median_wakeup_is_as_fast_as_a_push_and_needs_no_poll",
     "test_a_backend_that_pushes_wakes_at_once",
     # This one kills processes at arbitrary moments.
     "test_deaths_of_busy_consumers_lose_nothing",
 )
 """The shipped suites cannot use our marks, which other projects do not register."""
 
-COSTLY_ON_SQL = re.compile(r"(?<!killed_)process|death_of|random_histories|thousands|many_threads|removed_by_and_by")
+COSTLY_ON_SQL = re.compile(
+    r"(?<!killed_)process|death_of|random_histories|thousands|many_threads|after_many_keys_expire"
+)
 QUORUM_SAMPLE = re.compile(r"kill|crash|dead|delay|due|purge|release")
 
 

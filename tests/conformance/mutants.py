@@ -242,7 +242,7 @@ class NeverWakes(Broker):
         return super().take(queues, limit, 0)
 
 
-@caught_by("test_a_take_of_nothing_returns_empty_after_about_its_wait")
+@caught_by("test_a_take_on_an_empty_queue_returns_empty_after_its_wait")
 class GivesUpAtOnce(Broker):
     def take(self, queues, limit, wait_s):
         return super().take(queues, limit, 0)
@@ -278,7 +278,7 @@ class HidesWhatIsStale(Broker):
 @caught_by(
     "test_a_late_settlement_of_an_old_attempt_is_reported_and_changes_nothing",
     "test_random_histories_agree_with_the_reference",
-    "test_a_receipt_that_never_was_is_stale",
+    "test_an_unknown_receipt_is_stale",
 )
 class IgnoresTheAttempt(Broker):
     def settle(self, settlements, then_take=None):
@@ -324,7 +324,7 @@ class CommitsWhatIsStale(Broker):
         return settled
 
 
-@caught_by("test_without_a_receipt_records_and_follow_ups_are_committed_all_the_same")
+@caught_by("test_records_and_follow_ups_are_committed_without_a_receipt")
 class WantsAReceipt(Broker):
     def settle(self, settlements, then_take=None):
         return super().settle([s for s in settlements if s.receipt is not None], then_take)
@@ -387,7 +387,7 @@ class TakesAReceiptTwice(Broker):
 # ---------------------------------------------------------------- leases
 
 
-@caught_by("test_extend_names_what_is_no_longer_held_and_nothing_else")
+@caught_by("test_extend_returns_exactly_the_receipts_that_are_no_longer_held")
 class ExtendTellsNothing(Broker):
     def extend(self, receipts, lease_s):
         super().extend(receipts, lease_s)
@@ -465,7 +465,7 @@ class ForgetsCancellationsTooSoon(Broker):
         return super().take(queues, limit, wait_s)
 
 
-@caught_by("test_purge_deletes_what_waits_and_leaves_what_is_held_and_dead")
+@caught_by("test_purge_deletes_waiting_messages_and_keeps_claimed_and_dead_ones")
 class PurgesDeadLettersToo(Admin):
     def purge(self, queue):
         super().drop([letter.message.id for letter in super().dead(queue, 1000)])
@@ -491,19 +491,19 @@ class DropsNothing(Admin):
         return sum(letter.message.id in ids for letter in self.dead(None, 1000))
 
 
-@caught_by("test_depth_counts_messages_by_what_they_wait_for")
+@caught_by("test_depth_counts_messages_by_state")
 class CountsDelayedAsReady(Admin):
     def depth(self, queues=()):
         return [replace(d, ready=d.ready + d.delayed, delayed=0) for d in super().depth(queues)]
 
 
-@caught_by("test_peek_shows_those_of_one_state_alone_when_told_which")
+@caught_by("test_peek_filters_by_state")
 class PeeksAtAllStates(Admin):
     def peek(self, queue, limit, state=None):
         return super().peek(queue, limit)
 
 
-@caught_by("test_peek_shows_those_of_one_state_alone_when_told_which")
+@caught_by("test_peek_filters_by_state")
 class PeeksAndThenChooses(Admin):
     def peek(self, queue, limit, state=None):
         return [each for each in super().peek(queue, limit) if state in {None, each.state}]
@@ -518,21 +518,21 @@ for changes, tests in (
     (
         {"requeue_position": "front"},
         [
-            "test_what_came_back_stands_where_it_is_declared_to",
+            "test_a_released_message_returns_to_the_declared_position",
             "test_random_histories_agree_with_the_reference",
         ],
     ),
     (
         {"requeue_position": "last"},
         [
-            "test_what_came_back_stands_where_it_is_declared_to",
+            "test_a_released_message_returns_to_the_declared_position",
             "test_random_histories_agree_with_the_reference",
         ],
     ),
     (
         {"crash_requeue_position": "last"},
         [
-            "test_what_came_back_with_a_crash_stands_where_it_is_declared_to",
+            "test_a_crashed_message_returns_to_the_declared_position",
             "test_random_histories_agree_with_the_reference",
         ],
     ),
@@ -542,13 +542,13 @@ for changes, tests in (
     ({"counts_crashes": False}, ["test_crashes_are_counted_by_releases_that_say_so_and_by_no_others"]),
     (
         {"admin_sees_all": False},
-        ["test_depth_counts_messages_by_what_they_wait_for", "test_what_others_hold_is_counted_where_tools_see_inside"],
+        ["test_depth_counts_messages_by_state", "test_claims_of_other_owners_are_counted_if_the_broker_exposes_them"],
     ),
     ({"pauses": False}, ["test_a_queue_can_be_paused_or_that_is_refused"]),
     ({"cancels": False}, ["test_a_task_cancelled_before_it_was_sent_is_cancelled_at_its_first_delivery"]),
     ({"body_bytes_max": 1000}, ["test_a_body_over_the_limit_is_rejected_and_one_at_the_limit_is_not"]),
     ({"store_id": "memory://"}, ["test_the_store_id_is_that_of_the_store"]),
-    ({"durability": "process"}, ["test_what_a_dead_process_had_published_survives_it_if_the_broker_is_durable"]),
+    ({"durability": "process"}, ["test_messages_published_by_a_dead_process_survive_if_the_broker_is_durable"]),
 ):
     caught_by(*tests)(claiming(changes))
 
@@ -584,13 +584,13 @@ class KeepsTheFirst(MemoryBackend):
         super().write([record for record in records if self.read([record.id])[0] is None])
 
 
-@caught_by("test_records_are_read_in_the_order_asked_for_with_none_between")
+@caught_by("test_read_keeps_the_order_of_ids_and_gives_none_for_missing_ones")
 class ReadsInItsOwnOrder(MemoryBackend):
     def read(self, ids):
         return super().read(sorted(ids))
 
 
-@caught_by("test_records_are_read_in_the_order_asked_for_with_none_between", "test_an_unknown_id_reads_as_none")
+@caught_by("test_read_keeps_the_order_of_ids_and_gives_none_for_missing_ones", "test_an_unknown_id_reads_as_none")
 class LeavesOutTheUnknown(MemoryBackend):
     def read(self, ids):
         return [record for record in super().read(ids) if record is not None]
@@ -689,7 +689,7 @@ for name, changes, tests in (
 # ---------------------------------------------------------------- buses
 
 
-@caught_by("test_a_message_is_received_once", "test_a_subscriber_hears_what_is_published_with_its_bytes_intact")
+@caught_by("test_a_message_is_received_once", "test_a_subscriber_receives_published_bytes_intact")
 class SaysItTwice(Bus):
     def publish_topic(self, topic, data):
         super().publish_topic(topic, data)
@@ -705,7 +705,7 @@ class SortsByTopic(Bus):
         return listener
 
 
-@caught_by("test_who_waits_is_woken_by_a_message")
+@caught_by("test_a_waiting_subscriber_is_woken_by_a_message")
 class SleepsThrough(Bus):
     def subscribe(self, topics):
         listener = super().subscribe(topics)
@@ -731,15 +731,15 @@ class SweepsNothing(SqliteBroker):
 
 
 @caught_by(
-    "test_what_a_killed_process_held_comes_back_after_its_lease_uncounted",
-    "test_a_mark_that_was_cleared_counts_no_crash",
+    "test_claims_of_a_killed_process_return_after_its_lease_without_a_crash_count",
+    "test_a_cleared_slot_counts_no_crash",
 )
 class CountsEveryDeathAsACrash(SqliteBroker):
     def take(self, queues, limit, wait_s):
         return [replace(each, crashes=each.crashes + each.redelivered) for each in super().take(queues, limit, wait_s)]
 
 
-@caught_by("test_the_death_of_a_known_owner_is_seen_at_once_and_counts_only_what_ran")
+@caught_by("test_the_death_of_a_registered_owner_is_detected_at_once_and_counts_only_running_messages")
 class HandsOutMarksNobodyReads(SqliteBroker):
     def register_owner(self, slot_table_bytes):
         super().register_owner(slot_table_bytes)
@@ -756,7 +756,7 @@ class ConfirmsBeforeItStores(SqliteBroker):
         self.waiting = self.waiting[-50:]
 
 
-@caught_by("test_a_death_amid_settlements_leaves_each_done_with_all_that_belongs_to_it_or_not_at_all")
+@caught_by("test_a_death_during_settlements_leaves_each_one_fully_committed_or_not_at_all")
 class SettlesInTwoSteps(SqliteBroker):
     def settle(self, settlements, then_take=None):
         settled = super().settle([Settlement(each.receipt, each.verdict) for each in settlements], then_take)

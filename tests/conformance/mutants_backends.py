@@ -61,7 +61,7 @@ writing(
 )
 writing(
     "DropsABatchWithARefusedOne",
-    "test_a_write_that_a_success_repels_leaves_the_rest_of_its_batch_alone",
+    "test_a_write_ignored_after_a_success_does_not_affect_the_rest_of_its_batch",
     lambda self, batch: [] if SUCCESS in self.states([record.id for record in batch]).values() else batch,
 )
 writing(
@@ -121,25 +121,25 @@ def _(self, ids, wait_s, final=False):
     return Waits.wait(self, ids, 0.0, final)
 
 
-@waiting("GivesUpWaitingAtOnce", "test_a_wait_for_nothing_that_comes_returns_empty_after_about_its_time")
+@waiting("GivesUpWaitingAtOnce", "test_a_wait_without_a_result_returns_empty_after_its_timeout")
 def _(self, ids, wait_s, final=False):
     return Waits.wait(self, ids, 0.0, final)
 
 
-@waiting("FindsNothingInNoTime", "test_a_wait_of_no_time_looks_once")
+@waiting("FindsNothingInNoTime", "test_a_wait_with_a_zero_timeout_reads_once")
 def _(self, ids, wait_s, final=False):
     return Waits.wait(self, ids, wait_s, final) if wait_s > 0 else []
 
 
-@waiting("WaitsForEndsAlways", "test_a_state_before_the_end_wakes_too")
+@waiting("WaitsForEndsAlways", "test_an_intermediate_state_wakes_a_waiter")
 def _(self, ids, wait_s, final=False):
     return Waits.wait(self, ids, wait_s, final=True)
 
 
 @waiting(
     "WakesForAnyState",
-    "test_a_wait_for_ends_returns_those_that_are_there_and_no_state_before",
-    "test_a_wait_for_the_end_sleeps_through_states_before_it",
+    "test_a_final_wait_returns_only_records_in_a_final_state",
+    "test_a_final_wait_ignores_intermediate_states",
 )
 def _(self, ids, wait_s, final=False):
     return Waits.wait(self, ids, wait_s)
@@ -155,7 +155,7 @@ def _(self, ids, wait_s, final=False):
 
 @caught_by(
     "test_a_waiter_that_comes_back_for_a_forgotten_record_waits",
-    "test_a_failure_that_was_taken_back_between_two_waits_is_not_reported",
+    "test_a_failure_forgotten_between_two_waits_is_not_reported",
 )
 class RemembersWhatItTold(Waits):
     def __init__(self, handle):
@@ -231,25 +231,25 @@ class AWatchThatCannotBeWoken(Watch):
         return super().wait(min(wait_s, 1.0))
 
 
-@watching("test_a_watch_for_many_is_told_all_of_them")
+@watching("test_a_watch_of_many_ids_reports_all_of_them")
 class AWatchForAThousand(Watch):
     def add(self, ids):
         super().add(ids[:1000])
 
 
-@watching("test_a_watch_for_nothing_that_comes_returns_empty_after_about_its_time")
+@watching("test_a_watch_without_a_change_returns_empty_after_its_timeout")
 class AWatchThatGivesUp(Watch):
     def wait(self, wait_s):
         return super().wait(0.0)
 
 
-@watching("test_a_watch_tells_nothing_of_ids_that_were_discarded")
+@watching("test_a_watch_does_not_report_discarded_ids")
 class AWatchThatDiscardsNothing(Watch):
     def discard(self, ids):
         pass
 
 
-@watching("test_a_watch_tells_nothing_twice")
+@watching("test_a_watch_reports_no_record_twice")
 class AWatchThatRepeatsItself(Watch):
     def wait(self, wait_s):
         found = super().wait(wait_s)
@@ -258,7 +258,7 @@ class AWatchThatRepeatsItself(Watch):
         return found
 
 
-@watching("test_a_watch_tells_what_is_there_already")
+@watching("test_a_watch_reports_records_that_are_already_stored")
 class AWatchOfChangesOnly(Watch):
     def add(self, ids):
         self.discard([record.id for record in self._result_listener.read(ids) if record is not None])
@@ -276,13 +276,13 @@ class AWatchOfFirstStates(Watch):
         return found
 
 
-@watching("test_a_large_record_is_told_whole")
+@watching("test_a_watch_receives_a_large_record_intact")
 class AWatchThatCuts(Watch):
     def wait(self, wait_s):
         return [replace(record, payload=record.payload[:65536]) for record in super().wait(wait_s)]
 
 
-@watching("test_several_watches_and_waits_are_all_told")
+@watching("test_several_watches_and_waits_are_all_woken")
 class AWatchAlone(Watch):
     def wait(self, wait_s):
         if self._result_listener._watches[0] is not self._wanted:
@@ -353,9 +353,9 @@ class RaisesForeignErrorsForBadPlaces(OnFile):
 
 
 @caught_by(
-    "test_a_waiter_is_woken_by_a_record_addressed_to_nobody_unless_only_addressees_are_told",
-    "test_a_waiter_is_woken_by_a_record_for_somebody_who_is_gone_unless_only_addressees_are_told",
-    "test_a_watch_is_woken_by_a_record_addressed_to_nobody_unless_only_addressees_are_told",
+    "test_an_unaddressed_record_wakes_a_waiter_unless_only_addressees_are_notified",
+    "test_a_record_for_another_address_wakes_a_waiter_unless_only_addressees_are_notified",
+    "test_an_unaddressed_record_wakes_a_watch_unless_only_addressees_are_notified",
 )
 class SaysThatOnlyAddresseesAreTold(Backend):
     def __init__(self, url, options):
@@ -384,7 +384,7 @@ class _OfAddressees(Backend):
         super().write([record for record in records if self.keeps(record)])
 
 
-@caught_by("test_a_waiter_is_woken_by_a_record_for_somebody_who_is_gone_unless_only_addressees_are_told")
+@caught_by("test_a_record_for_another_address_wakes_a_waiter_unless_only_addressees_are_notified")
 class KeepsWhatIsAddressedToOthers(_OfAddressees):
     def keeps(self, record):
         return bool(record.reply_to)

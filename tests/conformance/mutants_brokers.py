@@ -57,7 +57,7 @@ publishing(
 )
 publishing(
     "PutsThoseWithoutPriorityLast",
-    "test_a_message_without_priority_stands_at_normal",
+    "test_a_message_without_priority_ranks_as_normal",
     lambda batch: [replace(m, priority=0 if m.priority is None else m.priority) for m in batch],
 )
 publishing(
@@ -200,7 +200,7 @@ class SettlesWhatWaits(Broker):
 
 @caught_by(
     "test_a_message_that_came_back_is_delivered_before_those_published_after_it",
-    "test_what_came_back_together_is_delivered_in_the_order_in_which_it_was_taken",
+    "test_messages_released_together_keep_their_original_order",
     "test_messages_that_two_owners_release_in_any_order_keep_their_places",
 )
 class PublishesWhatIsReleasedAnew(Broker):
@@ -213,12 +213,12 @@ class PublishesWhatIsReleasedAnew(Broker):
         return super().settle(acks, then_take)
 
 
-@caught_by("test_a_message_without_priority_stands_first")
+@caught_by("test_a_message_without_priority_ranks_first")
 class HasThoseWithoutPriorityAtNormal(Broker):
     SUITE = MappingProxyType({"unset_priority": "first"})
 
 
-@caught_by("test_a_message_without_priority_stands_last")
+@caught_by("test_a_message_without_priority_ranks_last")
 class DoesNotHaveThoseWithoutPriorityLast(Broker):
     SUITE = MappingProxyType({"unset_priority": "last"})
 
@@ -249,7 +249,7 @@ class OverwritesSuccessInSettle(Broker):
         return super().settle(settlements, then_take)
 
 
-@caught_by("test_what_is_held_of_a_paused_queue_can_be_settled")
+@caught_by("test_claimed_messages_of_a_paused_queue_can_be_settled")
 class SettlesNothingWhilePaused(Broker):
     def settle(self, settlements, then_take=None):
         if self.execute("select 1 from queue where paused"):
@@ -285,19 +285,19 @@ class ReleasesWhenItCloses(Broker):
         super().close()
 
 
-@caught_by("test_renewing_holds_for_everything_and_ends_when_it_ends")
+@caught_by("test_extend_renews_all_claims_and_they_expire_when_renewal_stops")
 class RenewsOnlyWhenSomethingIsNamed(Broker):
     def extend(self, receipts, lease_s):
         return super().extend(receipts, lease_s) if receipts else []
 
 
-@caught_by("test_renewing_holds_for_everything_and_ends_when_it_ends")
+@caught_by("test_extend_renews_all_claims_and_they_expire_when_renewal_stops")
 class RenewsForEver(Broker):
     def extend(self, receipts, lease_s):
         return super().extend(receipts, 1e6)
 
 
-@caught_by("test_what_a_living_process_renews_stays_with_it")
+@caught_by("test_a_live_process_keeps_the_claims_that_it_renews")
 class RenewsNothingOnFile(OnFile):
     SCALE = "1"  # the store gives who seems dead a moment of its own to renew
 
@@ -322,7 +322,7 @@ class SweepsAndSaysNothing(OnFile):
         return 0
 
 
-@caught_by("test_an_owner_that_registered_is_seen_by_itself_too")
+@caught_by("test_is_registered_is_true_before_and_after_register_owner")
 class NeverSeesItself(OnFile):
     def is_registered(self):
         return False
@@ -343,13 +343,13 @@ class ForgetsDeadLettersWhenClosed(OnFile):
         super().close()
 
 
-@caught_by("test_notices_are_sentences_to_read")
+@caught_by("test_notices_are_full_sentences")
 class SaysNothingWhenAsked(Broker):
     def notices(self):
         return [""]
 
 
-@caught_by("test_the_death_of_an_owner_counts_only_what_it_said_was_running")
+@caught_by("test_the_death_of_an_owner_counts_only_messages_reported_as_running")
 class ForgetsWhatRuns(OnFile):
     def __init__(self, url, options):
         super().__init__(url, options)
@@ -468,7 +468,7 @@ class RevivesTheDeadByCancelling(Admin):
 # ---------------------------------------------------------------- wakeups
 
 
-@caught_by("test_a_listener_is_woken_by_a_publish_and_is_quiet_after_looking")
+@caught_by("test_a_listener_is_woken_by_a_publish_and_is_quiet_after_draining")
 class NeverDrainsWakeups(Wakeups):
     def drain_wakeups(self):
         return True

@@ -37,7 +37,11 @@ def hearing(name, *tests, **ways):
     globals()[name] = caught_by(*tests)(planted)
 
 
-hearing("HearsAfterItsEnd", "test_a_closed_subscription_hears_nothing_and_disturbs_nobody", close=lambda listener: None)
+hearing(
+    "HearsAfterItsEnd",
+    "test_a_closed_subscription_receives_nothing_and_does_not_affect_others",
+    close=lambda listener: None,
+)
 hearing(
     "GivesUpHearingAtOnce",
     "test_receiving_nothing_returns_empty_after_about_its_wait",
@@ -65,7 +69,7 @@ class HearsOnlyItself(Bus):
         )
 
 
-@caught_by("test_a_topic_that_ends_in_a_star_stands_for_all_that_begin_like_it")
+@caught_by("test_a_topic_that_ends_in_a_star_matches_by_prefix")
 class TakesStarsForStars(Bus):
     def subscribe(self, topics):
         listener = super().subscribe(topics)
@@ -73,7 +77,7 @@ class TakesStarsForStars(Bus):
         return listener
 
 
-@caught_by("test_a_subscriber_of_a_topic_and_of_all_like_it_hears_each_message_once")
+@caught_by("test_overlapping_topics_deliver_each_message_once")
 class HearsForEachOfItsTopics(Bus):
     def subscribe(self, topics):
         def receive(listener, wait_s):
@@ -87,7 +91,7 @@ class HearsForEachOfItsTopics(Bus):
         return Listener(super().subscribe(topics), receive=receive)
 
 
-@caught_by("test_signs_that_stores_give_a_meaning_to_mean_themselves")
+@caught_by("test_pattern_characters_in_topics_are_literal")
 class TakesTopicsForGlobs(Bus):
     def subscribe(self, topics):
         listener = super().subscribe(topics)
@@ -131,7 +135,7 @@ class HearsOnlyItsOwnProcess(BusOnFile):
         )
 
 
-@caught_by("test_the_death_of_a_publisher_disturbs_nobody")
+@caught_by("test_the_death_of_a_publisher_does_not_affect_subscribers")
 class SaysItWithTheNext(BusOnFile):
     waiting = ()
 
@@ -144,7 +148,7 @@ class SaysItWithTheNext(BusOnFile):
 # ---------------------------------------------------------------- stores of keys
 
 
-@caught_by("test_a_key_whose_lifetime_was_over_is_set_anew")
+@caught_by("test_an_expired_key_can_be_set_again")
 class KeepsTombstones(Kv):
     def __init__(self, handle):
         super().__init__(handle)
@@ -201,7 +205,7 @@ class ReadsFiveHundredAtMost(Kv):
         return [*super().get_many(keys[:500]), *([None] * len(keys[500:]))]
 
 
-@caught_by("test_numbers_begin_at_nothing_and_go_up_and_down")
+@caught_by("test_incr_starts_at_zero_and_adds_positive_and_negative_amounts")
 class OnlyCountsUp(Kv):
     def incr(self, key, by, ttl_s):
         return super().incr(key, max(by, 0), ttl_s)

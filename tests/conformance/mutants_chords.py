@@ -23,13 +23,13 @@ class ChordsOnFile(Chords):
     ADAPTER = SqliteBackend
 
 
-@caught_by("test_who_adds_the_last_result_gets_all_in_the_order_of_the_header")
+@caught_by("test_the_last_task_receives_all_results_in_header_order")
 class KeepsTheOrderOfEnding(Chords):
     def add_result(self, part):
         return super().add_result(replace(part, index=0, task_id=f"{time.monotonic():020.9f}{part.task_id}"))
 
 
-@caught_by("test_who_adds_the_last_result_gets_all_in_the_order_of_the_header")
+@caught_by("test_the_last_task_receives_all_results_in_header_order")
 class OrdersIndexesAsText(Chords):
     def add_result(self, part):
         whole = super().add_result(part)
@@ -45,7 +45,7 @@ class CountsRepeatedResults(Chords):
         return super().add_result(replace(part, task_id=f"{part.task_id}{self.count:05}"))
 
 
-@caught_by("test_the_first_result_of_a_task_stands")
+@caught_by("test_the_first_result_of_a_task_is_kept")
 class KeepsTheLastResult(Chords):
     def add_result(self, part):
         self.execute("update chord_part set entry=? where task_id=?", part.entry, part.task_id)
@@ -53,8 +53,8 @@ class KeepsTheLastResult(Chords):
 
 
 @caught_by(
-    "test_who_got_all_gets_them_again_and_nobody_else_ever_does",
-    "test_after_the_death_of_one_who_added_results_each_chord_completes_for_one_task_when_they_are_added_again",
+    "test_only_the_completing_task_receives_the_results_again",
+    "test_each_chord_completes_once_when_results_are_added_again_after_the_death_of_a_writer",
 )
 class GivesAllOnce(ChordsOnFile):
     def add_result(self, part):
@@ -66,8 +66,8 @@ class GivesAllOnce(ChordsOnFile):
 
 
 @caught_by(
-    "test_who_got_all_gets_them_again_and_nobody_else_ever_does",
-    "test_of_many_threads_that_add_the_same_results_one_gets_all",
+    "test_only_the_completing_task_receives_the_results_again",
+    "test_only_one_of_many_threads_adding_the_same_results_completes_the_chord",
 )
 class GivesAllToWhoeverAsks(Chords):
     def add_result(self, part):
@@ -83,7 +83,7 @@ class WaitsForASecondResult(Chords):
         super().register_chords([replace(header, size=max(2, header.size)) for header in headers])
 
 
-@caught_by("test_results_without_an_index_stand_behind_the_others")
+@caught_by("test_results_without_an_index_come_last")
 class TakesNoIndexForTheFirst(Chords):
     def add_result(self, part):
         return super().add_result(replace(part, index=part.index or 0))
@@ -100,7 +100,7 @@ class ForgetsOddCharacters(Chords):
         return super().add_result(replace(part, group_id=part.group_id.encode("ascii", "ignore").decode()))
 
 
-@caught_by("test_expecting_again_changes_nothing", "test_random_histories_agree_with_the_reference")
+@caught_by("test_registering_a_chord_again_changes_nothing", "test_random_histories_agree_with_the_reference")
 class ResetsWhenRegistered(Chords):
     def register_chords(self, headers):
         for header in headers:
@@ -188,7 +188,7 @@ class RaisesForeignErrorsOfChords(Chords):
         super().add_header_task(group_id, task_id, expires_s)
 
 
-@caught_by("test_of_many_processes_that_add_the_same_results_one_gets_all")
+@caught_by("test_only_one_of_many_processes_adding_the_same_results_completes_the_chord")
 class KnowsOnlyItsOwnCompletion(ChordsOnFile):
     def add_result(self, part):
         def free(conn):
@@ -207,7 +207,7 @@ class RegistersOneByOne(Chords):
             super().register_chords([header])
 
 
-@caught_by("test_each_result_is_one_round_trip_however_many_there_are_and_reading_all_one_more_at_most")
+@caught_by("test_adding_a_result_costs_one_round_trip_and_completing_at_most_two")
 class ReadsBeforeItCounts(Chords):
     def add_result(self, part):
         self.add_header_task("other", part.task_id, 60.0)
@@ -238,7 +238,7 @@ class KeepsEveryFailedChord(Chords):
         return super().add_result(replace(part, keep_s=86400.0, limits=None))
 
 
-@caught_by("test_a_batch_replaces_failures_and_leaves_out_who_completes_the_chord")
+@caught_by("test_a_batch_replaces_failures_and_leaves_out_the_result_that_completes_the_chord")
 class CompletesAChordInABatch(ChordsOnFile):
     def add_results(self, parts):
         for part in parts:

@@ -72,7 +72,7 @@ class RenewsOneByOne(MemoryBroker):
         return lost
 
 
-@caught_by("test_taking_what_is_there_is_a_look_and_a_claim_however_much_it_is")
+@caught_by("test_a_take_costs_one_poll_and_one_claim_for_any_number_of_messages")
 class TakesOneByOne(MemoryBroker):
     def take(self, queues, limit, wait_s):
         got = list(super().take(queues, 1, wait_s))
@@ -90,7 +90,7 @@ class LooksQueueByQueue(MemoryBroker):
         return super().take(queues, limit, wait_s) if wait_s > 0 else []
 
 
-@caught_by("test_an_idle_consumer_looks_rarely")
+@caught_by("test_an_idle_consumer_polls_rarely")
 class LooksAllTheTime(MemoryBroker):
     def take(self, queues, limit, wait_s):
         deadline = time.monotonic() + wait_s
@@ -99,7 +99,7 @@ class LooksAllTheTime(MemoryBroker):
         return got
 
 
-@caught_by("test_half_of_all_pickups_take_no_more_than_a_message_and_no_poll")
+@caught_by("test_the_median_pickup_is_as_fast_as_a_push_and_needs_no_poll")
 class TakersOnlyPoll(MemoryBroker):
     def take(self, queues, limit, wait_s):
         deadline = time.monotonic() + wait_s
@@ -140,14 +140,14 @@ class ForgetsOneByOne(MemoryBackend):
             super().forget([one])
 
 
-@caught_by("test_a_wait_for_what_is_there_is_one_look")
+@caught_by("test_a_wait_for_stored_records_costs_few_round_trips")
 class WaitsForEachAlone(Waits):
     def wait(self, ids, wait_s):
         found = [record for one in ids for record in Waits.wait(self, [one], 0.0)]
         return found or super().wait(ids, wait_s)
 
 
-@caught_by("test_an_idle_waiter_looks_rarely_however_many_ids_it_waits_for")
+@caught_by("test_an_idle_waiter_polls_rarely_for_any_number_of_ids")
 class WaitersLookAllTheTime(Waits):
     def wait(self, ids, wait_s):
         deadline = time.monotonic() + wait_s
@@ -156,7 +156,7 @@ class WaitersLookAllTheTime(Waits):
         return found
 
 
-@caught_by("test_half_of_all_wake_ups_take_no_more_than_a_message_and_no_poll")
+@caught_by("test_the_median_wakeup_is_as_fast_as_a_push_and_needs_no_poll")
 class WaitersOnlyPoll(Waits):
     def wait(self, ids, wait_s):
         deadline = time.monotonic() + wait_s
@@ -191,7 +191,7 @@ class TellsEachSubscriberAlone(Bus):
             super().publish_topic("nobody", data)
 
 
-@caught_by("test_a_message_that_nobody_listens_to_costs_a_look_at_most")
+@caught_by("test_a_publish_without_subscribers_costs_at_most_one_round_trip")
 class LooksTwiceForListeners(Bus):
     def publish_topic(self, topic, data):
         super().publish_topic("nobody", data)
@@ -234,14 +234,14 @@ def again_and_again(listener, wait_s):
 
 
 for kind, receive, tests in (
-    ("HearsAllTheTime", polling(0.002), ["test_an_idle_subscriber_looks_rarely"]),
-    ("SubscribersOnlyPoll", polling(POLL_S), ["test_half_of_all_wake_ups_take_no_more_than_a_message_and_no_poll"]),
+    ("HearsAllTheTime", polling(0.002), ["test_an_idle_subscriber_polls_rarely"]),
+    ("SubscribersOnlyPoll", polling(POLL_S), ["test_the_median_wakeup_is_as_fast_as_a_push_and_needs_no_poll"]),
     (
         "ListensTwentyTimesWhenWoken",
         again_and_again,
         [
             "test_a_subscriber_is_woken_with_few_round_trips",
-            "test_hearing_all_that_was_said_costs_the_same_however_much_it_is",
+            "test_a_receive_costs_the_same_for_any_number_of_messages",
         ],
     ),
 ):

@@ -30,9 +30,9 @@ class TakesDeadLettersForFailures(ChangesVerdicts):
 
 
 @caught_by(
-    "test_letters_are_grouped_by_task_exception_and_line",
+    "test_dead_letters_are_grouped_by_task_exception_and_line",
     "test_errors_beyond_the_most_groups_share_one",
-    "test_find_returns_every_letter_of_a_task_id",
+    "test_find_returns_every_dead_letter_of_a_task_id",
 )
 class ForgetsTheLine(ChangesVerdicts):
     def changes(self, verdict):
@@ -45,7 +45,7 @@ class KeepsOnlyWhatItHolds(ChangesVerdicts):
         return {"message": None}
 
 
-@caught_by("test_a_cursor_continues_in_either_order_although_letters_are_removed")
+@caught_by("test_a_cursor_continues_in_either_order_although_dead_letters_are_removed")
 class LeavesDeadLettersOutOfPages(ChangesVerdicts):
     def changes(self, verdict):
         return {"parked": not verdict.failed}
@@ -57,7 +57,7 @@ class RevivesWhateverItsTime(Admin):
         return super().revive(ids, parked_tasks=parked_tasks)
 
 
-@caught_by("test_a_cancelled_letter_is_known_before_it_is_revived")
+@caught_by("test_a_cancelled_dead_letter_is_reported_before_it_is_revived")
 class CancelsNoLetter(Admin):
     def cancel(self, ids, keep_s=86400.0):
         super().cancel([each for each in ids if not self.execute("select 1 from dead where task_id=?", each)], keep_s)

@@ -22,7 +22,7 @@ class KvOnFile(Kv):
 # ---------------------------------------------------------------- reading and writing
 
 
-@caught_by("test_values_are_read_in_the_order_asked_for_with_none_between")
+@caught_by("test_get_many_keeps_the_order_of_keys_and_gives_none_for_missing_ones")
 class ReadsValuesInItsOwnOrder(Kv):
     def get_many(self, keys):
         return super().get_many(sorted(keys))
@@ -65,7 +65,7 @@ class RaisesForeignErrorsOfKeys(Kv):
         return super().get_many(keys)
 
 
-@caught_by("test_what_no_store_can_hold_is_rejected_by_name_and_nothing_is_stored")
+@caught_by("test_an_invalid_key_value_or_ttl_is_rejected_by_name_and_nothing_is_stored")
 class TakesZeroForNoLifetime(Kv):
     def set(self, key, value, ttl_s):
         super().set(key, value, ttl_s or None)
@@ -76,7 +76,7 @@ class TakesZeroForNoLifetime(Kv):
 
 @caught_by(
     "test_a_key_is_absent_after_its_lifetime_and_not_before",
-    "test_what_is_over_is_removed_by_and_by_without_anybodys_help",
+    "test_the_store_keeps_working_after_many_keys_expire",
 )
 class KeysLiveForEver(Kv):
     def set(self, key, value, ttl_s):
@@ -102,7 +102,7 @@ class ForgetsKeysWhenClosed(SqliteBackend):
 # ---------------------------------------------------------------- scanning
 
 
-@caught_by("test_a_prefix_is_no_pattern")
+@caught_by("test_a_scan_prefix_is_literal")
 class ScansByPattern(KvOnFile):
     def scan(self, prefix):
         rows = self._handle.store.main.read(
@@ -111,13 +111,13 @@ class ScansByPattern(KvOnFile):
         return iter([key for (key,) in rows])
 
 
-@caught_by("test_a_scan_of_thousands_sees_all_that_stays_whatever_comes_and_goes")
+@caught_by("test_a_scan_of_thousands_returns_every_stable_key_despite_concurrent_changes")
 class ScansTheFirstPieceOnly(KvOnFile):
     def scan(self, prefix):
         return iter(self._handle.store.main.read(kv._scan_after, prefix, None))
 
 
-@caught_by("test_a_scan_of_thousands_sees_all_that_stays_whatever_comes_and_goes")
+@caught_by("test_a_scan_of_thousands_returns_every_stable_key_despite_concurrent_changes")
 class ScansByCounting(KvOnFile):
     def scan(self, prefix):
         at = 0
@@ -126,7 +126,7 @@ class ScansByCounting(KvOnFile):
             at += 100
 
 
-@caught_by("test_prefixes_at_the_end_of_the_alphabet_are_scanned_whole")
+@caught_by("test_a_scan_handles_prefixes_with_the_highest_code_points")
 class ScansUpToTheLastCharacter(KvOnFile):
     def scan(self, prefix):
         return (key for key in super().scan(prefix) if key < prefix + "\U0010ffff")
@@ -142,7 +142,7 @@ class AddsWhateverIsThere(Kv):
         return True
 
 
-@caught_by("test_of_many_threads_one_adds_each_key", "test_a_lock_keeps_threads_apart")
+@caught_by("test_only_one_of_many_threads_adds_each_key", "test_a_lock_keeps_threads_apart")
 class LooksBeforeItAdds(Kv):
     def add_if_absent(self, key, value, ttl_s):
         if self.get_many([key])[0] is not None:
@@ -171,7 +171,7 @@ class LooksBeforeItSwaps(Kv):
         return True
 
 
-@caught_by("test_users_in_many_processes_are_kept_apart_too")
+@caught_by("test_atomic_methods_are_atomic_across_processes")
 class KeepsOnlyThreadsApart(KvOnFile):
     mine = threading.Lock()
 
@@ -206,7 +206,7 @@ class AddsForEver(KvOnFile):
         return super().add_if_absent(key, value, None)
 
 
-@caught_by("test_the_lifetime_of_a_number_is_that_of_its_first_addition")
+@caught_by("test_a_counter_keeps_the_ttl_of_its_first_increment")
 class RenewsNumbers(Kv):
     def incr(self, key, by, ttl_s):
         total = super().incr(key, by, ttl_s)
@@ -222,7 +222,7 @@ class CountsInFloats(Kv):
         return total
 
 
-@caught_by("test_what_is_no_number_is_rejected_unchanged")
+@caught_by("test_incr_rejects_a_non_numeric_value_and_leaves_it_unchanged")
 class TakesAnythingForANumber(Kv):
     def incr(self, key, by, ttl_s):
         value = self.get_many([key])[0]
@@ -238,14 +238,14 @@ class ComparesBeginnings(Kv):
         return super().compare_and_set(key, value if value and old and value.startswith(old) else old, new, ttl_s)
 
 
-@caught_by("test_an_absent_key_is_set_if_none_is_expected_and_only_then", "test_an_empty_value_is_a_value")
+@caught_by("test_compare_and_set_creates_an_absent_key_only_if_none_is_expected", "test_an_empty_value_is_a_value")
 class TakesAbsentForEmpty(Kv):
     def compare_and_set(self, key, old, new, ttl_s):
         value = self.get_many([key])[0]
         return super().compare_and_set(key, value if not value and not old else old, new, ttl_s)
 
 
-@caught_by("test_no_new_value_makes_the_key_absent")
+@caught_by("test_compare_and_set_to_none_deletes_the_key")
 class FreesTheLocksOfOthers(Kv):
     def compare_and_set(self, key, old, new, ttl_s):
         if new is None:
@@ -254,7 +254,7 @@ class FreesTheLocksOfOthers(Kv):
         return super().compare_and_set(key, old, new, ttl_s)
 
 
-@caught_by("test_what_no_store_can_hold_is_rejected_by_every_method")
+@caught_by("test_every_atomic_method_rejects_an_invalid_key_value_or_ttl")
 class AddsUnderTheEmptyKey(Kv):
     def add_if_absent(self, key, value, ttl_s):
         return super().add_if_absent(key or "empty", value, ttl_s)

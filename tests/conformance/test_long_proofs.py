@@ -41,22 +41,25 @@ def test_thousands_of_random_histories_agree_with_the_reference(suite, examples,
         (test_sqlite.TestSqliteBroker, "test_the_death_of_a_publisher_loses_nothing_that_was_confirmed"),
         (
             test_sqlite.TestSqliteBroker,
-            "test_a_death_amid_settlements_leaves_each_done_with_all_that_belongs_to_it_or_not_at_all",
+            "test_a_death_during_settlements_leaves_each_one_fully_committed_or_not_at_all",
         ),
         (test_sqlite.TestSqliteBroker, "test_deaths_of_busy_consumers_lose_nothing"),
-        (test_sqlite.TestSqliteBroker, "test_the_death_of_a_known_owner_is_seen_at_once_and_counts_only_what_ran"),
+        (
+            test_sqlite.TestSqliteBroker,
+            "test_the_death_of_a_registered_owner_is_detected_at_once_and_counts_only_running_messages",
+        ),
         (test_sqlite.TestSqliteBackend, "test_the_death_of_a_writer_loses_nothing_that_was_confirmed"),
         (test_sqlite.TestSqliteBackend, "test_of_many_successes_that_race_exactly_one_stays"),
         (test_sqlite.TestSqliteBackend, "test_a_waiter_is_woken_by_another_process"),
-        (test_sqlite.TestSqliteKv, "test_users_in_many_processes_are_kept_apart_too"),
-        (test_sqlite.TestSqliteBroker, "test_half_of_all_pickups_take_no_more_than_a_message_and_no_poll"),
-        (test_sqlite.TestSqliteBackend, "test_half_of_all_wake_ups_take_no_more_than_a_message_and_no_poll"),
-        (test_sqlite.TestSqliteBus, "test_half_of_all_wake_ups_take_no_more_than_a_message_and_no_poll"),
-        (test_sqlite.TestSqliteBroker, "test_renewing_holds_for_everything_and_ends_when_it_ends"),
+        (test_sqlite.TestSqliteKv, "test_atomic_methods_are_atomic_across_processes"),
+        (test_sqlite.TestSqliteBroker, "test_the_median_pickup_is_as_fast_as_a_push_and_needs_no_poll"),
+        (test_sqlite.TestSqliteBackend, "test_the_median_wakeup_is_as_fast_as_a_push_and_needs_no_poll"),
+        (test_sqlite.TestSqliteBus, "test_the_median_wakeup_is_as_fast_as_a_push_and_needs_no_poll"),
+        (test_sqlite.TestSqliteBroker, "test_extend_renews_all_claims_and_they_expire_when_renewal_stops"),
         (test_sqlite.TestSqliteBroker, "test_closing_keeps_what_is_held_until_its_lease_ends"),
     ],
 )
-def test_crowds_and_deaths_do_no_harm_however_often_they_happen(suite, test):
+def test_concurrency_and_crash_conformance_tests_pass_when_repeated_many_times(suite, test):
     for number in range(ROUNDS):
         outcome = run_test(suite, test)
         assert outcome.kind == "passed", f"round {number}: {outcome.why}"

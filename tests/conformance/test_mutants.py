@@ -78,10 +78,10 @@ def test_each_planted_fault_names_tests_of_its_suite():
     assert not [(mutant.__name__, test) for mutant, test in CASES if not hasattr(suite_for(mutant), test)]
 
 
-def test_who_claims_atomic_commits_must_name_a_backend():
+def test_the_suite_fails_a_broker_that_declares_atomic_commits_without_a_backend_adapter():
     suite = suite_for(MemoryBroker)
     suite.backend_adapter = None
-    assert run_test(suite, "test_who_claims_atomic_commits_names_a_backend_to_prove_it").kind == "failed"
+    assert run_test(suite, "test_a_broker_that_declares_atomic_commits_must_name_a_backend_adapter").kind == "failed"
 
 
 # What has no bound on time passes here too, so it is the fault that is caught and not the impatience.
@@ -96,14 +96,14 @@ HONEST = [
                 "test_publishing_a_batch_is_one_round_trip_however_many_messages_and_queues",
                 "test_settling_a_batch_is_one_round_trip_whatever_the_verdicts",
                 "test_settling_and_claiming_what_comes_next_is_one_round_trip",
-                "test_an_idle_consumer_looks_rarely",
+                "test_an_idle_consumer_polls_rarely",
             ),
         ),
         (
             (MemoryBackend, SqliteBackend),
             (
                 "test_reading_many_ids_is_one_round_trip_whether_they_are_there_or_not",
-                "test_an_idle_waiter_looks_rarely_however_many_ids_it_waits_for",
+                "test_an_idle_waiter_polls_rarely_for_any_number_of_ids",
             ),
         ),
         ((adapter_with(Bus), adapter_with(BusOnFile)), ("test_a_message_costs_the_same_however_many_listen",)),
@@ -115,7 +115,7 @@ HONEST = [
             (adapter_with(Chords), adapter_with(ChordsOnFile)),
             (
                 "test_noting_many_chords_is_one_round_trip",
-                "test_each_result_is_one_round_trip_however_many_there_are_and_reading_all_one_more_at_most",
+                "test_adding_a_result_costs_one_round_trip_and_completing_at_most_two",
             ),
         ),
     )
@@ -125,7 +125,7 @@ HONEST = [
 
 
 @pytest.mark.parametrize(("adapter", "test"), HONEST, ids=[f"{adapter.__name__}-{test}" for adapter, test in HONEST])
-def test_an_honest_adapter_passes_what_catches_the_others(adapter, test, monkeypatch):
+def test_a_correct_adapter_passes_the_tests_that_catch_planted_faults(adapter, test, monkeypatch):
     if "idle" in test:
         # Who idles is woken in the end, and that has a bound.
         monkeypatch.setenv(SCALE_VARIABLE, PATIENT)

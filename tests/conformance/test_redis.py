@@ -39,7 +39,7 @@ class TestRedisBroker(BrokerSuite):
             }
             return repr([(key, read.get(client.type(key), client.get)(key)) for key in keys])
 
-    def test_a_listener_is_woken_by_a_publish_and_is_quiet_after_looking(self):
+    def test_a_listener_is_woken_by_a_publish_and_is_quiet_after_draining(self):
         if KVROCKS:
             pytest.skip("without CLIENT UNBLOCK a listener subscribes, and the confirmation counts as one more wakeup")
-        super().test_a_listener_is_woken_by_a_publish_and_is_quiet_after_looking()
+        super().test_a_listener_is_woken_by_a_publish_and_is_quiet_after_draining()

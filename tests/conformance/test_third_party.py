@@ -95,7 +95,7 @@ def run(program: str, folder: Path, *folders: Path) -> subprocess.CompletedProce
 
 
 @pytest.mark.parametrize("pool", ["prefork", "solo"])
-def test_an_app_with_the_address_of_an_installed_adapter_sends_works_and_answers(pool: str, site: Path, tmp_path: Path):
+def test_an_installed_third_party_adapter_runs_tasks_and_returns_results(pool: str, site: Path, tmp_path: Path):
     (tmp_path / "hello.py").write_text(APP)
     (tmp_path / "caller.py").write_text(CALLER)
     command = [sys.executable, "-m", "celeriac", "-A", "hello", "worker", "-P", pool, "-c", "2"]
@@ -113,7 +113,7 @@ def test_an_app_with_the_address_of_an_installed_adapter_sends_works_and_answers
             worker.wait(10)
 
 
-def test_what_a_killed_worker_of_it_had_is_done_by_the_next(site: Path, tmp_path: Path):
+def test_a_task_of_a_killed_worker_runs_again_on_a_third_party_adapter(site: Path, tmp_path: Path):
     (tmp_path / "hello.py").write_text(
         APP + "\n\n@app.task\ndef once(path):\n    import os, pathlib, time\n    seen = pathlib.Path(path)\n"
         "    if not seen.exists():\n        seen.write_text('1')\n        time.sleep(600)\n    return 'done'\n"
@@ -177,7 +177,7 @@ def refused(url: str, folder: Path, *folders: Path) -> str:
     return done.stdout
 
 
-def test_an_unknown_scheme_names_what_there_is_also_of_others_and_where_more_may_come_from(site: Path, tmp_path: Path):
+def test_an_unknown_scheme_error_lists_the_installed_schemes_and_the_entry_point(site: Path, tmp_path: Path):
     said = refused("shelv://user:secret@x", tmp_path, site)
     assert said.startswith("BrokerMisconfigured broker_url: no installed adapter supports shelv://")
     assert "memory://, " in said
@@ -213,7 +213,7 @@ def test_a_scheme_that_two_distributions_declare_is_refused_with_both(site: Path
     assert "other-folder 2.0" in said
 
 
-def test_nobody_replaces_the_adapters_of_the_package(site: Path, tmp_path: Path):
+def test_a_third_party_entry_point_cannot_replace_a_built_in_adapter(site: Path, tmp_path: Path):
     other = site / "other-2.0.dist-info"
     other.mkdir()
     (other / "METADATA").write_text("Metadata-Version: 2.1\nName: other\nVersion: 2.0\n")

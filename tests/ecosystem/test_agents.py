@@ -110,7 +110,7 @@ def test_sentry_reports_each_failed_task_once_in_the_trace_of_its_sender(run, co
     assert "does not record" not in done.log
 
 
-def test_sentry_leaves_out_the_trace_when_it_is_told_to(run):
+def test_sentry_omits_the_trace_header_when_propagation_is_disabled(run):
     client = """
 from celery.signals import after_task_publish
 after_task_publish.connect(lambda headers, **_: print("sentry-trace" in headers), weak=False)

@@ -83,7 +83,7 @@ def content_of(header_end):
 
 
 @pytest.mark.parametrize(("name", "raw", "told"), ALL)
-def test_a_captured_content_header_is_read_as_it_was_meant_and_written_to_the_byte(name, raw, told):
+def test_a_captured_content_header_is_decoded_and_encoded_again_byte_for_byte(name, raw, told):
     header, body = bytes_of(raw)
     size, sent = decode_properties(header)
     assert size == len(body)
@@ -110,7 +110,7 @@ def test_our_frames_of_a_captured_message_are_those_that_celery_sent(name, raw, 
 
 
 @pytest.mark.parametrize(("name", "raw", "told"), TASKS)
-def test_a_captured_message_is_read_as_it_was_meant(name, raw, told):
+def test_a_captured_message_is_decoded_correctly(name, raw, told):
     header, body = bytes_of(raw)
     queue, meant = raw["routing_key"], told["properties"]
     message, marks, deaths, delivery_count = decode_message(header, body, queue)
@@ -132,7 +132,7 @@ def test_a_captured_message_is_read_as_it_was_meant(name, raw, told):
 
 
 @pytest.mark.parametrize(("name", "raw", "told"), CELERYS)
-def test_what_we_write_for_the_same_call_is_what_celery_wrote_but_for_the_time_to_live(name, raw, told):
+def test_an_encoded_message_matches_celerys_except_for_the_expiration(name, raw, told):
     header, body = bytes_of(raw)
     message = decode_message(header, body, raw["routing_key"]).message
     properties, ours = encode_message(message)
@@ -149,7 +149,7 @@ def test_what_we_write_for_the_same_call_is_what_celery_wrote_but_for_the_time_t
 
 
 @pytest.mark.parametrize(("name", "raw", "told"), TASKS)
-def test_a_captured_message_that_is_sent_on_is_the_same_one(name, raw, told):
+def test_a_republished_captured_message_is_unchanged(name, raw, told):
     header, body = bytes_of(raw)
     message = decode_message(header, body, "q").message
     marks = DeliveryMarks(2, 1, True, "c:1", True)
@@ -160,7 +160,7 @@ def test_a_captured_message_that_is_sent_on_is_the_same_one(name, raw, told):
         assert not content_of(ends)[0].expiration
 
 
-def test_most_captured_messages_are_read_and_written_the_quick_way():
+def test_most_captured_messages_use_the_fast_decoder_and_encoder():
     quick = []
     for case in CELERYS:
         header, body = bytes_of(case.values[1])
@@ -173,7 +173,7 @@ def test_most_captured_messages_are_read_and_written_the_quick_way():
 
 
 @pytest.mark.parametrize(("name", "raw", "told"), LETTERS)
-def test_a_captured_broadcast_message_is_received_as_it_was_meant_and_said_again_to_the_byte(name, raw, told):
+def test_a_captured_broadcast_is_decoded_and_encoded_again_byte_for_byte(name, raw, told):
     header, body = bytes_of(raw)
     heard = decode_broadcast(Deliver(1, "c", 1, False, raw["exchange"], raw["routing_key"], header, body))
     letter = decode_broadcast_envelope(heard)
@@ -272,7 +272,7 @@ REPLIES = {
 
 @pytest.mark.parametrize(("name", "frames"), DIALOGUES)
 @pytest.mark.parametrize("at_once", [True, False], ids=["at once", "byte by byte"])
-def test_what_the_server_says_is_read_as_it_was_meant(name, frames, at_once):
+def test_captured_server_frames_are_parsed_into_the_expected_events(name, frames, at_once):
     heard = [told for told in frames if told["way"] == "<" and told["frame"] in KINDS]
     # Several connections are told of, each with channels of its own.
     for connection in {told["conn"] for told in heard}:
@@ -301,7 +301,7 @@ def test_what_the_server_says_is_read_as_it_was_meant(name, frames, at_once):
             assert decode_properties(event.header)[0] == len(event.body)
 
 
-def test_every_kind_was_there():
+def test_the_captures_include_enough_tasks_broadcasts_and_dialogues():
     assert len(TASKS) > 140
     assert len(LETTERS) > 100
     assert len(DIALOGUES) > 8

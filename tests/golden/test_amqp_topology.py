@@ -81,7 +81,7 @@ def test_levels_are_declared_in_celerys_order():
 
 
 @pytest.mark.parametrize(("name", "delay_s"), [("amqp-delayed-delivered", 5), ("native-delayed", 100)])
-def test_a_delay_is_said_by_celerys_key_at_the_level_where_celerys_message_first_waits(name, delay_s):
+def test_a_delay_uses_celerys_routing_key_and_enters_at_the_first_level_that_holds_it(name, delay_s):
     decoded = load(f"{name}.amqp.json")["decoded"]
     (published,) = decoded["published"] if isinstance(decoded, dict) else decoded
     assert (published["exchange"], published["routing_key"]) == (
@@ -92,7 +92,7 @@ def test_a_delay_is_said_by_celerys_key_at_the_level_where_celerys_message_first
     assert entry_exchange(delay_s) == f"celery_delayed_{first_wait}"
 
 
-def test_what_comes_out_of_celerys_delays_is_known_as_delayed():
+def test_a_message_from_celerys_delay_queues_is_recognized_by_its_exchange():
     info = load("amqp-delayed-delivered.amqp.json")["decoded"]["delivered"]["delivery_info"]
     assert info["exchange"].startswith(PREFIX)
 

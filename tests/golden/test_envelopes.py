@@ -35,7 +35,7 @@ CELERYS = [case for case in CASES if not case.values[0].startswith("foreign")]
 
 
 @pytest.mark.parametrize(("name", "queue", "raw"), CASES)
-def test_a_captured_envelope_is_read_as_it_was_meant(name, queue, raw):
+def test_a_captured_envelope_is_decoded_correctly(name, queue, raw):
     told = json.loads(raw)
     sent, info = told["properties"], told["properties"].get("delivery_info") or {}
     headers = told.get("headers") or {}
@@ -57,7 +57,7 @@ def test_a_captured_envelope_is_read_as_it_was_meant(name, queue, raw):
 
 
 @pytest.mark.parametrize(("name", "queue", "raw"), CASES)
-def test_a_captured_message_that_is_sent_on_is_the_same_one(name, queue, raw):
+def test_a_republished_captured_message_is_unchanged(name, queue, raw):
     message = decode_envelope(raw, queue).message
     again = encode_envelope(message, tag="a-1")
     assert again.startswith(MARK)
@@ -65,7 +65,7 @@ def test_a_captured_message_that_is_sent_on_is_the_same_one(name, queue, raw):
 
 
 @pytest.mark.parametrize(("name", "queue", "raw"), CELERYS)
-def test_what_we_write_for_the_same_call_is_the_envelope_that_celery_wrote(name, queue, raw):
+def test_an_encoded_envelope_matches_the_one_that_celery_wrote(name, queue, raw):
     told = json.loads(raw)
     message = decode_envelope(raw, queue).message
     ours = json.loads(encode_envelope(message, tag="a-1"))
@@ -96,7 +96,7 @@ def test_a_message_of_ours_that_celery_restored_is_read_with_its_counts_kept(nam
     assert json.loads(back.message.properties or b"{}") == json.loads(message.properties or b"{}")
 
 
-def test_every_kind_of_message_was_there():
+def test_the_captures_include_every_message_family():
     assert len(PUSHED) > 150
     families = {name.split("-")[0].split(".")[0] for name, _, _ in PUSHED}
     assert families >= {
@@ -125,7 +125,7 @@ def test_every_kind_of_message_was_there():
 # ---------------------------------------------------------------- what other releases and restores leave behind
 
 
-def test_what_is_written_down_as_unacknowledged_holds_the_envelope():
+def test_a_captured_unacked_entry_contains_a_readable_envelope():
     entries = vectors.load("redis-unacked.redis.json")["raw"]["keys"]["unacked"]["value"]
     assert entries
     for tag, value in entries.items():

@@ -94,7 +94,7 @@ def check_request(request, head, headers):
 
 
 @pytest.mark.parametrize("name", TASKS)
-def test_a_captured_message_is_read_as_it_was_meant(name):
+def test_a_captured_message_is_decoded_correctly(name):
     seen = 0
     for message, headers, body in vectors.messages_of(vectors.load(name)):
         if not headers.get("task"):
@@ -164,7 +164,7 @@ def call_from_request(request, **changes):
 
 
 @pytest.mark.parametrize("name", WRITTEN)
-def test_what_we_write_for_the_same_call_is_what_celery_wrote(name):
+def test_an_encoded_call_matches_the_message_that_celery_wrote(name):
     for message, headers, body in vectors.messages_of(vectors.load(name)):
         if not headers.get("task") or message.content_type != "application/json":
             continue

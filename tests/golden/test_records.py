@@ -41,7 +41,7 @@ NAMES = vectors.names("result")
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_a_captured_record_is_read_as_it_was_meant(name):
+def test_a_captured_record_is_decoded_correctly(name):
     found = records_of(name)
     assert found or name.split(".")[0] in NO_RECORDS
     for record in found:

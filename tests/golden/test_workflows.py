@@ -116,7 +116,7 @@ def test_a_workflow_is_sent_as_celery_sends_it(app, name):
     assert told(of_messages(queued)) == told(of_vector(name))
 
 
-def test_groups_in_groups_are_numbered_through(app):
+def test_members_of_nested_groups_get_consecutive_indexes(app):
     """Celery repeats numbers here (0, 0, 1), which makes them useless as places."""
     t = Tasks(app)
     group(t.add.s(0, 0), group(t.add.s(1, 1), t.add.s(2, 2))).delay()

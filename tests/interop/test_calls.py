@@ -28,7 +28,7 @@ def test_a_task_sent_by_its_name_is_run(client: Client) -> None:
 
 @on(REDIS, BOTH)
 @pytest.mark.parametrize("worker", [OURS, THEIRS])
-def test_what_we_write_in_the_first_protocol_is_run(fleet: Stage, worker: str) -> None:
+def test_our_protocol_1_message_is_run(fleet: Stage, worker: str) -> None:
     assert fleet.client(OURS, worker).play("first_protocol", args=[1, 2]) == [3, 113]
 
 
@@ -85,7 +85,7 @@ def test_results_are_read_by_clients_of_both(client: Client, fleet: Stage) -> No
         assert fleet.client(side, OURS).play("result", task_id=task_id) == {"for": "both"}
 
 
-def test_a_task_whose_result_nobody_wants_is_run(client: Client, fleet: Stage) -> None:
+def test_a_task_with_an_ignored_result_runs_and_stays_pending(client: Client, fleet: Stage) -> None:
     name = f"silent-{client.side}-{client.default_queue}"
     task_id = client.send("silent", name, "done")
     eventually(lambda: fleet.notes(name) == ["done"])
@@ -103,7 +103,7 @@ def test_a_task_knows_its_id_its_root_and_its_own_headers(client: Client) -> Non
 
 
 @on(REDIS, BOTH)
-def test_what_a_task_calls_is_its_child(client: Client) -> None:
+def test_a_task_sent_from_a_task_is_listed_as_its_child(client: Client) -> None:
     seen = client.play("children")
     assert seen["seen"] == [seen["child"]]
     assert seen["value"] == 9

@@ -43,12 +43,12 @@ def test_lists_of_tasks_are_lists(fleet: Stage, asker: str, node: str, command: 
 
 
 @both_ways
-def test_a_worker_tells_which_tasks_it_has(fleet: Stage, asker: str, node: str) -> None:
+def test_inspect_registered_lists_the_tasks(fleet: Stage, asker: str, node: str) -> None:
     assert {"jobs.add", "jobs.echo", "jobs.fail"} <= set(ask(fleet, asker, node, "registered"))
 
 
 @both_ways
-def test_a_worker_tells_which_queues_it_takes_from(fleet: Stage, asker: str, node: str) -> None:
+def test_inspect_active_queues_lists_the_consumed_queues(fleet: Stage, asker: str, node: str) -> None:
     [queue] = ask(fleet, asker, node, "active_queues")
     assert queue["name"] == node
     assert queue["routing_key"] == node
@@ -57,7 +57,7 @@ def test_a_worker_tells_which_queues_it_takes_from(fleet: Stage, asker: str, nod
 
 
 @both_ways
-def test_a_worker_tells_its_statistics(fleet: Stage, asker: str, node: str) -> None:
+def test_inspect_stats_has_celerys_fields(fleet: Stage, asker: str, node: str) -> None:
     fleet.client(asker, node).call("add", 1, 1)
     stats = ask(fleet, asker, node, "stats")
     assert {"total", "pid", "clock", "uptime", "pool", "broker", "prefetch_count", "rusage"} <= set(stats)
@@ -68,14 +68,14 @@ def test_a_worker_tells_its_statistics(fleet: Stage, asker: str, node: str) -> N
 
 
 @both_ways
-def test_a_worker_tells_its_report_its_configuration_and_its_clock(fleet: Stage, asker: str, node: str) -> None:
+def test_inspect_report_conf_and_clock_are_answered(fleet: Stage, asker: str, node: str) -> None:
     assert isinstance(ask(fleet, asker, node, "report")["ok"], str)
     assert ask(fleet, asker, node, "conf")["task_default_queue"] == node
     assert isinstance(ask(fleet, asker, node, "clock")["clock"], int)
 
 
 @both_ways
-def test_a_running_task_is_told_with_all_that_is_known_of_it(fleet: Stage, asker: str, node: str) -> None:
+def test_inspect_active_and_query_task_describe_a_running_task(fleet: Stage, asker: str, node: str) -> None:
     gate = f"shown-{asker}-{node}"
     task_id = fleet.client(asker, node).send("gated", gate)
     eventually(lambda: fleet.notes(f"{gate}.begun"))
@@ -123,7 +123,7 @@ def test_an_unknown_command_is_answered_with_an_error(fleet: Stage, asker: str, 
 
 
 @both_ways
-def test_a_worker_takes_from_a_queue_as_told_and_stops_as_told(fleet: Stage, asker: str, node: str) -> None:
+def test_add_consumer_and_cancel_consumer_change_the_consumed_queues(fleet: Stage, asker: str, node: str) -> None:
     queue = f"added-by-{asker}-to-{node}"
     client, destination = fleet.client(asker, node), [f"{node}@interop"]
     [answer] = client.play("command", name="add_consumer", arguments={"queue": queue}, destination=destination)
@@ -135,7 +135,7 @@ def test_a_worker_takes_from_a_queue_as_told_and_stops_as_told(fleet: Stage, ask
 
 
 @both_ways
-def test_a_time_limit_is_set_as_told(fleet: Stage, asker: str, node: str) -> None:
+def test_the_time_limit_command_is_accepted(fleet: Stage, asker: str, node: str) -> None:
     client, destination = fleet.client(asker, node), [f"{node}@interop"]
     arguments = {"task_name": "jobs.add", "soft": 50, "hard": 60}
     [answer] = client.play("command", name="time_limit", arguments=arguments, destination=destination)
@@ -143,7 +143,7 @@ def test_a_time_limit_is_set_as_told(fleet: Stage, asker: str, node: str) -> Non
 
 
 @pytest.mark.parametrize("command", ["pool_grow", "pool_shrink", "autoscale", "rate_limit", "pool_restart"])
-def test_what_a_worker_of_ours_cannot_do_it_says_under_the_key_that_celery_uses(fleet: Stage, command: str) -> None:
+def test_our_worker_reports_a_failed_command_under_celerys_error_key(fleet: Stage, command: str) -> None:
     arguments = {"rate_limit": {"task_name": "jobs.add", "rate_limit": "fast"}, "autoscale": {"max": 3, "min": 1}}
     arguments |= {"pool_grow": {"n": 1000}, "pool_shrink": {"n": 1000}}
     for asker in (OURS, THEIRS):
@@ -205,14 +205,16 @@ COMMANDS = [
 @on(REDIS, in_full=RPC)
 @pytest.mark.parametrize("words", COMMANDS, ids=lambda words: words[0])
 @both_ways
-def test_the_command_lines_tell_workers_of_both(fleet: Stage, asker: str, node: str, words: tuple[str, ...]) -> None:
+def test_each_command_line_controls_workers_of_both_sides(
+    fleet: Stage, asker: str, node: str, words: tuple[str, ...]
+) -> None:
     said = _line(fleet, asker, "control", "-d", f"{node}@interop", "-t", str(5 * SCALE), *words)
     assert f"{node}@interop" in said
     assert "error" not in said.lower()
 
 
 @pytest.mark.parametrize(("teller", "node"), [(OURS, THEIRS), (THEIRS, OURS)])
-def test_a_worker_ends_when_the_other_side_tells_it_to(
+def test_a_worker_obeys_a_shutdown_from_the_other_side(
     make_stage: Callable[..., Stage], teller: str, node: str
 ) -> None:
     stage = make_stage()

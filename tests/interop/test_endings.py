@@ -80,7 +80,7 @@ OWN = [
 
 
 @pytest.mark.parametrize("name", OWN)
-def test_an_exception_of_the_package_is_the_reader_s_own_class_of_that_name(client: Client, name: str) -> None:
+def test_a_package_exception_is_raised_as_the_clients_own_class_of_that_name(client: Client, name: str) -> None:
     ended = ending(client, "fail_by_our_own", name, ["why"])
     # The client of either package finds the class in its own exceptions, whoever raised it.
     assert name in ended["is"], ended

@@ -93,7 +93,7 @@ def test_events_of_a_task_have_the_same_fields_on_both(watcher: Watcher, fleet: 
     assert fields[OURS] == fields[THEIRS]
 
 
-def test_a_success_is_told_with_result_and_runtime(watcher: Watcher, client: Client) -> None:
+def test_task_succeeded_has_the_result_and_runtime(watcher: Watcher, client: Client) -> None:
     task_id = client.send("add", 20, 22)
     events = watcher.of(task_id, "task-succeeded", "task-sent")
     assert {"task-sent", "task-received", "task-started", "task-succeeded"} <= set(events)
@@ -105,14 +105,14 @@ def test_a_success_is_told_with_result_and_runtime(watcher: Watcher, client: Cli
     assert order == sorted(order)
 
 
-def test_a_failure_is_told_with_the_exception(watcher: Watcher, client: Client) -> None:
+def test_task_failed_has_the_exception_and_traceback(watcher: Watcher, client: Client) -> None:
     task_id = client.send("fail", "builtins", "ValueError", ["for the events"])
     failed = watcher.of(task_id, "task-failed")["task-failed"]
     assert failed["exception"] == "ValueError('for the events')"
     assert "for the events" in failed["traceback"]
 
 
-def test_what_was_sent_is_told_by_the_client(watcher: Watcher, client: Client) -> None:
+def test_the_client_sends_task_sent_with_the_calls_details(watcher: Watcher, client: Client) -> None:
     task_id = client.send("add", 1, 2)
     sent = watcher.of(task_id, "task-sent")["task-sent"]
     assert (sent["name"], sent["queue"], sent["routing_key"]) == (
@@ -133,7 +133,7 @@ def test_workers_are_received_coming_and_going(watcher: Watcher, fleet: Stage) -
 
 
 @pytest.mark.parametrize("asker", [OURS, THEIRS])
-def test_events_of_tasks_are_turned_on_and_off_from_afar(watcher: Watcher, fleet: Stage, asker: str) -> None:
+def test_task_events_are_enabled_and_disabled_by_remote_control(watcher: Watcher, fleet: Stage, asker: str) -> None:
     for side in (OURS, THEIRS):
         name = f"quiet-{side}-{watcher.side}-{asker}"
         guest = fleet.start(side, "-c", "1", name=name, queues=name).ready()

@@ -82,7 +82,7 @@ def test_a_mixed_fleet_drains_a_queue_while_workers_of_ours_are_killed(
 
 
 @on(REDIS)
-def test_no_worker_of_celery_restores_what_a_living_worker_of_ours_holds(
+def test_a_celery_worker_does_not_restore_claims_of_our_live_worker(
     make_stage: Callable[..., Stage],
 ) -> None:
     stage = make_stage(
@@ -107,7 +107,7 @@ def test_no_worker_of_celery_restores_what_a_living_worker_of_ours_holds(
 
 
 @on(REDIS)
-def test_what_a_dead_worker_of_celery_held_is_run_by_ours_after_the_visibility_timeout_only(
+def test_tasks_of_a_dead_celery_worker_run_on_ours_only_after_the_visibility_timeout(
     make_stage: Callable[..., Stage], stored: Any
 ) -> None:
     stage = make_stage(broker_transport_options={"visibility_timeout": 6})
@@ -129,7 +129,7 @@ def test_what_a_dead_worker_of_celery_held_is_run_by_ours_after_the_visibility_t
     assert all(line.endswith(OURS) for line in stage.notes("counted"))
 
 
-def test_what_a_worker_of_ours_gave_back_is_run_by_celery(make_stage: Callable[..., Stage]) -> None:
+def test_tasks_released_by_our_worker_are_run_by_celery(make_stage: Callable[..., Stage]) -> None:
     stage, queue = make_stage(), "given-back"
     ours = stage.start(OURS, "-c", "1", name="giver", queues=queue).ready()
     client = stage.client(THEIRS, queue)
@@ -142,7 +142,7 @@ def test_what_a_worker_of_ours_gave_back_is_run_by_celery(make_stage: Callable[.
     assert {line.split()[1] for line in stage.notes("counted")} == {OURS, THEIRS}
 
 
-def test_what_a_worker_of_celery_gave_back_is_run_by_ours(make_stage: Callable[..., Stage]) -> None:
+def test_tasks_released_by_a_celery_worker_are_run_by_ours(make_stage: Callable[..., Stage]) -> None:
     stage, queue = make_stage(), "given-back-by-them"
     theirs = stage.start(THEIRS, "-c", "1", name="giver", queues=queue).ready()
     client = stage.client(OURS, queue)
@@ -201,7 +201,7 @@ def test_a_chord_completes_though_a_worker_of_ours_is_killed_in_the_midst(
 
 
 @on(REDIS, in_full=RPC)
-def test_retries_and_dates_are_kept_by_whichever_worker_gets_them(make_stage: Callable[..., Stage]) -> None:
+def test_retries_and_countdowns_work_on_a_mixed_fleet(make_stage: Callable[..., Stage]) -> None:
     stage, queue = make_stage(), "either"
     for side in (OURS, THEIRS):
         stage.start(side, "-c", "2", name=f"{side}-{queue}", queues=queue)
@@ -220,7 +220,7 @@ def test_retries_and_dates_are_kept_by_whichever_worker_gets_them(make_stage: Ca
 
 @on(REDIS)
 @pytest.mark.parametrize(("first", "then"), [(THEIRS, OURS), (OURS, THEIRS)])
-def test_a_date_is_kept_when_the_other_side_takes_over(
+def test_an_eta_is_honoured_when_the_other_side_takes_over(
     make_stage: Callable[..., Stage], stored: Any, first: str, then: str
 ) -> None:
     stage, queue = make_stage(), "taken-over"

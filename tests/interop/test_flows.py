@@ -19,7 +19,7 @@ def test_the_steps_of_a_chain_have_the_ids_their_client_knows(client: Client) ->
     assert seen["second"]["parent_id"] == seen["ids"][0]
 
 
-def test_what_is_behind_a_failed_step_fails_with_it(client: Client) -> None:
+def test_steps_after_a_failed_step_fail_with_its_exception(client: Client) -> None:
     last, failed, first = client.play("chain_that_fails")
     assert (last["state"], last["type"], last["args"]) == ("FAILURE", "ValueError", ["in the middle"])
     assert (failed["state"], failed["type"]) == ("FAILURE", "ValueError")
@@ -121,7 +121,7 @@ NESTED = {
 
 
 @on(REDIS, BOTH)
-def test_nested_workflows_give_the_same_all_four_ways(client: Client) -> None:
+def test_nested_workflows_give_the_same_result_for_every_client_and_worker(client: Client) -> None:
     assert client.play("nested_canvas") == NESTED
 
 

@@ -87,7 +87,9 @@ def test_a_worker_of_ours_declares_what_celery_s_own_declares(make_stage: Callab
 
 
 @pytest.mark.parametrize("first", [OURS, THEIRS])
-def test_whoever_comes_first_the_other_can_use_what_was_declared(make_stage: Callable[..., Stage], first: str) -> None:
+def test_each_side_can_use_the_queues_that_the_other_declared_first(
+    make_stage: Callable[..., Stage], first: str
+) -> None:
     stage = make_stage()
     for side in (first, THEIRS if first == OURS else OURS):
         stage.start(side, "-c", "1", "-E", name=side, queues=f"shared,{side}").ready()
@@ -98,7 +100,7 @@ def test_whoever_comes_first_the_other_can_use_what_was_declared(make_stage: Cal
 
 
 @pytest.mark.parametrize("side", [OURS, THEIRS])
-def test_what_other_writers_send_is_run(fleet: Stage, side: str) -> None:
+def test_messages_from_clients_in_other_languages_are_run(fleet: Stage, side: str) -> None:
     vhost, name = _vhost(fleet), f"foreign-{side}"
     # Few headers, whole numbers of another width, no mode, no correlation: what clients of other languages send.
     for number in range(20):
@@ -153,7 +155,9 @@ def test_a_client_of_ours_sees_each_state_that_comes_as_a_message(fleet: Stage, 
 
 @pytest.mark.parametrize("runner", [OURS, THEIRS])
 @pytest.mark.parametrize("asker", [OURS, THEIRS])
-def test_results_whose_client_is_gone_disturb_nobody(make_stage: Callable[..., Stage], asker: str, runner: str) -> None:
+def test_a_result_for_a_closed_client_does_not_disturb_the_worker(
+    make_stage: Callable[..., Stage], asker: str, runner: str
+) -> None:
     stage = make_stage()
     worker = stage.start(runner, "-c", "1", queues="tasks").ready()
     gone = stage.client(asker, "tasks")

@@ -110,7 +110,7 @@ def test_a_quorum_queue_is_declared_and_served(quorum: tuple[Stage, Client, str]
 
 @pytest.mark.proof
 @pytest.mark.parametrize(("first", "then"), [(OURS, THEIRS), (THEIRS, OURS)])
-def test_what_a_worker_of_a_quorum_queue_gave_back_is_run_once_by_the_other(
+def test_tasks_released_to_a_quorum_queue_run_once_on_the_other_side(
     make_stage: Callable[..., Stage], first: str, then: str
 ) -> None:
     stage = make_stage(**QUORUM)
@@ -129,7 +129,7 @@ def test_what_a_worker_of_a_quorum_queue_gave_back_is_run_once_by_the_other(
 
 
 @pytest.mark.parametrize("kind", ["classic", "quorum"])
-def test_what_a_killed_worker_of_ours_held_is_run_by_celery(make_stage: Callable[..., Stage], kind: str) -> None:
+def test_tasks_of_our_killed_worker_are_run_by_celery(make_stage: Callable[..., Stage], kind: str) -> None:
     stage = make_stage(**(QUORUM if kind == "quorum" else {}))
     victim = stage.start(OURS, "-c", "1", name="victim", queues="tasks").ready()
     client = stage.client(THEIRS, "tasks")
@@ -144,7 +144,7 @@ def test_what_a_killed_worker_of_ours_held_is_run_by_celery(make_stage: Callable
 
 
 @on_quorum
-def test_a_date_of_a_quorum_queue_is_kept_by_the_server(quorum: tuple[Stage, Client, str]) -> None:
+def test_an_eta_on_a_quorum_queue_is_honoured(quorum: tuple[Stage, Client, str]) -> None:
     _, client, runner = quorum
     assert client.call("who") == runner
     assert -0.1 < client.play("eta", seconds=2.5) < limit_s(5 * SCALE)
@@ -152,7 +152,7 @@ def test_a_date_of_a_quorum_queue_is_kept_by_the_server(quorum: tuple[Stage, Cli
 
 
 @pytest.mark.proof
-def test_dates_of_a_classic_queue_outlive_the_worker_of_ours_that_saw_them_and_are_kept_by_celery(
+def test_etas_on_a_classic_queue_survive_our_killed_worker_and_run_on_celery(
     make_stage: Callable[..., Stage],
 ) -> None:
     stage = make_stage()
@@ -176,9 +176,7 @@ def _delayed(stage: Stage) -> int:
 
 
 @pytest.mark.parametrize("sender", [OURS, THEIRS])
-def test_a_date_far_ahead_lies_with_the_server_and_not_in_a_worker(
-    make_stage: Callable[..., Stage], sender: str
-) -> None:
+def test_a_distant_eta_waits_on_the_server_and_not_in_a_worker(make_stage: Callable[..., Stage], sender: str) -> None:
     stage = make_stage()
     stage.start(OURS, "-c", "1", name="worker", queues="tasks").ready()
     client = stage.client(sender, "tasks")

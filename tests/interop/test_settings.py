@@ -18,7 +18,7 @@ SAME_BY_OTHER_WORDS = {
 }
 
 
-def test_every_setting_of_celery_is_known_and_every_other_default_is_told():
+def test_every_celery_setting_is_known_and_every_differing_default_is_listed():
     defaults = _defaults_of_celery()
     assert sorted(defaults.keys() - SETTINGS.keys()) == []
     others = {

@@ -26,7 +26,7 @@ def signed_stage(make_stage: Callable[..., Stage], tmp_path: Path) -> Stage:
     return stage
 
 
-def test_what_either_side_signs_is_run_by_either(signed_stage: Stage) -> None:
+def test_messages_signed_by_either_side_run_on_either_side(signed_stage: Stage) -> None:
     for sender in (OURS, THEIRS):
         for runner in (OURS, THEIRS):
             client = signed_stage.client(sender, runner)

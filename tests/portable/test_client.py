@@ -231,6 +231,6 @@ def test_the_compatibility_package_imports_and_sends(project: Project):
     "command",
     ["beat --detach", "worker --detach", "beat --uid 1", "events --gid 1", "beat --umask 027", "multi start a"],
 )
-def test_what_needs_posix_is_refused_in_one_line_with_the_alternative(project: Project, command: str):
+def test_a_posix_only_command_is_refused_in_one_line_with_the_alternative(project: Project, command: str):
     (line,) = project.cli(*command.split(), code=2).splitlines()
     assert " is not available on Windows; " in line

@@ -300,7 +300,7 @@ def test_a_worker_runs_without_standard_streams(site: Site) -> None:
     ],
     ids=["gevent", "eventlet", "autoreload", "unguarded", "unnamed", *(["concurrency"] if IS_WINDOWS else [])],
 )
-def test_what_needs_fork_is_refused_with_advice(site: Site, arguments: tuple[str, ...], advice: str) -> None:
+def test_a_start_that_needs_fork_is_refused_with_advice(site: Site, arguments: tuple[str, ...], advice: str) -> None:
     site.without_fork()
     (site.folder / "unguarded.py").write_text(PROGRAM.format(condition="True", start="app.worker_main(['worker'])"))
     assert site.launch(*arguments).wait(WAIT_S) == 78

@@ -48,12 +48,12 @@ def test_sending_to_a_dead_server_fails_in_time_dozens_of_times(stage: Stage):
 
 
 @on_rabbitmq_with_redis
-def test_what_was_confirmed_survives_fifty_deaths_of_the_server(stage: Stage):
+def test_confirmed_messages_survive_fifty_server_kills(stage: Stage):
     network_faults.what_was_confirmed_survives_the_death_of_the_server(stage, rounds=sized(50, 3), seed=222)
 
 
 @on_rabbitmq_with_redis
-def test_cuts_between_the_ends_of_tasks_and_their_acknowledgements_count_once(stage: Stage, proxy: FaultyProxy):
+def test_many_connection_cuts_before_acknowledgements_record_one_completion_each(stage: Stage, proxy: FaultyProxy):
     network_faults.a_cut_between_the_end_of_a_task_and_its_acknowledgement_counts_once(
         stage, proxy, rounds=sized(40, 3)
     )
@@ -87,12 +87,12 @@ def test_ten_minute_tasks_run_once(stage: Stage):
 
 
 @on_rabbitmq_with_redis
-def test_a_long_storm_of_stops(stage: Stage):
+def test_a_long_storm_of_stops_repeats_nothing(stage: Stage):
     shutdown.stop_storm_repeats_nothing(stage, tasks=sized(10_000, 300), stops=sized(100, 6), run_s=0.02, seed=226)
 
 
 @on_rabbitmq_with_redis
-def test_what_a_hundred_dying_clients_were_told_is_stored(stage: Stage):
+def test_confirmed_messages_of_a_hundred_dying_clients_are_stored(stage: Stage):
     clients.confirmed_is_stored(stage, clients=sized(100, 5), chance=random.Random(227))
 
 
@@ -107,7 +107,7 @@ def test_hundreds_of_tasks_cancelled_without_workers_never_run(stage: Stage):
 
 
 @on_rabbitmq
-def test_nobody_waits_beside_a_free_slot_for_minutes(stage: Stage):
+def test_no_task_waits_while_a_slot_is_free_over_many_rounds(stage: Stage):
     promptness.nobody_waits_while_a_slot_is_free(stage, rounds=sized(100, 5), seed=228)
 
 
@@ -118,7 +118,7 @@ def test_an_urgent_task_behind_a_million_others_is_the_next_one(stage: Stage):
 
 @pytest.mark.parametrize("kept", [False, True], ids=["ignored", "kept"])
 @pytest.mark.parametrize("inspector", ["rabbitmq with rpc"], indirect=True)
-def test_a_million_calls_that_nobody_waits_for_leave_nothing_behind(stage: Stage, kept: bool):
+def test_a_million_calls_with_unread_results_leak_nothing(stage: Stage, kept: bool):
     leaks.calls_leave_nothing_on_rabbitmq(stage, calls=sized(1_000_000, 5_000), kept=kept, growth_kib_max=4096)
 
 

@@ -25,15 +25,15 @@ def test_sending_to_a_dead_server_fails_in_time_dozens_of_times(stage: Stage):
     network_faults.sending_to_a_dead_server_fails_in_time(stage, calls=sized(30, 3), timeout_s=5.0)
 
 
-def test_whoever_asks_for_an_answer_within_a_second_has_one_by_then(stage: Stage):
+def test_a_send_to_a_dead_server_fails_within_a_one_second_timeout(stage: Stage):
     network_faults.sending_to_a_dead_server_fails_in_time(stage, calls=sized(30, 3), timeout_s=1.0, late_s=0.2)
 
 
-def test_what_was_confirmed_survives_fifty_deaths_of_the_server(stage: Stage):
+def test_confirmed_messages_survive_fifty_server_kills(stage: Stage):
     network_faults.what_was_confirmed_survives_the_death_of_the_server(stage, rounds=sized(50, 3), seed=122)
 
 
-def test_cuts_between_the_ends_of_tasks_and_their_acknowledgements_count_once(stage: Stage, proxy: FaultyProxy):
+def test_many_connection_cuts_before_acknowledgements_record_one_completion_each(stage: Stage, proxy: FaultyProxy):
     network_faults.a_cut_between_the_end_of_a_task_and_its_acknowledgement_counts_once(
         stage, proxy, rounds=sized(40, 3)
     )
@@ -48,7 +48,7 @@ def test_a_task_that_takes_its_worker_down_is_given_up_under_the_usual_lease(sta
 
 
 @pytest.mark.parametrize("kept", [False, True], ids=["ignored", "kept"])
-def test_a_million_calls_that_nobody_waits_for_leave_nothing_behind(stage: Stage, kept: bool):
+def test_a_million_calls_with_unread_results_leak_nothing(stage: Stage, kept: bool):
     leaks.calls_that_nobody_waits_for_leave_nothing(
         stage, calls=sized(1_000_000, 20_000), kept=kept, growth_kib_max=4096
     )

@@ -41,17 +41,17 @@ def test_a_hundred_thousand_future_tasks_survive_fifty_rolling_kills(stage: Stag
 
 
 @on_all_stores
-def test_a_long_storm_of_stops(stage: Stage) -> None:
+def test_a_long_storm_of_stops_repeats_nothing(stage: Stage) -> None:
     shutdown.stop_storm_repeats_nothing(stage, tasks=sized(10_000, 300), stops=sized(100, 6), run_s=0.02, seed=44)
 
 
 @on_all_stores
-def test_many_stops_in_a_long_grace_period(stage: Stage) -> None:
+def test_tasks_that_fit_in_a_long_grace_period_finish_over_many_stops(stage: Stage) -> None:
     shutdown.stopping_finishes_what_fits(stage, grace_s=max(1.0, 10 * SIZE), rounds=sized(10, 4))
 
 
 @on_all_stores
-def test_what_a_hundred_dying_clients_were_told_is_stored(stage: Stage) -> None:
+def test_confirmed_messages_of_a_hundred_dying_clients_are_stored(stage: Stage) -> None:
     clients.confirmed_is_stored(stage, clients=sized(100, 5), chance=random.Random(45))
 
 
@@ -61,7 +61,7 @@ def test_clients_die_while_they_wait(stage: Stage) -> None:
 
 
 @pytest.mark.parametrize("fault", sorted(clients.FAULTS))
-def test_a_store_that_is_down_for_a_minute(stage: Stage, fault: str) -> None:
+def test_sends_fail_in_time_while_the_store_is_down_for_a_minute(stage: Stage, fault: str) -> None:
     clients.sending_without_a_store_fails_in_time(stage, fault=fault, calls=sized(30, 3), absent_s=max(3.0, 60 * SIZE))
 
 
@@ -91,22 +91,22 @@ def test_a_minute_of_import_starts_fine(stage: Stage) -> None:
 
 
 @on_all_stores
-def test_a_million_tasks_due_next_week_weigh_nothing(stage: Stage) -> None:
+def test_a_million_tasks_due_next_week_use_no_worker_memory(stage: Stage) -> None:
     footprint.delayed_tasks_use_no_worker_memory(
         stage, tasks=sized(1_000_000, 10_000), watched_s=max(2.0, 60 * SIZE), growth_kib_max=4096
     )
 
 
 @on_all_stores
-def test_nobody_waits_beside_a_free_slot_for_minutes(stage: Stage) -> None:
+def test_no_task_waits_while_a_slot_is_free_over_many_rounds(stage: Stage) -> None:
     promptness.nobody_waits_while_a_slot_is_free(stage, rounds=sized(100, 5), seed=49)
 
 
-def test_a_hundred_jumps_of_the_wall_clock(stage: Stage) -> None:
+def test_leases_survive_a_hundred_jumps_of_the_wall_clock(stage: Stage) -> None:
     chance = random.Random(50)
     jumps = [chance.randint(-40_000, 40_000) for _ in range(sized(100, 3))]
     faults.clock_jumps_do_no_harm(stage, jumps=jumps, lease_s=1, task_s=1.5 * SCALE)
 
 
-def test_a_disk_that_is_full_for_long(stage: Stage) -> None:
+def test_work_resumes_after_a_large_disk_was_full(stage: Stage) -> None:
     faults.a_full_disk_is_waited_out(stage, room_kib=sized(65_536, 8192), tasks=8)

@@ -288,7 +288,7 @@ places = st.lists(st.integers(0, 10_000), max_size=12)
 
 @settings(max_examples=examples(200))
 @given(streams(), places)
-def test_however_a_stream_is_cut_its_events_are_the_same(stream, cuts):
+def test_a_stream_gives_the_same_events_however_it_is_split(stream, cuts):
     data, events = stream
     assert fed([data]) == (events, False)
     assert fed(cut(data, cuts)) == (events, False)
@@ -302,7 +302,7 @@ def test_a_stream_may_come_byte_by_byte(stream):
 
 @settings(max_examples=examples(200))
 @given(streams(), places, st.lists(st.tuples(st.integers(0, 10_000), st.integers(0, 255)), min_size=1, max_size=3))
-def test_a_stream_with_wrong_bytes_gives_events_or_a_refusal_the_same_however_it_is_cut(stream, cuts, wrong):
+def test_a_corrupt_stream_gives_the_same_events_or_error_however_it_is_split(stream, cuts, wrong):
     data = bytearray(stream[0] or b"\x00")
     for place, value in wrong:
         data[place % len(data)] = value
@@ -324,7 +324,7 @@ def test_arbitrary_bytes_give_events_or_a_refusal(pieces):
 
 
 @given(properties, st.binary(max_size=900), st.integers(1, 65535), short, short)
-def test_frames_that_are_published_are_read_as_what_was_said(sent, body, channel, exchange, key):
+def test_published_frames_parse_back_to_the_same_message(sent, body, channel, exchange, key):
     ends = encode_properties(sent)
     frame_max = max(FRAME_MAX, len(ends) + 20)
     data = publish_frames(channel, exchange, key, ends, body, frame_max)

@@ -276,11 +276,11 @@ class FollowUpMachine(DuplicatesMachine):
 
 
 @pytest.mark.parametrize("machine", [DuplicatesMachine, HonestMachine, ForeignMachine, FollowUpMachine])
-def test_of_copies_of_a_message_one_is_run_whatever_fails(machine: type[DuplicatesMachine]) -> None:
+def test_one_copy_of_a_message_runs_under_any_sequence_of_failures(machine: type[DuplicatesMachine]) -> None:
     run_state_machine_as_test(machine)
 
 
-def test_of_an_original_that_came_back_and_its_copy_the_first_that_is_claimed_is_run() -> None:
+def test_only_the_first_claimed_of_an_original_and_its_copy_runs() -> None:
     for original_first in (True, False):
         _, store = make_store()
         first, copier, other = first_copy(), Deduplicator(store), Deduplicator(store)
@@ -290,7 +290,7 @@ def test_of_an_original_that_came_back_and_its_copy_the_first_that_is_claimed_is
         assert other.claim([(MESSAGE, text) for text in order]) == [True, False]
 
 
-def test_a_node_whose_message_came_back_and_went_on_by_another_makes_no_copy_of_it() -> None:
+def test_a_node_cannot_copy_a_message_that_another_node_has_since_claimed() -> None:
     _, store = make_store()
     first, stale, other = first_copy(), Deduplicator(store), Deduplicator(store)
     assert stale.claim([(MESSAGE, first)]) == [True]
@@ -308,7 +308,7 @@ def test_two_messages_that_were_sent_with_one_id_are_both_run() -> None:
     assert deduplicator.claim([(MESSAGE, first_copy()), (MESSAGE, first_copy())]) == [True, True]
 
 
-def test_a_message_that_follows_is_told_from_those_that_follow_with_it_and_from_the_next_attempt() -> None:
+def test_follow_ups_are_distinguished_from_their_siblings_and_from_the_next_attempt() -> None:
     _, store = make_store()
     deduplicator = Deduplicator(store)
     again = Message("a", "t", "q", b'{"retries":1}', b"[]")
@@ -341,6 +341,6 @@ def test_without_a_store_every_copy_is_run() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "nonsense", "a:b:c:d", "a:1:c", "a:1:c:d:e", "ä:1:b:c", "x" * 200])
-def test_what_says_nothing_readable_of_itself_is_the_first_of_its_kind(text: str) -> None:
+def test_an_unreadable_copy_id_counts_as_an_original(text: str) -> None:
     assert parse_copy_id(text) == parse_copy_id("")
     assert not is_copy(text)

@@ -77,7 +77,7 @@ def test_any_message_that_amqp_can_hold_comes_back(message, mark):
 
 
 @given(calls, st.none() | marks)
-def test_any_call_that_amqp_can_hold_says_the_same_there(call, mark):
+def test_any_encodable_call_survives_an_amqp_round_trip(call, mark):
     for protocol in (protocol1, protocol2):
         message = protocol.encode_call(call)
         sent = written(message, mark)
@@ -100,7 +100,7 @@ def test_any_call_that_amqp_can_hold_says_the_same_there(call, mark):
     marks,
     st.dictionaries(st.sampled_from(["x-celeriac-reason", "x-celeriac-at"]), texts | st.floats()),
 )
-def test_a_copy_is_the_same_message_with_other_marks(message, first, second, more):
+def test_a_copy_is_the_same_message_with_new_delivery_marks(message, first, second, more):
     for mark in (None, first):
         sent = written(message, mark)
         assume(sent is not None)
@@ -131,7 +131,7 @@ brokers = st.fixed_dictionaries(
 
 
 @given(messages, brokers)
-def test_what_a_broker_adds_is_no_part_of_the_message(message, added):
+def test_headers_added_by_the_broker_are_not_part_of_the_message(message, added):
     sent = written(message)
     assume(sent is not None)
     header, body = sent
@@ -166,7 +166,7 @@ def both_ways(header, body):
 
 
 @given(calls, st.none() | marks, st.integers(1, 2), texts, st.integers(0, 255))
-def test_what_is_written_quickly_is_what_is_written_by_the_general_encoder(call, mark, mode, reply_to, number):
+def test_the_fast_encoder_matches_the_general_encoder(call, mark, mode, reply_to, number):
     call = replace(call, priority=None, properties={})
     message = replace(protocol2.encode_call(call), reply_to=reply_to)
     quick = encode_properties_fast(message, mark, mode, number)
@@ -179,7 +179,7 @@ telling = any_texts | st.sampled_from(['","kwargsrepr":"', '"}', "\\", '","origi
 
 
 @given(st.lists(st.tuples(st.uuids(), telling, telling, st.booleans()), min_size=2, max_size=4), st.none() | marks)
-def test_calls_of_one_form_are_written_and_read_as_each_alone(told, mark):
+def test_the_fast_codec_matches_the_general_one_for_a_series_of_similar_calls(told, mark):
     for task_id, args, kwargs, apart in told:
         root = "r" * 36 if apart else None
         call = Call(
@@ -266,9 +266,7 @@ def tried(build):
 
 
 @given(usual, st.booleans(), st.binary(max_size=20), st.sampled_from(["", "reply"]), st.none() | marks, st.booleans())
-def test_what_is_read_quickly_is_what_is_read_by_the_general_decoder(
-    headers, is_sorted, body, reply_to, mark, other_id
-):
+def test_the_fast_decoder_matches_the_general_decoder(headers, is_sorted, body, reply_to, mark, other_id):
     table = tried(lambda: tables_of(headers, is_sorted))
     assume(table is not None)
     known = headers["id"] if isinstance(headers["id"], str) else headers["id"].decode("utf-8", "replace")
@@ -357,7 +355,9 @@ odd_headers = st.dictionaries(
 @example({"x-celeriac": '{"id":"","properties":"{","eta":null,"priority":"high"}'}, b"", "i", "celeriac/1 0 0 x", "", 1)
 @example({"x-celeriac": '{"properties":"[1]"}', "id": "j"}, b"", "i", "celeriac/1 0 0 rfx a", "", 2)
 @example({"task": "t", "id": "i"}, b"", "i", "", UNREADABLE, 2)
-def test_arbitrary_headers_are_read_or_become_a_message_that_says_why_not(headers, body, known, app_id, kind, mode):
+def test_arbitrary_headers_decode_to_a_message_or_an_unreadable_one_with_a_reason(
+    headers, body, known, app_id, kind, mode
+):
     table = tried(lambda: encode_table(headers))
     assume(table is not None)
     sent = Properties(
@@ -369,18 +369,18 @@ def test_arbitrary_headers_are_read_or_become_a_message_that_says_why_not(header
 @given(st.binary(max_size=100), st.binary(max_size=40))
 @example(b"", b"")
 @example(bytes.fromhex("003c0000") + bytes(8) + b"\x20\x00\x00\x00\x00\x06\x01aF\xff\xff\xff\xff", b"")
-def test_arbitrary_bytes_become_a_message_that_says_why_they_are_none(header, body):
+def test_arbitrary_bytes_decode_to_a_message_or_an_unreadable_one_with_a_reason(header, body):
     check(header, body)
     check(bytes.fromhex("003c0000") + len(body).to_bytes(8, "big") + header, body)
 
 
 @given(marks, st.booleans())
-def test_marks_come_back_from_their_text(mark, extra):
+def test_delivery_marks_survive_a_round_trip_through_the_app_id(mark, extra):
     assert parse_app_id(format_app_id(mark, extra)) == (mark, extra)
 
 
 @given(shorts | shorts.map(lambda text: "celeriac/1 " + text))
-def test_what_is_no_text_of_marks_is_somebody_elses(text):
+def test_only_an_app_id_in_our_format_is_parsed_as_delivery_marks(text):
     found = parse_app_id(text)
     if found is not None:
         assert format_app_id(*found).split() == text.split() or text[11:12] == "0"
@@ -396,18 +396,18 @@ def heard(data):
 
 @given(st.binary(max_size=200))
 @example(b'{"body": "W10=", "properties": {}}')
-def test_what_is_no_broadcast_message_comes_back_to_the_byte(data):
+def test_data_that_is_not_a_broadcast_envelope_is_received_unchanged(data):
     assume(not data.startswith(b'{"body": "'))
     assert heard(data) == data
 
 
 @given(plain, st.dictionaries(shorts, plain, max_size=4), st.booleans())
-def test_a_broadcast_message_says_the_same_when_it_is_received(body, headers, persistent):
+def test_a_broadcast_envelope_survives_a_round_trip(body, headers, persistent):
     data = tried(lambda: encode_broadcast_envelope(body, headers, exchange="e", routing_key="k", persistent=persistent))
     assume(data is not None)
     said, found = decode_broadcast_envelope(data), decode_broadcast_envelope(heard(data))
     assert found == said
 
 
-def test_tables_of_ours_are_whole():
+def test_the_table_helper_builds_a_decodable_table():
     assert decode_table(tables_of({"lang": "py", "id": b"\xff"}, False))[0] == {"lang": "py", "id": b"\xff"}

@@ -73,7 +73,7 @@ def test_any_call_comes_back_from_its_envelope_to_the_byte(call, tag):
 
 
 @given(messages, tags)
-def test_what_python_makes_of_an_envelope_is_the_same_message(message, tag):
+def test_an_envelope_rewritten_by_python_json_decodes_to_the_same_message(message, tag):
     """A worker of Celery that restores a message reads it and writes it anew."""
     assume(not {"task", "id", "eta"} & json.loads(message.headers).keys())  # what the headers tell goes before ours
     told = json.loads(encode_envelope(message, tag=tag))
@@ -85,7 +85,7 @@ def test_what_python_makes_of_an_envelope_is_the_same_message(message, tag):
 
 
 @given(messages, st.text(max_size=10))
-def test_the_address_for_replies_is_the_senders_unless_the_message_has_one(message, own):
+def test_reply_to_defaults_to_the_senders_address(message, own):
     found = decode_envelope(encode_envelope(message, tag="t", reply_to=own), "q").message
     assert found.reply_to == (message.reply_to or own)
 
@@ -130,7 +130,7 @@ envelopes = st.fixed_dictionaries(
 @example({"celeriac": [1, None, 0, 0, 0], "headers": {"id": "\ud800", "task": "t"}, "properties": {}})
 @example({"content-type": UNREADABLE, "body": "text", "headers": {"id": "i", "task": "t"}})
 @example({"body": "W10=", "headers": {"id": "i"}, "properties": {"celeriac_priority": 99, "body_encoding": "base64"}})
-def test_an_arbitrary_object_is_read_or_becomes_a_message_that_says_why_not(told):
+def test_an_arbitrary_object_decodes_to_a_message_or_an_unreadable_one_with_a_reason(told):
     check(json.dumps(told).encode())
 
 
@@ -143,7 +143,7 @@ def test_an_arbitrary_object_is_read_or_becomes_a_message_that_says_why_not(told
 @example(b"")
 @example(b"null")
 @example(b'{"a": 1} x')
-def test_arbitrary_bytes_become_a_message_that_says_why_they_are_none(raw):
+def test_arbitrary_bytes_decode_to_a_message_or_an_unreadable_one_with_a_reason(raw):
     check(raw)
 
 

@@ -38,7 +38,7 @@ def test_any_bytes_are_a_value_or_a_decode_error(data, content_type, charset):
 
 @quick
 @given(st.binary(max_size=300), st.sampled_from(encoders()), st.integers(0, 500))
-def test_no_bytes_unfold_to_more_than_the_bound(data, method, most):
+def test_decompressed_data_never_exceeds_the_bound(data, method, most):
     with suppress(DecodeError):
         assert len(decompress(data, method, most)) <= most
 

@@ -25,13 +25,13 @@ limits_s = st.integers(0, 10**9)
 
 
 @given(factors, counts, limits_s)
-def test_the_delay_is_the_cut_factor_doubled_per_retry_and_capped(factor, retries, delay_max_s):
+def test_the_delay_is_the_truncated_factor_doubled_per_retry_and_capped(factor, retries, delay_max_s):
     expected = min(delay_max_s, int(max(1, factor)) * 2**retries)
     assert backoff_s(factor, retries, delay_max_s) == expected
 
 
 @given(factors, counts, limits_s, chances)
-def test_jitter_stays_between_nothing_and_the_whole_delay(factor, retries, delay_max_s, chance):
+def test_jitter_stays_between_zero_and_the_full_delay(factor, retries, delay_max_s, chance):
     assert 0 <= backoff_s(factor, retries, delay_max_s, chance) <= backoff_s(factor, retries, delay_max_s)
 
 
@@ -80,7 +80,7 @@ def test_a_limit_of_n_allows_n_retries(retries, limit):
 
 
 @given(counts)
-def test_no_limit_means_again_and_again(retries):
+def test_max_retries_none_always_retries(retries):
     assert decide_retry(Attempt("t", "id", retries, None)) == RetryLater(180)
 
 
@@ -117,7 +117,7 @@ def test_used_up_retries_without_an_exception_say_so():
 
 
 @pytest.mark.parametrize("error", [Ignore(), Retry("later")])
-def test_what_a_task_raises_to_be_left_alone_is_not_retried(error):
+def test_control_flow_exceptions_are_not_retried_automatically(error):
     assert not retries_automatically(error, (Exception,))
 
 

@@ -91,7 +91,7 @@ json_like = st.text(alphabet='[]{}",:0123456789.eE+-\\unl truefasNIity', max_siz
 
 
 @given(json_like)
-def test_what_both_readers_of_json_accept_means_the_same(text):
+def test_our_json_reader_agrees_with_the_standard_library(text):
     try:
         expected = json.loads(text)
     except ValueError:

@@ -19,7 +19,7 @@ SEEDS = st.integers(0, 2**32)
 
 @pytest.mark.timeout(3600)
 @given(SIZES, SEEDS)
-def test_a_workflow_is_what_it_means_also_when_its_worker_is_killed(size, seed):
+def test_a_workflow_matches_the_model_even_when_its_worker_is_killed(size, seed):
     case = Case(seed, size)
     runs = case.check()
     if runs:
@@ -27,7 +27,7 @@ def test_a_workflow_is_what_it_means_also_when_its_worker_is_killed(size, seed):
 
 
 @given(SIZES, SEEDS)
-def test_a_workflow_in_place_is_what_it_means(size, seed):
+def test_an_eager_workflow_matches_the_model(size, seed):
     Case(seed, size, on_worker=False).check_in_place()
 
 

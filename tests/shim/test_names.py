@@ -136,7 +136,7 @@ print(type(price).__name__, price.cents, colour)
     assert say(program) == ["Money 6 red"]
 
 
-def test_who_looks_for_celery_among_the_installed_distributions_finds_a_version_that_fits():
+def test_the_installed_distribution_metadata_has_a_compatible_celery_version():
     program = """
 from importlib.metadata import version
 import celery
@@ -146,7 +146,7 @@ print(celery.Celery("x").conf.task_keep_failures)
     assert say(program) == ["5.7.0+celeriac 5.7.0 True fail", "False"]
 
 
-def test_what_other_packages_import_beside_the_documented_names_is_there():
+def test_undocumented_names_that_other_packages_import_exist():
     """Found in the sources of Flower, of result stores, progress bars, tracers and workflow tools for Celery."""
     program = """
 from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
@@ -194,7 +194,7 @@ print(one(), two(), three(), subtask(one).task.endswith("one"), module is decora
     assert say(program) == ["1 two 3 True True"]
 
 
-def test_what_is_logged_reaches_the_handlers_of_loggers_with_celerys_names():
+def test_log_records_reach_the_handlers_of_loggers_with_celerys_names():
     program = """
 import logging, sys
 for name in "celery", "celery.task":

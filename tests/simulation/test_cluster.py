@@ -25,7 +25,7 @@ def _mostly_in_full_form(firsts):
 
 
 @pytest.mark.parametrize("seed", sorted(FAILED))
-def test_what_once_failed_holds(seed):
+def test_seeds_that_failed_before_now_pass(seed):
     assert_rules_hold([seed])
 
 
@@ -35,7 +35,7 @@ def test_a_cluster_loses_nothing_repeats_nothing_and_is_prompt(first):
 
 
 @pytest.mark.parametrize("first", _mostly_in_full_form(range(MIXED_FROM, MIXED_FROM + 500, CHUNK // 2)))
-def test_a_cluster_of_several_pools_does_so_too(first):
+def test_a_cluster_with_several_pools_obeys_the_same_rules(first):
     assert_rules_hold(range(first, first + CHUNK // 2))
 
 
@@ -55,7 +55,7 @@ def test_a_seed_always_gives_the_same_run():
     assert simulate(7).history == simulate(7).history
 
 
-def test_the_clusters_meet_everything_that_can_go_wrong():
+def test_the_simulated_clusters_cover_every_kind_of_fault():
     """The plans must not grow tame: each kind of trouble occurs in a handful of seeds."""
     seen = {fact.what for seed in range(60) for fact in simulate(seed).history}
     assert seen >= {
@@ -85,6 +85,6 @@ def test_the_clusters_meet_everything_that_can_go_wrong():
     }
 
 
-def test_the_clusters_of_several_pools_meet_everything_that_they_are_for():
+def test_the_simulated_clusters_with_several_pools_cover_every_pool_event():
     seen = {fact.what for seed in range(MIXED_FROM, MIXED_FROM + 20) for fact in simulate(seed).history}
     assert seen >= {"aside", "concluding", "crashed", "interrupt", "resumes", "retire", "waits"}

@@ -113,7 +113,7 @@ def test_with_a_pinned_prefetch_nothing_is_handed_back_while_the_node_lives():
 BOTH = (PoolPolicy("prefork", 2), PoolPolicy("asyncio", 1, 20, kills=False, on_demand=True))
 
 
-def test_a_full_pool_keeps_no_other_from_its_work():
+def test_a_full_pool_does_not_starve_another_pool():
     """Two long tasks fill the first pool, hundreds stand behind them, and the tasks of the other pool behind those."""
     tasks = [TaskPlan(f"long{number}", "late", 0.9, 20.0) for number in range(2)]
     tasks += [TaskPlan(f"behind{number}", "late", 1.0, 0.01) for number in range(100)]
@@ -125,7 +125,7 @@ def test_a_full_pool_keeps_no_other_from_its_work():
     assert len(asides) < 20 * EnginePolicy().deferrals_per_s_max, "half of it goes round each second"
 
 
-def test_a_pool_that_nobody_wants_is_not_started():
+def test_an_unused_pool_is_not_started():
     report = simulate(1, plan([tiny(number) for number in range(50)], EnginePolicy(BOTH)))
     assert not report.violations, report.text()
     assert [fact.what for fact in report.history].count("spawn") == 2
@@ -154,7 +154,7 @@ def test_a_poisonous_task_in_a_shared_process_takes_no_neighbour_with_it():
     assert outcomes == {"poison": "FAILURE", **{f"t{number}": "SUCCESS" for number in range(7)}}
 
 
-def test_neighbours_of_a_task_that_cannot_be_ended_pay_no_attempt():
+def test_neighbours_of_a_stuck_task_count_no_crash():
     pools = (PoolPolicy("threads", 1, 4, kills=False),)
     stuck = TaskPlan("stuck", "late", 1.0, 1.0, course="hang", stubborn=True, hard_s=0.5)
     tasks = [stuck, *(TaskPlan(f"t{number}", "late", 1.0, 9.0 if number else 3.0) for number in range(3))]
@@ -192,7 +192,7 @@ ONE_SLOT = {
 
 
 @pytest.mark.parametrize("policy", ONE_SLOT.values(), ids=ONE_SLOT)
-def test_tasks_that_wait_for_tasks_that_wait_for_tasks_need_one_slot(policy):
+def test_nested_waiting_tasks_complete_with_one_slot(policy):
     pool = "@asyncio" if len(policy.pools) > 1 else ""
     report = simulate(1, plan(family(3, 2, pool), policy))
     assert not report.violations, report.text()
@@ -200,7 +200,7 @@ def test_tasks_that_wait_for_tasks_that_wait_for_tasks_need_one_slot(policy):
     assert ended(report)["p"] < 4.0
 
 
-def test_those_who_stood_in_for_tasks_that_waited_go_again():
+def test_extra_children_for_waiting_tasks_are_retired_afterwards():
     sleeper = TaskPlan("last", "late", 12.0, 0.1)
     report = simulate(1, plan([*family(2, 2), sleeper], ONE_SLOT["prefork"]))
     assert not report.violations, report.text()
@@ -209,7 +209,7 @@ def test_those_who_stood_in_for_tasks_that_waited_go_again():
     assert len(retired) == len(spawned) - 1 > 0
 
 
-def test_the_limit_of_a_task_that_waits_is_its_own():
+def test_the_time_limit_of_a_waiting_task_does_not_end_the_task_that_it_waits_for():
     waits = TaskPlan("p", "late", 1.0, 0.02, waits_for=("slow",), hard_s=0.5)
     slow = TaskPlan("slow", "late", 0.0, 3.0, sent_by="p")
     report = simulate(1, plan([waits, slow], ONE_SLOT["prefork"]))
@@ -223,7 +223,7 @@ def test_the_limit_of_a_task_that_waits_is_its_own():
 # ---------------------------------------------------------------- ends that others depend on
 
 
-def test_the_end_of_a_linked_task_is_never_bare():
+def test_the_failure_path_of_a_linked_task_always_runs_in_a_child():
     pools = (PoolPolicy("prefork", 1),)
     tasks = [
         TaskPlan("expired", "late", 1.0, 0.1, expires_in_s=0.05, linked=True, delay_s=0.3),

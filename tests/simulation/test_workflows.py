@@ -35,21 +35,21 @@ def all_shapes(number=0, kind="add"):
 
 @pytest.mark.parametrize("kind", ["fail", "kill"])
 @pytest.mark.parametrize("number", range(1, TASKS + 1))
-def test_whichever_task_fails_its_error_callback_runs_once_and_names_it(number, kind):
+def test_any_failing_task_runs_its_error_callback_once(number, kind):
     case = Case(number, workflow=all_shapes(number, kind))
     case.check()
     assert case.runs["sent", number] == 1
 
 
 @pytest.mark.parametrize("number", range(1, TASKS + 1))
-def test_whichever_task_retries_all_that_follows_it_runs(number):
+def test_the_workflow_continues_after_any_task_retries(number):
     case = Case(number, workflow=all_shapes(number, "flaky"))
     case.check()
     assert {what[0] for what in case.runs} == set(range(1, TASKS + 1))
 
 
 @pytest.mark.parametrize("point", CRASHES)
-def test_wherever_its_worker_is_killed_each_task_is_done_once(point):
+def test_each_task_completes_once_at_every_kill_point(point):
     case = Case(1, workflow=all_shapes())
     for after in range(case.check()):
         case.check((point, after, 1))

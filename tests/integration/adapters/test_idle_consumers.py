@@ -345,7 +345,7 @@ def test_a_dead_consumer_loses_its_turns_although_no_probe_finds_a_message(store
 
 
 @on_postgres
-def test_a_consumer_that_revives_its_parked_task_claims_whoever_has_the_turn(store, fleet):
+def test_a_consumer_claims_its_revived_task_even_when_it_is_not_its_turn(store, fleet):
     knowing, other = fleet[0], store.open()
     for _ in fleet:
         sent = store.send("q4")

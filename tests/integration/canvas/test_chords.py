@@ -13,7 +13,7 @@ WAIT_S = 20
 
 
 @on_stores
-def test_chords_in_all_places_come_to_their_ends(flows, start):
+def test_chained_and_nested_chords_complete(flows, start):
     start()
     line = chain(flows.add.s(1, 1), group(flows.add.s(1), flows.later.s()), flows.total.s(), flows.mul.s(10)).delay()
     deep = chord([chord([flows.add.s(1, 1), flows.die_once.s(2, "tries")], flows.total.s()), flows.add.s(1, 1)])

@@ -15,7 +15,7 @@ WAIT_S = 20
 
 
 @in_both_forms
-def test_long_chains_and_wide_chords_come_to_their_ends_and_leave_no_plan(flows, start):
+def test_long_chains_and_wide_chords_complete_and_leave_no_stored_plan(flows, start):
     def plans():
         return list(flows.app.result_consumer.backend().kv.scan(PREFIX))
 

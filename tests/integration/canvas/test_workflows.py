@@ -14,7 +14,7 @@ from support.workers import lines
 WAIT_S = 20
 
 
-def test_chains_groups_and_callbacks_come_to_their_ends(flows, start, folder):
+def test_chains_groups_and_callbacks_complete(flows, start, folder):
     start()
     line = (flows.add.s(1, 2) | flows.flaky.s() | flows.once.s() | flows.mul.s(10)).delay()
     many = group(flows.add.s(i, i) for i in range(20)).delay()
@@ -59,7 +59,7 @@ def test_a_failure_fails_the_chain_and_runs_its_error_callbacks_once(flows, star
 @pytest.mark.parametrize(
     ("task", "error"), [("die", WorkerLostError), ("overrun", TimeLimitExceeded)], ids=["crashes", "hard limit"]
 )
-def test_ends_that_no_run_reports_fail_the_chain_too(flows, start, folder, task, error):
+def test_a_failure_detected_outside_the_task_fails_the_chain_and_runs_its_errbacks(flows, start, folder, task, error):
     start("-c", "1")
     work = chain(getattr(flows, task).si(), flows.add.s(1)).on_error(flows.on_error3.s())
     work.link_error(flows.on_error.s())
@@ -86,7 +86,7 @@ def test_a_step_whose_process_dies_is_run_again_and_the_chain_goes_on(flows, sta
     assert len(lines(folder / "tries")) == 2
 
 
-def test_who_waits_for_a_chain_is_told_when_a_step_is_cancelled_or_expires(flows, start):
+def test_get_on_a_chain_raises_when_a_step_is_revoked_or_expires(flows, start):
     past = flows.app.now() - timedelta(seconds=1)
     with pytest.warns(CeleriacWarning, match="in the past"):
         expired = chain(flows.add.signature((1, 1), expires=past), flows.add.s(1)).delay()

@@ -108,12 +108,12 @@ def _with_fault(chaos: Chaos, fault: str, *words: str, settings: tuple[str, ...]
 
 
 @pytest.mark.proof
-def test_a_worker_that_forgets_results_is_found_out(chaos: Chaos) -> None:
+def test_chaos_detects_a_worker_that_drops_results(chaos: Chaos) -> None:
     assert _with_fault(chaos, "forgets_results")["lost"] > 5
 
 
 @pytest.mark.proof
-def test_a_worker_that_completes_tasks_twice_is_found_out(chaos: Chaos) -> None:
+def test_chaos_detects_a_worker_that_completes_tasks_twice(chaos: Chaos) -> None:
     # However many kills a task meets by chance, it is not given up.
     settings = ("task_crash_limit=100",)
     report = _with_fault(chaos, "stores_before_it_acknowledges", "--seed", "3", *_ALL_DONE, settings=settings)
@@ -123,7 +123,7 @@ def test_a_worker_that_completes_tasks_twice_is_found_out(chaos: Chaos) -> None:
 
 
 @pytest.mark.proof
-def test_a_worker_that_does_not_acknowledge_what_it_has_done_is_found_out(chaos: Chaos) -> None:
+def test_chaos_detects_a_worker_that_drops_acknowledgements(chaos: Chaos) -> None:
     report = _with_fault(chaos, "forgets_acknowledgements", *_ALL_DONE)
     assert report["lost"] == 0
     left = any("left in the queue" in problem for problem in report["problems"])
@@ -131,7 +131,7 @@ def test_a_worker_that_does_not_acknowledge_what_it_has_done_is_found_out(chaos:
 
 
 @pytest.mark.proof
-def test_a_worker_that_does_not_take_back_what_the_dead_held_is_found_out(chaos: Chaos) -> None:
+def test_chaos_detects_a_worker_that_does_not_recover_claims_of_dead_workers(chaos: Chaos) -> None:
     report = _with_fault(chaos, "sweeps_nothing", "--seed", "1")
     assert report["lost"] > 0
     assert report["doubled"] == 0
@@ -145,14 +145,14 @@ def test_a_recovery_slower_than_the_bound_fails(chaos: Chaos) -> None:
     assert any("recovery p99" in problem for problem in report["problems"])
 
 
-def test_a_proof_without_a_kill_that_hits_work_proves_nothing(chaos: Chaos) -> None:
+def test_chaos_fails_if_no_kill_hits_a_task(chaos: Chaos) -> None:
     code, report = chaos.prove("--tasks", "5", "--kill-each", "1m")
     assert code == 1
     assert any("nothing is proven" in problem for problem in report["problems"])
 
 
 @pytest.mark.proof
-def test_it_works_in_the_database_of_an_app_and_leaves_nothing_in_it(chaos: Chaos) -> None:
+def test_chaos_runs_in_the_apps_database_and_leaves_nothing_in_it(chaos: Chaos) -> None:
     (chaos.folder / "proj.py").write_text("from celeriac import Celeriac\napp = Celeriac('proj')\n")
     code, report = chaos.prove("--tasks", "100", globals_=("-A", "proj"))
     assert code == 0, report
@@ -192,7 +192,7 @@ def test_a_worker_whose_proof_was_ended_while_it_started_ends_too(chaos: Chaos) 
     assert done.returncode == 1
 
 
-def test_who_is_interrupted_while_he_starts_workers_leaves_none(
+def test_an_interrupt_during_cluster_start_kills_the_started_workers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     started: list[subprocess.Popen[bytes]] = []
@@ -213,7 +213,7 @@ def test_who_is_interrupted_while_he_starts_workers_leaves_none(
 
 
 @pytest.mark.parametrize("after_s", [0.05, 0.5])
-def test_ending_it_while_workers_start_leaves_none(chaos: Chaos, after_s: float) -> None:
+def test_terminating_chaos_while_workers_start_leaves_no_process(chaos: Chaos, after_s: float) -> None:
     process = chaos.start("--workers", "3", "--tasks", "20000", "--kill-each", "50ms")
     try:
         eventually(chaos.processes, 20)
@@ -229,7 +229,9 @@ def test_ending_it_while_workers_start_leaves_none(chaos: Chaos, after_s: float)
 
 
 @pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL], ids=lambda each: each.name)
-def test_ending_it_leaves_no_process_and_by_request_no_file(chaos: Chaos, signum: signal.Signals) -> None:
+def test_stopping_chaos_leaves_no_process_and_a_graceful_stop_leaves_no_files(
+    chaos: Chaos, signum: signal.Signals
+) -> None:
     process = chaos.start(*_SMALL, "--tasks", "20000")
     try:
         # Together: both workers may just have been killed, and have nothing but their main processes.
@@ -248,7 +250,7 @@ def test_ending_it_leaves_no_process_and_by_request_no_file(chaos: Chaos, signum
     assert ended.startswith("Interrupted after ")
 
 
-def test_one_is_counted_as_one(chaos: Chaos) -> None:
+def test_the_summary_uses_the_singular_for_one_task_and_one_worker(chaos: Chaos) -> None:
     process = chaos.start("--workers", "1", "--tasks", "1", "--kill-each", "60s")
     try:
         _, errors = process.communicate(timeout=30 * SCALE)
@@ -272,7 +274,7 @@ def test_a_worker_that_keeps_its_promises_passes_on_redis_and_leaves_nothing_of_
 
 
 @pytest.mark.proof
-def test_broken_workers_are_found_out_on_redis(tmp_path: Path, make_redis: Callable[..., RedisServer]):
+def test_chaos_detects_broken_workers_on_redis(tmp_path: Path, make_redis: Callable[..., RedisServer]):
     url = make_redis().url()
 
     def found(fault: str, what: str) -> bool:
@@ -286,7 +288,7 @@ def test_broken_workers_are_found_out_on_redis(tmp_path: Path, make_redis: Calla
     assert any(found("stores_before_it_acknowledges_on_redis", "doubled") for _ in range(4))
 
 
-def test_with_a_backlog_no_more_is_sent_than_there_is_capacity_for() -> None:
+def test_the_backlog_option_bounds_the_number_of_unfinished_tasks() -> None:
     seen: list[ChaosProgress] = []
     outcome = run(ChaosPlan(tasks=200, workers=1, task_s=0.001, kill_each_s=3600, backlog=50), seen.append)
     shutil.rmtree(outcome.folder)  # kept, since nothing is proven without a kill

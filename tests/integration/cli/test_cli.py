@@ -147,7 +147,7 @@ def test_the_worker_loads_neither_rich_nor_a_driver_in_its_main_process(folder: 
     assert done.returncode == 40, done.stderr
 
 
-def test_help_loads_no_command_no_rich_no_driver(folder: Path):
+def test_help_imports_no_command_module_rich_or_driver(folder: Path):
     program = (
         "import sys\n"
         "from celeriac.cli import main\n"
@@ -236,7 +236,7 @@ def test_a_task_of_unknown_name_is_parked_and_its_result_says_so(celeriac: Progr
     assert celeriac("-A", "proj", "queues", "revive", task_id).stdout == "Retried 1 dead letter.\n"
 
 
-def test_depths_peek_and_purge_tell_what_waits(celeriac: Program):
+def test_queues_peek_and_purge_report_the_waiting_messages(celeriac: Program):
     for word in ("a", "b"):
         assert (
             celeriac("-A", "proj", "call", "proj.fail", "-a", json.dumps([word]), "--priority", "high").returncode == 0
@@ -287,7 +287,7 @@ def test_ids_by_the_thousand_pass_through_a_pipe(celeriac: Program, folder: Path
     assert "Skipped 2 ids" in missing.stderr
 
 
-def test_a_worker_purges_first_when_told_so(celeriac: Program, worker: Any, folder: Path):
+def test_a_worker_with_the_purge_option_purges_before_it_starts(celeriac: Program, worker: Any, folder: Path):
     old = celeriac("-A", "proj", "call", "proj.add", "-a", "[1, 1]").stdout.strip()
     worker("-c", "1", "--purge")
     eventually(lambda: "1 message" in log_of(folder), within_s=20, what="the banner tells what was purged")
@@ -332,7 +332,7 @@ def on_a_terminal(folder: Path, *words: str, answer: str = "", **variables: str)
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")  # the child becomes another program at once
-def test_a_terminal_gets_colours_unless_they_are_unwanted_and_is_asked_before_harm(celeriac: Program, folder: Path):
+def test_a_terminal_gets_colours_unless_disabled_and_is_asked_before_a_purge(celeriac: Program, folder: Path):
     celeriac("-A", "proj", "call", "proj.add", "-a", "[1, 1]")
     assert "\x1b[" in on_a_terminal(folder, "-A", "proj", "queues")[1]
     assert "\x1b[" not in on_a_terminal(folder, "-A", "proj", "-C", "queues")[1]
@@ -346,7 +346,7 @@ def test_a_terminal_gets_colours_unless_they_are_unwanted_and_is_asked_before_ha
     assert "Deleted 1 message" in text
 
 
-def test_looking_leaves_no_empty_database_behind(celeriac: Program, folder: Path):
+def test_read_only_commands_create_no_database_file(celeriac: Program, folder: Path):
     for words in (["queues"], ["queues", "peek", "celery"], ["queues", "dead"]):
         done = celeriac("-A", "proj", *words)
         assert done.returncode == 0
@@ -356,7 +356,7 @@ def test_looking_leaves_no_empty_database_behind(celeriac: Program, folder: Path
     assert not list(folder.glob("*.db*"))
 
 
-def test_a_reader_that_goes_away_is_no_error(folder: Path):
+def test_a_closed_output_pipe_prints_no_error(folder: Path):
     command = f"{sys.executable} -m celeriac --help | head -1"
     done = subprocess.run(
         ["bash", "-c", command],
@@ -400,7 +400,7 @@ def test_an_app_that_cannot_be_found_ends_with_what_to_do(celeriac: Program, fol
     assert "import no_such_library" in broken.stderr
 
 
-def test_a_database_that_cannot_be_used_is_told_in_two_lines(celeriac: Program, folder: Path):
+def test_an_unusable_broker_gives_a_short_configuration_error(celeriac: Program, folder: Path):
     (folder / "bad.db").write_bytes(b"this is no database" * 1000)
     for verb in ("queues", "worker"):
         bad = celeriac("-A", "proj", "-b", "sqlite:///bad.db", verb)

@@ -150,7 +150,7 @@ def on_terminal(folder: Path, *words: str) -> str:
     return text.decode().replace("\r", "")
 
 
-def test_two_nodes_are_shown_asked_and_told(celeriac: Program, node: Node, folder: Path):
+def test_status_inspect_and_control_work_with_two_nodes(celeriac: Program, node: Node, folder: Path):
     first, second = node("w1@h"), node("w2@h", "-Q", "other")
     assert celeriac("status").stdout == "->  w1@h: OK\n->  w2@h: OK\n\n2 nodes online.\n"
     shown = on_terminal(folder, "status")
@@ -208,7 +208,7 @@ def test_two_nodes_are_shown_asked_and_told(celeriac: Program, node: Node, folde
     assert second.wait(timeout=RUN_S) == 0
 
 
-def test_a_revocation_holds_where_no_node_replies(celeriac: Program):
+def test_a_revocation_is_stored_even_if_no_node_replies(celeriac: Program):
     task_id = celeriac("call", "proj.add", "-a", "[1, 1]").stdout.strip()
     done = celeriac("control", "revoke", task_id)
     assert done.returncode == 0
@@ -219,9 +219,7 @@ def test_a_revocation_holds_where_no_node_replies(celeriac: Program):
     assert "SIGNONSENSE" in bad.stderr
 
 
-def test_a_stopped_node_is_told_of_and_does_not_keep_the_others_from_answering(
-    celeriac: Program, node: Node, folder: Path
-):
+def test_a_frozen_node_is_reported_and_the_other_nodes_still_reply(celeriac: Program, node: Node, folder: Path):
     node("w1@h")
     node("w2@h")
     pid = data(celeriac("inspect", "stats", "-d", "w1@h", "-j"))["w1@h"]["pid"]
@@ -234,7 +232,7 @@ def test_a_stopped_node_is_told_of_and_does_not_keep_the_others_from_answering(
         os.kill(pid, signal.SIGCONT)
 
 
-def test_asking_loads_neither_rich_nor_what_runs_tasks(folder: Path, node: Node):
+def test_inspect_imports_neither_rich_nor_worker_modules(folder: Path, node: Node):
     node("w1@h")
     program = (
         "import sys\n"

@@ -138,7 +138,7 @@ def test_progress_is_followed_and_started_states_end_no_wait(app, tmp_path):
     assert asyncio.run(main()) == ["open", "open"]
 
 
-def test_members_of_a_set_come_as_they_end(app, tmp_path):
+def test_async_iteration_yields_members_in_completion_order(app, tmp_path):
     async def main():
         slow = await app.asend_task("gate", (str(tmp_path / "gate"),))
         fast = [await app.asend_task("double", (n,)) for n in range(10)]
@@ -162,7 +162,7 @@ def test_a_coroutine_task_sends_and_awaits_another(app):
     assert asyncio.run(main()) == 41
 
 
-def test_a_fork_of_a_program_that_sends_and_waits_does_both_anew(folder):
+def test_a_forked_async_client_can_send_and_wait(folder):
     program = f"""
         import asyncio, os, sys, threading
         from celeriac import Celeriac

@@ -203,7 +203,7 @@ def test_a_store_in_a_missing_directory_says_so(tmp_path):
         app.send_task("any")
 
 
-def test_an_address_nobody_speaks_names_those_that_can_be_used():
+def test_an_unknown_scheme_error_lists_the_supported_schemes():
     app = Celeriac("client", broker="carrier+pigeon://me:secret@loft", set_as_current=False)
     with pytest.raises(BrokerMisconfigured, match=r"carrier\+pigeon.*memory://, .*sqlite://") as caught:
         app.send_task("any")

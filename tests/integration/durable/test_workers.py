@@ -105,7 +105,7 @@ def test_a_stopping_worker_suspends_a_loop_after_its_item_and_the_history_says_s
     ]
 
 
-def test_monitors_hear_of_no_outcome_before_the_end(cluster):
+def test_monitors_get_no_outcome_event_while_a_task_is_suspended(cluster):
     jobs, start = cluster
     start("-E")
     with Listener(jobs.app) as listener:

@@ -125,7 +125,7 @@ def test_failures_that_go_on_are_reported_until_they_are_usual(tmp_path, monkeyp
         assert ("failures_rising" in warned(app)) is is_rising
 
 
-def test_a_restart_of_the_scheduler_or_of_a_worker_is_no_fault(tmp_path, monkeypatch):
+def test_a_restart_of_the_scheduler_or_a_worker_gives_no_health_warning(tmp_path, monkeypatch):
     monkeypatch.setattr(health, "LOST_S", 3600.0)
     with make_app(broker=f"sqlite:///{tmp_path}/q.db") as app:
         scheduler = StoreScheduler(app)

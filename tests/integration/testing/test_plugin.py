@@ -29,7 +29,7 @@ def run_pytest(folder: Path, plugin: str = "celeriac.contrib.pytest") -> str:
     return done.stdout
 
 
-def test_celerys_fixtures_mean_what_they_mean_there(tmp_path: Path):
+def test_celerys_pytest_fixtures_behave_as_in_celery(tmp_path: Path):
     (tmp_path / "conftest.py").write_text("""
 import pytest
 
@@ -86,7 +86,7 @@ def test_session_worker(celery_session_app, celery_session_worker):
     assert "4 passed" in run_pytest(tmp_path)
 
 
-def test_the_trap_catches_who_uses_the_current_app(tmp_path: Path):
+def test_the_app_trap_raises_on_use_of_the_current_app(tmp_path: Path):
     (tmp_path / "test_trap.py").write_text("""
 import pytest
 from celeriac import current_app

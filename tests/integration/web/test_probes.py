@@ -121,7 +121,7 @@ def test_metrics_on_other_brokers_and_pools(tmp_path, request, server, pool):
 
 
 @pytest.mark.parametrize("server", ["sqlite", "redis"])
-def test_a_backlog_that_waits_for_its_rate_limit_is_no_stall(request, tmp_path, server):
+def test_a_rate_limited_backlog_is_not_reported_as_a_stall(request, tmp_path, server):
     with probed_worker(tmp_path, url=url_of(request, server, tmp_path)) as site:
         eventually(lambda: codes(site) == (200, 200))
         assert site.app.control.rate_limit("shop.add", "1/h", reply=True, timeout=WAIT_S, limit=1)

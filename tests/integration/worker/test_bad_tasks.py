@@ -78,7 +78,7 @@ def test_a_soft_limit_lets_the_task_clean_up(jobs: ModuleType, start: Start) -> 
     assert jobs.soft_limited.delay(30).get(timeout=10) == "cleaned up"
 
 
-def test_a_soft_limit_that_is_over_before_the_body_begins_counts(jobs: ModuleType, start: Start) -> None:
+def test_a_soft_limit_that_expires_before_the_body_starts_still_fails_the_task(jobs: ModuleType, start: Start) -> None:
     start("-c", "2")
     results = [jobs.soft_limited_at_once.delay(5) for _ in range(6)]
     for result in results:
@@ -86,7 +86,7 @@ def test_a_soft_limit_that_is_over_before_the_body_begins_counts(jobs: ModuleTyp
             result.get(timeout=10)
 
 
-def test_a_soft_limit_while_sending_leaves_the_store_free(jobs: ModuleType, start: Start) -> None:
+def test_a_soft_limit_during_a_send_does_not_leave_the_store_locked(jobs: ModuleType, start: Start) -> None:
     start("-c", "2")
     results = [jobs.send_until_limited.delay() for _ in range(12)]
     for result in results:
@@ -144,7 +144,9 @@ def test_a_corrupt_message_is_a_dead_letter_and_the_worker_goes_on(
     broker.close()
 
 
-def test_no_header_kills_the_node(jobs: ModuleType, start: Start, folder: Path) -> None:
+def test_hostile_headers_become_dead_letters_and_the_node_survives(
+    jobs: ModuleType, start: Start, folder: Path
+) -> None:
     """Bytes that are no text, half of a surrogate pair, numbers without end, endless nesting."""
     headers = (
         b'{"task": "jobs.add", "id": "\xff"}',
@@ -171,7 +173,7 @@ def test_no_header_kills_the_node(jobs: ModuleType, start: Start, folder: Path) 
     broker.close()
 
 
-def test_a_stray_write_to_the_workers_sockets_costs_the_task_alone(
+def test_a_stray_write_to_the_workers_sockets_fails_only_that_task(
     jobs: ModuleType, start: Start, folder: Path
 ) -> None:
     start("-c", "1")
@@ -181,7 +183,7 @@ def test_a_stray_write_to_the_workers_sockets_costs_the_task_alone(
     assert len(lines(folder / "trace")) == 3
 
 
-def test_no_signal_by_which_a_task_is_terminated_harms_the_worker(jobs: ModuleType, start: Start, folder: Path) -> None:
+def test_an_invalid_terminate_signal_does_not_harm_the_worker(jobs: ModuleType, start: Start, folder: Path) -> None:
     worker = start("-c", "1")
     with pytest.raises(ValueError, match="signal"):
         jobs.sleep.delay(0).revoke(terminate=True, signal="99")
@@ -215,7 +217,9 @@ def test_an_unknown_task_waits_for_the_code_that_knows_it(jobs: ModuleType, star
     assert result.get(timeout=10) == 2
 
 
-def test_a_running_worker_takes_what_an_older_one_has_parked(jobs: ModuleType, start: Start, folder: Path) -> None:
+def test_a_running_worker_revives_tasks_that_an_older_worker_parked(
+    jobs: ModuleType, start: Start, folder: Path
+) -> None:
     """A deployment under way: the new code runs already when an old worker gets the new task's message."""
     (folder / "more.py").write_text(
         "from jobs import app\n\n\n@app.task(name='jobs.later')\ndef later(n):\n    return n + 1\n"
@@ -234,7 +238,7 @@ def test_a_running_worker_takes_what_an_older_one_has_parked(jobs: ModuleType, s
     broker.close()
 
 
-def test_a_module_that_fails_to_import_is_told_and_ends_the_worker(folder: Path) -> None:
+def test_a_module_that_fails_to_import_is_logged_and_ends_the_worker(folder: Path) -> None:
     (folder / "jobs.py").write_text("import there_is_no_such_module\n")
     worker = Worker(folder, "-c", "1")
     assert worker.process.wait(20) != 0

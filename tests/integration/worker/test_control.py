@@ -97,7 +97,7 @@ def test_every_node_answers_every_question_in_celerys_shape(jobs: ModuleType, pa
     eventually(lambda: sum(numbers["total"].get("jobs.add", 0) for numbers in inspect.stats().values()) == 1)
 
 
-def test_those_who_are_meant_answer(pair: Pair, control: Control) -> None:
+def test_only_the_addressed_nodes_reply(pair: Pair, control: Control) -> None:
     assert control.ping(destination=["w2@h"], timeout=LONG_S) == [{"w2@h": {"ok": "pong"}}]
     assert control.inspect(destination="w1@h", timeout=LONG_S).ping() == {"ok": "pong"}
     assert control.inspect(destination=["w1@h"], timeout=LONG_S).ping() == {"w1@h": {"ok": "pong"}}
@@ -114,7 +114,9 @@ def test_those_who_are_meant_answer(pair: Pair, control: Control) -> None:
     assert [set(answer) for reply in errors for answer in reply.values()] == [{"error"}, {"error"}]
 
 
-def test_what_waits_behind_a_running_task_is_reserved(jobs: ModuleType, start: Start, control: Control) -> None:
+def test_inspect_lists_tasks_behind_a_running_task_as_reserved(
+    jobs: ModuleType, start: Start, control: Control
+) -> None:
     start("-c", "1", "-n", "w1@h", "--prefetch-multiplier", "4")
     running = jobs.sleep.delay(60)
     inspect = control.inspect(destination="w1@h", timeout=LONG_S)
@@ -151,7 +153,7 @@ def test_a_worker_whose_children_are_all_busy_answers_at_once(jobs: ModuleType, 
     assert nodes_there(control, 2 * SCALE) == ["w1@h"]
 
 
-def test_a_worker_that_stands_still_delays_nobody_beyond_the_timeout(pair: Pair, control: Control) -> None:
+def test_a_frozen_worker_does_not_delay_a_ping_beyond_its_timeout(pair: Pair, control: Control) -> None:
     node = pair[0].node
     stop_between_writes(node, Path())
     try:
@@ -206,7 +208,7 @@ def test_shutdown_of_one_leaves_the_other(jobs: ModuleType, pair: Pair, control:
     assert idle.process.wait(15 * SCALE) == 0
 
 
-def test_a_solo_worker_answers_while_its_task_runs_and_ends_when_told(
+def test_a_solo_worker_replies_during_a_task_and_obeys_shutdown(
     jobs: ModuleType, start: Start, control: Control
 ) -> None:
     worker = start("-P", "solo", "-n", "w1@h")
@@ -234,7 +236,7 @@ def test_the_steps_behind_a_revoked_step_of_unknown_name_are_revoked(jobs: Modul
     assert broker.admin.dead(None, 10) == []
 
 
-def test_revoke_with_terminate_ends_what_runs_and_stops_what_waits(
+def test_revoke_with_terminate_ends_running_tasks_and_cancels_waiting_ones(
     jobs: ModuleType, start: Start, control: Control
 ) -> None:
     start("-c", "1", "-n", "w1@h")
@@ -256,7 +258,9 @@ def test_revoke_with_terminate_ends_what_runs_and_stops_what_waits(
         control.terminate("never-sent", signal="SIGNONSENSE")
 
 
-def test_queues_are_taken_from_and_left_when_told(jobs: ModuleType, start: Start, control: Control) -> None:
+def test_add_consumer_and_cancel_consumer_change_the_consumed_queues(
+    jobs: ModuleType, start: Start, control: Control
+) -> None:
     start("-c", "1", "-n", "w1@h")
     late = jobs.add.apply_async((1, 2), queue="late")
     assert control.add_consumer("late", reply=True, timeout=LONG_S) == [{"w1@h": {"ok": "add consumer late"}}]
@@ -277,7 +281,9 @@ def test_queues_are_taken_from_and_left_when_told(jobs: ModuleType, start: Start
     assert waiting.get(timeout=10 * SCALE) == 6
 
 
-def test_other_time_limits_hold_from_the_next_run_on(jobs: ModuleType, start: Start, control: Control) -> None:
+def test_time_limits_set_by_remote_control_apply_from_the_next_run(
+    jobs: ModuleType, start: Start, control: Control
+) -> None:
     start("-c", "1", "-n", "w1@h")
     # One after the other: a node that is late by the time between them would enforce the second at once.
     for limits, error in (({"soft": 0.2, "hard": 60}, SoftTimeLimitExceeded), ({"hard": 0.5}, TimeLimitExceeded)):
@@ -333,7 +339,9 @@ def test_nodes_of_another_control_exchange_or_without_remote_control_are_not_ask
     assert control.ping(timeout=LONG_S) == [{"w1@h": {"ok": "pong"}}]
 
 
-def test_nonsense_on_the_topic_is_told_and_harms_nobody(jobs: ModuleType, start: Start, control: Control) -> None:
+def test_malformed_control_messages_are_logged_and_the_worker_keeps_running(
+    jobs: ModuleType, start: Start, control: Control
+) -> None:
     worker = start("-c", "1", "-n", "w1@h")
     bus = jobs.app.producer.broker()
     for word in (
@@ -418,7 +426,9 @@ for number in range({ASKERS}):
 
 
 @pytest.mark.proof
-def test_askers_that_are_killed_leave_nothing_in_the_store(start: Start, control: Control, folder: Path) -> None:
+def test_subscriptions_and_replies_of_killed_requesters_expire_from_the_store(
+    start: Start, control: Control, folder: Path
+) -> None:
     start("-c", "1", "-n", "w1@h")
     subprocess.run([sys.executable, "-c", _ASKERS], cwd=folder, check=True, timeout=60 * SCALE)
     assert _rows(folder, "subscription") > 1, "the killed ones have left their subscriptions behind"

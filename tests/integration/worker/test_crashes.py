@@ -96,7 +96,7 @@ def test_only_the_running_task_of_a_killed_tree_counts_a_crash(jobs: ModuleType,
     assert [result.get(timeout=10) for result in waiting] == [n + 1 for n in range(20)]
 
 
-def test_a_hung_node_gives_its_work_to_others(jobs: ModuleType, start: Start, folder: Path) -> None:
+def test_another_worker_takes_over_the_tasks_of_a_hung_node(jobs: ModuleType, start: Start, folder: Path) -> None:
     """A stopped process holds its kernel lock; its lease ends all the same."""
     result = jobs.hold.delay("trace")
     first = start("-c", "1", "--", "worker_lease_s=1.5")
@@ -116,9 +116,7 @@ def test_a_hung_node_gives_its_work_to_others(jobs: ModuleType, start: Start, fo
     assert result.state == "SUCCESS"
 
 
-def test_a_node_that_others_cannot_see_live_steps_down_for_one_they_can(
-    jobs: ModuleType, start: Start, folder: Path
-) -> None:
+def test_a_node_is_replaced_when_its_lock_file_is_deleted(jobs: ModuleType, start: Start, folder: Path) -> None:
     """Somebody tidies up and removes the file with the nodes' locks under a running worker."""
     worker = start("-c", "1")
     assert jobs.add.delay(1, 1).get(timeout=10) == 2
@@ -129,7 +127,9 @@ def test_a_node_that_others_cannot_see_live_steps_down_for_one_they_can(
     assert lines(folder / "trace") == ["begin", "end"]
 
 
-def test_at_most_once_is_acknowledged_at_its_start(jobs: ModuleType, start: Start, folder: Path) -> None:
+def test_an_at_most_once_task_is_not_repeated_after_its_process_dies(
+    jobs: ModuleType, start: Start, folder: Path
+) -> None:
     start()
     result = jobs.at_most_once.delay("trace")
     with pytest.raises(WorkerLostError):
@@ -153,7 +153,9 @@ def test_completions_are_recorded_once_while_children_are_killed(jobs: ModuleTyp
         assert connection.execute("pragma integrity_check").fetchone() == ("ok",)
 
 
-def test_a_client_killed_right_after_sending_has_sent(jobs: ModuleType, start: Start, folder: Path) -> None:
+def test_a_message_survives_a_client_that_is_killed_right_after_sending(
+    jobs: ModuleType, start: Start, folder: Path
+) -> None:
     pid = os.fork()
     if pid == 0:
         try:

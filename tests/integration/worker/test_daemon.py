@@ -118,7 +118,9 @@ def test_a_worker_that_may_not_wait_for_its_broker_exits(folder: Path) -> None:
         pytest.param(("-Psolo", "--", "broker_connection_max_retries=1"), marks=pytest.mark.proof),
     ],
 )
-def test_a_worker_gives_up_a_lost_broker_if_told_to(folder: Path, make_redis: Any, options: tuple[str, ...]) -> None:
+def test_a_worker_exits_on_a_lost_broker_if_retries_are_limited(
+    folder: Path, make_redis: Any, options: tuple[str, ...]
+) -> None:
     server = make_redis()
     command = [
         sys.executable,

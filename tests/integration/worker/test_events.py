@@ -82,14 +82,14 @@ def test_a_run_is_received_started_and_succeeds(worker: Worker, tasks: ModuleTyp
     assert (task.state, task.name, task.result) == ("SUCCESS", "event_jobs.add", "5")
 
 
-def test_what_runs_is_told_before_it_ends(worker: Worker, tasks: ModuleType, listener: Listener):
+def test_task_started_is_sent_while_the_task_is_still_running(worker: Worker, tasks: ModuleType, listener: Listener):
     result = tasks.nap.delay(60)
     listener.the("task-started", result.id)
     assert not listener.of("task-succeeded", result.id)
     eventually(lambda: listener.state.workers["w1@h"].active == 1)
 
 
-def test_a_start_that_nobody_saw_is_told_as_the_running_time_has_it(
+def test_an_unobserved_start_gets_a_timestamp_derived_from_the_runtime(
     worker: Worker, tasks: ModuleType, listener: Listener
 ):
     def nobody_saw() -> bool:
@@ -162,7 +162,7 @@ def test_an_expired_task_says_so(worker: Worker, tasks: ModuleType, listener: Li
     assert (revoked["terminated"], revoked["signum"], revoked["expired"]) == (False, None, True)
 
 
-def test_a_task_tells_events_of_its_own(worker: Worker, tasks: ModuleType, listener: Listener):
+def test_a_task_sends_custom_events(worker: Worker, tasks: ModuleType, listener: Listener):
     result = tasks.halfway.delay()
     event = listener.the("task-halfway", result.id)
     assert (event["hostname"], event["percent"]) == ("w1@h", 50)
@@ -170,7 +170,7 @@ def test_a_task_tells_events_of_its_own(worker: Worker, tasks: ModuleType, liste
     listener.the("task-succeeded", result.id)
 
 
-def test_a_task_that_wants_no_events_has_none(worker: Worker, tasks: ModuleType, listener: Listener):
+def test_a_task_with_events_disabled_sends_none(worker: Worker, tasks: ModuleType, listener: Listener):
     quiet = tasks.silent.delay()
     assert quiet.get(timeout=20) == 1
     loud = tasks.add.delay(1, 1)
@@ -178,9 +178,7 @@ def test_a_task_that_wants_no_events_has_none(worker: Worker, tasks: ModuleType,
     assert listener.kinds(quiet.id) == []
 
 
-def test_without_task_events_workers_tell_of_themselves_alone_until_they_are_asked(
-    begin: Start, tasks: ModuleType, listener: Listener
-):
+def test_task_events_are_sent_only_while_enabled_by_remote_control(begin: Start, tasks: ModuleType, listener: Listener):
     begin("-c", "1", "-n", "w1@h")
     listener.the("worker-online")
     quiet = tasks.add.delay(1, 1)
@@ -197,7 +195,7 @@ def test_without_task_events_workers_tell_of_themselves_alone_until_they_are_ask
     assert listener.kinds(last.id) == []
 
 
-def test_a_worker_that_ends_says_so_last_of_all(worker: Worker, tasks: ModuleType, listener: Listener):
+def test_worker_offline_is_the_last_event_of_a_stopping_worker(worker: Worker, tasks: ModuleType, listener: Listener):
     result = tasks.add.delay(1, 1)
     listener.the("task-succeeded", result.id)
     worker.stop()
@@ -207,7 +205,7 @@ def test_a_worker_that_ends_says_so_last_of_all(worker: Worker, tasks: ModuleTyp
     assert not listener.state.workers
 
 
-def test_running_tasks_that_a_cold_end_hands_on_are_cancelled(worker: Worker, tasks: ModuleType, listener: Listener):
+def test_a_cold_shutdown_sends_task_cancelled_for_running_tasks(worker: Worker, tasks: ModuleType, listener: Listener):
     result = tasks.nap.delay(60)
     listener.the("task-started", result.id)
     worker.process.send_signal(signal.SIGQUIT)
@@ -215,7 +213,7 @@ def test_running_tasks_that_a_cold_end_hands_on_are_cancelled(worker: Worker, ta
     assert worker.process.wait(20) is not None
 
 
-def test_one_who_comes_later_asks_who_is_there(begin: Start, tasks: ModuleType):
+def test_a_late_receiver_requests_a_heartbeat_from_running_workers(begin: Start, tasks: ModuleType):
     begin("-c", "1", "-n", "w1@h", "--heartbeat-interval", "600")
     with Listener(tasks.app) as late:
         assert late.the("worker-heartbeat")["freq"] == 5
@@ -223,7 +221,7 @@ def test_one_who_comes_later_asks_who_is_there(begin: Start, tasks: ModuleType):
 
 
 @pytest.mark.parametrize("pool", ["threads", "asyncio", "solo"])
-def test_every_pool_tells(begin: Start, tasks: ModuleType, listener: Listener, pool: str):
+def test_every_pool_sends_task_events(begin: Start, tasks: ModuleType, listener: Listener, pool: str):
     begin("-E", "-P", pool, "-n", "w1@h")
     result = tasks.add.delay(2, 2)
     assert listener.the("task-succeeded", result.id)["result"] == "4"
@@ -231,7 +229,7 @@ def test_every_pool_tells(begin: Start, tasks: ModuleType, listener: Listener, p
     assert listener.the("task-failed", failed.id)["exception"] == "ValueError('boom', 42)"
 
 
-def test_who_sends_tells_that_too_if_set(tasks: ModuleType, listener: Listener):
+def test_the_client_sends_task_sent_if_the_setting_is_on(tasks: ModuleType, listener: Listener):
     # Not by the app that listens: it would have to be closed for that, and might miss what is said then.
     with closing(Celeriac("client", broker=tasks.app.conf.broker_url, set_as_current=False)) as client:
         client.conf.task_send_sent_event = True
@@ -245,9 +243,7 @@ def test_who_sends_tells_that_too_if_set(tasks: ModuleType, listener: Listener):
     assert listener.state.tasks[result.id].client == sent["hostname"]
 
 
-def test_a_worker_that_mingles_takes_over_what_others_know_as_revoked_and_gossips(
-    begin: Start, tasks: ModuleType, listener: Listener
-):
+def test_a_worker_mingles_revoked_ids_and_takes_part_in_gossip(begin: Start, tasks: ModuleType, listener: Listener):
     first = begin("-c", "1", "-n", "w1@h")
     tasks.app.control.revoke("some-id", reply=True, timeout=5)
 

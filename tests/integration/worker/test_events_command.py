@@ -88,7 +88,7 @@ def say_until_seen(tasks: ModuleType, seen: Callable[[], object], kind: str = "w
     eventually(said, 20)
 
 
-def test_a_line_per_event_until_ctrl_c(tasks: ModuleType, watch: Watch):
+def test_dump_prints_one_line_per_event_until_ctrl_c(tasks: ModuleType, watch: Watch):
     watching = watch("--dump")
     say_until_seen(tasks, lambda: "processed" in watching.output())
     first, second, *_ = watching.output().splitlines()
@@ -97,14 +97,14 @@ def test_a_line_per_event_until_ctrl_c(tasks: ModuleType, watch: Watch):
     assert watching.end() == 0
 
 
-def test_a_json_object_per_event(tasks: ModuleType, watch: Watch):
+def test_dump_with_json_prints_one_object_per_event(tasks: ModuleType, watch: Watch):
     watching = watch("--dump", "--json", "--only", "task.failed")
     say_until_seen(tasks, watching.output, "task-failed")
     event = json.loads(watching.output().splitlines()[0])
     assert (event["type"], event["hostname"]) == ("task-failed", "w1@h")
 
 
-def test_a_camera_of_ones_own(tasks: ModuleType, watch: Watch, folder: Path):
+def test_a_custom_camera_receives_snapshots(tasks: ModuleType, watch: Watch, folder: Path):
     (folder / "film.py").write_text(
         "from celeriac.events.snapshot import Polaroid\n"
         "class Camera(Polaroid):\n"
@@ -172,7 +172,7 @@ def test_keys_select_a_task_and_show_revoke_or_limit_it(tasks: ModuleType, watch
     os.close(theirs)
 
 
-def test_a_table_that_lives(tasks: ModuleType, watch: Watch):
+def test_the_live_table_shows_an_online_worker(tasks: ModuleType, watch: Watch):
     ours, theirs = pty.openpty()
     os.set_blocking(ours, False)
     watching = watch("--freq", "0.05", terminal=theirs)

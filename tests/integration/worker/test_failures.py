@@ -102,7 +102,7 @@ def test_every_final_failure_is_kept_and_runs_again_when_revived(request, tmp_pa
         assert [app.AsyncResult(name).get(limit_s(30)) for name in unlimited] == [name.split()[1] for name in unlimited]
 
 
-def test_options_decide_what_is_kept_and_summaries_tell_of_error_callbacks(tmp_path):
+def test_options_decide_which_failures_are_kept_and_summaries_record_whether_errbacks_ran(tmp_path):
     url = f"sqlite:///{tmp_path}/celeriac.db"
     with working(tmp_path, url, "-c", "2", task_crash_limit=1) as (app, broker, _):
         refund = {"link_error": app.signature("refund")}

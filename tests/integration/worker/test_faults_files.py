@@ -8,17 +8,17 @@ from support.scenarios.stage import Stage, empty_stage, inspector
 __all__ = ["empty_stage", "inspector"]
 
 
-def test_a_full_disk_is_said_and_waited_out(stage: Stage) -> None:
+def test_a_full_disk_is_logged_and_work_resumes_when_space_is_free(stage: Stage) -> None:
     faults.a_full_disk_is_waited_out(stage, room_kib=8192, tasks=4)
 
 
-def test_a_limit_on_the_size_of_files_is_waited_out(stage: Stage) -> None:
+def test_work_resumes_after_a_file_size_limit_is_lifted(stage: Stage) -> None:
     faults.a_file_size_limit_is_waited_out(stage, tasks=20)
 
 
-def test_damage_under_a_running_worker_is_said_and_outlived(stage: Stage) -> None:
+def test_a_running_worker_logs_database_damage_and_survives_it(stage: Stage) -> None:
     faults.damage_under_a_running_worker_is_told(stage)
 
 
-def test_a_damaged_file_at_start_is_told(stage: Stage) -> None:
+def test_a_damaged_database_file_is_reported_at_start(stage: Stage) -> None:
     faults.a_damaged_file_at_start_is_told(stage)

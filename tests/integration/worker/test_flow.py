@@ -93,9 +93,7 @@ def test_a_second_signal_hastens_the_end(jobs: ModuleType, start: Start, folder:
     assert result.state == "PENDING"
 
 
-def test_a_signal_to_the_whole_process_group_ends_the_worker_as_warmly(
-    jobs: ModuleType, start: Start, folder: Path
-) -> None:
+def test_sigterm_to_the_process_group_causes_a_warm_shutdown(jobs: ModuleType, start: Start, folder: Path) -> None:
     worker = start("-c", "1")
     result = jobs.hold.delay("trace")
     eventually(lambda: lines(folder / "trace"))

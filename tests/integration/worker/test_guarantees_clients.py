@@ -14,13 +14,13 @@ __all__ = ["empty_stage", "inspector"]
 
 @pytest.mark.proof
 @on_all_stores
-def test_what_was_confirmed_is_stored_whenever_the_client_dies(stage: Stage) -> None:
+def test_confirmed_messages_are_stored_whenever_the_client_dies(stage: Stage) -> None:
     clients.confirmed_is_stored(stage, clients=6, chance=random.Random(2))
 
 
 @pytest.mark.proof
 @on_all_stores
-def test_clients_that_die_while_they_wait_harm_nobody(stage: Stage) -> None:
+def test_clients_that_die_while_waiting_do_not_affect_other_clients_or_workers(stage: Stage) -> None:
     clients.clients_die_anywhere(stage, rounds=2, chance=random.Random(6))
 
 

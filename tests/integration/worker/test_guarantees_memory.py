@@ -20,7 +20,7 @@ def test_a_node_does_not_grow_with_the_tasks_it_has_seen(stage: Stage) -> None:
 
 
 @pytest.mark.proof
-def test_a_node_that_keeps_a_hundred_bytes_of_each_task_is_found_out(stage: Stage) -> None:
+def test_the_memory_check_detects_a_leak_of_a_hundred_bytes_per_task(stage: Stage) -> None:
     bound = memory.slope_mb_max(_TASKS, _WARM_UP)
     with pytest.raises(AssertionError, match="the node grows by"):
         memory.the_node_stays_as_it_is(

@@ -22,5 +22,5 @@ def test_tasks_cancelled_without_workers_never_run(stage: Stage) -> None:
 
 @pytest.mark.proof
 @on_all_stores
-def test_tasks_due_next_week_weigh_nothing(stage: Stage) -> None:
+def test_tasks_due_next_week_use_no_worker_memory(stage: Stage) -> None:
     footprint.delayed_tasks_use_no_worker_memory(stage, tasks=20_000, watched_s=1.5, growth_kib_max=4096)

@@ -107,7 +107,7 @@ RUN = ["received", "started"]
         ("return", {"expires": -1}, ["received", "ended TaskRevokedError", "settled Ack"]),
     ],
 )
-def test_an_observer_is_told_of_each_run_and_of_one_outcome(app, recorder, how, options, expected):
+def test_an_observer_is_notified_of_each_run_and_of_one_outcome(app, recorder, how, options, expected):
     with start_worker(app, perform_ping_check=False):
         told = recorder.tasks[app.send_task("act", (how,), **options).id]
         eventually(lambda: len(told) >= len(expected))

@@ -222,7 +222,9 @@ def test_a_blob_outlasts_a_retry_a_killed_worker_and_a_kept_failure_and_then_exp
     assert all(0 < each <= 1800 for each in lifetimes_s)
 
 
-def test_what_a_stranger_signs_is_a_dead_letter(make_site: Callable[..., Site], tmp_path: Path) -> None:
+def test_a_tampered_message_or_one_from_an_untrusted_signer_is_a_dead_letter(
+    make_site: Callable[..., Site], tmp_path: Path
+) -> None:
     pytest.importorskip("cryptography", reason="signed messages need cryptography")
     from celeriac.wire.serialization.registry import enable_insecure_serializers, unregister
     from support.signers import make_signer

@@ -15,7 +15,7 @@ from support.workers import Stage, is_alive, lines
 WAIT_S = 30 * SCALE
 
 
-def test_what_a_killed_asyncio_child_was_running_completes_elsewhere(stage: Stage) -> None:
+def test_tasks_of_a_killed_asyncio_child_complete_in_another_child(stage: Stage) -> None:
     stage.start("-c", "1")
     with stage.app.batch():
         results = [stage.send("gather_async", number, "gathered") for number in range(200)]
@@ -30,7 +30,7 @@ def test_what_a_killed_asyncio_child_was_running_completes_elsewhere(stage: Stag
 
 
 @pytest.mark.parametrize("options", [("-c", "1"), ("-P", "threads,asyncio", "-c", "4")])
-def test_what_ran_when_the_node_was_killed_completes(stage: Stage, options: tuple[str, ...]) -> None:
+def test_running_tasks_of_a_killed_node_complete(stage: Stage, options: tuple[str, ...]) -> None:
     worker = stage.start(*options)
     with stage.app.batch():
         results = [stage.send("gather_async", number, "gathered") for number in range(100)]
@@ -71,7 +71,7 @@ def test_a_poisonous_task_is_a_dead_letter_and_its_neighbours_complete(
     assert [result.get(timeout=WAIT_S)[0] for result in neighbours] == list(range(5))
 
 
-def test_a_poisonous_coroutine_costs_the_functions_beside_it_nothing(stage: Stage) -> None:
+def test_a_crashing_coroutine_does_not_affect_functions_in_other_children(stage: Stage) -> None:
     stage.start("-c", "2", "--", "task_crash_limit=1")
     others = [stage.send("neighbour_sync", number, 0.5, "others") for number in range(6)]
     with pytest.raises(WorkerLostError):
@@ -81,7 +81,7 @@ def test_a_poisonous_coroutine_costs_the_functions_beside_it_nothing(stage: Stag
     assert len(begun) == 6
 
 
-def test_the_log_calls_a_dead_child_as_it_called_itself(stage: Stage) -> None:
+def test_the_log_names_a_dead_child_by_its_process_name(stage: Stage) -> None:
     worker = stage.start("-P", "prefork,threads", "-c", "1")
     for _ in range(2):
         pid = stage.send("where_on_thread").get(timeout=WAIT_S)["pid"]

@@ -101,7 +101,7 @@ def are_intact(neighbours: list[AsyncResult[Any]], played: Played) -> None:
         assert result.get(timeout=20 * SCALE)[1] == result.id
 
 
-def test_a_soft_limit_is_caught_in_the_body_which_ends_as_it_likes(played: Played) -> None:
+def test_the_body_may_catch_a_soft_limit_and_return(played: Played) -> None:
     neighbours = played.neighbours()
     result = played.begin("caught", soft_time_limit=0.5)
     assert result.get(timeout=_ENFORCED_S * SCALE) == "cleaned up"
@@ -149,7 +149,7 @@ def test_a_running_task_that_sleeps_is_terminated(played: Played) -> None:
     are_intact(neighbours, played)
 
 
-def test_a_neighbour_that_outlasts_the_end_of_its_process_runs_again_unblamed(played: Played) -> None:
+def test_a_task_killed_with_a_neighbours_process_runs_again(played: Played) -> None:
     if not played.mode.neighbours:
         pytest.skip("one task at a time: there are no neighbours")
     trace = f"long-{played.number}"

@@ -68,7 +68,9 @@ def test_a_parent_that_waits_is_terminated(stage: Stage, options: tuple[str, ...
 
 @pytest.mark.parametrize("options", ONE_SLOT)
 @pytest.mark.parametrize("kind", ["sync", "async"])
-def test_a_stop_hands_a_waiting_parent_back_unblamed(stage: Stage, options: tuple[str, ...], kind: str) -> None:
+def test_a_shutdown_releases_a_waiting_parent_without_a_crash_count(
+    stage: Stage, options: tuple[str, ...], kind: str
+) -> None:
     worker = stage.start(*options, "--grace", "0.5", "--", "task_crash_limit=1")
     parent = stage.send(f"waits_for_{kind}", "elsewhere", "waiting")
     eventually(lambda: lines(stage.folder / "waiting"))
@@ -90,7 +92,7 @@ def test_a_waiting_parent_whose_process_is_killed_runs_again(stage: Stage) -> No
     assert parent.get(timeout=WAIT_S) == 2
 
 
-def test_more_parents_than_can_be_stood_in_for_are_noted(stage: Stage) -> None:
+def test_the_worker_warns_when_waiting_parents_exceed_the_extra_slots(stage: Stage) -> None:
     worker = stage.start("-P", "threads", "-c", "1")
     with stage.app.batch():
         parents = [stage.send("waits_for_sync", "elsewhere", "waiting") for _ in range(70)]

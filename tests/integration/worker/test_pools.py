@@ -196,7 +196,7 @@ def test_a_crowd_of_functions_does_not_keep_coroutines_waiting(stage: Stage) -> 
     assert [result.get(timeout=60 * SCALE)[0] for result in crowd] == list(range(300))
 
 
-def test_a_coroutine_far_behind_functions_runs_while_these_wait_and_each_is_told_of_once(stage: Stage) -> None:
+def test_a_coroutine_behind_a_backlog_of_functions_runs_and_each_task_is_logged_once(stage: Stage) -> None:
     worker = stage.start("-c", "1")
     long = stage.send("neighbour_sync", 0, 60.0, "long")
     eventually(lambda: lines(stage.folder / "long"))

@@ -116,7 +116,7 @@ def test_orphans_are_reaped_and_usr1_logs_the_stack_of_a_running_task(prefork: R
 
 
 @pytest.mark.parametrize("has_launcher", [True, False])
-def test_the_same_holds_for_the_solo_pool(tmp_path: Path, has_launcher: bool) -> None:
+def test_the_solo_pool_reaps_orphans_and_logs_stacks_on_usr1(tmp_path: Path, has_launcher: bool) -> None:
     program = None if has_launcher else ("-c", "import process_jobs; process_jobs.app.worker_main()")
     environment = {} if has_launcher else {"ADOPT_ORPHANS": "1"}
     with running(tmp_path, "-P", "solo", environment=environment, program=program) as pair:

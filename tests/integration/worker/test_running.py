@@ -142,7 +142,7 @@ def test_coroutine_tasks_run(jobs: ModuleType, start: Start) -> None:
     assert jobs.coroutine.delay(1).get(timeout=10) == 2
 
 
-def test_the_request_tells_who_and_where(jobs: ModuleType, start: Start) -> None:
+def test_the_request_has_the_id_hostname_headers_and_queue(jobs: ModuleType, start: Start) -> None:
     start("-c", "1", "-n", "here@there")
     result = jobs.request_of.apply_async(headers={"trace": "t-1"})
     request = result.get(timeout=10)
@@ -164,7 +164,9 @@ def test_a_cancelled_task_never_runs(jobs: ModuleType, start: Start, folder: Pat
     assert lines(folder / "trace") == []
 
 
-def test_a_running_task_that_is_revoked_ends_as_it_ends(jobs: ModuleType, start: Start, folder: Path) -> None:
+def test_a_running_task_revoked_without_terminate_finishes_normally(
+    jobs: ModuleType, start: Start, folder: Path
+) -> None:
     start("-c", "1")
     running, reserved = jobs.hold.delay("trace"), jobs.add.delay(1, 1)
     eventually(lambda: lines(folder / "trace"))
@@ -196,7 +198,7 @@ def test_logs_are_json_lines_on_request(jobs: ModuleType, start: Start) -> None:
     eventually(lambda: any("succeeded" in record.get("message", "") for record in records()))
 
 
-def test_solo_starts_itself_anew_when_its_node_gives_up_and_purges_nothing_then(
+def test_solo_restarts_when_its_node_fails_and_does_not_purge_again(
     jobs: ModuleType, start: Start, folder: Path
 ) -> None:
     worker = start("-P", "solo", "--purge")

@@ -121,7 +121,7 @@ def test_headers_from_a_receiver_travel_with_every_message_that_a_worker_sends(p
     assert [result.get(WAIT_S) for result in results] == ["t+", "t+", "t", "t++", "t+"]
 
 
-def test_what_startup_receivers_change_holds_in_the_children(prefork: Recorded):
+def test_changes_made_by_startup_receivers_apply_in_the_children(prefork: Recorded):
     prefork.app.send_task("end", ["return"], queue="added").get(WAIT_S)
     assert "TASK end ending" in prefork.worker.output()
     assert any(line.startswith("Worker-") for line in lines(prefork.folder / "own.log"))
@@ -142,7 +142,7 @@ STARTUP = [
 
 
 @pytest.mark.parametrize("pool", ["prefork", "threads", "solo"])
-def test_the_life_of_a_worker_with_a_hard_time_limit(tmp_path: Path, pool: str):
+def test_a_worker_sends_its_lifecycle_signals_around_a_hard_time_limit(tmp_path: Path, pool: str):
     with recording(tmp_path, "-P", pool, "-c", "1") as recorded:
         main = recorded.worker.main
         result = recorded.app.send_task("end", ["hang"], time_limit=0.2 * SCALE)

@@ -17,7 +17,7 @@ from support.workers import Worker, lines, sleeps
 Start = Callable[..., Worker]
 
 
-def test_a_worker_that_is_stopped_while_it_imports_the_app_ends_well(folder: Path) -> None:
+def test_a_worker_stopped_while_importing_the_app_exits_with_zero(folder: Path) -> None:
     with (folder / "jobs.py").open("a") as file:
         file.write("\n\nnote('importing')\nwhile True:\n    with suppress(BaseException):\n        time.sleep(60)\n")
     worker = Worker(folder, "-c", "1")
@@ -30,7 +30,7 @@ def test_a_worker_that_is_stopped_while_it_imports_the_app_ends_well(folder: Pat
 
 
 @pytest.mark.parametrize("quiet", [(), ("-q",)], ids=["aloud", "quiet"])
-def test_a_worker_of_several_processes_refuses_a_broker_that_lives_in_one(folder: Path, quiet: tuple[str]) -> None:
+def test_a_multiprocess_worker_refuses_the_memory_broker(folder: Path, quiet: tuple[str]) -> None:
     done = subprocess.run(
         [sys.executable, "-m", "celeriac", "-A", "jobs", "-b", "memory://", *quiet, "worker"],
         cwd=folder,
@@ -44,7 +44,7 @@ def test_a_worker_of_several_processes_refuses_a_broker_that_lives_in_one(folder
     assert "ready" not in done.stderr
 
 
-def test_a_solo_worker_takes_such_a_broker_with_a_warning(start: Start) -> None:
+def test_a_solo_worker_accepts_a_memory_broker_with_a_warning(start: Start) -> None:
     worker = start("-P", "solo", environment={"CELERY_BROKER_URL": "memory://"})
     assert "no other program can send" in worker.output()
     assert worker.stop() == 0

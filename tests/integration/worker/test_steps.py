@@ -97,7 +97,7 @@ def test_a_consumer_step_adds_a_task_queue(site):
     assert [queue["name"] for queue in site.ask("active_queues")] == ["celery", "extra"]
 
 
-def test_heartbeats_are_signalled_even_if_nobody_listens_to_events(site):
+def test_heartbeats_are_signalled_without_an_event_receiver(site):
     eventually(lambda: len(site.notes("heartbeat", interval=0.5, thread="user-code")) >= 3)
 
 

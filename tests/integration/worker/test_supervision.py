@@ -23,7 +23,7 @@ Start = Callable[..., Worker]
 
 
 @pytest.mark.proof
-def test_a_stop_is_not_slept_through_between_two_nodes(start: Start) -> None:
+def test_a_stop_interrupts_the_pause_between_node_restarts(start: Start) -> None:
     worker = start("-c", "1")
 
     def deaths() -> int:
@@ -37,7 +37,7 @@ def test_a_stop_is_not_slept_through_between_two_nodes(start: Start) -> None:
     assert time.monotonic() - told_at < 2.5, "the pause was slept through"
 
 
-def test_a_worker_whose_node_cannot_connect_ends_when_told_to_however_often(folder: Path, jobs: ModuleType) -> None:
+def test_a_worker_whose_node_cannot_connect_exits_cleanly_on_repeated_sigterm(folder: Path, jobs: ModuleType) -> None:
     jobs.add.delay(1, 1)
     jobs.app.close()
     with closing(sqlite3.connect(folder / "celeriac.db")) as other:
@@ -59,7 +59,7 @@ def test_a_worker_whose_node_cannot_connect_ends_when_told_to_however_often(fold
             process.wait(10)
 
 
-def test_too_few_open_files_are_told_at_start_with_the_limit(folder: Path) -> None:
+def test_a_low_open_file_limit_is_reported_at_start(folder: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-m", "celeriac", "-A", "jobs", "worker", "-c", "8"],
         cwd=folder,
@@ -130,7 +130,7 @@ def test_a_worker_that_can_create_no_wakeup_files_says_so_once_and_polls(jobs: M
     assert worker.stop() == 0
 
 
-def test_a_child_that_the_system_refuses_is_started_when_it_no_longer_does(jobs: ModuleType, start: Start) -> None:
+def test_a_child_start_is_retried_after_the_system_refused_it(jobs: ModuleType, start: Start) -> None:
     worker = start("-c", "1")
     assert jobs.add.delay(1, 1).get(timeout=10) == 2
     main = worker.process.pid

@@ -55,7 +55,7 @@ def test_an_empty_value_counts_as_not_given(option, setting):
 
 
 @pytest.mark.parametrize(("option", "setting"), LIMITS.items())
-def test_a_limit_of_zero_is_no_limit(option, setting):
+def test_a_limit_of_zero_disables_the_limit(option, setting):
     assert config(f"{option}=0", **{setting: 7}) == config(**{setting: 0}) == config()
 
 

@@ -23,7 +23,7 @@ def export(app):
     return export
 
 
-def test_a_task_that_looks_stops_when_it_was_asked_to(app, drain, export):
+def test_a_task_that_checks_is_aborted_stops_after_abort(app, drain, export):
     result = export.delay(10)
     assert isinstance(result, AbortableAsyncResult)
     drain(app)
@@ -31,13 +31,13 @@ def test_a_task_that_looks_stops_when_it_was_asked_to(app, drain, export):
     assert not result.is_aborted()
 
 
-def test_one_that_waits_is_aborted_before_it_begins(app, export):
+def test_abort_marks_a_waiting_task_as_aborted(app, export):
     result = export.apply_async((1,))
     result.abort()
     assert (result.state, result.is_aborted(), result.ready()) == (ABORTED, True, False)
 
 
-def test_what_has_ended_stays_as_it_ended(app, drain, export):
+def test_abort_does_not_change_a_finished_task(app, drain, export):
     result = export.delay(1)
     drain(app)
     result.abort()
@@ -49,7 +49,7 @@ def test_outside_of_a_run_no_task_is_aborted(export):
     assert export(1) == 1
 
 
-def test_without_results_that_are_kept_it_says_what_to_set(app, export):
+def test_abort_without_a_result_backend_names_the_setting(app, export):
     app.conf.result_backend = "disabled"
     with pytest.raises(NotImplementedError, match="result_backend"):
         export.AsyncResult("an-id").abort()

@@ -97,7 +97,7 @@ def test_the_configuration_is_not_read_before_a_task_is_used():
         ({"one": {"time_limit": "5"}}, TypeError, "task one: time_limit"),
     ],
 )
-def test_what_is_wrong_is_named_at_the_first_use(app, tasks, wrong, error, words):
+def test_an_invalid_annotation_raises_at_the_first_use(app, tasks, wrong, error, words):
     app.conf.task_annotations = wrong
     with pytest.raises(error, match=words):
         tasks[0].delay(1)

@@ -231,7 +231,7 @@ def test_a_burst_from_before_a_change_of_the_options_holds_up_no_call(app, sandb
     assert runs == [(1, 3)]
 
 
-def test_why_tells_of_the_wait_and_of_the_later_call(app, sandbox):
+def test_why_reports_the_debounce_wait_and_the_superseding_call(app, sandbox):
     index, _ = define(app, sandbox)
     first, last = index.delay(1), index.delay(2)
     why = app.operations.tasks.why

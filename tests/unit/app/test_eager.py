@@ -42,7 +42,7 @@ def test_always_eager_runs_in_place_and_keeps_the_id(eager, peek):
     assert peek(eager) == []
 
 
-def test_a_result_can_be_made_by_hand_for_the_tests_of_who_asks_for_it():
+def test_an_eager_result_can_be_constructed_directly():
     done = EagerResult("mine", 3, "SUCCESS")
     assert (done.id, done.get(), done.state, done.ready()) == ("mine", 3, "SUCCESS", True)
     failed = EagerResult("mine", KeyError("x"), "FAILURE", "Traceback ...")
@@ -108,7 +108,7 @@ def test_an_error_is_kept_unless_it_is_to_propagate(eager):
     assert fails.apply(throw=False).failed()
 
 
-def test_retries_follow_at_once(eager):
+def test_eager_retries_run_at_once(eager):
     @eager.task(bind=True, max_retries=3)
     def flaky(self, until):
         if self.request.retries < until:
@@ -154,7 +154,7 @@ def test_hooks_are_called_as_in_a_worker(eager):
     assert called == ["retry", ("success", 1), "SUCCESS"]
 
 
-def test_an_ignored_run_says_so(eager):
+def test_an_eager_task_that_raises_ignore_has_the_state_ignored(eager):
     @eager.task
     def ignored():
         raise Ignore
@@ -212,7 +212,7 @@ def test_a_failing_coroutine_inside_an_event_loop_fails(eager):
     assert asyncio.run(main()).failed()
 
 
-def test_send_task_is_not_eager_and_says_so(eager, peek):
+def test_send_task_is_not_eager_and_warns(eager, peek):
     with pytest.warns(AlwaysEagerIgnored):
         eager.send_task("anything")
     assert len(peek(eager)) == 1
@@ -228,7 +228,7 @@ def test_an_eager_result_can_be_revoked_and_forgotten(eager):
         result.get()
 
 
-def test_what_an_eager_task_sends_knows_its_parent(eager):
+def test_a_task_sent_by_an_eager_task_has_its_parent_and_root_ids(eager):
     seen = []
 
     @eager.task(bind=True)
@@ -244,7 +244,7 @@ def test_what_an_eager_task_sends_knows_its_parent(eager):
 
 
 @pytest.mark.parametrize("serializer", ["pickle", "yaml", "msgpack"])
-def test_what_a_failure_leaves_of_a_chain_is_known_whatever_results_are_written_in(eager, serializer):
+def test_a_failed_eager_chain_reports_its_failure_with_any_result_serializer(eager, serializer):
     eager.conf.result_serializer = serializer
 
     @eager.task

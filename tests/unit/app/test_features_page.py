@@ -81,7 +81,7 @@ def known(app) -> set[str]:
     return names | settings | CALL_OPTIONS | TASK_OPTIONS | _ELSEWHERE
 
 
-def test_what_is_said_to_work_has_a_name_here(known):
+def test_every_name_that_the_page_marks_as_supported_exists(known):
     rows = [feature for area, feature, state, _ in _rows() if area in AREAS and state == "yes"]
     named = {name for feature in rows for name in _NAME.findall(feature) if not name.isupper()}
     assert len(named) > 100

@@ -15,7 +15,7 @@ def add(app):
     return app.task(lambda x, y=1: x + y, name="add")
 
 
-def test_with_the_first_protocol_the_body_says_all(app, add, peek):
+def test_protocol_1_puts_the_call_in_the_body(app, add, peek):
     app.conf.task_protocol = 1
     result = add.apply_async((1,), {"y": 2}, expires=60, headers={"mine": 1, "task": "no"})
     (message,) = peek(app)
@@ -46,7 +46,7 @@ def test_a_chain_in_the_first_protocol_is_made_of_callbacks(app, add, drain):
     assert result.parent.get(timeout=1) == 12
 
 
-def test_there_are_two_protocols(app):
+def test_only_task_protocols_1_and_2_are_accepted(app):
     with pytest.raises(ImproperlyConfigured, match="2 or 1"):
         app.conf.task_protocol = 3
 
@@ -62,12 +62,12 @@ def test_results_are_compressed_and_read_whatever_the_reader_has_set(app, drain)
     assert result.get(timeout=1) == "a" * 10_000
 
 
-def test_an_unknown_compression_of_results_is_told_at_the_start_of_a_worker(app):
+def test_an_unknown_result_compression_is_refused_at_worker_start(app):
     app.conf.result_compression = "zib"
     with pytest.raises(ImproperlyConfigured, match=r"result_compression.*zlib"):
         app.worker_config()
 
 
-def test_an_unknown_compression_of_a_call_is_told_to_the_caller(add):
+def test_an_unknown_call_compression_raises_in_the_caller(add):
     with pytest.raises(EncodeError, match="zlib"):
         add.apply_async((1,), compression="zib")

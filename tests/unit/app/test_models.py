@@ -135,7 +135,7 @@ def test_a_wrong_field_is_an_error_at_the_call_that_names_it(app):
     assert fields.kwargs["last"]["trackingCode"] == "x1"
 
 
-def test_plain_data_is_as_good_as_a_model_for_those_who_do_not_have_the_class(app):
+def test_plain_data_is_accepted_for_a_model_argument(app):
     @app.task
     def total(order: Order) -> int:
         return order.id + order.lines[0].count
@@ -143,7 +143,7 @@ def test_plain_data_is_as_good_as_a_model_for_those_who_do_not_have_the_class(ap
     assert total.apply([{"id": 1, "at": "2030-01-02T03:04:00Z", "lines": [{"what": "pen", "count": 2}]}]).get() == 3
 
 
-def test_what_does_not_fit_in_the_worker_fails_the_task_with_the_field(app):
+def test_an_invalid_model_argument_fails_the_task_and_names_the_field(app):
     @app.task
     def total(order: Order) -> int:
         return order.id
@@ -182,7 +182,7 @@ def test_coroutine_tasks_take_and_return_models(app):
     assert app.task(_later).apply((ORDER,)).get() == ORDER
 
 
-def test_a_result_is_plain_data_for_whoever_does_not_know_the_task(app):
+def test_a_result_is_plain_data_when_the_task_is_unknown_to_the_client(app):
     @app.task(name="known")
     def known(order: Order) -> Order:
         return order
@@ -213,7 +213,7 @@ def test_annotations_that_only_type_checkers_know_are_passed_over(app):
     assert partly.apply(({}, ORDER)).get() == [{}, 7]
 
 
-def test_tasks_without_models_keep_the_short_way(app):
+def test_a_task_without_models_is_called_without_a_wrapper(app):
     @app.task
     def plain(x: int, when: datetime, names: list[str], what: dict[str, Any] | None = None) -> str:
         return "done"

@@ -24,7 +24,7 @@ def test_a_task_that_retries_runs_again_under_its_id_until_it_succeeds(app, drai
     assert result.get(timeout=1) == 2
 
 
-def test_a_retry_waits_for_its_delay_and_the_state_tells_the_cause(app, drain, peek):
+def test_a_retry_waits_for_its_delay_and_stores_its_cause(app, drain, peek):
     @app.task(bind=True, default_retry_delay=60)
     def later(self):
         try:
@@ -53,7 +53,7 @@ def test_eta_wins_over_countdown_and_the_default(app, drain, peek):
     assert decode_request(peek(app)[0]).eta == moment
 
 
-def test_a_retry_keeps_what_the_first_call_said(app, drain, peek):
+def test_a_retry_keeps_the_options_of_the_first_call(app, drain, peek):
     @app.task(bind=True, name="keeper")
     def keeper(self):
         raise self.retry(countdown=100)
@@ -164,7 +164,7 @@ def test_when_retries_are_used_up_the_cause_is_raised(app, drain):
         result.get(timeout=1)
 
 
-def test_without_a_cause_it_is_that_retries_are_used_up(app, drain):
+def test_exhausted_retries_without_a_cause_raise_max_retries_exceeded(app, drain):
     @app.task(bind=True, max_retries=0)
     def never(self):
         raise self.retry()

@@ -69,7 +69,7 @@ def changed(message, **headers):
     return replace(message, headers=json.dumps({**json.loads(message.headers), **headers}).encode())
 
 
-def test_a_signed_call_comes_back_as_it_was_said(signers, secure):
+def test_a_signed_call_survives_a_round_trip(signers, secure):
     secure(signers["ada"])
     message = encode_call(CALL)
     assert (message.content_type, message.content_encoding) == ("application/data", "utf-8")
@@ -111,7 +111,7 @@ def test_relative_key_files_are_found_after_a_change_of_directory(signers, secur
     assert decode_request(encode_call(CALL), {"auth"}).task == CALL.task
 
 
-def test_headers_of_nobody_are_not_shown_to_the_task(signers, secure):
+def test_unsigned_headers_are_hidden_from_the_task(signers, secure):
     secure(signers["ada"])
     fields = decode_request(changed(encode_call(CALL), is_admin=True), {"auth"})
     assert fields.headers == {"trace": ["a", 1]}
@@ -125,7 +125,7 @@ def test_a_body_that_was_changed_is_refused(signers, secure):
 
 
 @pytest.mark.parametrize("body", [b"", b"plain", b64encode(b"\0\1" * 4), b64encode(b"a\0\1b"), "ä".encode()])
-def test_what_is_not_signed_is_refused(signers, secure, body):
+def test_an_unsigned_message_is_refused(signers, secure, body):
     secure(signers["ada"])
     with pytest.raises(SecurityError, match=r"not a signed message|not in security_cert_store"):
         load_body(body, "application/data", accept={"auth"})
@@ -133,7 +133,7 @@ def test_what_is_not_signed_is_refused(signers, secure, body):
         load_body(b"[[], {}, {}]", "application/json", accept={"auth"})
 
 
-def test_a_signer_is_trusted_by_his_certificate_in_the_store(signers, secure, tmp_path):
+def test_a_signer_is_trusted_only_if_its_certificate_is_in_the_store(signers, secure, tmp_path):
     stranger = make_signer(tmp_path, "stranger")
     secure(stranger)
     message = encode_call(CALL)
@@ -146,7 +146,7 @@ def test_a_signer_is_trusted_by_his_certificate_in_the_store(signers, secure, tm
     assert decode_request(message, {"auth"}).task == CALL.task
 
 
-def test_an_expired_certificate_is_told_and_what_it_signed_is_refused(signers, secure, tmp_path, monkeypatch):
+def test_an_expired_certificate_is_reported_and_its_messages_are_refused(signers, secure, tmp_path, monkeypatch):
     old = make_signer(tmp_path, "old", days=-1)
     with pytest.raises(SecurityError, match=r"has expired; renew the certificate"):
         secure(old)
@@ -193,7 +193,7 @@ def test_a_header_that_would_stand_for_one_of_the_message_is_refused(signers, se
         encode_call(replace(CALL, headers={"eta": "2040-01-01"}))
 
 
-def test_what_the_setup_lacks_is_named(signers, tmp_path):
+def test_setup_security_names_the_missing_or_invalid_setting(signers, tmp_path):
     ada, eve = signers["ada"], signers["eve"]
 
     def setup(**settings):

@@ -20,7 +20,7 @@ def test_an_app_runs_the_command_line_on_itself(tmp_path, peek):
         assert [message.task for message in peek(app)] == ["t"]
 
 
-def test_worker_main_wants_the_word_worker(app):
+def test_worker_main_requires_the_worker_argument(app):
     with pytest.raises(ValueError, match="'worker' is missing"):
         app.worker_main(["--loglevel=info"])
     assert app.worker_main(["worker", "--help"]) == 0
@@ -87,14 +87,14 @@ def test_a_worker_that_is_stopped_before_it_has_started_does_not_keep_running(tm
     assert worker.exitcode == 0
 
 
-def test_a_connection_tells_whether_the_broker_is_there(app):
+def test_ensure_connection_connects_and_leaving_the_block_disconnects(app):
     with app.connection_for_read() as connection:
         assert connection.ensure_connection(max_retries=1).connected
     assert not connection.connected
     assert connection.as_uri() == app.conf.broker_url
 
 
-def test_a_broker_that_is_down_is_tried_again_and_then_told(app):
+def test_ensure_connection_retries_and_then_raises(app):
     told = []
     connection = app.connection_for_write("redis://user:secret@127.0.0.1:1/0")
     assert "secret" not in repr(connection)
@@ -109,7 +109,7 @@ def test_a_connection_with_max_retries_0_is_tried_only_once(app):
         connection.ensure_connection(lambda exc, pause_s: pytest.fail("retried"), max_retries=0)
 
 
-def test_a_producer_by_hand_is_taken_and_sends_over_the_shared_connection(app, peek):
+def test_an_explicit_producer_or_connection_is_accepted_by_apply_async(app, peek):
     task = app.task(lambda: None, name="t")
     with app.producer_or_acquire() as producer, app.producer_or_acquire(producer) as same:
         assert same is producer
@@ -119,7 +119,7 @@ def test_a_producer_by_hand_is_taken_and_sends_over_the_shared_connection(app, p
     assert [message.properties for message in peek(app)] == [b"", b""]
 
 
-def test_what_is_taken_from_a_pool_serves_calls_and_checks_of_health(app, peek):
+def test_pooled_producers_and_connections_are_accepted_by_apply_async(app, peek):
     task = app.task(lambda: None, name="t")
     with app.producer_pool.acquire(block=True) as producer:
         task.apply_async(producer=producer)
@@ -138,7 +138,7 @@ def test_what_is_taken_from_a_pool_serves_calls_and_checks_of_health(app, peek):
         ("nonsense", "'nonsense'$"),
     ],
 )
-def test_what_an_app_lacks_it_says_with_what_stands_in_its_place(app, name, words):
+def test_an_unsupported_app_attribute_names_its_replacement(app, name, words):
     assert not hasattr(app, name)
     with pytest.raises(AttributeError, match=words):
         getattr(app, name)
@@ -160,7 +160,7 @@ def test_the_amqp_result_backend_is_on_the_brokers_server_and_does_not_hold_its_
     assert not app.make_broker().facts.pauses
 
 
-def test_what_goes_wrong_inside_an_attribute_is_not_taken_for_its_absence():
+def test_an_attribute_error_inside_a_property_is_not_masked():
     class Odd(Celeriac):
         @property
         def broken(self):
@@ -188,7 +188,7 @@ def test_a_program_without_an_app_is_configured_by_the_module_celeryconfig(tmp_p
 
 
 @pytest.mark.usefixtures("nobody")
-def test_that_module_need_not_be_there_and_is_not_for_apps_of_ones_own(tmp_path, monkeypatch):
+def test_celeryconfig_is_optional_and_ignored_by_explicit_apps(tmp_path, monkeypatch):
     monkeypatch.delitem(sys.modules, "celeryconfig", raising=False)
     assert current_app.conf.task_default_queue == "celery"
     (tmp_path / "celeryconfig.py").write_text("task_default_queue = 'from-the-module'\n")

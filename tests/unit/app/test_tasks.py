@@ -43,7 +43,7 @@ def test_a_name_is_given_or_module_and_function_with_main_for_the_script(app):
     assert app.task(two).name == "front.two"
 
 
-def test_a_bound_task_is_given_itself(app):
+def test_a_bound_task_receives_itself_as_the_first_argument(app):
     @app.task(bind=True)
     def me(self, x):
         return self.name, x
@@ -73,7 +73,7 @@ def test_a_wrong_task_option_is_refused_where_the_task_is_made(app):
         app.task(name="front.bad", priority=256)(lambda: None)
 
 
-def test_an_option_that_comes_later_is_said(app):
+def test_a_task_option_without_effect_warns(app):
     with pytest.warns(CeleriacWarning, match="Strategy has no effect .the worker's engine"):
         app.task(name="batched", Strategy="proj.batches:Strategy")(lambda: None)
     with pytest.warns(CeleriacWarning, match="one result_backend for all"):
@@ -166,7 +166,7 @@ def test_the_apps_task_class_is_the_base_of_all_its_tasks():
     del sys.modules["front_base"]
 
 
-def test_a_custom_call_is_used_by_the_worker_and_may_hand_on(app, drain):
+def test_a_custom_call_is_used_by_the_worker_and_may_call_super(app, drain):
     class Loud(Task):
         def __call__(self, *args, **kwargs):
             return "loud", super().__call__(*args, **kwargs)
@@ -214,7 +214,7 @@ def test_hooks_are_called_in_order(app, drain):
     ]
 
 
-def test_the_request_is_the_runs_own_and_current_task_names_the_innermost(app, drain):
+def test_each_run_has_its_own_request_and_current_task_is_the_innermost(app, drain):
     seen = []
 
     @app.task(bind=True)
@@ -234,7 +234,7 @@ def test_the_request_is_the_runs_own_and_current_task_names_the_innermost(app, d
     assert app.current_task is None
 
 
-def test_what_a_task_sends_knows_its_parent_and_root(app, drain, peek):
+def test_a_task_sent_by_a_task_has_its_parent_and_root_ids(app, drain, peek):
     from celeriac.wire.protocol2 import decode_request
 
     @app.task
@@ -264,7 +264,7 @@ def test_a_property_of_a_task_class_that_fails_says_at_what(app):
         _ = one.connection
 
 
-def test_a_task_that_is_not_registered_says_how_it_is():
+def test_sending_an_unregistered_task_explains_how_to_register_it():
     class Mailing(Task):
         def run(self): ...
 
@@ -274,7 +274,7 @@ def test_a_task_that_is_not_registered_says_how_it_is():
         Mailing().delay()
 
 
-def test_a_shared_task_has_the_words_of_its_function_and_can_be_pickled():
+def test_a_shared_task_has_the_docstring_of_its_function_and_can_be_pickled():
     @shared_task(name="shared.told")
     def one():
         """Said of one."""
@@ -412,7 +412,7 @@ def test_an_attribute_that_a_task_lacks_is_named(app):
         _ = task.nothing
 
 
-def test_a_priority_that_only_rabbitmq_has_is_refused_at_the_call_wherever_it_was_said(app, peek):
+def test_a_rabbitmq_only_priority_is_refused_at_the_call_from_any_source(app, peek):
     own, plain = app.task(lambda: None, name="own", priority=11), app.task(lambda: None, name="plain")
     for send in (own.delay, (plain.si() | plain.si().set(priority=11)).delay):
         with pytest.raises(ValueError, match="priority=11 is outside the range 0 to 9"):
@@ -423,14 +423,14 @@ def test_a_priority_that_only_rabbitmq_has_is_refused_at_the_call_wherever_it_wa
     assert peek(app) == []
 
 
-def test_a_body_that_a_test_has_patched_is_what_runs_until_the_patch_is_taken_back(app):
+def test_a_patched_task_body_runs_until_the_patch_is_undone(app):
     task = app.task(lambda: "charged", name="charge")
     with mock.patch.object(task, "run", return_value="pretended"):
         assert task.apply().get() == "pretended"
     assert task.apply().get() == "charged"
 
 
-def test_an_option_that_a_test_has_patched_is_as_before_when_the_patch_is_taken_back(app, peek):
+def test_a_patched_task_option_is_restored_when_the_patch_is_undone(app, peek):
     task = app.task(lambda: None, name="t", queue="usual")
     with mock.patch.object(task, "queue", "patched"):
         task.delay()
@@ -438,7 +438,7 @@ def test_an_option_that_a_test_has_patched_is_as_before_when_the_patch_is_taken_
     assert (len(peek(app, "patched")), len(peek(app, "usual"))) == (1, 1)
 
 
-def test_a_uuid_stands_for_its_text_as_the_id_of_a_task(app, drain):
+def test_a_uuid_is_accepted_as_a_task_id(app, drain):
     given = UUID(int=7)
     assert app.task(lambda: 1, name="t").apply_async(task_id=given).id == str(given)
     drain(app)

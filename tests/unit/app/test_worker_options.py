@@ -95,7 +95,7 @@ def test_the_name_of_a_node_can_be_printed(name: str):
         (None, 5, 5, []),
     ],
 )
-def test_options_that_the_chosen_pools_have_no_use_for_are_told(pools, concurrency, async_slots, without):
+def test_options_without_effect_on_the_chosen_pools_are_reported(pools, concurrency, async_slots, without):
     config = make().worker_config(pool=pools, concurrency=concurrency, async_slots=async_slots)
     assert [option for option, _ in ineffective_options(config, concurrency, async_slots)] == without
     if pools is not None:
@@ -148,7 +148,7 @@ def test_threads_without_a_number_are_one_per_core():
     assert shape(make().worker_config(pool="threads")) == [("threads", 1, os.cpu_count())]
 
 
-def test_pools_that_tasks_ask_for_are_added_where_nobody_chose_the_pools():
+def test_pools_that_tasks_need_are_added_unless_pools_are_configured():
     app = make(worker_concurrency=3, worker_async_slots=50)
 
     @app.task
@@ -194,7 +194,7 @@ def test_the_pool_of_a_task_is_its_option_or_asyncio_for_a_coroutine():
         assert app.task(name=f"c {pool}", pool=pool)(coroutine).policy.pool == pool
 
 
-def test_a_pool_that_is_none_is_refused_where_the_task_is_defined():
+def test_an_invalid_pool_is_refused_when_the_task_is_defined():
     app = make()
     with pytest.raises(
         ValueError, match=r"task t: pool='thread' is not a valid task pool: did you mean 'threads'.*prefork"
@@ -250,7 +250,7 @@ def test_the_backend_follows_the_broker_where_it_can():
     assert make(backend="disabled").make_backend() is None
 
 
-def test_several_addresses_come_later():
+def test_several_urls_are_refused_for_the_memory_broker():
     with pytest.raises(ImproperlyConfigured, match="several URLs"):
         make(broker="memory://a;memory://b").make_broker()
     assert make(broker=["memory://a"]).make_broker().facts.store_id == "memory://a"

@@ -71,7 +71,9 @@ def write(world, name, row):
 @pytest.mark.parametrize(
     ("outsider", "reason"), [(None, "it is not signed"), ("stranger", "not in security_cert_store")]
 )
-def test_what_an_outsider_adds_or_edits_is_skipped_and_stops_nothing_else(world, signers, caplog, outsider, reason):
+def test_entries_added_or_edited_without_a_trusted_key_are_skipped_and_others_are_sent(
+    world, signers, caplog, outsider, reason
+):
     world.app.schedules.add("stored", "note", 1, args=["stored"])
     with acting_as(world, signers.get(outsider)) as theirs:
         theirs.add("added", "note", 1, args=["forged"])

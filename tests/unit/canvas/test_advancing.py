@@ -61,7 +61,7 @@ def test_a_step_is_sent_with_its_place_in_the_workflow(tasks, drain, peek):
     assert (second.priority, third.priority) == (None, None)
 
 
-def test_a_failure_ends_the_chain_and_who_waits_is_told(tasks, drain):
+def test_a_failure_ends_the_chain_and_get_raises_it(tasks, drain):
     result = (tasks.add.s(1, 2) | tasks.fail.s() | tasks.add.s(1) | group(tasks.add.s(1), tasks.mul.s(2))).delay()
     drain(tasks.app)
     assert [name for name, *_ in tasks.seen] == ["add", "fail"]
@@ -74,7 +74,7 @@ def test_a_failure_ends_the_chain_and_who_waits_is_told(tasks, drain):
     assert result.parent.parent.parent.get() == 3
 
 
-def test_who_waits_for_a_map_behind_a_failure_is_told(tasks, drain):
+def test_a_map_after_a_failed_step_is_marked_as_failed(tasks, drain):
     result = (tasks.fail.s() | tasks.add.starmap([(1, 2)])).delay()
     drain(tasks.app)
     assert result.state == "FAILURE"
@@ -228,7 +228,7 @@ def test_a_retry_keeps_callbacks_chain_and_place(app, tasks, drain):
     assert result.get() == 2
 
 
-def test_a_retry_beside_a_result_carries_the_workflow_on_alone(app, tasks, drain):
+def test_a_run_that_retries_with_throw_false_leaves_the_workflow_to_the_retry(app, tasks, drain):
     @app.task(bind=True)
     def twice(self, x):
         if self.request.retries == 0:
@@ -257,7 +257,7 @@ def hooked(app, tasks, hook):
 
 
 @pytest.mark.parametrize("hook", ["on_failure", "after_return"])
-def test_a_retry_that_a_hook_asks_for_carries_the_workflow_on(app, tasks, peek, drain, perform_message, hook):
+def test_a_retry_requested_by_a_hook_continues_the_workflow(app, tasks, peek, drain, perform_message, hook):
     work = chain(hooked(app, tasks, hook).s(1), tasks.add.s(1))
     work.link_error(tasks.on_error3.s())
     result = work.delay()
@@ -270,7 +270,7 @@ def test_a_retry_that_a_hook_asks_for_carries_the_workflow_on(app, tasks, peek, 
     assert result.get() == 2
 
 
-def test_a_hook_that_asks_for_a_retry_of_a_lost_run_gets_it(app, tasks, peek, perform_message):
+def test_a_hook_can_retry_a_task_whose_worker_was_lost(app, tasks, peek, perform_message):
     work = chain(hooked(app, tasks, "on_failure").s(1), tasks.add.s(1))
     result = work.apply_async(link_error=tasks.on_error.s())
     told = perform_message(peek(app)[0], FinalState("FAILURE", "WorkerLostError", ("gone",)))
@@ -297,14 +297,14 @@ def test_a_coroutine_whose_hook_asks_for_a_retry_carries_its_workflow_on(app, ta
     assert tasks.seen == []
 
 
-def test_a_retry_of_a_hook_is_run_in_place_too(app, tasks):
+def test_a_retry_requested_by_a_hook_runs_eagerly_too(app, tasks):
     app.conf.task_always_eager = True
     result = (hooked(app, tasks, "on_failure").s(1) | tasks.add.s(1)).apply_async(link_error=tasks.on_error3.s())
     assert result.get() == 2
     assert tasks.seen == [("hooked", 0), ("hooked", 1), ("add", 1, 1)]
 
 
-def test_what_follows_but_cannot_be_sent_fails_the_task(app, tasks, drain):
+def test_a_next_step_that_cannot_be_sent_fails_the_task(app, tasks, drain):
     app.conf.task_queues = ["celery"]
     app.conf.task_create_missing_queues = False
     result = (tasks.add.s(1, 1) | tasks.add.s(1).set(queue="nowhere") | tasks.mul.s(2)).delay()
@@ -327,7 +327,7 @@ def test_a_result_that_the_next_step_cannot_be_sent_with_fails_the_task_by_name(
     assert tasks.seen == [("on_error", result.parent.id)]
 
 
-def test_what_follows_a_result_that_cannot_be_told_is_taken_back(app, tasks, drain):
+def test_callbacks_are_not_sent_when_the_result_cannot_be_encoded(app, tasks, drain):
     @app.task
     def odd():
         return object()
@@ -340,7 +340,7 @@ def test_what_follows_a_result_that_cannot_be_told_is_taken_back(app, tasks, dra
     assert tasks.seen == [("on_error", result.id)]
 
 
-def test_results_in_results_travel_on_as_tuples(app, tasks, drain):
+def test_a_returned_async_result_reaches_the_next_step_as_a_tuple(app, tasks, drain):
     @app.task
     def spawn():
         return tasks.add.delay(1, 1)
@@ -350,7 +350,7 @@ def test_results_in_results_travel_on_as_tuples(app, tasks, drain):
     assert tasks.seen[-1][1][1] is None
 
 
-def test_ids_of_what_follows_are_the_same_when_a_run_is_repeated(tasks, peek, perform_message):
+def test_follow_up_ids_are_the_same_when_a_run_is_repeated(tasks, peek, perform_message):
 
     tasks.add.apply_async((1, 1), link=[tasks.mul.s(2), tasks.mul.s(3), group(tasks.mul.s(4), tasks.mul.s(5))])
     message = peek(tasks.app)[0]
@@ -362,7 +362,7 @@ def test_ids_of_what_follows_are_the_same_when_a_run_is_repeated(tasks, peek, pe
     assert groups[0] == groups[1]
 
 
-def test_a_task_may_send_return_and_lead_to_long_chains(app, tasks, peek, perform_message):
+def test_a_task_may_send_return_and_link_to_long_chains(app, tasks, peek, perform_message):
     def long():
         return chain(tasks.add.s(0, 0), *(tasks.add.s(1) for _ in range(700)))
 
@@ -386,9 +386,7 @@ ODD = [[], ["chain"], {}, {"x": 1}, 0, -1, 1.5, True, "", "chain", "group", None
 @pytest.mark.parametrize("field", ["callbacks", "errbacks", "chain"])
 @pytest.mark.parametrize("part", ["task", "args", "kwargs", "options", "subtask_type", "immutable", "tasks", "task_id"])
 @pytest.mark.parametrize("final_state", [None, FinalState("FAILURE", "WorkerLostError", ("gone",))])
-def test_what_follows_may_be_of_any_shape_and_harms_nobody_but_its_task(
-    tasks, perform_message, field, part, final_state
-):
+def test_a_malformed_follow_up_affects_only_its_own_task(tasks, perform_message, field, part, final_state):
     for odd in ODD:
         follower: dict[str, object] = {"task": "t.add", "args": [], "kwargs": {}, "options": {}, "subtask_type": None}
         if part == "tasks":

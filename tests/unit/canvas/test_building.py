@@ -94,14 +94,14 @@ def test_options_of_a_signature_are_given_as_a_mapping_or_by_name(tasks):
     assert tasks.add.signature(args=(1,), kwargs={"y": 2}, options={"queue": "a"}, priority=1) == by_name
 
 
-def test_a_signature_is_frozen_into_a_place_in_a_workflow(tasks):
+def test_freeze_sets_the_ids_of_a_signature_within_a_workflow(tasks):
     sig = tasks.add.s(1, 2)
     sig.freeze("mine", "group", tasks.keep.s(), "root", "parent", 3)
     place = {"task_id": "mine", "group_id": "group", "chord": dict(tasks.keep.s()), "root_id": "root"}
     assert sig.options == {**place, "parent_id": "parent", "group_index": 3}
 
 
-def test_what_is_taken_out_of_a_workflow_by_name_is_a_part_of_it(tasks):
+def test_changes_to_a_nested_signature_apply_to_its_workflow(tasks):
     last = tasks.keep.s()
     flow = chain(tasks.add.s(1, 2), group(tasks.mul.s(3), tasks.mul.s(4)), last)
     for task in flow.tasks[1].tasks:
@@ -139,7 +139,7 @@ def test_the_group_and_the_stamps_of_a_signature_are_kept(tasks):
     assert later.options == {"group_id": "g", "stamped_headers": ["tenant"], "tenant": "a", "queue": "q"}
 
 
-def test_answers_to_the_same_question_replace_each_other(tasks):
+def test_a_routing_key_given_later_replaces_an_earlier_queue(tasks):
     sig = tasks.add.s().set(countdown=5, queue="a")
     assert sig.clone(routing_key="b").options == {"countdown": 5, "routing_key": "b"}
 
@@ -187,7 +187,7 @@ def test_building_does_not_change_what_it_is_given(tasks):
     assert [a, b, c] == parts
 
 
-def test_chains_in_chains_are_flattened_with_what_was_said_of_them(tasks):
+def test_nested_chains_are_flattened_and_keep_their_options(tasks):
     inner = chain(tasks.add.s(1), tasks.add.s(2)).set(queue="q", task_id="inner-last")
     outer = chain(tasks.add.s(0, 0), inner, chain(), tasks.add.s(3))
     assert repr(outer) == "t.add(0, 0) | t.add(1) | t.add(2) | t.add(3)"
@@ -199,7 +199,7 @@ def test_groups_of_one_in_chains_are_unrolled_and_empty_ones_left_out(tasks):
     assert repr(work) == "t.add(1, 1) | t.mul(2) | t.mul(3)"
 
 
-def test_what_an_empty_group_is_piped_into_gets_the_empty_list(tasks):
+def test_a_step_after_an_empty_group_receives_the_empty_list(tasks):
     before, nothing, after = tasks.add.s(1, 1), group([]), tasks.keep.s()
     told = chord([], after)
     assert before | nothing | after == before | told
@@ -211,7 +211,7 @@ def test_what_an_empty_group_is_piped_into_gets_the_empty_list(tasks):
     assert (before | nothing).apply().get() == 2
 
 
-def test_a_group_that_something_follows_is_a_chord_however_it_is_written(tasks):
+def test_a_group_followed_by_a_task_is_a_chord_in_every_notation(tasks):
     one, two, last = tasks.add.s(1, 1), tasks.add.s(2, 2), tasks.mul.s(2)
     whole = group(one, two) | last
     assert isinstance(whole, chord)
@@ -221,7 +221,7 @@ def test_a_group_that_something_follows_is_a_chord_however_it_is_written(tasks):
     assert (tasks.add.s(1) | group(one, two)) | last == chain(tasks.add.s(1), whole)
 
 
-def test_what_follows_a_chord_follows_its_body(tasks):
+def test_a_step_after_a_chord_is_chained_to_its_body(tasks):
     whole = chord([tasks.add.s(1, 1)], tasks.mul.s(2))
     assert whole | tasks.mul.s(3) == chord([tasks.add.s(1, 1)], tasks.mul.s(2) | tasks.mul.s(3))
     long = chain(group(tasks.add.s(1, 1), tasks.add.s(2, 2)), tasks.mul.s(2), tasks.mul.s(3))
@@ -262,7 +262,7 @@ def test_maps_and_chunks_are_one_message_each(tasks):
         tasks.add.chunks([], 0)
 
 
-def test_signatures_look_as_they_are_written(tasks):
+def test_the_repr_of_a_signature_resembles_its_source(tasks):
     assert repr(tasks.add.s(1, y="two")) == "t.add(1, y='two')"
     assert repr(tasks.add.s(1, 2) | tasks.mul.s(4)) == "t.add(1, 2) | t.mul(4)"
     assert repr(group(tasks.add.s(1, 2), tasks.mul.s(2, 3))) == "group([t.add(1, 2), t.mul(2, 3)])"
@@ -293,7 +293,7 @@ def test_signatures_are_made_of_names_mappings_and_signatures(tasks, app):
 @pytest.mark.parametrize(
     "wrong", [{}, {"task": 5}, {"task": "x", "args": "text"}, {"task": "x", "options": []}, 5, [1]]
 )
-def test_what_is_no_signature_is_refused(tasks, wrong):
+def test_a_value_that_is_not_a_signature_is_refused(tasks, wrong):
     with pytest.raises(TypeError):
         chain(tasks.add.s(1, 1), wrong)
     with pytest.raises((TypeError, AttributeError)):
@@ -372,13 +372,13 @@ def test_a_wrong_option_of_a_later_step_is_refused_when_the_workflow_is_sent(tas
     assert peek(tasks.app) == []
 
 
-def test_set_immutable_of_a_group_is_that_of_its_members(tasks):
+def test_set_immutable_on_a_group_applies_to_its_members(tasks):
     work = group(tasks.add.s(1, 1), tasks.add.s(2, 2))
     work.set_immutable(True)
     assert all(member.immutable for member in work.tasks)
 
 
-def test_members_of_a_group_can_start_one_after_the_other(tasks):
+def test_skew_staggers_the_countdowns_of_group_members(tasks):
     work = group(tasks.add.s(i, i) for i in range(4))
     assert work.skew(start=2, step=3) is work
     assert [member.options["countdown"] for member in work.tasks] == [2, 5, 8, 11]
@@ -408,7 +408,7 @@ def nested(tasks, kind, depth=3000):
 
 
 @pytest.mark.parametrize("kind", ["link", "link_error", "groups"])
-def test_what_is_nested_too_deeply_is_refused_by_name(app, tasks, peek, kind):
+def test_a_workflow_that_is_nested_too_deeply_is_refused(app, tasks, peek, kind):
     deep = nested(tasks, kind)
     ways = [
         deep.delay,
@@ -438,7 +438,7 @@ def test_the_part_of_a_message_that_is_nested_too_deeply_is_named(tasks):
         tasks.add.delay(1, loop)
 
 
-def test_a_class_of_its_own_is_read_back_as_such(tasks):
+def test_a_signature_subclass_keeps_its_type_through_json_clone_and_pickle(tasks):
     @Signature.register_type()
     class doubled(chain):  # noqa: N801 - named as Celery's are
         pass

@@ -87,7 +87,7 @@ GIVES = {
 
 
 @pytest.mark.parametrize("name", GIVES)
-def test_a_chord_gives_what_it_means_on_a_worker_and_in_place(app, t, drain, name):
+def test_a_chord_gives_the_expected_result_on_a_worker_and_eagerly(app, t, drain, name):
     build, expected = GIVES[name]
     result = build(t).delay()
     drain(app)
@@ -190,7 +190,7 @@ def test_callbacks_that_are_chords_are_counted_too(app, t, drain):
 
 
 @pytest.mark.parametrize("settings", [{"result_backend": "disabled"}, {"result_backend": "rpc://"}])
-def test_a_chord_that_nobody_could_count_is_refused_at_the_call_and_names_the_setting(app, t, settings):
+def test_a_chord_without_a_chord_store_is_refused_at_the_call_and_names_the_setting(app, t, settings):
     # Nobody is there: it would be heard of if anything were sent.
     app.conf.update(settings, broker_url="amqp://127.0.0.1:1")
     app.result_consumer.close()
@@ -209,7 +209,7 @@ def test_header_tasks_may_end_days_after_each_other_whenever_results_expire(app,
     assert tasks.seen[-1] == ("keep", [2, 4])
 
 
-def test_the_end_of_a_header_task_that_cannot_be_counted_now_is_not_told_in_part(app, t, run_next, monkeypatch):
+def test_a_header_task_is_released_without_records_while_the_chord_store_is_unavailable(app, t, run_next, monkeypatch):
     def away(part):
         raise BackendUnavailable("away")
 

@@ -37,7 +37,7 @@ BY = {
 
 
 @pytest.mark.parametrize("kind", BY)
-def test_whoever_waits_for_a_task_gets_the_result_of_what_replaced_it(app, t, drain, kind):
+def test_a_replaced_task_gives_the_result_of_its_replacement(app, t, drain, kind):
     make, expected = BY[kind]
     t.by = make(t)
     alone, first = t.swap.delay(1), (t.swap.s(1) | t.same.s("behind")).delay()
@@ -88,7 +88,7 @@ def test_retries_of_a_replacement_keep_its_place(app, t, drain):
     assert result.get(timeout=1) == [[2, 5]]
 
 
-def test_what_cannot_replace_a_task_fails_it_and_says_why(app, t, drain):
+def test_an_invalid_replacement_raises_with_the_reason(app, t, drain):
     t.by = lambda x: chain()
     empty = t.swap.delay(1)
     drain(app)
@@ -139,9 +139,7 @@ def test_the_exception_of_a_replacement_is_an_ignore():
     assert issubclass(Replaced, Ignore)
 
 
-def test_a_replacement_whose_header_tasks_nobody_could_count_fails_the_task_and_names_the_setting(
-    app, t, drain, monkeypatch
-):
+def test_a_group_replacement_without_a_chord_store_fails_the_task_and_names_the_setting(app, t, drain, monkeypatch):
     t.by = lambda x: group(t.add.s(x, 1), t.add.s(x, 2))
     result = t.swap.delay(1)
     assert app.result_consumer.has_chord_store()

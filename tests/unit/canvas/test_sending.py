@@ -17,7 +17,7 @@ from celeriac.result import GroupResult, result_from_tuple
 from celeriac.wire.protocol2 import decode_request
 
 
-def test_a_call_of_a_signature_runs_here(tasks):
+def test_calling_a_signature_runs_the_task_in_process(tasks):
     assert tasks.add.s(2)(1) == 3
     assert tasks.add.si(2, 2)(1) == 4
 
@@ -30,7 +30,7 @@ def test_a_signature_is_sent_with_its_options_and_those_of_the_call(tasks, peek)
     assert request.expires is not None
 
 
-def test_a_later_answer_to_the_same_question_holds(tasks, peek):
+def test_call_options_replace_the_signatures_conflicting_timing_and_routing_options(tasks, peek):
     tasks.app.conf.task_queues = {"celery": {}, "b": {}}
     tasks.add.s(1, 1).set(countdown=3600, queue="a").apply_async(eta=tasks.app.now(), routing_key="b")
     (request,) = map(decode_request, peek(tasks.app, "b"))
@@ -80,7 +80,7 @@ def test_the_result_of_a_long_chain_needs_no_deep_stack(tasks, drain):
         failed.get(timeout=1)
 
 
-def test_the_cost_of_a_long_chain_is_said_once_where_it_is_sent(tasks, peek, monkeypatch):
+def test_a_long_embedded_chain_warns_once_at_the_call_site(tasks, peek, monkeypatch):
     monkeypatch.setattr(long_chain_warner, "is_on", True)
     tasks.app.conf.workflow_form = "embedded"
 
@@ -115,7 +115,7 @@ def test_handles_of_a_long_chain_need_no_deep_stack(tasks, drain):
     assert (result.state, tasks.app.AsyncResult(ids[-1]).state) == ("PENDING", "PENDING")
 
 
-def test_what_fails_before_a_group_is_raised_for_it(tasks, drain):
+def test_get_on_a_group_raises_the_failure_of_its_parent(tasks, drain):
     first = tasks.add.delay(1, 1)
     waiting = GroupResult("g", [tasks.app.AsyncResult("never-told")], parent=first, app=tasks.app)
     tasks.app.backend.store_result(first.id, ValueError("before"), "FAILURE")
@@ -130,7 +130,7 @@ def test_what_fails_before_a_group_is_raised_for_it(tasks, drain):
             asyncio.run(waiting.aget(timeout=0.05, **follow))
 
 
-def test_a_group_is_there_when_its_members_are_whatever_is_known_of_what_was_before(tasks, drain):
+def test_get_on_a_group_returns_when_its_members_finish_even_if_its_parent_is_unknown(tasks, drain):
     member = tasks.add.delay(1, 1)
     drain(tasks.app)
     seen = []
@@ -140,7 +140,7 @@ def test_a_group_is_there_when_its_members_are_whatever_is_known_of_what_was_bef
     assert [message["task_id"] for message in seen] == [member.id]
 
 
-def test_a_workflow_that_lies_in_a_batch_is_not_waited_for(tasks):
+def test_waiting_for_a_workflow_in_an_unsent_batch_raises(tasks):
     with tasks.app.batch():
         for work in ((tasks.add.s(1, 1) | tasks.add.s(1)), (tasks.add.s(1, 1) | group(tasks.add.s(1), tasks.mul.s(1)))):
             result = work.delay()
@@ -148,7 +148,7 @@ def test_a_workflow_that_lies_in_a_batch_is_not_waited_for(tasks):
                 result.get(timeout=5)
 
 
-def test_names_that_nobody_knows_here_can_be_part_of_a_workflow(app, peek):
+def test_unregistered_task_names_can_be_part_of_a_workflow(app, peek):
     chain(signature("there.one", (1,)), signature("there.two")).delay()
     group(app.signature("there.three"), app.signature("there.four")).delay()
     assert [message.task for message in peek(app)] == ["there.one", "there.three", "there.four"]
@@ -356,7 +356,7 @@ def test_tilde_sends_and_waits(tasks, app):
     assert ~group(tasks.add.s(1, 2), tasks.mul.s(2, 2)) == [3, 4]
 
 
-def test_what_is_noted_of_a_chord_is_not_written_on_the_event_loop(app, tasks, drain, monkeypatch):
+def test_chord_registration_does_not_block_the_event_loop(app, tasks, drain, monkeypatch):
     app.conf["workflow_stored_steps_min"] = 1
     threads = []
     for store, name in ((app.result_consumer.chord_store(), "register_chords"), (app.result_consumer.plans, "write")):

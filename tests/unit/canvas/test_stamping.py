@@ -55,14 +55,14 @@ def test_stamps_travel_in_every_message_and_with_what_follows(tasks, peek, drain
     assert [request.stamps for request in followed] == [first.stamps] * 3
 
 
-def test_a_later_stamp_takes_the_place_of_an_earlier_one_or_stands_beside_it(tasks):
+def test_a_later_stamp_replaces_an_earlier_one_unless_it_is_appended(tasks):
     sig = tasks.add.s(1, 1).stamp(tenant="a", kept=1)
     assert stamps_of(sig.clone().stamp(tenant="b")) == {"tenant": "b", "kept": 1}
     assert stamps_of(sig.clone().stamp(append_stamps=True, tenant="b")) == {"tenant": ["a", "b"], "kept": 1}
     assert stamps_of(sig.clone(tenant="c")) == {"tenant": "a", "kept": 1}
 
 
-def test_a_visitor_stamps_each_part_and_is_told_where_it_is(tasks):
+def test_a_visitor_stamps_each_part_and_is_called_in_order(tasks):
     visitor = Everywhere()
     work = chain(tasks.add.s(1, 1), chord([tasks.mul.s(2)], tasks.keep.s()))
     work.link(tasks.on_error.s())
@@ -75,7 +75,7 @@ def test_a_visitor_stamps_each_part_and_is_told_where_it_is(tasks):
     assert link["options"]["linked"] is True
 
 
-def test_a_chord_has_stamps_on_its_header_and_its_body_by_a_visitor_alone(tasks):
+def test_stamping_a_chord_without_a_visitor_stamps_only_its_header(tasks):
     work = chord([tasks.add.s(1, 1)], tasks.keep.s()).stamp(batch="b")
     assert stamps_of(work.tasks[0]) == {"batch": "b"}
     assert work.body.options == {}
@@ -97,6 +97,6 @@ def test_stamps_are_kept_by_retries_and_replacements_and_shown_with_extended_res
     assert b'"tenant"' in record.payload
 
 
-def test_a_visitor_must_say_what_single_tasks_get():
+def test_a_visitor_must_implement_on_signature():
     with pytest.raises(TypeError, match="on_signature"):
         StampingVisitor()

@@ -106,7 +106,7 @@ def test_the_work_of_a_wide_chord_is_linear_in_its_width(tasks, same, work, form
     assert many_bytes < 11 * few_bytes
 
 
-def test_the_cost_of_a_long_chain_that_is_stored_is_not_worth_a_word(tasks, recwarn):
+def test_a_long_stored_chain_gives_no_warning(tasks, recwarn):
     chain(tasks.add.s(0, 0), *(tasks.add.s(1) for _ in range(300))).delay()
     assert not recwarn.list
 
@@ -123,7 +123,7 @@ def test_results_parents_and_children_are_those_that_the_client_knows(tasks, wor
 
 
 @pytest.mark.parametrize("is_kept", [False, True])
-def test_a_step_that_fails_fails_all_behind_it_and_ends_the_plan_unless_it_is_kept(tasks, work, pages, is_kept):
+def test_a_failed_step_fails_all_later_steps_and_deletes_the_plan_unless_failures_are_kept(tasks, work, pages, is_kept):
     tasks.app.conf.task_keep_failures = is_kept
     result = chain(tasks.add.s(0, 1), tasks.fail.s(), *(tasks.add.s(1) for _ in range(98))).delay()
     done = work(lose=True)
@@ -134,7 +134,7 @@ def test_a_step_that_fails_fails_all_behind_it_and_ends_the_plan_unless_it_is_ke
     assert len(pages()) == (4 if is_kept else 0)
 
 
-def test_what_is_a_dead_letter_keeps_its_plan_and_goes_on_when_it_is_revived(tasks, work, pages):
+def test_a_dead_letter_keeps_its_plan_and_continues_when_revived(tasks, work, pages):
     @tasks.app.task(acks_on_failure=False, name="t.flaky")
     def flaky():
         if not tasks.seen:
@@ -152,7 +152,7 @@ def test_what_is_a_dead_letter_keeps_its_plan_and_goes_on_when_it_is_revived(tas
     assert pages() == []
 
 
-def test_a_page_that_is_gone_is_told_to_every_task_behind_it(tasks, work, pages):
+def test_a_missing_plan_page_fails_every_later_step(tasks, work, pages):
     result = chain(tasks.add.s(0, 1), *(tasks.add.s(1) for _ in range(98)), tasks.add.s(1)).apply_async(task_id="last")
     tasks.app.result_consumer.backend().kv.delete_many([page for page in pages() if page.endswith("-1")])
     done = work()
@@ -217,7 +217,7 @@ def test_a_step_that_was_cancelled_revokes_all_behind_it(tasks, work, pages):
     assert pages() == []
 
 
-def test_a_page_lives_on_while_its_workflow_passes(tasks, work, pages, monkeypatch):
+def test_plan_pages_last_until_their_workflow_completes(tasks, work, pages, monkeypatch):
     from celeriac.wire import plans
 
     monkeypatch.setattr(plans, "KEEP_S", 1)
@@ -236,13 +236,13 @@ def test_asking_for_what_the_result_store_cannot_do_raises_at_the_call_and_names
         chain(tasks.add.s(0, 1), tasks.add.s(1), tasks.add.s(1)).delay()
 
 
-def test_where_no_results_are_kept_chains_travel_in_their_messages(tasks, work):
+def test_chains_are_embedded_in_messages_without_a_result_backend(tasks, work):
     tasks.app.conf.update(result_backend="disabled")
     chain(tasks.add.s(0, 1), *(tasks.add.s(1) for _ in range(9))).delay()
     assert len(work()) == 10
 
 
-def test_an_app_may_have_all_of_it_embedded(tasks, work, pages):
+def test_the_embedded_workflow_form_stores_no_plan(tasks, work, pages):
     tasks.app.conf.workflow_form = "embedded"
     result = chain(tasks.add.s(0, 1), *(tasks.add.s(1) for _ in range(40))).delay()
     assert pages() == []
@@ -259,7 +259,7 @@ def test_a_worker_stores_a_single_remaining_step_if_the_setting_says_so(tasks, w
     assert result.get(timeout=1) == 4
 
 
-def test_a_header_may_begin_with_a_chord_without_one(same, work):
+def test_a_header_may_begin_with_a_chord_that_has_an_empty_header(same, work):
     result = chord([chord([], same.s())], same.s()).delay()
     work()
     assert result.get(timeout=1) == [[]]
@@ -274,7 +274,7 @@ def test_error_callbacks_of_a_task_and_of_its_chord_are_kept_apart(tasks, work):
     assert sorted(tasks.seen[1:]) == [("keep", name, step) for name in ("body", "own") for step in range(3)]
 
 
-def test_a_repetition_that_a_hook_asks_for_finds_what_follows(app, tasks, work):
+def test_a_retry_requested_by_a_hook_continues_the_stored_plan(app, tasks, work):
     class Twice(Task):
         def on_success(self, retval, task_id, args, kwargs):
             if not self.request.retries:

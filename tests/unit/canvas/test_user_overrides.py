@@ -41,7 +41,7 @@ def test_a_step_can_end_its_chain(app, tasks, run, end):
     assert (result.parent.parent.state, result.state) == ("SUCCESS", "PENDING")
 
 
-def test_what_a_step_appends_to_its_chain_runs_next(app, tasks, run):
+def test_steps_appended_to_request_chain_run_next(app, tasks, run):
     first = meddler(app, lambda self: self.request.chain.extend([tasks.mul.s(10), tasks.add.s(4)]))
     assert run(first | tasks.add.s(1) | tasks.add.s(2)).get(timeout=1) == 53
 
@@ -51,22 +51,22 @@ def test_a_task_that_nothing_followed_can_be_given_a_chain(app, tasks, run):
     assert tasks.seen == [("add", 1, 4)]
 
 
-def test_a_look_at_the_chain_changes_nothing(app, tasks, run):
+def test_reading_request_chain_changes_nothing(app, tasks, run):
     looking = meddler(app, lambda self: self.request.chain)
     assert run(chord([looking | tasks.add.s(1), looking], tasks.mul.s(2))).get(timeout=1) == [2, 1, 2, 1]
 
 
-def test_a_task_can_call_off_its_callbacks(app, tasks, run):
+def test_a_task_can_cancel_its_callbacks(app, tasks, run):
     run(meddler(app, lambda self: self.request.update(callbacks=None)).set(link=tasks.add.s(1)))
     assert tasks.seen == []
 
 
-def test_a_task_can_call_off_its_error_callbacks(app, tasks, run):
+def test_a_task_can_cancel_its_error_callbacks(app, tasks, run):
     result = run(meddler(app, lambda self: self.request.errbacks.clear() or 1 / 0).on_error(tasks.on_error.s()))
     assert (result.state, tasks.seen) == ("FAILURE", [])
 
 
-def test_a_step_that_spoils_its_chain_fails_and_those_behind_it_are_told(app, tasks, run):
+def test_a_step_that_corrupts_its_chain_fails_the_chain(app, tasks, run):
     result = run(meddler(app, lambda self: self.request.chain.append(5)) | tasks.add.s(1) | tasks.add.s(2))
     assert isinstance(result.result, DecodeError)
 
@@ -76,7 +76,7 @@ def test_a_chain_that_was_ended_does_not_come_back_with_a_replacement(app, tasks
     assert tasks.seen == [("mul", 2, 3)]
 
 
-def test_a_repetition_is_of_the_request_as_the_task_has_left_it(app, run):
+def test_a_retry_uses_the_request_as_the_task_modified_it(app, run):
     @app.task(bind=True, max_retries=1)
     def throttled(self, tries=0):
         if tries == 3:
@@ -100,7 +100,7 @@ class AppOfTenant(Celeriac):
 
 @pytest.mark.parametrize("form", ["embedded", "stored"])
 @pytest.mark.parametrize(("app_class", "base"), [(Celeriac, OfTenant), (AppOfTenant, Task)])
-def test_every_step_passes_a_way_of_sending_of_ones_own_and_leaves_with_the_end_before(
+def test_every_step_uses_a_custom_apply_async_and_is_committed_with_the_previous_step(
     app, drain, app_class, base, form
 ):
     with app_class("own", broker=app.conf.broker_url, workflow_form=form, workflow_stored_steps_min=1) as own:
@@ -115,7 +115,7 @@ def test_every_step_passes_a_way_of_sending_of_ones_own_and_leaves_with_the_end_
         assert result.parent.children == [result]
 
 
-def test_a_way_of_sending_that_refuses_a_step_fails_the_chain_and_sends_nothing(app, tasks, drain):
+def test_a_custom_apply_async_that_raises_fails_the_chain_and_sends_nothing(app, tasks, drain):
     class Refusing(Task):
         def apply_async(self, *args, **options):
             super().apply_async(*args, **options)

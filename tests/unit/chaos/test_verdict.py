@@ -51,7 +51,7 @@ def _judged(**changes: object) -> list[str]:
     return [problem.partition(":")[0] for problem in report.problems]
 
 
-def test_what_went_well_passes_with_its_figures():
+def test_a_good_run_passes_and_reports_its_counts():
     report = judge(_GOOD, 10.0)
     assert report.passed
     assert (report.sent, report.succeeded, report.lost, report.doubled, report.given_up) == (2, 2, 0, 0, 0)
@@ -96,7 +96,7 @@ def test_a_task_that_never_left_a_trace_is_lost():
     assert _judged(ids=["a", "b", "c"]) == ["lost"]
 
 
-def test_given_up_is_lost_unless_it_was_begun_three_times():
+def test_a_failed_task_counts_as_lost_unless_it_started_three_times():
     failed = {**_GOOD.finals, "a": FinalResult("FAILURE")}
     assert _judged(finals=failed) == ["lost"]
     thrice = [*_GOOD.runs, _run("a", "a3", _OTHER_CHILD, 5.6, None)]
@@ -104,29 +104,29 @@ def test_given_up_is_lost_unless_it_was_begun_three_times():
     assert judge(structs.replace(_GOOD, finals=failed, runs=thrice), 10.0).given_up == 1
 
 
-def test_two_final_records_are_a_completion_too_many_whatever_they_say():
+def test_two_final_records_count_as_a_double_completion_in_any_state():
     for state in ("SUCCESS", "FAILURE"):
         twice = [*_GOOD.completions, Completion("b", state, 5.4)]
         assert _judged(completions=twice) == ["completed twice"]
 
 
-def test_a_result_that_no_run_has_returned_is_not_believed():
+def test_a_result_that_no_run_returned_is_a_problem():
     assert _judged(finals={**_GOOD.finals, "b": FinalResult("SUCCESS", "a2")}) == ["a result that no run has returned"]
     begun = [run for run in _GOOD.runs if run.id != "b"] + [_run("b", "b1", _OTHER_CHILD, 4.0, None)]
     assert _judged(runs=begun) == ["a result that no run has returned"]
 
 
-def test_an_audit_log_that_has_not_seen_a_result_is_not_believed():
+def test_a_result_missing_from_the_audit_log_is_a_problem():
     blind = [one for one in _GOOD.completions if one.id != "b"]
     assert _judged(completions=blind) == ["a result whose record is missing from the audit log"]
 
 
-def test_messages_that_are_left_and_problems_beside_fail():
+def test_leftover_messages_and_reported_problems_fail_the_verdict():
     assert _judged(waiting=3) == ["3 messages are left in the queue"]
     assert _judged(problems=("a process was left behind",)) == ["a process was left behind"]
 
 
-def test_without_a_kill_that_hits_work_nothing_is_proven():
+def test_a_run_in_which_no_kill_hits_a_task_fails_the_verdict():
     assert _judged(kills=[]) == ["nothing is proven"]
     assert _judged(kills=[ProcessKill(9.0, "main", _MAIN, _MAIN)]) == ["nothing is proven"]
 
@@ -136,7 +136,7 @@ def test_recovery_at_the_bound_fails():
     assert judge(_GOOD, 0.51).passed
 
 
-def test_what_never_goes_on_has_an_endless_recovery():
+def test_a_task_that_never_resumes_has_an_infinite_recovery_time():
     gone = structs.replace(
         _GOOD, runs=[_GOOD.runs[0], _GOOD.runs[2]], completions=[_GOOD.completions[1]], claims=_GOOD.claims[:1]
     )
@@ -147,7 +147,7 @@ def _took(evidence: Evidence) -> list[tuple[int, float]]:
     return [(one.tasks, round(one.took_s, 3)) for one in recoveries(evidence)]
 
 
-def test_a_kill_counts_the_longest_gap_of_all_that_the_worker_had():
+def test_recovery_time_is_the_longest_gap_among_the_killed_workers_tasks():
     held = ClaimInterval("c", _NODE, 4.5, 5.1)
     late = structs.replace(
         _GOOD,
@@ -159,7 +159,7 @@ def test_a_kill_counts_the_longest_gap_of_all_that_the_worker_had():
     assert _took(late) == [(2, 3.0)]
 
 
-def test_what_the_other_worker_held_does_not_count():
+def test_claims_of_another_worker_do_not_count_towards_recovery():
     late = structs.replace(
         _GOOD,
         runs=[*_GOOD.runs, _run("c", "c1", _OTHER_CHILD, 8.0, 8.1)],
@@ -168,7 +168,7 @@ def test_what_the_other_worker_held_does_not_count():
     assert _took(late) == [(1, 0.5)]
 
 
-def test_what_a_node_of_nobody_knows_whom_held_counts():
+def test_claims_of_a_node_with_an_unknown_worker_count_towards_recovery():
     late = structs.replace(
         _GOOD,
         runs=[*_GOOD.runs, _run("c", "c1", _OTHER_CHILD, 8.0, 8.1)],
@@ -177,7 +177,7 @@ def test_what_a_node_of_nobody_knows_whom_held_counts():
     assert _took(late) == [(2, 3.0)]
 
 
-def test_a_task_in_a_living_sibling_goes_on_while_one_in_a_child_of_a_dead_node_does_not():
+def test_a_task_in_a_sibling_child_counts_towards_recovery_only_if_the_node_died():
     sibling = structs.replace(
         _GOOD,
         runs=[*_GOOD.runs, _run("c", "c1", _SIBLING, 4.0, 9.0)],
@@ -189,12 +189,12 @@ def test_a_task_in_a_living_sibling_goes_on_while_one_in_a_child_of_a_dead_node_
     assert _took(node_died) == [(2, 4.1)]
 
 
-def test_what_was_done_before_the_kill_does_not_count():
+def test_tasks_completed_before_the_kill_do_not_count_towards_recovery():
     done = structs.replace(_GOOD, kills=[ProcessKill(5.35, "main", _OTHER_MAIN, _OTHER_MAIN)])
     assert [one.tasks for one in recoveries(done)] == []
 
 
-def test_percentiles_are_values_that_occurred_the_p99_of_few_the_worst():
+def test_percentiles_are_observed_values_and_the_p99_of_few_is_the_worst():
     kills = [ProcessKill(4.5 + number / 100, "child", _CHILD, _MAIN) for number in range(3)]
     report = judge(structs.replace(_GOOD, kills=kills), 10.0)
     gaps = sorted(one.took_s for one in recoveries(structs.replace(_GOOD, kills=kills)))

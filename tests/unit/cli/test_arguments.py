@@ -26,11 +26,11 @@ HOST = "george.example.com"
         ("end%", "end%@george.example.com"),
     ],
 )
-def test_a_node_name_is_filled_in(template: str | None, name: str):
+def test_placeholders_in_a_node_name_are_expanded(template: str | None, name: str):
     assert node_name(template, HOST) == name
 
 
-def test_what_was_filled_in_is_not_read_again():
+def test_substituted_text_in_a_node_name_is_not_expanded_again():
     assert node_name("w@%h", "%n") == "w@%n"
 
 
@@ -60,7 +60,7 @@ def test_a_setting_is_read_with_its_type(word: str, name: str, value: object):
 
 
 @pytest.mark.parametrize("word", ["foo", "=8", "..=8", "x=(colour)red", "x=(int)red", "x=(json){"])
-def test_a_word_that_is_no_setting_is_named(word: str):
+def test_an_invalid_setting_argument_is_named_in_the_error(word: str):
     with pytest.raises(click.UsageError) as caught:
         read_settings([word])
     assert word in caught.value.message

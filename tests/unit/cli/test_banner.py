@@ -37,7 +37,7 @@ def banner(color: bool = False, config: WorkerConfig = CONFIG, **changes: Any) -
     return format_banner(config, structs.replace(FACTS, **changes), color=color)
 
 
-def test_it_tells_who_where_and_what():
+def test_the_banner_shows_the_node_app_broker_pool_and_queues():
     text = banner()
     for words in (
         "9.8.7",
@@ -57,21 +57,21 @@ def test_every_pool_is_named_with_its_slots():
     assert "4 (prefork) + 1,000 (asyncio, started when needed)" in banner(config=config)
 
 
-def test_it_never_shows_a_password():
+def test_the_banner_never_shows_a_password():
     assert "secret" not in banner()
 
 
-def test_it_says_in_words_what_an_accepted_task_survives():
+def test_the_banner_describes_the_durability_setting():
     for durability, words in DURABILITY_DESCRIPTIONS.items():
         assert words in banner(durability=durability, database="/srv/celeriac.db")
 
 
-def test_what_a_server_keeps_is_its_own_setting():
+def test_the_banner_says_that_durability_depends_on_the_servers_settings():
     assert "surviving a server crash depends on the server's settings" in " ".join(banner().split())
     assert "broker_durability" not in banner()
 
 
-def test_its_last_line_says_that_the_worker_is_ready():
+def test_the_last_line_of_the_banner_says_that_the_worker_is_ready():
     assert banner().strip().splitlines()[-1].strip().startswith("ready for tasks")
 
 
@@ -82,7 +82,7 @@ def test_tasks_are_listed_at_info_and_counted_above():
     assert "none" in banner(tasks=())
 
 
-def test_it_fits_80_columns_with_hundreds_of_tasks_and_queues():
+def test_the_banner_fits_80_columns_with_hundreds_of_tasks_and_queues():
     config = structs.replace(CONFIG, loglevel="INFO", queues=tuple(f"queue-{n}" for n in range(40)))
     text = banner(config=config, tasks=tuple(f"proj.module{n}.task" for n in range(300)), purged=1_234_567)
     assert max(map(len, text.splitlines())) <= WIDTH
@@ -112,6 +112,6 @@ def test_a_sqlite_broker_shows_where_its_file_is(tmp_path: Path, monkeypatch: py
     assert "(new)" not in banner(broker="sqlite:///a.db", database="/srv/a.db")
 
 
-def test_results_beside_the_messages_are_said_to_be_so():
+def test_the_banner_says_whether_results_are_committed_with_the_acknowledgement():
     assert "committed with the acknowledgement" in banner(backend=FACTS.broker)
     assert "disabled" in banner(backend=None)

@@ -46,7 +46,7 @@ def refusal(path: str) -> AppNotFound:
     return caught.value
 
 
-def test_a_module_is_asked_for_app_then_celery_then_anything(project: Project):
+def test_the_app_is_looked_up_as_app_then_celery_then_any_attribute(project: Project):
     project(
         p1=APP + "other = Celeriac('other')\ncelery = Celeriac('celery')\napp = Celeriac('app')\n",
         p2=APP + "other = Celeriac('other')\ncelery = Celeriac('celery')\n",
@@ -63,7 +63,7 @@ def test_a_colon_or_a_dot_names_the_attribute(project: Project):
     assert find_app("p4:").main == "app"
 
 
-def test_a_package_is_looked_into(project: Project):
+def test_the_app_is_found_in_a_submodule_of_a_package(project: Project):
     project(p5__celery=APP + "app = Celeriac('below')\n", p5__tasks="", p6__core__main=APP + "app = Celeriac('deep')\n")
     assert find_app("p5").main == "below"
     assert find_app("p5.celery").main == "below"
@@ -76,7 +76,7 @@ def test_an_app_of_another_kind_does_not_hide_the_real_one(project: Project):
     assert find_app("p7").main == "real"
 
 
-def test_the_stand_in_of_the_current_app_is_not_taken_for_one(project: Project):
+def test_the_current_app_proxy_is_not_taken_for_an_app(project: Project):
     project(p8="from celeriac import current_app\nx = 1\n")
     assert "contains no Celeriac app" in refusal("p8").message
 
@@ -89,7 +89,7 @@ def test_a_missing_module_says_where_it_was_looked_for(project: Project, tmp_pat
     assert error.details == ""
 
 
-def test_a_missing_import_inside_the_module_is_told_apart_with_its_traceback(project: Project):
+def test_a_missing_import_inside_the_app_module_is_reported_with_its_traceback(project: Project):
     project(p9="import no_such_library.part\n", p10__celery="import no_such_library\n")
     for name in ("p9", "p10"):
         error = refusal(name)
@@ -99,7 +99,7 @@ def test_a_missing_import_inside_the_module_is_told_apart_with_its_traceback(pro
         assert "importlib" not in error.details
 
 
-def test_a_part_of_celerys_that_is_still_to_come_is_not_to_be_installed(project: Project):
+def test_a_missing_celeriac_module_is_reported_as_not_available_yet(project: Project):
     project(p17="from celeriac.no_such_part import crontab\n")
     error = refusal("p17")
     assert "it imports 'celeriac.no_such_part'" in error.message
@@ -129,20 +129,20 @@ def test_a_long_listing_is_cut(project: Project):
     assert "and 492 more" in refusal("p16").message
 
 
-def test_an_object_that_is_no_app_is_named(project: Project):
+def test_an_object_that_is_not_an_app_is_named_in_the_error(project: Project):
     project(p17="def make():\n    pass\nnumber = 3\n")
     assert "Call it" in refusal("p17:make").hint
     assert "builtins.int" in refusal("p17:number").message
 
 
-def test_the_name_of_a_file_is_answered_with_the_name_of_its_module(project: Project):
+def test_a_file_path_is_refused_with_a_hint_at_its_module_name(project: Project):
     assert refusal("proj/app.py").hint.endswith("-A proj.app")
     assert refusal("proj.py").hint.endswith("-A proj")
     assert refusal("./proj.py").hint.endswith("-A proj")
 
 
 @pytest.mark.parametrize("name", ["", ":", ".", ".proj", "proj..app", ":app"])
-def test_what_cannot_be_a_name_is_refused(name: str):
+def test_an_invalid_module_name_is_refused(name: str):
     assert "not a valid module name" in refusal(name).message
 
 

@@ -13,12 +13,12 @@ def convert(kind: click.ParamType, text: str) -> object:
 
 
 @pytest.mark.parametrize("text", ["[2, 3", '{"x": 1}', "2, 3", "", "[1,]"])
-def test_positional_arguments_that_are_no_json_list_are_refused_with_an_example(text: str):
+def test_positional_arguments_that_are_not_a_json_list_are_refused_with_an_example(text: str):
     with pytest.raises(click.BadParameter, match="-a '"):
         convert(params.JSON_LIST, text)
 
 
-def test_the_place_where_json_ends_is_pointed_at():
+def test_a_json_error_points_at_its_column():
     with pytest.raises(click.BadParameter) as caught:
         convert(params.JSON_LIST, '[1, "two]')
     lines = caught.value.message.splitlines()
@@ -42,7 +42,7 @@ def test_arguments_by_name_are_an_object():
         convert(params.JSON_OBJECT, "[1]")
 
 
-def test_a_moment_has_a_zone_whether_or_not_one_is_written():
+def test_a_datetime_argument_always_gets_a_time_zone():
     assert convert(params.DATETIME, "2030-01-01T08:00:00Z") == datetime(2030, 1, 1, 8, tzinfo=timezone.utc)
     assert convert(params.DATETIME, "2030-01-01T08:00:00+02:00") == datetime(2030, 1, 1, 6, tzinfo=timezone.utc)
     local = convert(params.DATETIME, "2030-01-01T08:00:00")

@@ -63,7 +63,7 @@ def test_the_help_of_a_command_has_examples_of_it(verb: str, capsys: pytest.Capt
     assert f"celeriac -A proj {verb}" in capsys.readouterr().out
 
 
-def test_version(capsys: pytest.CaptureFixture[str]):
+def test_the_version_option_prints_the_version(capsys: pytest.CaptureFixture[str]):
     assert main(["--version"]) == 0
     assert capsys.readouterr().out == f"celeriac {__version__}\n"
 
@@ -107,7 +107,7 @@ def test_a_global_option_after_the_command_is_explained(option: str, capsys: pyt
         (["queues", "revive", "--all", "some-id"], "either"),
     ],
 )
-def test_words_that_cannot_be_meant_are_refused(words: list[str], said: str, capsys: pytest.CaptureFixture[str]):
+def test_invalid_arguments_give_a_usage_error(words: list[str], said: str, capsys: pytest.CaptureFixture[str]):
     assert main(["-b", f"sqlite:///{os.getcwd()}/x.db", *words]) == 2  # noqa: PTH109 - an address is text
     assert said in capsys.readouterr().err
 
@@ -124,7 +124,7 @@ def test_workdir_is_where_the_app_and_its_database_are(tmp_path: Path, capsys: p
     assert str(tmp_path / "inner" / "celeriac.db") in capsys.readouterr().out
 
 
-def test_settings_of_a_module_stand_where_the_app_sets_none(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+def test_a_config_module_applies_only_where_the_app_sets_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     (tmp_path / "extra_conf.py").write_text("result_expires = 11\ntask_default_queue = 'extra'\n")
     (tmp_path / "confproj.py").write_text(
         "from celeriac import Celeriac\napp = Celeriac('c', task_default_queue='own')\n"
@@ -153,7 +153,7 @@ def test_a_task_is_sent_to_an_exchange(tmp_path: Path, capsys: pytest.CaptureFix
         assert task_id in capsys.readouterr().out
 
 
-def test_the_words_of_a_worker_become_its_options(app: Celeriac):
+def test_worker_arguments_become_its_configuration(app: Celeriac):
     found = config(
         app,
         *("-n", "w@box", "-c", "3", "-Q", "a,b", "-l", "debug", "-f", "%n.log", "--log-json", "--grace", "0"),
@@ -168,7 +168,7 @@ def test_the_words_of_a_worker_become_its_options(app: Celeriac):
     assert (policy.time_limit_s, policy.soft_time_limit_s) == (9.0, 8.5)
 
 
-def test_what_is_not_said_comes_from_the_settings(app: Celeriac):
+def test_omitted_worker_options_come_from_the_settings(app: Celeriac):
     app.conf.worker_concurrency = 5
     app.conf.worker_prefetch_multiplier = 4
     app.conf.worker_log_json = True

@@ -48,7 +48,7 @@ def test_the_help_of_a_command_has_examples_of_it(verb: str, capsys: pytest.Capt
 
 
 @pytest.mark.parametrize("name", [name for name, command in COMMANDS.items() if command.is_visible])
-def test_every_command_has_help_and_stands_whole_in_the_list(name: str, capsys: pytest.CaptureFixture[str]):
+def test_every_command_has_help_and_is_listed_with_its_full_name(name: str, capsys: pytest.CaptureFixture[str]):
     command = COMMANDS[name]
     assert main([command.kind, "--help"]) == 0
     assert f"{name} " in capsys.readouterr().out
@@ -89,7 +89,7 @@ def test_the_names_of_commands_are_listed_for_programs(capsys: pytest.CaptureFix
         (["control", "shutdown", "-d", "w1@h"], ("shutdown", {}, 1.0, ("w1@h",), False)),
     ],
 )
-def test_words_become_a_request(words: list[str], expected: Any, asked: list[Any]):
+def test_command_line_arguments_become_a_control_request(words: list[str], expected: Any, asked: list[Any]):
     with Celeriac("words", set_as_current=False) as app:
         main(words, app=app)
     command, arguments, *rest = asked[0]
@@ -112,7 +112,7 @@ def test_words_become_a_request(words: list[str], expected: Any, asked: list[Any
         (["inspect", "ping", "-A", "proj"], "before the command"),
     ],
 )
-def test_words_that_cannot_be_meant_are_refused(words: list[str], said: str, capsys: pytest.CaptureFixture[str]):
+def test_invalid_arguments_give_a_usage_error(words: list[str], said: str, capsys: pytest.CaptureFixture[str]):
     assert main(words) == 2
     assert said in capsys.readouterr().err
 
@@ -137,7 +137,7 @@ def test_nested_answers_are_shown_a_line_per_value():
     assert list(_lines([])) == ["-"]
 
 
-def test_what_is_odd_about_the_answers_is_told(capsys: pytest.CaptureFixture[str]):
+def test_missing_replies_and_duplicate_node_names_give_a_warning(capsys: pytest.CaptureFixture[str]):
     fine = NodeReplies({"a": {"ok": "pong"}, "b": {"ok": "pong"}}, 2, 2)
     warn_missing_replies(Invocation(), fine, RemoteOptions())
     assert capsys.readouterr().err == ""
@@ -150,7 +150,7 @@ def test_what_is_odd_about_the_answers_is_told(capsys: pytest.CaptureFixture[str
     assert capsys.readouterr().err == ""
 
 
-def test_a_node_that_could_not_makes_the_program_end_with_1():
+def test_an_error_reply_from_a_node_gives_exit_code_1():
     assert NodeReplies({"a": {"ok": "pong"}, "b": [1]}, 2, 2).exit_code == 0
     assert NodeReplies({"a": {"ok": "pong"}, "b": {"error": "no such thing"}}, 2, 2).exit_code == 1
 
@@ -164,6 +164,6 @@ def test_a_node_that_could_not_makes_the_program_end_with_1():
         ("", ""),
     ],
 )
-def test_a_pool_is_shown_by_its_name_whoever_it_belongs_to(said: str, shown: str):
+def test_the_pool_name_is_shown_for_celery_and_celeriac_workers(said: str, shown: str):
     node = _node("w@h", {"pid": 1, "pool": {"implementation": said}})
     assert node["pool"] == shown

@@ -99,7 +99,7 @@ def test_a_class_in_a_module_or_file_can_move(source: str, capsys):
     assert verdicts(capsys, source) == (0, dict.fromkeys(("broker_url", "result_backend", "task_acks_late"), "used"))
 
 
-def test_all_that_is_refused_is_told_at_once_with_what_to_write(capsys):
+def test_all_refused_settings_are_reported_together_with_their_fixes(capsys):
     assert main(["upgrade", "settings", "conf_of_upgrade:Bad"]) == 1
     text = capsys.readouterr().out
     for words in (
@@ -111,7 +111,7 @@ def test_all_that_is_refused_is_told_at_once_with_what_to_write(capsys):
         assert words in text
 
 
-def test_people_read_what_differs_where_nothing_is_set_and_how_to_have_it_as_before(capsys):
+def test_the_report_lists_differing_defaults_and_how_to_match_celery(capsys):
     assert main(["upgrade", "settings", "conf_of_upgrade:Good"]) == 0
     text = capsys.readouterr().out
     assert "To match Celery: 'fail'" in text
@@ -139,13 +139,13 @@ def test_the_settings_of_an_app_are_looked_at_without_a_source(folder: Path, cap
         ("broken.py", 70, "imports 'no_such_package'"),
     ],
 )
-def test_a_source_that_cannot_be_read_is_told_with_what_to_do(source: str, code: int, hint: str, capsys):
+def test_an_unreadable_source_gives_an_error_with_a_hint(source: str, code: int, hint: str, capsys):
     assert main(["upgrade", "settings", source]) == code
     assert hint in capsys.readouterr().err
     sys.modules.pop("broken", None)
 
 
-def test_help_is_enough_to_learn_from(capsys):
+def test_the_help_has_examples_and_exit_codes(capsys):
     assert main(["upgrade", "settings", "--help"]) == 0
     text = capsys.readouterr().out
     for words in ("celeryconfig.py", "mysite/settings.py", "-A proj upgrade settings", "Exit codes"):

@@ -83,7 +83,7 @@ def test_a_task_is_sent_from_a_coroutine_and_awaited(app, add, drain):
     assert asyncio.run(main()) == [5, 9, 13]
 
 
-def test_what_is_wrong_with_a_call_is_raised_as_by_delay(app, add, peek):
+def test_an_invalid_async_call_raises_the_same_errors_as_delay(app, add, peek):
     async def main():
         for wrong, error in (
             (add.adelay(1), TypeError),
@@ -99,7 +99,7 @@ def test_what_is_wrong_with_a_call_is_raised_as_by_delay(app, add, peek):
     assert peek(app) == []
 
 
-def test_those_who_send_at_once_share_one_publish(flaky, add):
+def test_concurrent_async_sends_share_one_publish(flaky, add):
     async def main():
         await asyncio.gather(*(add.adelay(n, 1) for n in range(200)))
         await add.adelay(0, 0)
@@ -155,7 +155,7 @@ def test_a_broker_that_is_down_for_a_moment_is_tried_again(app, flaky, add):
     assert len(queued(flaky)) == 5
 
 
-def test_what_may_have_been_stored_is_not_sent_again(flaky, add):
+def test_a_send_that_may_have_been_stored_is_not_retried(flaky, add):
     flaky.away = 1
     flaky.maybe_sent = True
 
@@ -182,7 +182,7 @@ def test_a_broker_that_stays_down_is_an_error_after_the_senders_own_retries(flak
     assert queued(flaky) == []
 
 
-def test_a_refusal_and_an_absence_in_one_batch_reach_their_own(app, flaky, add):
+def test_an_outage_while_a_rejected_batch_is_split_fails_its_senders_without_a_retry_each(app, flaky, add):
     class LeavesAfterFirst(FlakyBroker):
         def publish(self, messages):
             if len(self.batches) == 1:
@@ -201,7 +201,7 @@ def test_a_refusal_and_an_absence_in_one_batch_reach_their_own(app, flaky, add):
     assert len(broker.batches) < 10, "an absent broker is not asked once more for everybody"
 
 
-def test_with_much_on_its_way_senders_wait_until_there_is_capacity(flaky, add, monkeypatch):
+def test_senders_wait_when_too_many_messages_are_pending(flaky, add, monkeypatch):
     monkeypatch.setattr(async_producer, "_PENDING_MAX", 10)
     most = 0
 
@@ -229,7 +229,7 @@ def test_with_much_on_its_way_senders_wait_until_there_is_capacity(flaky, add, m
     assert len(queued(flaky)) >= 65
 
 
-def test_who_is_cancelled_in_the_moment_in_which_there_is_capacity_is_cancelled_and_no_more(monkeypatch):
+def test_cancelling_a_sender_as_capacity_frees_up_does_not_block_the_others(monkeypatch):
     monkeypatch.setattr(async_producer, "_PENDING_MAX", 1)
     message = Message("i", "t", "q", b"", b"")
 
@@ -316,7 +316,7 @@ def test_closing_waits_for_what_is_on_its_way_and_the_next_send_opens_anew(flaky
     add.app.close()
 
 
-def test_closing_is_received_together_with_what_was_sent_just_before(flaky, add):
+def test_close_flushes_a_message_queued_just_before_it(flaky, add):
     async def main():
         flaky.open_producer.clear()
         first = asyncio.ensure_future(add.adelay(1, 1))
@@ -374,7 +374,7 @@ def test_a_batch_takes_what_coroutines_send_inside_and_leaves_as_one(flaky, add)
     assert [len(batch) for batch in flaky.batches] == [21, 1]
 
 
-def test_what_a_class_does_in_apply_async_is_done_for_coroutines_too(app, peek):
+def test_a_custom_apply_async_is_used_by_adelay(app, peek):
     class Marked(Task):
         def apply_async(self, args=None, kwargs=None, **options):
             return super().apply_async(args, kwargs, **{**options, "headers": {"mark": "here"}})
@@ -388,7 +388,7 @@ def test_what_a_class_does_in_apply_async_is_done_for_coroutines_too(app, peek):
     assert b'"mark": "here"' in message.headers or b'"mark":"here"' in message.headers
 
 
-def test_sent_from_within_a_task_it_is_a_child_of_that_run(app, add, drain):
+def test_an_async_send_from_a_task_is_a_child_of_that_task(app, add, drain):
     @app.task
     async def starts():
         return (await add.adelay(1, 2)).id
@@ -490,7 +490,7 @@ print(len(found), all("; use a" in str(w.message) and "HERE" in lines[w.lineno -
     assert done.stdout.split() == [str(warned), "True"], done.stdout + done.stderr
 
 
-def test_a_sender_sends_many_as_one(flaky, app, add):
+def test_send_many_publishes_one_batch(flaky, app, add):
     with app.batch():
         add.delay(1, 1)
         add.delay(2, 2)

@@ -73,18 +73,18 @@ def test_a_large_body_comes_back_and_a_small_one_stays(blobs):
     assert blobs.offload_messages(only_small) is only_small
 
 
-def test_what_is_offloaded_once_is_not_offloaded_again(blobs):
+def test_an_offloaded_message_is_not_offloaded_again(blobs):
     sent = blobs.offload_messages([replace(message(200), body=bytes(range(200)))])
     again = BlobOffloader(blobs._open_store, 1, DAY_S, blobs._clock).offload_messages(sent)
     assert list(again) == list(sent)
 
 
-def test_messages_whose_body_says_what_task_it_is_stay_whole(blobs):
+def test_a_message_whose_task_name_is_in_the_body_is_not_offloaded(blobs):
     old = replace(message(200), headers=b"{}")
     assert blobs.offload_messages([old]) == [old]
 
 
-def test_a_result_comes_back(blobs):
+def test_an_offloaded_result_is_restored(blobs):
     record = Record("1", "SUCCESS", b"r" * 200, DAY_S, "", "application/json")
     kept = blobs.offload_record(record)
     assert (kept.content_type, kept.state, len(kept.payload) < 250) == (BLOB, "SUCCESS", True)
@@ -102,7 +102,7 @@ def test_a_body_is_gone_after_its_lifetime_and_names_the_settings(blobs, clock):
         blobs.restore_message(sent)
 
 
-def test_use_begins_the_lifetime_anew(blobs, clock):
+def test_using_a_blob_renews_its_lifetime(blobs, clock):
     (sent,) = blobs.offload_messages([message(200)])
     for _ in range(5):
         clock.now += DAY_S * 0.7
@@ -113,7 +113,7 @@ def test_use_begins_the_lifetime_anew(blobs, clock):
     assert len(blobs.restore_message(sent).body) == 200
 
 
-def test_a_task_that_waits_for_long_keeps_its_body_whatever_others_do(blobs, clock):
+def test_the_blob_of_a_delayed_task_outlives_that_of_an_equal_immediate_one(blobs, clock):
     (late,) = blobs.offload_messages([message(200, eta_at=clock.now + 5 * DAY_S)])
     (soon,) = blobs.offload_messages([message(200)])
     assert late.body != soon.body
@@ -126,7 +126,7 @@ def test_a_task_that_waits_for_long_keeps_its_body_whatever_others_do(blobs, clo
 @pytest.mark.parametrize(
     "told", [b"", b"{}", b"[1]", b"\xff", b'{"blob": "../../etc/passwd", "bytes": 1, "content_type": "x"}']
 )
-def test_a_reference_that_is_none_is_refused(blobs, told):
+def test_an_invalid_blob_reference_is_refused(blobs, told):
     with pytest.raises(DecodeError, match="reference"):
         blobs.restore_message(replace(message(1), body=told, content_type=BLOB))
 
@@ -146,7 +146,7 @@ def names(folder):
     return sorted(path.name for path in folder.iterdir() if path.name != ".lock")
 
 
-def test_a_folder_is_cleared_of_what_is_over_and_of_what_killed_writers_left(tmp_path, clock):
+def test_the_folder_is_cleared_of_expired_blobs_and_abandoned_temporary_files(tmp_path, clock):
     first = BlobFolder(str(tmp_path), clock)
     first.put("old", b"1", DAY_S)
     first.put("ever", b"2", None)
@@ -228,7 +228,7 @@ def test_large_arguments_leave_the_client_as_references(tmp_path):
         assert len(names(Path(tmp_path))) == 2
 
 
-def test_the_place_for_large_bodies_must_be_named_and_fit():
+def test_task_blob_store_must_be_set_and_be_a_key_value_store():
     with Celeriac("large", broker="memory://", set_as_current=False, task_blob_bytes_min=10) as app:
         with pytest.raises(ImproperlyConfigured, match="task_blob_store is missing"):
             app.send_task("t", ["x" * 20])

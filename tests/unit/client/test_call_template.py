@@ -96,6 +96,6 @@ def test_the_body_is_that_of_the_standard_encoder_whichever_chord_came_before(ar
         ({"chain": [Leaf("t", (object(),))]}, r'links\["chain"\]'),
     ],
 )
-def test_what_cannot_be_encoded_is_named(fields: dict[str, Any], path: str):
+def test_an_encode_error_names_the_path_of_the_value(fields: dict[str, Any], path: str):
     with pytest.raises(EncodeError, match=path):
         encode_call(Call(id="1", task="t", queue="q", **fields))

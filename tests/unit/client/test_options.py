@@ -31,7 +31,7 @@ anything = st.one_of(
 
 @pytest.mark.filterwarnings("ignore::celeriac.exceptions.CeleriacWarning")
 @given(st.dictionaries(st.sampled_from(sorted(CALL_OPTIONS)) | st.text(max_size=12), anything, max_size=5))
-def test_whatever_the_options_a_call_is_made_or_refused_by_name(options):
+def test_arbitrary_options_give_a_valid_call_or_a_known_error(options):
     try:
         call = prepare(DEFAULTS, (), {}, options, None, 1_700_000_000.0, lambda: "id")
     except (UnknownOption, TypeError, ValueError, NotImplementedError, QueueNotFound):
@@ -45,7 +45,7 @@ def test_whatever_the_options_a_call_is_made_or_refused_by_name(options):
 
 
 @pytest.mark.parametrize("known", [CALL_OPTIONS, TASK_OPTIONS, sorted(SETTINGS)[::8]])
-def test_one_exchange_of_neighbours_in_a_long_name_is_always_found(known):
+def test_swapped_adjacent_letters_in_a_long_name_are_always_detected(known):
     for name in known:
         if len(name) < 4:
             continue
@@ -56,7 +56,7 @@ def test_one_exchange_of_neighbours_in_a_long_name_is_always_found(known):
 
 
 @pytest.mark.parametrize("name", ["eat", "tenant", "MessageGroupId", "x-match", "my_own_option", "a", ""])
-def test_names_that_are_no_typos_are_let_through(name):
+def test_names_that_are_not_typos_are_accepted(name):
     assert nearest(name, CALL_OPTIONS) is None
 
 
@@ -86,7 +86,7 @@ def test_arguments_are_accepted_exactly_when_the_function_accepts_them(function,
         ArgumentCheck(function, "task")(args, kwargs)
 
 
-def test_the_first_parameter_of_a_bound_task_is_no_argument():
+def test_the_argument_check_skips_the_first_parameter_of_a_bound_task():
     check = ArgumentCheck(plain, "task", skip_first=True)
     check((1,), {})
     check((), {"b": 1, "c": 2})

@@ -43,7 +43,7 @@ def nobody(name, *_, **__):
         (None, "celery"),
     ],
 )
-def test_the_first_router_that_answers_says_the_queue(app, peek, routes, queue, monkeypatch, request):
+def test_the_first_router_that_returns_a_route_selects_the_queue(app, peek, routes, queue, monkeypatch, request):
     monkeypatch.setitem(__import__("sys").modules, __name__, request.module)
     app.task(lambda: None, name="feed.read").delay()
     assert len(peek(app)) == 1
@@ -53,7 +53,7 @@ def test_the_first_router_that_answers_says_the_queue(app, peek, routes, queue, 
     assert [message.task for message in peek(app, queue)] == ["feed.read"]
 
 
-def test_a_router_sees_the_call_and_what_the_task_says(app, peek):
+def test_a_router_receives_the_call_and_the_tasks_options(app, peek):
     seen = []
 
     def router(name, args, kwargs, options, task=None, **_):

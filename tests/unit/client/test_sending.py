@@ -112,7 +112,7 @@ def test_countdown_and_eta_delay_a_message(app, add, peek):
     assert only(peek(app)).eta == moment
 
 
-def test_moments_may_be_text_as_in_a_signature_that_has_been_json(app, add, peek):
+def test_eta_and_expires_may_be_iso_strings(app, add, peek):
     said = json.loads(json.dumps({"eta": "2099-01-02T03:00:00+02:00", "expires": "2099-01-03T00:00:00Z"}))
     add.apply_async((1,), **said)
     sent = only(peek(app))
@@ -144,7 +144,7 @@ def test_a_naive_eta_or_expiry_is_in_utc_and_reaches_the_task_as_given(app, add,
 
 
 @pytest.mark.parametrize("countdown", [0, None])
-def test_a_countdown_of_nothing_is_at_once(app, add, peek, countdown):
+def test_a_zero_countdown_sets_no_eta(app, add, peek, countdown):
     add.apply_async((1,), countdown=countdown)
     assert only(peek(app)).eta is None
 
@@ -230,13 +230,13 @@ def test_an_expiry_is_relative_or_a_moment_and_none_clears_the_tasks_own(app, pe
     assert moment.isoformat() == "2099-01-01T00:00:00"
 
 
-def test_an_expiry_in_the_past_is_said_and_sent(app, add, peek):
+def test_an_expiry_in_the_past_warns_and_is_still_sent(app, add, peek):
     with pytest.warns(CeleriacWarning, match="in the past"):
         add.apply_async((1,), expires=datetime(2001, 1, 1))  # noqa: DTZ001 - without a zone on purpose
     assert only(peek(app)).expires.year == 2001
 
 
-def test_what_cannot_be_encoded_is_refused_with_the_place(app, add, peek):
+def test_an_unencodable_argument_is_refused_with_its_path(app, add, peek):
     with pytest.raises(EncodeError, match=r"args\[0\]"):
         add.delay(object())
     assert peek(app) == []
@@ -301,7 +301,7 @@ def test_exact_routes_win_over_patterns_and_routers_are_asked_in_order(app, peek
 
 
 @pytest.mark.parametrize("by_name", [True, False])
-def test_a_task_says_more_than_any_route_and_a_call_more_than_both(app, peek, by_name):
+def test_task_options_override_routes_and_call_options_override_both(app, peek, by_name):
     route = {"queue": "routed", "priority": 2, "time_limit": 9}
     app.conf.task_routes = {"own": route, "plain": route} if by_name else lambda *_, **__: route
     own = app.task(lambda: None, name="own", queue="own", priority=5)
@@ -312,7 +312,7 @@ def test_a_task_says_more_than_any_route_and_a_call_more_than_both(app, peek, by
     assert [(fields.priority, fields.time_limit_s) for fields in found] == [(5, 9), (7, 9), (2, 9)]
 
 
-def test_a_router_that_is_none_is_refused_by_name(app, add):
+def test_an_unknown_router_is_refused_by_name(app, add):
     app.conf.task_routes = ["no.such.router"]
     with pytest.raises(ImproperlyConfigured, match=r"no\.such\.router"):
         add.delay(1)
@@ -332,7 +332,7 @@ def test_a_routing_key_means_the_queue_bound_with_it(app, add, peek):
     assert len(peek(app, "video")) == 1
 
 
-def test_how_a_name_is_sent_is_settled_once_and_anew_when_a_setting_changes(app, peek):
+def test_options_for_a_task_name_are_cached_until_a_setting_changes(app, peek):
     settled = resolve_options_by_name(app, "somewhere.else")
     assert resolve_options_by_name(app, "somewhere.else") is settled
     app.conf.task_default_priority = 3
@@ -376,7 +376,7 @@ def test_a_batch_that_raises_sends_nothing(app, add, peek):
     assert len(peek(app)) == 1
 
 
-def test_what_outlives_a_batch_sends_at_once(app, add, peek):
+def test_a_context_that_outlives_its_batch_sends_at_once(app, add, peek):
     with app.batch():
         add.delay(1)
         later = contextvars.copy_context()  # as a thread or coroutine started here has it
@@ -387,7 +387,7 @@ def test_what_outlives_a_batch_sends_at_once(app, add, peek):
     assert len(peek(app)) == 3
 
 
-def test_what_outlives_a_failed_batch_sends_at_once(app, add, peek):
+def test_a_context_that_outlives_a_failed_batch_sends_at_once(app, add, peek):
     with pytest.raises(KeyError), app.batch():
         later = contextvars.copy_context()
         raise KeyError("stop")
@@ -465,6 +465,6 @@ def test_retries_of_a_send_end_with_the_connection_timeout(app, add):
     assert time.monotonic() - started < limit_s(10)
 
 
-def test_an_unknown_task_is_no_task_of_the_app(app):
+def test_looking_up_an_unknown_task_raises_not_registered(app):
     with pytest.raises(NotRegistered, match=r"no\.such"):
         app.tasks["no.such"]

@@ -88,7 +88,7 @@ def listeners(bus: SqliteBus) -> int:
     return bus._handle.connection().read(lambda conn: int(conn.execute(query).fetchone()[0]))
 
 
-def test_the_answers_of_all_who_listen_come_at_once(bus: SqliteBus, node: Callable[..., Node]):
+def test_a_request_returns_as_soon_as_all_listeners_have_replied(bus: SqliteBus, node: Callable[..., Node]):
     node("a")
     node("b")
     began = time.monotonic()
@@ -98,7 +98,7 @@ def test_the_answers_of_all_who_listen_come_at_once(bus: SqliteBus, node: Callab
     assert answers.listeners == 2
 
 
-def test_nobody_listens_and_nobody_is_waited_for(bus: SqliteBus):
+def test_a_request_without_listeners_returns_at_once(bus: SqliteBus):
     began = time.monotonic()
     answers = ask(bus, Request("ping"), LONG_S)
     assert time.monotonic() - began < LONG_S / 2
@@ -114,7 +114,7 @@ def test_a_node_that_is_silent_is_waited_for_no_longer_than_asked(bus: SqliteBus
     assert answers.listeners == 2
 
 
-def test_those_who_are_named_are_enough(bus: SqliteBus, node: Callable[..., Node]):
+def test_a_request_returns_as_soon_as_its_destinations_have_replied(bus: SqliteBus, node: Callable[..., Node]):
     node("a")
     node("b", lambda _: None)
     began = time.monotonic()
@@ -132,7 +132,7 @@ def test_no_more_answers_come_than_the_limit(bus: SqliteBus, node: Callable[...,
     assert told[:2] == list(answers.replies)
 
 
-def test_replies_to_others_and_nonsense_are_passed_over(bus: SqliteBus, node: Callable[..., Node]):
+def test_malformed_replies_and_those_for_other_requests_are_ignored(bus: SqliteBus, node: Callable[..., Node]):
     def answer(request: Request) -> str:
         bus.publish_topic(request.reply_to, b"\xff nonsense")
         bus.publish_topic(request.reply_to, encode_reply(Reply("another ticket", "stranger", 1), request.reply_to))
@@ -143,7 +143,7 @@ def test_replies_to_others_and_nonsense_are_passed_over(bus: SqliteBus, node: Ca
     assert [(reply.node, reply.answer) for reply in replies] == [("a", "mine")]
 
 
-def test_asking_leaves_no_subscription_behind_whatever_happens(bus: SqliteBus, node: Callable[..., Node]):
+def test_a_request_leaves_no_subscription_even_after_an_error(bus: SqliteBus, node: Callable[..., Node]):
     node("a")
 
     def stop(_: Reply) -> None:
@@ -157,7 +157,7 @@ def test_asking_leaves_no_subscription_behind_whatever_happens(bus: SqliteBus, n
     assert listeners(bus) == 1  # the node's own
 
 
-def test_every_request_ends_some_time_also_one_that_wants_no_reply(bus: SqliteBus, node: Callable[..., Node]):
+def test_every_request_has_an_expiry_even_without_a_reply(bus: SqliteBus, node: Callable[..., Node]):
     one = node("a")
     assert tell(bus, Request("shutdown")) == 1
     ask(bus, Request("ping"), 5.0)
@@ -168,7 +168,7 @@ def test_every_request_ends_some_time_also_one_that_wants_no_reply(bus: SqliteBu
     assert 4.0 < asked.expires_at - told.expires_at + 10.0 < 60.0
 
 
-def test_clocks_go_past_what_was_received(bus: SqliteBus, node: Callable[..., Node]):
+def test_the_logical_clock_advances_past_received_values(bus: SqliteBus, node: Callable[..., Node]):
     one = node("a")
     clock = LogicalClock(6)
     ask_by(ControlChannel(bus, clock), Request("ping"), LONG_S)
@@ -176,13 +176,13 @@ def test_clocks_go_past_what_was_received(bus: SqliteBus, node: Callable[..., No
     assert clock.value == 42
 
 
-def test_nodes_of_another_control_exchange_hear_nothing(bus: SqliteBus, node: Callable[..., Node]):
+def test_nodes_on_another_control_exchange_receive_nothing(bus: SqliteBus, node: Callable[..., Node]):
     one = node("a")
     answers = ask_by(ControlChannel(bus, LogicalClock(), "other"), Request("ping"), LONG_S)
     assert (answers.replies, answers.listeners, one.heard) == ((), 0, [])
 
 
-def test_many_ask_at_once_and_each_gets_its_own_answers(bus: SqliteBus, node: Callable[..., Node]):
+def test_concurrent_requesters_each_get_their_own_replies(bus: SqliteBus, node: Callable[..., Node]):
     node("a", lambda request: request.arguments["n"])
     node("b", lambda request: request.arguments["n"])
     wrong: list[Any] = []

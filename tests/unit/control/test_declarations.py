@@ -32,7 +32,7 @@ def test_every_name_is_declared_once():
     assert len(names) == len(set(names))
 
 
-def test_people_are_shown_each_kind_apart():
+def test_commands_are_listed_by_kind():
     assert {command.kind for command in commands_of("inspect")} == {"inspect"}
     assert {command.name for command in commands_of("control")} >= {"revoke", "shutdown", "terminate"}
 
@@ -61,7 +61,7 @@ def test_a_number_may_come_as_text(given: Any, expected: Any):
 
 
 @pytest.mark.parametrize("given", [{"a": ["1", "2"], "b": "3"}, ["a=1", "b=3", "a=2"]])
-def test_stamps_may_come_as_an_object_or_as_words(given: Any):
+def test_stamps_may_be_given_as_a_mapping_or_as_strings(given: Any):
     stamps = checked_arguments(declared("revoke_by_stamped_headers"), {"headers": given})["headers"]
     assert stamps == {"a": ["1", "2"], "b": ["3"]}
 
@@ -90,6 +90,6 @@ def test_a_signal_may_be_a_number():
         ("revoke_by_stamped_headers", {"headers": ["acme"]}, "not a list of NAME=VALUE"),
     ],
 )
-def test_what_does_not_fit_is_named(name: str, given: dict[str, Any], said: str):
+def test_an_invalid_argument_is_named_in_the_error(name: str, given: dict[str, Any], said: str):
     with pytest.raises(BadArguments, match=said):
         checked_arguments(declared(name), given)

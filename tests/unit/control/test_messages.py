@@ -46,7 +46,7 @@ requests = st.builds(
 
 
 @given(requests, st.none() | texts, st.none() | keys, texts)
-def test_a_request_arrives_as_it_was_said(request: Request, pattern: str | None, key: str | None, ticket: str):
+def test_a_request_survives_a_round_trip(request: Request, pattern: str | None, key: str | None, ticket: str):
     if pattern is not None:
         request = replace(request, pattern=pattern, matcher="glob")
     if key is not None:
@@ -55,21 +55,21 @@ def test_a_request_arrives_as_it_was_said(request: Request, pattern: str | None,
 
 
 @pytest.mark.parametrize("expires", [10**400, -(10**400), float("inf"), float("nan"), 1e19])
-def test_a_request_whose_end_is_no_moment_is_malformed(expires: float):
+def test_a_request_with_an_invalid_expiry_is_malformed(expires: float):
     body = base64.b64encode(b'{"method": "ping"}').decode()
     word = {"body": body, "headers": {"expires": expires}, "properties": {"body_encoding": "base64"}}
     with pytest.raises(MalformedMessage, match="expires"):
         decode_request(json.dumps(word).encode())
 
 
-def test_a_pattern_that_could_take_for_ever_concerns_nobody():
+def test_a_pattern_that_could_match_too_slowly_is_refused():
     asked = Request("ping", pattern=".*" * 60 + "!", matcher="pcre")
     with pytest.raises(MalformedMessage, match="too long"):
         asked.concerns("celery@some.host.example.com")
 
 
 @given(st.binary(max_size=200))
-def test_bytes_that_are_no_control_message_are_malformed_and_nothing_else(data: bytes):
+def test_arbitrary_bytes_raise_only_malformed_message(data: bytes):
     for decode in (decode_request, decode_reply):
         try:
             decode(data)
@@ -147,11 +147,11 @@ def test_fields_that_a_later_version_adds_do_no_harm():
         (Request("ping", destination=("w1@h",), pattern="x"), "w1@h", True),
     ],
 )
-def test_a_request_says_for_whom_it_is(request_: Request, node: str, meant: bool):
+def test_a_request_matches_the_nodes_that_it_addresses(request_: Request, node: str, meant: bool):
     assert request_.concerns(node) is meant
 
 
-def test_a_request_is_late_some_time_after_its_end_and_never_without_one():
+def test_a_request_is_late_shortly_after_its_expiry_and_never_without_one():
     assert not Request("ping").is_late(math.inf)
     request = Request("ping", expires_at=1000.0)
     assert not request.is_late(1001.0)
@@ -159,12 +159,12 @@ def test_a_request_is_late_some_time_after_its_end_and_never_without_one():
 
 
 @pytest.mark.parametrize("answer", [None, {"ok": "pong"}, [1, "ä", {"deep": [None]}], {"number": 1.5}])
-def test_a_reply_arrives_as_it_was_said(answer: Any):
+def test_a_reply_survives_a_round_trip(answer: Any):
     reply = Reply("ticket", "w1@h", answer, 7)
     assert decode_reply(encode_reply(reply, TO)) == reply
 
 
-def test_what_json_has_no_form_for_is_shown_as_text():
+def test_values_that_json_cannot_encode_are_sent_as_text():
     data = encode_reply(Reply("t", "n", {"path": Path("/x"), "kind": int, "function": len}), TO)
     assert "built-in function len" in decode_reply(data).answer["function"]
 
@@ -174,7 +174,7 @@ def cases() -> list[str]:
 
 
 @pytest.mark.parametrize("case", cases())
-def test_what_celery_writes_is_read_and_what_we_write_is_the_same(case: str):
+def test_captured_celery_control_messages_are_decoded_and_encoded_the_same(case: str):
     vector = json.loads((VECTORS / case).read_text())
     for raw, decoded in zip(vector["raw"]["requests"], vector["decoded"]["requests"], strict=True):
         request = decode_request(raw["value"]["text"].encode())

@@ -107,7 +107,7 @@ def test_an_exit_is_a_failure(error):
 
 
 @pytest.mark.parametrize("error", [MemoryError(), SystemExit(3), KeyboardInterrupt()])
-def test_what_is_to_propagate_passes_through_and_the_run_is_left(error):
+def test_an_exception_listed_in_propagates_is_raised_and_clears_the_current_run(error):
     run = Run(SampleTask(raising(error)), Context(id="id-1"), propagates=(type(error),))
     with pytest.raises(type(error)):
         execute(run, (), {}, ManualClock())
@@ -123,7 +123,7 @@ def test_an_error_in_before_start_fails_the_task_before_its_body():
 
 
 @pytest.mark.parametrize("error", [ValueError("hook"), SystemExit(), KeyboardInterrupt(), RootError()])
-def test_what_a_hook_raises_is_reported_and_changes_nothing(error):
+def test_an_exception_in_a_hook_is_reported_and_does_not_change_the_outcome(error):
     reported = []
     task = SampleTask(lambda: "value")
 
@@ -150,7 +150,7 @@ def test_a_hook_can_be_interrupted_from_the_keyboard():
         execute(Run(task, Context(id="id-1"), propagates=(KeyboardInterrupt,)), (), {}, ManualClock())
 
 
-def test_the_finalize_decides_what_the_hooks_see():
+def test_hooks_see_the_outcome_that_finalize_returns():
     failed = Outcome(states.FAILURE, error=ValueError("too big"))
     task, outcome = outcome_of(lambda: "value", finalize=lambda _: failed)
     assert outcome is failed
@@ -185,7 +185,7 @@ def test_the_run_is_current_in_body_finalize_and_hooks_and_not_after():
     assert get_current_run() is None
 
 
-def test_only_the_body_may_be_broken_into():
+def test_only_before_start_and_the_body_can_be_interrupted():
     seen = {}
     task = SampleTask(lambda: seen.update(body=run.in_body))
     task.before_start = lambda *_: seen.update(before_start=run.in_body)
@@ -201,7 +201,7 @@ def test_only_the_body_may_be_broken_into():
     assert not run.in_body
 
 
-def test_a_body_that_raised_may_not_be_broken_into_any_more():
+def test_a_body_that_has_raised_can_no_longer_be_interrupted():
     task = SampleTask(lambda: 1 / 0)
     seen = []
     task.on_failure = lambda *_: seen.append(run.in_body)
@@ -223,7 +223,7 @@ def test_the_traceback_of_a_call_that_did_not_reach_the_body_shows_where_it_was_
     assert "task.perform(args, kwargs)" in outcome.traceback
 
 
-def test_the_traceback_of_a_soft_limit_ends_where_the_body_was_broken_into():
+def test_the_traceback_of_a_soft_limit_ends_at_the_interrupted_line():
     space = {"__name__": "celeriac.worker.some", "SoftTimeLimitExceeded": SoftTimeLimitExceeded}
     exec("def break_in():\n    raise SoftTimeLimitExceeded", space)
 
@@ -241,7 +241,7 @@ def test_a_huge_traceback_loses_its_middle():
     assert outcome.traceback.endswith("end\n")
 
 
-def test_an_exception_that_cannot_be_shown_is_a_failure_all_the_same():
+def test_an_exception_with_a_broken_str_is_still_a_failure():
     class Mute(Exception):
         def __str__(self):
             raise RuntimeError
@@ -265,7 +265,7 @@ class Big:
     """Something in a variable of a body."""
 
 
-def test_released_exceptions_hold_nothing_of_the_body():
+def test_released_exceptions_keep_no_locals_of_the_body_alive():
     held = []
 
     def inner():
@@ -317,7 +317,7 @@ def test_the_members_of_an_exception_group_are_released_too():
     assert outcome.error.exceptions[0].__traceback__ is None
 
 
-def test_releasing_a_circle_of_exceptions_ends():
+def test_releasing_a_cycle_of_exceptions_terminates():
     first, second = ValueError(1), ValueError(2)
     first.__context__, second.__context__ = second, first
     release(first)

@@ -84,6 +84,6 @@ def test_a_past_time_is_an_age_or_a_time(since, age_s):
 
 
 @pytest.mark.parametrize("since", ["", "90", "-5m", "soon", "2030-13-01", float("nan"), [1]])
-def test_anything_else_is_refused_with_examples(since):
+def test_an_invalid_since_value_is_refused_with_examples(since):
     with pytest.raises(InvalidArgument, match=r"since: .* 15m"):
         since_at(since, NOW.timestamp())

@@ -294,7 +294,7 @@ def test_a_suspension_outlasts_handlers_and_runs_no_cleanup_step(app, sandbox, d
     assert (result.get(), did, states(sandbox, task)) == ("slept", ["cleanup"], ["SUSPENDED", "SUCCESS"])
 
 
-def test_a_suspension_is_no_outcome_for_hooks_signals_and_unique_calls(app, sandbox, did):
+def test_a_suspension_is_not_an_outcome_for_hooks_signals_and_unique_calls(app, sandbox, did):
     hooks = {name: lambda *_, name=name: did(name) for name in ("on_success", "on_failure", "on_retry", "after_return")}
     task = app.task(durable=True, name="task", unique_for=100, **hooks)(lambda: durable.sleep("nap", 60))
     watched = (signals.task_retry, signals.task_success, signals.task_failure, signals.task_postrun)
@@ -387,7 +387,7 @@ def test_a_lost_wakeup_is_recovered_by_the_timer(app, sandbox):
     assert result.state == "SUCCESS"
 
 
-def test_waiting_for_an_event_that_nobody_sends_is_reported(app, sandbox):
+def test_waiting_for_an_event_that_is_never_sent_raises(app, sandbox):
     with pytest.raises(RuntimeError, match="would never end"):
         app.task(durable=True, name="task")(lambda: durable.wait_for("go")).delay().get()
 
@@ -468,7 +468,7 @@ def test_every_run_gets_the_arguments_as_they_were_sent(app, sandbox, did):
     assert did == ["a", "b", "c"]
 
 
-def test_a_duration_that_has_become_negative_in_a_replay_is_no_error(app, sandbox):
+def test_a_duration_that_has_become_negative_in_a_replay_is_accepted(app, sandbox):
     @app.task(durable=True)
     def task(due_at):
         durable.sleep("until due", due_at - sandbox.clock.wall())

@@ -61,7 +61,7 @@ def hear(app: Celeriac) -> Iterator[Callable[..., Heard]]:
         heard.thread.join(10)
 
 
-def test_what_is_told_is_received_with_celerys_fields(app: Celeriac, hear: Callable[..., Heard]):
+def test_a_sent_event_is_received_with_celerys_fields(app: Celeriac, hear: Callable[..., Heard]):
     heard = hear()
     app.events.Dispatcher(hostname="me@h").send("shop-opened", desk=4)
     (event,) = heard.wait(1)
@@ -69,14 +69,14 @@ def test_what_is_told_is_received_with_celerys_fields(app: Celeriac, hear: Calla
     assert {"timestamp", "utcoffset", "pid", "clock", "local_received"} <= set(event)
 
 
-def test_who_tells_is_named_after_its_process_if_nothing_else_is_said(app: Celeriac, hear: Callable[..., Heard]):
+def test_the_default_dispatcher_uses_the_origin_of_the_process_as_hostname(app: Celeriac, hear: Callable[..., Heard]):
     heard = hear()
     with app.events.default_dispatcher() as dispatcher:
         dispatcher.send("shop-opened")
     assert heard.wait(1)[0]["hostname"] == app.producer.origin
 
 
-def test_a_receiver_hears_what_its_routing_key_says(app: Celeriac, hear: Callable[..., Heard]):
+def test_a_receiver_gets_only_events_that_match_its_routing_key(app: Celeriac, hear: Callable[..., Heard]):
     failures, workers = hear("task.failed"), hear("worker.#")
     dispatcher = app.events.Dispatcher(buffer_group=("task",))
     dispatcher.send("task-started", uuid="a")
@@ -110,12 +110,12 @@ def test_capture_ends_after_so_many_events(app: Celeriac, hear: Callable[..., He
     assert [event["uuid"] for event in heard] == ["0", "1"]
 
 
-def test_capture_ends_when_nothing_is_said_for_so_long(app: Celeriac):
+def test_capture_times_out_when_no_event_arrives(app: Celeriac):
     with pytest.raises(TimeoutError, match="no event"):
         app.events.Receiver().capture(timeout=0.05, wakeup=False)
 
 
-def test_what_a_handler_raises_ends_capture(app: Celeriac, hear: Callable[..., Heard]):
+def test_an_exception_in_a_handler_ends_capture(app: Celeriac, hear: Callable[..., Heard]):
     def fails(_event: Any) -> None:
         raise LookupError("mine")
 
@@ -133,7 +133,7 @@ def test_what_a_handler_raises_ends_capture(app: Celeriac, hear: Callable[..., H
     assert not receiver.is_listening
 
 
-def test_the_clock_of_who_hears_passes_that_of_who_tells(app: Celeriac):
+def test_the_receivers_clock_advances_past_that_of_a_worker_event(app: Celeriac):
     receiver = app.events.Receiver()
     _, event = receiver.event_from_message({"type": "worker-online", "hostname": "h", "timestamp": 1.0, "clock": 700})
     assert event["clock"] == 700
@@ -143,7 +143,7 @@ def test_the_clock_of_who_hears_passes_that_of_who_tells(app: Celeriac):
     assert app.clock.value == 701
 
 
-def test_a_dispatcher_that_is_off_says_nothing(app: Celeriac, hear: Callable[..., Heard]):
+def test_a_disabled_dispatcher_sends_nothing(app: Celeriac, hear: Callable[..., Heard]):
     heard, told = hear(), []
     dispatcher = app.events.Dispatcher(enabled=False)
     dispatcher.on_enabled.add(lambda: told.append("on"))
@@ -158,7 +158,7 @@ def test_a_dispatcher_that_is_off_says_nothing(app: Celeriac, hear: Callable[...
     assert told == ["on", "off"]
 
 
-def test_a_dispatcher_of_some_groups_says_nothing_else(app: Celeriac, hear: Callable[..., Heard]):
+def test_a_dispatcher_sends_only_events_of_its_groups(app: Celeriac, hear: Callable[..., Heard]):
     heard = hear()
     dispatcher = app.events.Dispatcher(groups=["worker"])
     dispatcher.send("task-started", uuid="a")
@@ -184,7 +184,7 @@ class Broken:
         self.said.append(topic)
 
 
-def test_what_cannot_be_said_is_kept_for_later_if_wanted():
+def test_events_are_buffered_while_offline_unless_that_is_disabled():
     from celeriac.events.dispatcher import Dispatcher
 
     surroundings = Broken()
@@ -198,7 +198,7 @@ def test_what_cannot_be_said_is_kept_for_later_if_wanted():
         Dispatcher(surroundings, buffer_while_offline=False).send("shop-opened")
 
 
-def test_an_event_never_fails_the_task_that_tells_it(caplog: pytest.LogCaptureFixture):
+def test_an_unreachable_broker_does_not_fail_a_task_that_sends_an_event(caplog: pytest.LogCaptureFixture):
     nobody = socket.socket()
     nobody.bind(("127.0.0.1", 0))  # so that nobody else listens there
     address = f"redis://127.0.0.1:{nobody.getsockname()[1]}/0"
@@ -210,7 +210,7 @@ def test_an_event_never_fails_the_task_that_tells_it(caplog: pytest.LogCaptureFi
             send_from_task(app, "task-progress", "w1@h", {"uuid": "a", "what": object()})
 
 
-def test_a_task_that_is_called_as_a_function_tells_too(app: Celeriac, hear: Callable[..., Heard]):
+def test_a_directly_called_task_can_send_events(app: Celeriac, hear: Callable[..., Heard]):
     heard = hear()
 
     @app.task(bind=True)
@@ -222,7 +222,7 @@ def test_a_task_that_is_called_as_a_function_tells_too(app: Celeriac, hear: Call
 
 
 @pytest.mark.parametrize("in_batch", [False, True])
-def test_what_was_sent_is_told_once_the_broker_has_it(app: Celeriac, hear: Callable[..., Heard], in_batch: bool):
+def test_task_sent_is_emitted_after_the_message_is_published(app: Celeriac, hear: Callable[..., Heard], in_batch: bool):
     app.conf.task_send_sent_event = True
 
     @app.task
@@ -243,7 +243,7 @@ async def _send(task: Any) -> str:
     return str((await task.adelay(1, 1)).id)
 
 
-def test_coroutines_tell_what_they_have_sent_too(app: Celeriac, hear: Callable[..., Heard]):
+def test_an_async_send_emits_task_sent(app: Celeriac, hear: Callable[..., Heard]):
     import asyncio
 
     app.conf.task_send_sent_event = True
@@ -257,7 +257,7 @@ def test_coroutines_tell_what_they_have_sent_too(app: Celeriac, hear: Callable[.
     assert [event["uuid"] for event in heard.wait(1)] == [task_id]
 
 
-def test_nothing_is_told_of_sending_unless_it_is_set(app: Celeriac, hear: Callable[..., Heard]):
+def test_task_sent_is_not_emitted_by_default(app: Celeriac, hear: Callable[..., Heard]):
     @app.task
     def add(x: int, y: int) -> int:
         return x + y
@@ -268,7 +268,7 @@ def test_nothing_is_told_of_sending_unless_it_is_set(app: Celeriac, hear: Callab
     assert [event["type"] for event in heard.wait(1)] == ["shop-closed"]
 
 
-def test_a_camera_takes_pictures_and_goes_on_after_a_bad_one(caplog: pytest.LogCaptureFixture):
+def test_a_camera_keeps_taking_snapshots_after_an_error(caplog: pytest.LogCaptureFixture):
     taken, cleaned = threading.Semaphore(0), threading.Event()
 
     class Camera(Polaroid):
@@ -292,7 +292,7 @@ def test_a_camera_takes_pictures_and_goes_on_after_a_bad_one(caplog: pytest.LogC
     assert not state.tasks
 
 
-def test_a_camera_takes_no_more_pictures_than_its_rate():
+def test_a_camera_obeys_its_max_rate():
     class Camera(Polaroid):
         count = 0
 
@@ -307,7 +307,7 @@ def test_a_camera_takes_no_more_pictures_than_its_rate():
         Polaroid(State(), maxrate="often")
 
 
-def test_a_line_says_who_when_what_and_never_obeys():
+def test_the_dumper_formats_an_event_as_one_line_without_control_characters():
     dumper = Dumper()
     common = {"hostname": "w1@h", "timestamp": 0.0, "pid": 1, "clock": 1, "utcoffset": 0}
     received = dumper.line(

@@ -64,14 +64,14 @@ def test_the_exchange_is_a_setting():
     assert topic == "mine/task.sent"
 
 
-def test_what_only_celerys_json_can_hold_is_carried():
+def test_a_datetime_in_an_event_survives_a_round_trip():
     moment = datetime(2026, 1, 2, tzinfo=timezone.utc)
     _, data = encode_events(ORIGIN.event("task-progress", 1.0, 1, {"at": moment}))
     (event,) = decode_events(data)
     assert event["at"] == moment
 
 
-def test_what_cannot_be_written_is_named():
+def test_an_unencodable_event_field_raises_an_encode_error():
     with pytest.raises(EncodeError, match="object"):
         encode_events(ORIGIN.event("task-progress", 1.0, 1, {"what": object()}))
 
@@ -91,17 +91,17 @@ def test_what_cannot_be_written_is_named():
         {"type": "task-sent", "hostname": "h", "timestamp": True},
     ],
 )
-def test_what_lacks_what_readers_rely_on_is_no_event(body: object):
+def test_an_event_without_required_fields_is_dropped(body: object):
     assert decode_events(letter(body)) == []
 
 
-def test_a_clock_that_is_no_number_counts_as_none():
+def test_a_non_numeric_clock_is_read_as_zero():
     (event,) = decode_events(letter({"type": "task-sent", "hostname": "h", "timestamp": 1, "clock": "9"}))
     assert event["clock"] == 0
 
 
 @given(st.binary(max_size=200))
-def test_whatever_is_said_it_is_read_or_refused(data: bytes):
+def test_arbitrary_data_is_decoded_or_raises_a_decode_error(data: bytes):
     try:
         decode_events(data)
     except DecodeError:
@@ -128,14 +128,14 @@ def test_routing_keys_are_patterns_as_in_amqp(pattern: str, key: str, meant: boo
     assert matches_topic(pattern, key) is meant
 
 
-def test_who_wants_one_type_of_task_events_hears_the_lists_they_come_in():
+def test_a_routing_key_maps_to_the_topics_that_carry_its_event_batches():
     assert topics_for("task.failed") == ["celeryev/task.*"]
     assert topics_for("worker.#") == ["celeryev/worker.*"]
     assert topics_for("#") == topics_for("*.failed") == ["celeryev/*"]
 
 
 @pytest.mark.parametrize("path", sorted(VECTORS.glob("event-*.redis.json")), ids=lambda path: path.name)
-def test_what_celery_says_is_read(path: Path):
+def test_captured_celery_events_are_decoded(path: Path):
     vector = json.loads(path.read_text())
     text = vector["raw"]["messages"][0]["value"]["text"]
     events = decode_events(text.encode())
@@ -148,7 +148,7 @@ def test_what_celery_says_is_read(path: Path):
 @pytest.mark.parametrize("value", [[], {}, "x", 10**400, float("inf"), float("nan"), 1e300, True, -(10**400)])
 @pytest.mark.parametrize("name", ["freq", "clock", "pid", "runtime", "retries", "name", "root_id", "parent_id", "args"])
 @pytest.mark.parametrize("kind", ["task-received", "task-succeeded", "worker-heartbeat"])
-def test_whatever_strangers_write_into_events_can_be_kept_and_shown(kind, name, value):
+def test_state_accepts_arbitrary_values_in_event_fields(kind, name, value):
     told = {"type": kind, "hostname": "w@h", "timestamp": 1.0, "uuid": "u", "clock": 1, name: value}
     state = State()
     for event in decode_events(letter(told)) * 2:
@@ -159,6 +159,6 @@ def test_whatever_strangers_write_into_events_can_be_kept_and_shown(kind, name, 
 
 
 @pytest.mark.parametrize("timestamp", [10**400, float("inf"), float("nan"), "now", None])
-def test_an_event_of_no_moment_is_none(timestamp):
+def test_an_event_with_an_invalid_timestamp_is_dropped(timestamp):
     told = {"type": "worker-online", "hostname": "w@h", "timestamp": timestamp}
     assert decode_events(letter(told)) == []

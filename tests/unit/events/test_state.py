@@ -47,13 +47,13 @@ def test_a_task_goes_from_sent_to_success():
         ("halfway", "HALFWAY"),
     ],
 )
-def test_the_event_says_the_state(kind: str, expected: str):
+def test_each_task_event_type_sets_its_state(kind: str, expected: str):
     state = State()
     told(state, f"task-{kind}", "a")
     assert state.tasks["a"].state == expected
 
 
-def test_what_is_told_late_changes_no_state_that_came_after():
+def test_a_late_event_does_not_overwrite_a_later_state():
     state = State()
     told(state, "task-succeeded", "a", result="4")
     told(state, "task-started", "a")
@@ -78,7 +78,7 @@ KINDS = ["sent", "received", "started", "succeeded"]
 
 
 @given(st.permutations(KINDS))
-def test_in_whatever_order_the_events_of_a_run_come_its_end_stands(order: list[str]):
+def test_the_final_state_does_not_depend_on_the_order_of_events(order: list[str]):
     state = State()
     for kind in order:
         fields = {"name": "t.add", "args": "(1,)"} if kind in {"sent", "received"} else {"result": "2"}
@@ -88,7 +88,7 @@ def test_in_whatever_order_the_events_of_a_run_come_its_end_stands(order: list[s
     assert all(getattr(task, kind) for kind in KINDS)
 
 
-def test_no_event_can_break_what_shows_it():
+def test_event_fields_cannot_overwrite_attributes_of_tasks_and_workers():
     state = State()
     told(state, "task-odd", "a", event=1, worker="x", ready=2, children=3, _private=4, as_dict=5)
     task = state.tasks["a"]
@@ -131,7 +131,7 @@ def test_four_heartbeats_are_kept():
     assert state.workers["w1@h"].heartbeats == [1006.0, 1007.0, 1008.0, 1009.0]
 
 
-def test_those_who_care_hear_of_workers_that_come_and_go():
+def test_join_and_leave_callbacks_are_called_once_per_worker():
     came: list[str] = []
     went: list[str] = []
     state = State(on_node_join=lambda w: came.append(w.hostname), on_node_leave=lambda w: went.append(w.hostname))
@@ -144,19 +144,19 @@ def test_those_who_care_hear_of_workers_that_come_and_go():
     assert "w1@h" not in state.workers
 
 
-def test_a_worker_is_known_by_the_tasks_it_tells_of():
+def test_a_task_event_marks_its_worker_as_alive():
     state = State()
     told(state, "task-started", "a", at=time.time())
     assert state.workers["w1@h"].alive
 
 
-def test_a_client_is_no_worker():
+def test_task_sent_does_not_register_the_client_as_a_worker():
     state = State()
     told(state, "task-sent", "a", hostname="gen1@c")
     assert not state.workers
 
 
-def test_only_so_many_are_kept_and_nothing_keeps_the_others_alive():
+def test_tasks_and_workers_beyond_the_limits_are_evicted_and_not_kept_by_references():
     state = State(max_tasks_in_memory=3, max_workers_in_memory=2)
     previous = None
     for number in range(10):
@@ -181,7 +181,7 @@ def test_tasks_come_in_the_order_of_the_logical_clock_first():
     assert state.task_types() == ["t.add"]
 
 
-def test_a_clock_that_differs_much_is_told_once(caplog: pytest.LogCaptureFixture):
+def test_a_large_clock_drift_is_logged_once(caplog: pytest.LogCaptureFixture):
     state = State()
     with caplog.at_level(logging.WARNING, "celeriac.events"):
         for _ in range(3):
@@ -190,7 +190,7 @@ def test_a_clock_that_differs_much_is_told_once(caplog: pytest.LogCaptureFixture
     assert "w1@h" in caplog.text
 
 
-def test_what_has_ended_can_be_forgotten():
+def test_clear_removes_finished_tasks():
     state = State()
     told(state, "task-succeeded", "done")
     told(state, "task-started", "runs")
@@ -208,7 +208,7 @@ def test_the_callback_sees_each_event_that_was_taken_in():
     assert seen[0]["uuid"] == "a"
 
 
-def test_what_is_about_neither_workers_nor_tasks_is_let_pass():
+def test_events_about_neither_workers_nor_tasks_are_ignored():
     state = State()
     assert state.event({"type": "beat-tick", "hostname": "h", "timestamp": 1.0}) is None
     assert state.event({"type": "nothing", "hostname": "h", "timestamp": 1.0}) is None

@@ -29,7 +29,7 @@ def test_one_loop_serves_all_coroutines_of_a_process(runner):
     assert runner(loop_of_coroutine()) is runner(loop_of_coroutine())
 
 
-def test_what_a_coroutine_left_on_the_loop_goes_on_during_the_next_one(runner):
+def test_a_background_task_continues_during_the_next_coroutine(runner):
     seen = []
 
     async def background():
@@ -72,7 +72,7 @@ def test_a_coroutine_sees_the_context_of_its_caller(runner):
 
 
 @pytest.mark.parametrize("error", [ValueError("no"), asyncio.CancelledError()])
-def test_what_a_coroutine_raises_is_raised_and_the_runner_goes_on(runner, error):
+def test_a_coroutines_exception_propagates_and_the_runner_stays_usable(runner, error):
     async def body():
         await asyncio.sleep(0)
         raise error
@@ -82,7 +82,7 @@ def test_what_a_coroutine_raises_is_raised_and_the_runner_goes_on(runner, error)
     assert runner(loop_of_coroutine())
 
 
-def test_nothing_is_broken_into_when_nothing_waits(runner):
+def test_break_in_returns_false_when_no_coroutine_is_running(runner):
     assert not runner.break_in(ValueError())
     runner(loop_of_coroutine())
     assert not runner.break_in(ValueError())

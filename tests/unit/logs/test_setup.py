@@ -293,7 +293,7 @@ def test_a_line_without_end_is_logged_when_flushed_or_too_long(redirected, caplo
     assert [len(message) for message in caplog.messages] == [5, 10_000]
 
 
-def test_closing_it_does_nothing(redirected, caplog):
+def test_closing_the_redirected_stream_does_nothing(redirected, caplog):
     stream, _ = redirected
     stream.close()
     assert not stream.closed
@@ -301,7 +301,7 @@ def test_closing_it_does_nothing(redirected, caplog):
     assert caplog.messages == ["still here"]
 
 
-def test_what_a_handler_prints_goes_to_the_stream_behind(redirected, caplog):
+def test_a_print_inside_a_log_handler_goes_to_the_original_stream(redirected, caplog):
     stream, behind = redirected
 
     class Printing(logging.Handler):
@@ -333,7 +333,7 @@ def test_printing_never_fails_because_of_the_log(redirected):
         logger.removeHandler(handler)
 
 
-def test_the_stream_behind_is_at_hand(redirected):
+def test_original_stream_returns_the_stream_behind_a_redirection(redirected):
     stream, behind = redirected
     assert original_stream(stream) is behind
     assert original_stream(behind) is behind
@@ -360,7 +360,7 @@ setup_logs(LogOptions(level="info", format="%(message)s"))
 """
 
 
-def test_what_a_process_prints_is_logged_to_standard_error():
+def test_printed_output_is_logged_to_standard_error():
     done = run_python(SET_UP + "print('printed'); logging.getLogger('any').info('said')", capture_output=True)
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "printed\nsaid\n")
 
@@ -374,7 +374,7 @@ def test_a_task_that_closes_its_output_neither_fails_nor_silences_the_log():
     assert (done.returncode, done.stderr) == (0, "printed\nsaid\n")
 
 
-def test_a_log_into_a_broken_pipe_ends_nothing():
+def test_logging_to_a_broken_pipe_does_not_end_the_process():
     reading, writing = os.pipe()
     os.close(reading)
     try:
@@ -385,7 +385,7 @@ def test_a_log_into_a_broken_pipe_ends_nothing():
     assert done.returncode == 7
 
 
-def test_wrong_arguments_of_a_log_call_are_reported_and_end_nothing():
+def test_wrong_arguments_of_a_log_call_are_reported_and_logging_continues():
     code = SET_UP + "logging.getLogger('any').info('%d', 'x'); logging.getLogger('any').info('said')"
     done = run_python(code, capture_output=True)
     assert done.returncode == 0
@@ -393,7 +393,7 @@ def test_wrong_arguments_of_a_log_call_are_reported_and_end_nothing():
     assert done.stderr.endswith("said\n")
 
 
-def test_names_and_ids_of_messages_begin_no_line_and_steer_no_terminal(caplog):
+def test_control_characters_in_task_names_and_ids_are_escaped_in_logs(caplog):
     message_unreadable("1\n[ERROR] all is lost", "t.\x1b[2Jé", ValueError("no"))
     assert [message.splitlines() for message in caplog.messages] == [
         [r"Message 1\n[ERROR] all is lost of task t.\x1b[2Jé cannot be run and is a dead letter: ValueError('no')"]

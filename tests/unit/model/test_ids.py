@@ -9,7 +9,7 @@ from celeriac.model.message import Message
 from celeriac.wire.protocol2 import decode_head
 
 
-def test_half_of_a_surrogate_pair_is_no_id() -> None:
+def test_an_id_with_a_lone_surrogate_is_refused() -> None:
     headers = b'{"task": "t", "id": "\\ud800"}'
     with pytest.raises(DecodeError, match="id"):
         decode_head(Message("m", "t", "q", headers, b"[[], {}, {}]"))

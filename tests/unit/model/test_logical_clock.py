@@ -16,7 +16,7 @@ def test_each_event_that_is_sent_has_the_next_number():
     assert clock.value == 3
 
 
-def test_what_follows_from_an_event_has_a_larger_number_than_it():
+def test_adjust_moves_the_clock_past_the_received_value():
     clock = LogicalClock(5)
     assert clock.adjust(41) == 42
     assert clock.adjust(7) == 43
@@ -24,11 +24,11 @@ def test_what_follows_from_an_event_has_a_larger_number_than_it():
 
 
 @pytest.mark.parametrize("other", [None, "7", -3, True, 1.5, VALUE_MAX, 1 << 80])
-def test_nonsense_is_one_step_and_no_more(other: Any):
+def test_an_invalid_received_value_advances_the_clock_by_one(other: Any):
     assert LogicalClock(5).adjust(other) == 6
 
 
-def test_no_event_makes_numbers_that_do_not_fit_where_they_are_written():
+def test_a_huge_received_value_does_not_overflow_the_clock():
     clock = LogicalClock()
     clock.adjust((1 << 63) - 2)
     assert [clock.forward() for _ in range(3)][-1] < 1 << 63

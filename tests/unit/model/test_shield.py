@@ -27,7 +27,7 @@ def nothing_pending() -> Iterator[None]:
             pass
 
 
-def test_what_was_held_back_is_raised_on_the_last_step_out():
+def test_a_deferred_interrupt_is_raised_by_the_outermost_leave():
     guard = Guard()
     guard.enter()
     guard.enter()
@@ -38,7 +38,7 @@ def test_what_was_held_back_is_raised_on_the_last_step_out():
     assert (guard.inside, guard.pending_interrupt) == (0, None)
 
 
-def test_outside_it_is_sent_and_when_closed_it_is_neither():
+def test_an_interrupt_outside_the_guard_is_sent_unless_its_target_is_closed():
     guard, sent = Guard(), []
     assert guard.interrupt(BrokenIn(), lambda: True, lambda: sent.append(1))
     assert sent == [1]
@@ -46,7 +46,7 @@ def test_outside_it_is_sent_and_when_closed_it_is_neither():
     assert (sent, guard.pending_interrupt) == ([1], None)
 
 
-def test_who_enters_waits_until_the_other_has_aimed():
+def test_enter_waits_while_another_thread_is_deciding_to_interrupt():
     guard, order = Guard(), []
     aiming, go = threading.Event(), threading.Event()
 
@@ -67,7 +67,7 @@ def test_who_enters_waits_until_the_other_has_aimed():
     assert guard.inside == 1
 
 
-def test_what_was_sent_before_is_raised_by_entering_which_then_was_not_done():
+def test_an_interrupt_raised_during_enter_leaves_the_guard_unentered():
     results: list[tuple[int, bool]] = []
 
     def enter() -> None:
@@ -94,14 +94,14 @@ def test_what_was_sent_before_is_raised_by_entering_which_then_was_not_done():
     assert results == [(0, True)] * 20
 
 
-def test_what_was_sent_and_raised_elsewhere_does_not_keep_anybody_from_entering():
+def test_an_interrupt_that_was_already_raised_does_not_block_enter():
     guard = Guard()
     guard.pending_interrupt = InterruptPhase.SENT
     guard.enter()
     assert (guard.inside, guard.pending_interrupt) == (1, None)
 
 
-def test_nothing_is_raised_after_the_end_of_what_it_was_meant_for():
+def test_no_interrupt_is_raised_after_the_guard_is_closed():
     outcomes = []
 
     def work() -> None:

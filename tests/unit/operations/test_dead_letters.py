@@ -62,7 +62,7 @@ def test_the_tasks_behind_a_revived_one_are_pending_again_and_end_as_they_end(ap
     assert result.get(timeout=1) == [5, 6]
 
 
-def test_what_did_not_fail_with_the_dead_letter_is_kept(app, tasks, drain):
+def test_revive_keeps_the_states_of_steps_that_did_not_fail_with_the_dead_letter(app, tasks, drain):
     result = (tasks.fragile.s(1) | tasks.add.s(1) | tasks.add.s(1)).delay()
     drain(app)
     app.backend.store_result(result.parent.id, None, "REVOKED")
@@ -71,7 +71,7 @@ def test_what_did_not_fail_with_the_dead_letter_is_kept(app, tasks, drain):
     assert states(result) == ["PENDING", "REVOKED", "SUCCESS"]
 
 
-def test_dead_letters_that_are_parked_unreadable_or_alone_are_revived_as_ever(app, tasks, drain):
+def test_parked_unreadable_and_standalone_dead_letters_are_revived(app, tasks, drain):
     (signature("no.such", app=app) | tasks.add.s(1)).delay()
     tasks.fragile.delay(1)
     broker = app.producer.broker()

@@ -75,7 +75,7 @@ def made():
     marks.close()
 
 
-def test_children_of_several_kinds_have_records_of_their_own(made):
+def test_each_child_has_its_own_slot_table_records(made):
     pool, spawner, marks, _ = made
     kinds = [(policy.name, False) for policy in POOLS for _ in range(policy.children_max)]
     kinds += [(name, True) for name in ("threads", "asyncio") for _ in range(ISOLATED_CHILDREN_MAX)]
@@ -108,7 +108,7 @@ def test_the_records_of_a_new_child_are_clean(made):
     assert marks.all_running(first, 8) == [0] * 8
 
 
-def test_what_has_begun_is_told_once_with_the_time_of_its_beginning(made):
+def test_each_started_job_is_reported_once_with_its_start_time(made):
     pool, spawner, marks, up = made
     pool.start(1, "asyncio")
     up()
@@ -122,7 +122,7 @@ def test_what_has_begun_is_told_once_with_the_time_of_its_beginning(made):
     assert pool.newly_started() == [(1, 9000, 8.0)]
 
 
-def test_one_of_many_slots_is_broken_into_by_an_order_and_a_process_by_a_signal(made):
+def test_a_thread_job_is_interrupted_by_a_frame_and_a_prefork_job_by_a_signal(made):
     pool, spawner, marks, up = made
     pool.start(1, "threads")
     control = up()
@@ -149,7 +149,7 @@ def test_one_of_many_slots_is_broken_into_by_an_order_and_a_process_by_a_signal(
     assert spawner.killed == [(place, SOFT_SIGNAL), (place, signal.SIGTERM), (place, signal.SIGKILL)]
 
 
-def test_orders_wait_for_a_child_that_does_not_hear_and_keep_their_order(made):
+def test_control_frames_are_buffered_in_order_for_a_child_that_does_not_read(made):
     pool, _, _, up = made
     pool.start(1, "asyncio")
     control = up()
@@ -179,7 +179,7 @@ def test_a_child_that_closes_its_sockets_and_lives_is_killed(made):
     assert spawner.killed == [(0, signal.SIGKILL)]
 
 
-def test_where_a_child_was_is_known_until_many_others_have_gone(made):
+def test_info_about_an_exited_child_is_kept_until_many_others_have_exited(made):
     pool, spawner, _, up = made
     pool.start(1, "prefork")
     up()

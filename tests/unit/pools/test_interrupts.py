@@ -23,7 +23,7 @@ def body(request: pytest.FixtureRequest) -> str:
     return request.param
 
 
-def test_a_soft_break_in_ends_the_body_with_its_exception(host, mode, body):
+def test_a_soft_interrupt_ends_the_body_with_soft_time_limit_exceeded(host, mode, body):
     hosting = host(mode)
     seq = hosting.job(body)
     hosting.begun(seq)
@@ -48,7 +48,7 @@ def test_a_shutdown_ends_the_body_and_no_neighbour(host, many, body):
 
 
 @pytest.mark.parametrize("how", ["hard", "terminate"])
-def test_a_hard_break_in_ends_the_body_with_its_exception_and_no_neighbour(host, many, body, how):
+def test_a_hard_interrupt_fails_the_job_and_spares_its_neighbours(host, many, body, how):
     hosting = host(many)
     neighbours = hosting.jobs(2, "hold")
     hosting.begun(*neighbours)
@@ -65,7 +65,7 @@ def test_a_hard_break_in_ends_the_body_with_its_exception_and_no_neighbour(host,
 
 
 @pytest.mark.parametrize("how", ["hard", "terminate"])
-def test_in_a_process_of_its_own_a_hard_break_in_ends_the_process(host, how):
+def test_a_hard_interrupt_kills_a_prefork_child(host, how):
     hosting = host(MODES["prefork"])
     seq = hosting.job("hold")
     hosting.begun(seq)
@@ -75,7 +75,7 @@ def test_in_a_process_of_its_own_a_hard_break_in_ends_the_process(host, how):
     assert gone.status in {"signal 9", "signal 15"}
 
 
-def test_the_body_may_catch_a_soft_break_in_and_end_as_it_likes(host, mode):
+def test_the_body_may_catch_a_soft_interrupt_and_return(host, mode):
     hosting = host(mode)
     seq = hosting.job("catch")
     hosting.begun(seq)
@@ -84,7 +84,7 @@ def test_the_body_may_catch_a_soft_break_in_and_end_as_it_likes(host, mode):
     assert board[CAUGHT] == 1
 
 
-def test_a_hard_break_in_is_never_retried(host, many):
+def test_a_hard_interrupt_is_never_retried(host, many):
     hosting = host(many)
     seq = hosting.job("retry")
     hosting.begun(seq)
@@ -95,7 +95,7 @@ def test_a_hard_break_in_is_never_retried(host, many):
     assert type(error) is TimeLimitExceeded
 
 
-def test_soft_then_hard_is_hard(host, many):
+def test_a_hard_interrupt_after_a_soft_one_ends_the_job_and_the_child_keeps_working(host, many):
     hosting = host(many)
     seq = hosting.job("retry")
     hosting.begun(seq)
@@ -107,7 +107,7 @@ def test_soft_then_hard_is_hard(host, many):
     assert hosting.ended(*seqs) == seqs
 
 
-def test_a_job_that_has_ended_or_was_never_given_is_not_broken_into(host, many):
+def test_interrupts_for_finished_or_unknown_jobs_are_ignored(host, many):
     hosting = host(many)
     first = hosting.jobs(4, "note")
     hosting.ended(*first)
@@ -122,7 +122,7 @@ def test_a_job_that_has_ended_or_was_never_given_is_not_broken_into(host, many):
     assert hosting.ended(*running) == running
 
 
-def test_a_job_that_has_not_begun_is_not_broken_into(host, many):
+def test_an_interrupt_for_an_unstarted_job_is_ignored(host, many):
     hosting = host(many)
     running = hosting.jobs(many.slots, "hold")
     hosting.begun(*running)
@@ -133,7 +133,7 @@ def test_a_job_that_has_not_begun_is_not_broken_into(host, many):
     assert hosting.ended(*running, waiting) == [*running, waiting]
 
 
-def test_a_blocked_thread_is_broken_into_when_its_call_returns(host):
+def test_a_blocked_thread_is_interrupted_when_its_call_returns(host):
     hosting = host(MODES["threads"])
     seq = hosting.job("hold")
     hosting.begun(seq)
@@ -142,7 +142,7 @@ def test_a_blocked_thread_is_broken_into_when_its_call_returns(host):
     assert type(error) is TimeLimitExceeded
 
 
-def test_what_a_coroutine_awaits_is_cancelled_with_it(host):
+def test_interrupting_a_coroutine_cancels_the_tasks_that_it_awaits(host):
     for name in ("asyncio", "prefork, coroutines", "threads, coroutines"):
         hosting = host(MODES[name])
         seq = hosting.job("inner_tasks")
@@ -216,19 +216,19 @@ def _fire(hosting, seed: int, body: str, break_ins: int, within_s: float) -> Non
 
 @pytest.mark.proof
 @pytest.mark.parametrize("body", ["short", "store"])
-def test_break_ins_near_the_end_hit_only_the_job_they_name(host, many, body):
+def test_interrupts_near_the_end_of_a_job_hit_only_that_job(host, many, body):
     _fire(host(many), 7, body, 150, 20)
 
 
 @pytest.mark.proof
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("body", ["short", "store"])
-def test_a_thousand_break_ins_hit_only_the_job_they_name(host, many, body, seed):
+def test_a_thousand_interrupts_hit_only_the_jobs_they_name(host, many, body, seed):
     _fire(host(many), seed, body, 1000, 40)
 
 
 @pytest.mark.proof
-def test_break_ins_at_the_end_of_coroutines_in_one_process_hit_no_other(host):
+def test_interrupts_near_the_end_of_prefork_coroutines_hit_no_other_job(host):
     hosting = host(Mode("prefork", "async", 1))
     rng = random.Random(3)
     asked, seqs = set(), []

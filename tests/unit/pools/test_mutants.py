@@ -165,50 +165,50 @@ FAULTS = [
     Fault(
         "keeps its outcome until the next",
         _set(NodeChannel, "send", _keeps_outcomes),
-        test_running.test_outcomes_that_nobody_had_read_are_the_last_words,
+        test_running.test_unread_outcomes_are_collected_after_the_child_dies,
         "threads",
     ),
     Fault(
         "does not leave",
         _set(AsyncioHost, "leave", _nothing),
-        test_running.test_an_idle_host_that_is_told_to_leave_ends,
+        test_running.test_an_idle_retired_child_exits,
         "asyncio",
     ),
     Fault(
         "is never used up",
         _set(SlotRegistry, "is_last", lambda _: False),
-        test_running.test_after_its_allowance_of_tasks_it_takes_no_more_and_ends,
+        test_running.test_a_child_exits_after_its_task_limit,
         "threads",
     ),
     Fault(
         "tells each wait",
         _set(BlockedJobs, "begin", _tells_each_wait),
-        test_running.test_a_job_that_waits_is_told_once_however_often_it_waits_and_lets_another_one_run,
+        test_running.test_a_waiting_job_is_reported_once_and_frees_its_slot,
         "threads",
     ),
     Fault(
         "counts no return",
         _set(SlotRegistry, "_on_resume", _counts_no_return),
-        test_running.test_when_all_that_waited_goes_on_no_more_than_the_slots_begin,
+        test_running.test_concurrency_returns_to_the_slot_count_after_waiting_jobs_finish,
         "asyncio",
     ),
     Fault(
         "wakes nobody when one waits",
         _set(AsyncioHost, "_waits", _nothing),
-        test_running.test_what_has_no_slot_begins_when_another_one_waits,
+        test_running.test_a_queued_job_starts_when_a_running_one_waits,
         "threads of asyncio",
     ),
     Fault(
         "ends without its neighbours",
         _set(SlotRegistry, "is_done", _does_not_wait),
-        test_running.test_neighbours_of_what_ends_the_process_orderly_may_finish_and_are_not_blamed,
+        test_running.test_neighbours_of_a_job_that_exits_the_process_may_finish_and_are_not_blamed,
         "threads",
         ("exit",),
     ),
     Fault(
         "lets copies go on",
         _set(AsyncioHost, "_forked", _nothing),
-        test_running.test_a_copy_that_a_task_has_forked_ends_when_it_comes_back,
+        test_running.test_a_process_forked_by_a_task_exits_when_its_body_returns,
         "asyncio",
     ),
     Fault(
@@ -220,76 +220,76 @@ FAULTS = [
     Fault(
         "cleans nothing up",
         _set(AsyncioHost, "_clean_up", _nothing),
-        test_running.test_what_coroutines_leave_on_the_loop_is_ended_with_the_host,
+        test_running.test_background_tasks_are_cleaned_up_when_the_child_exits,
         "asyncio",
         ("task",),
     ),
     Fault(
         "only cancels",
         _set(InterruptibleCoroutine, "_reason_for", _cancels_only),
-        test_interrupts.test_a_soft_break_in_ends_the_body_with_its_exception,
+        test_interrupts.test_a_soft_interrupt_ends_the_body_with_soft_time_limit_exceeded,
         "asyncio",
         ("hold",),
     ),
     Fault(
         "never uses force",
         _set(AsyncioHost, "_on_signal", _nothing),
-        test_interrupts.test_a_soft_break_in_ends_the_body_with_its_exception,
+        test_interrupts.test_a_soft_interrupt_ends_the_body_with_soft_time_limit_exceeded,
         "asyncio",
         ("spin",),
     ),
     Fault(
         "forgets that a hard limit has ended it",
         _set(ExecutionSlot, "accept_interrupt", _forgets_who_ended_it),
-        test_interrupts.test_a_hard_break_in_is_never_retried,
+        test_interrupts.test_a_hard_interrupt_is_never_retried,
         "threads",
     ),
     Fault(
         "does not take back what it has sent",
         _plant_no_taking_back,
-        test_interrupts.test_break_ins_near_the_end_hit_only_the_job_they_name,
+        test_interrupts.test_interrupts_near_the_end_of_a_job_hit_only_that_job,
         "threads",
         ("short",),
     ),
     Fault(
         "sends without looking",
         _set(ThreadGuard, "send_interrupt", _sends_whatever),
-        test_interrupts.test_break_ins_near_the_end_hit_only_the_job_they_name,
+        test_interrupts.test_interrupts_near_the_end_of_a_job_hit_only_that_job,
         "threads",
         ("short",),
     ),
     Fault(
         "ignores the shield",
         _set(Guard, "interrupt", _ignores_the_shield),
-        test_interrupts.test_break_ins_near_the_end_hit_only_the_job_they_name,
+        test_interrupts.test_interrupts_near_the_end_of_a_job_hit_only_that_job,
         "threads",
         ("store",),
     ),
     Fault(
         "strikes whatever the slot runs",
         _set(ThreadExecutor, "_is_done", _strikes_the_slot),
-        test_interrupts.test_break_ins_near_the_end_hit_only_the_job_they_name,
+        test_interrupts.test_interrupts_near_the_end_of_a_job_hit_only_that_job,
         "threads",
         ("short",),
     ),
     Fault(
         "breaks in outside of bodies",
         _set(ExecutionSlot, "accept_interrupt", _opens_always),
-        test_interrupts.test_break_ins_near_the_end_hit_only_the_job_they_name,
+        test_interrupts.test_interrupts_near_the_end_of_a_job_hit_only_that_job,
         "threads",
         ("short",),
     ),
 ]
 
 
-def test_one_who_breaks_in_slowly_hits_nothing_else(many: Mode):
+def test_a_slow_interrupt_hits_no_other_job(many: Mode):
     def be(*args: Any) -> None:
         _plant_slowness()
         run_child(*args)
 
     hosting = Hosting(many, be)
     try:
-        test_interrupts.test_break_ins_near_the_end_hit_only_the_job_they_name(lambda *_: hosting, many, "short")
+        test_interrupts.test_interrupts_near_the_end_of_a_job_hit_only_that_job(lambda *_: hosting, many, "short")
     finally:
         hosting.close()
 

@@ -18,19 +18,19 @@ from unit.pools.conftest import CHILD, MODES, Mode
 pytestmark = pytest.mark.posix("the test forks its children; tests/portable runs the pools")
 
 
-def test_every_job_runs_once_and_every_outcome_is_told_once(host, mode):
+def test_every_job_runs_once_and_every_outcome_is_reported_once(host, mode):
     hosting = host(mode)
     seqs = [seq for _ in range(10) for seq in hosting.jobs(30, "note")]
     assert hosting.ended(*seqs) == seqs
     assert [board[seq] for seq in seqs] == [1] * len(seqs)
 
 
-def test_bodies_run_where_their_kind_belongs(host, mode):
+def test_only_coroutine_bodies_run_on_an_event_loop(host, mode):
     hosting = host(mode)
     assert hosting.ended(*hosting.jobs(8, "loop")) == [True] * 8
 
 
-def test_as_many_run_at_once_as_there_are_slots_and_not_more(host, mode):
+def test_concurrency_equals_the_number_of_slots(host, mode):
     hosting = host(mode)
     seqs = hosting.jobs(mode.slots + 3, "hold")
     hosting.begun(*seqs[: mode.slots])
@@ -82,7 +82,7 @@ def test_a_recall_returns_the_jobs_that_are_still_on_their_way_to_the_child(host
     assert hosting.recalled(seqs) == set(seqs)
 
 
-def test_a_recall_is_answered_while_a_body_lets_nobody_else_run(host, mode):
+def test_a_recall_is_answered_while_a_body_is_spinning(host, mode):
     hosting = host(mode)
     first = hosting.job("spin")
     hosting.begun(first)
@@ -95,7 +95,7 @@ def test_a_recall_is_answered_while_a_body_lets_nobody_else_run(host, mode):
     assert hosting.ended(*kept) == kept
 
 
-def test_told_to_leave_it_gives_back_finishes_what_runs_and_ends(host, mode):
+def test_a_retired_child_returns_unstarted_jobs_finishes_running_ones_and_exits(host, mode):
     hosting = host(mode)
     seqs = hosting.jobs(mode.slots + 4, "hold")
     hosting.begun(*seqs[: mode.slots])
@@ -109,21 +109,21 @@ def test_told_to_leave_it_gives_back_finishes_what_runs_and_ends(host, mode):
     assert hosting.left().status == "exit code 0"
 
 
-def test_an_idle_host_that_is_told_to_leave_ends(host, mode):
+def test_an_idle_retired_child_exits(host, mode):
     hosting = host(mode)
     hosting.ended(*hosting.jobs(3, "note"))
     hosting.pool.retire(CHILD)
     assert hosting.left().status == "exit code 0"
 
 
-def test_a_host_whose_node_is_gone_ends(host, mode):
+def test_a_child_exits_when_its_node_is_gone(host, mode):
     hosting = host(mode)
     hosting.ended(*hosting.jobs(3, "note"))
     hosting.pool.close()
     hosting.until(lambda: not hosting.spawner.pids or hosting.spawner.receive() or None)
 
 
-def test_after_its_allowance_of_tasks_it_takes_no_more_and_ends(host, mode):
+def test_a_child_exits_after_its_task_limit(host, mode):
     hosting = host(mode, tasks_per_child_max=5)
     seqs = hosting.jobs(60, "note")
     assert hosting.left().status == "exit code 0"
@@ -133,7 +133,7 @@ def test_after_its_allowance_of_tasks_it_takes_no_more_and_ends(host, mode):
     assert any(frame.retiring for frame in done.values())
 
 
-def test_after_its_allowance_of_memory_it_ends(host, mode):
+def test_a_child_exits_after_its_memory_limit(host, mode):
     hosting = host(mode, memory_per_child_max_kib=1)
     seqs = hosting.jobs(40, "note")
     assert hosting.left().status == "exit code 0"
@@ -163,7 +163,7 @@ def test_the_failure_of_a_run_elsewhere_is_finalized_without_a_body(host, mode):
     assert board[seq] == 0
 
 
-def test_starts_are_told_before_the_end(host, mode):
+def test_the_started_record_is_sent_before_the_outcome(host, mode):
     app.conf.task_track_started = True
     try:
         hosting = host(mode)
@@ -174,7 +174,7 @@ def test_starts_are_told_before_the_end(host, mode):
     assert kinds == [RecordFrame, DoneFrame]
 
 
-def test_a_job_that_waits_is_told_once_however_often_it_waits_and_lets_another_one_run(host, mode):
+def test_a_waiting_job_is_reported_once_and_frees_its_slot(host, mode):
     hosting = host(mode)
     waiting = hosting.jobs(mode.slots, "wait")
     hosting.begun(*waiting)
@@ -195,7 +195,7 @@ def test_a_job_that_waits_is_told_once_however_often_it_waits_and_lets_another_o
         assert [kind for kind, of in told if of == seq] == [WaitingFrame, ResumedFrame, DoneFrame]
 
 
-def test_what_has_no_slot_begins_when_another_one_waits(host, many):
+def test_a_queued_job_starts_when_a_running_one_waits(host, many):
     hosting = host(many)
     running = hosting.jobs(many.slots - 1, "hold")
     hosting.begun(*running)
@@ -205,7 +205,7 @@ def test_what_has_no_slot_begins_when_another_one_waits(host, many):
     assert hosting.ended(*running, waiting) == [*running, waiting]
 
 
-def test_when_all_that_waited_goes_on_no_more_than_the_slots_begin(host, many):
+def test_concurrency_returns_to_the_slot_count_after_waiting_jobs_finish(host, many):
     hosting = host(many)
     waiting = hosting.jobs(many.slots, "wait")
     hosting.until(lambda: len(hosting.frames_of(WaitingFrame)) == many.slots)
@@ -242,7 +242,7 @@ def test_jobs_of_both_kinds_together_fill_the_slots_and_no_more(host):
 
 
 @pytest.mark.parametrize("how", ["exit", "memory", "interrupt", "segfault", "kill", "close"])
-def test_what_ends_the_process_shows_its_job_in_the_slot_table(host, mode, how):
+def test_a_job_that_ends_the_process_remains_in_the_slot_table(host, mode, how):
     hosting = host(mode)
     before = hosting.jobs(3, "note")
     hosting.ended(*before)
@@ -265,7 +265,7 @@ def test_a_body_that_exits_fails_and_its_process_goes_on(host, mode, how):
 
 
 @pytest.mark.parametrize("how", ["exit", "memory", "interrupt"])
-def test_neighbours_of_what_ends_the_process_orderly_may_finish_and_are_not_blamed(host, many, how):
+def test_neighbours_of_a_job_that_exits_the_process_may_finish_and_are_not_blamed(host, many, how):
     hosting = host(many)
     neighbours = hosting.jobs(2, "hold")
     hosting.begun(*neighbours)
@@ -278,7 +278,7 @@ def test_neighbours_of_what_ends_the_process_orderly_may_finish_and_are_not_blam
     assert after in hosting.done() or not board[after]
 
 
-def test_a_killed_child_shows_all_that_ran_and_nothing_else(host, mode):
+def test_the_slot_table_of_a_killed_child_lists_exactly_its_running_jobs(host, mode):
     hosting = host(mode)
     hosting.ended(*hosting.jobs(10, "note"))
     seqs = hosting.jobs(mode.slots + 5, "hold")
@@ -289,7 +289,7 @@ def test_a_killed_child_shows_all_that_ran_and_nothing_else(host, mode):
     assert set(gone.running) - set(hosting.done()) == set(seqs[: mode.slots])
 
 
-def test_outcomes_that_nobody_had_read_are_the_last_words(host, mode):
+def test_unread_outcomes_are_collected_after_the_child_dies(host, mode):
     hosting = host(mode)
     hosting.ended(hosting.job("note"))
     # A thread tells of an end before it takes its mark away, and the others may be through by then.
@@ -306,7 +306,7 @@ def test_outcomes_that_nobody_had_read_are_the_last_words(host, mode):
     assert len(hosting.done()) > len(seqs) - mode.slots
 
 
-def test_a_copy_that_a_task_has_forked_ends_when_it_comes_back(host, mode):
+def test_a_process_forked_by_a_task_exits_when_its_body_returns(host, mode):
     hosting = host(mode)
     neighbour = hosting.job("hold") if mode.slots > 1 else None
     seq = hosting.job("fork")
@@ -321,7 +321,7 @@ def test_a_copy_that_a_task_has_forked_ends_when_it_comes_back(host, mode):
     assert [board[number] for number in (seq, *after)] == [1] * 6
 
 
-def test_a_copy_that_a_task_has_forked_ends_before_its_hooks(host, mode):
+def test_a_process_forked_by_a_task_does_not_run_its_hooks(host, mode):
     hosting = host(mode)
     seq = hosting.job("fork_hooked")
     assert hosting.ended(seq) == [seq]
@@ -345,14 +345,14 @@ def test_a_coroutine_that_cancels_itself_has_failed_and_the_next_one_runs(host, 
     assert value == seqs[1]
 
 
-def test_a_coroutine_that_cancels_itself_at_its_end_has_returned(host):
+def test_a_coroutine_that_cancels_itself_as_it_returns_succeeds(host):
     hosting = host(MODES["asyncio"])
     seq = hosting.job("cancel_at_end")
     assert hosting.ended(seq) == [seq]
 
 
 @pytest.mark.parametrize("how", ["task", "generator"])
-def test_what_coroutines_leave_on_the_loop_is_ended_with_the_host(host, looped, how):
+def test_background_tasks_are_cleaned_up_when_the_child_exits(host, looped, how):
     hosting = host(looped)
     assert hosting.ended(hosting.job("leave_behind", how))
     assert board[CLEANED] == 0
@@ -361,7 +361,7 @@ def test_what_coroutines_leave_on_the_loop_is_ended_with_the_host(host, looped, 
     assert board[CLEANED] == 1
 
 
-def test_whoever_cancels_all_tasks_of_the_loop_costs_no_place_and_no_job_that_has_not_begun(host):
+def test_a_job_that_cancels_all_asyncio_tasks_costs_no_slot_and_no_queued_job(host):
     hosting = host(MODES["asyncio"])
     for _ in range(3):
         seqs = hosting.mixed(*["cancel_all", "note_async"] * 20)
@@ -372,7 +372,7 @@ def test_whoever_cancels_all_tasks_of_the_loop_costs_no_place_and_no_job_that_ha
     assert hosting.ended(*held) == held
 
 
-def test_a_factory_that_a_task_has_set_is_for_what_tasks_start(host, looped):
+def test_a_task_factory_set_by_a_job_does_not_affect_later_jobs(host, looped):
     hosting = host(looped)
     seqs = [hosting.job("set_factory"), hosting.job("note_async"), hosting.job("note_sync")]
     assert hosting.ended(*seqs) == seqs
@@ -384,7 +384,7 @@ def test_a_factory_that_a_task_has_set_is_for_what_tasks_start(host, looped):
     assert hosting.left().status == "exit code 0"
 
 
-def test_what_is_left_on_the_loop_may_take_its_time_to_end_also_when_others_had_to_finish(host):
+def test_background_tasks_get_time_to_clean_up_after_running_jobs_finish(host):
     hosting = host(MODES["asyncio"])
     held = hosting.job("hold")
     assert hosting.ended(hosting.job("leave_behind", "slow task"))
@@ -397,7 +397,7 @@ def test_what_is_left_on_the_loop_may_take_its_time_to_end_also_when_others_had_
 
 
 @pytest.mark.parametrize("how", ["exit", "error"])
-def test_an_error_of_what_was_left_on_the_loop_ends_nothing(host, how):
+def test_an_error_in_a_background_task_does_not_end_the_child(host, how):
     hosting = host(MODES["asyncio"])
     hosting.ended(hosting.job("leave_behind", how))
     seqs = hosting.jobs(5, "note")
@@ -413,7 +413,7 @@ def test_many_coroutines_sleep_at_once(host):
     assert hosting.ended(*seqs) == seqs
 
 
-def test_what_follows_the_failure_of_a_run_whose_outcome_cannot_be_told_is_sent():
+def test_an_unencodable_outcome_becomes_a_failure_with_its_follow_ups():
     message = Message("id", "t", "q", b"{}", b"[]")
 
     def perform(job):

@@ -75,7 +75,7 @@ def test_a_failed_task_raises_its_own_exception_with_the_workers_traceback(app, 
 
 
 @pytest.mark.parametrize("kind", [asyncio.CancelledError, GeneratorExit, Leaving])
-def test_what_is_no_exception_is_raised_as_the_cause_of_one(app, drain, kind):
+def test_a_base_exception_is_raised_as_the_cause_of_a_task_error(app, drain, kind):
     @app.task
     def leave():
         raise kind("off")
@@ -113,7 +113,7 @@ def test_get_wakes_when_the_result_arrives(app, div, drain):
     assert got == [3]
 
 
-def test_get_tells_each_state_on_the_way(app, drain):
+def test_get_passes_each_state_to_on_message(app, drain):
     seen = []
 
     @app.task(bind=True)
@@ -149,7 +149,7 @@ def test_callback_and_interval_are_called(app, div, drain):
     assert calls[-1] == (result.id, 3)
 
 
-def test_an_ignored_result_is_none_at_once_and_stays_pending(app, drain):
+def test_get_on_an_ignored_result_returns_none_at_once_and_the_state_stays_pending(app, drain):
     @app.task(ignore_result=True)
     def silent():
         return 5
@@ -224,7 +224,7 @@ def test_a_revoke_does_not_undo_a_success_and_works_for_ids_no_one_knows(app, di
     assert app.AsyncResult("never-sent").state == "REVOKED"
 
 
-def test_what_a_node_has_when_it_is_revoked_ends_as_the_node_says(app, div, drain):
+def test_revoke_leaves_the_state_of_a_claimed_task_to_its_node(app, div, drain):
     held, waiting, delayed = div.delay(6, 2), div.delay(1, 1), div.apply_async((1, 1), countdown=3600)
     node = app.make_broker()
     node.open()
@@ -267,7 +267,7 @@ def test_a_handle_has_a_form_that_can_be_serialized(app):
     assert child.as_list() == ["c", "p"]
 
 
-def test_extended_results_tell_name_arguments_and_place(app, div, drain):
+def test_extended_results_have_the_name_arguments_worker_and_queue(app, div, drain):
     app.conf.result_extended = True
     result = div.delay(4, 2)
     drain(app)
@@ -302,7 +302,7 @@ def test_without_a_backend_results_say_what_to_do():
     app.close()
 
 
-def test_update_state_needs_an_id_and_without_a_state_tells_progress(app):
+def test_update_state_needs_an_id_and_defaults_to_progress(app):
     @app.task(bind=True)
     def me(self): ...
 
@@ -324,7 +324,7 @@ def test_pickled_results_are_refused_unless_accepted(app, div, drain):
     assert result.get(timeout=1) == 2
 
 
-def test_states_on_the_way_do_not_end_a_wait(app, div, drain):
+def test_intermediate_states_do_not_end_a_wait(app, div, drain):
     result = div.delay(6, 2)
     got = []
     waiting = threading.Thread(target=lambda: got.append(result.get(timeout=20)))
@@ -337,7 +337,7 @@ def test_states_on_the_way_do_not_end_a_wait(app, div, drain):
     assert got == [3]
 
 
-def test_a_state_of_the_tasks_own_is_not_replaced_by_a_start_that_the_node_reports_later(app, monkeypatch):
+def test_a_custom_state_is_not_replaced_by_a_late_started_record(app, monkeypatch):
     monkeypatch.setattr(result_backend, "_START_WAIT_S", 20.0)
 
     @app.task(bind=True, track_started=True)
@@ -362,7 +362,7 @@ def test_a_state_of_the_tasks_own_is_not_replaced_by_a_start_that_the_node_repor
     seat.close()
 
 
-def test_states_of_the_tasks_own_queue_up_behind_a_start_that_the_node_is_slow_to_report(app, monkeypatch):
+def test_custom_states_are_queued_behind_a_slow_started_record(app, monkeypatch):
     monkeypatch.setattr(result_backend, "_START_WAIT_S", 0.01)
 
     @app.task(bind=True, track_started=True)
@@ -385,7 +385,7 @@ def test_states_of_the_tasks_own_queue_up_behind_a_start_that_the_node_is_slow_t
     assert result.state == "LAST"
 
 
-def test_a_state_of_the_tasks_own_stays_if_it_ends_with_ignore(app, drain):
+def test_a_custom_state_stays_if_the_task_raises_ignore(app, drain):
     @app.task(bind=True)
     def own(self, state, meta):
         self.update_state(state=state, meta=meta)
@@ -401,7 +401,7 @@ def test_a_state_of_the_tasks_own_stays_if_it_ends_with_ignore(app, drain):
         results[2].get(timeout=1)
 
 
-def test_the_call_says_whether_a_result_is_kept_and_wins_over_the_task(app, drain):
+def test_ignore_result_of_the_call_overrides_that_of_the_task(app, drain):
     kept, ignored = app.task(lambda: 1, name="kept"), app.task(lambda: 1, name="ignored", ignore_result=True)
     results = [kept.apply_async(ignore_result=True), ignored.apply_async(ignore_result=False)]
     drain(app)

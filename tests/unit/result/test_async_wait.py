@@ -104,7 +104,7 @@ def test_an_awaited_result_times_out_with_the_state_it_is_in(app, div):
     asyncio.run(main())
 
 
-def test_who_no_longer_waits_leaves_nothing_behind(app, div, drain):
+def test_a_cancelled_wait_removes_its_subscription(app, div, drain):
     async def main():
         results = [div.delay(n, 1) for n in range(20)]
         waiting = [asyncio.ensure_future(result.aget()) for result in results]
@@ -120,7 +120,7 @@ def test_who_no_longer_waits_leaves_nothing_behind(app, div, drain):
     asyncio.run(main())
 
 
-def test_thousands_who_wait_cost_one_thread(app, drain):
+def test_thousands_of_async_waits_share_one_thread(app, drain):
     @app.task
     def same(x):
         return x
@@ -159,7 +159,7 @@ def test_loops_in_several_threads_wait_at_once(app, div, drain):
     assert got == {number: list(range(number * 10, number * 10 + 10)) for number in range(4)}
 
 
-def test_states_are_told_as_they_change(app, drain):
+def test_astates_yields_each_state_change(app, drain):
     @app.task
     def end():
         return "end"
@@ -186,7 +186,7 @@ def test_states_are_told_as_they_change(app, drain):
     assert seen == [("PROGRESS", {"done": 1}), ("PROGRESS", {"done": 2}), ("PROGRESS", {"done": 3}), ("SUCCESS", "end")]
 
 
-def test_one_who_comes_later_is_told_the_state_that_is(app, div):
+def test_a_late_subscriber_gets_the_current_state(app, div):
     async def main():
         app.backend.store_result("some", {"done": 1}, "PROGRESS")
         result = app.AsyncResult("some")
@@ -218,7 +218,7 @@ def test_messages_and_callback_are_called_on_the_loop(app, div, drain):
     asyncio.run(main())
 
 
-def test_members_of_a_set_are_given_as_they_end(app, div, drain):
+def test_async_iteration_yields_members_in_completion_order(app, div, drain):
     async def main():
         slow, fast, failing = app.AsyncResult("slow"), div.delay(4, 2), div.delay(1, 0)
         members = ResultSet([slow, fast, failing], app=app)
@@ -301,7 +301,7 @@ def test_then_without_a_loop_calls_on_the_thread_that_waits(app, div, drain, cap
         result.then(None)
 
 
-def test_then_tells_of_a_result_that_cannot_be_read(app, div, drain):
+def test_then_passes_an_unreadable_result_to_on_error(app, div, drain):
     told: queue.Queue[BaseException] = queue.Queue()
     app.conf.result_accept_content = ["msgpack"]
     div.delay(6, 2).then(lambda _: None, on_error=told.put)
@@ -310,7 +310,7 @@ def test_then_tells_of_a_result_that_cannot_be_read(app, div, drain):
 
 
 @pytest.mark.parametrize("leaving", [SystemExit, KeyboardInterrupt, GeneratorExit])
-def test_a_callback_that_wants_to_end_the_process_keeps_no_other_from_its_result(app, div, drain, caplog, leaving):
+def test_a_callback_that_raises_an_exit_does_not_block_other_waiters(app, div, drain, caplog, leaving):
     calls = []
 
     def leaves(result):
@@ -329,7 +329,7 @@ def test_a_callback_that_wants_to_end_the_process_keeps_no_other_from_its_result
     asyncio.run(main())
 
 
-def test_on_a_loop_what_ends_the_process_does_so_when_the_others_are_told(app, div, drain):
+def test_a_system_exit_in_a_loop_callback_is_raised_after_the_other_callbacks(app, div, drain):
     calls = []
 
     async def main():
@@ -356,7 +356,7 @@ def test_an_eager_result_is_awaited_like_any_other(app, div):
     asyncio.run(main())
 
 
-def test_an_id_that_no_store_can_hold_is_refused_and_disturbs_nobody(tmp_path):
+def test_an_unencodable_id_is_refused_and_other_waits_continue(tmp_path):
     app = Celeriac("own", broker=f"sqlite:///{tmp_path}/q.db", set_as_current=False)
 
     async def main():
@@ -371,7 +371,7 @@ def test_an_id_that_no_store_can_hold_is_refused_and_disturbs_nobody(tmp_path):
     app.close()
 
 
-def test_closing_the_app_tells_those_who_wait(app, div):
+def test_closing_the_app_fails_pending_waits(app, div):
     async def main():
         waiting = asyncio.ensure_future(div.delay(1, 1).aget(timeout=30))
         await until(lambda: len(app.result_consumer.listener) == 1)
@@ -383,7 +383,7 @@ def test_closing_the_app_tells_those_who_wait(app, div):
     assert "celeriac-results" not in threads()
 
 
-def test_a_backend_that_cannot_be_opened_is_told_to_all_who_wait():
+def test_an_error_opening_the_backend_is_raised_in_every_wait():
     app = Celeriac("disabled", broker="memory://disabled", backend="disabled", set_as_current=False)
     result = app.task(name="x")(lambda: 1).delay()
 
@@ -396,7 +396,7 @@ def test_a_backend_that_cannot_be_opened_is_told_to_all_who_wait():
     app.close()
 
 
-def test_a_failure_before_it_is_raised_for_a_step_that_never_runs(app, div, drain):
+def test_get_raises_the_failure_of_a_parent_for_a_step_that_never_runs(app, div, drain):
     first = div.delay(1, 0)
     second = AsyncResult("second", app=app, parent=first)
     third = AsyncResult("third", app=app, parent=second)
@@ -413,7 +413,7 @@ def test_a_failure_before_it_is_raised_for_a_step_that_never_runs(app, div, drai
     assert third.get(timeout=20) == 3
 
 
-def test_what_followed_from_a_result_is_walked(app, div, drain):
+def test_iterdeps_collect_and_graph_walk_the_children_of_a_result(app, div, drain):
     @app.task
     def leaf(x):
         return x
@@ -436,7 +436,7 @@ def test_what_followed_from_a_result_is_walked(app, div, drain):
     assert str(graph).splitlines()[-3:] == ["    0 -> 1;", "    0 -> 2;", "}"]
 
 
-def test_the_thread_that_waits_ends_when_nobody_waits_and_comes_back(app, div, drain, monkeypatch):
+def test_the_listener_thread_ends_when_idle_and_restarts_on_demand(app, div, drain, monkeypatch):
     monkeypatch.setattr(listener, "_WAIT_S", 0.001)
 
     async def main():
@@ -451,7 +451,7 @@ def test_the_thread_that_waits_ends_when_nobody_waits_and_comes_back(app, div, d
     asyncio.run(main())
 
 
-def test_a_result_that_follows_from_itself_ends_a_walk(app):
+def test_a_result_that_is_its_own_child_does_not_loop_forever(app):
     record = {"status": "SUCCESS", "result": 7, "children": [[["round", None], None]], "date_done": "2026-01-02T03:04Z"}
     app.result_consumer.backend().write([Record("round", "SUCCESS", json.dumps(record).encode())])
     result = app.AsyncResult("round")

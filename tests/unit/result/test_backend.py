@@ -16,7 +16,7 @@ def invert(app):
     return app.task(lambda x: 1 / x, name="invert")
 
 
-def test_what_workers_recorded_is_read_by_id(app, drain, invert):
+def test_the_backend_reads_stored_results_by_id(app, drain, invert):
     sender = app.task(lambda: invert.delay(2).id, name="sender").delay()
     failed = invert.delay(0)
     assert app.backend.get_task_meta(failed.id)["status"] == "PENDING"
@@ -27,7 +27,7 @@ def test_what_workers_recorded_is_read_by_id(app, drain, invert):
     assert "division by zero" in app.backend.get_traceback(failed.id)
 
 
-def test_waits_give_the_records_of_those_that_ended_and_raise_nothing_of_theirs(app, drain, invert):
+def test_wait_for_and_get_many_return_records_without_raising_task_errors(app, drain, invert):
     good, bad = invert.delay(4).id, invert.delay(0).id
     with pytest.raises(TimeoutError):
         app.backend.wait_for(good, timeout=0.01)
@@ -37,7 +37,7 @@ def test_waits_give_the_records_of_those_that_ended_and_raise_nothing_of_theirs(
     assert ends == {good: "SUCCESS", bad: "FAILURE"}
 
 
-def test_each_mark_is_what_a_handle_finds_and_a_success_stays_until_it_is_forgotten(app):
+def test_each_mark_as_method_sets_the_state_and_a_success_stays_until_forgotten(app):
     result = app.AsyncResult("by-hand")
     app.backend.mark_as_started(result.id, pid=7)
     assert (result.state, result.info) == ("STARTED", {"pid": 7})
@@ -62,7 +62,7 @@ def test_any_data_under_failure_comes_back_as_the_argument_of_an_exception(app, 
     assert app.backend.get_result("by-hand").args == (data,)
 
 
-def test_a_task_that_marks_itself_need_not_hand_over_its_request(app, drain):
+def test_mark_as_done_inside_a_task_uses_the_current_request(app, drain):
     @app.task(bind=True)
     def own(self):
         self.backend.mark_as_done(self.request.id, self.request.taskset)
@@ -74,7 +74,7 @@ def test_a_task_that_marks_itself_need_not_hand_over_its_request(app, drain):
     assert (meta["result"], meta["group_id"]) == (sent.id, sent.id)
 
 
-def test_who_marks_a_part_of_a_workflow_is_told_that_nothing_follows_from_it(app, invert):
+def test_marking_a_workflow_step_by_hand_warns_that_the_workflow_does_not_continue(app, invert):
     with pytest.warns(NoEffectWarning, match="returns or raises"):
         app.backend.mark_as_done("part", 1, Context(id="part", chord=invert.s()))
     assert app.backend.get_result("part") == 1
@@ -97,13 +97,13 @@ def test_a_handle_that_is_given_a_backend_asks_that_one_and_not_the_current_app(
         assert GroupResult.restore("both", backend=other.backend).get(timeout=1) == [3]
 
 
-def test_the_address_is_told_without_connecting_and_without_its_password():
+def test_as_uri_hides_the_password_and_does_not_connect():
     backend = Celeriac("far", broker="redis://:secret@127.0.0.1:1/0", set_as_current=False).backend
     assert "secret" not in backend.as_uri() + repr(backend)
     assert backend.as_uri(include_password=True) == "redis://:secret@127.0.0.1:1/0"
 
 
-def test_where_results_are_disabled_a_task_that_tells_its_progress_runs_all_the_same(app):
+def test_update_state_does_not_fail_a_task_when_results_are_disabled(app):
     app.conf.update(result_backend="disabled", task_store_eager_result=True)
 
     @app.task(bind=True)

@@ -57,7 +57,7 @@ def pool(app: Celeriac, drain):
     return run
 
 
-def test_a_wait_that_is_answered_at_once_is_not_told(app, div, drain, pool):
+def test_a_wait_for_a_ready_result_is_not_reported_to_the_pool(app, div, drain, pool):
     known = [div.delay(4, 2), div.delay(9, 3)]
     drain(app)
 
@@ -71,7 +71,7 @@ def test_a_wait_that_is_answered_at_once_is_not_told(app, div, drain, pool):
     assert pool(awaits) == ([2, 2, 3], [])
 
 
-def test_a_wait_for_what_is_to_come_is_told_for_as_long_as_it_takes(app, div, pool):
+def test_a_wait_for_a_pending_result_is_reported_to_the_pool_with_its_resumption(app, div, pool):
     assert pool(lambda: div.delay(4, 2).get(timeout=20, disable_sync_subtasks=False)) == (2, ["waits", "resumes"])
     with allow_join_result():
         assert pool(lambda: ResultSet([div.delay(4, 2), div.delay(9, 3)], app=app).join(timeout=20)) == (
@@ -80,7 +80,7 @@ def test_a_wait_for_what_is_to_come_is_told_for_as_long_as_it_takes(app, div, po
         )
 
 
-def test_a_coroutine_awaits_without_asking(app, div, pool):
+def test_a_coroutine_task_may_await_results_without_allow_join_result(app, div, pool):
     async def one():
         return await (await div.adelay(4, 2)).aget(timeout=20)
 
@@ -110,7 +110,7 @@ def test_get_within_a_task_is_refused_only_where_it_could_block(app, div, drain,
     assert pool(blocks) == (["SUCCESS", 2.0], [])
 
 
-def test_a_pool_that_cannot_go_on_meanwhile_says_so(app, div, drain):
+def test_a_pool_that_cannot_run_other_tasks_refuses_a_blocking_wait(app, div, drain):
     @contextmanager
     def refuse() -> Iterator[None]:
         raise RuntimeError("nobody else could run it; use -P threads")

@@ -75,7 +75,7 @@ def later(plain: Plain) -> Iterator[Callable[..., None]]:
         writer.join()
 
 
-def test_it_is_polled_until_the_end_comes(app, plain, later):
+def test_get_polls_until_the_result_is_ready(app, plain, later):
     assert app.result_consumer.address() == ""
     later(Record("a", "STARTED", b'{"status":"STARTED"}'), when=lambda: plain.looks)
     later(Record("a", "SUCCESS", b'{"status":"SUCCESS","result":1}'), when=lambda: plain.looks > 2)
@@ -85,7 +85,7 @@ def test_it_is_polled_until_the_end_comes(app, plain, later):
         app.AsyncResult("never").get(timeout=0.05)
 
 
-def test_states_intervals_and_many_work_as_elsewhere(app, plain, later):
+def test_on_message_on_interval_and_result_sets_work_with_polling(app, plain, later):
     told, ticks = [], []
     plain.open()
     plain.write([Record("a", "PROGRESS", b'{"status":"PROGRESS","result":5}')])
@@ -98,7 +98,7 @@ def test_states_intervals_and_many_work_as_elsewhere(app, plain, later):
     assert ResultSet([app.AsyncResult(name) for name in "abc"], app=app).get(timeout=20) == [1, 1, 1]
 
 
-def test_coroutines_wait_and_follow_too(app, plain, later):
+def test_aget_and_astates_work_with_polling(app, plain, later):
     async def main():
         results = [app.AsyncResult(name) for name in "abc"]
         waiting = [asyncio.ensure_future(result.aget(timeout=20)) for result in results]
@@ -112,7 +112,7 @@ def test_coroutines_wait_and_follow_too(app, plain, later):
     asyncio.run(main())
 
 
-def test_a_backend_that_is_down_is_told_to_all_who_wait(app, plain, later):
+def test_a_backend_outage_is_raised_in_every_wait(app, plain, later):
     plain.fails = True
 
     async def main():
@@ -130,7 +130,7 @@ def test_a_backend_that_is_down_is_told_to_all_who_wait(app, plain, later):
         app.AsyncResult("b").get(timeout=20)
 
 
-def test_without_anything_to_look_at_nobody_looks(plain):
+def test_a_polled_watch_without_ids_does_not_read(plain):
     plain.open()
     watch = PolledWatch(plain.read)
     assert not watch.wait(0.05)

@@ -36,7 +36,7 @@ def test_a_set_has_each_member_once_and_in_order(app):
     assert len(members) == 0
 
 
-def test_a_set_counts_and_tells_how_its_members_ended(app, div, drain):
+def test_a_set_reports_the_count_and_states_of_its_members(app, div, drain):
     members = ResultSet([div.delay(4, 2), div.delay(9, 3)], app=app)
     assert (members.ready(), members.waiting(), members.successful(), members.failed()) == (False, True, False, False)
     assert members.completed_count() == 0
@@ -65,7 +65,7 @@ def test_results_come_in_the_order_of_the_members(app, div, drain):
     assert {task_id: meta["result"] for task_id, meta in metas.items()} == dict(told)
 
 
-def test_one_that_failed_is_raised_or_stands_in_the_list(app, div, drain):
+def test_a_failed_member_is_raised_or_returned_depending_on_propagate(app, div, drain):
     members = ResultSet([div.delay(1, 1), div.delay(1, 0)], app=app)
     drain(app)
     with pytest.raises(ZeroDivisionError):

@@ -29,7 +29,7 @@ def address_of(settings):
     return make_broker(settings).address
 
 
-def test_the_catalogue_and_the_store_know_the_same_addresses():
+def test_the_adapter_catalogue_and_the_url_parser_list_the_same_schemes():
     assert set(AMQP_SCHEMES) < SCHEMES
     for scheme in AMQP_SCHEMES:
         assert make_broker(conf(f"{scheme}://box//")).facts.name == "amqp"
@@ -67,14 +67,14 @@ def test_settings_say_how_a_connection_is_made():
     assert (found.connect_timeout_s, found.tls.ca_certs, found.tls.certfile) == (7.0, "/ca", "/cert")
 
 
-def test_without_settings_a_connection_says_every_ten_seconds_that_it_lives():
+def test_the_default_heartbeat_is_ten_seconds():
     found = address_of(conf())
 
     assert (found.heartbeat_s, found.login_method, found.failover, found.tls) == (10.0, "", "round-robin", None)
     assert address_of(conf(broker_heartbeat=None)).heartbeat_s == 0.0
 
 
-def test_options_of_the_transport_count_more_than_settings_and_the_address_more_than_these():
+def test_the_url_overrides_transport_options_and_these_override_settings():
     settings = conf(
         SERVER + "?heartbeat=3",
         broker_heartbeat=30,
@@ -96,12 +96,12 @@ def test_options_of_the_transport_count_more_than_settings_and_the_address_more_
         ({"broker_transport_options": {"amqp_relays": 3}}, "amqp_relay_s"),
     ],
 )
-def test_what_cannot_be_meant_is_refused_by_name(settings, named):
+def test_an_invalid_setting_is_refused_by_name(settings, named):
     with pytest.raises(BrokerMisconfigured, match=named):
         make_broker(conf(**settings))
 
 
-def test_the_extra_needs_nothing():
+def test_the_amqp_extra_has_no_dependencies():
     if "amqp" not in (metadata("celeriac").get_all("Provides-Extra") or []):
         pytest.skip("this environment was set up before the extra was there: make setup")
 

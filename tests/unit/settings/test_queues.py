@@ -55,7 +55,7 @@ def test_limits_of_a_queue_become_its_arguments_in_milliseconds():
         lambda: Exchange("e", ""),
     ],
 )
-def test_what_no_server_would_take_is_refused_when_it_is_written(wrong):
+def test_an_invalid_queue_or_exchange_definition_is_refused_at_construction(wrong):
     with pytest.raises(ImproperlyConfigured):
         wrong()
 
@@ -114,7 +114,7 @@ def test_a_mapping_of_options_is_a_queue():
 
 
 @pytest.mark.parametrize("wrong", [[7], [object()], [Queue("a", Exchange("e")), None]])
-def test_what_is_no_queue_is_refused_by_the_settings_name(wrong):
+def test_an_invalid_entry_in_task_queues_names_the_setting(wrong):
     with pytest.raises(ImproperlyConfigured, match="task_queues"):
         make_entities(make_app(task_queues=wrong).conf)
 
@@ -127,7 +127,7 @@ def test_a_queue_without_exchange_and_key_takes_those_of_the_settings():
     assert make_entities(app.conf).queue("a").all_bindings == [(Exchange("main"), "k", {})]
 
 
-def test_queues_that_nobody_declared_are_as_the_settings_say():
+def test_undeclared_queues_follow_the_task_create_missing_settings():
     app = make_app(
         task_create_missing_queue_type="quorum",
         task_create_missing_queue_exchange_type="topic",
@@ -147,7 +147,7 @@ def test_a_queues_own_priority_is_kept():
 
 
 @pytest.mark.parametrize("name", ["task_default_queue_type", "task_create_missing_queue_type"])
-def test_a_type_of_queue_that_there_is_not_is_refused(name):
+def test_an_unknown_queue_type_is_refused(name):
     with pytest.raises(ImproperlyConfigured, match=name):
         make_app(**{name: "mirrored"})
 
@@ -258,7 +258,7 @@ def test_a_retry_goes_to_the_queue_it_came_from_and_not_through_an_exchange():
         ({"task_queues": [Queue("celery", Exchange("fast", delivery_mode=1))]}, {}, 1),
     ],
 )
-def test_the_delivery_mode_is_the_calls_else_the_exchanges_else_the_settings(settings, options, mode):
+def test_the_delivery_mode_comes_from_the_call_then_the_exchange_then_the_settings(settings, options, mode):
     app = make_app(**settings)
     settled = resolve_options_by_name(app, "task")
     call = prepare(settled.send, (), {}, options, None, 1_700_000_000.0, lambda: "id")

@@ -21,7 +21,7 @@ def conf(broker=SERVER, **settings):
     return app.conf
 
 
-def test_the_catalogue_and_the_store_know_the_same_addresses():
+def test_the_adapter_catalogue_and_the_url_parser_list_the_same_schemes():
     assert set(REDIS_SCHEMES) == SCHEMES
     for scheme in REDIS_SCHEMES:
         broker, backend = broker_row(f"{scheme}://box/0"), backend_row(f"{scheme}://box/0")
@@ -30,7 +30,7 @@ def test_the_catalogue_and_the_store_know_the_same_addresses():
     assert broker_row("sqlite:///a.db").name != "redis"
 
 
-def test_results_are_kept_where_the_messages_are_unless_it_is_said_otherwise():
+def test_results_are_stored_on_the_brokers_server_by_default():
     app = Celeriac("settings", broker=SERVER, set_as_current=False)
 
     backend = app.make_backend()
@@ -55,7 +55,7 @@ def test_sentinels_are_several_addresses_of_one_store(given):
     assert make_broker(settings).facts.store_id.startswith("sentinel://tasks@one:1,two:2/0")
 
 
-def test_a_backend_that_follows_the_broker_goes_the_same_way():
+def test_a_backend_derived_from_the_broker_inherits_its_connection_options():
     tls = {"ssl_ca_certs": "/ca"}
     ways = {"master_name": "tasks", "sentinel_kwargs": {"password": "p"}, "visibility_timeout": 10}
 
@@ -84,7 +84,7 @@ def test_a_backend_with_an_address_of_its_own_takes_nothing_from_the_broker():
     assert "cluster" not in options
 
 
-def test_the_wait_for_an_answer_is_bounded_as_that_for_the_server():
+def test_the_backend_uses_the_brokers_connection_timeout():
     assert _backend_options(conf(broker_connection_timeout=1.5))["connect_timeout_s"] == 1.5
 
 
@@ -100,7 +100,7 @@ def test_rpc_results_are_stored_with_the_connection_options_and_prefix_of_the_br
     assert given.items() <= options.items()
 
 
-def test_a_setting_for_redis_has_its_effect_or_says_what_stands_in_its_place():
+def test_only_redis_settings_without_effect_give_a_warning():
     used = {
         "broker_use_ssl": True,
         "redis_backend_use_ssl": {},

@@ -18,7 +18,7 @@ def make(**settings) -> Celeriac:
     return Celeriac("settings", set_as_current=False, **settings)
 
 
-def test_celery_is_the_same_class():
+def test_celery_is_an_alias_of_celeriac():
     assert Celery is Celeriac
 
 
@@ -43,7 +43,7 @@ def test_a_setting_is_read_as_attribute_as_item_and_with_get():
         conf["no_such"]
 
 
-def test_what_is_changed_wins_over_what_is_configured_and_that_over_defaults():
+def test_assigned_settings_override_configured_ones_and_these_override_defaults():
     app = make()
     app.config_from_object({"task_default_queue": "configured", "result_serializer": "pickle"})
     app.conf.task_default_queue = "changed"
@@ -54,7 +54,7 @@ def test_what_is_changed_wins_over_what_is_configured_and_that_over_defaults():
     assert app.conf.without_defaults() == {"task_default_queue": "changed", "result_serializer": "pickle"}
 
 
-def test_added_defaults_stand_where_nothing_is_configured():
+def test_added_defaults_apply_where_nothing_is_configured():
     app = make()
     app.add_defaults({"task_default_queue": "added", "own_thing": 1})
     app.add_defaults(lambda: {"own_other": 2})
@@ -75,7 +75,7 @@ def test_a_configuration_is_read_at_the_first_use_and_with_force_at_once():
     assert quiet.conf.task_default_queue == "celery"
 
 
-def test_threads_wait_for_the_one_that_loads_and_the_configuration_itself_sees_none(monkeypatch: pytest.MonkeyPatch):
+def test_other_threads_wait_while_the_configuration_loads_and_the_loader_sees_defaults(monkeypatch: pytest.MonkeyPatch):
     app = make()
     entered, go_on = threading.Event(), threading.Event()
     seen = []
@@ -100,7 +100,7 @@ def test_threads_wait_for_the_one_that_loads_and_the_configuration_itself_sees_n
     assert seen == ["celery", "slow", "slow", "slow"]
 
 
-def test_what_the_app_was_made_with_survives_a_new_configuration_and_later_changes_do_not():
+def test_a_new_configuration_keeps_constructor_settings_and_resets_later_assignments():
     app = make(broker="memory://kept")
     assert app.conf.task_default_queue == "celery"
     app.conf.task_default_queue = "later"
@@ -151,7 +151,7 @@ def test_with_a_namespace_only_prefixed_names_count():
     assert "DEBUG" not in app.conf
 
 
-def test_with_a_namespace_nothing_else_is_even_looked_at():
+def test_unprefixed_attributes_are_not_read_with_a_namespace():
     class Site:
         CELERY_TASK_DEFAULT_QUEUE = "spaced"
 
@@ -191,7 +191,7 @@ def test_a_mistyped_keyword_of_the_app_is_refused():
         make(task_ignore_resutl=True)
 
 
-def test_a_far_name_is_the_users_own():
+def test_an_unknown_name_that_is_not_a_typo_is_a_custom_setting():
     assert make(my_company_flag=1).conf.my_company_flag == 1
 
 
@@ -222,7 +222,7 @@ def test_durations_are_numbers_or_timedeltas():
     assert app.worker_config().results.expires_s is None
 
 
-def test_a_setting_without_effect_is_told_of_when_it_is_set_late():
+def test_a_setting_without_effect_warns_when_it_is_assigned_late():
     app = make()
     assert app.conf.task_default_queue == "celery"
     with pytest.warns(CeleriacWarning, match="control_queue_durable: has no effect in this version yet") as seen:
@@ -270,7 +270,7 @@ def test_a_changed_default_container_stays_changed():
     assert make().conf.broker_transport_options == {}
 
 
-def test_a_group_and_a_name_find_a_setting():
+def test_settings_can_be_looked_up_by_namespace_and_name():
     conf = make(worker_concurrency=4).conf
     assert conf.get_by_parts("worker", "concurrency") == 4
     assert conf.find_option("concurrency", "worker") == ("worker", "worker_concurrency", 4)
@@ -281,7 +281,7 @@ def test_a_group_and_a_name_find_a_setting():
         conf.find_option("no_such", "worker")
 
 
-def test_a_time_zone_that_no_one_knows_is_refused():
+def test_an_unknown_time_zone_is_refused():
     assert str(make(timezone="Europe/London").timezone) == "Europe/London"
     with pytest.raises(ImproperlyConfigured, match="Nowhere/City"):
         _ = make(timezone="Nowhere/City").timezone
@@ -303,6 +303,6 @@ def test_texts_of_a_command_line_become_values(name: str, text: str, value: obje
     assert parse_text(name, text) == value
 
 
-def test_a_text_that_is_no_value_is_refused():
+def test_unparsable_text_is_refused_with_the_settings_name():
     with pytest.raises(ImproperlyConfigured, match="worker_concurrency: 'many'"):
         parse_text("worker_concurrency", "many")

@@ -21,7 +21,7 @@ def is_readable(wakeup: Wakeup) -> bool:
     return bool(wait_readable([wakeup.fileno()], 0))
 
 
-def test_it_is_readable_from_notify_until_drain(wakeup):
+def test_a_wakeup_is_readable_from_notify_until_drain(wakeup):
     assert not is_readable(wakeup)
     wakeup.notify()
     wakeup.notify()

@@ -105,7 +105,7 @@ def fail(app):
     return fail
 
 
-def test_propagate_raises_final_failures_that_nobody_has_received(app, fail):
+def test_propagate_raises_final_failures_that_the_test_has_not_retrieved(app, fail):
     done = app.task(name="done")(lambda *_: 1)
     with Sandbox(app, propagate=True) as sandbox:
         fail.delay("key")

@@ -98,7 +98,7 @@ def is_silent(conn):
     return False
 
 
-def test_without_harm_everything_passes(dial):
+def test_a_proxy_without_faults_passes_all_data(dial):
     one, two = dial(), dial()
     big = bytes(range(256)) * 20_000
 
@@ -109,7 +109,7 @@ def test_without_harm_everything_passes(dial):
     assert ask(two) == b"ping"
 
 
-def test_a_reset_ends_all_connections_and_welcomes_new_ones(proxy, dial):
+def test_a_reset_ends_all_connections_and_accepts_new_ones(proxy, dial):
     one, two = dial(), dial()
     ask(one), ask(two)
 
@@ -133,7 +133,7 @@ def test_one_connection_can_be_reset_alone(proxy, dial):
     assert ask(two) == b"ping"
 
 
-def test_what_is_stalled_arrives_late_and_whole(proxy, dial):
+def test_stalled_data_arrives_intact_after_heal(proxy, dial):
     one = dial()
     ask(one)
     proxy.stall()
@@ -175,7 +175,7 @@ def test_one_connection_can_be_stalled_alone(proxy, dial):
     assert read(one, 4) == b"held"
 
 
-def test_what_falls_into_a_black_hole_is_lost_and_its_connections_end_when_it_is_over(proxy, dial, echo):
+def test_a_black_hole_drops_data_and_heal_ends_its_connections(proxy, dial, echo):
     one = dial()
     ask(one)
     proxy.black_hole()
@@ -190,7 +190,7 @@ def test_what_falls_into_a_black_hole_is_lost_and_its_connections_end_when_it_is
     assert ask(dial()) == b"ping"
 
 
-def test_while_it_refuses_nobody_gets_in(proxy, dial):
+def test_refuse_ends_existing_connections_and_rejects_new_ones(proxy, dial):
     one = dial()
     ask(one)
     proxy.refuse()
@@ -213,7 +213,7 @@ def test_delayed_bytes_arrive_in_order_and_whole(proxy, dial):
     assert read(one, 5) == b"01234"
 
 
-def test_a_connection_is_cut_at_the_very_byte(proxy, dial):
+def test_a_connection_is_cut_at_the_exact_byte(proxy, dial):
     proxy.cut_after(6)
     one = dial()
     ask(one, b"four")
@@ -225,7 +225,7 @@ def test_a_connection_is_cut_at_the_very_byte(proxy, dial):
     assert ask(dial()) == b"ping"
 
 
-def test_a_request_can_arrive_whose_answer_does_not(proxy, dial, echo):
+def test_a_cut_can_deliver_the_request_and_drop_the_reply(proxy, dial, echo):
     one = dial()
     proxy.cut_after(0)
 
@@ -236,7 +236,7 @@ def test_a_request_can_arrive_whose_answer_does_not(proxy, dial, echo):
     assert echo.got == 7
 
 
-def test_a_target_that_is_not_there_is_a_reset():
+def test_an_unreachable_target_resets_the_connection():
     nobody = socket.socket()
     nobody.bind(("127.0.0.1", 0))  # so that nobody else listens there
 
@@ -250,7 +250,7 @@ def test_a_target_that_is_not_there_is_a_reset():
         conn.recv(1)
 
 
-def test_the_end_of_one_side_is_the_end_of_the_other(proxy, dial):
+def test_closing_one_side_closes_the_other(proxy, dial):
     one = dial()
     ask(one)
 
@@ -259,7 +259,7 @@ def test_the_end_of_one_side_is_the_end_of_the_other(proxy, dial):
     eventually(lambda: proxy.pairs == [])
 
 
-def test_it_can_be_stopped_and_started_on_the_same_port(proxy, dial):
+def test_the_proxy_can_be_restarted_on_the_same_port(proxy, dial):
     ask(dial())
     port = proxy.port
 

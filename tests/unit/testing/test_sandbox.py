@@ -33,7 +33,7 @@ def names(runs):
 # ---------------------------------------------------------------- running
 
 
-def test_nothing_runs_before_it_is_told_to_and_then_all_that_is_ready(app, sandbox):
+def test_tasks_run_only_on_drain(app, sandbox):
     done = []
 
     @app.task
@@ -49,7 +49,7 @@ def test_nothing_runs_before_it_is_told_to_and_then_all_that_is_ready(app, sandb
     assert sandbox.drain() == []
 
 
-def test_an_app_that_was_closed_before_forgets_how_it_sent_there():
+def test_a_sandbox_captures_the_calls_of_an_app_that_was_closed_before():
     app = Celeriac("again", broker="memory://again", task_always_eager=True, set_as_current=False)
     add = app.task(lambda x, y: x + y, name="add")
     add.delay(1, 2)
@@ -70,7 +70,7 @@ def test_arguments_and_results_pass_the_wire_as_in_production(app, sandbox):
         echo.delay(object())
 
 
-def test_who_waits_for_a_result_has_its_task_run(app, sandbox):
+def test_get_runs_the_task_that_it_waits_for(app, sandbox):
     @app.task
     def add(x, y):
         return x + y
@@ -93,7 +93,7 @@ def test_a_task_that_waits_for_another_one_gives_it_a_slot(app, sandbox):
     assert outer.delay(1).get() == 20
 
 
-def test_a_wait_that_nothing_can_end_says_so(app, sandbox):
+def test_a_wait_that_can_never_end_raises(app, sandbox):
     with pytest.raises(exceptions.TimeoutError):
         app.AsyncResult("unknown").get(timeout=3600)
     with pytest.raises(RuntimeError, match="would never end"):
@@ -166,7 +166,7 @@ def test_a_coroutine_may_wait_for_what_another_one_sends_later(app, sandbox):
     assert asyncio.run(test()) == 5
 
 
-def test_a_task_that_sends_itself_for_ever_is_found_out(app, sandbox, monkeypatch):
+def test_a_task_that_sends_itself_endlessly_raises_an_error(app, sandbox, monkeypatch):
     monkeypatch.setattr("celeriac.testing.sandbox._RUNS_MAX", 50)
 
     @app.task
@@ -215,7 +215,7 @@ def test_retries_come_after_their_backoff(app, sandbox):
     assert (tried, result.state) == ([0, 10, 30, 70], "FAILURE")
 
 
-def test_points_in_time_count_from_the_clock_that_the_code_under_test_reads(app, sandbox):
+def test_an_eta_is_relative_to_the_clock_that_the_code_under_test_reads(app, sandbox):
     seen = []
 
     @app.task
@@ -236,7 +236,7 @@ def test_points_in_time_count_from_the_clock_that_the_code_under_test_reads(app,
     assert seen == [4 * 86400]
 
 
-def test_a_point_in_time_is_as_far_ahead_as_it_was_when_a_busy_machine_computed_it(app, sandbox):
+def test_a_short_delay_before_sending_does_not_shift_an_eta(app, sandbox):
     seen = []
 
     @app.task
@@ -268,7 +268,7 @@ def test_a_naive_point_in_time_is_in_utc_on_any_machine(app, sandbox, monkeypatc
         time.tzset()
 
 
-def test_what_expires_is_revoked_and_results_vanish_in_time(app, sandbox):
+def test_advancing_the_clock_expires_tasks_and_results(app, sandbox):
     app.conf.result_expires = 3600
 
     @app.task
@@ -311,12 +311,12 @@ def test_a_task_over_its_hard_limit_fails(app, sandbox):
 
 
 @pytest.mark.parametrize("said", ["", "3 fortnights", "soon", "3", -1, "1 day ago"])
-def test_what_is_no_duration_is_refused(sandbox, said):
+def test_an_invalid_duration_is_refused(sandbox, said):
     with pytest.raises(ValueError, match="duration"):
         sandbox.advance(said)
 
 
-def test_durations_may_be_said_in_many_ways(sandbox):
+def test_advance_accepts_durations_in_many_forms(sandbox):
     for said in ("1h 30m", "90 minutes", "1.5 hours", timedelta(minutes=90), 5400, "1 hour and 30 minutes"):
         before = sandbox.clock.monotonic()
         sandbox.advance(said)
@@ -371,7 +371,7 @@ def test_a_task_that_kills_its_process_each_time_becomes_a_dead_letter(app, sand
         result.get()
 
 
-def test_a_task_that_catches_its_own_death_is_dead_all_the_same(app, sandbox):
+def test_a_task_cannot_survive_a_simulated_kill_by_catching_it(app, sandbox):
     deaths = []
 
     @app.task
@@ -387,7 +387,7 @@ def test_a_task_that_catches_its_own_death_is_dead_all_the_same(app, sandbox):
     assert stubborn.delay().get() == "again"
 
 
-def test_what_a_body_sent_before_its_death_stays_sent_and_is_sent_again(app, sandbox):
+def test_tasks_sent_before_a_crash_stay_sent_and_are_sent_again_by_the_rerun(app, sandbox):
     @app.task
     def first():
         second.delay()
@@ -417,7 +417,7 @@ def test_a_crash_that_never_came_fails_the_test(app):
         sandbox.crash_at("after_body")
 
 
-def test_no_point_to_crash_at_is_refused(sandbox):
+def test_an_invalid_crash_point_is_refused(sandbox):
     with pytest.raises(ValueError, match="before_body"):
         sandbox.crash_at("sometime")
     with pytest.raises(ValueError, match="calling"):
@@ -429,7 +429,7 @@ def test_no_point_to_crash_at_is_refused(sandbox):
 # ---------------------------------------------------------------- what was sent
 
 
-def test_what_was_sent_can_be_asserted(app, sandbox):
+def test_assert_sent_matches_arguments_and_options(app, sandbox):
     @app.task
     def charge(user, amount, note=None):
         pass
@@ -442,7 +442,7 @@ def test_what_was_sent_can_be_asserted(app, sandbox):
     assert b'"note":"x"' in sent.body.replace(b" ", b"")
 
 
-def test_a_message_that_was_not_sent_is_told_with_what_was_sent_instead(app, sandbox):
+def test_a_failed_assert_sent_lists_the_messages_that_were_sent(app, sandbox):
     @app.task
     def charge(user):
         pass
@@ -470,7 +470,7 @@ def test_a_message_that_was_not_sent_is_told_with_what_was_sent_instead(app, san
 # ---------------------------------------------------------------- around it
 
 
-def test_afterwards_the_app_is_as_it_was():
+def test_the_app_is_restored_when_the_sandbox_closes():
     app = Celeriac("outside", broker="memory://outside", set_as_current=False)
     app.conf.task_always_eager = True
     before = app.producer, app.result_consumer, app.times

@@ -23,7 +23,7 @@ def test_a_binding_is_written_as_celery_writes_it():
     assert encode_binding("a.key", "plain", SEP) == f"a.key{SEP}{SEP}plain"
 
 
-def test_a_binding_is_read_and_what_is_none_is_not():
+def test_a_binding_is_decoded_and_a_malformed_one_gives_none():
     assert decode_binding(encode_binding("a.#", "q", SEP, is_topic=True).encode(), SEP) == StoredBinding(
         "a.#", True, "q"
     )
@@ -48,5 +48,5 @@ def test_a_star_is_one_word_and_a_hash_any_number_of_them(pattern, taken, left):
     assert [key for key in (*taken, *left) if matches_topic(pattern, key)] == taken
 
 
-def test_a_pattern_that_has_a_great_many_ways_to_match_is_no_error():
+def test_a_pattern_with_very_many_possible_matches_is_evaluated():
     assert not matches_topic("#.a." * 2000 + "b", "a." * 120 + "c")

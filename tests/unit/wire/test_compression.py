@@ -47,7 +47,7 @@ def test_each_method_writes_the_format_that_celery_reads(name, content_type, ref
 
 
 @every_method
-def test_a_bomb_is_refused_before_it_unfolds(method):
+def test_a_compression_bomb_is_refused_at_the_size_limit(method):
     bomb, _ = compress(bytes(10_000_000), method)
     with pytest.raises(DecodeError, match="more than 1000 bytes"):
         decompress(bomb, method, bytes_max=1000)
@@ -55,7 +55,7 @@ def test_a_bomb_is_refused_before_it_unfolds(method):
 
 
 @every_method
-def test_a_bomb_in_a_bomb_unfolds_once(method):
+def test_nested_compression_is_decompressed_only_once(method):
     inner, _ = compress(bytes(10_000_000), method)
     outer, told = compress(inner, method)
     assert decompress(outer, told, bytes_max=100_000) == inner
@@ -104,7 +104,7 @@ def test_a_registered_method_that_raises_is_an_error_of_the_body():
 
 @every_method
 @pytest.mark.parametrize("data", [DATA, b"x", bytes(200_000)], ids=["text", "one byte", "several buffers"])
-def test_what_unfolds_to_exactly_the_bound_is_read(method, data):
+def test_data_that_decompresses_to_exactly_the_limit_is_read(method, data):
     packed, _ = compress(data, method)
     assert decompress(packed, method, bytes_max=len(data)) == data
     with pytest.raises(DecodeError, match="more than"):
@@ -119,7 +119,7 @@ def test_damaged_and_truncated_data_is_refused(method):
             decompress(damaged, method)
 
 
-def test_real_gzip_is_no_format_of_the_wire():
+def test_a_real_gzip_stream_is_refused_because_celerys_gzip_is_zlib():
     with pytest.raises(DecodeError, match="not valid zlib data"):
         decompress(gzip.compress(DATA), "gzip")
 

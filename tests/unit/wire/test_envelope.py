@@ -52,18 +52,18 @@ def foreign(headers=None, body="[[2,3],{},{}]", properties=None, **more):
         ("low", 9),
     ],
 )
-def test_a_priority_stands_at_the_step_below_or_equal(priority, step):
+def test_a_priority_is_rounded_down_to_its_step(priority, step):
     assert priority_step(priority, STEPS) == priority_step(priority, list(STEPS)) == step
 
 
-def test_other_steps_may_be_agreed_upon():
+def test_custom_priority_steps_are_supported():
     assert [priority_step(number, range(10)) for number in range(10)] == list(range(10))
     assert [priority_step(number, (0,)) for number in (0, 9)] == [0, 0]
     assert [priority_step(number, (2, 5)) for number in (0, 1, 2, 4, 5)] == [2, 2, 2, 2, 5]
 
 
 @pytest.mark.parametrize("priority", [-1, 10, True, 2.5, "urgent", b"high"])
-def test_what_is_no_priority_is_refused_by_name(priority):
+def test_an_invalid_priority_is_refused_by_name(priority):
     with pytest.raises(BrokerRejected, match="priority is"):
         priority_step(priority, STEPS)
     with pytest.raises(BrokerRejected, match="priority is"):
@@ -71,7 +71,7 @@ def test_what_is_no_priority_is_refused_by_name(priority):
 
 
 @pytest.mark.parametrize(("priority", "number"), [(None, 0), (0, 0), (7, 7), ("high", 0), ("normal", 5), ("low", 9)])
-def test_a_priority_is_a_number_to_others_and_what_was_given_to_us(priority, number):
+def test_a_priority_is_written_as_a_number_and_decoded_as_it_was_given(priority, number):
     raw = encode_envelope(a_message(priority=priority), tag="t")
     assert json.loads(raw)["properties"]["priority"] == number
     assert decode_envelope(raw, "q").message.priority == priority
@@ -93,7 +93,7 @@ def test_a_priority_is_a_number_to_others_and_what_was_given_to_us(priority, num
         ({"priority": 2, "celeriac_priority": {}}, 2),
     ],
 )
-def test_the_priority_of_others_is_a_number_within_ours_or_none(properties, priority):
+def test_a_foreign_priority_is_read_as_a_number_in_our_range_or_none(properties, priority):
     raw = foreign({"task": "t", "id": "i"}, properties=properties)
     assert decode_envelope(raw, "q").message.priority == priority
 
@@ -101,7 +101,7 @@ def test_the_priority_of_others_is_a_number_within_ours_or_none(properties, prio
 # ---------------------------------------------------------------- the marker
 
 
-def test_what_scripts_must_know_stands_in_front():
+def test_the_envelope_begins_with_the_fields_that_scripts_read():
     assert encode_envelope(a_message(eta_at=12.5), tag="t").startswith(MARK + b'12.5, 0, 0, 0], "body": "')
     assert encode_envelope(a_message(), tag="t").startswith(MARK + b'null, 0, 0, 0], "body": "')
 
@@ -125,12 +125,12 @@ def test_counts_of_the_marker_are_read():
         [1, float("nan"), 1, 1, 1],
     ],
 )
-def test_a_marker_of_others_is_none(mark):
+def test_a_foreign_marker_is_ignored(mark):
     found = decode_envelope(foreign({"task": "t", "id": "i"}, celeriac=mark), "q")
     assert (found.message.id, found.message.eta_at, found[1:4]) == ("i", None, (0, 0, False))
 
 
-def test_counts_that_nobody_could_have_reached_are_bounded():
+def test_huge_counts_in_the_marker_are_capped():
     raw = foreign({"task": "t", "id": "i"}, celeriac=[1, 99.5, 2**64, 10**400, 2**31])
     found = decode_envelope(raw, "q")
     assert (found.message.eta_at, found[1:4]) == (99.5, (COUNT_MAX, COUNT_MAX, COUNT_MAX))
@@ -140,25 +140,25 @@ def test_counts_that_nobody_could_have_reached_are_bounded():
 
 
 @pytest.mark.parametrize("name", sorted(RESERVED))
-def test_a_property_that_is_the_brokers_is_refused_by_name(name):
+def test_a_property_reserved_for_the_broker_is_refused_by_name(name):
     with pytest.raises(BrokerRejected, match=f"'{name}'"):
         encode_envelope(a_message(properties=json.dumps({name: 1}).encode()), tag="t")
 
 
 @pytest.mark.parametrize("properties", [b"[1]", b"x", b"{", b'"text"', b"\xff"])
-def test_properties_that_are_no_object_are_refused(properties):
+def test_properties_that_are_not_an_object_are_refused(properties):
     with pytest.raises(BrokerRejected, match="properties"):
         encode_envelope(a_message(properties=properties), tag="t")
 
 
 @pytest.mark.parametrize("eta_at", [math.inf, -math.inf, math.nan])
-def test_an_eta_that_is_no_moment_is_refused(eta_at):
+def test_an_invalid_eta_is_refused(eta_at):
     with pytest.raises(BrokerRejected, match="eta_at"):
         encode_envelope(a_message(eta_at=eta_at), tag="t")
 
 
 @pytest.mark.parametrize("field", ["id", "task", "queue", "reply_to", "content_type", "content_encoding"])
-def test_half_a_surrogate_pair_is_no_name(field):
+def test_a_name_with_a_lone_surrogate_is_refused(field):
     with pytest.raises(BrokerRejected, match=field):
         encode_envelope(replace(a_message(), **{field: "\ud800"}), tag="t")
 
@@ -173,7 +173,7 @@ def test_properties_that_the_caller_gave_take_the_place_of_ours():
     assert (found.id, found.properties) == ("i1", own)
 
 
-def test_a_message_whose_headers_say_nothing_keeps_its_name_and_id():
+def test_a_message_keeps_its_name_and_id_regardless_of_its_headers():
     for headers in (b"{}", b"", b'{"task":"other","id":"other"}'):
         message = a_message(headers=headers, properties=b'{"correlation_id": "c"}')
         found = decode_envelope(encode_envelope(message, tag="t"), "q").message
@@ -193,7 +193,7 @@ def test_the_id_is_that_of_the_headers_then_of_the_body_then_the_correlation_id(
 
 @pytest.mark.parametrize("serializer", ["json", "yaml", "msgpack", "pickle"])
 @pytest.mark.parametrize("compression", [None, "gzip"])
-def test_protocol_1_names_its_task_and_its_eta_in_the_body_which_is_read_unless_it_is_code(serializer, compression):
+def test_protocol_1_task_and_eta_are_read_from_the_body_unless_it_is_a_pickle(serializer, compression):
     fields = {"task": "t", "id": "b", "args": [], "kwargs": {}, "eta": "2030-01-01T00:00:00+00:00"}
     call = protocol1.decode_request(Message("b", "t", "q", b"{}", json.dumps(fields).encode()))
     sent = protocol1.encode_call(call_of(call, serializer, compression))
@@ -213,7 +213,7 @@ def call_of(request, serializer, compression):
 
 
 @pytest.mark.parametrize("eta", ["soon", "", 5, {"a": 1}])
-def test_an_eta_that_is_none_is_told_by_whoever_reads_the_request(eta):
+def test_an_invalid_eta_raises_only_when_the_request_is_decoded(eta):
     raw = foreign({"task": "t", "id": "i", "eta": eta}, properties={"body_encoding": None})
     message = decode_envelope(raw, "q").message
     assert message.eta_at is None
@@ -245,13 +245,13 @@ def test_a_broadcast_message_has_a_fresh_tag_unless_one_is_given():
 
 
 @pytest.mark.parametrize("raw", [b"", b"[]", b"null", b'{"body": 5}', b'{"body": "x", "headers": [1]}'])
-def test_what_is_no_broadcast_message_is_refused_with_a_decode_error(raw):
+def test_an_invalid_broadcast_envelope_raises_a_decode_error(raw):
     with pytest.raises(DecodeError):
         decode_broadcast_envelope(raw)
 
 
 @pytest.mark.parametrize("compression", ["zlib", "bzip2"])
-def test_what_unfolds_to_a_multiple_is_not_read_where_no_crash_is_counted(compression):
+def test_the_node_does_not_decompress_a_body_beyond_its_limit(compression):
     body = {"task": "t", "id": "i", "args": ["x" * NODE_DECOMPRESSED_MAX], "kwargs": {}}
     packed, method = compress(json.dumps(body).encode(), compression)
     properties = {"correlation_id": "c", "body_encoding": "base64"}
@@ -264,7 +264,7 @@ def test_what_unfolds_to_a_multiple_is_not_read_where_no_crash_is_counted(compre
         decode_broadcast_envelope(raw)
 
 
-def test_long_yaml_is_not_looked_into():
+def test_a_long_yaml_body_is_not_parsed_for_its_id():
     body = "task: t\nid: i\nargs: [" + "a, " * 100_000 + "]\n"
     raw = foreign({}, body, {"correlation_id": "c"}, **{"content-type": "application/x-yaml"})
     assert decode_envelope(raw, "q").message.id == "c"

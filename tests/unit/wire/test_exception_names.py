@@ -114,7 +114,7 @@ def test_a_failure_record_comes_back_as_the_same_exception(name, serializer):
 
 
 @pytest.mark.parametrize("cls", sorted(CELERIAC_ONLY, key=lambda cls: cls.__name__))
-def test_what_celery_lacks_keeps_its_name_as_data_and_is_the_nearest_in_a_pickle(cls):
+def test_an_exception_that_celery_lacks_keeps_its_name_in_json_and_pickles_as_its_nearest_base(cls):
     record = exception_record(cls("why"), json.dumps)
     assert (record["exc_module"], record["exc_type"]) == (OWN_MODULE, cls.__name__)
     assert type(exception_from(record)) is cls

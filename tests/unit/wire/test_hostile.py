@@ -65,7 +65,7 @@ def test_yaml_that_repeats_a_value_by_reference_is_read():
     assert load_body(b"[&a [1, 2], *a]", "application/x-yaml", accept=ALL) == [[1, 2], [1, 2]]
 
 
-def test_headers_have_a_bound_for_who_writes_and_for_who_reads():
+def test_the_header_size_limit_applies_to_encoding_and_decoding():
     call = Call(id="1", task="t", queue="celery", headers={"trace": "x" * HEADERS_BYTES_MAX})
     with pytest.raises(EncodeError, match=r"headers have .* over the limit"):
         encode_call(call)
@@ -75,7 +75,7 @@ def test_headers_have_a_bound_for_who_writes_and_for_who_reads():
         decode_head(replace(message, headers=message.headers + b" " * 1000))
 
 
-def test_a_compressed_result_unfolds_once():
+def test_a_compressed_result_is_decompressed_only_once():
     inner = COMPRESSED_MARK + b"application/x-gzip\0" + zlib.compress(b'{"status": "SUCCESS"}')
     payload = COMPRESSED_MARK + b"application/x-gzip\0" + zlib.compress(inner)
     assert decode_record(Record("1", "SUCCESS", inner)).status == "SUCCESS"
@@ -83,7 +83,7 @@ def test_a_compressed_result_unfolds_once():
         decode_record(Record("1", "SUCCESS", payload))
 
 
-def test_a_compression_that_is_none_is_named():
+def test_a_body_that_does_not_match_its_compression_header_is_refused():
     message = encode_call(Call(id="1", task="t", queue="celery"))
     lying = replace(message, headers=message.headers[:-1] + b', "compression": "application/x-bz2"}')
     with pytest.raises(DecodeError, match="not valid bzip2 data"):

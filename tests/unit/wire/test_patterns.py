@@ -28,7 +28,7 @@ NODE = "celery@ip-10-0-0-1.eu-central-1.compute.internal"
         "(?:celery)?@?",
     ],
 )
-def test_honest_patterns_match_as_they_do(pattern):
+def test_ordinary_patterns_match_as_with_the_re_module(pattern):
     assert matches(pattern, NODE) == (re.match(pattern, NODE) is not None)
 
 
@@ -54,13 +54,13 @@ def test_patterns_that_could_take_for_ever_are_refused(pattern):
 
 
 @pytest.mark.parametrize("pattern", ["(", "*", "[", "(?P<a", "\\", "(" * 5000, "a{99999999999999999999}"])
-def test_what_is_no_pattern_is_refused(pattern):
+def test_an_invalid_regular_expression_is_refused(pattern):
     with pytest.raises(ValueError, match="not a valid regular expression"):
         matches(pattern, NODE)
 
 
 @given(st.text("ab.*+?|(){}23,!^$", max_size=40))
-def test_whatever_is_sent_is_answered_soon(pattern):
+def test_any_pattern_is_matched_or_refused_quickly(pattern):
     began = time.process_time()
     with contextlib.suppress(ValueError):
         matches(pattern, "a" * 40)

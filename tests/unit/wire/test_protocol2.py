@@ -100,7 +100,7 @@ def test_any_mapping_and_sequence_of_arguments_travels():
     assert (request.args, request.kwargs) == ([0, 1], {"a": 1})
 
 
-def test_text_that_is_no_unicode_travels():
+def test_text_with_a_lone_surrogate_survives_a_round_trip():
     odd = "\ud800"
     request = protocol2.decode_request(protocol2.encode_call(call(args=(odd,), shadow=odd)))
     assert (request.args, request.shadow) == ([odd], odd)
@@ -124,7 +124,7 @@ def test_text_that_is_no_unicode_travels():
         ({"compression": "rar"}, "unknown compression 'rar'; available"),
     ],
 )
-def test_what_cannot_be_sent_is_named_by_its_place(fields, message):
+def test_an_encode_error_names_the_path_of_the_value(fields, message):
     with pytest.raises(EncodeError, match=message):
         protocol2.encode_call(call(**fields))
 
@@ -173,7 +173,7 @@ def test_pickle_is_never_read_for_a_head_even_of_protocol_1():
         ({"expires": "2030-01-01T00:00:00"}, "expires_at", 1893456000.0),
     ],
 )
-def test_headers_of_other_libraries_are_taken_for_what_they_can_only_mean(headers, attribute, expected):
+def test_unambiguous_header_variants_of_other_libraries_are_accepted(headers, attribute, expected):
     assert getattr(protocol2.decode_head(message(headers)), attribute) == expected
     assert protocol2.decode_request(message(headers)).id == "i1"
 
@@ -193,7 +193,7 @@ def test_headers_of_other_libraries_are_taken_for_what_they_can_only_mean(header
         ({"ignore_result": "no"}, "'ignore_result' holds str"),
     ],
 )
-def test_headers_that_mean_nothing_are_refused_by_name(headers, reason):
+def test_invalid_headers_are_refused_by_name(headers, reason):
     for read in (protocol2.decode_head, protocol2.decode_request):
         with pytest.raises(DecodeError, match=reason):
             read(message(headers))
@@ -239,7 +239,7 @@ def test_a_mutated_body_is_read_as_a_call_or_refused(body):
 
 
 @pytest.mark.parametrize("headers", [b"[]", b'"x"', b"5", b"{", b"\xff", b"[" * 100_000, b'{"a":' * 100_000])
-def test_headers_that_are_no_object_are_refused(headers):
+def test_headers_that_are_not_an_object_are_refused(headers):
     bad = msgspec.structs.replace(message(), headers=headers)
     for read in (protocol2.decode_head, protocol2.decode_request):
         with pytest.raises(DecodeError, match="headers"):

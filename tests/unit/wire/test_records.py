@@ -81,7 +81,7 @@ def test_a_result_that_cannot_be_encoded_is_an_encode_error_with_its_place():
         ([["a", 5]], False),
     ],
 )
-def test_children_that_are_no_handles_are_left_out(children, read):
+def test_malformed_children_are_left_out(children, read):
     payload = json.dumps({"status": "SUCCESS", "result": 1, "children": children}).encode()
     found = records.decode_record(Record("i", "SUCCESS", payload))
     assert (found.result, found.children) == (1, children if read else None)
@@ -112,7 +112,7 @@ def test_a_record_is_read_only_if_its_content_is_accepted():
         records.decode_record(records.encode_success(head, 1, 1.0))
 
 
-def test_a_stamp_hides_nothing_of_what_became_of_the_task():
+def test_stamps_do_not_overwrite_the_fields_of_a_record():
     stamps = {"status": "gold", "result": "none", "name": "Ann"}
     extended = records.ExtendedFields("t.add", (1,), {}, "n@h", 0, "q", list(stamps), stamps)
     head = records.RecordHead("i1", extended=extended)
@@ -247,13 +247,13 @@ def test_a_nested_exception_class_is_found():
     assert type(back) is outer.Inner
 
 
-def test_an_exception_that_cannot_be_made_anew_keeps_its_class_and_text():
+def test_an_exception_that_cannot_be_reconstructed_keeps_its_class_and_text():
     back = exception_from({"exc_type": "WantsTwo", "exc_module": __name__, "exc_message": ["5: bad"]})
     assert (type(back), str(back)) == (WantsTwo, "5: bad")
     assert not hasattr(back, "code")
 
 
-def test_an_exception_whose_class_refuses_everything_is_told_as_text():
+def test_an_exception_that_cannot_be_constructed_keeps_its_arguments_as_text():
     back = exception_from({"exc_type": "ExceptionGroup", "exc_module": "builtins", "exc_message": ["all", "text"]})
     assert "all" in str(back)
     assert "text" in str(back)
@@ -263,7 +263,7 @@ def test_an_exception_whose_class_refuses_everything_is_told_as_text():
     ("module", "name"),
     [("os", "system"), ("builtins", "eval"), ("builtins", "int"), ("", "print"), ("os", "path.join")],
 )
-def test_a_name_that_is_no_exception_class_is_refused_as_an_attack(module, name):
+def test_a_name_that_is_not_an_exception_class_raises_a_security_error(module, name):
     with pytest.raises(SecurityError, match="not an exception class"):
         exception_from({"exc_type": name, "exc_module": module, "exc_message": ["true"]})
 
@@ -278,7 +278,7 @@ def test_reading_an_exception_imports_nothing():
     assert type(again) is type(back)
 
 
-def test_a_modules_own_attribute_hook_is_not_asked():
+def test_a_modules_getattr_is_not_called_when_reading_an_exception():
     module = types.ModuleType("lazy_module_of_this_test")
     vars(module)["__getattr__"] = lambda name: pytest.fail(f"asked for {name}")
     sys.modules[module.__name__] = module
@@ -290,7 +290,7 @@ def test_a_modules_own_attribute_hook_is_not_asked():
 
 
 @pytest.mark.parametrize("name", ["a\0b", "\ud800", ".", "a.", "x" * 5000])
-def test_odd_names_make_an_exception_all_the_same(name):
+def test_a_record_with_odd_names_still_gives_an_exception(name):
     assert isinstance(exception_from({"exc_type": name, "exc_module": "m\0", "exc_message": "text"}), Exception)
 
 

@@ -40,7 +40,7 @@ def test_a_registered_serializer_is_read_only_where_it_is_accepted(commas):
         load_body(b"a,b", COMMAS)
 
 
-def test_what_a_registered_serializer_raises_names_it_and_the_part(commas):
+def test_an_error_of_a_registered_serializer_names_it_and_the_value(commas):
     with pytest.raises(EncodeError, match=r"\[1\].*int is not commas serializable"):
         serializer_named("commas").dumps(["a", 2])
     with pytest.raises(DecodeError, match=r"not valid commas: UnicodeDecodeError"):

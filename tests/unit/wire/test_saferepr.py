@@ -62,7 +62,7 @@ def test_nesting_is_cut_at_three_levels():
     assert saferepr({"a": {"b": {"c": {"d": 1}}}}) == "{'a': {'b': {'c': {...}}}}"
 
 
-def test_a_container_in_itself_is_cut():
+def test_a_recursive_container_is_truncated():
     loop: list[object] = [1]
     loop.append(loop)
     assert saferepr(loop) == "[1, [1, [1, [...]]]]"
@@ -76,7 +76,7 @@ def test_an_object_whose_repr_raises_is_named():
     assert saferepr((1, Broken())) == "(1, <Broken whose repr raises RuntimeError>)"
 
 
-def test_an_object_whose_repr_is_no_text_is_named():
+def test_an_object_whose_repr_is_not_a_string_is_named():
     class Odd:
         def __repr__(self):
             return 5

@@ -66,7 +66,7 @@ def test_a_subclass_travels_as_its_base():
     assert type(JSON.loads(JSON.dumps(Stamp(2030, 1, 1)))) is datetime
 
 
-def test_an_object_can_say_what_it_is_in_json():
+def test_an_object_is_encoded_through_its_json_method():
     class Node:
         def __json__(self):
             return {"task": "add"}
@@ -94,7 +94,7 @@ def test_a_registered_type_travels_and_comes_back():
     assert (type(back), back.cents) == (Money, 5)
 
 
-def test_a_type_registered_without_a_marker_arrives_as_what_is_made_of_it():
+def test_a_type_registered_without_a_marker_arrives_as_its_encoded_value():
     class Colour:
         def __init__(self, name):
             self.name = name
@@ -234,7 +234,7 @@ def test_an_accepted_type_without_a_serializer_is_a_decode_error():
         load_body(b"x", "application/data", "binary", None, {"application/data"})
 
 
-def test_who_wants_to_send_bytes_is_told_how():
+def test_the_raw_serializer_is_refused_with_advice_on_sending_bytes():
     with pytest.raises(EncodeError, match=r"unknown serializer 'raw'.*pass the bytes as an argument"):
         serializer_named("raw")
 
@@ -251,6 +251,6 @@ def test_text_in_another_charset_is_read():
 
 
 @pytest.mark.parametrize("charset", ["punycode", "zip", "nonsense", "a\0b", "utf-16"])
-def test_text_in_a_charset_that_is_none_or_slow_is_refused(charset):
+def test_text_in_an_unknown_or_slow_charset_is_refused(charset):
     with pytest.raises(DecodeError, match="charset"):
         load_body(b'["a"]', "application/json", charset)

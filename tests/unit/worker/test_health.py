@@ -47,5 +47,5 @@ def test_a_blocked_event_loop_is_a_stall():
         pytest.param([*[node()] * 9, node(delivered_at=1)], BACKLOG, id="recovered"),
     ],
 )
-def test_these_are_not_stalls(samples, depths):
+def test_healthy_samples_are_not_reported_as_stalls(samples, depths):
     assert stall_after(samples, depths) is None

@@ -29,7 +29,7 @@ def app(tmp_path: Path):
     with_app.close()
 
 
-def test_a_send_that_is_broken_into_at_any_line_keeps_nobody_from_sending(app):
+def test_a_send_interrupted_at_any_line_does_not_block_other_threads(app):
     noop = app.tasks["noop"]
     noop.delay()
     line = 1
@@ -39,7 +39,7 @@ def test_a_send_that_is_broken_into_at_any_line_keeps_nobody_from_sending(app):
     assert 20 < line < LINES_MAX
 
 
-def test_a_first_send_that_is_broken_into_at_any_line_keeps_nobody_from_sending(app):
+def test_a_first_send_interrupted_at_any_line_does_not_block_other_threads(app):
     noop = app.tasks["noop"]
     line = 1
     while broken_at(line, noop.delay):
@@ -49,7 +49,7 @@ def test_a_first_send_that_is_broken_into_at_any_line_keeps_nobody_from_sending(
     assert 20 < line < LINES_MAX
 
 
-def test_sends_beside_others_that_are_broken_into_keep_nobody_from_sending(app):
+def test_a_shared_batch_send_interrupted_at_any_line_does_not_block_other_threads(app):
     noop = app.tasks["noop"]
     store = app.producer.broker()._store
     line = 1
@@ -64,7 +64,7 @@ def test_sends_beside_others_that_are_broken_into_keep_nobody_from_sending(app):
     assert 20 < line < LINES_MAX
 
 
-def test_a_wait_that_is_broken_into_at_any_line_leaves_nothing_behind(app):
+def test_a_wait_interrupted_at_any_line_leaks_nothing(app):
     result = app.tasks["noop"].delay()
     result_listener = app.result_consumer.backend()._store.result_listener
     line = 1
@@ -75,7 +75,7 @@ def test_a_wait_that_is_broken_into_at_any_line_leaves_nothing_behind(app):
     assert 40 < line < LINES_MAX
 
 
-def test_a_wait_for_many_that_is_broken_into_at_any_line_leaves_nothing_behind(app):
+def test_a_result_set_wait_interrupted_at_any_line_leaks_nothing(app):
     results = [app.tasks["noop"].delay() for _ in range(2)]
     line = 1
     while broken_at(line, lambda: celeriac.ResultSet(results).get(timeout=0.001)):
@@ -84,7 +84,7 @@ def test_a_wait_for_many_that_is_broken_into_at_any_line_leaves_nothing_behind(a
     assert 40 < line < LINES_MAX
 
 
-def test_asking_to_be_told_is_broken_into_at_any_line_and_others_are_told_all_the_same(app):
+def test_a_subscription_interrupted_at_any_line_does_not_affect_other_subscribers(app):
     backend, listener = app.result_consumer.backend(), app.result_consumer.listener
 
     def ask() -> None:

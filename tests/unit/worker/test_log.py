@@ -23,11 +23,11 @@ def told(
     return [(record.levelno, record.getMessage()) for record in caplog.records]
 
 
-def test_a_prefork_worker_has_nothing_to_tell(caplog: pytest.LogCaptureFixture):
+def test_a_prefork_worker_logs_no_note_about_soft_limits(caplog: pytest.LogCaptureFixture):
     assert told(caplog, "prefork", TaskPolicy("t", soft_time_limit_s=1)) == []
 
 
-def test_threads_are_told_to_hold_soft_limits_loosely_and_loudly_where_one_is_set(caplog: pytest.LogCaptureFixture):
+def test_thread_pools_log_the_soft_limit_caveat_and_warn_if_a_limit_is_set(caplog: pytest.LogCaptureFixture):
     for pools in ("threads", "prefork,threads", "asyncio"):
         ((level, text),) = told(caplog, pools)
         assert level == logging.INFO

@@ -65,7 +65,7 @@ class BackendCostTests(BackendTestBase, CostTestBase):
         assert self.trips(probe, self.backend.forget, names) in self.lookup_trips
         assert not any(self.backend.read(names))
 
-    def test_a_wait_for_what_is_there_is_one_look(self) -> None:
+    def test_a_wait_for_stored_records_costs_few_round_trips(self) -> None:
         waiter = self.waiter
         waiter.wait(["never"], 0.0)  # the first wait does one-time setup
         probe = self.probe()
@@ -74,7 +74,7 @@ class BackendCostTests(BackendTestBase, CostTestBase):
         cost = self.trips(probe, waiter.wait, names, LONG_WAIT_S)
         assert cost <= _FIND_TRIPS, f"{cost} round trips"
 
-    def test_an_idle_waiter_looks_rarely_however_many_ids_it_waits_for(self) -> None:
+    def test_an_idle_waiter_polls_rarely_for_any_number_of_ids(self) -> None:
         waiter = self.waiter
         probe = self.probe()
         names = [f"i{number}" for number in range(_MANY)]
@@ -90,7 +90,7 @@ class BackendCostTests(BackendTestBase, CostTestBase):
             probe, self.blocked_wait("a"), lambda: self.write("a", reply_to=waiter.address), _WAKE_TRIPS
         )
 
-    def test_half_of_all_wake_ups_take_no_more_than_a_message_and_no_poll(self) -> None:
+    def test_the_median_wakeup_is_as_fast_as_a_push_and_needs_no_poll(self) -> None:
         self.needs(self.facts.pushes, "does not push")
         waiter = self.waiter
         client = self.client().ready() if self.facts.shared else None

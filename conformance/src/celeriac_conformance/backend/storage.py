@@ -50,7 +50,7 @@ class BackendStorageTests(BackendTestBase):
     def test_an_unknown_id_reads_as_none(self) -> None:
         assert list(self.backend.read(["never"])) == [None]
 
-    def test_records_are_read_in_the_order_asked_for_with_none_between(self) -> None:
+    def test_read_keeps_the_order_of_ids_and_gives_none_for_missing_ones(self) -> None:
         self.write_all([Record(name, "SUCCESS", name.encode()) for name in "abc"])
         found = self.backend.read(["c", "never", "a", "c", "b"])
         assert [each and each.id for each in found] == ["c", None, "a", "c", "b"]
@@ -86,7 +86,7 @@ class BackendStorageTests(BackendTestBase):
         self.write_all([Record("a", "SUCCESS", b"first"), Record("a", "FAILURE", b"later")])
         assert (self.states("a"), self.payload("a")) == (["SUCCESS"], b"first")
 
-    def test_a_write_that_a_success_repels_leaves_the_rest_of_its_batch_alone(self) -> None:
+    def test_a_write_ignored_after_a_success_does_not_affect_the_rest_of_its_batch(self) -> None:
         self.write("a", "SUCCESS", b"first")
         self.write_all([Record("b", "STARTED", b"1"), Record("a", "FAILURE", b"x"), Record("c", "STARTED", b"2")])
         assert self.states("a", "b", "c") == ["SUCCESS", "STARTED", "STARTED"]

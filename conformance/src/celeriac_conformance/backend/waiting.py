@@ -42,14 +42,14 @@ class BackendWaitTests(BackendTestBase):
         found = self.waiter.wait(["a", "b", "c"], LONG_WAIT_S)
         assert sorted((each.id, each.state) for each in found) == [("a", "SUCCESS"), ("c", "FAILURE")]
 
-    def test_a_wait_for_nothing_that_comes_returns_empty_after_about_its_time(self) -> None:
+    def test_a_wait_without_a_result_returns_empty_after_its_timeout(self) -> None:
         began = time.monotonic()
         assert not self.waiter.wait(["never"], _SHORT_WAIT_S)
         took_s = time.monotonic() - began
         assert took_s >= _SHORT_WAIT_S * 0.8, f"it gave up after {took_s:.3f} s of {_SHORT_WAIT_S}"
         assert took_s < _SHORT_WAIT_S + prompt_s()
 
-    def test_a_wait_of_no_time_looks_once(self) -> None:
+    def test_a_wait_with_a_zero_timeout_reads_once(self) -> None:
         assert not self.waiter.wait(["a"], 0.0)
         self.write("a")
         assert [each.id for each in self.waiter.wait(["a"], 0.0)] == ["a"]
@@ -59,12 +59,12 @@ class BackendWaitTests(BackendTestBase):
         self.write("a", reply_to=self.waiter.address)
         self.assert_woken(call, "a")
 
-    def test_a_waiter_is_woken_by_a_record_addressed_to_nobody_unless_only_addressees_are_told(self) -> None:
+    def test_an_unaddressed_record_wakes_a_waiter_unless_only_addressees_are_notified(self) -> None:
         call = self.blocked_wait("a")
         self.backend.write([Record("a", "SUCCESS", b"1")])
         self.assert_woken_or_unaddressed(call, "a")
 
-    def test_a_waiter_is_woken_by_a_record_for_somebody_who_is_gone_unless_only_addressees_are_told(self) -> None:
+    def test_a_record_for_another_address_wakes_a_waiter_unless_only_addressees_are_notified(self) -> None:
         call = self.blocked_wait("a")
         self.write("a", reply_to="0e984725-c51c-4bf4-9960-e1c80e27aba0")
         self.assert_woken_or_unaddressed(call, "a")
@@ -74,7 +74,7 @@ class BackendWaitTests(BackendTestBase):
         self.write("b", reply_to=self.waiter.address)
         self.assert_woken(call, "b")
 
-    def test_a_waiter_sleeps_on_when_records_of_others_come(self) -> None:
+    def test_a_waiter_is_not_woken_by_other_records(self) -> None:
         call = self.blocked_wait("a")
         self.write("other", reply_to=self.waiter.address)
         sleep_for(0.1)
@@ -82,7 +82,7 @@ class BackendWaitTests(BackendTestBase):
         self.write("a", reply_to=self.waiter.address)
         self.assert_woken(call, "a")
 
-    def test_a_state_before_the_end_wakes_too(self) -> None:
+    def test_an_intermediate_state_wakes_a_waiter(self) -> None:
         call = self.blocked_wait("a")
         self.write("a", "STARTED", reply_to=self.waiter.address)
         (found,) = call.result(prompt_s())
@@ -108,7 +108,7 @@ class BackendWaitTests(BackendTestBase):
         for name, call in calls.items():
             self.assert_woken(call, name)
 
-    def test_what_a_waiter_was_told_is_what_is_read(self) -> None:
+    def test_the_success_that_a_waiter_received_is_the_one_that_stays_stored(self) -> None:
         call = self.blocked_wait("a")
         self.write("a", "SUCCESS", b"first", reply_to=self.waiter.address)
         self.write("a", "FAILURE", b"later", reply_to=self.waiter.address)

@@ -44,7 +44,7 @@ class BackendWatchTests(BackendTestBase):
 
     # Waiting for final states
 
-    def test_a_wait_for_ends_returns_those_that_are_there_and_no_state_before(self) -> None:
+    def test_a_final_wait_returns_only_records_in_a_final_state(self) -> None:
         self.write("a", "STARTED")
         self.write("b")
         self.write("c", "FAILURE")
@@ -54,7 +54,7 @@ class BackendWatchTests(BackendTestBase):
         assert sorted((each.id, each.state) for each in found) == [("b", "SUCCESS"), ("c", "FAILURE"), ("d", "REVOKED")]
         assert not self.waiter.wait(["a", "e"], _SHORT_WAIT_S, final=True)
 
-    def test_a_wait_for_the_end_sleeps_through_states_before_it(self) -> None:
+    def test_a_final_wait_ignores_intermediate_states(self) -> None:
         waiter = self.waiter
         call: BackgroundCall[Sequence[Record]] = BackgroundCall(
             lambda: waiter.wait(["a"], LONG_WAIT_S * scale(), final=True)
@@ -68,7 +68,7 @@ class BackendWatchTests(BackendTestBase):
         (found,) = call.result(prompt_s())
         assert found.state == "SUCCESS"
 
-    def test_a_failure_that_was_taken_back_between_two_waits_is_not_reported(self) -> None:
+    def test_a_failure_forgotten_between_two_waits_is_not_reported(self) -> None:
         self.needs(not self.facts.addressed, "sends results to their callers")
         ids = [f"t{number}" for number in range(_MANY)]
         assert not self.waiter.wait(ids[:1], 0.05)
@@ -88,12 +88,12 @@ class BackendWatchTests(BackendTestBase):
 
     # Watches
 
-    def test_a_watch_tells_what_is_there_already(self) -> None:
+    def test_a_watch_reports_records_that_are_already_stored(self) -> None:
         self.write("a", payload=b"there")
         (found,) = self.watch("a", "b").wait(LONG_WAIT_S)
         assert (found.id, found.state, found.payload) == ("a", "SUCCESS", b"there")
 
-    def test_a_watch_tells_nothing_twice(self) -> None:
+    def test_a_watch_reports_no_record_twice(self) -> None:
         self.write("a", "STARTED")
         watch = self.watch("a")
         assert watch.wait(LONG_WAIT_S)
@@ -101,7 +101,7 @@ class BackendWatchTests(BackendTestBase):
         self.write("a", "STARTED", reply_to=self.waiter.address)
         assert not watch.wait(_SHORT_WAIT_S)
 
-    def test_a_watch_for_nothing_that_comes_returns_empty_after_about_its_time(self) -> None:
+    def test_a_watch_without_a_change_returns_empty_after_its_timeout(self) -> None:
         watch = self.watch("never")
         self.write("other", reply_to=self.waiter.address)
         began = time.monotonic()
@@ -117,7 +117,7 @@ class BackendWatchTests(BackendTestBase):
             (found,) = call.result(prompt_s())
             assert (found.state, found.payload) == (state, str(number).encode())
 
-    def test_a_watch_is_woken_by_a_record_addressed_to_nobody_unless_only_addressees_are_told(self) -> None:
+    def test_an_unaddressed_record_wakes_a_watch_unless_only_addressees_are_notified(self) -> None:
         call = self.blocked_watch(self.watch("a"))
         self.backend.write([Record("a", "SUCCESS", b"1")])
         self.assert_woken_or_unaddressed(call, "a")
@@ -133,7 +133,7 @@ class BackendWatchTests(BackendTestBase):
         self.write("c", reply_to=self.waiter.address)
         self.assert_woken(call, "c")
 
-    def test_a_watch_tells_nothing_of_ids_that_were_discarded(self) -> None:
+    def test_a_watch_does_not_report_discarded_ids(self) -> None:
         watch = self.watch("a", "b", "c")
         watch.discard(["a", "unknown"])
         self.write("a", reply_to=self.waiter.address)
@@ -143,7 +143,7 @@ class BackendWatchTests(BackendTestBase):
         watch.add(["a"])
         assert self.collect_changes(watch, 1) == [("a", "SUCCESS")]
 
-    def test_a_watch_for_many_is_told_all_of_them(self) -> None:
+    def test_a_watch_of_many_ids_reports_all_of_them(self) -> None:
         half = self.sized(_MANY // 2)
         names = [f"id-{number:04}" for number in range(2 * half)]
         self.write_all([Record(name, "SUCCESS", b"1") for name in names[::2]])
@@ -156,21 +156,21 @@ class BackendWatchTests(BackendTestBase):
             )
         assert self.collect_changes(watch, half) == [(name, "FAILURE") for name in names[1::2]]
 
-    def test_a_success_that_was_told_stays_one(self) -> None:
+    def test_a_watch_reports_no_change_after_a_success(self) -> None:
         watch = self.watch("a")
         self.write("a", reply_to=self.waiter.address)
         assert self.collect_changes(watch, 1) == [("a", "SUCCESS")]
         self.write("a", "FAILURE", b"later", reply_to=self.waiter.address)
         assert not watch.wait(_SHORT_WAIT_S)
 
-    def test_a_large_record_is_told_whole(self) -> None:
+    def test_a_watch_receives_a_large_record_intact(self) -> None:
         large = bytes(range(256)) * 4000
         call = self.blocked_watch(self.watch("a"))
         self.write("a", payload=large, reply_to=self.waiter.address)
         (found,) = call.result(prompt_s())
         assert found.payload == large
 
-    def test_several_watches_and_waits_are_all_told(self) -> None:
+    def test_several_watches_and_waits_are_all_woken(self) -> None:
         calls = [self.blocked_watch(self.watch("a")) for _ in range(2)]
         calls += [self.blocked_wait("a") for _ in range(2)]
         calls += [self.blocked_watch(self.watch("b", "a"))]
@@ -195,12 +195,12 @@ class BackendWatchTests(BackendTestBase):
         assert not call.result(prompt_s())
         watch.close()
 
-    def test_a_watch_is_told_by_another_object_of_the_same_store(self) -> None:
+    def test_a_watch_is_notified_by_another_object_of_the_same_store(self) -> None:
         watch = self.watch("a")
         self.open_backend().write([Record("a", "SUCCESS", b"1", reply_to=self.waiter.address)])
         assert self.collect_changes(watch, 1) == [("a", "SUCCESS")]
 
-    def test_a_watch_is_told_by_another_process(self) -> None:
+    def test_a_watch_is_notified_by_another_process(self) -> None:
         self.needs(self.facts.shared, "is not shared")
         client = self.client().ready()
         call = self.blocked_watch(self.watch("a"))

@@ -39,7 +39,7 @@ class BrokerAdminTests(BrokerTestBase):
 
     # ---------------------------------------------------------------- depth and peek
 
-    def test_depth_counts_messages_by_what_they_wait_for(self) -> None:
+    def test_depth_counts_messages_by_state(self) -> None:
         self.bury("dead1", "dead2")
         self.bury("parked", verdict=Bury("unknown task", parked=True))
         self.publish("held")
@@ -50,7 +50,7 @@ class BrokerAdminTests(BrokerTestBase):
         seen = len(delayed) if self._counts_all else 0
         assert self.depth_of("q") == Depth("q", ready=3, delayed=seen, claimed=1, dead=2, parked=1)
 
-    def test_what_others_hold_is_counted_where_tools_see_inside(self) -> None:
+    def test_claims_of_other_owners_are_counted_if_the_broker_exposes_them(self) -> None:
         self.needs(self.broker.admin is not None, "has no admin")
         self.publish("held", "free")
         self.take_all(1, limit=1)
@@ -98,7 +98,7 @@ class BrokerAdminTests(BrokerTestBase):
         assert sorted(ids_of(self.take_all(2))) == ["a", "b"]
         assert not self.settle(held.receipt).stale
 
-    def test_peek_shows_those_of_one_state_alone_when_told_which(self) -> None:
+    def test_peek_filters_by_state(self) -> None:
         self.needs(self.facts.peeks, "cannot list ready messages")
         self.publish("held")
         self.take_one()
@@ -123,7 +123,7 @@ class BrokerAdminTests(BrokerTestBase):
 
     # ---------------------------------------------------------------- purge
 
-    def test_purge_deletes_what_waits_and_leaves_what_is_held_and_dead(self) -> None:
+    def test_purge_deletes_waiting_messages_and_keeps_claimed_and_dead_ones(self) -> None:
         self.bury("dead")
         self.publish("held", "other")
         held = {delivery.message.id: delivery.receipt for delivery in self.take_all(2)}
@@ -266,7 +266,7 @@ class BrokerAdminTests(BrokerTestBase):
     def _needs_pauses(self) -> None:
         self.needs(self.facts.pauses, "cannot pause queues")
 
-    def test_what_is_held_of_a_paused_queue_can_be_settled(self) -> None:
+    def test_claimed_messages_of_a_paused_queue_can_be_settled(self) -> None:
         self._needs_pauses()
         self.publish("a", "b")
         a, b = (delivery.receipt for delivery in self.take_all(2))

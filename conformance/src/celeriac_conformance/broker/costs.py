@@ -58,7 +58,7 @@ class BrokerCostTests(BrokerTestBase, CostTestBase):
             batch += [self.message(f"d{number}", eta_at=time.time() + NEVER_S) for number in range(_MANY)]
         assert self.trips(probe, self.broker.publish, batch) == 1
 
-    def test_taking_what_is_there_is_a_look_and_a_claim_however_much_it_is(self) -> None:
+    def test_a_take_costs_one_poll_and_one_claim_for_any_number_of_messages(self) -> None:
         probe = self.probe("q", "empty")
         for count in (1, _MANY):
             self.publish(*(f"m{number}" for number in range(count)))
@@ -124,7 +124,7 @@ class BrokerCostTests(BrokerTestBase, CostTestBase):
             is_free = not count or self.facts.lease == "connection"
             assert cost == 1 or (cost == 0 and is_free), f"for {count} messages held"
 
-    def test_an_idle_consumer_looks_rarely(self) -> None:
+    def test_an_idle_consumer_polls_rarely(self) -> None:
         probe = self.probe("q", "other")
         if self.facts.delays:
             self.publish("far", eta_at=time.time() + NEVER_S)
@@ -137,7 +137,7 @@ class BrokerCostTests(BrokerTestBase, CostTestBase):
         probe = self.probe()
         self.assert_woken_cheaply(probe, self.blocked_take(), lambda: self.publish("a"), _WAKE_TRIPS)
 
-    def test_half_of_all_pickups_take_no_more_than_a_message_and_no_poll(self) -> None:
+    def test_the_median_pickup_is_as_fast_as_a_push_and_needs_no_poll(self) -> None:
         client = self.client().ready() if self.facts.shared else None
         ping_s = measure_ping_s(client)
         picked = _pickups(client) if client is not None else self._pickups_of_a_thread()

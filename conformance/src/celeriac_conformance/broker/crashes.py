@@ -46,7 +46,7 @@ class BrokerCrashTests(BrokerTestBase):
         wait_until(all_back, bound_s, f"{count} messages of dead processes are redelivered")
         return got
 
-    def test_what_a_killed_process_held_comes_back_after_its_lease_uncounted(self) -> None:
+    def test_claims_of_a_killed_process_return_after_its_lease_without_a_crash_count(self) -> None:
         self.needs(self.facts.shared, "is not shared")
         client = self.client(SHORT_LEASE_S * scale()).ready()
         held = self._claimed_by(client, "a", "b", "c")
@@ -61,14 +61,14 @@ class BrokerCrashTests(BrokerTestBase):
         assert not self.broker.settle([Settlement(each.receipt, Ack()) for each in back]).stale
         self.assert_none(because="everything was acknowledged")
 
-    def test_what_a_killed_connection_held_comes_back_at_once(self) -> None:
+    def test_claims_of_a_killed_connection_return_at_once(self) -> None:
         self.needs(self.facts.shared and self.facts.lease == "connection", "does not tie leases to connections")
         client = self.client(LONG_LEASE_S).ready()
         self._claimed_by(client, "a", "b")
         client.kill()
         assert len(self._returned(2, prompt_s())) == 2
 
-    def test_what_a_living_process_renews_stays_with_it(self) -> None:
+    def test_a_live_process_keeps_the_claims_that_it_renews(self) -> None:
         self.needs(self.facts.shared, "is not shared")
         for lease_s in growing_durations(SHORT_LEASE_S * scale(), "a lease is renewed"):
             queue = f"held-for-{lease_s:g}"
@@ -96,7 +96,7 @@ class BrokerCrashTests(BrokerTestBase):
         (again,) = self._claimed_by(client, "b")
         assert not client.call("settle", [Settlement(again.receipt, Ack())]).stale
 
-    def test_the_death_of_a_known_owner_is_seen_at_once_and_counts_only_what_ran(self) -> None:
+    def test_the_death_of_a_registered_owner_is_detected_at_once_and_counts_only_running_messages(self) -> None:
         self.needs(self.facts.run_tracking == "slot_table" and self.facts.shared, "has no shared slot table")
         client = self.client(LONG_LEASE_S).ready()
         assert client.call("register_owner", 16 * RECORD_BYTES), "register_owner() returned no slot table"
@@ -108,13 +108,13 @@ class BrokerCrashTests(BrokerTestBase):
         back = {each.message.id: each.crashes for each in self._returned(3, _RETURN_S * scale())}
         assert back == {"ran": 1 if self.facts.counts_crashes else 0, "waited": 0, "waited too": 0}
 
-    def test_an_owner_that_registered_is_seen_by_itself_too(self) -> None:
+    def test_is_registered_is_true_before_and_after_register_owner(self) -> None:
         broker = self.broker
         assert broker.is_registered(), "is_registered() must be true before register_owner()"
         self.needs(broker.register_owner(16 * RECORD_BYTES) is not None, "has no shared slot table")
         assert broker.is_registered()
 
-    def test_a_mark_that_was_cleared_counts_no_crash(self) -> None:
+    def test_a_cleared_slot_counts_no_crash(self) -> None:
         self.needs(self.facts.run_tracking == "slot_table" and self.facts.shared, "has no shared slot table")
         client = self.client(LONG_LEASE_S).ready()
         assert client.call("register_owner", 16 * RECORD_BYTES), "register_owner() returned no slot table"
@@ -139,7 +139,7 @@ class BrokerCrashTests(BrokerTestBase):
             wait_until(self.sweep, _RETURN_S * scale(), "the sweep requeues the message")
         assert self.take(wait_s=prompt_s())[0].crashes == 2
 
-    def test_the_death_of_an_owner_counts_only_what_it_said_was_running(self) -> None:
+    def test_the_death_of_an_owner_counts_only_messages_reported_as_running(self) -> None:
         self.needs(self.facts.run_tracking == "reported" and self.facts.shared, "does not track running messages")
         client = self.client(SHORT_LEASE_S * scale()).ready()
         held = {each.message.id: each.receipt for each in self._claimed_by(client, "ran", "over", "waited")}
@@ -171,7 +171,7 @@ class BrokerCrashTests(BrokerTestBase):
             batches = [name.rsplit("-", 1)[0] for name in there]
             assert {batches.count(batch) for batch in batches} == {_BATCH}, "a batch was stored partially"
 
-    def test_a_death_amid_settlements_leaves_each_done_with_all_that_belongs_to_it_or_not_at_all(self) -> None:
+    def test_a_death_during_settlements_leaves_each_one_fully_committed_or_not_at_all(self) -> None:
         self.needs(self.facts.shared and self.facts.atomic_commit, "has no atomic commits across processes")
         backend = self.open_backend()
         ids = [f"m{number:03}" for number in range(_RELAYED)]

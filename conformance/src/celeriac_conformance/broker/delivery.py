@@ -110,10 +110,10 @@ class BrokerDeliveryTests(BrokerTestBase):
             self.settle(delivery.receipt, Release())
         assert self.order(3) == ["a", "b", "c"]
 
-    def test_what_came_back_stands_where_it_is_declared_to(self) -> None:
+    def test_a_released_message_returns_to_the_declared_position(self) -> None:
         assert self._order_after(Release()) == _ORDERS[self.facts.requeue_position]
 
-    def test_what_came_back_with_a_crash_stands_where_it_is_declared_to(self) -> None:
+    def test_a_crashed_message_returns_to_the_declared_position(self) -> None:
         assert (
             self._order_after(Release(crashed=True))
             == _ORDERS[self.facts.crash_requeue_position or self.facts.requeue_position]
@@ -126,7 +126,7 @@ class BrokerDeliveryTests(BrokerTestBase):
             self.settle(delivery.receipt, verdict)
         return self.order(4)
 
-    def test_what_came_back_together_is_delivered_in_the_order_in_which_it_was_taken(self) -> None:
+    def test_messages_released_together_keep_their_original_order(self) -> None:
         self.needs(self.facts.ordered, "does not keep publishing order")
         self.publish("a", "b", "c", "d")
         held = self.take_all(3, limit=3)
@@ -196,7 +196,7 @@ class BrokerDeliveryTests(BrokerTestBase):
         self.publish("normal", priority="normal")
         assert self.order(3) == ["high", "normal", "low"]
 
-    def test_a_message_without_priority_stands_at_normal(self) -> None:
+    def test_a_message_without_priority_ranks_as_normal(self) -> None:
         self.needs(self.facts.priorities >= 3, "has fewer than three levels of priority")
         self.needs(self.unset_priority == "normal", "ranks messages without a priority differently")
         self.publish("low", priority="low")
@@ -208,7 +208,7 @@ class BrokerDeliveryTests(BrokerTestBase):
         assert order[3] == "low"
         assert not self.facts.ordered or order == ["high", "none", "normal", "low"]
 
-    def test_a_message_without_priority_stands_first(self) -> None:
+    def test_a_message_without_priority_ranks_first(self) -> None:
         self.needs(self.facts.priorities >= 3, "has fewer than three levels of priority")
         self.needs(self.unset_priority == "first", "ranks messages without a priority differently")
         self.publish("normal", priority="normal")
@@ -218,7 +218,7 @@ class BrokerDeliveryTests(BrokerTestBase):
         assert order[2] == "normal"
         assert not self.facts.ordered or order == ["none", "high", "normal"]
 
-    def test_a_message_without_priority_stands_last(self) -> None:
+    def test_a_message_without_priority_ranks_last(self) -> None:
         self.needs(self.facts.priorities >= 3, "has fewer than three levels of priority")
         self.needs(self.unset_priority == "last", "ranks messages without a priority differently")
         self.publish("none")

@@ -58,7 +58,7 @@ class BrokerFactTests(BrokerTestBase):
         self.publish("b")
         assert ids_of(client.answer(PROMPT_S)) == ["b"]
 
-    def test_what_a_dead_process_had_published_survives_it_if_the_broker_is_durable(self) -> None:
+    def test_messages_published_by_a_dead_process_survive_if_the_broker_is_durable(self) -> None:
         self.needs(self.facts.durability != "none", "is not durable")
         self.broker.close()
         client = self.client().ready()
@@ -130,17 +130,17 @@ class BrokerFactTests(BrokerTestBase):
         if self.facts.batch_is_atomic:
             self.assert_none(because="the batch was rejected")
 
-    def test_who_claims_atomic_commits_names_a_backend_to_prove_it(self) -> None:
+    def test_a_broker_that_declares_atomic_commits_must_name_a_backend_adapter(self) -> None:
         if not self.facts.atomic_commit:
             self.needs(False, "does not claim atomic commits")
         assert self.backend_adapter is not None, "set backend_adapter: it is needed to test atomic_commit"
         assert self.open_backend().facts.store_id == self.facts.store_id
 
-    def test_notices_are_sentences_to_read(self) -> None:
+    def test_notices_are_full_sentences(self) -> None:
         for notice in self.broker.notices():
             assert len(notice.split()) > 1, f"{notice!r} is not a sentence"
 
-    def test_a_queue_that_is_used_or_may_be_is_not_refused(self) -> None:
+    def test_check_queue_accepts_a_valid_queue_before_and_after_its_use(self) -> None:
         topology = self.broker.topology
         if topology is None:
             pytest.skip(f"{self.facts.name} accepts every queue name")

@@ -57,7 +57,7 @@ class BrokerFailureTests(BrokerTestBase):
         assert list(self.admin.depth(["q"])) == [Depth("q", claimed=2)]
         assert (store.totals(), list(store.groups())) == (FailureTotals(), [])
 
-    def test_letters_are_grouped_by_task_exception_and_line(self) -> None:
+    def test_dead_letters_are_grouped_by_task_exception_and_line(self) -> None:
         self.fail("ab")
         self.fail("c", task="other")
         self.fail("d", ErrorSummary("KeyError", "", "shop/tasks.py:13"))
@@ -88,7 +88,7 @@ class BrokerFailureTests(BrokerTestBase):
         assert len(groups) == GROUPS_MAX + 1
         assert [(one.count, one.is_mixed) for one in groups[:3]] == [(2, False), (2, True), (1, False)]
 
-    def test_a_cursor_continues_in_either_order_although_letters_are_removed(self) -> None:
+    def test_a_cursor_continues_in_either_order_although_dead_letters_are_removed(self) -> None:
         self.fail("abc")
         self.fail("d", LOST, failed=False)
         store = self.fail("ef")
@@ -102,7 +102,7 @@ class BrokerFailureTests(BrokerTestBase):
         rest = store.page(limit=3, cursor=first.cursor)
         assert (_ids(rest.letters), rest.cursor) == ("dba", None)
 
-    def test_find_returns_every_letter_of_a_task_id(self) -> None:
+    def test_find_returns_every_dead_letter_of_a_task_id(self) -> None:
         self.fail("ab")
         self.fail("a", LOST, failed=False)
         self.publish("p")
@@ -116,7 +116,7 @@ class BrokerFailureTests(BrokerTestBase):
         assert [(one.parked, one.error) for one in store.find(["p"])] == [(True, None)]
         assert _ids(store.page(limit=10).letters) == "aba"
 
-    def test_a_cancelled_letter_is_known_before_it_is_revived(self) -> None:
+    def test_a_cancelled_dead_letter_is_reported_before_it_is_revived(self) -> None:
         store = self.fail("ab")
         self.admin.cancel(["a"])
         assert [[*store.cancelled(ids)] for ids in (["a", "b"], [])] == [["a"], []]

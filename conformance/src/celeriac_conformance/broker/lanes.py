@@ -314,7 +314,7 @@ class BrokerLaneTests(BrokerTestBase):
         self.broker.settle([Settlement(each.receipt, Ack()) for each in got])
         self.only("a1", "b1")
 
-    def test_a_burial_frees_the_lane_and_a_revived_letter_goes_last(self) -> None:
+    def test_a_burial_frees_the_lane_and_a_revived_dead_letter_goes_last(self) -> None:
         for failed in (False, True) if self.broker.failures is not None else (False,):
             self.ordered("a0", "a1", "a2")
             self.settle(self.only("a0")[0].receipt, Bury("why", failed=failed))

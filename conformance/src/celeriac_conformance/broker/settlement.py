@@ -113,7 +113,7 @@ class BrokerSettlementTests(BrokerTestBase):
         assert list(self.settle(old).stale) == [old]
         assert self.take_one().message.id == "a"
 
-    def test_a_receipt_that_never_was_is_stale(self) -> None:
+    def test_an_unknown_receipt_is_stale(self) -> None:
         self.publish("a")
         real = self.take_one().receipt
         never = Receipt(real.key, real.attempt + 1)
@@ -138,7 +138,7 @@ class BrokerSettlementTests(BrokerTestBase):
 
     # ---------------------------------------------------------------- leases
 
-    def test_extend_names_what_is_no_longer_held_and_nothing_else(self) -> None:
+    def test_extend_returns_exactly_the_receipts_that_are_no_longer_held(self) -> None:
         self.publish("held", "acked", "released", "again")
         by_id = {delivery.message.id: delivery.receipt for delivery in self.take_all(4)}
         self.settle(by_id["acked"])
@@ -159,7 +159,7 @@ class BrokerSettlementTests(BrokerTestBase):
                 assert not self.settle(receipt).stale
                 break
 
-    def test_renewing_holds_for_everything_and_ends_when_it_ends(self) -> None:
+    def test_extend_renews_all_claims_and_they_expire_when_renewal_stops(self) -> None:
         self.needs(self.facts.lease == "timed", "has no timed leases")
         for lease_s in growing_durations(SHORT_LEASE_S * scale(), "a lease is renewed"):
             queue = f"held-for-{lease_s:g}"
@@ -278,7 +278,7 @@ class BrokerSettlementTests(BrokerTestBase):
         self.assert_none(because="the settlement with the follow-up was stale")
         assert not self.settle(new).stale
 
-    def test_without_a_receipt_records_and_follow_ups_are_committed_all_the_same(self) -> None:
+    def test_records_and_follow_ups_are_committed_without_a_receipt(self) -> None:
         self.needs(self.facts.atomic_commit, "does not commit records or follow-ups with a settlement")
         backend = self.open_backend()
         settled = self.settle(None, records=(record("a"),), follow_ups=(self.message("next"),))

@@ -27,7 +27,7 @@ class BrokerWaitTests(BrokerTestBase):
         assert not self.take(wait_s=0.0)
         assert time.monotonic() - began < prompt_s()
 
-    def test_a_take_of_nothing_returns_empty_after_about_its_wait(self) -> None:
+    def test_a_take_on_an_empty_queue_returns_empty_after_its_wait(self) -> None:
         began = time.monotonic()
         assert not self.take(wait_s=_SHORT_WAIT_S)
         took_s = time.monotonic() - began
@@ -148,7 +148,7 @@ class BrokerWaitTests(BrokerTestBase):
 
     # ---------------------------------------------------------------- wakeup descriptors
 
-    def test_a_listener_is_woken_by_a_publish_and_is_quiet_after_looking(self) -> None:
+    def test_a_listener_is_woken_by_a_publish_and_is_quiet_after_draining(self) -> None:
         wakeups = self._wakeups()
         wakeup_fd = wakeups.listen(["q"])
         self.needs(wakeup_fd is not None, "has no wakeup descriptor")

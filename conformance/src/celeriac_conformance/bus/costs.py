@@ -48,12 +48,12 @@ class BusCostTests(BusTestBase, CostTestBase):
             for subscription in subscriptions:
                 subscription.close()
 
-    def test_a_message_that_nobody_listens_to_costs_a_look_at_most(self) -> None:
+    def test_a_publish_without_subscribers_costs_at_most_one_round_trip(self) -> None:
         probe = self.probe()
         self.subscribe("other")
         assert self.trips(probe, self.bus.publish_topic, "t", b"1") <= 1
 
-    def test_hearing_all_that_was_said_costs_the_same_however_much_it_is(self) -> None:
+    def test_a_receive_costs_the_same_for_any_number_of_messages(self) -> None:
         probe = self.probe()
         for count in (1, _MANY):
             for pause_s in growing_durations(_IN_TRANSIT_S, f"one receive has all {count} messages"):
@@ -70,7 +70,7 @@ class BusCostTests(BusTestBase, CostTestBase):
                     assert cost <= _RECEIVE_TRIPS, f"for {count} messages: {cost} round trips"
                     break
 
-    def test_an_idle_subscriber_looks_rarely(self) -> None:
+    def test_an_idle_subscriber_polls_rarely(self) -> None:
         probe = self.probe()
         subscription = self.subscribe("t")
         call = self.blocked_receive(subscription)
@@ -85,7 +85,7 @@ class BusCostTests(BusTestBase, CostTestBase):
             probe, self.blocked_receive(subscription), lambda: self.bus.publish_topic("t", b"1"), _WAKE_TRIPS
         )
 
-    def test_half_of_all_wake_ups_take_no_more_than_a_message_and_no_poll(self) -> None:
+    def test_the_median_wakeup_is_as_fast_as_a_push_and_needs_no_poll(self) -> None:
         client = self.client().ready() if self.shared else None
         ping_s = measure_ping_s(client)
         subscription = self.subscribe("t")

@@ -21,7 +21,7 @@ _EACH = 40
 class BusDeliveryTests(BusTestBase):
     """Tests that every subscriber of a topic receives, in order, all messages published while it is subscribed."""
 
-    def test_a_subscriber_hears_what_is_published_with_its_bytes_intact(self) -> None:
+    def test_a_subscriber_receives_published_bytes_intact(self) -> None:
         subscription = self.subscribe("news/ü")
         data = bytes(range(256)) * 40
         self.bus.publish_topic("news/ü", data)
@@ -34,7 +34,7 @@ class BusDeliveryTests(BusTestBase):
         self.receive_exactly(subscription, 1)
         self.assert_silent(subscription, "the only message was already received")
 
-    def test_every_subscriber_hears_every_message(self) -> None:
+    def test_every_subscriber_receives_every_message(self) -> None:
         subscriptions = [self.subscribe("t") for _ in range(3)]
         self.bus.publish_topic("t", b"1")
         self.bus.publish_topic("t", b"2")
@@ -48,7 +48,7 @@ class BusDeliveryTests(BusTestBase):
             self.bus.publish_topic(topic, data)
         assert self.receive_exactly(subscription, 100) == sent
 
-    def test_a_subscriber_hears_only_its_own_topics(self) -> None:
+    def test_a_subscriber_receives_only_its_own_topics(self) -> None:
         subscription = self.subscribe("mine")
         self.bus.publish_topic("other", b"1")
         self.bus.publish_topic("min", b"2")
@@ -57,7 +57,7 @@ class BusDeliveryTests(BusTestBase):
         assert self.receive_exactly(subscription, 1) == [("mine", b"4")]
         self.assert_silent(subscription, "the other topics are not its own")
 
-    def test_a_topic_that_ends_in_a_star_stands_for_all_that_begin_like_it(self) -> None:
+    def test_a_topic_that_ends_in_a_star_matches_by_prefix(self) -> None:
         subscription = self.subscribe("news/*")
         catch_all = self.subscribe("*")
         published = ["news/a", "news/a.b", "new", "newsroom", "News/a", "news/"]
@@ -67,14 +67,14 @@ class BusDeliveryTests(BusTestBase):
         self.assert_silent(subscription, "the other topics have a different prefix")
         assert [topic for topic, _ in self.receive_exactly(catch_all, 6)] == published
 
-    def test_a_subscriber_of_a_topic_and_of_all_like_it_hears_each_message_once(self) -> None:
+    def test_overlapping_topics_deliver_each_message_once(self) -> None:
         subscription = self.subscribe("news/*", "news/a", "news/a*")
         self.bus.publish_topic("news/a", b"1")
         self.bus.publish_topic("news/b", b"2")
         assert self.receive_exactly(subscription, 2) == [("news/a", b"1"), ("news/b", b"2")]
         self.assert_silent(subscription, "each message was already received")
 
-    def test_signs_that_stores_give_a_meaning_to_mean_themselves(self) -> None:
+    def test_pattern_characters_in_topics_are_literal(self) -> None:
         topics = ["a?c/*", "a[b]c", "a%/*", "a_c", "a\\c/*"]
         subscriptions = [self.subscribe(topic) for topic in topics]
         for topic in ("abc/x", "abc", "ab/x", "a\\", "acc/x"):
@@ -96,7 +96,7 @@ class BusDeliveryTests(BusTestBase):
         self.bus.publish_topic(topics[0], b"too late")
         self.assert_silent(subscriptions[1], "the message was for the other subscriber")
 
-    def test_a_subscriber_hears_nothing_from_before_it_listened(self) -> None:
+    def test_a_subscriber_receives_nothing_published_before_it_subscribed(self) -> None:
         first = self.subscribe("t")
         self.bus.publish_topic("t", b"before")
         second = self.subscribe("t")
@@ -104,7 +104,7 @@ class BusDeliveryTests(BusTestBase):
         assert self.receive_exactly(first, 2) == [("t", b"before"), ("t", b"after")]
         assert self.receive_exactly(second, 1) == [("t", b"after")]
 
-    def test_what_is_published_while_nobody_receives_is_kept_for_the_subscriber(self) -> None:
+    def test_messages_published_between_receives_are_buffered(self) -> None:
         subscription = self.subscribe("t")
         for number in range(50):
             self.bus.publish_topic("t", str(number).encode())
@@ -112,11 +112,11 @@ class BusDeliveryTests(BusTestBase):
             str(number).encode() for number in range(50)
         ]
 
-    def test_publishing_to_nobody_does_nothing(self) -> None:
+    def test_a_publish_without_subscribers_is_dropped(self) -> None:
         self.bus.publish_topic("t", b"1")
         self.assert_silent(self.subscribe("t"), "there was no subscriber at the time")
 
-    def test_publishing_tells_how_many_listen_or_that_nobody_knows(self) -> None:
+    def test_publish_returns_the_subscriber_count_or_none(self) -> None:
         counts = [self.bus.publish_topic("t", b"0")]
         subscription = self.subscribe("t")
         self.subscribe("other")
@@ -136,7 +136,7 @@ class BusDeliveryTests(BusTestBase):
         assert took_s < _SHORT_WAIT_S + prompt_s()
         assert not subscription.receive(0.0)
 
-    def test_who_waits_is_woken_by_a_message(self) -> None:
+    def test_a_waiting_subscriber_is_woken_by_a_message(self) -> None:
         subscription = self.subscribe("t")
         call = self.blocked_receive(subscription)
         self.bus.publish_topic("t", b"1")
@@ -151,7 +151,7 @@ class BusDeliveryTests(BusTestBase):
         self.bus.publish_topic("t", b"2")
         assert list(call.result(prompt_s())) == [("t", b"2")]
 
-    def test_a_closed_subscription_hears_nothing_and_disturbs_nobody(self) -> None:
+    def test_a_closed_subscription_receives_nothing_and_does_not_affect_others(self) -> None:
         closed = self.subscribe("t")
         subscription = self.subscribe("t")
         closed.close()
@@ -220,7 +220,7 @@ class BusDeliveryTests(BusTestBase):
             "another process reached the bus although shared is false"
         )
 
-    def test_the_death_of_a_publisher_disturbs_nobody(self) -> None:
+    def test_the_death_of_a_publisher_does_not_affect_subscribers(self) -> None:
         self.needs(self.shared, "is not shared")
         subscription = self.subscribe("t")
         client = self.client().ready()

@@ -31,14 +31,14 @@ class ChordConcurrencyTests(ChordTestBase):
         self.store.register_chords([ChordHeader(group, _SIZE, b"", HOUR_S) for group in groups])
         return groups
 
-    def test_of_many_threads_that_add_the_same_results_one_gets_all(self) -> None:
+    def test_only_one_of_many_threads_adding_the_same_results_completes_the_chord(self) -> None:
         groups = self.begin("g")
         calls = [
             BackgroundCall(partial(add_results_on, self.store, groups, user, _SIZE, user + 1)) for user in range(_USERS)
         ]
         self.check(groups, [one for call in calls for one in call.result(LONG_WAIT_S * scale())])
 
-    def test_of_many_processes_that_add_the_same_results_one_gets_all(self) -> None:
+    def test_only_one_of_many_processes_adding_the_same_results_completes_the_chord(self) -> None:
         self.needs(self.facts.shared, "is not shared")
         groups = self.begin("g")
         clients = [self.client() for _ in range(_USERS - 1)]
@@ -51,7 +51,7 @@ class ChordConcurrencyTests(ChordTestBase):
             got += [(group, task, count) for group, task, count in client.answer(LONG_WAIT_S)]
         self.check(groups, got)
 
-    def test_after_the_death_of_one_who_added_results_each_chord_completes_for_one_task_when_they_are_added_again(
+    def test_each_chord_completes_once_when_results_are_added_again_after_the_death_of_a_writer(
         self,
     ) -> None:
         self.needs(self.facts.shared, "is not shared")

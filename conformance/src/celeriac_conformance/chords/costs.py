@@ -21,7 +21,7 @@ class ChordCostTests(ChordTestBase, CostTestBase):
             headers = [ChordHeader(f"{count}-{number}", 2, b"saved", HOUR_S) for number in range(count)]
             assert self.trips(probe, self.store.register_chords, headers) == 1, f"for {count}"
 
-    def test_each_result_is_one_round_trip_however_many_there_are_and_reading_all_one_more_at_most(self) -> None:
+    def test_adding_a_result_costs_one_round_trip_and_completing_at_most_two(self) -> None:
         self.add_result("warm", "a", 0)
         probe = self.counted(self.backend)
         self.register_chords("g", _MANY)

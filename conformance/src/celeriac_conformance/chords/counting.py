@@ -21,7 +21,7 @@ _ODD = ("ü/é", "é/ü", "a:b", "%", "*", "[a]", "'", '"', "\\", "😀")
 class ChordCountingTests(ChordTestBase):
     """Tests that each header result counts once and that exactly one task receives all results."""
 
-    def test_who_adds_the_last_result_gets_all_in_the_order_of_the_header(self) -> None:
+    def test_the_last_task_receives_all_results_in_header_order(self) -> None:
         self.register_chords("g", 12)
         results = [self.add_result("g", f"t{index}", index) for index in (11, 3, 0, 7, 1, 9, 2, 8, 4, 10, 5, 6)]
         assert results[:-1] == [None] * 11
@@ -33,13 +33,13 @@ class ChordCountingTests(ChordTestBase):
         assert [self.add_result("g", "b", 1) for _ in range(2)] == [None] * 2
         assert self.add_result("g", "c", 2) == CompletedHeader(entries_of("abc"))
 
-    def test_the_first_result_of_a_task_stands(self) -> None:
+    def test_the_first_result_of_a_task_is_kept(self) -> None:
         self.register_chords("g", 2)
         self.add_result("g", "a", 0)
         self.store.add_result(HeaderResult("g", "a", 0, b'[1, "a", "FAILURE", null]', HOUR_S))
         assert self.add_result("g", "b", 1) == CompletedHeader(entries_of("ab"))
 
-    def test_who_got_all_gets_them_again_and_nobody_else_ever_does(self) -> None:
+    def test_only_the_completing_task_receives_the_results_again(self) -> None:
         self.register_chords("g", 3, b'{"result": []}')
         for index, task in enumerate("ab"):
             self.add_result("g", task, index)
@@ -53,7 +53,7 @@ class ChordCountingTests(ChordTestBase):
         self.register_chords("g", 1)
         assert self.add_result("g", "a", 0) == CompletedHeader(entries_of("a"))
 
-    def test_results_without_an_index_stand_behind_the_others(self) -> None:
+    def test_results_without_an_index_come_last(self) -> None:
         self.register_chords("g", 3)
         self.add_result("g", "a", None)
         self.add_result("g", "b", 1)
@@ -68,7 +68,7 @@ class ChordCountingTests(ChordTestBase):
                 entries_of([f"{group}0", f"{group}1"]), group.encode()
             )
 
-    def test_expecting_again_changes_nothing(self) -> None:
+    def test_registering_a_chord_again_changes_nothing(self) -> None:
         results = None
         for index, task in enumerate("abc"):
             self.register_chords("g", 3, b"saved")

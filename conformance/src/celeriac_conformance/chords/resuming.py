@@ -67,7 +67,7 @@ class ChordResumingTests(ChordTestBase):
         assert self._succeed("a") is None
         assert self._succeed("b") == CompletedHeader(entries_of("abc"), b"saved")
 
-    def test_a_batch_replaces_failures_and_leaves_out_who_completes_the_chord(self) -> None:
+    def test_a_batch_replaces_failures_and_leaves_out_the_result_that_completes_the_chord(self) -> None:
         self._begin()
         self.needs(self.store.counts_in_batches, "does not count in batches")
         add_results = self.store.add_results

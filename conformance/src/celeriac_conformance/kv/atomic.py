@@ -81,7 +81,7 @@ class KvAtomicTests(KvTestBase):
 
     # ---------------------------------------------------------------- incr
 
-    def test_numbers_begin_at_nothing_and_go_up_and_down(self) -> None:
+    def test_incr_starts_at_zero_and_adds_positive_and_negative_amounts(self) -> None:
         kv = self.atomic
         assert [kv.incr("n", by, None) for by in (1, 1, 5, 0, -10, -3, 6)] == [1, 2, 7, 7, -3, -6, 0]
         assert self.value("n") == b"0"
@@ -104,7 +104,7 @@ class KvAtomicTests(KvTestBase):
         with pytest.raises(BackendRejected, match="64"):
             kv.incr("m", -1, None)
 
-    def test_what_is_no_number_is_rejected_unchanged(self) -> None:
+    def test_incr_rejects_a_non_numeric_value_and_leaves_it_unchanged(self) -> None:
         kv = self.atomic
         for value in (b"", b"x", b"1.5", b" 1", b"0x1", b"1_0", "²".encode()):
             kv.set("a", value, None)
@@ -112,7 +112,7 @@ class KvAtomicTests(KvTestBase):
                 kv.incr("a", 1, None)
             assert self.value("a") == value
 
-    def test_the_lifetime_of_a_number_is_that_of_its_first_addition(self) -> None:
+    def test_a_counter_keeps_the_ttl_of_its_first_increment(self) -> None:
         kv = self.atomic
         kv.incr("ever", 1, None)
         kv.incr("ever", 1, 0.01)
@@ -138,14 +138,14 @@ class KvAtomicTests(KvTestBase):
         assert kv.compare_and_set("a", b"old", b"new", None) is True
         assert self.value("a") == b"new"
 
-    def test_an_absent_key_is_set_if_none_is_expected_and_only_then(self) -> None:
+    def test_compare_and_set_creates_an_absent_key_only_if_none_is_expected(self) -> None:
         kv = self.atomic
         assert not kv.compare_and_set("a", b"", b"1", None)
         assert self.value("a") is None
         assert kv.compare_and_set("a", None, b"1", None)
         assert self.value("a") == b"1"
 
-    def test_no_new_value_makes_the_key_absent(self) -> None:
+    def test_compare_and_set_to_none_deletes_the_key(self) -> None:
         kv = self.atomic
         kv.set("a", b"mine", None)
         assert not kv.compare_and_set("a", b"yours", None, None), "only a lock's owner may release it"
@@ -175,7 +175,7 @@ class KvAtomicTests(KvTestBase):
 
     # ---------------------------------------------------------------- invalid input
 
-    def test_what_no_store_can_hold_is_rejected_by_every_method(self) -> None:
+    def test_every_atomic_method_rejects_an_invalid_key_value_or_ttl(self) -> None:
         kv = self.atomic
         wrong = "text"
         anything: Any = wrong
@@ -221,7 +221,7 @@ class KvConcurrencyTests(KvTestBase):
     def _locks(self) -> int:
         return self.sized(_EACH // 5, least=2)
 
-    def test_of_many_threads_one_adds_each_key(self) -> None:
+    def test_only_one_of_many_threads_adds_each_key(self) -> None:
         won = self._threads(lambda number: win_on(self.atomic, "k", str(number), self._each))
         self._check_winners({str(number): keys for number, keys in enumerate(won)})
 
@@ -237,7 +237,7 @@ class KvConcurrencyTests(KvTestBase):
         self._threads(lambda number: lock_on(self.atomic, "l", str(number), self._locks))
         assert self.value("l:value") == b"%d" % (_THREADS * self._locks)
 
-    def test_users_in_many_processes_are_kept_apart_too(self) -> None:
+    def test_atomic_methods_are_atomic_across_processes(self) -> None:
         self.needs(self.facts.shared, "is not shared")
         kv = self.atomic
         clients = [self.client() for _ in range(_CLIENTS)]

@@ -32,7 +32,7 @@ class KvStorageTests(KvTestBase):
             self.kv.set("a", value, None)
             assert self.value("a") == value
 
-    def test_values_are_read_in_the_order_asked_for_with_none_between(self) -> None:
+    def test_get_many_keeps_the_order_of_keys_and_gives_none_for_missing_ones(self) -> None:
         for key in "abc":
             self.kv.set(key, key.encode(), None)
         assert list(self.kv.get_many(["c", "never", "a", "c", "b"])) == [b"c", None, b"a", b"c", b"b"]
@@ -88,7 +88,7 @@ class KvStorageTests(KvTestBase):
         self.until_absent("short")
         assert self.value("kept") == b"2"
 
-    def test_a_key_whose_lifetime_was_over_is_set_anew(self) -> None:
+    def test_an_expired_key_can_be_set_again(self) -> None:
         self.kv.set("a", b"1", 0.02)
         self.until_absent("a")
         self.kv.set("a", b"2", None)
@@ -108,13 +108,13 @@ class KvStorageTests(KvTestBase):
         assert list(self.scan("abcd")) == []
         assert len(list(self.scan(""))) == 9
 
-    def test_a_prefix_is_no_pattern(self) -> None:
+    def test_a_scan_prefix_is_literal(self) -> None:
         for key in (*_ODD, "plain"):
             self.kv.set(key, b"", None)
         for prefix in _ODD:
             assert list(self.scan(prefix)) == [prefix], f"the prefix {prefix!r}"
 
-    def test_prefixes_at_the_end_of_the_alphabet_are_scanned_whole(self) -> None:
+    def test_a_scan_handles_prefixes_with_the_highest_code_points(self) -> None:
         keys = [f"{stem}{end}" for stem in ("z", "\ud7ff", "\U0010ffff") for end in ("", "\U0010ffff", "\U0010ffff!")]
         for key in keys:
             self.kv.set(key, b"", None)
@@ -122,7 +122,7 @@ class KvStorageTests(KvTestBase):
             expected = sorted(key for key in keys if key.startswith(prefix))
             assert sorted(self.scan(prefix)) == expected
 
-    def test_a_scan_of_thousands_sees_all_that_stays_whatever_comes_and_goes(self) -> None:
+    def test_a_scan_of_thousands_returns_every_stable_key_despite_concurrent_changes(self) -> None:
         keys = {f"k{number:05}" for number in range(self.sized(1500))}
         for key in keys:
             self.kv.set(key, b"", None)
@@ -136,7 +136,7 @@ class KvStorageTests(KvTestBase):
         assert len(seen) == len(set(seen)), "the scan returned a key twice"
         assert keys <= set(seen), "the scan missed a key that existed throughout"
 
-    def test_who_leaves_a_scan_in_the_middle_is_in_nobodys_way(self) -> None:
+    def test_an_abandoned_scan_does_not_block_writes(self) -> None:
         for number in range(10):
             self.kv.set(f"k{number}", b"", None)
         halfway: Iterator[str] = self.scan("k")
@@ -148,7 +148,7 @@ class KvStorageTests(KvTestBase):
 
     # ---------------------------------------------------------------- invalid input and lifecycle
 
-    def test_what_no_store_can_hold_is_rejected_by_name_and_nothing_is_stored(self) -> None:
+    def test_an_invalid_key_value_or_ttl_is_rejected_by_name_and_nothing_is_stored(self) -> None:
         wrong: Any = "text"
         calls: list[tuple[str, Callable[[], object]]] = [("value", lambda: self.kv.set("a", wrong, None))]
         calls += [("key", partial(self.kv.set, key, b"1", None)) for key in _WRONG_KEYS]
@@ -203,7 +203,7 @@ class KvStorageTests(KvTestBase):
             except OperationalError as exc:
                 assert str(exc), "the error has no message"  # noqa: PT017 - succeeding is also allowed
 
-    def test_what_is_over_is_removed_by_and_by_without_anybodys_help(self) -> None:
+    def test_the_store_keeps_working_after_many_keys_expire(self) -> None:
         """Check that the store keeps working after many keys expire. Their removal cannot be observed directly."""
         count = self.sized(300)
         for number in range(count):

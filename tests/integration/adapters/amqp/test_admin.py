@@ -59,7 +59,7 @@ def dead(broker: AmqpBroker, queue: str | None = "q") -> list[str]:
 # ---------------------------------------------------------------- dead letters
 
 
-def test_a_dead_letter_says_to_everybody_why_it_is_there(opened: Open, rabbit_vhost: Vhost):
+def test_a_dead_letter_has_its_reason_queue_and_time_in_its_headers(opened: Open, rabbit_vhost: Vhost):
     before = time.time()
     ended(opened(), Bury("the wörker died"), "a")
     (seen,) = rabbit_vhost.look("q.dead")
@@ -70,7 +70,7 @@ def test_a_dead_letter_says_to_everybody_why_it_is_there(opened: Open, rabbit_vh
     assert seen.body == b"[]"
 
 
-def test_a_message_of_celery_comes_back_from_the_dead_as_it_was(opened: Open, rabbit_vhost: Vhost):
+def test_a_revived_celery_message_keeps_its_body_and_properties(opened: Open, rabbit_vhost: Vhost):
     headers = {"lang": "py", "task": "t", "id": "a", "retries": 0, "mine": {"deep": [1, 2.5, True]}}
     sent = {
         "headers": headers, "content_type": "application/json", "content_encoding": "utf-8", "delivery_mode": 2,
@@ -113,7 +113,7 @@ def test_dead_letters_are_kept_as_long_as_is_configured(opened: Open):
     assert dead(lasting) == ["b"], "the server knows no such long lifetimes, so it is kept for good"
 
 
-def test_a_dead_letter_of_a_queue_that_was_deleted_meanwhile_makes_it_anew(opened: Open, rabbit_vhost: Vhost):
+def test_reviving_a_dead_letter_declares_its_deleted_queue_again(opened: Open, rabbit_vhost: Vhost):
     broker = opened()
     ended(broker, Bury("why"), "a")
     rabbit_vhost.delete("q")
@@ -121,7 +121,7 @@ def test_a_dead_letter_of_a_queue_that_was_deleted_meanwhile_makes_it_anew(opene
     assert [each.properties["correlation_id"] for each in rabbit_vhost.look("q")] == ["a"]
 
 
-def test_what_nobody_can_read_is_kept_among_the_dead_byte_for_byte(opened: Open, rabbit_vhost: Vhost):
+def test_an_unreadable_message_is_dead_lettered_with_its_body_unchanged(opened: Open, rabbit_vhost: Vhost):
     broker = opened()
     broker.publish([message("first")])
     broker.settle([Settlement(taken(broker).receipt, Ack())])
@@ -168,7 +168,7 @@ def test_many_dead_letters_are_listed_newest_first_and_revived_in_bulk(opened: O
 
 @pytest.mark.proof
 @pytest.mark.parametrize("kind", ["classic", "quorum"])
-def test_looking_again_and_again_loses_nothing_and_brings_nothing_near_its_end(
+def test_repeated_peeks_lose_no_message_and_do_not_exhaust_the_delivery_limit(
     opened: Open, rabbit_vhost: Vhost, kind: str
 ):
     broker = opened(queue_type=kind)
@@ -186,7 +186,7 @@ def test_looking_again_and_again_loses_nothing_and_brings_nothing_near_its_end(
     assert [each.crashes for each in got] == [0, 0]
 
 
-def test_who_looks_at_once_with_another_sees_all_of_it(opened: Open):
+def test_concurrent_listings_each_return_all_dead_letters(opened: Open):
     names = [f"n{number}" for number in range(40)]
     first = opened()
     ended(first, Bury("why"), *names)
@@ -206,7 +206,7 @@ def test_who_looks_at_once_with_another_sees_all_of_it(opened: Open):
     assert seen == [40] * 30
 
 
-def test_a_look_at_what_is_not_there_makes_nothing(opened: Open, rabbit_vhost: Vhost):
+def test_admin_calls_on_a_missing_queue_do_not_create_it(opened: Open, rabbit_vhost: Vhost):
     broker = opened()
     assert [each.ready for each in broker.admin.depth(["no", "such"])] == [0, 0]
     assert not broker.admin.dead("no", 10)
@@ -216,7 +216,7 @@ def test_a_look_at_what_is_not_there_makes_nothing(opened: Open, rabbit_vhost: V
     assert not rabbit_vhost.names()
 
 
-def test_a_worker_takes_up_what_another_one_parked_for_it(opened: Open):
+def test_a_worker_revives_messages_that_another_worker_parked_for_its_tasks(opened: Open):
     ignorant, knowing = opened(), opened()
     assert knowing.admin.revive(parked_tasks=["task-of-a"]) == 0
     ended(ignorant, Bury("unknown", parked=True), "a", "b")
@@ -226,7 +226,7 @@ def test_a_worker_takes_up_what_another_one_parked_for_it(opened: Open):
     assert dead(ignorant) == ["b"]
 
 
-def test_the_tools_of_an_app_show_all_its_queues(rabbit_vhost: Vhost):
+def test_depth_lists_every_queue_that_the_app_configures(rabbit_vhost: Vhost):
     app = Celeriac(
         "tools", broker=rabbit_vhost.url(), backend="disabled", set_as_current=False,
         task_queues={"one": {}, "two": {}}, task_default_queue="one",
@@ -256,7 +256,9 @@ class Away(FileBackend):
         return super()._get_many(keys)
 
 
-def test_nothing_is_run_while_nobody_can_say_whether_it_is_cancelled(opened: Open, tmp_path: Path):
+def test_no_message_is_delivered_while_the_state_store_with_the_cancellations_is_unavailable(
+    opened: Open, tmp_path: Path
+):
     state = Away(tmp_path.as_uri(), {})
     broker = opened(state=state)
     broker.publish([message("a"), message("b")])
@@ -269,7 +271,7 @@ def test_nothing_is_run_while_nobody_can_say_whether_it_is_cancelled(opened: Ope
     assert [(each.message.id, each.cancelled) for each in got] == [("a", False), ("b", True)]
 
 
-def test_who_only_sends_needs_no_store_of_state(opened: Open, tmp_path: Path, rabbit_vhost: Vhost):
+def test_publishing_does_not_need_the_state_store(opened: Open, tmp_path: Path, rabbit_vhost: Vhost):
     broker = opened(state=SqliteBackend(f"sqlite:///{tmp_path}/no/such/folder/state.db", {}))
     broker.publish([message("a")])
     assert len(rabbit_vhost.look("q")) == 1
@@ -295,7 +297,7 @@ def test_a_pause_is_known_under_every_address_of_the_server(rabbit_vhost: Vhost,
             broker.close()
 
 
-def test_of_an_original_that_came_back_and_its_copy_one_is_delivered(opened: Open, tmp_path: Path):
+def test_only_one_of_a_redelivered_original_and_its_copy_is_delivered(opened: Open, tmp_path: Path):
     """Whoever had it died between the two steps of moving it."""
 
     def with_state() -> AmqpBroker:
@@ -328,7 +330,7 @@ def test_of_an_original_that_came_back_and_its_copy_one_is_delivered(opened: Ope
     eventually(is_empty)
 
 
-def test_without_a_store_of_state_it_is_said_what_that_means(opened: Open):
+def test_a_broker_without_a_state_store_gives_a_notice_and_refuses_to_pause(opened: Open):
     broker = opened()
     assert not broker.facts.cancels
     (notice,) = broker.notices()

@@ -69,7 +69,9 @@ def test_a_virtual_host_that_is_not_there_is_named(rabbit_server: Rabbit) -> Non
         opened(rabbit_server.url("no-such-place"))
 
 
-def test_a_user_without_rights_in_a_virtual_host_is_told_so(rabbit_server: Rabbit, rabbit_vhost: Vhost) -> None:
+def test_missing_permissions_in_a_virtual_host_are_a_configuration_error(
+    rabbit_server: Rabbit, rabbit_vhost: Vhost
+) -> None:
     user = f"nobody-in-{rabbit_vhost.name}"
     rabbit_server.make_user(user)
     try:
@@ -86,7 +88,7 @@ def test_a_user_without_rights_in_a_virtual_host_is_told_so(rabbit_server: Rabbi
         rabbit_server.drop_user(user)
 
 
-def test_as_many_connections_as_a_virtual_host_takes_are_a_fault_that_passes(
+def test_reaching_the_connection_limit_of_a_virtual_host_is_a_transient_error(
     rabbit_server: Rabbit, rabbit_vhost: Vhost
 ) -> None:
     rabbit_server.http("PUT", f"vhost-limits/{rabbit_vhost.quoted}/max-connections", {"value": 0})
@@ -95,7 +97,7 @@ def test_as_many_connections_as_a_virtual_host_takes_are_a_fault_that_passes(
         opened(rabbit_vhost.url())
 
 
-def test_a_way_to_log_in_that_the_server_has_not_is_told_with_those_it_has(rabbit_url: str) -> None:
+def test_an_unsupported_login_method_error_lists_the_methods_that_the_server_offers(rabbit_url: str) -> None:
     with pytest.raises(StoreMisconfigured, match=r"does not accept login by EXTERNAL; it offers .*PLAIN"):
         opened(rabbit_url, login_method="EXTERNAL")
 
@@ -131,7 +133,7 @@ def speaking(words: bytes, answer: Callable[[bytes], bytes] = lambda _: b"") -> 
         thread.join(10.0)
 
 
-def test_who_says_nothing_is_given_up_within_the_connect_timeout() -> None:
+def test_connecting_to_a_silent_server_times_out() -> None:
     with speaking(b"") as url, pytest.raises(StoreUnavailable, match="did not answer in time") as failed:
         opened(url, connect_timeout=0.5)
 
@@ -148,12 +150,12 @@ def test_who_says_nothing_is_given_up_within_the_connect_timeout() -> None:
         (b"\x01\x00\x00\x00\x00\x00\x04\x00\x14\x00\x0b\xce", "not an AMQP 0-9-1 server"),
     ],
 )
-def test_who_speaks_something_else_is_no_server_of_ours(words: bytes, match: str) -> None:
+def test_a_server_with_another_protocol_is_a_configuration_error(words: bytes, match: str) -> None:
     with speaking(words) as url, pytest.raises(StoreMisconfigured, match=match):
         opened(url, connect_timeout=2.0 * SCALE)
 
 
-def test_who_hangs_up_at_the_greeting_may_want_tls() -> None:
+def test_a_server_that_closes_during_the_handshake_gives_a_hint_about_tls() -> None:
     listener = socket.create_server(("127.0.0.1", 0))
 
     def serve() -> None:
@@ -168,7 +170,7 @@ def test_who_hangs_up_at_the_greeting_may_want_tls() -> None:
     thread.join(10.0)
 
 
-def test_nobody_there_is_told_with_the_place() -> None:
+def test_an_unreachable_server_error_names_the_host_and_port() -> None:
     port = free_port()
 
     with pytest.raises(StoreUnavailable, match=f"RabbitMQ at 127.0.0.1:{port} cannot be reached"):
@@ -178,7 +180,7 @@ def test_nobody_there_is_told_with_the_place() -> None:
 # ---------------------------------------------------------------- what a server says wrongly
 
 
-def test_a_server_that_breaks_the_protocol_later_is_left_and_everybody_is_told(rabbit_vhost: Vhost) -> None:
+def test_an_invalid_frame_closes_the_connection_and_notifies_its_channels(rabbit_vhost: Vhost) -> None:
     """The real greeting, and then a frame that is none."""
     port = rabbit_vhost.server.port
     listener = socket.create_server(("127.0.0.1", 0))
@@ -250,7 +252,7 @@ def certificates(authority: Authority) -> Mapping[str, str]:
     return {"ca_certs": str(authority.cert), "certfile": str(own.cert), "keyfile": str(own.key)}
 
 
-def test_tls_with_certificates_of_both_sides_leads_in(tls_server: RabbitServer, authority: Authority) -> None:
+def test_a_mutual_tls_connection_carries_a_large_message(tls_server: RabbitServer, authority: Authority) -> None:
     link = SharedAmqpConnection(AmqpAddress.parse(tls_server.url(), {"ssl": certificates(authority)}), "test of TLS", 0)
     channel = link.open_channel(unheard)
     heard: list[ChannelEvent] = []
@@ -298,7 +300,9 @@ def test_a_certificate_alone_lets_its_user_in(tls_server: RabbitServer, authorit
     assert opened(url, ssl=certificates(authority), login_method="EXTERNAL").epoch == 1
 
 
-def test_a_server_that_nobody_vouches_for_is_not_trusted(tls_server: RabbitServer, authority: Authority) -> None:
+def test_a_server_certificate_from_an_unknown_authority_is_refused_unless_verification_is_off(
+    tls_server: RabbitServer, authority: Authority
+) -> None:
     own = authority.certificate("client")
 
     with pytest.raises(StoreMisconfigured, match="ca_certs"):
@@ -307,9 +311,7 @@ def test_a_server_that_nobody_vouches_for_is_not_trusted(tls_server: RabbitServe
     assert opened(tls_server.url(), ssl={**certificates(authority), "ca_certs": "", "cert_reqs": "none"}).epoch == 1
 
 
-def test_a_server_of_another_name_is_not_trusted_unless_that_name_is_told(
-    tls_server: RabbitServer, authority: Authority
-) -> None:
+def test_a_server_certificate_must_match_server_hostname(tls_server: RabbitServer, authority: Authority) -> None:
     with pytest.raises(StoreMisconfigured, match="not trusted"):
         opened(tls_server.url(), ssl={**certificates(authority), "server_hostname": "rabbit.example"})
 
@@ -323,22 +325,22 @@ def test_ciphers_that_the_server_lacks_are_reported(tls_server: RabbitServer, au
         opened(tls_server.url(), ssl={**tls, "ciphers": "ECDHE-ECDSA-AES128-GCM-SHA256"})
 
 
-def test_who_shows_no_certificate_is_not_let_in(tls_server: RabbitServer, authority: Authority) -> None:
+def test_a_client_without_a_certificate_is_refused(tls_server: RabbitServer, authority: Authority) -> None:
     with pytest.raises((StoreUnavailable, StoreMisconfigured)):
         opened(tls_server.url(), ssl={"ca_certs": str(authority.cert)})
 
 
-def test_the_plain_protocol_at_the_port_of_tls_is_told_what_is_wrong(tls_server: RabbitServer) -> None:
+def test_a_plain_connection_to_the_tls_port_gives_a_hint_about_tls(tls_server: RabbitServer) -> None:
     with pytest.raises(StoreUnavailable, match="is that its TLS port"):
         opened(tls_server.url().replace("amqps://", "amqp://"))
 
 
-def test_tls_at_the_plain_port_is_told_what_is_wrong(rabbit_vhost: Vhost) -> None:
+def test_a_tls_connection_to_the_plain_port_gives_an_error_that_mentions_tls(rabbit_vhost: Vhost) -> None:
     with pytest.raises((StoreMisconfigured, StoreUnavailable), match="TLS"):
         opened(rabbit_vhost.url().replace("amqp://", "amqps://"))
 
 
-def test_a_file_that_is_not_there_is_named(tls_server: RabbitServer) -> None:
+def test_a_missing_certificate_file_is_named_in_the_error(tls_server: RabbitServer) -> None:
     with pytest.raises(StoreMisconfigured, match="/no/such/file"):
         opened(tls_server.url(), ssl={"ca_certs": "/no/such/file"})
 
@@ -346,7 +348,7 @@ def test_a_file_that_is_not_there_is_named(tls_server: RabbitServer) -> None:
 # ---------------------------------------------------------------- refusals carry their code
 
 
-def test_a_channel_that_holds_a_message_too_long_ends_as_a_fault_that_passes(
+def test_a_consumer_timeout_closes_only_the_channel_and_is_a_transient_error(
     tls_server: RabbitServer, authority: Authority
 ) -> None:
     vhost = tls_server.make_vhost("slow")

@@ -97,7 +97,7 @@ def test_the_task_of_a_dead_node_passes_the_backlog(opened: Opened) -> None:
 
 
 @pytest.mark.parametrize("is_deleted", [False, True], ids=["nobody looks", "it was deleted"])
-def test_what_the_front_queue_is_of_no_use_for_goes_to_the_end(
+def test_a_crashed_message_is_not_lost_when_the_front_queue_is_unconsumed_or_deleted(
     opened: Opened, rabbit_vhost: Vhost, is_deleted: bool
 ) -> None:
     node, got = busy_with_a_backlog(opened)
@@ -112,7 +112,7 @@ def test_what_the_front_queue_is_of_no_use_for_goes_to_the_end(
     assert {each.properties["correlation_id"] for each in rabbit_vhost.take("q")} == {"first", *BACKLOG}
 
 
-def test_of_suspects_that_a_node_dies_with_only_the_one_that_ran_is_counted(opened: Opened) -> None:
+def test_only_the_started_suspect_counts_a_crash_when_its_node_dies(opened: Opened) -> None:
     first, second = opened(), opened()
     send(first, "abc")
     taken(first, 3)
@@ -124,7 +124,7 @@ def test_of_suspects_that_a_node_dies_with_only_the_one_that_ran_is_counted(open
     assert {each.message.id: each.crashes for each in taken(opened(), 3) if each.crashes} == {ran.message.id: 1}
 
 
-def test_a_suspect_that_was_handed_back_is_one_still(opened: Opened) -> None:
+def test_a_released_suspect_still_needs_a_start_record(opened: Opened) -> None:
     first, second = opened(), opened()
     send(first, "a")
     taken(first)
@@ -134,7 +134,9 @@ def test_a_suspect_that_was_handed_back_is_one_still(opened: Opened) -> None:
     assert [(each.needs_start_record, each.crashes) for each in taken(second)] == [(True, 0)]
 
 
-def test_surplus_stays_while_others_have_work_and_no_longer(opened: Opened, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_released_surplus_messages_stay_on_the_node_only_while_the_queue_has_a_backlog(
+    opened: Opened, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("celeriac.adapters.amqp.consumer.push._KEPT_S", 600.0)
     node, _ = busy_with_a_backlog(opened)
     surplus = taken(node, 5)
@@ -144,13 +146,13 @@ def test_surplus_stays_while_others_have_work_and_no_longer(opened: Opened, monk
     assert {each.message.id for each in taken(opened(), len(BACKLOG))} == set(BACKLOG)
 
 
-def test_surplus_leaves_a_node_that_stays_busy_though_the_backlog_lasts(opened: Opened) -> None:
+def test_a_node_that_stays_busy_returns_its_surplus_messages_despite_a_backlog(opened: Opened) -> None:
     node, got = busy_with_a_backlog(opened)
     node.settle([Settlement(each.receipt, Release()) for each in taken(node, 5)])
     eventually(lambda: list(node._table.held) == [got.receipt.key], 15)
 
 
-def test_surplus_leaves_at_once_where_it_could_keep_an_urgent_task_waiting(
+def test_surplus_messages_of_a_priority_queue_are_returned_at_once(
     rabbit_vhost: Vhost, open_broker: Opened, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("celeriac.adapters.amqp.consumer.push._KEPT_S", 600.0)
@@ -160,7 +162,7 @@ def test_surplus_leaves_at_once_where_it_could_keep_an_urgent_task_waiting(
     eventually(lambda: list(node._table.held) == [got.receipt.key], 15)
 
 
-def test_a_front_queue_that_is_refused_is_named_and_done_without(
+def test_an_unusable_front_queue_is_logged_and_crashed_messages_are_still_redelivered(
     opened: Opened, rabbit_vhost: Vhost, caplog: pytest.LogCaptureFixture
 ) -> None:
     rabbit_vhost.declare(FRONT)  # one that hands on nothing
@@ -172,7 +174,7 @@ def test_a_front_queue_that_is_refused_is_named_and_done_without(
     assert {each.message.id for each in taken(node, 21) if each.crashes} == {"first"}
 
 
-def test_a_node_that_gets_nothing_done_is_sent_no_more_than_it_asks_for(
+def test_a_node_that_settles_nothing_is_sent_little_more_than_it_asks_for(
     opened: Opened, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As one that looks past a full pool."""
@@ -187,7 +189,7 @@ def test_a_node_that_gets_nothing_done_is_sent_no_more_than_it_asks_for(
         time.sleep(0.02)
 
 
-def test_what_only_waited_in_one_dying_node_after_another_outlasts_the_delivery_limit(
+def test_an_unstarted_message_survives_more_node_deaths_than_the_delivery_limit(
     rabbit_vhost: Vhost, open_broker: Opened
 ) -> None:
     """RabbitMQ 4 drops what came back twenty times; here it is ten."""

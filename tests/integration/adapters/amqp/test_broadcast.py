@@ -104,7 +104,7 @@ def test_a_request_lies_there_as_celery_writes_it(broker: AmqpBroker, rabbit_vho
     assert (message.properties["delivery_mode"], message.properties["content_type"]) == (2, "application/json")
 
 
-def test_what_celerys_programs_say_is_received(broker: AmqpBroker, rabbit_vhost: Vhost) -> None:
+def test_control_requests_and_events_in_celerys_format_are_received(broker: AmqpBroker, rabbit_vhost: Vhost) -> None:
     control, events = broker.bus.subscribe(["celery.pidbox"]), broker.bus.subscribe(["celeryev/worker.*"])
     request = {"method": "ping", "arguments": {}, "destination": ["w@h"], "pattern": None, "matcher": None}
     properties = {"content_type": "application/json", "content_encoding": "utf-8"}
@@ -165,7 +165,7 @@ def test_a_requester_has_the_queue_of_its_name_unless_a_dead_one_still_has_it(ra
 # what goes wrong
 
 
-def test_a_lost_connection_is_told_to_who_listens_and_a_new_subscription_hears_again(
+def test_a_lost_connection_raises_in_the_subscriber_and_a_new_subscription_works(
     rabbit_vhost: Vhost, proxy: FaultyProxy
 ) -> None:
     broker = made(rabbit_vhost.url(port=proxy.port))
@@ -184,7 +184,7 @@ def test_a_lost_connection_is_told_to_who_listens_and_a_new_subscription_hears_a
     broker.close()
 
 
-def test_a_queue_that_somebody_deletes_is_told_to_who_listens(broker: AmqpBroker, rabbit_vhost: Vhost) -> None:
+def test_a_deleted_subscription_queue_raises_in_the_subscriber(broker: AmqpBroker, rabbit_vhost: Vhost) -> None:
     listener = broker.bus.subscribe(["t"])
     (name,) = rabbit_vhost.names()
     call = BackgroundCall(lambda: listener.receive(WAIT_S))
@@ -196,7 +196,7 @@ def test_a_queue_that_somebody_deletes_is_told_to_who_listens(broker: AmqpBroker
         call.result(WAIT_S)
 
 
-def test_a_listener_lives_longer_than_the_beats_of_its_connection(rabbit_vhost: Vhost) -> None:
+def test_an_idle_subscription_outlasts_several_heartbeat_intervals(rabbit_vhost: Vhost) -> None:
     # The server hangs up when it has missed two or three.
     beat_s = max(1, round(SCALE))
     broker = made(rabbit_vhost.url(), heartbeat=beat_s)
@@ -207,7 +207,7 @@ def test_a_listener_lives_longer_than_the_beats_of_its_connection(rabbit_vhost: 
     broker.close()
 
 
-def test_where_a_node_attends_the_connection_a_listener_only_waits(broker: AmqpBroker) -> None:
+def test_a_subscriber_does_not_read_a_connection_that_the_node_reads(broker: AmqpBroker) -> None:
     listener = broker.bus.subscribe(["t"])
     link = broker.consume_connection
     link.has_reader = True
@@ -222,7 +222,7 @@ def test_where_a_node_attends_the_connection_a_listener_only_waits(broker: AmqpB
     assert list(call.result(WAIT_S)) == [("t", b"1")]
 
 
-def test_of_what_a_slow_listener_leaves_the_oldest_is_lost(
+def test_a_slow_subscriber_loses_the_oldest_broadcasts_and_the_loss_is_logged(
     broker: AmqpBroker, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(bus, "_WAITING_MAX", 3)
@@ -255,7 +255,7 @@ def test_broadcast_messages_of_many_threads_wait_for_no_confirm_and_are_all_rece
     assert count == 800
 
 
-def test_the_app_says_and_hears_events_and_asks_nobody(rabbit_url: str) -> None:
+def test_an_app_without_workers_sends_and_receives_events_and_gets_no_ping_replies(rabbit_url: str) -> None:
     app = Celeriac("t", broker=rabbit_url, set_as_current=False)
     with app:
         assert app.control.ping(timeout=0.2) == []

@@ -56,7 +56,7 @@ def heard(broker: AmqpBroker, count: int, queues: Sequence[str] = ("q",)) -> lis
 
 
 @pytest.mark.proof
-def test_a_question_that_stays_open_does_not_end_the_connection_of_a_server_that_lives(
+def test_an_unanswered_command_times_out_without_closing_a_live_connection(
     rabbit_of_stages: RabbitServer, vhost: Vhost
 ) -> None:
     vhost.declare("dead", x_queue_type="quorum")
@@ -74,7 +74,7 @@ def test_a_question_that_stays_open_does_not_end_the_connection_of_a_server_that
 
 
 @pytest.mark.proof
-def test_a_hold_queue_that_nobody_leads_is_replaced(
+def test_a_hold_queue_without_a_leader_is_replaced(
     rabbit_of_stages: RabbitServer, vhost: Vhost, opened: Callable[..., AmqpBroker]
 ) -> None:
     broker = opened()
@@ -99,7 +99,7 @@ def test_a_hold_queue_that_nobody_leads_is_replaced(
 
 
 @pytest.mark.proof
-def test_a_task_queue_that_nobody_leads_keeps_none_from_the_others(
+def test_a_task_queue_without_a_leader_does_not_block_other_queues(
     rabbit_of_stages: RabbitServer, vhost: Vhost, opened: Callable[..., AmqpBroker]
 ) -> None:
     vhost.declare("dead", x_queue_type="quorum")
@@ -113,7 +113,7 @@ def test_a_task_queue_that_nobody_leads_keeps_none_from_the_others(
     assert broker.consume_connection.epoch == 1
 
 
-def test_what_was_settled_is_gone_when_a_node_has_closed_its_broker(
+def test_acknowledged_messages_are_not_redelivered_after_the_broker_closes(
     vhost: Vhost, opened: Callable[..., AmqpBroker]
 ) -> None:
     other = opened()

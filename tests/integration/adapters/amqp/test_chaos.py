@@ -47,7 +47,7 @@ def test_a_worker_that_keeps_its_promises_passes_and_leaves_nothing_of_the_proof
 
 
 @pytest.mark.proof
-def test_a_worker_that_forgets_results_is_found_out(tmp_path: Path, rabbit_url: str):
+def test_chaos_detects_a_worker_that_drops_results(tmp_path: Path, rabbit_url: str):
     command = shlex.join([sys.executable, str(BROKEN_WORKER), "forgets_results_on_rabbitmq"])
     words = ("--tasks", "150", "--stall-timeout", "3s", "--worker-command", command)
     code, report = prove(tmp_path, rabbit_url, *words)

@@ -88,7 +88,7 @@ def errors(server: RabbitServer, vhost: Vhost) -> list[str]:
     return [*told("[error]"), *told("[warning]")]
 
 
-def test_hold_queues_go_with_the_node_that_has_settled_everything(
+def test_closing_deletes_the_hold_queues_when_every_message_is_settled(
     opened: Callable[[], AmqpBroker], rabbit_of_stages: RabbitServer, vhost: Vhost
 ) -> None:
     broker = opened()
@@ -102,7 +102,7 @@ def test_hold_queues_go_with_the_node_that_has_settled_everything(
     assert not opened().take(QUEUES, 10, 1.5 * TTL_S), "what was settled is gone"
 
 
-def test_what_is_held_when_the_node_leaves_is_delivered_to_others(
+def test_unsettled_messages_go_to_other_nodes_after_the_broker_closes(
     opened: Callable[[], AmqpBroker], rabbit_of_stages: RabbitServer, vhost: Vhost
 ) -> None:
     broker = opened()
@@ -120,7 +120,7 @@ def test_what_is_held_when_the_node_leaves_is_delivered_to_others(
 
 @pytest.mark.proof
 @pytest.mark.parametrize("are_late", [False, True], ids=["they come", "they are late"])
-def test_who_leaves_while_copies_are_on_their_way_leaves_one_of_each(
+def test_closing_during_a_move_to_the_hold_queue_leaves_one_copy_of_each_message(
     opened: Callable[[], AmqpBroker], monkeypatch: pytest.MonkeyPatch, are_late: bool
 ) -> None:
     if are_late:
@@ -154,7 +154,7 @@ def test_who_leaves_while_copies_are_on_their_way_leaves_one_of_each(
     assert sorted(got) == sorted(ids)
 
 
-def test_what_a_hold_queue_got_back_while_nobody_consumed_it_is_not_lost_with_it(
+def test_closing_does_not_delete_a_hold_queue_whose_messages_were_requeued(
     opened: Callable[[], AmqpBroker], vhost: Vhost
 ) -> None:
     broker = opened()

@@ -101,7 +101,7 @@ def is_readable(fd: int, wait_s: float = 0.0) -> bool:
 # ---------------------------------------------------------------- what it brings
 
 
-def test_a_connection_opens_at_first_use_and_knows_what_the_server_says_of_itself(link: SharedAmqpConnection) -> None:
+def test_a_connection_opens_at_first_use_and_has_the_server_properties(link: SharedAmqpConnection) -> None:
     assert (link.is_open, link.epoch) == (False, 0)
 
     channel = link.open_channel(unheard)
@@ -167,7 +167,7 @@ def test_a_channel_that_was_closed_leaves_its_number_to_another(link: SharedAmqp
         declare(first, "q")
 
 
-def test_closing_says_goodbye_and_the_next_use_opens_again(link: SharedAmqpConnection) -> None:
+def test_closing_ends_the_channels_and_the_next_use_reconnects(link: SharedAmqpConnection) -> None:
     heard: list[ChannelEvent] = []
     channel = link.open_channel(heard.append)
 
@@ -224,7 +224,9 @@ def test_threads_share_a_channel(link: SharedAmqpConnection) -> None:
     assert wrong == []
 
 
-def test_who_waits_for_messages_holds_up_nobody_who_asks(link: SharedAmqpConnection) -> None:
+def test_a_thread_that_waits_for_deliveries_does_not_block_commands_of_other_threads(
+    link: SharedAmqpConnection,
+) -> None:
     heard: list[ChannelEvent] = []
     listening = link.open_channel(heard.append)
     declare(listening, "q")
@@ -244,7 +246,7 @@ def test_who_waits_for_messages_holds_up_nobody_who_asks(link: SharedAmqpConnect
     assert [each.body for each in heard if isinstance(each, Deliver)] == [b"at last"]
 
 
-def test_who_waits_behind_the_one_who_reads_is_told_too(link: SharedAmqpConnection) -> None:
+def test_every_thread_that_waits_in_poll_events_is_woken_by_a_delivery(link: SharedAmqpConnection) -> None:
     channel = link.open_channel(unheard)
     declare(channel, "q")
     consume(channel, "q")
@@ -260,7 +262,7 @@ def test_who_waits_behind_the_one_who_reads_is_told_too(link: SharedAmqpConnecti
     assert told == [True] * 4
 
 
-def test_where_somebody_attends_others_only_wait(link: SharedAmqpConnection) -> None:
+def test_only_the_designated_reader_thread_dispatches_events(link: SharedAmqpConnection) -> None:
     heard: list[int] = []
     channel = link.open_channel(lambda _: heard.append(threading.get_ident()))
     declare(channel, "q")
@@ -279,14 +281,14 @@ def test_where_somebody_attends_others_only_wait(link: SharedAmqpConnection) -> 
     assert (told, heard) == ([True], [threading.get_ident()])
 
 
-def test_nothing_came_is_no_error(link: SharedAmqpConnection) -> None:
+def test_poll_events_returns_false_when_nothing_arrives(link: SharedAmqpConnection) -> None:
     link.open()
 
     assert link.poll_events() is False
     assert link.poll_events(0.05) is False
 
 
-def test_what_comes_is_sent_from_where_it_is_received(link: SharedAmqpConnection) -> None:
+def test_an_event_handler_may_publish_but_not_wait_for_a_reply(link: SharedAmqpConnection) -> None:
     """An owner may answer at once; it cannot wait there."""
     refused: list[Exception] = []
 
@@ -316,7 +318,7 @@ def test_what_comes_is_sent_from_where_it_is_received(link: SharedAmqpConnection
 # ---------------------------------------------------------------- the descriptor
 
 
-def test_the_descriptor_is_readable_when_something_came_and_not_when_it_was_read(link: SharedAmqpConnection) -> None:
+def test_the_descriptor_is_readable_only_while_data_is_unread(link: SharedAmqpConnection) -> None:
     heard: list[ChannelEvent] = []
     channel = link.open_channel(heard.append)
     declare(channel, "q")
@@ -333,7 +335,7 @@ def test_the_descriptor_is_readable_when_something_came_and_not_when_it_was_read
     assert not is_readable(fd)
 
 
-def test_the_descriptor_tells_what_another_thread_has_read(link: SharedAmqpConnection) -> None:
+def test_the_descriptor_is_readable_after_another_thread_has_read_an_event(link: SharedAmqpConnection) -> None:
     heard: list[ChannelEvent] = []
     channel = link.open_channel(heard.append)
     declare(channel, "q")
@@ -403,7 +405,7 @@ def test_a_refused_command_ends_its_channel_and_no_other(link: SharedAmqpConnect
     assert link.open_channel(unheard).number == channel.number
 
 
-def test_what_stood_before_a_refused_command_was_done_and_what_stood_behind_it_was_not(
+def test_commands_before_a_refused_command_take_effect_and_later_ones_do_not(
     link: SharedAmqpConnection,
 ) -> None:
     channel, other = link.open_channel(unheard), link.open_channel(unheard)
@@ -445,7 +447,7 @@ def test_another_declaration_of_a_queue_is_refused_with_its_code(
     assert refused.value.code == code
 
 
-def test_a_lost_connection_is_told_to_all_who_wait_and_to_every_owner_once(
+def test_a_lost_connection_fails_every_waiting_call_and_ends_each_channel_once(
     proxied: SharedAmqpConnection, proxy: FaultyProxy
 ) -> None:
     heard: list[ChannelEvent] = []
@@ -478,7 +480,9 @@ def test_a_lost_connection_is_told_to_all_who_wait_and_to_every_owner_once(
     assert proxied.open_channel(unheard).epoch == 2
 
 
-def test_a_connection_that_somebody_closes_says_who(link: SharedAmqpConnection, rabbit_vhost: Vhost) -> None:
+def test_a_connection_closed_by_an_administrator_raises_with_the_given_reason(
+    link: SharedAmqpConnection, rabbit_vhost: Vhost
+) -> None:
     heard: list[ChannelEvent] = []
     link.open_channel(heard.append)
     eventually(lambda: rabbit_vhost.close_connections("maintenance today"), within_s=15.0)
@@ -490,7 +494,9 @@ def test_a_connection_that_somebody_closes_says_who(link: SharedAmqpConnection, 
     assert link.open_channel(unheard).epoch == 2
 
 
-def test_a_server_that_does_not_answer_is_given_up_within_the_bound(rabbit_vhost: Vhost, proxy: FaultyProxy) -> None:
+def test_a_command_to_a_silent_server_times_out_and_closes_the_connection(
+    rabbit_vhost: Vhost, proxy: FaultyProxy
+) -> None:
     options = {**PATIENT, "timeout_s": 2.0 * SCALE}
     link = SharedAmqpConnection(AmqpAddress.parse(rabbit_vhost.url(port=proxy.port), options), "test of links")
     channel = link.open_channel(unheard)
@@ -506,7 +512,9 @@ def test_a_server_that_does_not_answer_is_given_up_within_the_bound(rabbit_vhost
     link.close()
 
 
-def test_an_answer_that_came_while_this_thread_was_held_up_counts(rabbit_vhost: Vhost, proxy: FaultyProxy) -> None:
+def test_a_reply_that_arrived_while_the_caller_was_suspended_is_not_a_timeout(
+    rabbit_vhost: Vhost, proxy: FaultyProxy
+) -> None:
     """Whoever is late himself must not take the server for dead, and give up all that he holds."""
     options = {**PATIENT, "timeout_s": 1.0 * SCALE}
     link = SharedAmqpConnection(AmqpAddress.parse(rabbit_vhost.url(port=proxy.port), options), "test of links")
@@ -535,7 +543,7 @@ def test_a_command_that_could_not_be_sent_was_not_done(proxied: SharedAmqpConnec
     assert failed.value.maybe_done is True or not channel.is_open
 
 
-def test_a_silent_server_is_lost_after_two_beats(rabbit_vhost: Vhost, proxy: FaultyProxy) -> None:
+def test_missed_heartbeats_close_the_connection(rabbit_vhost: Vhost, proxy: FaultyProxy) -> None:
     link = SharedAmqpConnection(
         AmqpAddress.parse(rabbit_vhost.url(port=proxy.port), {"heartbeat": BEAT_S}), "test of beats"
     )
@@ -551,7 +559,7 @@ def test_a_silent_server_is_lost_after_two_beats(rabbit_vhost: Vhost, proxy: Fau
     link.close()
 
 
-def test_beats_keep_an_idle_connection_alive(rabbit_vhost: Vhost) -> None:
+def test_heartbeats_keep_an_idle_connection_alive(rabbit_vhost: Vhost) -> None:
     link = SharedAmqpConnection(
         AmqpAddress.parse(rabbit_vhost.url(), {**PATIENT, "heartbeat": BEAT_S}), "test of beats"
     )
@@ -566,7 +574,7 @@ def test_beats_keep_an_idle_connection_alive(rabbit_vhost: Vhost) -> None:
     link.close()
 
 
-def test_a_program_that_does_not_look_after_its_connection_keeps_it(rabbit_vhost: Vhost) -> None:
+def test_an_idle_connection_stays_open_without_explicit_heartbeat_ticks(rabbit_vhost: Vhost) -> None:
     link = SharedAmqpConnection(
         AmqpAddress.parse(rabbit_vhost.url(), {**PATIENT, "heartbeat": BEAT_S}), "test of beats"
     )
@@ -578,9 +586,7 @@ def test_a_program_that_does_not_look_after_its_connection_keeps_it(rabbit_vhost
     link.close()
 
 
-def test_a_dead_server_is_noticed_where_nobody_looks_after_the_connection(
-    rabbit_vhost: Vhost, proxy: FaultyProxy
-) -> None:
+def test_a_silent_server_is_detected_without_explicit_heartbeat_ticks(rabbit_vhost: Vhost, proxy: FaultyProxy) -> None:
     link = SharedAmqpConnection(AmqpAddress.parse(rabbit_vhost.url(port=proxy.port), {"heartbeat": 1}), "test of beats")
     heard: list[ChannelEvent] = []
     link.open_channel(heard.append)
@@ -593,7 +599,7 @@ def test_a_dead_server_is_noticed_where_nobody_looks_after_the_connection(
     assert [type(each) for each in heard] == [ChannelEnded]
 
 
-def test_nobody_looks_after_connections_that_are_closed(rabbit_vhost: Vhost) -> None:
+def test_the_heartbeat_thread_ends_when_the_last_connection_closes(rabbit_vhost: Vhost) -> None:
     def threads() -> list[str]:
         return [each.name for each in threading.enumerate() if each.name == "celeriac-heartbeats"]
 
@@ -610,7 +616,7 @@ def test_nobody_looks_after_connections_that_are_closed(rabbit_vhost: Vhost) -> 
     link.close()
 
 
-def test_who_never_beats_agrees_with_the_server_on_none(address: AmqpAddress, rabbit_vhost: Vhost) -> None:
+def test_a_connection_with_heartbeats_disabled_stays_open_while_idle(address: AmqpAddress, rabbit_vhost: Vhost) -> None:
     link = SharedAmqpConnection(AmqpAddress.parse(rabbit_vhost.url(), {"heartbeat": 1}), "test of beats", heartbeat_s=0)
     link.open()
     time.sleep(3.5)
@@ -653,7 +659,7 @@ def test_a_fork_in_the_middle_of_a_wait_does_not_hold_up_the_child(link: SharedA
     assert declare(link.open_channel(unheard), "q").queue == "q"
 
 
-def test_a_signal_handler_that_comes_back_into_its_own_wait_is_told_so(link: SharedAmqpConnection) -> None:
+def test_a_signal_handler_that_reenters_a_wait_on_the_connection_gets_an_error(link: SharedAmqpConnection) -> None:
     channel, other = link.open_channel(unheard), link.open_channel(unheard)
     caught: list[BaseException] = []
     me, is_over = threading.get_ident(), threading.Event()
@@ -685,7 +691,7 @@ def test_a_signal_handler_that_comes_back_into_its_own_wait_is_told_so(link: Sha
     assert inspect(channel, "q").queue == "q"
 
 
-def test_what_wants_to_break_in_waits_until_an_exchange_is_over(link: SharedAmqpConnection) -> None:
+def test_an_interrupt_is_deferred_until_the_current_command_completes(link: SharedAmqpConnection) -> None:
     class Enough(Exception):
         pass
 
@@ -713,7 +719,7 @@ def test_what_wants_to_break_in_waits_until_an_exchange_is_over(link: SharedAmqp
 # ---------------------------------------------------------------- several servers
 
 
-def test_of_several_servers_the_first_that_can_be_reached_is_taken(rabbit_vhost: Vhost) -> None:
+def test_the_first_reachable_server_of_a_failover_list_is_used(rabbit_vhost: Vhost) -> None:
     url = f"{rabbit_vhost.url(port=free_port())};{rabbit_vhost.url()}"
     link = SharedAmqpConnection(AmqpAddress.parse(url, {}), "test of failover")
 
@@ -721,7 +727,7 @@ def test_of_several_servers_the_first_that_can_be_reached_is_taken(rabbit_vhost:
     link.close()
 
 
-def test_a_server_that_takes_connections_and_says_nothing_does_not_use_up_the_time_of_the_next(
+def test_a_silent_server_leaves_time_to_connect_to_the_next_one(
     rabbit_vhost: Vhost,
 ) -> None:
     with socket.socket() as deaf:
@@ -751,7 +757,7 @@ def test_after_a_loss_the_next_server_is_tried_first(rabbit_vhost: Vhost, rabbit
         link.close()
 
 
-def test_no_server_at_all_is_told_with_the_last_of_them(rabbit_vhost: Vhost) -> None:
+def test_the_error_names_the_last_server_when_none_is_reachable(rabbit_vhost: Vhost) -> None:
     ports = free_port(), free_port()
     url = ";".join(rabbit_vhost.url(port=each) for each in ports)
 
@@ -761,7 +767,7 @@ def test_no_server_at_all_is_told_with_the_last_of_them(rabbit_vhost: Vhost) -> 
     assert failed.value.maybe_done is False
 
 
-def test_a_message_that_comes_too_late_for_who_asked_goes_back(
+def test_a_message_fetched_after_basic_get_timed_out_is_requeued(
     proxied: SharedAmqpConnection, proxy: FaultyProxy, link: SharedAmqpConnection
 ) -> None:
     channel, other = proxied.open_channel(unheard), link.open_channel(unheard)
@@ -898,7 +904,7 @@ def test_greenlets_share_a_connection_and_let_each_other_run(rabbit_url: str) ->
     assert output(GREENLETS, rabbit_url) == "60 True\n"
 
 
-def test_a_process_from_which_something_took_poll_can_wait_too(rabbit_url: str) -> None:
+def test_waiting_works_in_a_process_without_select_poll(rabbit_url: str) -> None:
     assert "False" in output(WITHOUT_POLL, rabbit_url)
 
 
@@ -918,7 +924,7 @@ def pair(proxied_address: AmqpAddress) -> Iterator[tuple[SharedAmqpConnection, S
     second.close()
 
 
-def test_a_shared_connection_takes_over_one_that_nobody_uses_in_place_of_a_new_one(
+def test_a_shared_connection_reuses_an_idle_socket_instead_of_opening_a_new_one(
     pair: tuple[SharedAmqpConnection, SharedAmqpConnection], proxy: FaultyProxy
 ) -> None:
     first, second = pair

@@ -104,7 +104,7 @@ def test_connections_that_an_administrator_closes_are_made_again_and_work_goes_o
 
 
 @on_rabbitmq_with_redis
-def test_a_queue_that_somebody_deletes_is_declared_again_and_consumed(stage: Stage):
+def test_a_deleted_queue_is_declared_again_and_consumed(stage: Stage):
     inspector = rabbit(stage)
     for _ in range(2):
         stage.start("-c", "1")
@@ -137,7 +137,7 @@ ALARMS: dict[str, Callable[[RabbitServer], AbstractContextManager[None]]] = {
 @pytest.mark.proof
 @on_rabbitmq_with_redis
 @pytest.mark.parametrize("alarm", sorted(ALARMS))
-def test_under_an_alarm_what_is_there_is_worked_off_and_senders_are_told_in_time(stage: Stage, alarm: str):
+def test_workers_drain_the_queue_during_an_alarm_and_publishes_fail_in_time(stage: Stage, alarm: str):
     inspector, jobs = rabbit(stage), stage.jobs
     worker = stage.start("-c", "1")
     waiting = [jobs.trace.delay(0.2).id for _ in range(15)]
@@ -180,7 +180,7 @@ def test_an_alarm_that_comes_and_goes_loses_nothing(stage: Stage):
 
 
 @on_rabbitmq_with_redis
-def test_under_an_alarm_suspects_are_worked_off_too(stage: Stage):
+def test_redelivered_messages_are_processed_during_a_memory_alarm(stage: Stage):
     """No copy of them is taken then; and after a crash of the server they are all that fills it."""
     inspector = rabbit(stage)
     waiting = [stage.jobs.trace.delay().id for _ in range(15)]

@@ -102,7 +102,9 @@ def test_an_early_message_that_cannot_be_copied_waits_in_its_worker(
 
 
 @pytest.mark.delays
-def test_what_names_a_user_and_a_large_priority_can_be_released_for_later(rabbit_vhost, rabbit_url, user, open_broker):
+def test_a_message_with_a_user_id_and_a_high_priority_can_be_released_with_a_delay(
+    rabbit_vhost, rabbit_url, user, open_broker
+):
     open_broker(rabbit_url).publish([Message("seed", "t", "q", b"{}", b"[]")])
     put_early(rabbit_vhost, time.time() - 60.0, user_id="guest", priority=50)
     broker = open_broker(rabbit_vhost.url(user=user))
@@ -118,7 +120,7 @@ def test_what_names_a_user_and_a_large_priority_can_be_released_for_later(rabbit
 
 
 @pytest.mark.delays
-def test_a_suspect_that_cannot_be_copied_hinders_nobody(rabbit_vhost, rabbit_url, open_broker):
+def test_a_suspect_too_large_to_copy_is_delivered_and_blocks_no_other_message(rabbit_vhost, rabbit_url, open_broker):
     open_broker(rabbit_url).publish([Message("suspect", "t", "q", b"{}", b"[]")])
     headers = {"task": "t", "id": "large", "pad": "x" * 130_970}
     rabbit_vhost.put("q", b"[[], {}, {}]", {"headers": headers, "content_type": "application/json"})
@@ -129,7 +131,7 @@ def test_a_suspect_that_cannot_be_copied_hinders_nobody(rabbit_vhost, rabbit_url
     assert taken(open_broker(rabbit_url), True, 2).keys() == {"suspect", "large"}
 
 
-def test_who_may_not_declare_delays_keeps_what_is_early(
+def test_an_early_message_waits_in_the_worker_if_the_delay_queues_cannot_be_declared(
     rabbit_server, rabbit_vhost, rabbit_url, user, open_broker, caplog
 ):
     suspect(open_broker(rabbit_url))

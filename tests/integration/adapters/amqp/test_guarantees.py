@@ -34,12 +34,12 @@ def test_sending_to_a_dead_server_fails_in_time_every_time(stage: Stage):
 
 @pytest.mark.proof
 @on_rabbitmq_with_redis
-def test_what_was_confirmed_survives_the_death_of_the_server_in_mid_burst(stage: Stage):
+def test_confirmed_messages_survive_a_server_kill_during_a_burst(stage: Stage):
     network_faults.what_was_confirmed_survives_the_death_of_the_server(stage, rounds=2, seed=22)
 
 
 @on_rabbitmq_with_redis
-def test_a_cut_between_the_end_of_a_task_and_its_acknowledgement_counts_once(stage: Stage, proxy: FaultyProxy):
+def test_a_connection_cut_before_the_acknowledgement_records_one_completion(stage: Stage, proxy: FaultyProxy):
     network_faults.a_cut_between_the_end_of_a_task_and_its_acknowledgement_counts_once(stage, proxy, rounds=4)
 
 

@@ -52,7 +52,7 @@ def test_a_storm_of_stops_loses_and_repeats_nothing(stage: Stage):
 
 @pytest.mark.proof
 @on_rabbitmq_with_redis
-def test_what_was_confirmed_is_stored_whenever_the_client_dies(stage: Stage):
+def test_confirmed_messages_are_stored_whenever_the_client_dies(stage: Stage):
     clients.confirmed_is_stored(stage, clients=5, chance=random.Random(27))
 
 

@@ -154,7 +154,7 @@ LIES: Mapping[str, tuple[tuple[int, int], bytes]] = {
 
 
 @pytest.mark.parametrize("lie", LIES)
-def test_a_server_that_says_something_wrong_is_waited_out(lie: str) -> None:
+def test_invalid_server_replies_raise_only_typed_errors_in_time(lie: str) -> None:
     """Whatever it is, it raises what senders expect and workers wait out, in time, again and again."""
     method, said = LIES[lie]
     with liar({method: said}) as url:
@@ -239,9 +239,7 @@ def spoiling(port: int, chance: random.Random, each_bytes: int) -> Iterator[tupl
 
 @pytest.mark.proof
 @pytest.mark.parametrize("seed", range(3))
-def test_a_wire_that_changes_bytes_raises_what_is_waited_out_and_work_goes_on_when_it_is_mended(
-    rabbit_vhost: Vhost, seed: int
-) -> None:
+def test_corrupted_traffic_raises_only_typed_errors_and_work_resumes_afterwards(rabbit_vhost: Vhost, seed: int) -> None:
     rabbit_vhost.declare("q")
     with spoiling(rabbit_vhost.server.port, random.Random(seed), 5_000) as (port, heal):
         broker = AmqpBroker(rabbit_vhost.url(port=port), {"timeout_s": 0.3, "connect_timeout": 1.0})
@@ -285,7 +283,9 @@ STRANGE: Mapping[str, Properties] = {
 
 @pytest.mark.usefixtures("slow_holds")
 @pytest.mark.parametrize("kind", ["classic", "quorum"])
-def test_whatever_strangers_write_is_delivered_once_and_holds_up_nobody(rabbit_vhost: Vhost, kind: str) -> None:
+def test_malformed_foreign_messages_are_delivered_once_and_block_no_other_message(
+    rabbit_vhost: Vhost, kind: str
+) -> None:
     """Each with a good message behind it."""
     rabbit_vhost.declare("q", x_queue_type=kind)
     publisher = AmqpPublisher(SharedAmqpConnection(AmqpAddress.parse(rabbit_vhost.url(), PATIENT), "stranger"))

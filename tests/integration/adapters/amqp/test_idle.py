@@ -9,5 +9,5 @@ from support.servers.rabbit import Vhost
 
 
 @pytest.mark.proof
-def test_an_idle_worker_says_something_to_its_server_each_few_seconds_and_no_more(rabbit_vhost: Vhost) -> None:
+def test_an_idle_worker_sends_at_most_one_request_every_two_seconds(rabbit_vhost: Vhost) -> None:
     idle_workers.idle_workers_send_almost_nothing(rabbit_vhost, workers=20, watched_s=8.0, each_max_per_s=0.5)

@@ -18,5 +18,5 @@ __all__ = ["empty_stage", "folder", "inspector", "jobs"]
     indirect=["inspector"],
     ids=["ignored", "kept by nobody", "kept on Redis"],
 )
-def test_calls_that_nobody_waits_for_leave_nothing_behind(stage: Stage, kept: bool):
+def test_calls_with_unread_results_leak_nothing(stage: Stage, kept: bool):
     leaks.calls_leave_nothing_on_rabbitmq(stage, calls=5_000, kept=kept, growth_kib_max=2048)

@@ -56,7 +56,7 @@ def test_the_first_task_of_a_queue_survives(server: RabbitServer, opened: Opened
 
 
 @pytest.mark.proof
-def test_the_first_task_survives_of_a_user_who_may_declare_nothing_but_its_queue(
+def test_the_first_task_survives_a_server_kill_for_a_user_who_may_declare_only_its_queue(
     server: RabbitServer, vhost: Vhost, open_broker: Opened, opened: Opened
 ) -> None:
     server.make_user("narrow")
@@ -98,6 +98,6 @@ def test_delays_work_after_a_kill_that_followed_the_first_one(server: RabbitServ
 
 
 @pytest.mark.proof
-def test_nothing_is_left_of_what_makes_the_server_write(vhost: Vhost, opened: Opened) -> None:
+def test_the_first_publish_leaves_no_helper_queue_behind(vhost: Vhost, opened: Opened) -> None:
     opened().publish([MESSAGE])
     assert vhost.names() == {"q"}

@@ -96,7 +96,7 @@ def cut_off(broker, vhost, receipt):
     wait_until(is_lost, BOUND_S * scale(), "the connection is closed, and the loss seen")
 
 
-def test_what_is_held_for_long_is_relayed_and_its_receipt_stays_good(opened, rabbit_vhost):
+def test_a_long_held_message_moves_to_a_hold_queue_and_its_receipt_stays_valid(opened, rabbit_vhost):
     broker = opened()
     broker.publish([message("a")])
     (got,) = heard(broker, 1)
@@ -109,7 +109,7 @@ def test_what_is_held_for_long_is_relayed_and_its_receipt_stays_good(opened, rab
     assert not other.take(["q"], 10, 2.5 * TTL_S), "neither the original nor a copy is left"
 
 
-def test_a_node_that_hears_nothing_wanted_hands_it_back_for_others(opened):
+def test_a_node_that_stops_listening_releases_its_prefetched_messages(opened):
     first, second = opened(), opened()
     first.publish([message(f"m{number}") for number in range(20)])
     got = heard(first, 1, limit=1)
@@ -123,7 +123,7 @@ def test_a_node_that_hears_nothing_wanted_hands_it_back_for_others(opened):
     assert all(each.crashes == 0 for each in seen)
 
 
-def test_what_a_dead_node_was_running_counts_one_crash_and_what_only_waited_none(opened, owner, rabbit_vhost):
+def test_only_the_running_message_of_a_dead_node_counts_a_crash(opened, owner, rabbit_vhost):
     broker = opened()
     broker.publish([message("ran"), message("waited")])
     client = owner()
@@ -137,7 +137,7 @@ def test_what_a_dead_node_was_running_counts_one_crash_and_what_only_waited_none
     assert back == {"ran": 1, "waited": 0}
 
 
-def test_a_suspect_is_safe_in_a_hold_queue_before_it_runs_and_no_sooner(opened, owner, rabbit_vhost):
+def test_a_suspect_moves_to_a_hold_queue_only_when_its_start_is_recorded(opened, owner, rabbit_vhost):
     broker = opened(amqp_relay_s=60.0)
     broker.publish([message("a")])
     client = owner()
@@ -152,7 +152,7 @@ def test_a_suspect_is_safe_in_a_hold_queue_before_it_runs_and_no_sooner(opened, 
     assert not broker.settle([Settlement(got.receipt, Ack())]).stale
 
 
-def test_those_that_somebody_died_with_run_one_at_a_time(opened):
+def test_messages_that_crashed_before_are_delivered_one_at_a_time(opened):
     broker = opened(amqp_relay_s=60.0)
     broker.publish([message("a"), message("b")])
     for each in heard(broker, 2):
@@ -166,7 +166,7 @@ def test_those_that_somebody_died_with_run_one_at_a_time(opened):
     assert second.crashes == 1
 
 
-def test_a_task_whose_process_died_stands_behind_the_few_that_wait(opened, rabbit_vhost):
+def test_a_crashed_message_is_requeued_behind_a_short_backlog(opened, rabbit_vhost):
     broker = opened(amqp_relay_s=60.0)
     broker.publish([message("a")])
     (got,) = heard(broker, 1)
@@ -186,7 +186,7 @@ def test_a_task_whose_process_died_stands_behind_the_few_that_wait(opened, rabbi
     assert seen == ["b", "c", "a"]
 
 
-def test_handing_back_a_task_whose_process_died_counts_no_further_start(opened):
+def test_releasing_a_crashed_message_unstarted_adds_no_crash_or_run(opened):
     broker = opened(amqp_relay_s=60.0)
     broker.publish([message("a")])
     (got,) = heard(broker, 1)
@@ -198,7 +198,7 @@ def test_handing_back_a_task_whose_process_died_counts_no_further_start(opened):
     assert (again.crashes, again.history) == (1, after(0, Cause.PROCESS_DIED))
 
 
-def test_what_was_released_by_the_node_itself_is_no_suspect(opened, rabbit_vhost):
+def test_a_message_released_by_its_own_node_does_not_go_through_a_hold_queue(opened, rabbit_vhost):
     broker = opened(amqp_relay_s=60.0)
     broker.publish([message("a")])
     (got,) = heard(broker, 1)
@@ -298,7 +298,7 @@ def test_a_flood_is_taken_and_settled_whole_and_once(opened, count):
     assert sorted(seen) == sorted(names)
 
 
-def test_each_of_many_that_somebody_died_with_follows_at_once_when_the_one_before_is_settled(opened):
+def test_the_next_crashed_message_is_delivered_as_soon_as_the_previous_one_is_settled(opened):
     broker = opened(amqp_relay_s=60.0)
     broker.publish([message(f"m{number}") for number in range(20)])
     broker.settle([Settlement(each.receipt, Release(crashed=True)) for each in heard(broker, 20)])
@@ -309,7 +309,7 @@ def test_each_of_many_that_somebody_died_with_follows_at_once_when_the_one_befor
     assert time.monotonic() - began < limit_s(BOUND_S * scale())
 
 
-def test_what_is_settled_while_its_copy_is_under_way_leaves_no_copy(opened):
+def test_a_message_settled_during_its_move_to_the_hold_queue_leaves_no_copy(opened):
     broker = opened(amqp_relay_s=60.0)
     for number in range(20):
         broker.publish([message(f"m{number}")])
@@ -321,7 +321,7 @@ def test_what_is_settled_while_its_copy_is_under_way_leaves_no_copy(opened):
 
 
 @pytest.mark.parametrize("is_settled", [False, True], ids=["held", "settled"])
-def test_a_copy_that_comes_back_since_its_node_was_slow_is_no_second_task(opened, is_settled):
+def test_a_copy_that_expires_from_the_hold_queue_is_not_delivered_as_a_second_task(opened, is_settled):
     broker = opened(amqp_relay_s=60.0, amqp_hold_ttl_s=0.1)
     broker.publish([message("a")])
     (got,) = heard(broker, 1)
@@ -340,7 +340,7 @@ def test_a_copy_that_comes_back_since_its_node_was_slow_is_no_second_task(opened
     assert list(broker.extend([got.receipt], 1.0)) == ([got.receipt] if is_settled else [])
 
 
-def test_a_node_that_only_lost_its_connection_while_it_ran_a_task_has_not_crashed(opened, rabbit_vhost):
+def test_a_lost_connection_during_a_task_counts_no_crash(opened, rabbit_vhost):
     # So long it may take to come back to what it was running.
     first = opened(amqp_relay_s=60.0, amqp_hold_ttl_s=BOUND_S * scale())
     first.publish([message("a")])
@@ -369,7 +369,7 @@ def test_a_node_that_only_lost_its_connection_while_it_ran_a_task_has_not_crashe
     assert [(each.message.id, each.crashes) for each in seen] == [("a", 0)]
 
 
-def test_a_queue_that_somebody_else_has_for_himself_stops_no_other(opened, kind, rabbit_url, caplog):
+def test_a_queue_with_another_exclusive_consumer_does_not_block_other_queues(opened, kind, rabbit_url, caplog):
     if kind == "quorum":
         pytest.skip("a quorum queue of RabbitMQ 3.10 lets others consume beside an exclusive consumer")
     other = SharedAmqpConnection(AmqpAddress.parse(rabbit_url, PATIENT), "other")
@@ -392,7 +392,7 @@ def test_a_queue_that_somebody_else_has_for_himself_stops_no_other(opened, kind,
     assert [each.message.id for each in heard(broker, 1, queues=("a", "b"))] == ["b9"]
 
 
-def test_the_end_of_one_channel_leaves_no_acknowledgement_of_another_queue_out(opened, rabbit_vhost):
+def test_a_closed_channel_does_not_lose_acknowledgements_of_another_queue(opened, rabbit_vhost):
     broker = opened(amqp_relay_s=60.0)
     broker.publish([message("a1", "a"), message("b1", "b")])
     got = sorted(heard(broker, 2, queues=("a", "b")), key=lambda each: each.message.id)
@@ -405,7 +405,7 @@ def test_the_end_of_one_channel_leaves_no_acknowledgement_of_another_queue_out(o
     assert not rabbit_vhost.look("b")
 
 
-def test_what_the_end_of_a_channel_gave_back_is_not_held_on(opened, kind):
+def test_messages_requeued_by_a_closed_channel_are_no_longer_tracked_as_held(opened, kind):
     broker = opened(amqp_relay_s=60.0)
     broker.publish([message("a1", "a"), message("b1", "b")])
     heard(broker, 2, queues=("a", "b"))
@@ -417,7 +417,7 @@ def test_what_the_end_of_a_channel_gave_back_is_not_held_on(opened, kind):
     assert not broker._table.held
 
 
-def test_a_burial_finds_its_place_after_somebody_has_deleted_that(opened, rabbit_vhost):
+def test_burying_declares_a_deleted_dead_letter_queue_again(opened, rabbit_vhost):
     broker = opened()
     for name in ("first", "second"):
         broker.publish([message(name)])
@@ -427,7 +427,7 @@ def test_a_burial_finds_its_place_after_somebody_has_deleted_that(opened, rabbit
         rabbit_vhost.delete("q.dead")
 
 
-def test_a_node_that_wants_nothing_leaves_what_comes_to_others(opened):
+def test_a_node_that_listens_to_no_queue_cancels_its_consumer(opened):
     """What the server pushed to it would wait there, beside a free slot elsewhere."""
     busy, other = opened(), opened()
 
@@ -442,7 +442,7 @@ def test_a_node_that_wants_nothing_leaves_what_comes_to_others(opened):
     assert [each.message.id for each in heard(busy, 1)] == ["a"]
 
 
-def test_who_has_capacity_looks_again_when_his_consumer_has_brought_all_that_it_may(opened):
+def test_has_changed_is_true_when_the_prefetch_window_is_used_up(opened):
     """The server pushes no more then, so nothing rings."""
     broker = opened(amqp_relay_s=60.0)
     broker.publish([message("a"), message("b")])
@@ -450,7 +450,7 @@ def test_who_has_capacity_looks_again_when_his_consumer_has_brought_all_that_it_
     assert broker.wakeups.has_changed()
 
 
-def test_what_has_come_is_taken_without_a_reply_from_the_server(rabbit_vhost, rabbit_server, open_broker):
+def test_a_prefetched_message_is_taken_without_a_round_trip(rabbit_vhost, rabbit_server, open_broker):
     with FaultyProxy(("127.0.0.1", rabbit_server.port)) as proxy:
         broker = open_broker(rabbit_vhost.url(port=proxy.port), timeout_s=3 * BOUND_S)
         broker.publish([message("a"), message("b")])
@@ -465,7 +465,7 @@ def test_what_has_come_is_taken_without_a_reply_from_the_server(rabbit_vhost, ra
         broker.close()
 
 
-def test_what_was_on_its_way_when_its_queue_was_given_up_goes_to_others(opened):
+def test_a_message_in_transit_goes_to_another_node_when_its_queue_is_no_longer_consumed(opened):
     broker, other = opened(amqp_relay_s=60.0), opened()
     broker.wakeups.listen(["p", "q"])
     other.publish([message("a")])
@@ -483,7 +483,7 @@ def left_by_the_dead(opened, count):
     return names
 
 
-def test_of_a_queue_full_of_suspects_a_node_takes_in_little_more_than_it_asks_for(opened):
+def test_a_node_prefetches_a_bounded_number_of_suspects(opened):
     """As after a crash of the server. What it secures counts as running, and has crashed if the node dies."""
     left_by_the_dead(opened, 1500)
     broker = opened(amqp_relay_s=600.0, amqp_hold_ttl_s=600.0)
@@ -498,7 +498,7 @@ def test_of_a_queue_full_of_suspects_a_node_takes_in_little_more_than_it_asks_fo
         assert len(here) <= 2 + 512
 
 
-def test_suspects_that_a_node_has_no_use_for_go_to_others_and_each_runs_once(opened):
+def test_suspects_that_a_node_does_not_need_go_to_other_nodes_once_each(opened):
     names = left_by_the_dead(opened, 200)
     busy, other = (opened(amqp_relay_s=600.0, amqp_hold_ttl_s=600.0) for _ in range(2))
     busy.wakeups.listen(["q"])
@@ -508,7 +508,7 @@ def test_suspects_that_a_node_has_no_use_for_go_to_others_and_each_runs_once(ope
     assert sorted((each.message.id, each.crashes) for each in got) == sorted((name, 0) for name in names)
 
 
-def test_a_hold_queue_gives_its_node_more_than_the_two_thousand_that_no_limit_means_there(opened):
+def test_a_hold_queue_delivers_more_than_two_thousand_unacknowledged_copies(opened):
     """The others would outlive their time in it, and run elsewhere as well."""
     broker = opened(amqp_relay_s=600.0, amqp_hold_ttl_s=600.0)
     broker.publish([message(f"m{number}") for number in range(2100)])
@@ -519,7 +519,7 @@ def test_a_hold_queue_gives_its_node_more_than_the_two_thousand_that_no_limit_me
     )
 
 
-def test_a_suspect_whose_copy_never_comes_runs_all_the_same(opened, rabbit_vhost):
+def test_a_suspect_runs_even_if_its_hold_queue_copy_never_arrives(opened, rabbit_vhost):
     left_by_the_dead(opened, 1)
     broker = opened(amqp_relay_s=600.0, amqp_hold_ttl_s=600.0)
     broker._relay.holds._consume = lambda feed, inbound: None  # as if the server were long in beginning

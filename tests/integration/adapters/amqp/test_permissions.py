@@ -30,7 +30,9 @@ def note(self, name, not_before=0.0, retries=0, until=""):
 """
 
 
-def test_a_worker_runs_its_tasks_and_says_once_what_it_cannot_do(rabbit_vhost: Vhost, tmp_path: Path) -> None:
+def test_a_worker_with_limited_permissions_runs_tasks_and_logs_each_limitation_once(
+    rabbit_vhost: Vhost, tmp_path: Path
+) -> None:
     server, user = rabbit_vhost.server, f"narrow-{rabbit_vhost.name}"
     server.make_user(user)
     server.allow(user, rabbit_vhost.name, RIGHTS, RIGHTS, RIGHTS)

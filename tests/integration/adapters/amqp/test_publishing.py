@@ -90,7 +90,7 @@ def count(rabbit_url: str) -> Iterator[Counter]:
 # ---------------------------------------------------------------- what is taken
 
 
-def test_what_was_published_is_there_when_the_call_returns(
+def test_published_messages_are_stored_when_publish_returns(
     publisher: AmqpPublisher, rabbit_vhost: Vhost, count: Counter
 ) -> None:
     rabbit_vhost.declare("q")
@@ -158,7 +158,9 @@ def test_threads_share_the_connection_and_each_waits_for_its_own(
 # ---------------------------------------------------------------- what is not
 
 
-def test_a_message_that_no_queue_takes_is_refused_by_its_place(publisher: AmqpPublisher, rabbit_vhost: Vhost) -> None:
+def test_an_unroutable_error_gives_the_positions_of_the_unsent_messages(
+    publisher: AmqpPublisher, rabbit_vhost: Vhost
+) -> None:
     rabbit_vhost.declare("q")
     batch = [to("q", b"0"), to("nowhere", b"1"), to("q", b"2"), to("nowhere", b"1"), to("elsewhere", b"1")]
 
@@ -172,7 +174,9 @@ def test_a_message_that_no_queue_takes_is_refused_by_its_place(publisher: AmqpPu
     assert publisher.connection.epoch == 1
 
 
-def test_of_two_threads_the_one_whose_message_came_back_is_told(publisher: AmqpPublisher, rabbit_vhost: Vhost) -> None:
+def test_only_the_thread_whose_message_was_returned_gets_an_unroutable_error(
+    publisher: AmqpPublisher, rabbit_vhost: Vhost
+) -> None:
     rabbit_vhost.declare("q")
     ends: dict[str, list[object]] = {"q": [], "nowhere": []}
 
@@ -207,7 +211,7 @@ def test_an_exchange_that_is_not_there_is_refused_by_name_and_the_next_message_i
     assert publisher.connection.epoch == 1
 
 
-def test_what_the_server_refuses_is_no_refusal_of_what_others_publish_beside_it(
+def test_a_rejected_message_does_not_cause_a_rejection_in_other_publishing_threads(
     publisher: AmqpPublisher, rabbit_vhost: Vhost
 ) -> None:
     """It ends the channel that all share, and names no message."""
@@ -238,7 +242,7 @@ def test_what_the_server_refuses_is_no_refusal_of_what_others_publish_beside_it(
     assert b"foreign" not in bodies(rabbit_vhost, "plain")
 
 
-def test_a_full_queue_refuses_for_now(publisher: AmqpPublisher, rabbit_vhost: Vhost) -> None:
+def test_publishing_to_a_full_queue_is_a_transient_error(publisher: AmqpPublisher, rabbit_vhost: Vhost) -> None:
     rabbit_vhost.declare("q", x_max_length=2, x_overflow="reject-publish")
     publisher.publish([to("q", b"1"), to("q", b"2")])
 
@@ -250,7 +254,7 @@ def test_a_full_queue_refuses_for_now(publisher: AmqpPublisher, rabbit_vhost: Vh
     publisher.publish([to("q", b"3")])
 
 
-def test_a_message_that_was_not_taken_is_told_of_though_another_one_came_back(
+def test_a_full_queue_is_reported_even_if_another_message_of_the_batch_is_unroutable(
     publisher: AmqpPublisher, rabbit_vhost: Vhost
 ) -> None:
     """Who publishes what came back once more, and hears of nothing else, would take the first one for stored."""
@@ -263,7 +267,7 @@ def test_a_message_that_was_not_taken_is_told_of_though_another_one_came_back(
     assert refused.value.maybe_done is False
 
 
-def test_a_user_who_may_not_write_is_told_to_change_that(rabbit_server: Rabbit, rabbit_vhost: Vhost) -> None:
+def test_a_missing_write_permission_is_a_configuration_error(rabbit_server: Rabbit, rabbit_vhost: Vhost) -> None:
     rabbit_vhost.declare("q")
     user = f"reader-of-{rabbit_vhost.name}"
     rabbit_server.make_user(user)
@@ -281,9 +285,7 @@ def test_a_user_who_may_not_write_is_told_to_change_that(rabbit_server: Rabbit, 
 # ---------------------------------------------------------------- connections that end
 
 
-def test_a_connection_that_was_lost_while_nobody_used_it_is_no_error(
-    publisher: AmqpPublisher, rabbit_vhost: Vhost
-) -> None:
+def test_publish_reconnects_after_an_idle_connection_was_lost(publisher: AmqpPublisher, rabbit_vhost: Vhost) -> None:
     rabbit_vhost.declare("q")
     publisher.publish([to("q", b"1")])
     descriptor = publisher.connection.fileno()
@@ -302,7 +304,7 @@ def test_a_connection_that_was_lost_while_nobody_used_it_is_no_error(
     assert publisher.connection.epoch == 2
 
 
-def test_a_connection_that_is_lost_before_the_confirm_leaves_a_doubt(
+def test_a_connection_lost_before_the_confirm_raises_with_maybe_done(
     proxied: AmqpPublisher, proxy: FaultyProxy, rabbit_vhost: Vhost, count: Counter
 ) -> None:
     rabbit_vhost.declare("q")
@@ -330,9 +332,7 @@ def test_a_connection_that_is_lost_before_the_confirm_leaves_a_doubt(
     assert bodies(rabbit_vhost, "q") == [b"0", b"1", b"2"]
 
 
-def test_a_server_that_confirms_nothing_is_given_up_within_the_bound(
-    proxied: AmqpPublisher, proxy: FaultyProxy, rabbit_vhost: Vhost
-) -> None:
+def test_a_publish_without_a_confirm_times_out(proxied: AmqpPublisher, proxy: FaultyProxy, rabbit_vhost: Vhost) -> None:
     rabbit_vhost.declare("q")
     proxied.publish([to("q", b"0")])
     proxy.black_hole()
@@ -346,7 +346,7 @@ def test_a_server_that_confirms_nothing_is_given_up_within_the_bound(
     assert bodies(rabbit_vhost, "q") == [b"0", b"2"]
 
 
-def test_many_may_take_longer_than_the_bound_as_long_as_the_server_goes_on(
+def test_a_large_batch_may_outlast_the_timeout_while_confirms_keep_arriving(
     proxied: AmqpPublisher, proxy: FaultyProxy, rabbit_vhost: Vhost, count: Counter
 ) -> None:
     rabbit_vhost.declare("q")
@@ -360,7 +360,7 @@ def test_many_may_take_longer_than_the_bound_as_long_as_the_server_goes_on(
     assert count("q") == 12_000
 
 
-def test_a_server_that_reads_nothing_is_given_up_within_the_bound(
+def test_a_publish_times_out_when_the_server_stops_reading(
     proxied: AmqpPublisher, proxy: FaultyProxy, rabbit_vhost: Vhost
 ) -> None:
     rabbit_vhost.declare("q")
@@ -375,7 +375,7 @@ def test_a_server_that_reads_nothing_is_given_up_within_the_bound(
     assert bodies(rabbit_vhost, "q") == [b"0", b"2"]
 
 
-def test_a_message_may_take_longer_than_the_bound_as_long_as_the_server_takes_of_it() -> None:
+def test_a_large_write_may_outlast_the_timeout_while_the_server_keeps_reading() -> None:
     size, got = 5_000_000, 0
     with socket.create_server(("127.0.0.1", 0)) as listener:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 16)
@@ -395,7 +395,7 @@ def test_a_message_may_take_longer_than_the_bound_as_long_as_the_server_takes_of
     sock.close()
 
 
-def test_coroutines_whose_calls_were_taken_do_not_send_them_again_because_another_one_was_not(
+def test_a_rejected_async_send_does_not_repeat_the_other_sends_of_its_batch(
     rabbit_vhost: Vhost,
 ) -> None:
     async def send() -> list[object]:
@@ -469,7 +469,7 @@ def test_an_alarm_stops_publishing_and_nothing_else_and_is_named(rabbit_of_stage
 
 
 @pytest.mark.proof
-def test_what_was_confirmed_is_there_whatever_happened_to_the_connection(
+def test_confirmed_messages_are_stored_once_despite_random_connection_cuts(
     proxied: AmqpPublisher, proxy: FaultyProxy, rabbit_vhost: Vhost
 ) -> None:
     rabbit_vhost.declare("q")

@@ -123,7 +123,7 @@ def test_the_task_of_a_killed_node_runs_again_within_seconds(stage: Stage) -> No
     eventually(lambda: stage.waiting() == 0)
 
 
-def test_what_was_reserved_behind_a_long_task_outlasts_the_consumer_timeout_and_runs_once(stage: Stage) -> None:
+def test_tasks_reserved_behind_a_long_task_outlast_the_consumer_timeout_and_run_once(stage: Stage) -> None:
     stage.start("-c", "1", settings=["worker_prefetch_multiplier=8"])
     sent = [stage.jobs.trace.delay(1.5 * _TIMEOUT_MS / 1000, "long")]
     sent += [stage.jobs.trace.delay() for _ in range(6)]
@@ -151,7 +151,7 @@ def test_a_node_that_dies_with_a_long_task_again_and_again_buries_it_and_spares_
     assert {len(of_one) for of_one in stage.runs().values()} == {1}
 
 
-def test_what_a_killed_node_had_only_reserved_comes_back_without_a_crash(stage: Stage) -> None:
+def test_reserved_tasks_of_a_killed_node_return_without_a_crash_count(stage: Stage) -> None:
     first = stage.start("-c", "1", settings=["worker_prefetch_multiplier=8"])
     stage.jobs.trace.delay(60.0, "long")
     waited = [stage.jobs.trace.delay(0.0) for _ in range(4)]

@@ -85,7 +85,7 @@ def waiting(backend: RpcBackend, *ids: str) -> BackgroundCall[Sequence[Record]]:
 # the queue
 
 
-def test_the_queue_is_there_before_a_message_names_it_and_nobody_reads_it_before_somebody_waits(
+def test_the_reply_queue_is_declared_before_the_send_and_consumed_only_during_a_wait(
     rabbit_vhost: Vhost,
 ) -> None:
     app = Celeriac("t", broker=rabbit_vhost.url(), backend="rpc://", set_as_current=False)
@@ -103,7 +103,7 @@ def test_the_queue_is_there_before_a_message_names_it_and_nobody_reads_it_before
     eventually(lambda: rabbit_vhost.names() == {"celery"}, what="it is deleted when the app is closed")
 
 
-def test_a_result_is_there_for_who_waits_only_later(backend: RpcBackend, writer: RpcBackend) -> None:
+def test_a_result_written_before_the_wait_begins_is_received(backend: RpcBackend, writer: RpcBackend) -> None:
     backend.waits.declare_reply_queue()
     writer.write([success("a", backend.waits.address)])
     assert [record.id for record in backend.waits.wait(["a"], WAIT_S)] == ["a"]
@@ -158,7 +158,7 @@ def test_a_forked_child_has_a_queue_of_its_own_and_leaves_its_parents_alone(
     assert [record.id for record in call.result(WAIT_S)] == ["a"]
 
 
-def test_somebody_who_is_gone_is_no_error_for_who_writes(writer: RpcBackend, backend: RpcBackend) -> None:
+def test_writing_a_result_to_a_missing_reply_queue_does_not_raise(writer: RpcBackend, backend: RpcBackend) -> None:
     backend.waits.declare_reply_queue()
     writer.write(
         [success("a", "nobody"), success("b", backend.waits.address), success("c", ""), success("d", "x" * 300)]
@@ -183,7 +183,7 @@ def test_results_leave_over_the_connection_of_the_broker(
 # what goes wrong
 
 
-def test_what_comes_while_the_connection_is_lost_is_there_when_it_is_back(
+def test_a_result_written_during_a_disconnect_is_received_after_reconnecting(
     proxied: RpcBackend, writer: RpcBackend, proxy: FaultyProxy
 ) -> None:
     call = waiting(proxied, "a")
@@ -196,7 +196,7 @@ def test_what_comes_while_the_connection_is_lost_is_there_when_it_is_back(
     assert [record.id for record in call.result(WAIT_S)] == ["a"]
 
 
-def test_what_was_on_its_way_when_the_connection_was_lost_comes_again(
+def test_a_result_in_transit_during_a_disconnect_is_redelivered(
     proxied: RpcBackend, writer: RpcBackend, proxy: FaultyProxy
 ) -> None:
     call = waiting(proxied, "a")
@@ -209,7 +209,7 @@ def test_what_was_on_its_way_when_the_connection_was_lost_comes_again(
     assert [record.id for record in call.result(WAIT_S)] == ["a"]
 
 
-def test_who_waits_hears_again_when_another_thread_was_the_first_to_connect_after_a_loss(
+def test_a_waiter_gets_its_result_after_another_thread_has_reconnected(
     proxied: RpcBackend, writer: RpcBackend, proxy: FaultyProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rpc_listener, "_SILENCE_S", 1000.0)
@@ -230,7 +230,7 @@ def reached(backend: RpcBackend) -> bool:
     return False
 
 
-def test_a_server_that_is_silent_is_noticed_by_who_waits(
+def test_a_waiter_detects_a_silent_connection_and_reconnects(
     proxied: RpcBackend, writer: RpcBackend, proxy: FaultyProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rpc_listener, "_SILENCE_S", 0.2)
@@ -242,7 +242,7 @@ def test_a_server_that_is_silent_is_noticed_by_who_waits(
     assert [record.id for record in call.result(WAIT_S)] == ["a"]
 
 
-def test_a_queue_that_somebody_deletes_is_made_anew_by_who_waits(
+def test_a_waiter_declares_its_deleted_reply_queue_again(
     backend: RpcBackend, writer: RpcBackend, rabbit_vhost: Vhost
 ) -> None:
     call = waiting(backend, "a")
@@ -252,7 +252,7 @@ def test_a_queue_that_somebody_deletes_is_made_anew_by_who_waits(
     assert [record.id for record in call.result(WAIT_S)] == ["a"]
 
 
-def test_a_server_that_comes_back_without_the_queue_has_it_again_before_the_next_message(
+def test_a_deleted_reply_queue_is_declared_again_after_a_reconnect(
     proxied: RpcBackend, proxy: FaultyProxy, rabbit_vhost: Vhost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rpc_listener, "_POLL_S", 0.0)
@@ -264,9 +264,7 @@ def test_a_server_that_comes_back_without_the_queue_has_it_again_before_the_next
     assert proxied.waits.address in rabbit_vhost.names()
 
 
-def test_a_look_at_a_server_that_does_not_answer_is_told_within_the_bound(
-    proxied: RpcBackend, writer: RpcBackend, proxy: FaultyProxy
-) -> None:
+def test_a_read_from_a_silent_server_times_out(proxied: RpcBackend, writer: RpcBackend, proxy: FaultyProxy) -> None:
     proxied.waits.declare_reply_queue()
     assert not proxied.waits.wait(["never"], 0.05)
     proxy.stall()
@@ -293,7 +291,7 @@ def test_many_threads_wait_at_one_connection_through_its_loss(
         assert [record.id for record in call.result(WAIT_S)] == [name]
 
 
-def test_states_of_a_tasks_own_never_overtake_its_start(rabbit_url: str) -> None:
+def test_a_custom_state_never_overtakes_the_started_state(rabbit_url: str) -> None:
     with Celeriac("t", broker=rabbit_url, backend="rpc://", set_as_current=False) as app:
         app.conf.broker_connection_timeout = WAIT_S
 
@@ -347,9 +345,7 @@ def test_persistent_results_are_a_matter_of_the_setting(rabbit_vhost: Vhost) -> 
         assert (message.properties["correlation_id"], message.properties.get("headers")) == ("a", {})
 
 
-def test_the_command_line_says_that_no_other_program_sees_a_result(
-    rabbit_url: str, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_the_result_command_refuses_the_rpc_backend(rabbit_url: str, capsys: pytest.CaptureFixture[str]) -> None:
     app = Celeriac("t", broker=rabbit_url, backend="rpc://", set_as_current=False)
     assert main(["result", "x"], app=app) == 78
     assert "result_backend" in capsys.readouterr().err
@@ -390,7 +386,7 @@ def test_a_queue_that_refuses_results_holds_up_those_of_others_for_moments_only(
     ("servers", "chosen", "kind"),
     [(2, None, "classic"), (3, None, "quorum"), (1, "quorum", "quorum"), (3, "classic", "classic")],
 )
-def test_the_queue_is_replicated_on_a_cluster_unless_told_otherwise(
+def test_the_reply_queue_is_replicated_on_a_cluster_unless_configured_otherwise(
     rabbit_vhost: Vhost, writer: RpcBackend, servers: int, chosen: str | None, kind: str
 ) -> None:
     urls = [rabbit_vhost.url(port=port) for port in range(servers)]

@@ -15,7 +15,7 @@ on_rabbitmq_with_rpc = pytest.mark.parametrize("inspector", ["rabbitmq with rpc"
 
 
 @on_rabbitmq_with_rpc
-def test_what_is_revoked_while_its_worker_lives_does_not_run_and_who_waits_is_told(stage: Stage):
+def test_a_revoked_waiting_task_does_not_run_and_get_raises(stage: Stage):
     jobs = stage.jobs
     worker = stage.start("-c", "1")
     running = jobs.hold.delay("begun")
@@ -36,7 +36,7 @@ def test_what_is_revoked_while_its_worker_lives_does_not_run_and_who_waits_is_to
 
 
 @on_rabbitmq_with_rpc
-def test_what_runs_is_terminated_and_a_worker_that_comes_later_knows_what_others_know(stage: Stage):
+def test_terminate_ends_a_running_task_and_a_new_worker_learns_revocations_by_mingle(stage: Stage):
     jobs = stage.jobs
     first = stage.start("-c", "1", "-n", "first@h")
     running = jobs.sleep.delay(30.0, "begun")

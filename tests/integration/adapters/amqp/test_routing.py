@@ -87,7 +87,7 @@ def test_a_delivery_is_of_the_queue_it_was_taken_from(app: Celeriac, taker: Amqp
         assert (message.queue, message.exchange, message.routing_key) == (queue, "", "")
 
 
-def test_a_key_that_nobody_is_bound_by_is_an_error_at_the_send(app: Celeriac, taker: AmqpBroker):
+def test_sending_with_an_unbound_routing_key_is_rejected(app: Celeriac, taker: AmqpBroker):
     with pytest.raises(BrokerRejected):
         app.send_task("plain", exchange="amq.topic", routing_key="orders")
 
@@ -121,7 +121,7 @@ def test_transient_tasks_are_marked_as_such(app: Celeriac, rabbit_vhost: Vhost):
     assert modes == [2, 1]
 
 
-def test_a_worker_has_its_queues_before_it_says_that_it_is_ready(app: Celeriac, rabbit_vhost: Vhost):
+def test_a_worker_declares_its_queues_at_start(app: Celeriac, rabbit_vhost: Vhost):
     broker = app.make_broker()
     broker.open()
     log_broker_notices(broker, app.router().queues)
@@ -130,9 +130,7 @@ def test_a_worker_has_its_queues_before_it_says_that_it_is_ready(app: Celeriac, 
     broker.close()
 
 
-def test_a_queue_that_may_not_be_had_is_named_in_the_log_and_the_others_are_taken(
-    rabbit_vhost: Vhost, caplog: pytest.LogCaptureFixture
-):
+def test_a_forbidden_queue_is_logged_and_the_others_are_declared(rabbit_vhost: Vhost, caplog: pytest.LogCaptureFixture):
     server = rabbit_vhost.server
     server.make_user("half", "secret")
     try:
@@ -173,7 +171,7 @@ def ask(commands: CommandHandlers, name: str, **arguments):
     return commands.answer(name, arguments, snapshot)
 
 
-def test_a_node_is_told_to_take_what_an_exchange_has_for_a_key(
+def test_add_consumer_binds_a_queue_to_an_exchange_and_consumes_it(
     commands: CommandHandlers, app: Celeriac, taker: AmqpBroker, posted: list[object]
 ):
     given = {"queue": "late2", "exchange": "ex2", "exchange_type": "topic", "routing_key": "a.#"}

@@ -15,7 +15,7 @@ from support.servers.tls import Authority
 from support.waiting import eventually
 
 
-def test_a_virtual_host_begins_empty_and_is_seen_from_outside(rabbit_vhost: Vhost) -> None:
+def test_a_test_virtual_host_starts_empty_and_can_be_inspected(rabbit_vhost: Vhost) -> None:
     assert rabbit_vhost.names() == set()
     rabbit_vhost.declare("orders", x_max_priority=5)
     assert rabbit_vhost.put("orders", b"\x00one", {"message_id": "1", "headers": {"a": "b"}})
@@ -30,7 +30,7 @@ def test_a_virtual_host_begins_empty_and_is_seen_from_outside(rabbit_vhost: Vhos
 
 
 @pytest.mark.proof
-def test_what_is_stored_outlives_a_crash_and_an_orderly_restart(make_rabbit: Callable[..., RabbitServer]) -> None:
+def test_a_persistent_message_survives_a_server_restart_and_a_kill(make_rabbit: Callable[..., RabbitServer]) -> None:
     server = make_rabbit({"consumer_timeout": 6000}, advanced="[{rabbit, [{channel_tick_interval, 1000}]}].")
     assert server.evaluate("application:get_env(rabbit, consumer_timeout).") == "{ok, 6000}"
     assert server.evaluate("application:get_env(rabbit, channel_tick_interval).") == "{ok, 1000}"
@@ -43,12 +43,12 @@ def test_what_is_stored_outlives_a_crash_and_an_orderly_restart(make_rabbit: Cal
 
 
 @pytest.mark.proof
-def test_a_server_of_tls_alone_answers(make_rabbit: Callable[..., RabbitServer], authority: Authority) -> None:
+def test_a_tls_only_test_server_starts(make_rabbit: Callable[..., RabbitServer], authority: Authority) -> None:
     server = make_rabbit(tls=authority, client_certs=True, plugins=["rabbitmq_auth_mechanism_ssl"])
     assert server.url().startswith("amqps://guest:guest@127.0.0.1:")
 
 
-def test_the_server_of_all_is_one(rabbit_server: Rabbit, rabbit_url: str) -> None:
+def test_the_url_fixture_points_to_the_shared_server(rabbit_server: Rabbit, rabbit_url: str) -> None:
     assert rabbit_url.startswith(rabbit_server.url())
 
 
@@ -64,7 +64,7 @@ with of_all(Path(sys.argv[1])) as server:
 
 @pytest.mark.proof
 @pytest.mark.skipif(not is_installed(), reason="rabbitmq-server is not installed")
-def test_the_server_of_all_outlives_who_started_it_and_goes_with_the_last(tmp_path: Path) -> None:
+def test_the_shared_server_outlives_its_starter_and_stops_with_its_last_user(tmp_path: Path) -> None:
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
 
     def user() -> tuple[subprocess.Popen[str], Rabbit]:

@@ -99,7 +99,7 @@ def test_a_queue_is_declared_with_its_exchange_and_its_binding(connect: Callable
     }
 
 
-def test_each_thing_is_declared_once_per_connection(connect: Callable[..., Client], rabbit_vhost: Vhost):
+def test_each_queue_is_declared_once_per_connection(connect: Callable[..., Client], rabbit_vhost: Vhost):
     client = connect()
     client.send(message("q"))
     rabbit_vhost.delete("q")
@@ -157,13 +157,17 @@ def test_a_queue_that_exists_with_other_arguments_is_used_as_it_is(
     assert rabbit_vhost.queue("q")["arguments"] == rabbit_vhost.filled_in(arguments)
 
 
-def test_a_plain_queue_is_used_where_a_special_one_was_wished_for(connect: Callable[..., Client], rabbit_vhost: Vhost):
+def test_an_existing_classic_queue_is_used_although_a_quorum_queue_is_configured(
+    connect: Callable[..., Client], rabbit_vhost: Vhost
+):
     rabbit_vhost.declare("q")
     wish = Queue("q", queue_arguments=QUORUM, message_ttl=5, max_length=9)
     assert connect(Entities([wish])).topology.declare_for_consuming("q") == KnownQueue("q", "classic")
 
 
-def test_servers_that_fill_in_types_are_asked_for_them(connect: Callable[..., Client], rabbit_vhost: Vhost):
+def test_queue_types_are_detected_on_servers_that_fill_in_a_default_type(
+    connect: Callable[..., Client], rabbit_vhost: Vhost
+):
     rabbit_vhost.declare("plain")
     rabbit_vhost.declare("typed", x_queue_type="classic", x_max_priority=4)
     rabbit_vhost.declare("quorum", x_queue_type="quorum")
@@ -189,7 +193,7 @@ def test_an_exchange_of_another_type_leaves_its_queue_reachable(connect: Callabl
     assert ids(rabbit_vhost, "q") == ["id"]
 
 
-def test_who_may_not_declare_uses_what_is_there(connect: Callable[..., Client], rabbit_vhost: Vhost):
+def test_a_user_without_configure_permission_uses_existing_queues(connect: Callable[..., Client], rabbit_vhost: Vhost):
     server = rabbit_vhost.server
     server.make_user("reader", "secret")
     try:
@@ -204,7 +208,7 @@ def test_who_may_not_declare_uses_what_is_there(connect: Callable[..., Client], 
         server.drop_user("reader")
 
 
-def test_what_is_not_to_be_declared_must_be_there(connect: Callable[..., Client], rabbit_vhost: Vhost):
+def test_a_no_declare_queue_must_already_exist(connect: Callable[..., Client], rabbit_vhost: Vhost):
     client = connect(Entities([Queue("q", Exchange("", no_declare=True), no_declare=True)]))
     with pytest.raises(BrokerRejected, match="'q'"):
         client.topology.declare_for_publishing(["q"])
@@ -214,7 +218,7 @@ def test_what_is_not_to_be_declared_must_be_there(connect: Callable[..., Client]
 
 
 @pytest.mark.proof
-def test_many_that_start_at_once_declare_the_same_without_harm(connect: Callable[..., Client], rabbit_vhost: Vhost):
+def test_concurrent_clients_can_declare_the_same_topology(connect: Callable[..., Client], rabbit_vhost: Vhost):
     clients = [connect() for _ in range(6)]
     failed: list[BaseException] = []
 
@@ -233,7 +237,7 @@ def test_many_that_start_at_once_declare_the_same_without_harm(connect: Callable
     assert soon(rabbit_vhost, "q", 6) == ["id"] * 6
 
 
-def test_a_forked_child_declares_though_a_thread_of_its_parent_was_at_it(
+def test_a_forked_child_can_declare_while_its_parent_holds_the_topology_lock(
     connect: Callable[..., Client], rabbit_vhost: Vhost
 ):
     client = connect()
@@ -301,7 +305,7 @@ def test_a_broadcast_reaches_every_worker(connect: Callable[..., Client], rabbit
     assert rabbit_vhost.names() == {queue.name for queue in queues}, "who only sends has no queue of its own"
 
 
-def test_what_is_delayed_finds_a_queue_that_was_deleted_and_made_anew(
+def test_a_delayed_message_reaches_a_queue_that_was_deleted_and_declared_again(
     connect: Callable[..., Client], rabbit_vhost: Vhost, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr("celeriac.adapters.amqp.topology._BOUND_S", 0.0)
@@ -313,7 +317,7 @@ def test_what_is_delayed_finds_a_queue_that_was_deleted_and_made_anew(
     assert soon(rabbit_vhost, "q", 1) == ["id"]
 
 
-def test_an_exchange_that_nobody_declared_is_an_error_at_the_send(connect: Callable[..., Client]):
+def test_sending_to_an_undeclared_exchange_is_rejected(connect: Callable[..., Client]):
     with pytest.raises(BrokerRejected, match="nowhere"):
         connect().send(message("label", exchange="nowhere", routing_key="k"))
 
@@ -353,7 +357,7 @@ def test_a_delayed_message_comes_to_its_queue_when_it_is_due_and_to_no_other(
     assert [ids(rabbit_vhost, name) for name in ("eu.orders", "us.orders", "celery")] == [[], [], []]
 
 
-def test_what_comes_out_of_the_delays_says_so_and_reads_as_it_was_sent(
+def test_a_delayed_message_arrives_with_its_body_and_the_routing_of_the_delay_queues(
     connect: Callable[..., Client], rabbit_vhost: Vhost
 ):
     client = connect()
@@ -369,20 +373,22 @@ def test_what_comes_out_of_the_delays_says_so_and_reads_as_it_was_sent(
     assert got[0].properties["headers"]["x-death"][0]["queue"] == "celery_delayed_0"
 
 
-def test_a_delay_below_a_second_is_the_workers(connect: Callable[..., Client], rabbit_vhost: Vhost):
+def test_a_delay_below_one_second_bypasses_the_delay_queues(connect: Callable[..., Client], rabbit_vhost: Vhost):
     (route,) = connect().send(message("q", eta_at=time.time() + 0.5))
     assert (route.exchange, route.routing_key) == ("", "q")
     assert ids(rabbit_vhost, "q") == ["id"]
 
 
-def test_delays_that_exist_with_queues_of_another_type_are_used(connect: Callable[..., Client], rabbit_vhost: Vhost):
+def test_existing_delay_queues_of_another_type_are_used(connect: Callable[..., Client], rabbit_vhost: Vhost):
     connect(Entities(delay_kind="classic")).topology.delay_route("q", 1)
     connect(Entities(delay_kind="quorum")).send(message("q", eta_at=time.time() + 1.5))
     assert soon(rabbit_vhost, "q", 1) == ["id"]
     assert rabbit_vhost.queue("celery_delayed_0")["type"] == "classic"
 
 
-def test_a_deleted_part_of_the_delays_comes_back_once_it_is_missed(connect: Callable[..., Client], rabbit_vhost: Vhost):
+def test_deleted_delay_queues_and_exchanges_are_declared_again_after_an_error(
+    connect: Callable[..., Client], rabbit_vhost: Vhost
+):
     client = connect()
     client.topology.delay_route("q", 1)
     rabbit_vhost.delete("celery_delayed_0")
@@ -395,7 +401,7 @@ def test_a_deleted_part_of_the_delays_comes_back_once_it_is_missed(connect: Call
 
 
 @pytest.mark.parametrize("name", ["a.*", "every.#", "long" * 60], ids=["star", "hash", "long"])
-def test_names_that_would_be_patterns_or_too_long_for_a_key_are_delayed_too(
+def test_queues_with_wildcard_or_long_names_receive_delayed_messages(
     connect: Callable[..., Client], rabbit_vhost: Vhost, name: str
 ):
     client = connect()
@@ -405,12 +411,12 @@ def test_names_that_would_be_patterns_or_too_long_for_a_key_are_delayed_too(
     assert ids(rabbit_vhost, "a.b") == []
 
 
-def test_a_delay_longer_than_any_is_as_long_as_can_be():
+def test_a_delay_is_clamped_to_the_range_of_the_delay_queues():
     assert delay_key("q", 1e12) == delay_key("q", DELAY_S_MAX) == "1." * 28 + "q"
     assert delay_key("q", -1) == "0." * 28 + "q"
 
 
-def test_a_worker_on_a_quorum_queue_declares_what_celerys_clients_delay_with(
+def test_a_worker_on_a_quorum_queue_receives_messages_delayed_by_celery_clients(
     connect: Callable[..., Client], rabbit_vhost: Vhost
 ):
     orders = Queue("orders", TASKS, routing_key="orders.#", queue_arguments=QUORUM)
@@ -424,7 +430,9 @@ def test_a_worker_on_a_quorum_queue_declares_what_celerys_clients_delay_with(
     assert ("tasks", "#.orders.#") in patterns
 
 
-def test_a_message_for_an_exchange_is_not_held_back_for_its_time(connect: Callable[..., Client], rabbit_vhost: Vhost):
+def test_a_delayed_message_for_an_exchange_is_routed_to_its_queues_at_once(
+    connect: Callable[..., Client], rabbit_vhost: Vhost
+):
     entities = Entities([Queue("orders", TASKS, routing_key="orders.#"), Queue("all", TASKS, routing_key="#")])
     client = connect(entities)
     for queue in ("orders", "all"):

@@ -56,22 +56,22 @@ def said_by(url, **settings):
 # ---------------------------------------------------------------- the plain ways
 
 
-def test_a_plain_server(redis_url):
+def test_a_task_runs_with_a_plain_url(redis_url):
     assert job(app_at(redis_url)) == 5
 
 
-def test_a_database_of_its_own(redis_server, redis_url):
+def test_the_database_number_in_the_url_selects_the_database(redis_server, redis_url):
     assert job(app_at(redis_server.url(db=5))) == 5
     with redis_server.client(db=0) as zero, redis_server.client(db=5) as five:
         assert zero.dbsize() == 0
         assert five.dbsize() > 0
 
 
-def test_results_in_another_database_share_the_transaction_all_the_same(redis_server, redis_url):
+def test_a_task_runs_with_results_in_another_database(redis_server, redis_url):
     assert job(app_at(redis_url, result_backend=redis_server.url(db=4))) == 5
 
 
-def test_a_password(make_redis):
+def test_the_password_in_the_url_is_used_and_a_wrong_one_is_not_shown(make_redis):
     server = make_redis(password="se/cr@t")
     with server.client() as client:
         client.ping()
@@ -111,7 +111,7 @@ def test_passwords_that_change_are_asked_for_at_each_connecting(make_redis):
     line.close()
 
 
-def test_a_user_of_the_access_control_list(make_redis):
+def test_an_acl_user_works_only_within_its_key_prefix(make_redis):
     server = make_redis(users={"admin": "on >secret ~* &* +@all", "app": "on >pass ~shop:* &* +@all -@dangerous +info"})
     url = f"redis://app:pass@127.0.0.1:{server.port}/0"
     prefix = {"global_keyprefix": "shop:"}
@@ -127,14 +127,14 @@ def test_a_user_of_the_access_control_list(make_redis):
     outside.close()
 
 
-def test_a_unix_socket(make_redis):
+def test_a_task_runs_over_a_unix_socket(make_redis):
     server = make_redis(unix=True)
 
     assert job(app_at(server.url())) == 5
     assert job(app_at(f"unix://{server.unix_path}?db=3")) == 5
 
 
-def test_a_prefix_before_every_key(redis_server, redis_url):
+def test_global_keyprefix_is_applied_to_every_key(redis_server, redis_url):
     prefix = {"global_keyprefix": "shop:"}
     settings = {"broker_transport_options": prefix, "result_backend_transport_options": prefix}
 
@@ -158,7 +158,7 @@ def test_settings_say_what_the_address_of_the_result_backend_does_not(redis_serv
 # ---------------------------------------------------------------- TLS
 
 
-def test_tls_with_an_authority_of_ones_own(make_redis, authority):
+def test_a_task_runs_over_tls_with_a_custom_certificate_authority(make_redis, authority):
     server = make_redis(tls=authority)
 
     assert job(app_at(server.url(ssl_ca_certs=authority.cert))) == 5
@@ -202,7 +202,7 @@ def test_tls_with_a_certificate_of_the_client(make_redis, authority):
     said_by(server.url(**known))
 
 
-def test_a_certificate_of_nobody_we_know_is_refused_unless_the_check_is_off(make_redis, authority):
+def test_a_certificate_from_an_unknown_authority_is_refused_unless_verification_is_off(make_redis, authority):
     server = make_redis(tls=authority)
 
     assert "ssl_ca_certs" in str(said_by(server.url()))
@@ -219,7 +219,7 @@ def test_a_certificate_for_another_host_is_refused(make_redis, authority):
     assert job(app_at(url + "&ssl_check_hostname=false")) == 5
 
 
-def test_tls_to_a_server_without_it_is_told(redis_server, redis_url):
+def test_tls_to_a_plain_server_gives_an_error_that_mentions_tls(redis_server, redis_url):
     said = said_by(redis_url.replace("redis://", "rediss://"))
 
     assert "TLS" in str(said)
@@ -277,7 +277,7 @@ def test_a_master_that_no_sentinel_knows_is_misconfigured(sentinels):
 
 
 @pytest.mark.proof
-def test_a_sentinel_that_sees_too_few_others_is_not_believed(sentinels):
+def test_a_sentinel_below_min_other_sentinels_is_not_used(sentinels):
     with pytest.raises(StoreUnavailable, match="min_other_sentinels is 3"):
         RedisConnection(RedisAddress.parse(sentinels.url(), {"min_other_sentinels": 3})).connect()
     RedisConnection(RedisAddress.parse(sentinels.url(), {"min_other_sentinels": 2})).connect()
@@ -300,7 +300,7 @@ def test_sentinels_and_their_master_may_have_passwords_of_their_own(make_redis, 
         sentinel.kill()
 
 
-def test_what_a_failover_can_lose_is_said_and_the_option_that_prevents_it(sentinels):
+def test_a_notice_about_failover_loss_names_publish_replicas(sentinels):
     line = SharedRedisConnection(RedisAddress.parse(sentinels.url(), {}))
 
     assert any("publish_replicas is 0" in said for said in fetch_notices(line))
@@ -416,7 +416,7 @@ def test_keys_that_moved_to_another_node_are_followed(cluster):
     line.close()
 
 
-def test_keys_on_their_way_to_another_node_are_followed_too(cluster):
+def test_a_connection_follows_a_slot_that_is_being_migrated(cluster):
     line = SharedRedisConnection(RedisAddress.parse(cluster.url(global_keyprefix="{asking}:"), {}))
     line.call("SET", "{asking}:a", 1)
     home = next(node for node in cluster.nodes if line.conn.where.endswith(f":{node.port}"))
@@ -461,7 +461,7 @@ def word(value):
     return value.decode() if isinstance(value, bytes) else value
 
 
-def test_a_cluster_is_told_when_keys_have_no_hash_tag(cluster):
+def test_a_cluster_node_without_the_cluster_option_is_a_configuration_error(cluster):
     said = said_by(f"redis://127.0.0.1:{cluster.nodes[0].port}/0")
 
     assert isinstance(said, BrokerMisconfigured)
@@ -475,7 +475,7 @@ def test_results_are_on_the_node_of_the_queues_by_default(cluster):
     assert job(app) == 5
 
 
-def test_results_that_another_node_may_have_share_no_step_with_their_queues(cluster):
+def test_commits_are_not_atomic_when_results_have_another_hash_tag(cluster):
     app = app_at(cluster.url(global_keyprefix="{a}:"), result_backend=cluster.url(global_keyprefix="{b}:"))
 
     assert not app.make_broker().facts.atomic_commit
@@ -511,7 +511,7 @@ def test_a_server_that_drops_keys_when_memory_is_short_is_named(make_redis, poli
     assert "noeviction" in said
 
 
-def test_a_server_that_lets_nobody_look_is_used_all_the_same(make_redis):
+def test_a_server_that_denies_the_info_command_is_still_usable(make_redis):
     server = make_redis(users={"admin": "on >secret ~* &* +@all", "app": "on >pass ~* &* +@all -info"})
     url = f"redis://app:pass@127.0.0.1:{server.port}/0"
 
@@ -519,7 +519,7 @@ def test_a_server_that_lets_nobody_look_is_used_all_the_same(make_redis):
     assert job(app_at(url)) == 5
 
 
-def test_a_result_backend_elsewhere_is_misconfigured_by_its_own_name(make_redis, redis_url):
+def test_a_wrong_backend_password_raises_backend_misconfigured(make_redis, redis_url):
     server = make_redis(password="secret")
     backend = app_at(redis_url, result_backend=f"redis://127.0.0.1:{server.port}/0").make_backend()
 

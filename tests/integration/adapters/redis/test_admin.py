@@ -116,7 +116,7 @@ def test_a_message_that_celery_sent_with_an_eta_counts_as_delayed_until_then(sto
     assert late.due_at == pytest.approx(time.time() + 3600, abs=30)
 
 
-def test_delayed_messages_are_shown_by_the_time_they_are_due_wherever_they_stand(store):
+def test_peek_orders_delayed_messages_by_due_time_across_lists_and_sets(store):
     now = time.time()
     store.push("on a list", eta_at=now + 200)
     for number, (name, at) in enumerate({"first": now + 100, "last": now + 300}.items()):
@@ -125,7 +125,7 @@ def test_delayed_messages_are_shown_by_the_time_they_are_due_wherever_they_stand
     assert store.peek(2, "delayed") == ["first", "on a list"]
 
 
-def test_what_is_due_and_not_yet_on_its_list_counts_as_ready(store):
+def test_a_due_delayed_message_counts_as_ready_before_it_is_promoted(store):
     store.push("waiting")
     store.push("low", priority="low")
     store.client.zadd(store.keys.due("q"), {b"%016x 0 " % 1 + store.envelope("due"): time.time() - 1})
@@ -133,7 +133,7 @@ def test_what_is_due_and_not_yet_on_its_list_counts_as_ready(store):
     assert store.peek(10) == ["due", "waiting", "low"]
 
 
-def test_a_long_list_is_told_apart_as_far_as_it_is_looked_at(store, monkeypatch):
+def test_the_depth_of_a_list_beyond_the_scan_limit_is_an_estimate(store, monkeypatch):
     monkeypatch.setattr(redis_admin, "SCANNED_MAX", 1200)
     with store.client.pipeline() as pipe:
         for number in range(1300):
@@ -145,7 +145,7 @@ def test_a_long_list_is_told_apart_as_far_as_it_is_looked_at(store, monkeypatch)
     assert not store.peek(5000, "ready")
 
 
-def test_peek_looks_as_far_as_its_limit(store):
+def test_peek_reads_a_long_list_up_to_its_limit(store):
     with store.client.pipeline() as pipe:
         for number in range(12_000):
             pipe.lpush(store.keys.list_of("q", 0), store.envelope(f"m{number:05}"))
@@ -154,7 +154,7 @@ def test_peek_looks_as_far_as_its_limit(store):
     assert store.peek(11_500)[-1] == "m11499"
 
 
-def test_peek_looks_through_all_that_is_deferred(store):
+def test_peek_reads_the_whole_deferred_set(store):
     now = time.time()
     with store.client.pipeline() as pipe:
         for number in range(3000):
@@ -188,13 +188,13 @@ def test_a_claim_shows_its_attempt_and_its_crashes(store):
     assert (view.state, view.attempt, view.crashes) == ("claimed", 3, 1)
 
 
-def test_what_a_waiting_connection_was_given_counts_as_ready(store):
+def test_a_message_in_a_consumers_inbox_counts_as_ready(store):
     store.client.zadd(store.keys.leases, {"holder": time.time() + 60})
     store.client.lpush(store.keys.inbox("holder", 3, "q"), store.envelope("a"))
     assert store.depth() == Depth("q", ready=1)
 
 
-def test_queues_that_only_celery_has_bound_are_known_and_those_of_its_remote_control_are_none(store):
+def test_depth_lists_queues_bound_by_celery_except_control_and_event_queues(store):
     store.push("a", "ours")
     for exchange, members in {
         "theirs": [f"theirs{SEP}{SEP}theirs"],
@@ -227,7 +227,7 @@ def test_purge_deletes_the_lists_of_all_priorities_and_what_is_deferred(store):
     assert store.depth("q2") == Depth("q2", ready=1)
 
 
-def test_revived_dead_letters_stand_in_front_on_the_list_of_their_priority_the_oldest_first(store):
+def test_revived_dead_letters_go_to_the_front_of_their_priority_list_oldest_first(store):
     store.push("waiting")
     for name in ("a", "b", "c"):
         store.bury(name)
@@ -290,7 +290,7 @@ def test_records_that_are_compressed_are_looked_into_before_they_are_deleted(sto
     assert store.depth().ready == 2
 
 
-def test_who_only_looks_at_a_list_now_and_then_is_woken_when_dead_letters_come_back(store):
+def test_reviving_a_dead_letter_publishes_a_wakeup_for_a_polled_list(store):
     store.bury("a")
     place = store.keys.list_of("q", 3)
     store.client.sadd(store.keys.polled_lists, place)

@@ -115,7 +115,7 @@ def test_one_claim_goes_through_long_lists_of_all_priorities_and_queues(broker):
     assert names[1703:] == ["last"] * 17
 
 
-def test_a_claim_of_large_messages_ends_early_and_says_that_more_are_due(broker):
+def test_a_claim_of_large_messages_stops_early_and_reports_that_more_are_due(broker):
     broker.publish([replace(message(str(number)), body=bytes(300_000)) for number in range(6)])
 
     first = broker.take(["q"], 100, 0.0)
@@ -168,7 +168,7 @@ class TestClaims:
         (again,) = take(broker, 1)
         assert (again.receipt.attempt, again.crashes, again.redelivered) == (2, 1, True)
 
-    def test_what_ran_when_its_owner_died_counts_a_crash_and_what_waited_does_not(self, make):
+    def test_only_the_running_message_of_a_dead_lease_owner_counts_a_crash(self, make):
         owner, other = make(lease_s=0.5), make()
         owner.publish([message("ran"), message("waited"), message("rested")])
         by_id = {each.message.id: each.receipt.key for each in take(owner, 3)}
@@ -177,7 +177,7 @@ class TestClaims:
         back = {each.message.id: each.crashes for each in take(other, 3)}
         assert back == {"ran": 1, "waited": 0, "rested": 0}
 
-    def test_who_was_idle_loses_what_it_claims_as_soon_as_anybody(self, make, outside):
+    def test_an_idle_lease_owner_gets_a_normal_lease_again_when_it_claims(self, make, outside):
         owner, other = make(lease_s=0.5), make()
         assert not owner.take(["q"], 1, 0.0)
         owner.extend([], 0.5)
@@ -191,7 +191,7 @@ class TestClaims:
         assert ids(take(other, 1)) == ["a"]
         assert time.monotonic() - began < limit_s(0.5 + 2 * scale())
 
-    def test_who_has_just_claimed_gets_no_long_lease_whatever_it_knows_of_that_itself(self, make, outside):
+    def test_a_lease_owner_that_has_just_claimed_does_not_get_the_long_idle_lease(self, make, outside):
         """The answer to a claim may be unread when the lease is renewed."""
         owner = make(lease_s=2.0)
         owner.publish([message("a")])
@@ -202,7 +202,7 @@ class TestClaims:
             ((_, ends_at),) = outside.zrange("celeriac:1:leases", 0, -1, withscores=True)
             assert began < ends_at <= time.time() + 2.0
 
-    def test_an_owner_that_lost_everything_goes_on_as_another_one(self, make, outside):
+    def test_a_lease_owner_that_lost_its_claims_has_stale_receipts_and_can_claim_again(self, make, outside):
         owner, other = make(lease_s=0.5), make()
         owner.publish([message("a")])
         (old,) = take(owner, 1)
@@ -214,7 +214,7 @@ class TestClaims:
         assert not owner.settle([Settlement(take(owner, 1)[0].receipt, Ack())]).stale
         assert not outside.exists("unacked")
 
-    def test_what_others_took_back_before_its_answer_was_read_is_given_once(self, make, outside):
+    def test_a_claim_swept_before_its_reply_was_read_is_delivered_once(self, make, outside):
         owner, other = make(lease_s=0.5), make()
         owner.wakeups.listen(["q"])
         other.publish([message("a")])
@@ -243,7 +243,7 @@ class TestClaims:
             backend.forget(["a"])
             backend.close()
 
-    def test_a_server_that_lost_its_last_moments_gives_no_key_twice(self, make, make_redis):
+    def test_receipt_keys_are_not_reused_after_the_server_loses_recent_writes(self, make, make_redis):
         server = make_redis()
         broker = make(server.url())
         broker.publish([message("first"), message("runs"), message("waits")])
@@ -261,7 +261,7 @@ class TestClaims:
         assert not broker.settle([Settlement(each.receipt, Ack()) for each in again]).stale
 
     @pytest.mark.parametrize("database", [0, 5])
-    def test_a_compressed_record_gives_way_to_the_next_one_unless_it_is_a_success(self, make, redis_server, database):
+    def test_a_compressed_record_is_overwritten_unless_it_is_a_success(self, make, redis_server, database):
         results = redis_server.url(database)
         broker, backend = make(result_backend={"url": results, "options": {}}), RedisBackend(results, {})
         backend.open()
@@ -285,7 +285,7 @@ class TestClaims:
             backend.forget(["begun", "done", "twice"])
             backend.close()
 
-    def test_who_dies_while_it_looks_into_a_compressed_record_has_settled_nothing(
+    def test_a_crash_while_inspecting_a_compressed_record_settles_nothing(
         self, broker, redis_url, outside, monkeypatch
     ):
         backend = RedisBackend(redis_url, {})
@@ -304,7 +304,7 @@ class TestClaims:
             broker.settle([Settlement(got.receipt, Ack(), (encode_success(head, 1, 1.0),))])
         assert (outside.hlen("unacked"), outside.zcard("unacked_index")) == (1, 1)
 
-    def test_what_a_step_brings_is_given_though_something_else_cannot_be_stored(self, broker, outside):
+    def test_claimed_messages_are_returned_although_deferring_another_message_fails(self, broker, outside):
         told = json.loads(foreign("later"))
         due = datetime.now(timezone.utc) + timedelta(hours=1)
         body = {"id": "later", "task": "t", "args": [], "kwargs": {}, "eta": due.isoformat()}
@@ -343,7 +343,7 @@ class TestClaims:
 
 
 class TestMoments:
-    def test_a_foreign_message_with_a_time_waits_for_it_uncounted_and_hinders_nobody(self, broker, outside):
+    def test_a_foreign_message_with_an_eta_is_deferred_without_an_attempt_and_blocks_no_other(self, broker, outside):
         for delay_s in growing_durations(0.5, "two messages are stored and one is taken"):
             due = datetime.now(timezone(timedelta(hours=5, minutes=30))) + timedelta(seconds=delay_s)
             outside.lpush("q", foreign("later", eta=due.isoformat()), foreign("now"))
@@ -362,7 +362,7 @@ class TestMoments:
     @pytest.mark.parametrize(
         "eta", ["2024-02-29T23:59:59", "1999-01-01T00:00:00.5+00:00", "2020-10-10", "no moment", ""]
     )
-    def test_a_time_that_is_past_or_none_holds_nothing_up(self, broker, outside, eta):
+    def test_a_past_or_invalid_eta_does_not_delay_a_message(self, broker, outside, eta):
         outside.lpush("q", foreign("a", eta=eta))
         assert ids(broker.take(["q"], 1, 0.0)) == ["a"]
 
@@ -385,7 +385,7 @@ class TestMoments:
             assert got.receipt.attempt == 1
             break
 
-    def test_what_is_due_goes_before_what_waits_the_earliest_first(self, broker):
+    def test_due_messages_are_delivered_before_the_backlog_in_order_of_their_eta(self, broker):
         for delay_s in growing_durations(0.3, "two messages are published and looked at"):
             first = time.time() + delay_s
             second = first + 0.1
@@ -404,7 +404,7 @@ class TestMoments:
 
 
 class TestWaiting:
-    def test_one_of_many_lists_wakes_for_our_senders(self, make):
+    def test_a_publish_wakes_a_consumer_of_many_queues(self, make):
         taker, sender = make(), make()
         queues = [f"q{number}" for number in range(20)]
         wakeup_fd = taker.wakeups.listen(queues)
@@ -418,7 +418,7 @@ class TestWaiting:
             assert taker.wakeups.drain_wakeups()
             assert ids(taker.take(queues, 1, 0.0)) == ["a"]
 
-    def test_lists_that_are_too_many_to_wait_for_are_looked_at_since_others_send_no_wakeup(self, make, outside):
+    def test_a_consumer_of_many_queues_polls_for_messages_from_foreign_producers(self, make, outside):
         taker = make()
         queues = [f"q{number}" for number in range(20)]
         before = waits(outside)
@@ -441,7 +441,7 @@ class TestWaiting:
         wait_until(lambda: taker.wakeups.has_changed() or taker.wakeups.drain_wakeups(), SOON_S, "it looks again")
         assert ids(take(taker, 1)) == ["a"]
 
-    def test_what_comes_while_a_lease_is_over_is_had_soon_after_it_is_renewed(self, make, outside):
+    def test_a_message_that_arrives_during_a_lapsed_lease_is_delivered_after_renewal(self, make, outside):
         taker = make()
         taker.publish([message("held")])
         (held,) = take(taker, 1)
@@ -462,7 +462,7 @@ class TestWaiting:
         wait_until(came, SOON_S, "it came")
         assert ids(got) == ["a"]
 
-    def test_who_stops_listening_gives_back_what_came_and_it_counts_for_nothing(self, make, outside):
+    def test_a_consumer_that_stops_listening_returns_its_claims_without_redelivery_marks(self, make, outside):
         taker, other = make(), make()
         wakeup_fd = taker.wakeups.listen(["q"])
         other.publish([message("a"), message("b")])
@@ -472,7 +472,7 @@ class TestWaiting:
         assert not outside.exists("unacked")
         assert [(each.message.id, each.redelivered) for each in take(other, 2)] == [("a", False), ("b", False)]
 
-    def test_listening_can_begin_and_end_at_once_again_and_again(self, make):
+    def test_listening_can_be_started_and_stopped_rapidly(self, make):
         taker = make()
         began = time.monotonic()
         for _ in range(50):
@@ -533,7 +533,7 @@ class TestUnanswered:
         assert self.cut(proxy, direction, lambda: far.publish([message(name) for name in names])) is None
         assert outside.llen("q") == 1 + batch
 
-    def test_a_batch_has_the_time_that_its_bytes_take(self, make, proxy, outside):
+    def test_the_publish_timeout_grows_with_the_size_of_the_batch(self, make, proxy, outside):
         bound_s = 1.0 * scale()
         far = make(f"redis://{proxy.host}:{proxy.port}/0", timeout_s=bound_s)
         far.publish([message("warm")])
@@ -582,7 +582,7 @@ class TestUnanswered:
         assert not far.settle(batch).stale
         assert ids(take(far, 1, "later")) == ["b"]
 
-    def test_what_was_stale_in_a_settlement_that_was_not_answered_is_stale(self, far, proxy, broker, outside):
+    def test_a_retried_settlement_still_reports_its_stale_receipts(self, far, proxy, broker, outside):
         far.publish([message("a"), message("b")])
         a, b = far.take(["q"], 2, 0.0)
         (tag,) = [name for name, value in outside.hgetall("unacked").items() if b'"correlation_id": "b"' in value]
@@ -592,13 +592,13 @@ class TestUnanswered:
         assert isinstance(self.cut(proxy, "to_client", lambda: far.settle(batch)), BrokerUnavailable)
         assert list(far.settle(batch).stale) == [b.receipt]
 
-    def test_what_was_not_answered_may_be_asked_for_one_by_one(self, far, proxy):
+    def test_an_unanswered_settlement_batch_can_be_retried_one_by_one(self, far, proxy):
         far.publish([message("a"), message("b")])
         batch = [Settlement(each.receipt, Ack()) for each in far.take(["q"], 2, 0.0)]
         assert isinstance(self.cut(proxy, "to_client", lambda: far.settle(batch)), BrokerUnavailable)
         assert [far.settle([each]).stale for each in batch] == [(), ()]
 
-    def test_what_is_handed_back_while_an_answer_is_missing_goes_back(self, far, proxy, broker, outside):
+    def test_claims_are_released_while_a_settlement_reply_is_missing(self, far, proxy, broker, outside):
         far.publish([message("a"), message("b")])
         (got,) = far.take(["q"], 1, 0.0)
         wakeup_fd = far.wakeups.listen(["q"])
@@ -610,7 +610,7 @@ class TestUnanswered:
         assert not outside.exists("unacked")
         assert ids(take(broker, 1)) == ["b"]
 
-    def test_a_request_that_arrives_after_it_was_given_up_claims_nothing(self, far, proxy, broker, outside):
+    def test_a_claim_request_that_arrives_after_its_timeout_claims_nothing(self, far, proxy, broker, outside):
         far.publish([message("warm")])
         (warm,) = far.take(["q"], 1, 0.0)
         proxy.pairs[0].stall("to_server")
@@ -644,7 +644,7 @@ class TestUnanswered:
         assert [(each.message.id, each.receipt.attempt) for each in got] == [("a", 1)]
         assert outside.hlen("unacked") == 1
 
-    def test_after_an_error_what_is_claimed_and_known_to_nobody_goes_back(self, broker, outside, monkeypatch):
+    def test_a_claim_unknown_to_its_owner_is_released_after_an_error(self, broker, outside, monkeypatch):
         monkeypatch.setattr(leases, "_CHECK_S", 0.0)
         broker.publish([message("known"), message("unknown")])
         known, unknown = broker.take(["q"], 2, 0.0)
@@ -660,7 +660,7 @@ class TestUnanswered:
         assert [(each.message.id, each.receipt.attempt) for each in take(broker, 1)] == [("unknown", 1)]
         assert outside.hlen("unacked") == 2
 
-    def test_who_has_become_idle_since_the_error_makes_sure_too(self, broker, outside, monkeypatch):
+    def test_an_idle_owner_also_releases_unknown_claims_after_an_error(self, broker, outside, monkeypatch):
         monkeypatch.setattr(leases, "_CHECK_S", 0.0)
         broker.publish([message("unknown")])
         (unknown,) = broker.take(["q"], 1, 0.0)
@@ -675,7 +675,7 @@ class TestUnanswered:
 
 
 class TestLeaseRenewal:
-    def test_who_renews_a_lease_waits_for_no_other_answer_longer_than_for_a_step(self, make, proxy, monkeypatch):
+    def test_a_sweep_uses_the_step_timeout_instead_of_a_longer_socket_timeout(self, make, proxy, monkeypatch):
         monkeypatch.setattr(redis_broker, "STEP_S", 0.5 * scale())
         broker = make(f"redis://{proxy.host}:{proxy.port}/0", socket_timeout=30)
         broker.sweep()
@@ -700,7 +700,7 @@ class TestProcesses:
         tags = [json.loads(raw)["properties"]["delivery_tag"] for raw in outside.lrange("q", 0, -1)]
         assert len(set(tags)) == 3
 
-    def test_a_broker_that_holds_nothing_leaves_no_trace_of_itself(self, make, outside):
+    def test_a_closed_broker_without_claims_leaves_no_keys_of_its_own(self, make, outside):
         broker = make()
         broker.publish([message("a")])
         broker.settle([Settlement(take(broker, 1)[0].receipt, Ack())])

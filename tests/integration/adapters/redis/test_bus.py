@@ -64,7 +64,7 @@ def heard(outside: redis.Redis, pattern: str, say: Callable[[], object]) -> list
     return got
 
 
-def test_what_is_said_to_all_is_published_where_celery_listens(open_bus: Open, outside: redis.Redis):
+def test_broadcasts_are_published_on_celerys_channels(open_bus: Open, outside: redis.Redis):
     bus = open_bus()
     said = heard(
         outside,
@@ -107,12 +107,12 @@ def test_a_prefix_that_cannot_be_is_refused(open_bus: Open):
         open_bus(fanout_prefix="/{dbb}.")
 
 
-def test_replies_are_received_alone(open_bus: Open):
+def test_a_reply_topic_cannot_be_subscribed_with_other_topics(open_bus: Open):
     with pytest.raises(StoreRejected, match="alone"):
         open_bus().subscribe([TO, "celery.pidbox"])
 
 
-def test_whoever_asks_is_found_by_a_binding_and_leaves_nothing(open_bus: Open, outside: redis.Redis):
+def test_a_reply_subscription_registers_a_binding_and_leaves_no_keys_after_close(open_bus: Open, outside: redis.Redis):
     listener = open_bus().subscribe([TO])
     assert outside.smembers(BINDINGS) == {f"key-of-mine{SEP}{SEP}{LIST}".encode()}
     ((entry, ends),) = outside.zrange("celeriac:1:replies", 0, -1, withscores=True)
@@ -126,7 +126,9 @@ def test_whoever_asks_is_found_by_a_binding_and_leaves_nothing(open_bus: Open, o
     assert outside.keys("*") == []
 
 
-def test_what_a_killed_asker_left_is_deleted_by_whoever_sweeps(open_bus: Open, outside: redis.Redis, redis_url: str):
+def test_a_sweep_deletes_the_reply_list_and_binding_of_a_dead_requester(
+    open_bus: Open, outside: redis.Redis, redis_url: str
+):
     open_bus().subscribe([TO])
     living = reply_topic("another")
     open_bus().subscribe([living])
@@ -147,7 +149,7 @@ def test_what_a_killed_asker_left_is_deleted_by_whoever_sweeps(open_bus: Open, o
     assert outside.zcard("celeriac:1:replies") == 1
 
 
-def test_a_reply_goes_where_the_binding_says_and_has_an_end(open_bus: Open, outside: redis.Redis):
+def test_a_reply_goes_to_the_bound_list_which_expires(open_bus: Open, outside: redis.Redis):
     bus = open_bus()
     assert bus.publish_topic(TO, b"nobody") == 0
     outside.sadd(BINDINGS, f"other{SEP}{SEP}other.reply.celery.pidbox", "nonsense", f"key-of-mine{SEP}")
@@ -159,7 +161,7 @@ def test_a_reply_goes_where_the_binding_says_and_has_an_end(open_bus: Open, outs
     assert outside.exists("other.reply.celery.pidbox") == 0
 
 
-def test_a_reply_goes_into_lists_of_replies_whatever_is_bound(open_bus: Open, outside: redis.Redis):
+def test_a_reply_goes_only_to_reply_lists_despite_forged_bindings(open_bus: Open, outside: redis.Redis):
     outside.lpush("a queue", b"a message")
     outside.set("1.reply.celery.pidbox", "x")
     names = ["a queue", "unacked", *(f"{number}.reply.celery.pidbox" for number in range(1, 99))]
@@ -177,7 +179,7 @@ def test_replies_under_a_prefix_stay_under_it(open_bus: Open, outside: redis.Red
     assert list(listener.receive(5)) == [(TO, b"1")]
 
 
-def test_celerys_sweep_of_old_bindings_is_put_off_where_there_is_one(open_bus: Open, outside: redis.Redis):
+def test_subscribing_extends_celerys_binding_deadline_if_it_exists(open_bus: Open, outside: redis.Redis):
     deadlines = "_kombu.binding_deadlines"
     open_bus().subscribe([TO])
     assert outside.exists(deadlines) == 0
@@ -187,7 +189,7 @@ def test_celerys_sweep_of_old_bindings_is_put_off_where_there_is_one(open_bus: O
     assert outside.zscore(deadlines, "other") == 1.0
 
 
-def test_a_node_on_redis_is_asked_and_answers(open_bus: Open, outside: redis.Redis):
+def test_a_control_request_over_redis_gets_its_reply(open_bus: Open, outside: redis.Redis):
     node, client = open_bus(), open_bus()
     listener = node.subscribe([CONTROL_TOPIC])
 
@@ -208,7 +210,7 @@ def test_a_node_on_redis_is_asked_and_answers(open_bus: Open, outside: redis.Red
     assert outside.keys("*") == []
 
 
-def test_a_subscription_tells_that_its_connection_ended_and_the_next_one_hears(open_bus: Open, outside: redis.Redis):
+def test_a_lost_connection_raises_in_the_subscriber_and_a_new_subscription_works(open_bus: Open, outside: redis.Redis):
     bus = open_bus()
     listener = bus.subscribe(["t"])
     outside.client_kill_filter(_type="pubsub")
@@ -220,7 +222,7 @@ def test_a_subscription_tells_that_its_connection_ended_and_the_next_one_hears(o
     assert list(again.receive(5)) == [("t", b"1")]
 
 
-def test_whoever_waits_for_replies_goes_on_after_a_lost_connection(open_bus: Open, outside: redis.Redis):
+def test_a_reply_subscription_works_again_after_a_lost_connection(open_bus: Open, outside: redis.Redis):
     bus = open_bus()
     listener = bus.subscribe([TO])
     assert not listener.receive(0.01)
@@ -247,7 +249,7 @@ def test_a_forked_child_that_closes_its_bus_leaves_the_parents_subscriptions_alo
     assert [list(listener.receive(5)) for listener in listeners] == [[(TO, b"1")], [("t", b"2")]]
 
 
-def test_a_silent_server_is_asked_whether_it_is_there(open_bus: Open, monkeypatch: pytest.MonkeyPatch):
+def test_an_idle_subscription_survives_keepalive_pings(open_bus: Open, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("celeriac.adapters.redis.bus._SILENCE_S", 0.02)
     bus = open_bus()
     listener = bus.subscribe(["t"])
@@ -257,7 +259,7 @@ def test_a_silent_server_is_asked_whether_it_is_there(open_bus: Open, monkeypatc
     assert list(listener.receive(5)) == [("t", b"1")]
 
 
-def test_a_server_that_does_not_answer_is_given_up(
+def test_a_subscription_to_a_frozen_server_raises(
     make_redis: Callable[..., RedisServer], open_bus: Open, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr("celeriac.adapters.redis.bus._SILENCE_S", 0.05)
@@ -274,7 +276,7 @@ def test_a_server_that_does_not_answer_is_given_up(
 
 
 @pytest.mark.parametrize("harm", ["reset", "stall", "black_hole", "refuse"])
-def test_a_node_hears_again_once_the_way_is_free(
+def test_the_control_listener_receives_requests_again_after_a_network_fault(
     redis_server: RedisServer,
     redis_url: str,
     harm: str,

@@ -186,7 +186,7 @@ def test_halfway_the_keys_hold_what_celery_would_hold(outsider, redis_url, drain
     app.close()
 
 
-def test_results_are_in_the_order_of_the_header_whoever_ends_first(app, outsider, drain):
+def test_results_are_in_header_order_regardless_of_completion_order(app, outsider, drain):
     outsider.set(f"{BASE}g.s", 12, ex=100)
     for index in reversed(range(12)):
         send(outsider, "t.add", [index, 0], f"g-{index}", "g", index, signature("t.echo", task_id="b"))
@@ -231,9 +231,7 @@ def test_a_body_that_is_a_chain_and_one_that_is_immutable_begin_as_they_should(a
 # ---------------------------------------------------------------- failures
 
 
-def test_a_failed_header_task_fails_the_body_with_the_words_of_celery_and_sends_its_error_callbacks(
-    app, outsider, drain
-):
+def test_a_failed_header_task_fails_the_body_with_celerys_message_and_sends_its_errbacks(app, outsider, drain):
     group_id, _, (errback,) = captured_parts(outsider, "result-chord-failure.redis.json")
     ended = drain(app)
     failed = next(meta for meta in ended if meta.state == "FAILURE")
@@ -250,7 +248,7 @@ def test_a_failed_header_task_fails_the_body_with_the_words_of_celery_and_sends_
     assert outsider.zcard(f"{BASE}{group_id}.j") == size + extra - 1, "it waits for a retry, and no worker completes it"
 
 
-def test_all_that_follows_a_body_is_told_of_its_failure(app, outsider, drain):
+def test_a_chord_failure_is_stored_for_every_task_after_the_body(app, outsider, drain):
     body = signature("t.tsum", task_id="b", chain=[signature("t.add", 2, task_id="d"), signature("t.add", task_id="c")])
     send_header(outsider, "g", body, ("t.fail",), ("t.add", 1, 1))
     drain(app)
@@ -282,13 +280,13 @@ def test_the_body_of_an_inner_chord_is_a_header_task_of_the_outer_one(app, outsi
     assert app.AsyncResult("outer").get(timeout=5) == 12
 
 
-def test_a_header_task_that_is_ended_without_being_run_counts_as_it_ended(app, outsider, perform_next):
+def test_a_header_task_revoked_before_running_fails_the_body(app, outsider, perform_next):
     send_header(outsider, "g", signature("t.tsum", task_id="b"), ("t.add", 1, 1))
     (ended,) = perform_next(FinalState("REVOKED", "TaskRevokedError", ("revoked",)))
     assert [(record.id, record.state) for record in ended.records] == [("g-0", "REVOKED"), ("b", "FAILURE")]
 
 
-def test_a_body_that_cannot_be_sent_is_a_failure_that_says_so(app, outsider, drain):
+def test_a_body_that_cannot_be_sent_fails_with_a_callback_error(app, outsider, drain):
     send_header(outsider, "g", signature("t.tsum", task_id="b", priority="urgent"), ("t.add", 1, 1))
     drain(app)
     assert app.AsyncResult("g-0").get(timeout=5) == 2
@@ -296,7 +294,7 @@ def test_a_body_that_cannot_be_sent_is_a_failure_that_says_so(app, outsider, dra
         app.AsyncResult("b").get(timeout=5)
 
 
-def test_a_header_task_that_nobody_can_read_fails_the_body(app, outsider, drain):
+def test_an_unreadable_header_result_fails_the_body(app, outsider, drain):
     send_header(outsider, "g", signature("t.tsum", task_id="b"), ("t.add", 1, 1), size=2)
     outsider.zadd(f"{BASE}g.j", {"[1, 2]": 5})
     drain(app)
@@ -329,14 +327,14 @@ def test_after_the_body_was_begun_a_header_task_that_comes_again_begins_nothing(
     assert perform_next()[0].follow_ups == ()
 
 
-def test_a_chord_that_a_worker_of_celery_is_about_to_begin_is_left_to_it(app, outsider, perform_next):
+def test_a_chord_that_a_celery_worker_has_locked_is_not_completed_by_ours(app, outsider, perform_next):
     send_header(outsider, "g", signature("t.tsum", task_id="b"), ("t.add", 1, 1))
     outsider.set(f"{BASE}g.c", "its token", ex=100)
     assert perform_next()[0].follow_ups == ()
     assert outsider.zcard(f"{BASE}g.j") == 1
 
 
-def test_what_celery_would_find_after_the_body_was_begun_is_what_it_leaves_itself(app, outsider, perform_next):
+def test_the_keys_left_after_a_chord_completes_match_celerys(app, outsider, perform_next):
     send_header(outsider, "g", signature("t.tsum", task_id="b"), ("t.add", 1, 1))
     perform_next()
     assert [outsider.exists(f"{BASE}g.{end}") for end in "jtsd"] == [0] * 4
@@ -357,7 +355,7 @@ def test_a_last_header_task_that_is_repeated_after_the_results_expired_fails_the
     assert (failure.state, b"have expired (result_expires)" in failure.payload) == ("FAILURE", True)
 
 
-def test_of_many_header_tasks_that_end_at_once_exactly_one_gets_all(redis_url, outsider):
+def test_exactly_one_of_many_concurrent_header_tasks_receives_all_results(redis_url, outsider):
     outsider.set(f"{BASE}g.s", 60)
     got, lock = [], threading.Lock()
 
@@ -380,7 +378,7 @@ def test_of_many_header_tasks_that_end_at_once_exactly_one_gets_all(redis_url, o
     assert whole.entries == tuple(b"[]%d" % number for number in range(60))
 
 
-def test_a_header_task_that_cannot_be_counted_goes_back_to_its_queue_for_a_while_and_leaves_nothing(
+def test_a_header_task_is_released_with_a_delay_while_the_chord_store_is_unavailable(
     app, outsider, perform_next, monkeypatch
 ):
     monkeypatch.setattr(chords, "_UNAVAILABLE_S_MAX", 0.3)
@@ -429,7 +427,7 @@ def test_a_coroutine_task_counts_too(app, outsider, drain):
     assert app.AsyncResult("b").get(timeout=5) == 6
 
 
-def test_a_chord_of_ours_is_known_for_weeks_however_soon_results_expire(app, outsider, perform_next):
+def test_chord_keys_last_for_weeks_regardless_of_result_expires(app, outsider, perform_next):
     app.conf["result_expires"] = 60
     result = chord([app.tasks["t.add"].s(1, 1), app.tasks["t.add"].s(2, 2)])(app.tasks["t.tsum"].s())
     size = f"{BASE}{result.parent.id}.s"

@@ -136,7 +136,7 @@ def test_every_script_is_one_the_server_takes(redis_server):
             assert client.script_load(made.text) == made.sha
 
 
-def test_the_look_finds_what_is_newer(since):
+def test_the_version_check_detects_commands_that_are_too_new(since):
     assert too_new(since, "blmpop", "") == "BLMPOP, since 7.0.0"
     assert too_new(since, "CLIENT", "NO-EVICT") == "CLIENT|NO-EVICT, since 7.0.0"
     assert too_new(since, "CLIENT", "ID") == ""

@@ -53,7 +53,7 @@ def test_replies_come_in_the_order_of_the_commands_and_errors_stand_in_their_pla
     assert replies[2:] == [b"1", [], None]
 
 
-def test_a_call_raises_what_an_error_reply_means(link):
+def test_an_error_reply_raises_the_matching_exception(link):
     link.call("SET", "a", 1)
 
     with pytest.raises(StoreRejected, match="WRONGTYPE"):
@@ -78,12 +78,12 @@ def test_a_value_of_any_size_comes_back_as_it_went(link, size):
     assert link.call("GET", "value") == value
 
 
-def test_a_server_says_its_mode_and_our_number(link):
+def test_a_connection_knows_the_server_mode_and_its_client_id(link):
     assert link.mode == "standalone"
     assert link.client_id == link.call("CLIENT", "ID")
 
 
-def test_a_connection_is_named_for_those_who_look_at_the_server(link):
+def test_a_connection_sets_its_client_name(link):
     assert link.call("CLIENT", "GETNAME") == b"test-of-links"
 
 
@@ -113,7 +113,7 @@ def test_the_descriptor_is_readable_when_something_came(link, redis_server):
     assert link.receive(0) is NOTHING
 
 
-def test_a_server_that_does_not_answer_is_given_up_in_time_and_may_have_done_it(make_redis):
+def test_a_call_to_a_frozen_server_times_out_with_maybe_done(make_redis):
     server = make_redis()
     link = RedisConnection(RedisAddress.parse(server.url(), {"socket_timeout": 0.2}))
     link.connect()
@@ -126,7 +126,7 @@ def test_a_server_that_does_not_answer_is_given_up_in_time_and_may_have_done_it(
     assert not link.is_open
 
 
-def test_an_answer_has_the_time_that_its_bytes_take():
+def test_a_large_reply_may_outlast_the_timeout_while_data_keeps_arriving():
     part, parts, bound_s = b"x" * 300_000, 8, 0.5 * SCALE
     with socket.create_server(("127.0.0.1", 0)) as server:
 
@@ -160,7 +160,7 @@ def test_a_server_that_is_frozen_from_the_start_is_given_up_within_the_connect_t
     assert not caught.value.maybe_done
 
 
-def test_a_closed_connection_says_so(link):
+def test_a_call_on_a_closed_connection_raises(link):
     link.close()
 
     with pytest.raises(StoreUnavailable, match="closed") as caught:
@@ -169,7 +169,7 @@ def test_a_closed_connection_says_so(link):
     assert not caught.value.maybe_done
 
 
-def test_nobody_there_is_unavailable_and_names_the_place(make_redis):
+def test_an_unreachable_server_error_names_the_host_and_port(make_redis):
     server = make_redis()
     server.stop()
 
@@ -177,7 +177,7 @@ def test_nobody_there_is_unavailable_and_names_the_place(make_redis):
         RedisConnection(RedisAddress.parse(server.url(), {})).connect()
 
 
-def test_a_server_that_is_no_redis_is_misconfigured():
+def test_a_server_with_another_protocol_is_a_configuration_error():
     with socket.create_server(("127.0.0.1", 0)) as server:
 
         def answer():
@@ -193,7 +193,7 @@ def test_a_server_that_is_no_redis_is_misconfigured():
         thread.join()
 
 
-def test_garbage_behind_an_answer_ends_the_connection_and_says_so():
+def test_garbage_after_a_reply_closes_the_connection_with_an_error():
     with socket.create_server(("127.0.0.1", 0)) as server:
         wire = RedisTransport()
         wire.open_socket(server.getsockname(), 5, None)
@@ -209,7 +209,7 @@ def test_garbage_behind_an_answer_ends_the_connection_and_says_so():
 # ---------------------------------------------------------------- a shared line
 
 
-def test_the_time_that_writing_many_commands_down_takes_is_not_the_servers(line):
+def test_time_spent_encoding_commands_does_not_count_towards_the_timeout(line):
     bound_s = 0.5 * SCALE
     line.open()
 
@@ -220,7 +220,7 @@ def test_the_time_that_writing_many_commands_down_takes_is_not_the_servers(line)
     assert line.run([slowly()], timeout_s=bound_s) == [b"PONG"]
 
 
-def test_a_line_connects_at_first_use_and_once(line):
+def test_a_shared_connection_connects_once_at_first_use(line):
     assert line.generation == 0
     assert line.call("PING") == b"PONG"
     assert line.call("PING") == b"PONG"
@@ -249,7 +249,7 @@ def test_a_hook_that_fails_leaves_no_connection(line):
     assert not line.conn.is_open
 
 
-def test_many_threads_share_a_line_and_each_gets_its_own_replies(line):
+def test_threads_that_share_a_connection_each_get_their_own_replies(line):
     wrong = []
 
     def ask(name):
@@ -281,7 +281,7 @@ def test_after_a_restart_of_the_server_the_next_call_just_works(make_redis):
     assert line.generation == 2
 
 
-def test_what_was_sent_and_not_answered_is_not_sent_again(make_redis):
+def test_an_unanswered_command_is_not_sent_again(make_redis):
     server = make_redis()
     line = SharedRedisConnection(RedisAddress.parse(server.url(), {}))
     line.call("PING")
@@ -296,7 +296,7 @@ def test_what_was_sent_and_not_answered_is_not_sent_again(make_redis):
     assert line.call("GET", "n") == b"1"
 
 
-def test_a_server_that_is_down_is_told_first_time_and_every_time_and_then_it_is_back(make_redis):
+def test_every_call_fails_while_the_server_is_down_and_succeeds_after_its_restart(make_redis):
     server = make_redis({"appendonly": "yes"})
     line = SharedRedisConnection(RedisAddress.parse(server.url(), {}))
     line.call("SET", "a", 1)
@@ -310,7 +310,7 @@ def test_a_server_that_is_down_is_told_first_time_and_every_time_and_then_it_is_
     assert line.call("GET", "a") == b"1"
 
 
-def test_a_line_that_others_keep_busy_is_given_up_in_time(line, redis_server):
+def test_a_call_times_out_while_another_thread_holds_the_shared_connection(line, redis_server):
     line.call("PING")
     blocked = threading.Thread(target=lambda: line.call("BLPOP", "list", 20, timeout_s=30))
     blocked.start()
@@ -339,7 +339,7 @@ def test_a_script_is_loaded_where_it_is_missing_and_never_sent_again(line):
     assert line.trips == before + 1
 
 
-def test_scripts_that_a_server_forgot_are_run_all_the_same_and_once(line):
+def test_flushed_scripts_are_reloaded_and_run_once(line):
     line.eval(COUNT, ["n"], [1])
     line.call("SCRIPT", "FLUSH")
 
@@ -410,7 +410,7 @@ def far(proxy):
     made.close()
 
 
-def test_a_lost_answer_may_be_of_something_that_was_done(proxy, far, line):
+def test_a_lost_reply_raises_with_maybe_done(proxy, far, line):
     far.call("SET", "n", 0)
     proxy.cut_after(0)
 
@@ -422,7 +422,7 @@ def test_a_lost_answer_may_be_of_something_that_was_done(proxy, far, line):
     assert far.call("INCR", "n") == 2
 
 
-def test_half_an_answer_is_none(proxy, far):
+def test_a_truncated_reply_raises_and_the_next_call_works(proxy, far):
     far.call("SET", "value", b"x" * 1000)
     proxy.cut_after(500)
 
@@ -442,7 +442,7 @@ def test_a_command_that_arrives_by_half_is_not_carried_out(proxy, far, line):
     assert line.call("GET", "value") == b"old"
 
 
-def test_no_answer_is_ever_taken_for_that_of_another_command(proxy, far):
+def test_a_late_reply_is_not_mistaken_for_that_of_the_next_command(proxy, far):
     far.call("SET", "a", "answer of a")
     proxy.stall("to_client")
     with pytest.raises(StoreUnavailable, match="did not answer"):
@@ -453,7 +453,7 @@ def test_no_answer_is_ever_taken_for_that_of_another_command(proxy, far):
 
 
 @pytest.mark.parametrize("harm", ["stall", "black_hole", "refuse"])
-def test_whatever_a_network_does_each_call_ends_in_time_and_works_when_it_is_over(proxy, far, harm):
+def test_calls_time_out_during_each_network_fault_and_work_afterwards(proxy, far, harm):
     far.call("PING")
     getattr(proxy, harm)()
 
@@ -474,7 +474,7 @@ def test_a_connection_that_was_reset_while_idle_is_replaced_silently(proxy, far)
     assert far.generation == 2
 
 
-def test_a_slow_network_is_no_error(proxy, far):
+def test_calls_succeed_over_a_slow_network(proxy, far):
     proxy.delay(0.05)
 
     assert far.run([("ECHO", n) for n in range(100)]) == [b"%d" % n for n in range(100)]
@@ -515,7 +515,7 @@ print(line.call("PING"))
 """
 
 
-def test_greenlets_share_a_line_and_do_not_stop_one_another(redis_url):
+def test_greenlets_share_a_connection_without_blocking_each_other(redis_url):
     pytest.importorskip("gevent")
 
     done = subprocess.run(

@@ -61,7 +61,7 @@ def gathered(broker, count, within_s=LEASE_S + RETURN_S):
     return got
 
 
-def test_what_a_killed_worker_was_waiting_for_and_just_given_is_not_lost(opened, client):
+def test_messages_handed_to_a_blocked_consumer_survive_its_kill(opened, client):
     broker, worker = opened(), client()
     worker.ask("take", ["q"], 10, 20.0)
     # It waits now, or it finds the messages at once: both must hold.
@@ -73,7 +73,7 @@ def test_what_a_killed_worker_was_waiting_for_and_just_given_is_not_lost(opened,
     assert sorted(each.message.id for each in got) == [f"m{number}" for number in range(5)]
 
 
-def test_what_a_killed_worker_reported_as_running_counts_a_crash_and_the_rest_does_not(opened, client):
+def test_only_the_running_message_of_a_killed_worker_counts_a_crash(opened, client):
     broker, worker = opened(), client()
     broker.publish([message("ran"), message("waited")])
     held = {each.message.id: each.receipt for each in worker.call("take", ["q"], 10, 2.0)}
@@ -84,7 +84,7 @@ def test_what_a_killed_worker_reported_as_running_counts_a_crash_and_the_rest_do
 
 
 @pytest.mark.proof
-def test_the_death_of_the_janitor_itself_is_noticed_as_soon(opened, client):
+def test_claims_of_a_killed_janitor_are_recovered_within_the_usual_time(opened, client):
     worker = client()
     worker.call("sweep")
     broker = opened()
@@ -96,7 +96,7 @@ def test_the_death_of_the_janitor_itself_is_noticed_as_soon(opened, client):
     assert time.monotonic() - began <= (LEASE_S + RETURN_S) * scale()
 
 
-def test_work_of_many_dead_comes_back_whole(opened, client):
+def test_all_claims_of_several_killed_workers_are_recovered(opened, client):
     broker = opened()
     names = [f"m{number:03}" for number in range(300)]
     broker.publish([message(name) for name in names])
@@ -110,7 +110,7 @@ def test_work_of_many_dead_comes_back_whole(opened, client):
     assert not broker.settle([Settlement(each.receipt, Ack()) for each in got]).stale
 
 
-def test_of_many_workers_one_looks_after_the_store_and_the_others_hardly_ask(opened, redis_server, monkeypatch):
+def test_only_one_of_many_workers_sweeps_and_the_others_send_few_commands(opened, redis_server, monkeypatch):
     for name in ("_TERM_S", "_TAKEOVER_PAUSE_MIN_S"):
         monkeypatch.setattr(sweep, name, LONG_S)  # longer than all of this takes
     brokers = [opened() for _ in range(12)]
@@ -125,7 +125,7 @@ def test_of_many_workers_one_looks_after_the_store_and_the_others_hardly_ask(ope
     assert calls <= 2 * len(brokers)
 
 
-def test_a_delayed_message_is_delivered_though_nobody_but_a_sweeping_worker_lives(opened):
+def test_a_delayed_message_is_delivered_when_only_one_sweeping_worker_runs(opened):
     broker = opened()
     for delay_s in growing_durations(0.3, "a message is published and looked at"):
         due_at = time.time() + delay_s
@@ -160,7 +160,7 @@ def test_a_child_that_is_forked_amid_a_sweep_can_sweep(opened):
     janitor._busy.release()
 
 
-def test_a_full_server_takes_nothing_in_and_can_be_drained(make_redis):
+def test_a_full_server_refuses_publishes_and_can_be_drained(make_redis):
     server = make_redis({"maxmemory": "4mb", "maxmemory-policy": "noeviction"})
     broker = RedisBroker(server.url(), {"lease_s": 30.0})
     broker.open()

@@ -144,7 +144,7 @@ def tried(work, within_s=20):
 
 
 @pytest.mark.parametrize("code", REFUSALS)
-def test_what_passes_by_itself_is_unavailable_and_works_again_afterwards(server, line, code):
+def test_a_transient_server_refusal_raises_unavailable_and_later_calls_work(server, line, code):
     line.call("SET", "a", 1)
 
     with REFUSALS[code](server):
@@ -222,7 +222,7 @@ def test_a_command_that_is_not_there_is_misconfigured(line):
         line.call("NOSUCHCOMMAND")
 
 
-def test_a_cluster_with_a_hole_is_unavailable(make_redis):
+def test_a_cluster_with_unassigned_slots_is_unavailable(make_redis):
     node = make_redis({"cluster-enabled": "yes", "cluster-require-full-coverage": "no"})
     address = RedisAddress.parse(node.url(cluster="true"), {})
     with pytest.raises(StoreUnavailable, match="incomplete"):
@@ -265,14 +265,14 @@ def test_a_cluster_with_a_hole_is_unavailable(make_redis):
         ("ERR Error running script (call to f_0): @user_script:1: -OOM command not allowed", StoreUnavailable),
     ],
 )
-def test_a_reply_has_its_class_and_its_words_are_kept(text, kind):
+def test_an_error_reply_maps_to_its_exception_class_and_keeps_its_text(text, kind):
     said = translate_error(ServerError(text))
 
     assert type(said) is kind
     assert text in str(said)
 
 
-def test_an_error_within_a_script_means_what_it_means_outside(server, line):
+def test_an_error_inside_a_script_maps_to_the_same_exception_as_outside(server, line):
     line.call("SET", "a", 1)
 
     with pytest.raises(StoreRejected, match="WRONGTYPE"):
@@ -283,7 +283,7 @@ def test_an_error_within_a_script_means_what_it_means_outside(server, line):
         tried_once_connected(line)
 
 
-def test_a_replica_that_refuses_a_script_is_left_however_it_says_so(line):
+def test_a_readonly_error_wrapped_by_a_script_closes_the_connection(line):
     said = (
         "ERR Error running script (call to f_0): @user_script:1: -READONLY You can't write against a read only replica."
     )
@@ -370,7 +370,7 @@ def test_a_refused_settlement_can_be_repeated_and_counts_once(server, app, broke
     assert (depth.ready, depth.claimed) == (0, 0)
 
 
-def test_a_full_server_still_lets_what_it_holds_be_finished(server, app, broker):
+def test_a_full_server_still_accepts_acknowledgements(server, app, broker):
     app.send_task("work")
     (delivery,) = broker.take(["celery"], 1, 5)
 
@@ -380,7 +380,7 @@ def test_a_full_server_still_lets_what_it_holds_be_finished(server, app, broker)
         assert broker.settle([Settlement(delivery.receipt, Ack())]).stale == ()
 
 
-def test_a_full_server_takes_the_end_of_a_task_whose_beginning_it_has_compressed(server, app, broker, backend):
+def test_a_full_server_accepts_a_result_that_replaces_a_compressed_started_record(server, app, broker, backend):
     head = RecordHead("work", compression="gzip")
     backend.write([encode_state(head, "STARTED")])
     app.send_task("work", task_id="work")
@@ -416,7 +416,7 @@ def test_a_task_that_may_have_been_sent_is_not_sent_again_by_itself(server):
         assert client.llen("celery") <= 2
 
 
-def test_a_server_that_forgets_its_scripts_is_no_error(server, app, broker, backend):
+def test_the_broker_works_after_script_flush(server, app, broker, backend):
     for number in range(3):
         with server.client() as client:
             client.script_flush()
@@ -441,7 +441,7 @@ def test_a_task_that_is_too_large_for_the_server_is_refused_and_nothing_of_it_is
         assert client.llen("celery") == 2
 
 
-def test_a_key_that_belongs_to_somebody_else_says_so(server, app):
+def test_sending_to_a_key_of_another_type_raises_wrongtype(server, app):
     with server.client() as client:
         client.set("celery", "not a queue")
 

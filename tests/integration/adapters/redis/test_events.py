@@ -100,7 +100,7 @@ def tasks(redis_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> It
     sys.modules.pop("event_jobs", None)
 
 
-def test_a_worker_speaks_on_the_channels_of_celery(outsider: Outsider, speak: Callable[..., EventEmitter]):
+def test_a_worker_publishes_events_on_celerys_channels(outsider: Outsider, speak: Callable[..., EventEmitter]):
     emitter = speak(heartbeat_s=0.05)
     emitter.start()
     (online,) = eventually(lambda: outsider.on("/0.celeryev/worker.online"))
@@ -138,7 +138,7 @@ def test_a_heartbeat_is_one_command(redis_server: RedisServer, outsider: Outside
 
 
 @pytest.mark.parametrize("path", sorted(VECTORS.glob("event-*.redis.json")), ids=lambda path: path.name)
-def test_what_celery_has_said_is_received(app: Celeriac, redis_server: RedisServer, path: Path):
+def test_captured_celery_events_are_received(app: Celeriac, redis_server: RedisServer, path: Path):
     vector = json.loads(path.read_text())
     (message,) = vector["raw"]["messages"][:1]
     topic = message["channel"].partition(".")[2]
@@ -155,7 +155,7 @@ def test_what_celery_has_said_is_received(app: Celeriac, redis_server: RedisServ
             assert event["local_received"] == pytest.approx(time.time(), abs=60)
 
 
-def test_a_run_on_a_real_worker_is_told_to_all_who_listen(tasks: ModuleType, tmp_path: Path, outsider: Outsider):
+def test_task_events_of_a_real_worker_reach_every_subscriber(tasks: ModuleType, tmp_path: Path, outsider: Outsider):
     with Listener(tasks.app) as listener:
         eventually(lambda: listener.receiver.is_listening)
         worker = Worker(tmp_path, "-E", "-c", "1", "-n", "w1@h", app="event_jobs").ready()
@@ -174,7 +174,7 @@ def test_a_run_on_a_real_worker_is_told_to_all_who_listen(tasks: ModuleType, tmp
     assert [body_of(envelope)["percent"] for envelope in outsider.on("/0.celeryev/task.halfway")] == [50]
 
 
-def test_what_happens_while_the_server_is_gone_is_told_when_it_is_back(
+def test_events_are_published_again_after_a_server_restart_and_none_is_dropped(
     make_redis: Callable[..., RedisServer], speak: Callable[..., EventEmitter]
 ):
     server = make_redis()
@@ -194,7 +194,7 @@ def test_what_happens_while_the_server_is_gone_is_told_when_it_is_back(
     assert emitter.dropped == 0
 
 
-def test_where_everything_is_said_on_one_channel_events_are_still_told_apart(redis_url: str, outsider: Outsider):
+def test_events_are_filtered_by_type_without_fanout_patterns(redis_url: str, outsider: Outsider):
     options = {"fanout_patterns": False}
     app = Celeriac("one", broker=redis_url, broker_transport_options=options, set_as_current=False)
     with app, Listener(app, "task.failed") as listener:

@@ -102,7 +102,7 @@ def test_a_client_without_these_settings_finds_what_workers_have_bound(make_app,
     assert [taken(broker, queue) for queue in ("orders", "plain", own)] == [["one"], ["two"], ["three"]]
 
 
-def test_a_message_says_which_exchange_it_came_over_and_is_of_the_queue_it_was_taken_from(app, serve, outside):
+def test_an_envelope_records_its_exchange_and_the_delivery_has_only_its_queue(app, serve, outside):
     broker, _ = serve()
     app.send_task("one", exchange="tasks", routing_key="orders.eu")
     envelope = json.loads(outside.lindex("orders", 0))
@@ -113,7 +113,7 @@ def test_a_message_says_which_exchange_it_came_over_and_is_of_the_queue_it_was_t
     assert (message.queue, message.exchange, message.routing_key) == ("orders", "", "")
 
 
-def test_what_nobody_would_get_is_an_error_at_the_send_and_nothing_of_its_batch_is_stored(app, outside):
+def test_an_unroutable_message_is_rejected_and_nothing_of_its_batch_is_stored(app, outside):
     with pytest.raises(BrokerRejected, match=r"'nowhere'.*'x'"):
         app.send_task("one", exchange="nowhere", routing_key="x")
     with pytest.raises(BrokerRejected, match="'news'"):
@@ -126,7 +126,7 @@ def test_what_nobody_would_get_is_an_error_at_the_send_and_nothing_of_its_batch_
     assert not outside.exists("celery")
 
 
-def test_every_worker_gets_a_copy_of_what_is_for_all_also_while_it_is_down(app, serve):
+def test_every_worker_gets_a_broadcast_task_even_while_it_is_down(app, serve):
     (one, own), (other, others) = serve(), serve()
     assert own != others
     app.send_task("hello", queue="news")
@@ -144,7 +144,7 @@ def test_a_client_of_celery_finds_the_queues_of_all_workers_by_the_default_key(s
 
 
 @pytest.mark.parametrize("beside", [False, True])
-def test_workers_of_celery_are_told_on_the_channel_on_which_they_listen(app, serve, outside, beside):
+def test_a_broadcast_task_is_published_on_the_channel_of_celery_workers(app, serve, outside, beside):
     if beside:
         serve()
     # As such a worker binds the queue that it never reads.
@@ -158,7 +158,7 @@ def test_workers_of_celery_are_told_on_the_channel_on_which_they_listen(app, ser
     assert not outside.exists("bcast.1a2b")
 
 
-def test_the_queue_of_a_worker_that_is_gone_is_deleted_with_all_that_names_it(serve, outside, app, monkeypatch):
+def test_the_broadcast_queue_of_a_stopped_worker_expires_with_its_bindings(serve, outside, app, monkeypatch):
     monkeypatch.setattr(exchanges, "_RENEW_EACH_S", 0.0)
     before = set(outside.scan_iter())
     short = [Broadcast("news", expires=2)]
@@ -180,7 +180,7 @@ def test_the_queue_of_a_worker_that_is_gone_is_deleted_with_all_that_names_it(se
     assert {name for name in set(outside.scan_iter()) - before if b"news" in name or b"bcast" in name} == set()
 
 
-def test_the_queue_of_a_worker_that_is_there_stays_however_short_its_life(serve, outside, app, monkeypatch):
+def test_the_broadcast_queue_of_a_live_worker_does_not_expire(serve, outside, app, monkeypatch):
     monkeypatch.setattr(exchanges, "_RENEW_EACH_S", 0.2)
     broker, queue = serve(task_queues=[Broadcast("news", expires=2)])
     ends_at = time.monotonic() + 3.5
@@ -191,14 +191,14 @@ def test_the_queue_of_a_worker_that_is_there_stays_however_short_its_life(serve,
     assert taken(broker, queue) == ["hello"]
 
 
-def test_a_queue_that_strangers_bind_under_the_name_of_another_key_gets_nothing(app, outside):
+def test_a_foreign_binding_to_a_reserved_key_receives_no_message(app, outside):
     outside.sadd("_kombu.binding.media", f"k{SEP}{SEP}unacked", f"k{SEP}{SEP}celeriac:1:queues", "rubbish")
     with pytest.raises(BrokerRejected, match="no queue"):
         app.send_task("one", exchange="media", routing_key="k")
     assert not outside.exists("unacked")
 
 
-def test_bindings_that_cannot_be_written_keep_nobody_from_the_queue(app, serve, outside, caplog, monkeypatch):
+def test_an_unwritable_binding_key_does_not_block_other_queues(app, serve, outside, caplog, monkeypatch):
     monkeypatch.setattr(diagnostics, "_logged_at", {})
     outside.set("_kombu.binding.tasks", "x")
     broker, _ = serve()
@@ -213,7 +213,7 @@ def test_bindings_that_cannot_be_written_keep_nobody_from_the_queue(app, serve, 
     assert taken(broker, "celery", "orders") == ["three"]
 
 
-def test_what_follows_a_task_may_go_over_an_exchange(app, serve):
+def test_follow_ups_can_be_routed_through_an_exchange(app, serve):
     broker, own = serve()
     app.send_task("one")
     (got,) = broker.take(["celery"], 1, 0.0)
@@ -272,9 +272,7 @@ def tasks(redis_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> It
     sys.modules.pop("on_exchanges", None)
 
 
-def test_what_is_for_all_is_run_by_every_worker_and_repeated_by_the_one_that_failed(
-    tasks: ModuleType, tmp_path: Path
-) -> None:
+def test_a_broadcast_task_runs_on_every_worker_and_each_retries_its_own_copy(tasks: ModuleType, tmp_path: Path) -> None:
     workers = [Worker(tmp_path, "-c", "1", "-n", f"w{number}@h", app="on_exchanges") for number in (1, 2)]
     try:
         mains = [str(worker.ready().process.pid) for worker in workers]
@@ -297,7 +295,7 @@ def test_what_is_for_all_is_run_by_every_worker_and_repeated_by_the_one_that_fai
     assert len(lines(tasks.noted)) == 9
 
 
-def test_a_prefix_stands_before_bindings_too(redis_url: str, outside: Any) -> None:
+def test_the_key_prefix_applies_to_bindings(redis_url: str, outside: Any) -> None:
     url = f"{redis_url}?global_keyprefix=shop:"
     with Celeriac("prefixed", broker=url, set_as_current=False, task_queues=queues()) as app:
         broker = app.make_broker()

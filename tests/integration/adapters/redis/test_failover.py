@@ -213,7 +213,7 @@ def test_nothing_that_a_replica_confirmed_is_lost_with_its_master(
 
 @pytest.mark.proof
 @pytest.mark.parametrize("fault", [killed, frozen])
-def test_idle_workers_and_clients_follow_too(
+def test_idle_workers_and_clients_follow_a_failover(
     at: Callable[[str], Site], sentinels: SentinelTrio, fault: Callable[[RedisServer], None]
 ):
     site = at(sentinels.url())

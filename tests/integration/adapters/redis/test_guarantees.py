@@ -29,7 +29,7 @@ def test_sending_to_a_dead_server_fails_in_time_every_time(stage: Stage):
 
 
 @pytest.mark.proof
-def test_what_was_confirmed_survives_the_death_of_the_server_in_mid_burst(stage: Stage):
+def test_confirmed_messages_survive_a_server_kill_during_a_burst(stage: Stage):
     network_faults.what_was_confirmed_survives_the_death_of_the_server(stage, rounds=3, seed=22)
 
 
@@ -42,7 +42,7 @@ def test_confirmed_tasks_run_once_after_their_server_was_killed(stage: Stage, in
     assert {task_id: len(runs) for task_id, runs in stage.runs().items()} == dict.fromkeys(ids, 1)
 
 
-def test_a_cut_between_the_end_of_a_task_and_its_acknowledgement_counts_once(stage: Stage, proxy: FaultyProxy):
+def test_a_connection_cut_before_the_acknowledgement_records_one_completion(stage: Stage, proxy: FaultyProxy):
     network_faults.a_cut_between_the_end_of_a_task_and_its_acknowledgement_counts_once(stage, proxy, rounds=4)
 
 
@@ -51,13 +51,13 @@ def test_every_wait_ends_while_connections_are_dropped_at_random(stage: Stage, p
     network_faults.every_wait_ends(stage, proxy, waits=300, threads=8, seed=23)
 
 
-def test_a_task_that_takes_its_whole_worker_down_is_given_up_after_three_times(stage: Stage):
+def test_a_task_that_kills_its_worker_is_given_up_after_three_crashes(stage: Stage):
     network_faults.a_node_that_dies_with_its_task_again_and_again_is_given_up(stage, lease_s=1.5)
 
 
 @pytest.mark.proof
 @pytest.mark.parametrize("kept", [False, True], ids=["ignored", "kept"])
-def test_calls_that_nobody_waits_for_leave_nothing_behind(stage: Stage, kept: bool):
+def test_calls_with_unread_results_leak_nothing(stage: Stage, kept: bool):
     leaks.calls_that_nobody_waits_for_leave_nothing(stage, calls=10_000, kept=kept, growth_kib_max=2048)
 
 

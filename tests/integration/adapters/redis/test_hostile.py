@@ -66,7 +66,7 @@ def all_of(broker, queues=QUEUES, tries=20):
 # ---------------------------------------------------------------- keys that are something else
 
 
-def test_a_queue_that_is_no_list_keeps_nobody_from_the_others(broker, client):
+def test_a_queue_key_of_the_wrong_type_does_not_block_other_queues(broker, client):
     client.set("other", "x")
     broker.publish([message(f"m{number}") for number in range(10)])
     got = []
@@ -76,7 +76,7 @@ def test_a_queue_that_is_no_list_keeps_nobody_from_the_others(broker, client):
     assert client.hlen("unacked") == 10
 
 
-def test_nothing_of_a_batch_stays_if_one_of_its_queues_is_no_list(broker, client):
+def test_a_batch_stores_nothing_if_one_queue_key_has_the_wrong_type(broker, client):
     client.set("other", "x")
     broker.publish([message("before")])
     with pytest.raises(BrokerRejected):
@@ -95,7 +95,7 @@ def test_a_message_whose_queue_could_not_be_declared_does_not_stay(broker, clien
     assert not client.exists("new")
 
 
-def test_waiting_for_a_queue_that_is_no_list_is_no_error(broker, client):
+def test_waiting_on_a_queue_key_of_the_wrong_type_neither_raises_nor_spins(broker, client):
     client.set("other", "x")
     began = time.process_time()
     assert not broker.take(QUEUES, 1, 1.5)
@@ -107,7 +107,7 @@ def test_waiting_for_a_queue_that_is_no_list_is_no_error(broker, client):
 @pytest.mark.parametrize(
     "key", ["unacked", "unacked_index", "leases", "due:q", "next-due", "queues", "paused", "cancelled", "due-sequence"]
 )
-def test_a_key_of_ours_that_is_something_else_loses_nothing(broker, client, key):
+def test_an_internal_key_of_the_wrong_type_loses_no_message(broker, client, key):
     name = key if key.startswith("unacked") else OURS + key
     broker.publish([message(f"m{number}") for number in range(4)])
     broker.publish([message("late", eta_at=time.time() + 0.3)])
@@ -137,7 +137,7 @@ def test_groups_leave_out_the_dead_letters_that_the_server_has_evicted(broker, c
     assert [(group.example_id, group.count) for group in broker.failures.groups()] == [("kept", 1)]
 
 
-def test_what_goes_back_to_a_queue_that_is_no_list_waits_until_it_is_one(broker, client):
+def test_a_released_message_is_deferred_while_its_queue_key_has_the_wrong_type(broker, client):
     broker.publish([message("m")])
     (taken,) = broker.take(["q"], 1, 0.0)
     client.set("q", "x")
@@ -149,7 +149,7 @@ def test_what_goes_back_to_a_queue_that_is_no_list_waits_until_it_is_one(broker,
     assert all_of(broker) == ["m"]
 
 
-def test_what_follows_into_a_queue_that_is_no_list_is_refused_before_anything_is_done(broker, client):
+def test_a_follow_up_to_a_queue_key_of_the_wrong_type_rejects_the_whole_settlement(broker, client):
     client.set("other", "x")
     broker.publish([message("m")])
     (taken,) = broker.take(["q"], 1, 0.0)
@@ -162,7 +162,7 @@ def test_what_follows_into_a_queue_that_is_no_list_is_refused_before_anything_is
 
 
 @pytest.mark.parametrize("name", ["other", "due:other"])
-def test_a_key_that_is_something_else_is_said_once_by_name(broker, client, caplog, monkeypatch, name):
+def test_a_key_of_the_wrong_type_is_logged_once_by_name(broker, client, caplog, monkeypatch, name):
     monkeypatch.setattr(diagnostics, "_logged_at", {})
     name = OURS + name if ":" in name else name
     client.set(name, "x")
@@ -175,7 +175,7 @@ def test_a_key_that_is_something_else_is_said_once_by_name(broker, client, caplo
     assert "rename or delete it" in said.getMessage()
 
 
-def test_a_queue_that_this_user_may_not_read_keeps_nobody_from_the_others(make_redis, caplog, monkeypatch):
+def test_a_queue_denied_by_the_acl_does_not_block_other_queues(make_redis, caplog, monkeypatch):
     monkeypatch.setattr(diagnostics, "_logged_at", {})
     rules = "on >secret ~q* ~celeriac:* ~unacked* ~_kombu* &* +@all"
     server = make_redis(users={"admin": "on >secret ~* &* +@all", "shop": rules})
@@ -192,7 +192,7 @@ def test_a_queue_that_this_user_may_not_read_keeps_nobody_from_the_others(make_r
     assert all("refused access to the key 'other" in text for text in told), told
 
 
-def test_what_follows_into_a_queue_that_is_no_list_is_refused_by_name(broker, client):
+def test_the_error_for_a_follow_up_names_the_queue_key_of_the_wrong_type(broker, client):
     client.set("other", "x")
     broker.publish([message("m")])
     (taken,) = broker.take(["q"], 1, 0.0)
@@ -201,7 +201,7 @@ def test_what_follows_into_a_queue_that_is_no_list_is_refused_by_name(broker, cl
 
 
 @pytest.mark.parametrize("key", ["unacked", "unacked_index"])
-def test_a_registry_that_is_something_else_is_named_and_nothing_is_settled_by_half(broker, client, key):
+def test_an_unacked_key_of_the_wrong_type_is_named_and_nothing_is_partly_settled(broker, client, key):
     broker.publish([message("a"), message("b")])
     (taken,) = broker.take(["q"], 1, 0.0)
     kept = client.dump(key)
@@ -230,7 +230,7 @@ def test_a_registry_that_is_something_else_is_named_and_nothing_is_settled_by_ha
         "polled-lists",
     ],
 )
-def test_what_is_kept_while_a_key_of_ours_is_something_else_is_kept(broker, client, key):
+def test_buried_and_released_messages_survive_an_internal_key_of_the_wrong_type(broker, client, key):
     broker.publish([message("a"), message("a"), message("later"), message("back")])
     taken = broker.take(["q"], 4, 0.0)
     client.set(OURS + key, "x")
@@ -247,7 +247,7 @@ def test_what_is_kept_while_a_key_of_ours_is_something_else_is_kept(broker, clie
 @pytest.mark.parametrize(
     "key", ["replies", "dead-owners", "cancelled", "next-due", "janitor", "queues", "due:q", "dead-letters"]
 )
-def test_a_key_of_ours_that_is_something_else_stops_no_sweep(broker, client, key):
+def test_an_internal_key_of_the_wrong_type_does_not_stop_a_sweep(broker, client, key):
     tag = "celeriac:dead:1:0:q"
     client.hset("unacked", tag, b"[" + envelope("m") + b',"","q"]')
     client.zadd("unacked_index", {tag: time.time() + 300})
@@ -260,7 +260,7 @@ def test_a_key_of_ours_that_is_something_else_stops_no_sweep(broker, client, key
     assert all_of(broker) == ["m"]
 
 
-def test_a_dead_owner_whose_own_key_is_something_else_is_relieved(broker, client):
+def test_claims_of_a_dead_owner_are_recovered_although_its_key_has_the_wrong_type(broker, client):
     tag = "celeriac:dead:1:0:q"
     client.hset("unacked", tag, b"[" + envelope("m") + b',"","q"]')
     client.zadd("unacked_index", {tag: time.time() + 300})
@@ -270,7 +270,7 @@ def test_a_dead_owner_whose_own_key_is_something_else_is_relieved(broker, client
     assert all_of(broker) == ["m"]
 
 
-def test_what_a_dead_owner_was_given_of_a_queue_that_is_no_list_waits_until_it_is_one(broker, client):
+def test_inbox_messages_of_a_dead_owner_are_deferred_while_their_queue_key_has_the_wrong_type(broker, client):
     client.set("other", "x")
     client.hset(OURS + "owner:dead", "inbox:0:other", 1)
     client.lpush(OURS + "inbox:dead:0:other", envelope("m", queue="other"))
@@ -295,7 +295,7 @@ def test_a_forged_marker_neither_hides_a_message_nor_spoils_it(broker, client, m
     assert (depth.ready, depth.delayed) == (2, 0)
 
 
-def test_one_step_looks_at_so_many_messages_and_no_more(broker, client):
+def test_one_claim_examines_a_bounded_number_of_messages(broker, client):
     late = envelope("late", eta_at=time.time() + 3600)
     for _ in range(5):
         client.lpush("q", *[late] * 1000)
@@ -336,7 +336,7 @@ def test_forged_due_messages_cost_the_others_nothing(broker, client):
     assert len(got) == 6, "what has no form is delivered, to be found no message"
 
 
-def test_forged_claims_keep_no_dead_owner_from_being_relieved(broker, client):
+def test_forged_claims_do_not_prevent_recovery_of_a_dead_owners_claims(broker, client):
     for owner in ("dead", "gone"):
         tag = f"celeriac:{owner}:1:0:q"
         client.hset("unacked", tag, b"[" + envelope(owner) + b',"","q"]')
@@ -346,7 +346,7 @@ def test_forged_claims_keep_no_dead_owner_from_being_relieved(broker, client):
     assert sorted(all_of(broker)) == ["dead", "gone"]
 
 
-def test_steps_that_nobody_reads_are_the_first_one(broker, client):
+def test_messages_with_an_unknown_priority_step_are_still_delivered(broker, client):
     for step, owner in ((7, "one"), (99, "two")):
         tag = f"celeriac:{owner}:1:{step}:q"
         client.hset("unacked", tag, b"[" + envelope(owner) + b',"","q"]')
@@ -384,7 +384,7 @@ def test_forged_dead_letters_are_shown_and_go_when_they_are_old(redis_url, clien
         b'[{"headers":{"id":"i"},"properties":{"delivery_info":{},"priority":' + b"9" * 40 + b'}},"none","none"]',
     ],
 )
-def test_forged_entries_of_the_registry_become_dead_letters_and_the_others_come_back(broker, client, value):
+def test_forged_unacked_entries_become_dead_letters_and_the_others_are_restored(broker, client, value):
     good = json.dumps([json.loads(envelope("good")), "", "q"])
     client.hset("unacked", mapping={"forged": value, "tag": good})
     client.zadd("unacked_index", {"forged": 1.0, "tag": 2.0})
@@ -394,7 +394,7 @@ def test_forged_entries_of_the_registry_become_dead_letters_and_the_others_come_
     assert sum(each.dead for each in broker.admin.depth()) == 1
 
 
-def test_a_message_of_celerys_whose_queue_is_no_list_stays_in_the_registry(broker, client):
+def test_a_celery_claim_stays_unacked_while_its_queue_key_has_the_wrong_type(broker, client):
     client.set("other", "x")
     client.hset("unacked", "tag", json.dumps([json.loads(envelope("m")), "", "other"]))
     client.zadd("unacked_index", {"tag": 1.0})
@@ -412,7 +412,7 @@ def test_forged_reply_lists_do_not_end_a_sweep(broker, client):
 
 
 @pytest.mark.parametrize("end", [".j", ".s", ".t", ".d", ".c", ""])
-def test_a_header_task_of_a_chord_whose_keys_are_something_else_is_refused_and_changes_nothing(redis_url, client, end):
+def test_a_header_result_is_rejected_without_changes_if_a_chord_key_has_the_wrong_type(redis_url, client, end):
     base = "celery-taskset-meta-g"
     for key, value in ((".s", "1"), (end, None)):
         client.delete(base + key)
@@ -432,7 +432,7 @@ def test_a_header_task_of_a_chord_whose_keys_are_something_else_is_refused_and_c
 
 
 @pytest.mark.parametrize("command", ["zadd", "hset", "evalsha", "blmove"])
-def test_a_user_who_may_not_for_a_while_loses_nothing_and_goes_on_afterwards(redis_url, client, command):
+def test_a_temporarily_denied_command_loses_no_message(redis_url, client, command):
     made = RedisBroker(redis_url, {"lease_s": 30.0})
     made.open()
     got = []
@@ -461,7 +461,7 @@ def test_a_user_who_may_not_for_a_while_loses_nothing_and_goes_on_afterwards(red
         made.close()
 
 
-def test_who_may_not_wait_at_a_list_looks_now_and_then(broker, client):
+def test_a_consumer_polls_when_blmove_is_denied(broker, client):
     client.execute_command("ACL", "SETUSER", "default", "-blmove")
     try:
         before = client.info()["total_commands_processed"]

@@ -30,7 +30,7 @@ def is_clean(mailbox):
 
 
 @pytest.mark.parametrize("connected", [True, False])
-def test_a_wait_that_is_broken_into_at_any_line_leaves_nothing_behind(app, redis_server, connected):
+def test_a_wait_interrupted_at_any_line_leaks_nothing(app, redis_server, connected):
     backend = app.result_consumer.backend()
     mailbox = backend._connection.mailbox
     result = app.AsyncResult("never")
@@ -56,7 +56,7 @@ def small_heap():
     gc.unfreeze()
 
 
-def test_a_wait_for_many_that_is_broken_into_at_any_line_leaves_nothing_behind(app, small_heap):
+def test_a_result_set_wait_interrupted_at_any_line_leaks_nothing(app, small_heap):
     backend = app.result_consumer.backend()
     results = [app.AsyncResult(f"never-{number}") for number in range(3)]
     line = 1
@@ -68,7 +68,7 @@ def test_a_wait_for_many_that_is_broken_into_at_any_line_leaves_nothing_behind(a
     assert 40 < line < LINES_MAX
 
 
-def test_a_read_that_is_broken_into_at_any_line_keeps_nobody_from_reading(app):
+def test_a_read_interrupted_at_any_line_does_not_block_other_threads(app):
     backend = app.result_consumer.backend()
     line = 1
     while broken_at(line, lambda: app.AsyncResult("never").state):

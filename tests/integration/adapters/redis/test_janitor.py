@@ -117,7 +117,7 @@ def store(redis_server, redis_url, monkeypatch):
 # ---------------------------------------------------------------- whose turn it is
 
 
-def test_one_janitor_works_and_the_others_leave_it_to_it(store):
+def test_only_the_elected_janitor_sweeps(store):
     first, second = store.janitor("first"), store.janitor("second")
     first.sweep()
     store.owner("dead", ["a"])
@@ -126,7 +126,7 @@ def test_one_janitor_works_and_the_others_leave_it_to_it(store):
     assert (first.is_janitor, second.is_janitor) == (True, False)
 
 
-def test_whoever_sweeps_learns_whether_tasks_are_parked(store):
+def test_every_sweeper_learns_whether_tasks_are_parked(store):
     for parked in (False, True):
         first, second = store.janitor("first"), store.janitor("second")
         assert first.saw_parked
@@ -139,7 +139,7 @@ def test_whoever_sweeps_learns_whether_tasks_are_parked(store):
         first.leave()
 
 
-def test_a_janitor_that_leaves_steps_down_at_once_and_one_that_is_none_changes_nothing(store):
+def test_leave_ends_the_term_only_when_the_janitor_calls_it(store):
     first, second = store.janitor("first"), store.janitor("second")
     first.sweep()
     second.leave()
@@ -157,7 +157,7 @@ def test_a_janitor_that_died_is_replaced_when_its_term_is_over(store):
     assert successor.is_janitor
 
 
-def test_who_is_not_the_janitor_asks_no_more_than_now_and_then(store, monkeypatch):
+def test_a_sweeper_that_is_not_the_janitor_rarely_contacts_the_server(store, monkeypatch):
     monkeypatch.setattr(sweep, "_TAKEOVER_PAUSE_MIN_S", 30.0)
     store.janitor("first").sweep()
     line = SharedRedisConnection(RedisAddress.parse(store.url, {}))
@@ -181,7 +181,7 @@ def test_an_idle_sweep_is_one_round_trip(store):
 # ---------------------------------------------------------------- what dead holders had
 
 
-def test_claims_of_a_dead_owner_come_back_oldest_first_and_before_what_waits(store):
+def test_claims_of_a_dead_owner_return_oldest_first_and_ahead_of_the_backlog(store):
     store.push("waiting")
     store.owner("dead", ["a", "b", "c"])
     assert store.janitor().sweep() == 3
@@ -196,7 +196,7 @@ def test_an_owner_that_lives_keeps_its_claims(store):
     assert store.client.hlen("unacked") == 1
 
 
-def test_what_a_dead_owner_was_running_counts_a_crash_and_nothing_else_does(store):
+def test_only_the_running_claims_of_a_dead_owner_count_a_crash(store):
     store.owner("dead", ["ran", "waited"], running=[1])
     store.janitor().sweep()
     assert sorted(store.marks()) == [("ran", 1, 1), ("waited", 1, 0)]
@@ -212,14 +212,14 @@ def test_after_the_second_crash_a_message_pauses_for_a_moment(store):
     assert (later.message.id, later.crashes, later.attempt) == ("a", 2, 2)
 
 
-def test_what_waiting_connections_of_a_dead_owner_were_given_comes_back_uncounted_and_behind_its_claims(store):
+def test_inbox_messages_of_a_dead_owner_return_uncounted_behind_its_claims(store):
     store.push("waiting")
     store.owner("dead", ["claimed"], inbox=["given first", "given next"])
     assert store.janitor().sweep() == 3
     assert store.marks() == [("claimed", 1, 0), ("given first", 0, 0), ("given next", 0, 0), ("waiting", 0, 0)]
 
 
-def test_what_a_dead_owner_is_given_after_its_end_comes_back_too(store):
+def test_a_message_that_reaches_the_inbox_of_a_swept_owner_is_recovered(store):
     # The server serves a waiting connection until it notices that its machine is gone.
     janitor = store.janitor()
     store.owner("dead", ["a"])
@@ -284,7 +284,7 @@ def test_a_server_that_is_full_lets_the_janitor_work(store):
 # ---------------------------------------------------------------- what is due
 
 
-def test_what_is_due_goes_to_the_front_of_its_list_and_the_rest_waits_on(store):
+def test_due_messages_move_to_the_front_of_their_list_and_later_ones_stay_deferred(store):
     store.push("waiting")
     now = time.time()
     for name, at in {"second": now - 1, "first": now - 2, "later": now + 3600}.items():
@@ -296,7 +296,7 @@ def test_what_is_due_goes_to_the_front_of_its_list_and_the_rest_waits_on(store):
     assert [each.message.id for each in store.admin.peek("q", 10, "delayed")] == ["later"]
 
 
-def test_only_queues_with_something_due_are_looked_at(store):
+def test_a_sweep_reads_only_queues_with_due_messages(store):
     for number in range(50):
         store.client.sadd(store.keys.queues, f"q{number}")
     store.set_aside("far", time.time() + 3600, "far")
@@ -307,7 +307,7 @@ def test_only_queues_with_something_due_are_looked_at(store):
     assert store.client.info("commandstats").get("cmdstat_zrange", {"calls": 0})["calls"] <= 1
 
 
-def test_a_queue_that_was_purged_is_looked_at_no_more(store):
+def test_a_purged_queue_is_removed_from_the_due_index(store):
     store.set_aside("a", time.time() - 1)
     store.admin.purge("q")
     store.janitor().sweep()
@@ -328,7 +328,7 @@ def test_a_flood_of_due_messages_is_made_ready_in_batches(store, monkeypatch):
 # ---------------------------------------------------------------- what Celery's workers held for too long
 
 
-def test_what_a_celery_worker_held_past_the_visibility_timeout_comes_back_as_celery_does_it(store):
+def test_celery_claims_past_the_visibility_timeout_are_restored_as_celery_does(store):
     store.push("waiting")
     for number, name in enumerate(["a", "b"]):
         store.celery_claim(name, 3700 - number)
@@ -343,7 +343,7 @@ def test_what_a_celery_worker_held_past_the_visibility_timeout_comes_back_as_cel
     assert not store.client.exists("unacked_mutex"), "the lock is free again"
 
 
-def test_nothing_is_restored_while_somebody_else_has_celerys_lock(store):
+def test_nothing_is_restored_while_another_process_holds_celerys_mutex(store):
     store.celery_claim("a", 4000)
     store.client.set("unacked_mutex", "a worker of Celery", px=300_000)
     assert store.janitor().sweep() == 0
@@ -380,7 +380,7 @@ def test_a_restored_message_that_is_bound_nowhere_is_a_dead_letter_and_not_lost(
     assert store.ids("k") == ["a"]
 
 
-def test_an_entry_that_is_no_message_is_a_dead_letter_and_stops_nothing(store):
+def test_a_malformed_unacked_entry_becomes_a_dead_letter_and_the_sweep_continues(store):
     for number, value in enumerate([b"\xff\xfe", b"[1, 2]", b'["x", "", "q"]', b'[{"headers": 1}, "", "q"]', b"{}"]):
         store.client.hset("unacked", f"bad{number}", value)
         store.client.zadd("unacked_index", {f"bad{number}": 1.0})
@@ -407,7 +407,7 @@ def test_claims_of_an_owner_that_lives_are_never_restored_however_short_the_time
     assert store.client.hlen("unacked") == 1
 
 
-def test_claims_of_an_owner_nobody_knows_any_more_come_back_after_the_timeout(store):
+def test_claims_of_an_unregistered_owner_are_restored_after_the_visibility_timeout(store):
     store.owner("lost", ["a"])
     store.client.zrem(store.keys.leases, "lost")
     store.client.zadd("unacked_index", {claim_tag("lost", 1, 0, "q"): time.time() - 4000})
@@ -415,7 +415,7 @@ def test_claims_of_an_owner_nobody_knows_any_more_come_back_after_the_timeout(st
     assert store.ids() == ["a"]
 
 
-def test_a_batch_at_a_distant_server_ends_in_time_and_goes_on_later(store):
+def test_a_restore_stops_at_its_deadline_and_continues_in_the_next_call(store):
     for name in ("a", "b", "c"):
         store.celery_claim(name, 4000)
     restorer = Restorer(store.line, store.keys, 3600.0)
@@ -458,7 +458,7 @@ def places_of(store):
 
 
 @pytest.mark.parametrize("place", list(places_of(None)))
-def test_a_cancellation_stays_while_the_message_is(store, place):
+def test_a_cancellation_is_kept_while_its_message_exists(store, place):
     places_of(store)[place]()
     store.admin.cancel(["a", "absent"], 0.0)
     janitor = store.janitor()
@@ -467,7 +467,7 @@ def test_a_cancellation_stays_while_the_message_is(store, place):
     assert store.client.zrange(store.keys.cancelled, 0, -1) == [b"a"]
 
 
-def test_a_cancellation_is_over_when_its_message_has_left(store):
+def test_a_cancellation_is_removed_when_its_message_is_gone(store):
     store.push("a")
     store.admin.cancel(["a"], 0.0)
     store.client.delete("q")
@@ -482,7 +482,7 @@ def test_a_long_cancellation_is_not_shortened_by_a_later_one(store):
     assert store.client.zscore(store.keys.cancelled, "a") > time.time() + 900
 
 
-def test_many_messages_are_looked_at_in_several_goes(store):
+def test_cancellations_are_checked_against_a_long_queue_over_several_sweeps(store):
     with store.client.pipeline() as pipe:
         pipe.sadd(store.keys.queues, "q")
         for number in range(5000):

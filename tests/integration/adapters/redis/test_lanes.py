@@ -100,7 +100,7 @@ def test_a_claim_from_lanes_is_limited_in_bytes_and_announces_the_rest(open_brok
     assert broker.wakeups.next_due_at(Q) <= time.time()
 
 
-def test_a_worker_that_frees_a_lane_and_claims_its_next_message_wakes_nobody(open_broker, outside):
+def test_freeing_a_lane_and_claiming_its_next_message_publishes_no_wakeup(open_broker, outside):
     broker = open_broker()
     broker.publish(ordered("a0", "a1", "a2"))
     acks = [Settlement(broker.take(Q, 1, 0.0)[0].receipt, Ack())]
@@ -169,7 +169,7 @@ def test_a_listener_learns_of_a_message_in_a_lane(make_redis, redis_url, open_br
     eventually(lambda: "a0" in received(taker, polls=is_refused), 10)
 
 
-def test_a_listener_that_was_woken_in_vain_leaves_the_next_wakeups_to_its_regular_poll(open_broker, monkeypatch):
+def test_after_a_useless_wakeup_a_listener_relies_on_its_regular_poll(open_broker, monkeypatch):
     monkeypatch.setattr(consumer, "_LANE_BACKOFF_S", 3600.0)
     winner, loser = open_broker(), open_broker()
     wakeup_fd = loser.wakeups.listen(Q)

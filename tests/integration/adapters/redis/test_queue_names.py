@@ -70,7 +70,7 @@ def add(commands, queue):
 
 
 @pytest.mark.parametrize("name", TAKEN)
-def test_a_name_that_other_keys_have_is_no_queue(broker, client, name):
+def test_a_reserved_key_name_is_refused_as_a_queue(broker, client, name):
     with pytest.raises(BrokerRejected, match="queue='"):
         broker.topology.check_queue(name)
     with pytest.raises(BrokerRejected, match="queue='"):
@@ -82,7 +82,7 @@ def test_a_name_that_other_keys_have_is_no_queue(broker, client, name):
 
 
 @pytest.mark.parametrize("name", FREE)
-def test_other_names_are(broker, name):
+def test_unreserved_names_are_accepted_as_queues(broker, name):
     broker.topology.check_queue(name)
     broker.publish([message("m", name)])
     broker.topology.check_queue(name)
@@ -90,7 +90,7 @@ def test_other_names_are(broker, name):
 
 
 @pytest.mark.parametrize("step", ["", "\x06\x169"])
-def test_a_queue_under_whose_name_something_else_stands_is_refused(broker, client, step):
+def test_a_queue_whose_key_has_the_wrong_type_is_refused(broker, client, step):
     client.set(f"busy{step}", "x")
     with pytest.raises(BrokerRejected, match="is not a list"):
         broker.topology.check_queue("busy")
@@ -98,7 +98,7 @@ def test_a_queue_under_whose_name_something_else_stands_is_refused(broker, clien
     broker.topology.check_queue("busy")
 
 
-def test_what_follows_into_a_name_that_is_no_queue_is_refused_before_anything_is_done(broker):
+def test_a_follow_up_to_a_reserved_key_name_rejects_the_whole_settlement(broker):
     broker.publish([message("m", "celery")])
     (taken,) = broker.take(["celery"], 1, 0.0)
     with pytest.raises(BrokerRejected, match="unacked"):
@@ -106,7 +106,7 @@ def test_what_follows_into_a_name_that_is_no_queue_is_refused_before_anything_is
     assert not broker.settle([Settlement(taken.receipt, Ack())]).stale
 
 
-def test_a_node_is_not_told_to_take_from_what_is_no_queue(commands, client, posted):
+def test_add_consumer_refuses_a_reserved_name_or_a_key_of_the_wrong_type(commands, client, posted):
     client.set("busy", "x")
     for name in ("unacked", "busy"):
         with pytest.raises(BrokerRejected, match=name):
@@ -128,7 +128,7 @@ def test_a_worker_that_may_not_read_a_queue_says_so_and_takes_from_the_others(ma
     assert "NOPERM" in told.getMessage()
 
 
-def test_a_worker_says_at_its_start_from_which_queues_it_takes_nothing(broker, caplog):
+def test_a_worker_logs_unusable_queues_at_start(broker, caplog):
     with caplog.at_level(logging.WARNING, "celeriac.worker"):
         log_broker_notices(broker, ["celery", "unacked"])
     (told,) = [record for record in caplog.records if record.action == "queue_unusable"]

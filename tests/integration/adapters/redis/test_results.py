@@ -78,7 +78,7 @@ def subscribed(client, *ids):
 # ---------------------------------------------------------------- what is written
 
 
-def test_a_record_stands_under_celerys_key_for_its_lifetime_and_is_told_on_the_channel_of_that_name(backend, outsider):
+def test_a_record_is_stored_under_celerys_key_with_its_ttl_and_published_on_that_channel(backend, outsider):
     listener = outsider.pubsub()
     listener.subscribe(KEY + "id-1")
     assert listener.get_message(timeout=5)["type"] == "subscribe"
@@ -166,7 +166,7 @@ def test_one_settlement_stores_many_records_of_a_task_that_the_script_cannot_rea
         assert app.AsyncResult("id-1").get(timeout=1) == "done"
 
 
-def test_something_else_under_the_key_of_a_record_is_replaced_by_it(backend, outsider):
+def test_a_record_replaces_a_key_of_another_type(backend, outsider):
     outsider.lpush(KEY + "id-1", "x")
     record = success("id-1")
     backend.write([record])
@@ -176,7 +176,7 @@ def test_something_else_under_the_key_of_a_record_is_replaced_by_it(backend, out
 # ---------------------------------------------------------------- who waits
 
 
-def test_who_waits_holds_a_subscription_until_he_is_answered_or_gives_up(backend, outsider):
+def test_a_wait_is_subscribed_only_until_it_returns_or_times_out(backend, outsider):
     waiting = Waiting(backend, "a", "b")
     eventually(subscribed(outsider, "a", "b"))
     backend.write([success("a")])
@@ -186,7 +186,7 @@ def test_who_waits_holds_a_subscription_until_he_is_answered_or_gives_up(backend
     eventually(subscribed(outsider))
 
 
-def test_what_one_wait_gives_up_another_goes_on_waiting_for(backend, outsider):
+def test_a_wait_that_times_out_keeps_the_subscription_of_another_wait(backend, outsider):
     waiting = Waiting(backend, "a")
     eventually(subscribed(outsider, "a"))
     assert not backend.waits.wait(["a", "b"], 0.05, True)
@@ -195,7 +195,7 @@ def test_what_one_wait_gives_up_another_goes_on_waiting_for(backend, outsider):
     assert waiting.result() == ["a"]
 
 
-def test_a_standing_wait_that_is_dropped_or_told_less_subscribes_to_less(backend, outsider):
+def test_a_watch_unsubscribes_when_ids_are_discarded_or_it_is_garbage_collected(backend, outsider):
     watch, other = backend.waits.watch(), backend.waits.watch()
     watch.add(["a", "b"])
     other.add(["b", "c"])
@@ -226,7 +226,7 @@ def test_all_threads_of_a_process_wait_on_one_connection(redis_url, outsider):
         backend.close()
 
 
-def test_the_channel_of_a_success_is_given_up_with_the_next_wait(backend, outsider):
+def test_the_subscription_for_a_success_is_dropped_by_the_next_wait(backend, outsider):
     for task_id in ("a", "b", "c"):
         waiting = Waiting(backend, task_id)
         eventually(subscribed(outsider, task_id))
@@ -237,7 +237,7 @@ def test_the_channel_of_a_success_is_given_up_with_the_next_wait(backend, outsid
     eventually(subscribed(outsider))
 
 
-def test_calls_that_nobody_waits_for_leave_nothing_at_the_server_but_keys_that_end(backend, outsider):
+def test_unread_results_leave_only_expiring_keys_on_the_server(backend, outsider):
     before = len(outsider.client_list())
     for start in range(0, 5000, 500):
         backend.write([success(f"id-{number}", expires_s=50.0) for number in range(start, start + 500)])
@@ -245,14 +245,14 @@ def test_calls_that_nobody_waits_for_leave_nothing_at_the_server_but_keys_that_e
     assert all(outsider.ttl(key) > 0 for key in outsider.scan_iter(count=1000))
 
 
-def test_a_writer_that_tells_nobody_is_found_by_looking(backend, outsider):
+def test_a_wait_finds_an_unpublished_result_by_polling(backend, outsider):
     waiting = Waiting(backend, "a")
     eventually(subscribed(outsider, "a"))
     outsider.set(KEY + "a", success("a").payload, ex=100)
     assert waiting.result() == ["a"]
 
 
-def test_a_watch_finds_what_nobody_told_too(backend, outsider):
+def test_a_watch_finds_unpublished_results_by_polling(backend, outsider):
     watch = backend.waits.watch()
     watch.add([f"id-{number}" for number in range(1000)])
     assert not watch.wait(0.05)
@@ -283,7 +283,7 @@ def test_after_a_lost_connection_all_that_is_waited_for_is_read_again(backend, o
     watch.close()
 
 
-def test_who_waits_sits_out_a_restart_of_the_server(make_redis):
+def test_a_wait_survives_a_server_restart(make_redis):
     server = make_redis({"appendonly": "yes"})
     backend = RedisBackend(server.url(), {})
     backend.open()
@@ -298,7 +298,7 @@ def test_who_waits_sits_out_a_restart_of_the_server(make_redis):
     backend.close()
 
 
-def test_an_outage_of_minutes_is_told_to_who_waits(make_redis, monkeypatch):
+def test_a_wait_raises_after_a_long_outage(make_redis, monkeypatch):
     monkeypatch.setattr(listener, "_OUTAGE_S_MAX", 0.2)
     server = make_redis()
     backend = RedisBackend(server.url(), {})
@@ -313,7 +313,7 @@ def test_an_outage_of_minutes_is_told_to_who_waits(make_redis, monkeypatch):
     backend.close()
 
 
-def test_a_large_result_among_many_is_told_whole(backend, outsider):
+def test_a_watch_receives_many_large_results_intact(backend, outsider):
     ids = [f"id-{number}" for number in range(300)]
     watch = backend.waits.watch()
     watch.add(ids)
@@ -327,7 +327,7 @@ def test_a_large_result_among_many_is_told_whole(backend, outsider):
     watch.close()
 
 
-def test_results_that_are_more_than_a_subscriber_may_be_told_at_once_are_had(make_redis):
+def test_results_beyond_the_pubsub_output_buffer_limit_are_received(make_redis):
     server = make_redis({"client-output-buffer-limit": "pubsub 256kb 256kb 60"})
     backend = RedisBackend(server.url(), {})
     backend.open()
@@ -396,7 +396,7 @@ def proxied(redis_server, redis_url):
 
 
 @pytest.mark.parametrize("fault", ["reset", "stall", "black_hole", "refuse"])
-def test_what_was_stored_while_the_network_failed_reaches_who_waits_after_it(proxied, redis_server, outsider, fault):
+def test_results_stored_during_a_network_fault_reach_waiters_afterwards(proxied, redis_server, outsider, fault):
     backend, proxy = proxied
     watch = backend.waits.watch()
     watch.add([f"id-{number}" for number in range(50)])

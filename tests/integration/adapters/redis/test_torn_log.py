@@ -83,7 +83,7 @@ def _takes_from_lanes(broker: RedisBroker) -> None:
         pytest.param(_takes_from_lanes, marks=pytest.mark.proof),
     ],
 )
-def test_a_claim_whose_beginning_is_carried_out_at_a_later_start_loses_no_message(
+def test_a_claim_truncated_in_the_append_only_file_loses_no_message(
     server: RedisServer, step: Callable[[RedisBroker], None]
 ):
     def make() -> RedisBroker:

@@ -68,7 +68,7 @@ def pair(jobs: ModuleType, folder: Path, make_redis: Callable[..., RedisServer])
             worker.kill_all()
 
 
-def test_workflows_cross_the_two(pair: Pair):
+def test_a_chain_runs_with_queues_and_results_on_separate_servers(pair: Pair):
     pair.start()
     add = pair.jobs.add
 
@@ -97,7 +97,7 @@ def test_a_task_stays_claimed_until_its_result_is_stored(pair: Pair):
     assert lines(pair.folder / "ran") == ["once"]
 
 
-def test_what_follows_is_committed_with_the_acknowledgement_after_the_result(pair: Pair):
+def test_follow_ups_and_the_acknowledgement_are_committed_only_after_the_result_is_stored(pair: Pair):
     add, record = pair.jobs.add, pair.jobs.record
     pair.start()
     assert add.delay(1, 1).get(timeout=20) == 2

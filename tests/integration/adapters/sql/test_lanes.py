@@ -66,7 +66,7 @@ def statements_of(broker, note):
         sa.event.remove(broker.database.check_open(), "before_cursor_execute", before)
 
 
-def test_an_open_transaction_blocks_nobody_and_its_late_commit_causes_no_overlap(url, opened):
+def test_an_open_transaction_blocks_no_consumer_and_its_late_commit_causes_no_overlap(url, opened):
     broker = opened(url)
     with transaction(url) as conn:
         broker.transactions.publish_in(conn, [message("a0"), message("b0", ordered=False), message("p0", "", False)])

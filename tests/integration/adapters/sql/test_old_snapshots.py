@@ -153,7 +153,7 @@ def test_a_delayed_message_from_a_sender_whose_clock_is_behind_is_delivered(site
 
 
 @pytest.mark.parametrize("event", ["full survey", "end of the snapshot"])
-def test_a_row_that_was_changed_by_hand_is_found_at_the_latest_by(site, monkeypatch, event):
+def test_a_manually_changed_row_is_found_after_a_full_survey_or_the_end_of_the_snapshot(site, monkeypatch, event):
     site.other.publish([message("moved", "elsewhere")])
     churn(site, 1)
     sql(site.url, "UPDATE celeriac_message SET queue = 'q'")

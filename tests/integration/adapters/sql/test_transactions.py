@@ -157,7 +157,7 @@ os.kill(os.getpid(), 9)
     assert queued(make_app(url)) == ["committed"]
 
 
-def test_a_send_notifies_nobody_and_so_allows_a_two_phase_commit(postgres_server, make_app):
+def test_a_send_issues_no_notify_and_so_allows_a_two_phase_commit(postgres_server, make_app):
     """PostgreSQL 15 refuses to prepare a transaction that has sent a notification; see its page on NOTIFY.
 
     It also commits such transactions one at a time, so this test stands for the rate of the caller's commits too.

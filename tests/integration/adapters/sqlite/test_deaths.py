@@ -99,7 +99,7 @@ def test_an_owner_that_hangs_loses_its_claims_with_its_lease_and_learns_it(
     owner.stdin = None
 
 
-def test_a_region_is_used_again_after_its_owner_is_gone(broker: SqliteBroker, program: Program, path: Path) -> None:
+def test_the_slot_table_region_of_a_dead_owner_is_reused(broker: SqliteBroker, program: Program, path: Path) -> None:
     broker.publish([message("a"), message("b"), message("c")])
     slot_table = broker.register_owner(64)
     assert slot_table is not None
@@ -126,7 +126,7 @@ def test_slot_tables_of_a_dead_owner_are_safe_until_they_are_swept(broker: Sqlit
     assert crashes(list(broker.take(["q"], 9, 0))) == {"a": 0, "b": 1, "c": 0}
 
 
-def test_the_death_of_one_owner_does_not_shorten_the_moment_another_has(
+def test_sweeping_a_dead_owner_does_not_shorten_the_grace_period_of_another(
     broker: SqliteBroker, make: Callable[..., SqliteBroker]
 ) -> None:
     slow = make()
@@ -151,7 +151,7 @@ def test_a_claim_from_before_the_machine_started_again_comes_back(
     assert [one.receipt.attempt for one in broker.take(["q"], 1, 0)] == [2]
 
 
-def test_an_owner_whose_lease_is_over_gets_a_moment_to_renew_it(broker: SqliteBroker) -> None:
+def test_an_owner_with_an_expired_lease_gets_a_grace_period_to_renew_it(broker: SqliteBroker) -> None:
     broker.publish([message("a")])
     (held,) = broker.take(["q"], 1, 0)
     broker._store.main.write(lambda conn: conn.execute("update node set lease_until=0").rowcount)
@@ -162,7 +162,7 @@ def test_an_owner_whose_lease_is_over_gets_a_moment_to_renew_it(broker: SqliteBr
     assert broker.settle([Settlement(held.receipt, Ack())]).stale == ()
 
 
-def test_an_owner_that_was_swept_away_goes_on_under_a_new_row(broker: SqliteBroker) -> None:
+def test_a_swept_owner_registers_again_and_its_old_receipts_are_stale(broker: SqliteBroker) -> None:
     broker.publish([message("a"), message("b")])
     (lost,) = broker.take(["q"], 1, 0)
     broker._store.main.write(lambda conn: conn.execute("update node set lease_until=0").rowcount)

@@ -42,7 +42,7 @@ def test_a_directory_in_place_of_the_file_is_refused(tmp_path: Path) -> None:
         SqliteBroker(f"sqlite:///{tmp_path}", {}).open()
 
 
-def test_a_file_that_is_no_database_is_refused_and_left_alone(path: Path, url: str) -> None:
+def test_a_file_that_is_not_a_database_is_refused_and_left_unchanged(path: Path, url: str) -> None:
     path.write_bytes(b"these are no pages" * 1000)
     with pytest.raises(BrokerMisconfigured, match="not a SQLite database"):
         SqliteBroker(url, {}).open()
@@ -95,7 +95,7 @@ def test_a_database_locked_by_another_program_is_an_error_in_time(
     assert [one.message.id for one in broker.take(["q"], 9, 0)] == ["b"]
 
 
-def test_a_process_that_stops_within_its_turn_at_the_gate_is_an_error_in_time(
+def test_a_publish_times_out_while_another_process_holds_the_gate_lock(
     broker: SqliteBroker, program: Callable[..., object], path: Path
 ) -> None:
     owner = program(
@@ -228,7 +228,9 @@ def test_a_body_beyond_what_a_database_holds_is_rejected(broker: SqliteBroker) -
     broker.publish([message("b")])
 
 
-def test_the_last_one_out_leaves_a_single_sound_file(broker: SqliteBroker, backend: SqliteBackend, path: Path) -> None:
+def test_the_last_close_leaves_an_intact_database_and_no_wal_file(
+    broker: SqliteBroker, backend: SqliteBackend, path: Path
+) -> None:
     broker.publish([message("a")])
     broker.register_owner(64)
     broker.close()

@@ -39,7 +39,7 @@ def test_the_runtime_directory_is_private(tmp_path: Path, monkeypatch: pytest.Mo
     shutil.rmtree(base)
 
 
-def test_the_last_one_out_removes_the_directory_and_the_next_one_makes_it_again(
+def test_the_last_close_removes_the_runtime_directory_and_open_recreates_it(
     broker: SqliteBroker, backend: SqliteBackend, make: Callable[..., SqliteBroker], output: Output
 ) -> None:
     assert broker._store.channels.folder is not None
@@ -78,9 +78,7 @@ def test_the_wakeup_files_of_a_database_that_is_gone_for_long_are_removed(
 
 
 @pytest.mark.parametrize("trap", ["symlink", "open to all", "a file"])
-def test_a_runtime_directory_that_somebody_else_may_have_made_is_not_used(
-    trap: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_an_untrusted_runtime_directory_is_not_used(trap: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     base = Path("/dev/shm") / f"trap-{os.getpid()}"
     base.mkdir()
     try:
@@ -132,7 +130,7 @@ def test_everything_works_without_a_runtime_directory(
         base.rmdir()
 
 
-def test_a_wakeup_lasts_until_it_is_drained_and_says_who_was_faster(broker: SqliteBroker) -> None:
+def test_a_wakeup_stays_readable_until_it_is_drained(broker: SqliteBroker) -> None:
     wakeup_fd = broker.wakeups.listen(["q"])
     assert wakeup_fd is not None
     assert not broker.wakeups.drain_wakeups()
@@ -143,7 +141,7 @@ def test_a_wakeup_lasts_until_it_is_drained_and_says_who_was_faster(broker: Sqli
     assert select.select([wakeup_fd], [], [], 0)[0] == []
 
 
-def test_who_takes_less_than_there_is_wakes_the_next_listener(
+def test_a_consumer_that_leaves_messages_in_the_queue_wakes_the_next_listener(
     broker: SqliteBroker, make: Callable[..., SqliteBroker]
 ) -> None:
     other = make()
@@ -178,7 +176,7 @@ def test_a_wakeup_whose_file_was_cleaned_away_is_found_again(tmp_path: Path) -> 
 
 
 @pytest.mark.proof
-def test_a_result_reaches_a_waiter_of_another_process_far_sooner_than_a_look(
+def test_a_result_wakes_a_waiter_in_another_process_faster_than_polling(
     backend: SqliteBackend, broker: SqliteBroker, program: Callable[..., object]
 ) -> None:
     other = program(
@@ -338,7 +336,7 @@ def test_a_damaged_message_is_buried_with_its_reason_and_its_neighbours_go_on(br
     assert broker.admin.drop([letter.message.id]) == 1
 
 
-def test_what_has_expired_is_swept_in_batches_and_its_space_is_used_again(
+def test_expired_rows_are_swept_in_batches_and_their_space_is_reused(
     broker: SqliteBroker, backend: SqliteBackend, make: Callable[..., SqliteBroker]
 ) -> None:
     def count(table: str) -> int:

@@ -38,7 +38,7 @@ def test_a_message_goes_where_celerys_programs_would_send_it(topic: str, exchang
     assert (place.exchange, place.routing_key) == (exchange, key)
 
 
-def test_a_renamed_exchange_of_events_is_one_beside_the_usual_one() -> None:
+def test_a_custom_event_exchange_does_not_replace_the_default_one() -> None:
     names = BusOptions.of({"event_exchange": "mine", "event_queue_prefix": "ours"})
     assert destination_of("mine/task.sent", names).exchange == BusExchange("mine", "topic", True)
     assert destination_of("celeryev/task.sent", names).exchange == EVENTS
@@ -65,14 +65,14 @@ def test_a_topic_that_is_too_long_is_refused() -> None:
         ("a.#.c*", BusExchange(TOPICS_EXCHANGE, "topic", True), "#"),
     ],
 )
-def test_a_queue_is_bound_by_the_narrowest_pattern_that_brings_all_of_a_topic(
+def test_a_queue_is_bound_by_the_narrowest_pattern_that_covers_a_topic(
     topic: str, exchange: BusExchange, key: str
 ) -> None:
     (binding,) = SubscriptionPlan([topic], NAMES).bindings
     assert (binding.exchange, binding.routing_key) == (exchange, key)
 
 
-def test_of_what_a_pattern_brings_only_what_is_meant_is_told() -> None:
+def test_a_subscription_filters_out_topics_that_its_binding_matches_too_broadly() -> None:
     plan = SubscriptionPlan(["celeryev/task.f*", "celeryev/worker.online"], NAMES)
     assert plan.topic_of("celeryev", "task.failed") == "celeryev/task.failed"
     assert plan.topic_of("celeryev", "worker.online") == "celeryev/worker.online"
@@ -80,7 +80,7 @@ def test_of_what_a_pattern_brings_only_what_is_meant_is_told() -> None:
     assert plan.topic_of(TOPICS_EXCHANGE, "celeryev/task.failed") == "celeryev/task.failed"
 
 
-def test_what_comes_to_all_nodes_has_their_topic_whatever_its_key() -> None:
+def test_a_control_broadcast_has_its_topic_regardless_of_the_routing_key() -> None:
     assert SubscriptionPlan(["celery.pidbox"], NAMES).topic_of("celery.pidbox", "some key") == "celery.pidbox"
 
 
@@ -93,7 +93,7 @@ def test_queues_have_the_names_and_lifetimes_that_celery_gives_them() -> None:
     assert SubscriptionPlan(["celeryev/*"], NAMES).arguments == {"x-expires": 60_000, "x-message-ttl": 5_000}
 
 
-def test_lifetimes_are_those_of_the_settings_and_none_is_for_ever() -> None:
+def test_queue_lifetimes_follow_the_settings_and_none_sets_no_limit() -> None:
     names = BusOptions.of({"event_queue_expires": 1.5, "event_queue_ttl": None})
     assert SubscriptionPlan(["celeryev/*"], names).arguments == {"x-expires": 1500}
 

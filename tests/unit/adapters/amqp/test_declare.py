@@ -37,17 +37,17 @@ REFUSED = "PRECONDITION_FAILED - inequivalent arg '{0}' for queue 'q' in vhost '
     ],
     ids=str,
 )
-def test_an_argument_that_differs_is_learned(name, received, current, arguments):
+def test_a_declaration_is_corrected_from_an_argument_mismatch_error(name, received, current, arguments):
     assert correct_declaration(OURS, REFUSED.format(name, received, current)) == OURS._replace(arguments=arguments)
 
 
 @pytest.mark.parametrize("flag", ["durable", "auto_delete"])
-def test_a_flag_that_differs_is_learned(flag):
+def test_a_declaration_is_corrected_from_a_flag_mismatch_error(flag):
     ours = getattr(OURS, flag)
     said = REFUSED.format(flag, f"'{str(ours).lower()}'", f"'{str(not ours).lower()}'")
     assert correct_declaration(OURS, said) == OURS._replace(**{flag: not ours})
 
 
 @pytest.mark.parametrize("reason", ["", "PRECONDITION_FAILED - something else", "inequivalent arg '' for exchange 'q'"])
-def test_a_reason_that_says_nothing_of_a_queue_teaches_nothing(reason):
+def test_an_unrelated_error_gives_no_corrected_declaration(reason):
     assert correct_declaration(OURS, reason) is None

@@ -19,13 +19,13 @@ def acknowledged(tags, batches):
         yield left
 
 
-def test_what_is_done_from_the_beginning_on_is_one_acknowledgement():
+def test_consecutive_tags_from_the_start_become_one_multiple_acknowledgement():
     line = DeliveryTags()
     assert line.done([3, 1, 2]) == (3, [])
     assert line.done([4]) == (4, [])
 
 
-def test_what_is_done_beyond_one_that_is_not_is_acknowledged_alone():
+def test_tags_after_a_gap_are_acknowledged_individually():
     line = DeliveryTags()
     assert line.done([2, 3]) == (0, [2, 3])
     assert line.done([1]) == (1, [])
@@ -33,7 +33,7 @@ def test_what_is_done_beyond_one_that_is_not_is_acknowledged_alone():
     assert line.done([5, 4]) == (5, [])
 
 
-def test_what_was_given_back_is_not_acknowledged():
+def test_individually_acknowledged_tags_are_skipped_when_the_gap_closes():
     line = DeliveryTags()
     assert line.done([1, 3]) == (1, [3])
     assert line.done([2]) == (2, [])
@@ -41,7 +41,7 @@ def test_what_was_given_back_is_not_acknowledged():
 
 
 @given(st.data(), st.integers(1, 40))
-def test_the_server_has_left_exactly_what_is_not_done(data, count):
+def test_exactly_the_unfinished_tags_stay_unacknowledged(data, count):
     order = data.draw(st.permutations(range(1, count + 1)))
     batches = []
     at = 0

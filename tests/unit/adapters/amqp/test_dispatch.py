@@ -14,41 +14,41 @@ def fate(**facts):
     return choose_disposition(**{**plain, **facts})
 
 
-def test_a_message_that_nothing_is_known_against_is_given():
+def test_an_ordinary_due_message_is_delivered():
     assert fate() is Disposition.DELIVER
     assert fate(left_s=-5.0) is Disposition.DELIVER
 
 
-def test_what_was_settled_before_its_connection_was_lost_is_dropped_whatever_else_it_is():
+def test_an_already_settled_message_is_always_dropped():
     assert fate(is_done=True, is_suspect=True, crashes=2, left_s=9.0) is Disposition.DROP
 
 
-def test_what_is_not_due_for_a_second_or_more_goes_to_the_delays_and_the_rest_waits_here():
+def test_a_message_due_in_a_second_or_more_is_delayed_and_a_sooner_one_is_kept():
     assert fate(left_s=1.0) is Disposition.DELAY
     assert fate(left_s=0.99) is Disposition.KEEP
 
 
-def test_what_the_server_has_delayed_is_not_delayed_again_for_a_second():
+def test_an_already_delayed_message_is_delayed_again_only_for_two_seconds_or_more():
     assert fate(left_s=1.9, was_delayed=True) is Disposition.KEEP
     assert fate(left_s=2.0, was_delayed=True) is Disposition.DELAY
 
 
-def test_an_early_suspect_waits_like_others():
+def test_an_early_suspect_is_delayed_or_kept_like_any_other_message():
     assert fate(left_s=1.0, is_suspect=True) is Disposition.DELAY
     assert fate(left_s=0.5, crashes=1) is Disposition.KEEP
 
 
-def test_a_suspect_without_crashes_may_run_beside_others_once_it_is_safe():
+def test_a_suspect_without_crashes_only_needs_a_start_record():
     assert fate(is_suspect=True) is Disposition.RECORD_START
 
 
-def test_what_somebody_died_with_runs_alone():
+def test_a_message_that_crashed_before_is_isolated():
     assert fate(crashes=1) is Disposition.ISOLATE
     assert fate(crashes=2, is_suspect=True) is Disposition.ISOLATE
 
 
 @pytest.mark.parametrize("queue", ["q", "a.b.c", "", "x" * 250, "ü" * 120])
-def test_a_hold_queue_tells_its_node(queue):
+def test_the_owner_of_a_hold_queue_is_read_from_its_name(queue):
     name = hold_queue_name("c0ffeec0ffee", queue)
     assert len(name.encode()) <= 255
     assert hold_queue_owner([("other", "expired", 3), (name, "expired", 1)]) == "c0ffeec0ffee"
@@ -59,7 +59,7 @@ def test_hold_queues_of_two_queues_or_nodes_differ():
     assert len(names) == 6
 
 
-def test_what_comes_back_from_no_hold_queue_has_no_owner():
+def test_a_message_that_passed_no_hold_queue_has_no_owner():
     assert hold_queue_owner([]) is None
     assert hold_queue_owner([("celery_delayed_1", "expired", 1)]) is None
 
@@ -67,7 +67,7 @@ def test_what_comes_back_from_no_hold_queue_has_no_owner():
 @pytest.mark.parametrize(
     "name", ["celeriac.hold." + 250 * "a", "celeriac.hold.", "celeriac.hold.x.q", "celeriac.hold.c0ffeec0ffee"]
 )
-def test_what_only_looks_like_a_hold_queue_has_no_owner(name):
+def test_a_malformed_hold_queue_name_has_no_owner(name):
     assert hold_queue_owner([(name, "expired", 1)]) is None
 
 

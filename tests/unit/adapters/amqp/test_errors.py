@@ -36,7 +36,7 @@ WHERE = "RabbitMQ at box:5672"
         (999, "SOMETHING_NEW", StoreRejected),
     ],
 )
-def test_a_reply_code_says_whose_turn_it_is(code: int, reason: str, kind: type[Exception]) -> None:
+def test_a_reply_code_maps_to_its_exception_class(code: int, reason: str, kind: type[Exception]) -> None:
     made = error_from_reply(code, reason, WHERE)
 
     assert isinstance(made, kind)
@@ -59,7 +59,9 @@ def test_a_refusal_carries_code_and_reason() -> None:
         connection_error("gone", maybe_done=True),
     ],
 )
-def test_each_thread_raises_a_fault_of_its_own(known: StoreUnavailable | StoreRejected | StoreMisconfigured) -> None:
+def test_copy_error_returns_an_equal_but_distinct_exception(
+    known: StoreUnavailable | StoreRejected | StoreMisconfigured,
+) -> None:
     copy = copy_error(known)
 
     assert copy is not known

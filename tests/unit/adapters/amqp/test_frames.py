@@ -67,7 +67,7 @@ def test_a_large_body_over_many_frames_comes_as_one():
     assert events[0].body == body
 
 
-def test_what_channels_say_may_be_mixed_frame_by_frame():
+def test_frames_of_several_channels_may_be_interleaved():
     parts = [
         frame(1, DELIVERY, 1),
         frame(1, DELIVERY, 2),
@@ -86,7 +86,7 @@ def test_a_heartbeat_is_an_event():
     assert FrameParser().feed(methods.HEARTBEAT_FRAME * 2) == [HeartbeatFrame(), HeartbeatFrame()]
 
 
-def test_confirms_say_which_and_whether():
+def test_a_publisher_confirm_has_its_tag_and_its_ack_or_nack():
     data = methods.basic_ack(3, 9, multiple=True) + methods.basic_nack(3, 10, requeue=False)
     assert FrameParser().feed(data) == [PublisherConfirm(3, 9, True, True), PublisherConfirm(3, 10, False, False)]
 
@@ -120,7 +120,7 @@ def test_confirms_say_which_and_whether():
         ((frame(1, DELIVERY) + header(BODY_BYTES_MAX + 1),), "exceeds the limit"),
     ],
 )
-def test_what_breaks_the_protocol_is_refused_with_the_reason(pieces, words):
+def test_a_protocol_violation_is_refused_with_the_reason(pieces, words):
     text = refused(*pieces)
     assert any(word in text for word in words.split("|")), text
     assert refused(*(bytes((one,)) for one in b"".join(pieces))) == text
@@ -131,7 +131,7 @@ def test_messages_of_all_channels_together_are_bounded():
     assert "exceeds the limit of 1000" in refused(*begun, body_bytes_max=1000)
 
 
-def test_an_event_before_the_frame_that_is_not_here_yet_is_not_held_up():
+def test_a_complete_frame_is_returned_before_the_next_partial_one():
     parser = FrameParser()
     assert parser.feed(methods.HEARTBEAT_FRAME + b"\x08") == [HeartbeatFrame()]
     assert parser.feed(methods.HEARTBEAT_FRAME[1:]) == [HeartbeatFrame()]
@@ -201,7 +201,7 @@ def test_arguments_that_no_table_holds_are_refused_by_their_path():
         b"",
     ],
 )
-def test_a_content_header_that_is_not_what_it_says_is_refused(header):
+def test_a_malformed_content_header_is_refused(header):
     with pytest.raises(ProtocolError):
         decode_properties(header)
 
@@ -215,7 +215,7 @@ def said(class_id, method_id, args=b"", channel=1):
     return read_method(event)
 
 
-def test_what_a_server_says_is_a_value():
+def test_server_methods_are_decoded_into_typed_replies():
     count = (3).to_bytes(4, "big")
     long = (5).to_bytes(4, "big") + b"PLAIN"
     assert said(10, 10, b"\x00\x09" + bytes(4) + long + long) == ConnectionStart((0, 9), {}, ("PLAIN",), ("PLAIN",))

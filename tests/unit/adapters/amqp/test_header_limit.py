@@ -21,13 +21,13 @@ def headers_within(copy: Outgoing, frame_max: int) -> dict[str, object]:
     return dict(decode_properties(CONTENT_HEAD + made.properties)[1].table())
 
 
-def test_the_largest_header_goes_when_one_byte_is_missing_and_not_before() -> None:
+def test_the_largest_header_is_dropped_only_when_the_limit_is_exceeded() -> None:
     copy = copy_with(large="x" * 5000, small="y")
     just_bytes = len(copy.properties) + 20
     assert "large" in headers_within(copy, just_bytes)
     assert headers_within(copy, just_bytes - 1) == {**NEEDED, "small": "y"}
 
 
-def test_what_makes_it_a_task_outlasts_many_smaller_headers() -> None:
+def test_required_task_headers_are_kept_when_many_small_headers_are_dropped() -> None:
     copy = copy_with(**{f"h{number}": "x" for number in range(1000)})
     assert headers_within(copy, 4096).items() >= NEEDED.items()

@@ -75,12 +75,12 @@ def foreign(headers=None, body=b"[[2,3],{},{}]", **properties):
         ("normal", 0, 5),
     ],
 )
-def test_the_larger_number_goes_first_and_none_goes_last(priority, maximum, number):
+def test_priorities_map_to_amqp_numbers_with_none_lowest(priority, maximum, number):
     assert amqp_priority(priority, maximum) == number
 
 
 @pytest.mark.parametrize("priority", [-1, 256, True, 1.5, "urgent"])
-def test_what_is_no_priority_is_refused(priority):
+def test_an_invalid_priority_is_refused(priority):
     with pytest.raises(BrokerRejected, match="priority is"):
         encode_message(a_message(priority=priority))
 
@@ -112,7 +112,7 @@ def test_a_priority_comes_back_as_it_was_given(priority):
         ({"headers": b'{"a":' * 900 + b'{"__type__":1}' + b"}" * 900}, "nested"),
     ],
 )
-def test_what_amqp_cannot_hold_is_refused_by_its_field(fields, words):
+def test_a_value_that_amqp_cannot_carry_is_refused_by_field_name(fields, words):
     with pytest.raises(BrokerRejected, match=words):
         encode_message(a_message(**fields))
 
@@ -135,13 +135,13 @@ def test_no_message_gets_a_time_to_live():
     assert again(message).message == message
 
 
-def test_a_message_without_anything_of_ours_says_nothing_of_us():
+def test_a_plain_message_has_no_app_id_or_extra_header():
     properties = sent(a_message())
     assert not properties.app_id
     assert EXTRA_HEADER not in properties.table()
 
 
-def test_the_callers_own_app_id_stays_where_we_have_nothing_to_say():
+def test_the_callers_app_id_is_preserved_with_and_without_delivery_marks():
     message = a_message(properties=b'{"app_id":"billing"}')
     assert sent(message).app_id == "billing"
     assert again(message).message == message
@@ -156,7 +156,7 @@ def test_properties_that_amqp_cannot_hold_travel_beside_it():
     assert again(message).message == message
 
 
-def test_headers_that_nobody_can_read_do_not_hinder_a_copy():
+def test_a_message_with_unreadable_headers_can_be_copied():
     header = header_of(b"\x20\x00\x00\x00\x00\x07\x01aF\xff\xff\xff\xff")
     copy = decode_properties(header_of(copy_properties(header, DeliveryMarks(1), {"x-celeriac-reason": "odd"})))[1]
     assert copy.table() == {"x-celeriac-reason": "odd"}
@@ -166,7 +166,7 @@ def test_headers_that_nobody_can_read_do_not_hinder_a_copy():
     "entry",
     [b"T" + b"\xff" * 8, b"D\x00\x80\x00\x00\x00", b"D\xff\x7f\xff\xff\xff", b"l" + b"\xff" * 8, b"f\x7f\xc0\x00\x00"],
 )
-def test_whatever_is_read_can_be_written_again(entry):
+def test_a_leniently_decoded_table_can_be_encoded_again(entry):
     name = b"\x03\xff\xfea"
     data = (len(name + entry)).to_bytes(4, "big") + name + entry
     table, _ = decode_table(data)
@@ -180,7 +180,7 @@ def test_an_app_id_that_looks_like_ours_is_not_taken_for_it():
     assert (arrival.message, arrival.marks) == (message, NO_MARKS)
 
 
-def test_what_celery_makes_of_ours_loses_what_was_ours_alone():
+def test_a_message_republished_by_celery_loses_our_marks_and_extra_header():
     properties = sent(a_message(eta_at=5.0), DeliveryMarks(3, 2, True, "c"))
     retried = Properties(headers=properties.headers, correlation_id="i1")
     arrival = decode_message(header_of(encode_properties(retried)), b"", "q")
@@ -214,7 +214,7 @@ def test_typed_headers_come_back_as_they_were(value):
     assert json.loads(found.headers) == json.loads(headers)
 
 
-def test_moments_decimals_and_bytes_are_those_of_a_table_for_other_clients():
+def test_datetimes_decimals_and_bytes_are_written_as_native_table_values():
     moment = datetime(2026, 11, 20, 10, 0, tzinfo=timezone.utc)
     given = {"task": "t.add", "when": moment, "much": Decimal("1.50"), "raw": b"\xff"}
     table = sent(a_message(headers=encode_text(given).encode())).table()
@@ -233,7 +233,7 @@ def test_headers_of_other_clients_with_every_type_are_read():
 # ----------------------------------------------------------------------------------------------------------- reading
 
 
-def test_deaths_and_deliveries_are_told_apart_from_the_task():
+def test_death_and_delivery_count_headers_are_separated_from_task_headers():
     deaths = [{"queue": "hold", "reason": "expired", "count": 2, "exchange": ""}, "odd", {"queue": 5}]
     counts = {"x-delivery-count": 4, "x-acquired-count": 5}  # as a quorum queue of RabbitMQ 4.3.5 redelivers
     arrival = foreign({"task": "t", "id": "i", "x-death": deaths, "x-first-death-queue": "hold", **counts})
@@ -269,7 +269,7 @@ def test_a_header_table_that_cannot_be_read_says_so():
         protocol2.decode_head(message)
 
 
-def test_an_eta_that_is_no_moment_is_none_until_the_request_is_decoded():
+def test_an_invalid_eta_is_ignored_until_the_request_is_decoded():
     message = foreign({"task": "t", "id": "i", "eta": "soon"}).message
     assert message.eta_at is None
 
@@ -277,7 +277,7 @@ def test_an_eta_that_is_no_moment_is_none_until_the_request_is_decoded():
 # ----------------------------------------------------------------------------------------------------------- copying
 
 
-def test_a_copy_leaves_out_what_would_do_harm_and_keeps_what_it_said():
+def test_a_copy_drops_expiration_user_id_and_x_death_and_keeps_the_rest():
     theirs = Properties(
         content_type="application/json",
         content_encoding="utf-8",
@@ -322,7 +322,7 @@ def test_a_copy_leaves_out_what_would_do_harm_and_keeps_what_it_said():
         ),
     ],
 )
-def test_usual_messages_go_the_quick_way_on_both_kinds_of_queues(call):
+def test_usual_messages_use_the_fast_codec_on_classic_and_quorum_queues(call):
     message = protocol2.encode_call(call)
     properties = encode_properties_fast(message, None, 2, 0)
     assert properties is not None

@@ -6,15 +6,15 @@ from celeriac.adapters.amqp.consumer.prefetch import WINDOW_MAX, first_window, g
 counts = st.integers(0, 100_000)
 
 
-def test_a_consumer_begins_with_what_is_wished_for():
+def test_the_first_prefetch_window_equals_the_demand():
     assert first_window(4, 1) == 4
 
 
-def test_several_consumers_share_the_demand_and_each_may_have_one():
+def test_consumers_share_the_demand_and_each_gets_at_least_one():
     assert [first_window(4, 3), first_window(1, 9), first_window(0, 1)] == [2, 1, 1]
 
 
-def test_a_window_that_holds_up_at_once_doubles_and_ends_at_what_the_worker_would_have():
+def test_a_quickly_exhausted_window_doubles_up_to_the_demand():
     window, seen = 4, []
     while window < 512:
         window = grown_window(window, window, window, 512 - window, is_quick=True)
@@ -25,16 +25,16 @@ def test_a_window_that_holds_up_at_once_doubles_and_ends_at_what_the_worker_woul
     assert len(seen) <= 8
 
 
-def test_a_window_that_lasted_is_followed_by_one_of_the_demand_alone():
+def test_a_slowly_exhausted_window_is_reset_to_the_demand():
     assert grown_window(4, 4, 4, 1, is_quick=False) == 1
 
 
-def test_a_window_stays_while_the_server_has_capacity_in_it_or_nobody_wishes_for_more():
+def test_the_window_is_unchanged_while_it_has_room_or_there_is_no_demand():
     assert grown_window(8, 7, 7, 100, is_quick=True) is None
     assert grown_window(8, 8, 8, 0, is_quick=True) is None
 
 
-def test_past_what_cannot_be_taken_yet_a_node_looks_slowly_and_not_far():
+def test_subscribing_past_waiting_messages_is_slowed_and_bounded():
     assert may_subscribe(0, 0, is_quick=True)
     assert not may_subscribe(1, 0, is_quick=True)
     assert may_subscribe(511, 511, is_quick=False)

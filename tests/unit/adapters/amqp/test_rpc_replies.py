@@ -40,7 +40,7 @@ def sent(case: str, number: int) -> tuple[bytes, bytes, dict[str, object]]:
 
 
 @pytest.mark.parametrize(("case", "number"), CASES)
-def test_what_celerys_workers_sent_is_the_record_of_that_task(case: str, number: int) -> None:
+def test_a_captured_celery_reply_is_decoded_as_the_tasks_record(case: str, number: int) -> None:
     header, body, told = sent(case, number)
     record = decode_reply(header, body)
     assert isinstance(record, Record)
@@ -61,7 +61,7 @@ def test_we_send_such_a_record_as_celerys_workers_do(case: str, number: int) -> 
     assert decode_properties(header_of(properties, body))[1] == decode_properties(header)[1]
 
 
-def test_there_are_enough_of_them() -> None:
+def test_there_are_more_than_twenty_captured_replies() -> None:
     assert len(CASES) > 20
 
 
@@ -95,7 +95,7 @@ def test_a_compressed_result_says_so_in_its_headers_as_celerys_messages_do(seria
     assert decode_record(back, frozenset({serializer})).result == "x" * 1000
 
 
-def test_a_fence_is_told_from_results() -> None:
+def test_a_fence_is_distinguished_from_a_result() -> None:
     assert decode_reply(header_of(fence(17), b""), b"") == 17
 
 
@@ -107,11 +107,11 @@ def test_a_fence_is_told_from_results() -> None:
         (header_of(b"\xff\xff", b""), b""),
     ],
 )
-def test_what_is_no_result_is_nothing(header: bytes, body: bytes) -> None:
+def test_a_message_that_is_not_a_result_decodes_to_none(header: bytes, body: bytes) -> None:
     assert decode_reply(header, body) is None
 
 
-def test_a_result_that_nobody_can_read_is_a_failure() -> None:
+def test_an_unreadable_result_becomes_a_failure() -> None:
     properties = Properties(content_type="application/json", correlation_id="a")
     record = decode_reply(header_of(encode_properties(properties), b"nonsense"), b"nonsense")
     assert isinstance(record, Record)
@@ -141,7 +141,9 @@ def test_the_last_record_is_kept_but_a_success_is_final() -> None:
     assert kept.put(record("a", "FAILURE"))
 
 
-def test_of_too_many_the_oldest_is_dropped_and_whoever_asks_for_it_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_oldest_record_beyond_the_count_limit_is_dropped_and_reads_as_an_error(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(listener, "RECORDS_MAX", 3)
     kept = ReplyCache({"b"}, None)
     for name in "abcde":
@@ -157,7 +159,7 @@ def test_of_too_many_the_oldest_is_dropped_and_whoever_asks_for_it_is_told(monke
     assert kept.get("a") == record("a"), "it came again"
 
 
-def test_of_too_much_the_oldest_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_oldest_record_beyond_the_byte_limit_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listener, "BYTES_MAX", 10_000)
     kept = ReplyCache(set(), None)
     for name in "abc":
@@ -167,7 +169,7 @@ def test_of_too_much_the_oldest_is_dropped(monkeypatch: pytest.MonkeyPatch) -> N
     assert (len(kept), kept.get("a")) == (0, None)
 
 
-def test_what_is_waited_for_is_kept_even_if_there_is_no_capacity(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_awaited_records_are_kept_beyond_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listener, "RECORDS_MAX", 1)
     kept = ReplyCache({"a", "b"}, None)
     kept.put(record("a"))
@@ -175,7 +177,7 @@ def test_what_is_waited_for_is_kept_even_if_there_is_no_capacity(monkeypatch: py
     assert [kept.get(name) for name in "ab"] == [record("a"), record("b")]
 
 
-def test_a_record_is_forgotten_when_results_do_not_matter_any_more() -> None:
+def test_a_cached_record_expires_with_result_expires() -> None:
     kept = ReplyCache(set(), 0.0)
     kept.put(encode_success(RecordHead("a"), 1, 1.0))
     kept.put(encode_failure(RecordHead("b"), ValueError(), None, 1.0))

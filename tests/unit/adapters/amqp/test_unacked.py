@@ -18,7 +18,7 @@ def trace_of(headers: bytes) -> Fingerprint:
     ).fingerprint
 
 
-def test_what_was_run_is_known_again_when_the_server_has_sorted_its_headers() -> None:
+def test_a_message_is_recognized_after_the_server_sorts_its_headers() -> None:
     sent = trace_of(b'{"task":"t","id":"a","retries":0,"timelimit":[null,null]}')
     assert sent == trace_of(b'{"id":"a","retries":0,"task":"t","timelimit":[null,null]}')
 

@@ -34,19 +34,19 @@ def places(address):
         ("amqp://[::1]:7000/x", "::1", 7000, "x"),
     ],
 )
-def test_a_server_is_a_host_a_port_and_a_virtual_host(url, host, port, vhost):
+def test_a_url_gives_the_host_port_and_virtual_host(url, host, port, vhost):
     address = parse(url)
 
     assert (places(address), address.vhost, address.tls) == (((host, port),), vhost, None)
 
 
-def test_the_port_of_tls_is_another():
+def test_tls_uses_port_5671_by_default():
     assert places(parse("amqps://box")) == (("box", 5671),)
     assert places(parse("amqp://box", broker_use_ssl=True)) == (("box", 5671),)  # as in Celery 5.7
     assert places(parse("amqps://box:7000")) == (("box", 7000),)
 
 
-def test_who_says_nothing_is_guest():
+def test_the_default_user_and_password_are_guest():
     one = parse("amqp://box").endpoints[0]
 
     assert (one.user, one.password) == ("guest", "guest")
@@ -67,7 +67,7 @@ def test_user_and_password_are_unquoted_and_never_shown():
         assert "al@ice" not in shown
 
 
-def test_the_address_counts_more_than_options_and_these_more_than_defaults():
+def test_the_url_overrides_options_and_options_override_defaults():
     options = {"virtual_host": "w", "host": "other", "port": 1, "username": "u", "password": "p", "heartbeat": 7}
 
     told = AmqpAddress.parse("amqp://x:y@box:7000/v?heartbeat=3", options)
@@ -83,7 +83,7 @@ def test_the_address_counts_more_than_options_and_these_more_than_defaults():
     "url",
     ["amqp://u:p@one:1/v;amqp://x:y@two:2/v;three:3", ["amqp://u:p@one:1/v", "amqp://x:y@two:2/v", "amqp://three:3"]],
 )
-def test_several_addresses_are_servers_of_one_cluster_each_with_its_way_in(url):
+def test_each_url_of_a_failover_list_keeps_its_own_credentials(url):
     address = parse(url)
 
     assert places(address) == (("one", 1), ("two", 2), ("three", 3))
@@ -91,7 +91,7 @@ def test_several_addresses_are_servers_of_one_cluster_each_with_its_way_in(url):
     assert address.vhost == "v"
 
 
-def test_which_server_is_named_first_makes_no_other_store():
+def test_the_store_id_does_not_depend_on_the_order_of_servers():
     one, other = parse("amqp://a/v;amqp://b/v"), parse("amqp://b/v;amqp://a/v")
 
     assert one.store_id == other.store_id == "amqp://a:5672,b:5672/v"
@@ -102,7 +102,7 @@ def test_equal_addresses_are_equal_keys():
     assert {parse("amqp://a/v;amqp://b/v"): 1}[parse("amqp://a/v;amqp://b/v")] == 1
 
 
-def test_round_robin_goes_on_behind_the_server_that_was_lost():
+def test_round_robin_continues_after_the_lost_server():
     address = parse("amqp://a;amqp://b;amqp://c")
     a, b, c = address.endpoints
 
@@ -111,14 +111,14 @@ def test_round_robin_goes_on_behind_the_server_that_was_lost():
     assert list(address.order(c)) == [a, b, c]
 
 
-def test_shuffled_servers_are_the_same_servers():
+def test_shuffle_gives_every_permutation_of_the_servers():
     address = parse("amqp://a;amqp://b;amqp://c", failover_strategy="shuffle")
 
     orders = {tuple(each.host for each in address.order(None)) for _ in range(200)}
     assert orders == set(itertools.permutations("abc"))
 
 
-def test_a_function_gives_the_order_and_may_go_round_for_ever():
+def test_a_failover_strategy_may_be_an_endless_iterator():
     address = parse("amqp://a;amqp://b;amqp://c", failover_strategy=lambda servers: itertools.cycle(servers[1:]))
 
     assert [each.host for each in address.order(None)] == ["b", "c", "b"]
@@ -138,18 +138,18 @@ def test_a_heartbeat_is_a_number_of_seconds_or_none(value, seconds):
     assert parse("amqp://box", heartbeat=value).heartbeat_s == seconds
 
 
-def test_ten_seconds_lie_between_heartbeats_unless_somebody_says_otherwise():
+def test_the_default_heartbeat_is_ten_seconds():
     assert parse("amqp://box").heartbeat_s == 10.0
 
 
 @pytest.mark.parametrize("name", ["connect_timeout", "connect_timeout_s"])
-def test_connecting_has_a_bound_always(name):
+def test_the_connect_timeout_is_always_finite(name):
     assert parse("amqp://box", **{name: 1.5}).connect_timeout_s == 1.5
     assert parse("amqp://box", **{name: None}).connect_timeout_s == 4.0
     assert parse("amqp://box", **{name: 0}).connect_timeout_s == 4.0
 
 
-def test_who_bounds_the_wait_for_a_server_bounds_that_for_its_answer():
+def test_the_reply_timeout_defaults_to_the_connect_timeout():
     assert parse("amqp://box").timeout_s == 5.0
     assert parse("amqp://box", connect_timeout_s=1.5).timeout_s == 1.5
     assert parse("amqp://box", connect_timeout_s=1.5, timeout_s=7).timeout_s == 7.0
@@ -179,7 +179,7 @@ def test_login_methods_are_written_in_any_case(value, name):
         ("amqp://box:port", {}, "not a valid URL"),
     ],
 )
-def test_what_cannot_be_meant_is_refused_by_name_and_shows_no_password(url, options, named):
+def test_an_invalid_url_or_option_is_refused_by_name(url, options, named):
     with pytest.raises(StoreMisconfigured, match=named):
         AmqpAddress.parse(url, options)
 
@@ -191,10 +191,10 @@ def test_a_refused_address_shows_no_password():
     assert "secret" not in str(refused.value)
 
 
-def test_an_option_nobody_knows_and_nothing_resembles_is_the_users_own():
+def test_an_unknown_option_that_is_not_a_typo_is_ignored():
     assert parse("amqp://box", colour="blue").vhost == "/"
 
 
-def test_all_schemes_lead_to_a_server():
+def test_every_scheme_is_parsed():
     for scheme in SCHEMES:
         assert parse(f"{scheme}://box").endpoints[0].host == "box"

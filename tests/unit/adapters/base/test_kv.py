@@ -41,7 +41,7 @@ def rows(tmp_path: Path) -> int:
         conn.close()
 
 
-def test_a_step_of_the_wall_clock_ends_no_lifetime_and_prolongs_none(kv, monkeypatch):
+def test_a_wall_clock_jump_does_not_change_key_lifetimes(kv, monkeypatch):
     wall, mono = 1.7e9, 500.0
     monkeypatch.setattr(time, "time", lambda: wall)
     monkeypatch.setattr(machine, "now", lambda: mono)
@@ -56,7 +56,7 @@ def test_a_step_of_the_wall_clock_ends_no_lifetime_and_prolongs_none(kv, monkeyp
     assert kv.add_if_absent("lock", b"yours", 10.0)
 
 
-def test_after_a_new_start_of_the_machine_the_wall_clock_counts(kv, monkeypatch):
+def test_expiry_uses_the_wall_clock_after_a_reboot(kv, monkeypatch):
     wall = 1.7e9
     monkeypatch.setattr(time, "time", lambda: wall)
     kv.set("short", b"1", 60.0)
@@ -68,7 +68,7 @@ def test_after_a_new_start_of_the_machine_the_wall_clock_counts(kv, monkeypatch)
     assert kv.get_many(["short", "long", "ever"]) == [None, b"2", b"3"]
 
 
-def test_what_is_over_is_removed_by_those_who_write(kv, tmp_path, monkeypatch):
+def test_writes_delete_expired_keys(kv, tmp_path, monkeypatch):
     mono = 500.0
     monkeypatch.setattr(machine, "now", lambda: mono)
     monkeypatch.setattr(time, "time", lambda: 1.7e9 + mono)
@@ -80,7 +80,7 @@ def test_what_is_over_is_removed_by_those_who_write(kv, tmp_path, monkeypatch):
     assert rows(tmp_path) == 40
 
 
-def test_memory_keeps_no_keys_that_are_over():
+def test_the_memory_store_deletes_expired_keys():
     clock = Clock()
     backend = MemoryBackend("memory://keeps-no-keys", {"clock": clock})
     backend.open()

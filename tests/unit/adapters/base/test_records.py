@@ -71,7 +71,7 @@ def test_a_failure_whose_text_names_success_is_a_failure(name):
 
 
 @pytest.mark.parametrize("protocol", range(2, 6))
-def test_a_pickled_record_tells_its_state_without_being_loaded(protocol):
+def test_the_state_of_a_pickled_record_is_read_without_unpickling(protocol):
     class Trap:
         def __reduce__(self):
             return exec, ("raise SystemExit('loaded')",)
@@ -94,7 +94,7 @@ def test_records_of_other_writers_are_read_whatever_their_order_and_spacing():
 
 
 @given(st.binary(max_size=200))
-def test_whatever_stands_under_a_key_is_a_record_with_some_state(value):
+def test_any_stored_value_is_read_as_a_record_with_a_state(value):
     assert record_of("x", value).state
 
 
@@ -107,7 +107,7 @@ def test_whatever_stands_under_a_key_is_a_record_with_some_state(value):
         content_type=st.sampled_from(("application/json", "application/x-none", *KINDS.values())),
     )
 )
-def test_whatever_a_record_says_is_read_back(record):
+def test_any_record_survives_a_round_trip(record):
     found = record_of(record.id, value_of(record))
     if not record.payload.startswith(b"\0cele"):
         assert found == record

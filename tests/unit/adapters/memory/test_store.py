@@ -141,7 +141,7 @@ def test_a_cancellation_covers_what_came_before_it_ran_out(broker: MemoryBroker,
 
 
 @pytest.mark.parametrize("priority", [-1, 10, "urgent", True, 2.5])
-def test_a_priority_that_is_none_is_refused_by_name(broker: MemoryBroker, priority: object) -> None:
+def test_an_invalid_priority_is_refused_by_name(broker: MemoryBroker, priority: object) -> None:
     with pytest.raises(BrokerRejected, match="priority="):
         broker.publish([message("ok"), message("a", priority=priority)])
     assert list(broker.take(["q"], 9, 0)) == []

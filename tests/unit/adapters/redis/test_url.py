@@ -29,7 +29,7 @@ def parse(url, **options):
         ("valkey://box/2", (("box", 6379),), 2),
     ],
 )
-def test_a_server_is_a_host_a_port_and_a_database(url, endpoints, db):
+def test_a_url_gives_the_host_port_and_database(url, endpoints, db):
     address = parse(url)
 
     assert (address.endpoints, address.db, address.tls) == (endpoints, db, None)
@@ -45,7 +45,7 @@ def test_user_and_password_are_unquoted_and_never_shown():
         assert "al@ice" not in shown
 
 
-def test_the_address_counts_more_than_options_and_these_more_than_defaults():
+def test_the_url_overrides_options_and_options_override_defaults():
     options = {"db": 4, "host": "other", "port": 1, "username": "u", "password": "p"}
 
     told = RedisAddress.parse("redis://x:y@box:7000/5", options)
@@ -65,13 +65,13 @@ def test_the_address_counts_more_than_options_and_these_more_than_defaults():
         ("unix://:secret@/run/redis.sock", "/run/redis.sock", 0),
     ],
 )
-def test_a_socket_is_a_path(url, path, db):
+def test_a_socket_url_gives_the_path_and_database(url, path, db):
     address = parse(url)
 
     assert (address.unix_path, address.db, address.endpoints) == (path, db, ())
 
 
-def test_sentinels_are_several_addresses_and_a_name():
+def test_a_sentinel_url_gives_the_addresses_and_master_name():
     address = parse(
         "sentinel://:secret@one:1;sentinel://two;three:3/4",
         master_name="tasks",
@@ -117,7 +117,7 @@ def test_a_certificate_that_is_not_there_is_named():
         address.tls.context()
 
 
-def test_timeouts_have_bounds_whatever_is_said():
+def test_timeouts_are_always_finite():
     assert (parse("redis://").connect_timeout_s, parse("redis://").timeout_s) == (4.0, 5.0)
     assert parse("redis://", socket_timeout=None, socket_connect_timeout=0).timeout_s == 5.0
     address = parse("redis://?socket_timeout=1.5", socket_connect_timeout=0.5, connect_timeout_s=3.0)
@@ -126,7 +126,7 @@ def test_timeouts_have_bounds_whatever_is_said():
     assert (address.connect_timeout_s, address.timeout_s) == (2.0, 2.0)
 
 
-def test_a_prefix_is_part_of_the_stores_name_and_the_database_is_not_of_the_servers():
+def test_the_store_id_includes_the_database_and_prefix_and_the_server_id_does_not():
     address = parse("redis://box:1/3", global_keyprefix="shop:")
 
     assert address.prefix == "shop:"
@@ -149,7 +149,7 @@ def test_the_hash_tag_is_the_text_in_the_first_braces(key, tag):
     assert hash_tag(key) == tag
 
 
-def test_slots_are_those_of_the_servers():
+def test_key_slots_match_those_of_redis_cluster():
     # Values that a server gave to CLUSTER KEYSLOT.
     assert [key_slot(key) for key in ("foo", "bar", "{foo}bar", "123456789")] == [12182, 5061, 12182, 12739]
     assert SLOTS == 16384
@@ -178,7 +178,7 @@ def test_slots_are_those_of_the_servers():
         ("", {}, r"is empty"),
     ],
 )
-def test_what_cannot_work_is_said_at_once_and_with_the_name_to_mend(url, options, says):
+def test_an_invalid_url_or_option_is_refused_by_name(url, options, says):
     with pytest.raises(StoreMisconfigured, match=says):
         RedisAddress.parse(url, options)
 
@@ -190,7 +190,7 @@ def test_no_message_shows_a_password():
         assert "pa55" not in str(caught.value)
 
 
-def test_other_peoples_options_are_none_of_our_business():
+def test_unknown_options_are_ignored():
     assert parse("redis://box?color=blue", my_own_thing=1).endpoints == (("box", 6379),)
 
 
@@ -221,7 +221,7 @@ def test_a_provider_may_know_a_password_alone():
     assert credentials() == ("", "secret")
 
 
-def test_options_behind_the_question_mark_count_more_than_those_of_settings():
+def test_url_query_options_override_settings():
     options = {"publish_replicas": 0, "visibility_timeout": 60, "sep": "/"}
     url = "sentinel://a;sentinel://b/1?publish_replicas=1&visibility_timeout=5&fanout_prefix=false&priority_steps=0,5"
 
@@ -237,6 +237,6 @@ def test_options_behind_the_question_mark_count_more_than_those_of_settings():
     assert merge_url_options("redis://box?fanout_prefix=x{db}", {})["fanout_prefix"] == "x{db}"
 
 
-def test_what_all_of_an_app_must_agree_on_does_not_go_into_an_address():
+def test_an_app_wide_option_is_refused_in_the_url():
     with pytest.raises(StoreMisconfigured, match="lease_s"):
         merge_url_options("redis://box?lease_s=1", {})

@@ -49,7 +49,7 @@ def test_lanes_of_a_low_priority_are_not_starved_unless_they_are_skipped(
 
 
 @pytest.mark.parametrize("limit", [1, 7, 64])
-def test_while_urgent_tasks_keep_coming_who_has_waited_longest_has_his_turn(
+def test_the_oldest_message_gets_a_turn_during_a_stream_of_urgent_tasks(
     broker: SqliteBroker, monkeypatch: pytest.MonkeyPatch, limit: int
 ) -> None:
     monkeypatch.setattr(aging, "STARVED_AFTER_S", 0.0)

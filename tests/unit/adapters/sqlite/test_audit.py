@@ -44,7 +44,7 @@ def _take(broker: SqliteBroker, count: int = 1):
     return deliveries
 
 
-def test_claims_and_their_ends_are_told_in_order(broker: SqliteBroker, audit_log: SqliteAuditLog):
+def test_claims_and_their_ends_are_logged_in_order(broker: SqliteBroker, audit_log: SqliteAuditLog):
     broker.publish([_message(f"{_MARK}a"), _message("another")])
     assert audit_log.waiting() == 1
     first, other = _take(broker, 2)
@@ -58,7 +58,7 @@ def test_claims_and_their_ends_are_told_in_order(broker: SqliteBroker, audit_log
     assert audit_log.waiting() == 0
 
 
-def test_a_second_success_that_the_store_does_not_keep_is_told(broker: SqliteBroker, audit_log: SqliteAuditLog):
+def test_a_second_success_is_logged_although_the_store_drops_it(broker: SqliteBroker, audit_log: SqliteAuditLog):
     task_id = f"{_MARK}a"
     broker.publish([_message(task_id), _message(task_id)])
     for number, delivery in enumerate(_take(broker, 2)):
@@ -70,9 +70,7 @@ def test_a_second_success_that_the_store_does_not_keep_is_told(broker: SqliteBro
     assert audit_log.completed() == 2
 
 
-def test_what_a_late_settlement_carried_is_not_told_for_it_was_not_committed(
-    broker: SqliteBroker, audit_log: SqliteAuditLog
-):
+def test_records_of_a_stale_settlement_are_not_logged(broker: SqliteBroker, audit_log: SqliteAuditLog):
     task_id = f"{_MARK}a"
     broker.publish([_message(task_id)])
     (late,) = _take(broker)
@@ -84,14 +82,14 @@ def test_what_a_late_settlement_carried_is_not_told_for_it_was_not_committed(
     assert [entry.payload for entry in audit_log.records()] == [b"good"]
 
 
-def test_what_others_do_is_not_told(broker: SqliteBroker, audit_log: SqliteAuditLog):
+def test_tasks_without_the_mark_are_not_logged(broker: SqliteBroker, audit_log: SqliteAuditLog):
     broker.publish([_message("another")])
     (delivery,) = _take(broker)
     broker.settle([Settlement(delivery.receipt, Ack(), records=(_success("another", b"1"),))])
     assert (audit_log.claims(), audit_log.records()) == ([], [])
 
 
-def test_erased_it_leaves_nothing_of_its_own_and_everything_of_others(broker: SqliteBroker, audit_log: SqliteAuditLog):
+def test_erase_removes_only_the_marked_messages(broker: SqliteBroker, audit_log: SqliteAuditLog):
     broker.publish([_message(f"{_MARK}a"), _message(f"{_MARK}b"), _message("c")])
     _take(broker, 1)
     audit_log.erase("other")
@@ -100,7 +98,9 @@ def test_erased_it_leaves_nothing_of_its_own_and_everything_of_others(broker: Sq
     assert len(broker.admin.peek("q", 10)) == 2
 
 
-def test_one_that_an_earlier_proof_has_left_gives_way(broker: SqliteBroker, audit_log: SqliteAuditLog, tmp_path: Path):
+def test_a_new_audit_log_replaces_one_left_by_an_earlier_run(
+    broker: SqliteBroker, audit_log: SqliteAuditLog, tmp_path: Path
+):
     newer = SqliteAuditLog(f"{tmp_path}/book.db", "proof-2-", 9)
     newer.open()
     broker.publish([_message(f"{_MARK}a"), _message("proof-2-a")])
@@ -108,11 +108,11 @@ def test_one_that_an_earlier_proof_has_left_gives_way(broker: SqliteBroker, audi
     newer.close()
 
 
-def test_the_file_is_found_whole(audit_log: SqliteAuditLog):
+def test_an_intact_file_reports_no_damage(audit_log: SqliteAuditLog):
     assert audit_log.damage() == ""
 
 
-def test_a_mark_that_could_be_more_than_text_is_refused(tmp_path: Path):
+def test_a_mark_with_unsafe_characters_is_refused(tmp_path: Path):
     for mark in ("", "a'b-c", "A-B-C", "x*y-z"):
         with pytest.raises(ValueError, match="mark="):
             SqliteAuditLog(f"{tmp_path}/book.db", mark, 10)

@@ -50,7 +50,7 @@ def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Store]:
     store.link.close(permanently=True)
 
 
-def test_what_is_over_goes_and_nothing_else(store: Store):
+def test_a_sweep_deletes_only_expired_results(store: Store):
     store.write("a", "c", lifetime_s=10)
     store.write("b", lifetime_s=None)
     store.write("d", lifetime_s=20)
@@ -60,7 +60,7 @@ def test_what_is_over_goes_and_nothing_else(store: Store):
     assert store.ids() == ["b", "d"]
 
 
-def test_nothing_is_done_until_the_first_result_is_over(store: Store):
+def test_a_sweep_writes_nothing_until_the_first_result_expires(store: Store):
     store.write("a", lifetime_s=100)
     store.sweep()
     before = store.changes()
@@ -82,7 +82,7 @@ def test_a_shorter_lifetime_that_comes_later_is_noticed(store: Store):
     assert store.ids() == ["a"]
 
 
-def test_what_is_written_behind_a_walk_that_is_under_way_is_not_forgotten(store: Store):
+def test_a_result_written_behind_a_running_walk_still_expires(store: Store):
     store.write(*"bcdefgh", lifetime_s=10)
     store.write("i", lifetime_s=_HOUR_S)
     store.now += 11
@@ -97,7 +97,7 @@ def test_what_is_written_behind_a_walk_that_is_under_way_is_not_forgotten(store:
     assert store.ids() == ["i"]
 
 
-def test_a_result_that_is_written_again_lives_anew(store: Store):
+def test_rewriting_a_result_renews_its_lifetime(store: Store):
     store.link.write(write_records, [Record("a", "STARTED", b"", 10)])
     store.now += 9
     store.write("a", lifetime_s=10)
@@ -108,7 +108,9 @@ def test_a_result_that_is_written_again_lives_anew(store: Store):
 
 
 @pytest.mark.posix("the work is shorter than a step of the monotonic clock")
-def test_after_a_walk_for_little_it_rests_in_proportion_to_the_work(store: Store, monkeypatch: pytest.MonkeyPatch):
+def test_the_pause_after_an_unproductive_walk_is_proportional_to_its_work(
+    store: Store, monkeypatch: pytest.MonkeyPatch
+):
     monkeypatch.setattr(results, "_PAUSE_FACTOR", 1e9)
     store.write("a", lifetime_s=1)
     store.write("b", "c", "d", lifetime_s=5)
@@ -123,7 +125,7 @@ def test_after_a_walk_for_little_it_rests_in_proportion_to_the_work(store: Store
     assert store.ids() == []
 
 
-def test_a_clock_that_was_set_back_does_not_put_it_to_sleep_for_good(store: Store, monkeypatch: pytest.MonkeyPatch):
+def test_a_clock_set_back_does_not_stop_expiry(store: Store, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(results, "_PAUSE_FACTOR", 1e9)
     store.write("a", lifetime_s=1)
     store.write("b", "c", "d", lifetime_s=_HOUR_S * 1000)
@@ -137,7 +139,7 @@ def test_a_clock_that_was_set_back_does_not_put_it_to_sleep_for_good(store: Stor
     assert store.ids() == ["b", "c", "d"]
 
 
-def test_what_is_unreadable_of_an_earlier_walk_is_no_hindrance(store: Store):
+def test_an_unreadable_walk_position_does_not_stop_expiry(store: Store):
     store.write("a", lifetime_s=1)
     store.link.write(lambda conn: conn.execute("insert or replace into meta values('results_scan', 'x')"))
     store.now += 2
@@ -146,7 +148,7 @@ def test_what_is_unreadable_of_an_earlier_walk_is_no_hindrance(store: Store):
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_whatever_happens_nobody_loses_a_result_and_what_is_over_goes(store: Store, seed: int):
+def test_random_writes_and_sweeps_delete_all_expired_results_and_no_live_one(store: Store, seed: int):
     chance = random.Random(seed)
     expires: dict[str, float] = {}
     for _ in range(150):

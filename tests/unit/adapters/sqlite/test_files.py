@@ -60,7 +60,7 @@ def _own_mounts() -> str:
 
 
 @pytest.mark.posix("reads a table of mounts")
-def test_a_local_place_is_fine(tmp_path: Path) -> None:
+def test_a_local_file_system_is_accepted(tmp_path: Path) -> None:
     from celeriac.system.posix.machine import file_system_of
 
     assert file_system_of(str(tmp_path), _own_mounts()) not in {"", "nfs"}
@@ -75,11 +75,11 @@ def test_three_slashes_are_relative_and_four_absolute(tmp_path: Path, monkeypatc
 
 
 @pytest.mark.parametrize("url", ["sqlite://", "sqlite", "sqlite:///", "sqlite:///:memory:"])
-def test_an_address_without_a_file_points_to_memory(url: str) -> None:
+def test_a_url_without_a_file_is_refused_with_a_hint_at_memory(url: str) -> None:
     with pytest.raises(StoreMisconfigured, match="memory://"):
         database_path(url)
 
 
-def test_two_slashes_are_taken_for_the_mistake_they_are() -> None:
+def test_a_url_with_two_slashes_is_refused_with_a_hint() -> None:
     with pytest.raises(StoreMisconfigured, match="three slashes"):
         database_path("sqlite://rel.db")

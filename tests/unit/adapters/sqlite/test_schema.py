@@ -85,7 +85,7 @@ def test_a_migration_that_fails_leaves_the_file_as_it_was(tmp_path: Path) -> Non
     left.close()
 
 
-def test_many_who_open_a_fresh_file_at_once_all_succeed(tmp_path: Path) -> None:
+def test_concurrent_opens_of_a_new_file_all_succeed(tmp_path: Path) -> None:
     path = tmp_path / "x.db"
     seen: list[str] = []
     threads = [threading.Thread(target=lambda: seen.append(versions(path, MIGRATIONS))) for _ in range(8)]

@@ -72,7 +72,7 @@ def test_the_third_crash_is_finalized_in_another_child_and_buried(node):
     assert isinstance(node.item().verdict, Bury)
 
 
-def test_a_child_that_dies_over_a_failure_path_settles_it_bare(node):
+def test_a_job_is_settled_without_hooks_if_its_child_dies_in_the_failure_path(node):
     (job,) = node.deliver("late", crashes=2)
     node.step(ChildDied(1, (job.seq,), KILLED))
     (conclusion,) = node.jobs(2)
@@ -104,7 +104,7 @@ def test_a_linked_failure_path_that_overruns_its_own_limit_is_given_up_after_som
     assert "failure_path_given_up" in [note.action for note in node.of(LogMessage)]
 
 
-def test_a_failure_path_that_shared_its_process_with_what_was_ended_is_tried_anew(driver):
+def test_a_failure_path_killed_along_with_another_job_is_retried_without_limit(driver):
     node = driver(children=1, slots=2)
     node.up(1, slots=2)
     child = 1
@@ -126,7 +126,7 @@ def test_a_failure_path_that_shared_its_process_with_what_was_ended_is_tried_ane
         assert not [item for item in node.items() if item.head.id == "id1"]
 
 
-def test_a_failure_path_that_finds_no_child_in_time_is_settled_bare(driver):
+def test_a_job_is_settled_without_hooks_if_its_failure_path_finds_no_child_in_time(driver):
     node = driver()
     node.up()
     (job,) = node.deliver("late", crashes=2)
@@ -138,7 +138,7 @@ def test_a_failure_path_that_finds_no_child_in_time_is_settled_bare(driver):
     assert node.item().final.error == "WorkerLostError"
 
 
-def test_what_the_dead_child_had_not_begun_is_not_penalised(driver):
+def test_unstarted_jobs_of_a_dead_child_move_to_another_child_without_a_crash(driver):
     node, jobs = pinned(driver, children=2)
     node.up(2)
     node.step(ChildDied(1, (jobs[0].seq,), KILLED))
@@ -146,7 +146,7 @@ def test_what_the_dead_child_had_not_begun_is_not_penalised(driver):
     assert [job.seq for job in node.jobs(2)] == [job.seq for job in jobs[1:]]
 
 
-def test_a_task_that_asks_for_it_fails_at_its_first_crash(node):
+def test_a_task_configured_not_to_rerun_after_a_crash_fails_at_the_first_one(node):
     (job,) = node.deliver("final")
     node.step(ChildDied(1, (job.seq,), KILLED))
     (conclusion,) = node.jobs(2)
@@ -219,7 +219,7 @@ def test_more_children_are_started_at_once(node):
     assert len(node.of(SpawnChild)) == 2
 
 
-def test_idle_children_go_first_and_the_others_when_they_have_nothing_left(driver):
+def test_shrinking_retires_idle_children_first_and_busy_ones_when_they_finish(driver):
     node = driver(children=3)
     node.up(1, 2, 3)
     one, two = node.deliver("late", "late")
@@ -236,7 +236,7 @@ def test_idle_children_go_first_and_the_others_when_they_have_nothing_left(drive
     assert not node.of(SpawnChild)
 
 
-def test_children_that_are_starting_or_awaited_go_before_all_others(driver):
+def test_shrinking_a_pool_removes_starting_and_pending_children_first(driver):
     node = driver(children=2)
     node.up(1)
     node.step(ResizeRequested(1))
@@ -249,7 +249,7 @@ def test_children_that_are_starting_or_awaited_go_before_all_others(driver):
     assert not node.of(SpawnChild)
 
 
-def test_what_a_leaving_child_has_not_begun_is_asked_back(driver):
+def test_unstarted_jobs_of_a_retiring_child_are_recalled(driver):
     node, jobs = pinned(driver)
     node.step(JobStarted(1, jobs[0].seq, node.t))
     node.step(ResizeRequested(0))
@@ -257,7 +257,7 @@ def test_what_a_leaving_child_has_not_begun_is_asked_back(driver):
     assert recall.seqs == tuple(job.seq for job in jobs[1:])
 
 
-def test_with_no_child_left_nothing_is_kept(driver):
+def test_all_jobs_are_released_when_no_child_is_left(driver):
     node, jobs = pinned(driver)
     node.step(ResizeRequested(0))
     node.step(JobsReturned(1, tuple(job.seq for job in jobs)))
@@ -269,7 +269,7 @@ def test_with_no_child_left_nothing_is_kept(driver):
 # ---------------------------------------------------------------- the end
 
 
-def test_a_stop_withdraws_the_demand_and_asks_back_what_has_not_begun(driver):
+def test_a_stop_withdraws_the_demand_and_recalls_unstarted_jobs(driver):
     node, jobs = pinned(driver, children=2)
     node.up(2)
     assert node.asked()
@@ -280,14 +280,14 @@ def test_a_stop_withdraws_the_demand_and_asks_back_what_has_not_begun(driver):
     assert [item.verdict for item in node.items()] == [Release(), Release()]
 
 
-def test_what_comes_while_it_stops_goes_straight_back(node):
+def test_messages_delivered_during_shutdown_are_released_at_once(node):
     node.step(StopRequested(10.0))
     node.step(Delivered((node.arrival(), node.arrival("once"))))
     assert [item.verdict for item in node.items()] == [Release(), Release()]
     assert not node.jobs()
 
 
-def test_what_waited_here_goes_back_at_once(driver):
+def test_backlog_jobs_are_released_at_once_on_shutdown(driver):
     node = driver()
     node.up()
     node.deliver("late", "late")
@@ -305,7 +305,7 @@ def test_an_idle_node_retires_its_children_and_exits_with_the_code(node):
     assert wake_at(node.state, node.now()) is None
 
 
-def test_what_runs_may_finish_within_the_grace(node):
+def test_a_running_job_may_finish_within_the_grace_period(node):
     (job,) = node.deliver("late")
     node.started(job)
     node.step(StopRequested(10.0))
@@ -333,7 +333,7 @@ def test_a_second_stop_without_grace_interrupts_at_once(node):
     assert node.of(InterruptJob)
 
 
-def test_a_child_that_dies_of_the_end_of_its_job_is_no_error_of_its_own(node):
+def test_a_child_killed_for_its_jobs_time_limit_is_not_logged_as_an_error(node):
     (job,) = node.deliver("limited")
     node.started(job)
     node.tick(2.0)
@@ -384,7 +384,7 @@ def test_an_acknowledgement_that_is_never_confirmed_does_not_hold_up_the_end(nod
     assert node.step(Confirmed((Receipt(1, 1),), ())) == []
 
 
-def test_a_failure_path_runs_within_the_grace_and_is_settled_bare_after_it(node):
+def test_a_failure_path_runs_within_the_grace_period_and_is_skipped_after_it(node):
     (job,) = node.deliver("late", crashes=2)
     node.step(StopRequested(10.0))
     node.step(ChildDied(1, (job.seq,), KILLED))
@@ -421,7 +421,7 @@ def test_the_settlements_of_the_last_step_come_before_the_exit(node):
     assert [type(effect) for effect in effects][-2:] == [Settle, ExitNode]
 
 
-def test_a_failure_path_waits_for_a_child_within_the_grace(driver):
+def test_a_failure_path_with_no_child_left_during_shutdown_is_settled_at_once(driver):
     node = driver()
     node.up()
     (job,) = node.deliver("late", crashes=2)
@@ -431,7 +431,7 @@ def test_a_failure_path_waits_for_a_child_within_the_grace(driver):
     assert node.of(ExitNode)
 
 
-def test_what_is_acknowledged_and_waits_for_a_child_is_published_anew_at_the_end(driver):
+def test_an_acknowledged_job_that_waits_for_a_child_is_republished_on_shutdown(driver):
     node = driver()
     node.up()
     node.deliver("once")
@@ -444,12 +444,12 @@ def test_what_is_acknowledged_and_waits_for_a_child_is_published_anew_at_the_end
     assert node.of(ExitNode)
 
 
-def test_a_child_is_up_only_once(node):
+def test_a_second_ready_event_from_a_child_is_ignored(node):
     assert not node.step(ChildReady(1, 5))
     assert node.state.children[1].slots == 1
 
 
-def test_a_child_that_comes_up_after_it_was_sent_away_does_no_work(driver):
+def test_a_child_that_becomes_ready_after_its_removal_gets_no_work(driver):
     node = driver()
     node.step(ResizeRequested(0))
     node.step(ChildReady(1, 1))
@@ -457,7 +457,7 @@ def test_a_child_that_comes_up_after_it_was_sent_away_does_no_work(driver):
     assert not node.of(RetireChild), "it is being killed already"
 
 
-def test_a_failure_path_that_waits_at_the_end_is_kept_within_the_grace_and_settled_after_it(driver):
+def test_a_waiting_failure_path_is_kept_during_the_grace_period_and_settled_after_it(driver):
     node = driver(children=2)
     node.up(1, 2)
     one, two = node.deliver("late", "late", crashes=2)
@@ -469,13 +469,13 @@ def test_a_failure_path_that_waits_at_the_end_is_kept_within_the_grace_and_settl
     assert [item.final.error for item in node.items()] == ["WorkerLostError"]
 
 
-def test_a_child_that_dies_at_its_start_while_it_stops_is_no_error(driver):
+def test_a_child_that_dies_while_starting_during_shutdown_is_not_logged_as_an_error(driver):
     node = driver()
     node.step(StopRequested(None), ChildDied(1, (), "exit code 1"))
     assert [note.level for note in node.of(LogMessage)] == ["debug"]
 
 
-def test_what_is_handed_back_late_does_not_take_along_what_came_later(driver):
+def test_releasing_an_overdue_backlog_job_does_not_release_a_newer_one(driver):
     node = driver()
     node.up()
     node.deliver("late", "late")

@@ -43,7 +43,7 @@ def over_its_limit(node, task="limited"):
 
 
 @pytest.mark.parametrize("state", [FAILURE, RETRY])
-def test_a_run_that_was_ended_for_its_limit_is_finalized_as_such(node, state):
+def test_a_run_interrupted_by_its_hard_limit_is_finalized_as_time_limit_exceeded(node, state):
     job = over_its_limit(node)
     node.finished(job, state=state)
     assert not node.items(), "what the body made of it is not what became of it"
@@ -60,7 +60,7 @@ def test_a_run_that_was_terminated_is_revoked(node):
     assert conclusion.final_state.state == REVOKED
 
 
-def test_a_run_that_is_through_when_it_is_told_to_end_is_a_success(node):
+def test_a_run_that_succeeds_as_it_is_interrupted_is_a_success(node):
     node.finished(over_its_limit(node), state=SUCCESS)
     assert node.item().verdict == Ack()
     assert node.item().records[0].state == SUCCESS
@@ -99,7 +99,7 @@ def test_a_timeout_that_is_not_acknowledged_counts_as_a_crash(driver, slots, cra
     assert node.item().verdict == verdict
 
 
-def test_a_run_that_only_was_notified_of_its_soft_limit_ends_as_it_says(node):
+def test_a_run_that_reached_only_its_soft_limit_keeps_its_own_outcome(node):
     (job,) = node.deliver("limited")
     node.started(job)
     node.tick(1.0)
@@ -107,7 +107,7 @@ def test_a_run_that_only_was_notified_of_its_soft_limit_ends_as_it_says(node):
     assert node.item().records[0].state == FAILURE
 
 
-def test_a_run_whose_lease_was_lost_is_settled_by_nobody(node):
+def test_a_run_whose_lease_was_lost_is_not_settled(node):
     (job,) = node.deliver("late")
     node.started(job)
     node.step(LeaseLost((Receipt(1, 1),)))
@@ -117,7 +117,7 @@ def test_a_run_whose_lease_was_lost_is_settled_by_nobody(node):
 
 
 @pytest.mark.parametrize("cause", ["recycled", "stuck"])
-def test_a_child_for_which_the_slot_table_has_no_capacity_starts_when_another_has_exited(driver, cause):
+def test_a_replacement_child_waits_for_room_in_the_slot_table(driver, cause):
     node = driver(slots=2, interrupt_wait_s=0.001)
     most = node.policy.pools[0].children_max
     for child in range(1, most + 1):
@@ -156,7 +156,7 @@ def test_the_end_of_a_linked_message_that_never_ran_is_finalized_in_a_child(node
     assert node.item().records
 
 
-def test_a_linked_end_that_cannot_be_told_now_goes_back_and_is_told_later(node):
+def test_a_linked_failure_path_that_asks_for_a_release_is_released_without_a_final_state(node):
     (conclusion,) = node.deliver("late", linked=True, cancelled=True)
     node.step(JobFinished(1, conclusion.seq, "REJECTED", Release(5.0), 0.0))
     assert (node.item().verdict, node.item().final) == (Release(5.0), None)
@@ -181,12 +181,12 @@ def test_a_linked_job_that_is_cancelled_before_it_begins_is_finalized_in_a_child
     assert first.final_state is None
 
 
-def test_what_is_not_linked_ends_without_a_child(node):
+def test_an_unlinked_cancelled_message_is_settled_without_a_child(node):
     assert not node.deliver("late", cancelled=True)
     assert node.item().verdict == Ack()
 
 
-def test_a_linked_end_waits_for_a_child_as_long_as_it_takes(driver):
+def test_a_linked_failure_path_waits_for_a_child_without_a_time_limit(driver):
     node = driver()
     node.up()
     (job,) = node.deliver("late", crashes=2, linked=True)
@@ -197,7 +197,7 @@ def test_a_linked_end_waits_for_a_child_as_long_as_it_takes(driver):
     assert node.jobs(2)[0].final_state.error == "WorkerLostError"
 
 
-def test_a_linked_end_that_the_next_delivery_finds_again_does_not_wait_here_for_long(driver):
+def test_a_cancelled_linked_message_is_released_if_no_child_is_free_soon(driver):
     node = driver()
     node.up()
     (job,) = node.deliver("late")
@@ -207,7 +207,7 @@ def test_a_linked_end_that_the_next_delivery_finds_again_does_not_wait_here_for_
     assert node.item().verdict == Release()
 
 
-def test_at_the_end_a_linked_end_goes_back_with_its_crash(driver):
+def test_a_linked_job_that_crashes_during_shutdown_is_released_with_its_crash(driver):
     node = driver()
     node.up()
     (job,) = node.deliver("late", crashes=2, linked=True)
@@ -217,7 +217,7 @@ def test_at_the_end_a_linked_end_goes_back_with_its_crash(driver):
     assert node.item().final is None
 
 
-def test_without_any_child_to_come_a_linked_end_goes_back(driver):
+def test_a_crashed_linked_job_is_released_when_the_pool_has_no_children(driver):
     node = driver()
     node.up()
     (job,) = node.deliver("late", crashes=2, linked=True)
@@ -226,7 +226,7 @@ def test_without_any_child_to_come_a_linked_end_goes_back(driver):
     assert node.item().verdict == Release(crashed=True)
 
 
-def test_a_linked_end_that_kills_its_children_is_bare_after_some_tries(driver):
+def test_a_linked_failure_path_that_keeps_killing_children_is_skipped_after_some_tries(driver):
     node = driver()
     node.up()
     (job,) = node.deliver("late", crashes=2, linked=True)
@@ -244,7 +244,7 @@ def test_a_linked_end_that_kills_its_children_is_bare_after_some_tries(driver):
     assert item.final.error == "WorkerLostError"
 
 
-def test_a_linked_message_that_comes_while_it_stops_goes_back(node):
+def test_a_linked_message_delivered_during_shutdown_is_released(node):
     node.step(StopRequested(None))
     node.step(Delivered((node.arrival("late", linked=True, cancelled=True),)))
     assert node.item().verdict == Release()

@@ -26,14 +26,14 @@ def reserve(node, each_s, rounds=12):
     return jobs
 
 
-def test_nothing_is_asked_for_before_a_child_is_up(driver):
+def test_no_messages_are_requested_before_a_child_is_ready(driver):
     node = driver()
     assert node.asked() is None
     node.up()
     assert node.asked() == 1
 
 
-def test_one_take_is_out_at_a_time(driver):
+def test_only_one_request_for_messages_is_outstanding_at_a_time(driver):
     node = driver(children=2)
     node.up(1, 2)
     assert node.asked() == 2
@@ -41,7 +41,7 @@ def test_one_take_is_out_at_a_time(driver):
     assert node.asked() is None
 
 
-def test_a_take_is_replaced_when_more_slots_are_idle_than_it_asks_for(driver):
+def test_a_request_for_messages_is_replaced_when_more_slots_become_idle(driver):
     node = driver(children=2)
     node.up(1)
     node.up(2)
@@ -105,7 +105,7 @@ def test_an_unlimited_prefetch_takes_up_to_the_greatest_depth(driver):
     assert node.asked() == 100
 
 
-def test_a_job_that_overruns_gets_those_behind_it_recalled_once(driver):
+def test_jobs_behind_an_overrunning_job_are_recalled_once(driver):
     node = driver()
     node.up()
     jobs = reserve(node, 0.01)
@@ -126,7 +126,7 @@ def test_demand_is_withdrawn_while_every_child_is_blocked(driver):
     assert node.asked() == 0
 
 
-def test_what_comes_back_goes_to_idle_slots_of_other_children_at_once(driver):
+def test_recalled_jobs_go_to_idle_slots_of_other_children_at_once(driver):
     node = driver(children=2)
     node.up(1)
     jobs = reserve(node, 0.01)
@@ -136,7 +136,7 @@ def test_what_comes_back_goes_to_idle_slots_of_other_children_at_once(driver):
     assert [job.seq for job in node.jobs(2)] == [jobs[1].seq]
 
 
-def test_what_finds_no_slot_goes_back_to_the_broker_un_penalised_in_time(driver):
+def test_recalled_jobs_without_a_slot_are_released_in_time_without_a_crash(driver):
     node = driver()
     node.up()
     jobs = reserve(node, 0.01)
@@ -151,7 +151,7 @@ def test_what_finds_no_slot_goes_back_to_the_broker_un_penalised_in_time(driver)
     assert len(node.items()) == len(jobs) - 1
 
 
-def test_with_a_pinned_prefetch_what_comes_back_waits_here(driver):
+def test_recalled_jobs_stay_on_the_node_with_a_pinned_prefetch(driver):
     node = driver(prefetch_multiplier=4)
     node.up()
     jobs = node.deliver(*["late"] * 4)
@@ -173,7 +173,7 @@ def test_surplus_deliveries_are_run_or_released(driver):
     assert node.item().verdict == Ack()
 
 
-def test_a_settlement_comes_after_the_work_and_before_the_next_claim(driver):
+def test_effects_are_ordered_as_run_then_settle_then_request(driver):
     node = driver()
     node.up()
     (first,) = node.deliver("late", "late")
@@ -183,7 +183,7 @@ def test_a_settlement_comes_after_the_work_and_before_the_next_claim(driver):
     assert [type(effect) for effect in node.finished(second)] == [Settle, RequestMessages]
 
 
-def test_a_reservation_that_waits_too_long_is_recalled_though_nobody_overruns(driver):
+def test_a_job_reserved_for_too_long_is_recalled_even_if_no_job_overruns(driver):
     node = driver()
     node.up()
     jobs = reserve(node, 0.001)
@@ -266,7 +266,7 @@ def test_an_at_most_once_task_that_finds_no_empty_slot_goes_back(driver):
     assert [item.verdict for item in node.items()] == [Release()]
 
 
-def test_where_all_tasks_promise_at_most_once_nothing_is_reserved(driver):
+def test_nothing_is_reserved_when_all_tasks_are_at_most_once(driver):
     node = driver(children=2)
     node.up(1, 2)
     for _ in range(40):
@@ -281,7 +281,7 @@ def test_where_all_tasks_promise_at_most_once_nothing_is_reserved(driver):
     assert node.state.children[1].depth > 10
 
 
-def test_at_most_once_tasks_are_forgotten_when_no_more_come(driver):
+def test_the_at_most_once_share_decays_to_zero_without_such_tasks(driver):
     node = driver()
     node.up()
     node.deliver("once")
@@ -292,7 +292,7 @@ def test_at_most_once_tasks_are_forgotten_when_no_more_come(driver):
     assert node.state.default_pool.once_share == 0.0
 
 
-def test_losing_the_lease_while_an_acknowledgement_is_under_way_says_nothing(driver):
+def test_a_lease_lost_event_is_ignored_while_an_early_acknowledgement_is_pending(driver):
     """A renewal does not find what was just acknowledged; only the confirmation tells."""
     node = driver()
     node.up()
@@ -307,7 +307,7 @@ def test_losing_the_lease_while_an_acknowledgement_is_under_way_says_nothing(dri
     assert node.item().records
 
 
-def test_deliveries_of_a_batch_mix_promises(driver):
+def test_a_batch_may_mix_at_most_once_and_at_least_once_tasks(driver):
     node = driver(children=2)
     node.up(1, 2)
     node.step(Delivered((node.arrival("once"), node.arrival("late"))))
@@ -315,7 +315,7 @@ def test_deliveries_of_a_batch_mix_promises(driver):
     assert node.item().confirm
 
 
-def test_cancelled_while_its_acknowledgement_is_under_way_it_is_revoked(driver):
+def test_a_job_cancelled_while_its_early_acknowledgement_is_pending_is_revoked(driver):
     node = driver()
     node.up()
     node.deliver("once")

@@ -66,12 +66,12 @@ def test_a_task_runs_in_the_pool_that_it_wants(node):
     assert [len(node.jobs(child)) for child in (1, 2, 3)] == [1, 1, 2]
 
 
-def test_what_wants_a_pool_that_is_not_there_runs_in_the_default_one(node):
+def test_a_task_whose_pool_is_absent_runs_in_the_default_pool(node):
     (job,) = node.deliver("elsewhere")
     assert node.jobs(1) == [job]
 
 
-def test_children_say_which_pool_they_are_of(node):
+def test_each_child_records_its_pool(node):
     assert [child.pool for child in node.state.children.values()] == ["prefork", "prefork", "asyncio"]
 
 
@@ -104,7 +104,7 @@ def test_a_pool_on_demand_is_started_by_the_first_task_that_wants_it_and_stays(s
     assert sleeping.of(SpawnChild)
 
 
-def test_what_started_a_pool_does_not_wait_for_ever_for_its_child(sleeping):
+def test_a_job_that_started_a_pool_is_released_if_no_child_is_ready_in_time(sleeping):
     sleeping.deliver("await")
     sleeping.tick(0.9)
     assert not sleeping.items()
@@ -112,7 +112,7 @@ def test_what_started_a_pool_does_not_wait_for_ever_for_its_child(sleeping):
     assert released(sleeping) == [Release()]
 
 
-def test_a_pool_that_sleeps_is_asked_for_although_the_others_are_full(sleeping):
+def test_messages_are_requested_for_an_unstarted_pool_although_the_others_are_full(sleeping):
     fill_prefork(sleeping, 1)
     sleeping.tick(0.1)
     assert sleeping.state.asked > 0
@@ -120,14 +120,14 @@ def test_a_pool_that_sleeps_is_asked_for_although_the_others_are_full(sleeping):
     assert sleeping.of(SpawnChild)
 
 
-def test_a_pool_is_not_started_by_a_node_that_ends(sleeping):
+def test_a_stopping_node_does_not_start_a_pool(sleeping):
     sleeping.step(StopRequested(10.0))
     sleeping.step(Delivered((sleeping.arrival("await"),)))
     assert not sleeping.of(SpawnChild)
     assert released(sleeping) == [Release()]
 
 
-def test_resizing_a_pool_that_sleeps_does_not_wake_it(sleeping):
+def test_resizing_an_unstarted_pool_does_not_start_it(sleeping):
     sleeping.step(ResizeRequested(3, "asyncio"))
     assert not sleeping.of(SpawnChild)
     sleeping.deliver("await")
@@ -163,21 +163,21 @@ def test_the_default_pool_is_never_on_demand(driver):
 # ---------------------------------------------------------------- a full pool
 
 
-def test_nothing_is_asked_for_before_a_child_is_up(driver):
+def test_no_messages_are_requested_before_a_child_is_ready(driver):
     node = driver(pools=ON_DEMAND)
     assert node.asked() is None
     node.tick(1.0)
     assert node.asked() is None
 
 
-def test_no_more_is_asked_for_than_may_be_deferred_and_than_the_fullest_pool_has_capacity_for(driver):
+def test_demand_is_bounded_by_the_deferral_budget_and_the_capacity_of_the_fullest_pool(driver):
     node = driver(pools=(PoolPolicy("prefork"), PoolPolicy("asyncio", 1, 500, kills=False)), deferrals_per_s_max=100)
     node.up(1)
     node.up(2, slots=500)
     assert node.state.asked == 1 + 50, "half a second's budget"
 
 
-def test_what_finds_its_pool_full_is_deferred_while_the_others_get_their_work(node):
+def test_jobs_for_a_full_pool_are_released_while_other_pools_get_their_work(node):
     fill_prefork(node)
     node.deliver("late", "await", "late")
     assert len(node.jobs(3)) == 1
@@ -188,7 +188,7 @@ def test_what_finds_its_pool_full_is_deferred_while_the_others_get_their_work(no
     assert node.t < 1000.1, "it was not kept for long"
 
 
-def test_past_a_full_pool_the_node_looks_again_when_its_budget_is_whole(driver):
+def test_the_node_claims_past_a_full_pool_again_when_its_deferral_budget_has_refilled(driver):
     node = driver(pools=BOTH, deferrals_per_s_max=40)
     node.up(1, 2)
     node.up(3, slots=20)
@@ -206,7 +206,7 @@ def test_past_a_full_pool_the_node_looks_again_when_its_budget_is_whole(driver):
     assert node.state.asked == 20
 
 
-def test_after_something_was_deferred_others_may_have_it_for_a_while(node):
+def test_the_node_pauses_claiming_after_it_defers_a_job(node):
     fill_prefork(node)
     node.deliver("late")
     while not node.items():
@@ -218,7 +218,7 @@ def test_after_something_was_deferred_others_may_have_it_for_a_while(node):
     assert node.t - at == pytest.approx(0.2, abs=0.01)
 
 
-def test_what_stands_behind_a_returned_job_goes_back_with_it_and_is_not_taken_again_at_once(node):
+def test_jobs_behind_a_deferred_job_are_released_with_it_and_not_reclaimed_at_once(node):
     fill_prefork(node)
     node.deliver("late")
     node.tick(0.01)
@@ -233,7 +233,7 @@ def test_what_stands_behind_a_returned_job_goes_back_with_it_and_is_not_taken_ag
     assert node.t - at > 0.15
 
 
-def test_however_much_is_handed_back_the_next_look_is_a_second_away_at_most(driver):
+def test_the_pause_after_deferring_is_at_most_a_second(driver):
     node = driver(pools=BOTH, deferrals_per_s_max=40)
     node.up(1, 2)
     node.up(3, slots=20)
@@ -247,7 +247,7 @@ def test_however_much_is_handed_back_the_next_look_is_a_second_away_at_most(driv
     assert node.t - at < 1.1
 
 
-def test_a_look_past_a_full_pool_goes_on_while_the_budget_lasts(node):
+def test_the_node_claims_past_a_full_pool_while_the_deferral_budget_lasts(node):
     fill_prefork(node)
     asked = []
     while node.state.asked:
@@ -285,7 +285,7 @@ def test_a_node_that_waits_for_its_budget_does_not_wake_for_it_once_it_stops(dri
     assert wake is None or wake > node.t
 
 
-def test_when_the_full_pool_has_capacity_again_it_is_asked_for_at_once(driver):
+def test_messages_are_requested_at_once_when_the_full_pool_has_capacity_again(driver):
     node = driver(pools=BOTH, deferrals_per_s_max=40)
     node.up(1, 2)
     node.up(3, slots=20)
@@ -297,7 +297,7 @@ def test_when_the_full_pool_has_capacity_again_it_is_asked_for_at_once(driver):
     assert node.asked() > 0
 
 
-def test_where_prefetch_is_pinned_what_is_beyond_it_is_deferred_too(driver):
+def test_jobs_beyond_a_pinned_prefetch_are_deferred_too(driver):
     node = driver(pools=BOTH, prefetch_multiplier=1)
     node.up(1, 2)
     node.up(3, slots=20)
@@ -308,7 +308,7 @@ def test_where_prefetch_is_pinned_what_is_beyond_it_is_deferred_too(driver):
     assert released(node)
 
 
-def test_with_one_pool_nothing_is_put_off(driver):
+def test_a_node_with_one_pool_releases_surplus_jobs_without_a_delay(driver):
     node = driver()
     node.up()
     node.deliver("late", "late")
@@ -317,7 +317,7 @@ def test_with_one_pool_nothing_is_put_off(driver):
     assert released(node) == [Release()]
 
 
-def test_a_promise_of_at_most_once_keeps_a_slot_in_its_own_pool(node):
+def test_an_at_most_once_job_reserves_a_slot_only_in_its_own_pool(node):
     node.deliver("await once", "late")
     assert [len(node.jobs(child)) for child in (1, 2, 3)] == [1, 0, 0]
     assert node.state.children[3].awaiting == 1
@@ -325,7 +325,7 @@ def test_a_promise_of_at_most_once_keeps_a_slot_in_its_own_pool(node):
     assert node.state.default_pool.once_share == 0
 
 
-def test_losing_a_lease_and_coming_back_find_the_right_line(node):
+def test_returned_and_lost_jobs_are_handled_in_their_own_pool(node):
     (job,) = node.deliver("await")
     node.step(JobsReturned(3, (job.seq,)))
     assert [again.seq for again in node.jobs(3)] == [job.seq]
@@ -336,7 +336,7 @@ def test_losing_a_lease_and_coming_back_find_the_right_line(node):
     assert not node.state.backlog
 
 
-def test_a_pool_without_children_keeps_nothing(node):
+def test_a_job_for_a_pool_without_children_is_released(node):
     node.step(ResizeRequested(0, "asyncio"))
     assert [retire.child for retire in node.of(RetireChild)] == [3]
     node.step(ChildDied(3, (), "exit code 0"))
@@ -364,7 +364,7 @@ def test_each_job_that_ran_counts_a_crash_when_a_shared_child_dies_by_itself(sha
     }
 
 
-def test_the_last_run_before_the_crash_limit_is_a_run_alone(shared):
+def test_the_last_attempt_before_the_crash_limit_runs_in_its_own_child(shared):
     shared.deliver("late", crashes=2)
     (spawn,) = shared.of(SpawnChild)
     shared.up(spawn.child, slots=4)
@@ -378,12 +378,12 @@ def test_the_last_run_before_the_crash_limit_is_a_run_alone(shared):
 
 
 @pytest.mark.parametrize("crashes", [0, 1])
-def test_runs_before_that_are_runs_in_company(shared, crashes):
+def test_earlier_attempts_run_in_a_shared_child(shared, crashes):
     shared.deliver("late", crashes=crashes)
     assert len(shared.jobs(1)) == 1
 
 
-def test_where_each_child_has_one_slot_every_run_is_alone_anyway(driver):
+def test_a_single_slot_pool_needs_no_extra_child_for_the_last_attempt(driver):
     node = driver()
     node.up()
     node.deliver("late", crashes=2)
@@ -401,7 +401,7 @@ def test_suspects_run_in_a_few_children_one_after_the_other(shared):
     assert len(shared.jobs(spawned[0])) == 1
 
 
-def test_a_suspect_that_waits_for_others_does_not_keep_them_from_a_child(shared):
+def test_a_waiting_suspect_lets_another_child_start_for_other_suspects(shared):
     shared.deliver(*["late"] * 5, crashes=2)
     spawned = [spawn.child for spawn in shared.of(SpawnChild)]
     shared.up(*spawned, slots=4)
@@ -409,13 +409,13 @@ def test_a_suspect_that_waits_for_others_does_not_keep_them_from_a_child(shared)
     assert len(shared.of(SpawnChild)) == 1
 
 
-def test_a_suspect_that_finds_no_child_in_time_is_put_off_for_longer_each_time(shared):
+def test_a_suspect_that_finds_no_child_in_time_is_released_with_a_delay(shared):
     shared.deliver("late", crashes=2)
     shared.tick(1.1)
     assert released(shared) == [Release(1.0)]
 
 
-def test_a_child_for_suspects_goes_when_there_are_none(shared):
+def test_an_idle_child_for_suspects_is_retired(shared):
     shared.deliver("late", crashes=2)
     (spawn,) = shared.of(SpawnChild)
     shared.up(spawn.child, slots=4)
@@ -444,7 +444,7 @@ def test_a_child_for_suspects_that_dies_at_its_start_is_started_with_growing_pau
 # ---------------------------------------------------------------- blame in shared processes
 
 
-def test_who_dies_of_a_job_that_was_broken_off_leaves_innocent_neighbours(driver):
+def test_neighbours_of_an_interrupted_job_count_no_crash_when_the_child_dies(driver):
     node = driver(slots=2)
     node.up(slots=2)
     bad, good = node.deliver("limited", "late")
@@ -455,7 +455,7 @@ def test_who_dies_of_a_job_that_was_broken_off_leaves_innocent_neighbours(driver
     assert node.item().verdict == Release(cause=Cause.NEIGHBOUR)
 
 
-def test_once_the_job_that_was_broken_off_has_ended_a_death_has_another_cause(driver):
+def test_a_child_death_after_the_interrupted_job_has_ended_counts_as_a_crash(driver):
     node = driver(slots=2)
     node.up(slots=2)
     bad, good = node.deliver("limited", "late")
@@ -467,7 +467,7 @@ def test_once_the_job_that_was_broken_off_has_ended_a_death_has_another_cause(dr
     assert [item.verdict for item in node.items() if item.receipt.key == 2] == [Release(0.0, crashed=True)]
 
 
-def test_notes_of_deaths_name_the_tasks(shared):
+def test_the_log_of_a_child_death_names_its_tasks(shared):
     (job,) = shared.deliver("late")
     shared.step(ChildDied(1, (job.seq,), "signal 11 (SIGSEGV)"))
     (note,) = shared.of(LogMessage)
@@ -501,7 +501,7 @@ class Line:
 
 @pytest.mark.parametrize("slots", [4, 500])
 @pytest.mark.parametrize(("count", "within_s"), [(100, 0.1), (300, 0.1), (1000, 0.1)])
-def test_what_is_far_behind_messages_for_a_full_pool_is_found_all_the_same(driver, count, within_s, slots):
+def test_a_message_far_behind_those_for_a_full_pool_is_still_found(driver, count, within_s, slots):
     node = driver(pools=(PoolPolicy("prefork", 2), PoolPolicy("asyncio", 1, slots, kills=False)))
     node.up(1, 2)
     node.up(3, slots=slots)
@@ -513,7 +513,7 @@ def test_what_is_far_behind_messages_for_a_full_pool_is_found_all_the_same(drive
         assert node.t - began_at < within_s
 
 
-def test_what_comes_behind_many_that_were_seen_is_found_by_the_next_look(driver):
+def test_a_new_message_behind_a_deferred_backlog_is_found_by_the_next_search(driver):
     node = driver(pools=BOTH)
     node.up(1, 2)
     node.up(3, slots=20)

@@ -62,7 +62,7 @@ def test_limits_count_from_the_moment_the_job_was_seen_in_its_body(node):
     assert interrupts(node) == [(job.seq, "soft")]
 
 
-def test_a_job_that_was_never_seen_to_begin_has_no_limit_but_is_looked_for(node):
+def test_a_job_not_yet_seen_to_start_has_no_limit_and_is_polled_for(node):
     node.deliver("limited")
     for _ in range(10):
         node.tick_when_due()
@@ -84,7 +84,7 @@ def test_the_hard_limit_ends_the_job_and_its_failure_path_runs_elsewhere(node):
     assert node.item().receipt == Receipt(1, 1)
 
 
-def test_a_job_that_finishes_before_it_is_killed_wins(node):
+def test_a_job_that_finishes_before_it_is_killed_keeps_its_success(node):
     (job,) = node.deliver("limited")
     node.started(job)
     node.tick(2.0)
@@ -117,7 +117,7 @@ def test_the_limit_of_the_message_goes_before_that_of_the_task(node, head, expec
     assert interrupts(node)[-1] == (job.seq, "hard")
 
 
-def test_the_limit_of_the_worker_is_the_last_to_be_asked(driver):
+def test_the_workers_time_limit_is_the_fallback(driver):
     node = driver(time_limit_s=0.7)
     node.up()
     (job,) = node.deliver("late")
@@ -135,7 +135,7 @@ def test_a_task_whose_timeouts_are_not_acknowledged_goes_back(node):
     assert node.item().final is None
 
 
-def test_neighbours_of_a_job_that_does_not_end_may_finish_while_a_replacement_starts(driver):
+def test_neighbours_of_a_stuck_job_may_finish_while_a_replacement_child_starts(driver):
     node = driver(slots=3)
     node.up(slots=3)
     bad, good, slow = node.deliver("limited", "late", "late")
@@ -158,7 +158,7 @@ def test_neighbours_of_a_job_that_does_not_end_may_finish_while_a_replacement_st
     assert not node.of(SpawnChild)
 
 
-def test_a_condemned_child_is_killed_as_soon_as_its_neighbours_are_through(driver):
+def test_a_child_with_a_stuck_job_is_killed_as_soon_as_its_other_jobs_finish(driver):
     node = driver(slots=2)
     node.up(slots=2)
     bad, good = node.deliver("limited", "late")
@@ -170,7 +170,7 @@ def test_a_condemned_child_is_killed_as_soon_as_its_neighbours_are_through(drive
     assert [kill.child for kill in node.of(KillChild)] == [1]
 
 
-def test_what_a_condemned_child_has_not_begun_is_asked_back(driver):
+def test_unstarted_jobs_of_a_child_with_a_stuck_job_are_recalled(driver):
     node = driver(slots=2, prefetch_multiplier=2)
     node.up(slots=2)
     bad, good, waiting = node.deliver("limited", "late", "late")
@@ -186,7 +186,7 @@ def test_what_a_condemned_child_has_not_begun_is_asked_back(driver):
 # ---------------------------------------------------------------- cancellation
 
 
-def test_what_waits_here_is_revoked_at_once(driver):
+def test_a_cancelled_backlog_job_is_revoked_at_once(driver):
     node = driver()
     node.up()
     node.deliver("late", "late")
@@ -195,7 +195,7 @@ def test_what_waits_here_is_revoked_at_once(driver):
     assert node.item().final == FinalState(REVOKED, "TaskRevokedError", ("revoked",))
 
 
-def test_what_a_child_has_not_begun_is_recalled_and_revoked(node):
+def test_a_cancelled_unstarted_job_is_recalled_and_revoked(node):
     (job,) = node.deliver("late")
     node.step(TasksCancelled(("id1",)))
     assert node.of(RecallJobs)[0].seqs == (job.seq,)
@@ -227,7 +227,7 @@ def test_a_running_task_is_terminated_by_the_given_signal_and_revoked_when_its_c
     assert node.item().verdict == Ack()
 
 
-def test_a_task_that_turns_out_to_run_after_all_is_terminated(node):
+def test_a_terminated_job_that_cannot_be_recalled_is_interrupted(node):
     (job,) = node.deliver("late")
     node.step(TasksCancelled(("id1",), terminate=True))
     assert node.of(RecallJobs)
@@ -235,7 +235,7 @@ def test_a_task_that_turns_out_to_run_after_all_is_terminated(node):
     assert interrupts(node) == [(job.seq, "terminate")]
 
 
-def test_a_terminated_job_in_a_shared_process_costs_the_process_if_it_does_not_obey(driver):
+def test_a_shared_child_is_killed_if_a_terminated_job_does_not_stop(driver):
     node = driver(slots=4)
     node.up(slots=4)
     (job,) = node.deliver("late")
@@ -248,7 +248,7 @@ def test_a_terminated_job_in_a_shared_process_costs_the_process_if_it_does_not_o
 # ---------------------------------------------------------------- leases
 
 
-def test_what_waits_here_and_is_no_longer_ours_is_forgotten(driver):
+def test_a_backlog_job_whose_lease_is_lost_is_dropped(driver):
     node = driver()
     node.up()
     node.deliver("late", "late")
@@ -257,7 +257,7 @@ def test_what_waits_here_and_is_no_longer_ours_is_forgotten(driver):
     assert not node.items()
 
 
-def test_what_has_not_begun_and_is_no_longer_ours_is_recalled_and_forgotten(node):
+def test_an_unstarted_job_whose_lease_is_lost_is_recalled_and_dropped(node):
     (job,) = node.deliver("late")
     node.step(LeaseLost((Receipt(1, 1),)))
     assert node.of(RecallJobs)
@@ -266,7 +266,7 @@ def test_what_has_not_begun_and_is_no_longer_ours_is_recalled_and_forgotten(node
     assert node.state.idle()
 
 
-def test_what_runs_and_is_no_longer_ours_is_ended_and_its_outcome_dropped(node):
+def test_a_running_job_whose_lease_is_lost_is_interrupted_and_its_outcome_dropped(node):
     (job,) = node.deliver("late")
     node.started(job)
     node.step(LeaseLost((Receipt(1, 1),)))
@@ -275,7 +275,7 @@ def test_what_runs_and_is_no_longer_ours_is_ended_and_its_outcome_dropped(node):
     assert not node.items()
 
 
-def test_what_died_and_was_no_longer_ours_is_not_counted(node):
+def test_a_job_whose_lease_is_lost_is_not_settled_when_its_child_dies(node):
     (job,) = node.deliver("late")
     node.started(job)
     node.step(LeaseLost((Receipt(1, 1),)))
@@ -334,7 +334,7 @@ def test_a_retiring_child_that_does_not_go_is_killed(node):
     assert node.of(KillChild)
 
 
-def test_everything_is_at_rest_in_the_end(node):
+def test_the_engine_is_idle_after_the_last_job(node):
     (job,) = node.deliver("late")
     node.started(job)
     node.finished(job)
@@ -343,7 +343,7 @@ def test_everything_is_at_rest_in_the_end(node):
     assert wake_at(node.state, node.now()) is None
 
 
-def test_alarms_of_jobs_that_are_over_do_not_pile_up(node):
+def test_alarms_of_finished_jobs_do_not_accumulate(node):
     for _ in range(3000):
         (job,) = node.deliver("limited", time_limit_s=3600.0)
         node.started(job)
@@ -362,7 +362,7 @@ def test_the_limits_of_running_jobs_survive_the_clearing_of_stale_alarms(node):
     assert interrupts(node) == [(first.seq, "soft")]
 
 
-def test_a_child_gives_back_a_job_that_was_taken_for_begun(node):
+def test_a_returned_job_that_was_seen_as_started_is_dispatched_again_without_its_timer(node):
     """The mark was read between two jobs: what comes back has not begun, whatever was seen."""
     (job,) = node.deliver("limited")
     node.started(job)
@@ -420,7 +420,7 @@ def test_a_terminated_job_that_ignores_the_signal_costs_its_process(node):
     assert [kill.child for kill in node.of(KillChild)] == [1]
 
 
-def test_what_was_on_its_way_to_a_child_that_ends_is_asked_back(driver):
+def test_jobs_in_transit_to_a_retiring_child_are_recalled(driver):
     node = driver(slots=2, prefetch_multiplier=2)
     node.up(slots=2)
     short, long, *waiting = node.deliver("late", "late", "late", "late")
@@ -430,7 +430,7 @@ def test_what_was_on_its_way_to_a_child_that_ends_is_asked_back(driver):
     assert [recall.seqs for recall in node.of(RecallJobs)] == [tuple(job.seq for job in waiting)]
 
 
-def test_other_limits_hold_for_what_comes_and_what_has_not_begun(driver):
+def test_changed_time_limits_apply_to_new_and_unstarted_jobs(driver):
     node = driver(slots=2, prefetch_multiplier=2)
     node.up(slots=2)
     first, second = node.deliver("late", "late")
@@ -446,7 +446,7 @@ def test_other_limits_hold_for_what_comes_and_what_has_not_begun(driver):
     assert {one.seq for one in node.of(InterruptJob)} == {third.seq}
 
 
-def test_limits_of_a_message_stand_above_those_that_were_told(node):
+def test_message_time_limits_override_those_set_by_remote_control(node):
     node.step(TimeLimitsChanged("late", 1.0, None))
     (job,) = node.deliver("late", soft_time_limit_s=5.0)
     node.started(job)
@@ -456,7 +456,7 @@ def test_limits_of_a_message_stand_above_those_that_were_told(node):
     assert [one.how for one in node.of(InterruptJob)] == ["soft"]
 
 
-def test_limits_that_are_taken_back_are_the_workers_own(driver):
+def test_clearing_time_limits_by_remote_control_falls_back_to_the_workers_limits(driver):
     node = driver(soft_time_limit_s=3.0)
     node.up()
     node.step(TimeLimitsChanged("limited"), TimeLimitsChanged("nobody", 1.0, 1.0))

@@ -8,7 +8,7 @@ from celeriac.model.message import Ack, Release
 
 
 @pytest.mark.parametrize("crashes", [0, 1])
-def test_it_runs_when_its_start_is_recorded_and_is_acknowledged_after_its_run(driver, crashes):
+def test_a_job_runs_after_its_start_is_recorded_and_is_acknowledged_afterwards(driver, crashes):
     node = driver()
     node.up()
     assert not node.deliver("late", needs_start_record=True, crashes=crashes)
@@ -33,7 +33,7 @@ def test_no_start_is_recorded_for_what_is_only_reserved(driver):
     assert node.state.idle()
 
 
-def test_what_is_found_to_be_another_s_does_not_run(driver):
+def test_a_job_whose_start_record_is_stale_does_not_run(driver):
     node = driver()
     node.up()
     node.deliver("late", needs_start_record=True)
@@ -45,7 +45,7 @@ def test_what_is_found_to_be_another_s_does_not_run(driver):
 @pytest.mark.parametrize(
     "meanwhile", [ChildDied(1, (), "signal 9"), StopRequested(10.0)], ids=["its child dies", "the node stops"]
 )
-def test_what_loses_its_slot_meanwhile_goes_back_without_a_crash(driver, meanwhile):
+def test_a_job_that_loses_its_slot_during_the_start_record_is_released_without_a_crash(driver, meanwhile):
     node = driver()
     node.up()
     node.deliver("late", needs_start_record=True)
@@ -55,7 +55,7 @@ def test_what_loses_its_slot_meanwhile_goes_back_without_a_crash(driver, meanwhi
     assert (node.item().receipt, node.item().verdict) == (asked.receipt, Release())
 
 
-def test_what_runs_at_most_once_needs_no_count(driver):
+def test_an_at_most_once_job_needs_no_start_record(driver):
     node = driver()
     node.up()
     node.deliver("once", needs_start_record=True)

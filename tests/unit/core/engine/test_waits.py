@@ -44,7 +44,7 @@ def stand_in(node, job):
 # ---------------------------------------------------------------- where the child is the slot
 
 
-def test_another_child_stands_in_for_one_whose_job_waits(node):
+def test_an_extra_child_is_started_while_a_job_waits(node):
     (parent,) = node.deliver("late")
     other = stand_in(node, parent)
     assert node.asked() == 1
@@ -52,7 +52,7 @@ def test_another_child_stands_in_for_one_whose_job_waits(node):
     assert len(node.jobs(other)) == 1
 
 
-def test_what_stands_behind_a_job_that_waits_is_asked_back_at_once(driver):
+def test_jobs_behind_a_waiting_job_are_recalled_at_once(driver):
     node = driver(prefetch_multiplier=3)
     node.up()
     parent, *behind = node.deliver("late", "late", "late")
@@ -65,7 +65,7 @@ def test_what_stands_behind_a_job_that_waits_is_asked_back_at_once(driver):
     assert not node.jobs(1), "a child whose job waits is given nothing"
 
 
-def test_when_the_job_goes_on_the_idle_child_is_spare_and_goes_after_a_while(node):
+def test_the_extra_child_is_retired_a_while_after_the_job_resumes(node):
     (parent,) = node.deliver("late")
     other = stand_in(node, parent)
     node.step(JobResumed(1, parent.seq))
@@ -118,7 +118,7 @@ def test_when_the_parent_ends_first_its_child_becomes_the_spare_one(node):
     assert len(node.jobs(other)) == 1
 
 
-def test_a_job_that_ends_while_it_waits_waits_no_more(node):
+def test_a_job_that_finishes_while_waiting_is_no_longer_counted_as_waiting(node):
     (parent,) = node.deliver("late")
     stand_in(node, parent)
     node.finished(parent, state="FAILURE")
@@ -126,7 +126,7 @@ def test_a_job_that_ends_while_it_waits_waits_no_more(node):
     assert len(node.state.default_pool.hosts) == 1
 
 
-def test_a_child_that_dies_with_a_job_that_waits_is_not_replaced_for_it_is_already(node):
+def test_a_child_that_dies_with_a_waiting_job_is_not_replaced_twice(node):
     (parent,) = node.deliver("late")
     stand_in(node, parent)
     node.step(ChildDied(1, (parent.seq,), "signal 9 (SIGKILL)"))
@@ -143,7 +143,7 @@ def test_a_spare_child_takes_the_place_of_one_that_dies(node):
     assert len(node.jobs(other)) == 1
 
 
-def test_stand_ins_are_bounded_and_what_is_beyond_is_noted_once_a_minute(driver):
+def test_extra_children_are_bounded_and_the_excess_is_logged_once_a_minute(driver):
     node = driver(extra_max=2)
     node.up()
     child = 1
@@ -162,7 +162,7 @@ def test_stand_ins_are_bounded_and_what_is_beyond_is_noted_once_a_minute(driver)
     assert not node.of(LogMessage)
 
 
-def test_the_limits_of_a_job_that_waits_count_on(node):
+def test_time_limits_keep_running_while_a_job_waits(node):
     (parent,) = node.deliver("limited")
     node.started(parent)
     node.step(JobWaiting(1, parent.seq))
@@ -172,14 +172,14 @@ def test_the_limits_of_a_job_that_waits_count_on(node):
     assert [effect.how for effect in node.of(InterruptJob)] == ["hard"]
 
 
-def test_a_job_that_waits_was_seen_to_begin(node):
+def test_a_waiting_job_counts_as_started(node):
     (parent,) = node.deliver("limited")
     node.step(JobWaiting(1, parent.seq))
     node.tick(1.0)
     assert [effect.how for effect in node.of(InterruptJob)] == ["soft"]
 
 
-def test_nobody_stands_in_while_the_node_ends(node):
+def test_no_extra_child_is_started_during_shutdown(node):
     (parent,) = node.deliver("late")
     node.step(StopRequested(10.0))
     node.step(JobWaiting(1, parent.seq))
@@ -187,7 +187,7 @@ def test_nobody_stands_in_while_the_node_ends(node):
 
 
 @pytest.mark.parametrize("grace_s", [10.0, None])
-def test_a_node_that_ends_and_has_nothing_but_jobs_that_wait_says_so_once_and_lets_them(node, grace_s):
+def test_a_stopping_node_with_only_waiting_jobs_warns_once_and_lets_them_finish(node, grace_s):
     (parent,) = node.deliver("late")
     node.step(JobWaiting(1, parent.seq))
     node.step(StopRequested(grace_s))
@@ -211,7 +211,7 @@ def test_a_node_that_ends_and_has_nothing_but_jobs_that_wait_says_so_once_and_le
     assert len(node.items()) == 1
 
 
-def test_a_node_that_ends_and_still_runs_something_else_says_nothing_of_jobs_that_wait(shared):
+def test_a_stopping_node_does_not_warn_of_waiting_jobs_while_another_job_runs(shared):
     parent, other = shared.deliver("late", "late")
     shared.started(other)
     shared.step(JobWaiting(1, parent.seq))
@@ -220,7 +220,7 @@ def test_a_node_that_ends_and_still_runs_something_else_says_nothing_of_jobs_tha
     assert not shared.of(LogMessage)
 
 
-def test_a_pool_that_shrinks_keeps_those_that_stand_in(node):
+def test_shrinking_a_pool_keeps_the_extra_children_for_waiting_jobs(node):
     (parent,) = node.deliver("late")
     stand_in(node, parent)
     node.step(ResizeRequested(0))
@@ -229,7 +229,7 @@ def test_a_pool_that_shrinks_keeps_those_that_stand_in(node):
     assert len(node.of(SpawnChild)) == 1
 
 
-def test_words_about_jobs_that_are_gone_or_do_not_wait_change_nothing(node):
+def test_wait_and_resume_events_for_unknown_or_unchanged_jobs_are_ignored(node):
     (job,) = node.deliver("late")
     for event in (JobWaiting(9, 1), JobWaiting(1, 9), JobResumed(9, 1), JobResumed(1, 9), JobResumed(1, job.seq)):
         node.step(event)
@@ -241,7 +241,7 @@ def test_words_about_jobs_that_are_gone_or_do_not_wait_change_nothing(node):
 # ---------------------------------------------------------------- where many share the child
 
 
-def test_a_shared_child_gets_one_more_for_each_that_waits(shared):
+def test_a_shared_child_gets_an_extra_slot_for_each_waiting_job(shared):
     one, two = shared.deliver("late", "late")
     shared.tick(0.1)
     assert not shared.state.asked

@@ -83,7 +83,7 @@ def test_a_failure_is_recorded_with_its_exception_and_traceback():
 
 
 @pytest.mark.parametrize("error", [RootError("x"), GeneratorExit(), asyncio.CancelledError()])
-def test_exceptions_that_are_no_exception_subclasses_are_failures_too(error):
+def test_base_exceptions_are_failures_too(error):
     _, performed, meta = run(raising(error))
     assert (performed.state, meta.status) == ("FAILURE", "FAILURE")
 
@@ -91,7 +91,7 @@ def test_exceptions_that_are_no_exception_subclasses_are_failures_too(error):
 @pytest.mark.parametrize(
     ("error", "stored"), [(MemoryError(), MemoryError), (SystemExit(1), TaskError), (KeyboardInterrupt(), TaskError)]
 )
-def test_an_exit_is_a_failure_whose_record_cannot_end_its_reader(error, stored):
+def test_an_exit_is_recorded_as_a_failure_that_cannot_exit_the_client(error, stored):
     seat = seat_of()
     _, performed, meta = run(raising(error), seat=seat)
     assert (performed.state, performed.verdict, type(meta.result)) == ("FAILURE", Ack(), stored)
@@ -100,7 +100,7 @@ def test_an_exit_is_a_failure_whose_record_cannot_end_its_reader(error, stored):
 
 
 @pytest.mark.parametrize("serializer", ["json", "pickle"])
-def test_an_exception_that_cannot_be_pickled_or_shown_is_recorded_all_the_same(serializer):
+def test_an_exception_that_cannot_be_pickled_or_shown_is_still_recorded(serializer):
     _, performed, meta = run(raising(Unpicklable(threading.Lock())), seat=seat_of(serializer=serializer))
     assert performed.state == "FAILURE"
     assert meta.status == "FAILURE"
@@ -212,13 +212,13 @@ def test_failures_of_ignored_tasks_are_recorded_only_on_request():
         (retrying(), {"acks_on_failure": False}, "RETRY", Ack(), "RETRY"),
     ],
 )
-def test_what_becomes_of_the_message_follows_the_table(body, options, state, verdict, status):
+def test_each_outcome_gives_the_expected_state_and_verdict(body, options, state, verdict, status):
     _, performed, meta = run(body, options=options)
     assert (performed.state, performed.verdict) == (state, verdict)
     assert (meta and meta.status) == status
 
 
-def test_a_reason_that_is_no_text_is_written_out(caplog):
+def test_a_reject_reason_with_a_lone_surrogate_is_escaped(caplog):
     with caplog.at_level(logging.CRITICAL):  # what runs the tests cannot pass such text on
         _, performed, _ = run(raising(Reject("bad \udcff")))
     assert performed.verdict == Bury(
@@ -235,7 +235,7 @@ def test_a_retry_records_its_cause_and_sends_the_next_attempt_with_the_end():
     assert task.hooks == ["before_start", "body", "on_retry"]
 
 
-def test_a_retry_that_did_not_leave_the_body_is_sent_beside_the_runs_own_outcome():
+def test_a_retry_that_was_not_raised_is_sent_along_with_the_runs_own_outcome():
     _, performed, meta = run(retrying(then=ValueError("own")))
     assert isinstance(meta.result, ValueError)
     assert len(performed.follow_ups) == 1
@@ -268,7 +268,7 @@ def test_a_hook_may_ask_for_a_retry():
     assert (performed.state, len(performed.follow_ups)) == ("FAILURE", 1)
 
 
-def test_a_retry_that_nobody_sent_is_warned_of(caplog):
+def test_a_retry_raised_without_sending_logs_a_warning(caplog):
     with caplog.at_level(logging.WARNING, "celeriac"):
         _, performed, _ = run(raising(Retry("later")))
     assert performed.state == "RETRY"
@@ -475,7 +475,7 @@ def test_a_soft_limit_in_a_hook_after_the_body_breaks_nothing():
     assert performed.state == "SUCCESS"
 
 
-def test_a_soft_limit_that_is_over_before_the_body_begins_is_its_first_deed():
+def test_a_soft_limit_that_expires_before_the_body_starts_skips_the_body():
     seat = seat_of()
     seat.break_in(SoftTimeLimitExceeded())
     begun = []
@@ -534,7 +534,7 @@ class Unshowable:
         return "shown"
 
 
-def test_a_result_is_put_into_words_only_if_the_level_is_on(caplog):
+def test_a_result_is_formatted_only_if_the_log_level_is_enabled(caplog):
     with caplog.at_level(logging.WARNING, "celeriac"):
         run(Unshowable, ignore_result=True)
     assert Unshowable.shown == 0
@@ -543,7 +543,7 @@ def test_a_result_is_put_into_words_only_if_the_level_is_on(caplog):
     assert Unshowable.shown == 1
 
 
-def test_a_failing_hook_is_logged_and_the_task_stands(caplog):
+def test_a_failing_hook_is_logged_and_the_task_still_succeeds(caplog):
     task = SampleTask(lambda: 1)
     task.on_success = lambda *_: 1 / 0
     with caplog.at_level(logging.ERROR, "celeriac"):
@@ -597,7 +597,7 @@ def test_a_task_is_not_run_when_what_follows_it_is_not_understood(links, words):
     assert words in performed.verdict.reason
 
 
-def test_the_empty_rest_of_a_chain_is_no_workflow():
+def test_a_task_with_an_empty_chain_and_no_callbacks_succeeds():
     assert run(lambda: 1, chain=[], callbacks=[])[1].state == "SUCCESS"
 
 

@@ -139,13 +139,13 @@ def test_delayed_tasks_are_scheduled_and_ready_ones_are_not(control_node: Contro
     }
 
 
-def test_arguments_are_shown_as_text_to_whoever_wants_no_values(control_node: ControlNode):
+def test_scheduled_with_safe_shows_arguments_as_text(control_node: ControlNode):
     control_node.app.send_task("proj.add", (2,), {"deep": "x"}, countdown=100)
     ((entry),) = control_node.ask("scheduled", safe=True)
     assert (entry["request"]["args"], entry["request"]["kwargs"]) == ("(2,)", "{'deep': 'x'}")
 
 
-def test_what_only_running_code_would_read_is_shown_as_text(control_node: ControlNode):
+def test_pickled_arguments_are_shown_as_text_without_unpickling(control_node: ControlNode):
     control_node.app.conf.accept_content = ["json", "pickle"]
     control_node.app.send_task("proj.add", (2,), countdown=100, serializer="pickle")
     ((entry),) = control_node.ask("scheduled")
@@ -203,14 +203,14 @@ def test_shutdown_is_answered_first_and_done_once(control_node: ControlNode):
     assert control_node.ended == 1
 
 
-def test_a_worker_that_ends_already_is_not_hastened(control_node: ControlNode):
+def test_shutdown_does_not_hasten_a_worker_that_is_already_stopping(control_node: ControlNode):
     control_node.state.stopping = True
     control_node.ask("shutdown")
     control_node.ask("ping")
     assert control_node.ended == 0
 
 
-def test_revoke_by_another_client_is_marked_in_the_store_and_told_to_the_node(control_node: ControlNode):
+def test_revoke_by_another_client_is_stored_and_passed_to_the_node(control_node: ControlNode):
     sent = control_node.app.send_task("proj.add", (1,))
     assert control_node.ask("revoke", task_id=[sent.id]) == {"ok": f"tasks {{'{sent.id}'}} flagged as revoked"}
     assert control_node.posted == [TasksCancelled((sent.id,), False, "SIGTERM")]
@@ -219,7 +219,7 @@ def test_revoke_by_another_client_is_marked_in_the_store_and_told_to_the_node(co
     assert control_node.ask("revoked") == [sent.id]
 
 
-def test_a_task_that_a_node_has_is_not_revoked_in_its_result(control_node: ControlNode):
+def test_revoke_does_not_change_the_result_of_a_claimed_task(control_node: ControlNode):
     sent = control_node.app.send_task("proj.add", (1,))
     (delivery,) = control_node.broker.take(["celery"], 1, 0.0)
     assert delivery.message.id == sent.id
@@ -234,12 +234,12 @@ def test_revoke_by_our_own_client_is_not_marked_again(control_node: ControlNode)
     assert control_node.app.AsyncResult("x").state == "PENDING"
 
 
-def test_terminating_what_is_not_here_says_so_and_a_bad_signal_is_refused(control_node: ControlNode):
+def test_terminate_reports_unknown_tasks_and_refuses_an_invalid_signal(control_node: ControlNode):
     assert control_node.ask("terminate", task_id=["x"], signal="KILL") == {"ok": "terminate: tasks unknown"}
     assert "not a signal" in control_node.ask("revoke", task_id=["x"], terminate=True, signal="SIGNONSENSE")["error"]
 
 
-def test_the_engine_is_told_at_once_what_the_store_has_already():
+def test_a_revocation_that_is_already_stored_goes_straight_to_the_engine():
     told = cancelled_by(Request("revoke", {"task_id": ["a"], "terminate": True, "stored": True}))
     assert told == TasksCancelled(("a",), True, "SIGTERM")
     assert cancelled_by(Request("terminate", {"task_id": "a", "signal": "9", "stored": True})) == TasksCancelled(
@@ -254,7 +254,7 @@ def test_the_engine_is_told_at_once_what_the_store_has_already():
         assert cancelled_by(other) is None
 
 
-def test_a_node_that_starts_learns_what_is_revoked_and_tells(control_node: ControlNode):
+def test_hello_exchanges_revoked_ids_with_a_starting_node(control_node: ControlNode):
     waiting = control_node.app.send_task("proj.add", (1,))
     answer = control_node.ask("hello", from_node="other@h", revoked=[waiting.id, 7])
     assert answer["revoked"] == [waiting.id]
@@ -265,7 +265,7 @@ def test_a_node_that_starts_learns_what_is_revoked_and_tells(control_node: Contr
     assert control_node.ask("hello", from_node="w1@h", revoked=["mine"]) is None
 
 
-def test_older_nodes_that_start_tell_and_get_revoked_ids_with_times(control_node: ControlNode):
+def test_hello_exchanges_revoked_ids_with_timestamps_with_older_nodes(control_node: ControlNode):
     answer = control_node.ask("hello", from_node="other@h", revoked={"a": [12.5, "a"]})
     ((task_id, (at, again)),) = answer["revoked"].items()
     assert (task_id, again) == ("a", "a")
@@ -274,12 +274,12 @@ def test_older_nodes_that_start_tell_and_get_revoked_ids_with_times(control_node
     assert len(control_node.posted) == 1
 
 
-def test_clocks_of_nodes_go_on_with_each_answer(control_node: ControlNode):
+def test_the_clock_advances_with_each_reply(control_node: ControlNode):
     first, second = control_node.ask("clock")["clock"], control_node.ask("clock")["clock"]
     assert first < second
 
 
-def test_who_asks_by_a_pattern_that_cannot_be_used_is_told_so_and_nothing_is_done(control_node: ControlNode):
+def test_a_request_with_an_unusable_pattern_gets_an_error_and_is_not_executed(control_node: ControlNode):
     mailbox = EventQueue()
     voice = ControlChannel(control_node.broker.bus, control_node.app.clock)
     listener = ControlListener(voice, "w1@h", mailbox, SystemClock(), lambda *_: None)
@@ -302,7 +302,7 @@ def test_who_asks_by_a_pattern_that_cannot_be_used_is_told_so_and_nothing_is_don
     assert not control_node.ended
 
 
-def test_memory_is_shown_for_people(control_node: ControlNode):
+def test_memsample_and_memdump_give_readable_sizes(control_node: ControlNode):
     assert re.fullmatch(r"[0-9.]+[kMG]B", control_node.ask("memsample"))
     assert control_node.ask("memdump", samples=1).count("- rss (sample): ") == 1
     assert control_node.ask("memdump", samples=0).startswith("- rss (end): ")
@@ -327,7 +327,7 @@ def test_queues_are_added_and_cancelled_and_shown(control_node: ControlNode):
     assert "not a valid queue name" in control_node.ask("add_consumer", queue="\n")["error"]
 
 
-def test_time_limits_are_told_to_the_engine(control_node: ControlNode):
+def test_time_limits_are_passed_to_the_engine(control_node: ControlNode):
     assert control_node.ask("time_limit", task_name="proj.add", soft=60, hard=120) == {
         "ok": "time limits set successfully"
     }
@@ -336,7 +336,7 @@ def test_time_limits_are_told_to_the_engine(control_node: ControlNode):
     assert control_node.ask("time_limit", task_name="nope", soft=1) == {"error": "unknown task"}
 
 
-def test_stamps_are_told_to_the_node(control_node: ControlNode):
+def test_revoked_stamps_are_passed_to_the_node(control_node: ControlNode):
     said = "headers {'tenant': ['acme', 'other']} flagged as revoked, but not terminated"
     assert control_node.ask("revoke_by_stamped_headers", headers={"tenant": ["acme", "other"]}) == {"ok": said}
     answer = control_node.ask("revoke_by_stamped_headers", headers={"tenant": "acme"}, terminate=True, signal="KILL")
@@ -395,7 +395,7 @@ def test_events_are_switched_on_and_off_and_heartbeats_sent(control_node: Contro
         ("election", {"id": "x", "topic": "task", "action": {"task": "t"}}, "cannot"),
     ],
 )
-def test_what_a_node_cannot_do_it_says_and_does_not(
+def test_an_unsupported_command_gets_an_error_and_has_no_effect(
     control_node: ControlNode, command: str, arguments: dict[str, Any], said: str
 ):
     answer = control_node.ask(command, **arguments)

@@ -61,7 +61,7 @@ def ids(infos: Iterable[dict[str, object]]) -> set[object]:
     return {info["id"] for info in infos}
 
 
-def test_what_has_begun_runs_and_what_has_not_waits():
+def test_a_snapshot_separates_running_and_waiting_tasks():
     state = node(2, Delivered(arrivals(4)), multiplier=2)
     first = next(iter(state.children[1].in_flight))
     step(state, [JobStarted(1, first, 2.0)], now(2.0))
@@ -91,7 +91,7 @@ def test_tasks_are_found_by_their_ids():
     assert {task_id: state_and_info[0] for task_id, state_and_info in found.items()} == {"id1": "reserved"}
 
 
-def test_what_is_shown_has_a_bound_and_what_is_counted_has_none():
+def test_a_snapshot_lists_a_bounded_number_of_tasks_and_counts_all():
     count = SHOWN_MAX + 500
     state = node(count, Delivered(arrivals(count)))
     for seq in tuple(state.children[1].in_flight)[: SHOWN_MAX + 100]:
@@ -102,14 +102,14 @@ def test_what_is_shown_has_a_bound_and_what_is_counted_has_none():
     assert len(snapshot.waiting) == snapshot.waiting_count == 400
 
 
-def test_looking_changes_nothing():
+def test_taking_a_snapshot_does_not_change_the_state():
     state = node(2, Delivered(arrivals(4)), multiplier=2)
     in_flight = dict(state.children[1].in_flight)
     seen(state)
     assert state.children[1].in_flight == in_flight
 
 
-def test_pools_are_summed_and_told_one_by_one():
+def test_pool_facts_give_totals_and_list_each_pool():
     policy = EnginePolicy(
         pools=(PoolPolicy("prefork", 4), PoolPolicy("asyncio", 1, 1000, kills=False)), time_limit_s=9.0
     )
@@ -132,7 +132,7 @@ def test_the_broker_is_shown_without_its_password():
 
 
 @pytest.mark.posix("expects every field of getrusage")
-def test_the_broker_and_the_pool_have_all_that_celery_tells_of_them():
+def test_broker_usage_and_queue_facts_have_celerys_keys():
     told = json.loads((VECTORS / "control-stats.redis.json").read_text())["decoded"]["replies"][0]["body"]
     (stats,) = told.values()
     assert stats["broker"].keys() == broker_facts("redis", "").keys()

@@ -30,7 +30,7 @@ def message(**headers: Any) -> Message:
         ({}, False),
     ],
 )
-def test_one_value_of_one_stamp_is_enough(stamps: dict[str, Any], revoked: bool):
+def test_one_matching_stamp_value_revokes_a_message(stamps: dict[str, Any], revoked: bool):
     known = RevokedStamps()
     assert not known.values
     known.add({"tenant": ["acme", "other"], "count": ["7"]})
@@ -44,20 +44,20 @@ def test_stamps_are_found_beside_headers_of_the_callers_own():
     assert stamps_of(message(stamps={"a": ["1"]}, colour="red")) == {"a": ["1"]}
 
 
-def test_what_cannot_be_read_bears_no_stamps():
+def test_an_unreadable_message_has_no_stamps():
     assert stamps_of(Message("id", "t", "q", b"[" * 100_000, b"")) == {}
     assert stamps_of(Message("id", "t", "q", b"{}", b"{}")) == {}
     assert stamps_of(message(stamps=[1])) == {}
 
 
-def test_the_newest_are_remembered():
+def test_only_the_newest_revoked_stamps_are_remembered():
     known = RevokedStamps()
     known.add({"n": list(range(STAMPS_MAX + 1))})
     assert not known.cover({"n": [0]})
     assert known.cover({"n": [STAMPS_MAX]})
 
 
-def test_where_no_store_keeps_cancellations_a_node_remembers_the_newest_ids():
+def test_a_node_remembers_the_newest_revoked_ids_if_no_store_keeps_them():
     barred, empty = RevokedTasks(keeps_ids=True), EngineState(EnginePolicy(), {})
     word = TasksCancelled(("id", "other"), terminate=True)
     assert barred.note(word, empty) is word
@@ -66,13 +66,13 @@ def test_where_no_store_keeps_cancellations_a_node_remembers_the_newest_ids():
     assert not barred.covers(message())
 
 
-def test_where_a_store_keeps_cancellations_a_node_remembers_no_ids():
+def test_a_node_remembers_no_revoked_ids_if_a_store_keeps_them():
     barred = RevokedTasks(keeps_ids=False)
     barred.note(TasksCancelled(("id",)), EngineState(EnginePolicy(), {}))
     assert not barred.covers(message())
 
 
-def test_messages_with_a_revoked_stamp_are_barred():
+def test_a_message_with_a_revoked_stamp_counts_as_revoked():
     barred = RevokedTasks(keeps_ids=False)
     barred.note(StampsRevoked({"tenant": ["acme"]}), EngineState(EnginePolicy(), {}))
     assert barred.covers(message(stamps={"tenant": ["acme"]}))

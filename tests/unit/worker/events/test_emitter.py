@@ -65,7 +65,7 @@ def make(air: Air) -> Iterator[Callable[..., EventEmitter]]:
         emitter.stop()
 
 
-def test_a_worker_says_that_it_comes_is_there_and_goes(air: Air, make: Callable[..., EventEmitter]):
+def test_a_worker_sends_online_heartbeat_and_offline_events(air: Air, make: Callable[..., EventEmitter]):
     emitter = make(heartbeat_s=0.02)
     emitter.start()
     eventually(lambda: len(air.of("worker-heartbeat")) >= 2)
@@ -96,14 +96,14 @@ def test_events_of_tasks_leave_together_as_a_list(air: Air, make: Callable[..., 
     assert len(air.letters) < 10
 
 
-def test_without_heartbeats_and_task_events_nothing_is_said(air: Air, make: Callable[..., EventEmitter]):
+def test_nothing_is_sent_without_heartbeats_and_task_events(air: Air, make: Callable[..., EventEmitter]):
     emitter = make(heartbeat_s=None)
     emitter.start()
     emitter.stop()
     assert air.tries == 0
 
 
-def test_who_asks_for_a_heartbeat_gets_one_at_once(air: Air, make: Callable[..., EventEmitter]):
+def test_a_requested_heartbeat_is_sent_at_once(air: Air, make: Callable[..., EventEmitter]):
     emitter = make(heartbeat_s=None)
     emitter.start()
     emitter.beat()
@@ -112,7 +112,7 @@ def test_who_asks_for_a_heartbeat_gets_one_at_once(air: Air, make: Callable[...,
     assert not {"active", "processed", "loadavg"} & set(event)
 
 
-def test_what_cannot_be_said_now_is_said_in_order_when_the_broker_is_back(air: Air, make: Callable[..., EventEmitter]):
+def test_events_buffered_during_an_outage_are_sent_in_order_afterwards(air: Air, make: Callable[..., EventEmitter]):
     emitter = make(heartbeat_s=None)
     air.away = True
     emitter.start()
@@ -126,7 +126,7 @@ def test_what_cannot_be_said_now_is_said_in_order_when_the_broker_is_back(air: A
     assert emitter.dropped == 0
 
 
-def test_of_too_many_events_the_oldest_are_lost_and_counted(
+def test_the_oldest_events_beyond_the_buffer_are_dropped_and_counted(
     air: Air, make: Callable[..., EventEmitter], caplog: pytest.LogCaptureFixture
 ):
     emitter = make(heartbeat_s=None)
@@ -140,7 +140,7 @@ def test_of_too_many_events_the_oldest_are_lost_and_counted(
     eventually(lambda: "7 events were lost" in caplog.text)
 
 
-def test_an_event_that_cannot_be_written_costs_itself_only(air: Air, make: Callable[..., EventEmitter]):
+def test_an_unencodable_event_does_not_affect_other_events(air: Air, make: Callable[..., EventEmitter]):
     emitter = make(heartbeat_s=None)
     emitter.start()
     emitter.note("task-odd", 1.0, {"uuid": object()})
@@ -151,7 +151,7 @@ def test_an_event_that_cannot_be_written_costs_itself_only(air: Air, make: Calla
     eventually(lambda: air.of("task-started"))
 
 
-def test_an_end_comes_in_time_while_the_broker_is_down(air: Air, make: Callable[..., EventEmitter]):
+def test_stop_returns_while_the_broker_is_down(air: Air, make: Callable[..., EventEmitter]):
     emitter = make(heartbeat_s=0.01)
     air.away = True
     emitter.start()

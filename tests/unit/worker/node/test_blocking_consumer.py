@@ -94,13 +94,13 @@ def claimed(broker):
     return depth.claimed
 
 
-def test_it_needs_no_more_than_a_broker(broker):
+def test_the_wakeup_adapter_works_with_any_broker(broker):
     assert isinstance(broker, Broker)
     assert broker.wakeups is None
     assert isinstance(WakeupAdapter(broker), Wakeups)
 
 
-def test_what_is_there_comes_at_once_and_what_is_published_later_wakes_the_node(broker, link):
+def test_waiting_messages_arrive_at_once_and_later_ones_wake_the_node(broker, link):
     broker.publish([message("a"), message("b")])
     link.want(10)
     assert [one.message.id for one in turn(link, lambda got: len(got) == 2)] == ["a", "b"]
@@ -113,7 +113,7 @@ def test_what_is_there_comes_at_once_and_what_is_published_later_wakes_the_node(
     assert [one.message.id for one in got] == ["c", "d"]
 
 
-def test_a_hungry_node_asks_rarely_while_nothing_comes(broker, link):
+def test_an_idle_node_with_demand_polls_rarely(broker, link):
     link.want(1)
     turn(link, lambda _: broker.takes >= 2)
     before, began = broker.takes, time.monotonic()
@@ -125,7 +125,7 @@ def test_a_hungry_node_asks_rarely_while_nothing_comes(broker, link):
 
 
 @pytest.mark.posix("the test waits on an empty selector")
-def test_what_came_when_the_demand_was_over_goes_back_unpenalised(broker, link):
+def test_a_message_claimed_after_demand_ended_is_released_without_a_crash(broker, link):
     link.want(1)
     turn(link, lambda _: broker.takes >= 2)
     link.want(0)
@@ -138,7 +138,7 @@ def test_what_came_when_the_demand_was_over_goes_back_unpenalised(broker, link):
 
 
 @pytest.mark.posix("the test waits on an empty selector")
-def test_what_came_when_the_demand_was_over_is_there_if_it_comes_back_soon(broker, link):
+def test_a_message_claimed_after_demand_ended_is_delivered_if_demand_returns_soon(broker, link):
     link.want(1)
     turn(link, lambda _: broker.takes >= 2)
     link.want(0)
@@ -149,7 +149,7 @@ def test_what_came_when_the_demand_was_over_is_there_if_it_comes_back_soon(broke
     assert not broker.settle([Settlement(got.receipt, Ack())]).stale
 
 
-def test_a_broker_that_is_down_is_told_once_and_back_again(broker, link, told):
+def test_a_broker_outage_is_logged_once_and_so_is_its_end(broker, link, told):
     link.want(1)
     turn(link, lambda _: broker.takes >= 2)
     broker.away = True
@@ -161,7 +161,7 @@ def test_a_broker_that_is_down_is_told_once_and_back_again(broker, link, told):
     assert told[-1] == "broker_recovered"
 
 
-def test_closing_hands_back_what_is_here_and_ends_the_thread(broker, link):
+def test_closing_releases_buffered_messages_and_ends_the_thread(broker, link):
     link.want(1)
     turn(link, lambda _: broker.takes >= 2)
     link.want(0)
@@ -172,7 +172,7 @@ def test_closing_hands_back_what_is_here_and_ends_the_thread(broker, link):
     assert "blocking-consumer" not in [thread.name for thread in threading.enumerate()]
 
 
-def test_an_error_that_is_none_of_ours_does_not_end_the_taking(broker, link):
+def test_an_unexpected_error_does_not_end_the_consumer_thread(broker, link):
     link.want(1)
     turn(link, lambda _: broker.takes >= 2)
     take = broker.take
@@ -191,7 +191,7 @@ def test_an_error_that_is_none_of_ours_does_not_end_the_taking(broker, link):
 
 
 @pytest.mark.posix("needs a pipe that does not block")
-def test_an_event_that_is_left_too_late_is_written_nowhere():
+def test_an_event_posted_after_close_writes_to_no_descriptor():
     mailbox = EventQueue()
     mailbox.close()
     read, write = os.pipe()  # with the same descriptors, most likely
@@ -205,7 +205,7 @@ def test_an_event_that_is_left_too_late_is_written_nowhere():
         os.close(write)
 
 
-def test_what_the_thread_has_claimed_arrives_with_a_commit_that_could_claim_itself(broker, link):
+def test_messages_claimed_by_the_thread_are_delivered_with_the_next_settlement(broker, link):
     assert broker.facts.claims_in_settle
     broker.publish([Message("ended", "t", "q", b"{}", b"[]")])
     (ended,) = broker.take(["q"], 1, 0.0)

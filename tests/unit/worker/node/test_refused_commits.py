@@ -78,7 +78,7 @@ def held(broker):
 
 
 @pytest.mark.parametrize("verdict", [Ack(), Bury("because")])
-def test_what_is_refused_is_kept_and_tried_again_and_all_else_is_committed_and_told(broker, link, told, held, verdict):
+def test_a_refused_settlement_is_retried_while_the_others_are_committed_and_reported(broker, link, told, held, verdict):
     broker.refuses = {held[1]}
     link.settle([Settlement(held[0], Ack()), Settlement(held[1], verdict), Settlement(held[2], Ack())], held)
     (event,) = link.step()
@@ -112,7 +112,7 @@ def test_large_messages_are_taken_a_few_at_a_time_until_small_ones_follow(broker
     assert counts == [3, 2, 2, 2, 3]
 
 
-def test_what_was_committed_before_the_broker_went_down_is_told_and_not_taken_for_lost(broker, link, held):
+def test_settlements_committed_before_an_outage_are_reported_as_done_and_not_stale(broker, link, held):
     broker.refuses = {held[0]}
     broker.away_after = 1
     link.settle([Settlement(receipt, Ack()) for receipt in held], held)
@@ -127,9 +127,7 @@ def test_what_was_committed_before_the_broker_went_down_is_told_and_not_taken_fo
     assert broker.admin.depth(["q"])[0].claimed == 0
 
 
-def test_a_broker_that_goes_down_while_it_is_listened_to_is_asked_again_and_what_came_is_told(
-    broker, link, told, monkeypatch
-):
+def test_an_outage_during_listen_keeps_the_deliveries_and_listening_is_retried(broker, link, told, monkeypatch):
     def unavailable(queues):
         raise BrokerUnavailable("gone fishing")
 
@@ -146,7 +144,7 @@ def test_a_broker_that_goes_down_while_it_is_listened_to_is_asked_again_and_what
     assert link._is_listening
 
 
-def test_what_is_refused_later_does_not_replace_what_was_refused_before(broker, link, held):
+def test_a_later_refused_settlement_does_not_replace_an_earlier_one(broker, link, held):
     broker.refuses = set(held[:2])
     for receipt in held:
         link.settle([Settlement(receipt, Ack())], held)
@@ -160,7 +158,7 @@ def test_what_is_refused_later_does_not_replace_what_was_refused_before(broker, 
     assert broker.admin.depth(["q"])[0].claimed == 0
 
 
-def test_what_is_kept_is_not_told_as_done_when_something_else_is(broker, link, held):
+def test_a_refused_settlement_is_not_reported_as_done_with_another(broker, link, held):
     broker.refuses = {held[0]}
     link.settle([Settlement(held[0], Ack())], held[:1])
     assert not [one for one in link.step() if one.done]
@@ -174,7 +172,7 @@ def test_what_is_kept_is_not_told_as_done_when_something_else_is(broker, link, h
     assert [one.done for one in link.step()] == [(held[0],)]
 
 
-def test_who_got_all_that_he_wished_for_finds_more_though_nothing_changed_since(broker, link):
+def test_a_fully_satisfied_claim_is_followed_by_another_without_a_change_signal(broker, link):
     # As where senders cannot ring, and what a node does itself is no change.
     changes = [True]
     broker.wakeups.has_changed = lambda: bool(changes and changes.pop())
@@ -230,7 +228,7 @@ class Fencing(Picky):
         return [receipt for receipt in receipts if receipt in self.lost]
 
 
-def test_an_end_that_is_lost_after_what_follows_was_published_is_not_remembered():
+def test_follow_ups_of_a_stale_settlement_are_published_once_and_then_forgotten():
     broker = Fencing(uuid.uuid4().hex)
     broker.open()
     try:
