@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from celeriac.adapters.memory.store import store_of_url
 from celeriac.adapters.sqlite.broker import SqliteBroker
-from celeriac.adapters.sqlite.driver import Connection
+from celeriac.adapters.sqlite.driver import ClockedConnection
 from celeriac.adapters.sqlite.sweep import SWEEP_IN_TAKE_EACH_S, SqliteSweeper, claimed_queues, remove_owner
 
 
@@ -29,7 +29,7 @@ class _MemorySweeper(SqliteSweeper):
         return self.sweep() if is_due else 0
 
 
-def _remove_expired_owners(conn: Connection) -> tuple[int, set[str]]:
+def _remove_expired_owners(conn: ClockedConnection) -> tuple[int, set[str]]:
     """Requeue the claims of expired leases without counting a crash. Return their number and their queues."""
     requeued = 0
     queues: set[str] = set()

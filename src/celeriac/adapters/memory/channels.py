@@ -56,7 +56,7 @@ class MemoryChannels:
 
 
 class _Listener:
-    """A listener that has a descriptor only if it is asked for one. Implements `Listener`."""
+    """A listener that has a descriptor only if it is asked for one. Implements `WakeupListener`."""
 
     def __init__(self, channels: MemoryChannels, names: frozenset[str]) -> None:
         self.names = names

@@ -14,7 +14,7 @@ from typing import Any
 from celeriac.adapters.base.options import DEFAULT_CONNECT_TIMEOUT_S
 from celeriac.adapters.memory.channels import MemoryChannels
 from celeriac.adapters.sqlite.connection import STATEMENTS_CACHED, SqliteConnection
-from celeriac.adapters.sqlite.driver import Connection
+from celeriac.adapters.sqlite.driver import ClockedConnection
 from celeriac.adapters.sqlite.schema import migrate
 from celeriac.adapters.sqlite.store import SqliteStore
 from celeriac.model.clock import Clock, SystemClock
@@ -22,7 +22,7 @@ from celeriac.model.urls import parse_url
 from celeriac.system.fork import after_fork
 
 
-class _Database(Connection):
+class _Database(ClockedConnection):
     """A database in memory, which lives as long as this connection to it."""
 
     def __init__(self) -> None:
@@ -52,7 +52,7 @@ class _MemoryConnection(SqliteConnection):
     def check_location(self) -> None:
         """Do nothing, because there is no file."""
 
-    def _connected(self, now: float, deadline: float) -> Connection:
+    def _connected(self, now: float, deadline: float) -> ClockedConnection:
         if self._conn is None:
             self._conn = _new_database(self.clock)
             self.generation += 1

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from celeriac.adapters.base.failures import decode_error
 from celeriac.adapters.sqlite import lanes
 from celeriac.adapters.sqlite import messages as messages_sql
-from celeriac.adapters.sqlite.driver import Connection
+from celeriac.adapters.sqlite.driver import ClockedConnection
 from celeriac.adapters.sqlite.schema import StateRow
 from celeriac.adapters.sqlite.store import StoreHandle
 from celeriac.model.message import DeadLetter, Depth, Message, MessageState, PeekedMessage
@@ -104,7 +104,7 @@ class SqliteAdmin(BrokerAdmin):
             self._handle.store.notify_queue(queue)
 
 
-def _depth(conn: Connection, queues: Sequence[str]) -> list[Depth]:
+def _depth(conn: ClockedConnection, queues: Sequence[str]) -> list[Depth]:
     """Return the message counts of the named queues (default: all), sorted by name."""
     now = conn.clock.wall()
     if queues:
@@ -138,7 +138,7 @@ def decode_or_placeholder(key: int, data: bytes) -> Message:
         return messages_sql.damaged_message(key, data)
 
 
-def _peek(conn: Connection, queue: str, limit: int, wanted: MessageState | None = None) -> list[PeekedMessage]:
+def _peek(conn: ClockedConnection, queue: str, limit: int, wanted: MessageState | None = None) -> list[PeekedMessage]:
     """Return the next messages in delivery order, optionally only those in the state `wanted`."""
     now = conn.clock.wall()
     row = conn.execute("select id from queue where name=?", (queue,)).fetchone()
@@ -173,7 +173,7 @@ def _peek(conn: Connection, queue: str, limit: int, wanted: MessageState | None 
     return views
 
 
-def _purge(conn: Connection, queue: str) -> int:
+def _purge(conn: ClockedConnection, queue: str) -> int:
     """Delete one batch of ready and delayed messages and return their number, 0 once the queue is empty."""
     row = conn.execute("select id from queue where name=?", (queue,)).fetchone()
     if row is None:
@@ -194,7 +194,7 @@ def _purge(conn: Connection, queue: str) -> int:
     return len(keys)
 
 
-def read_letters(conn: Connection, clauses: str, *values: object) -> list[DeadLetter]:
+def read_letters(conn: ClockedConnection, clauses: str, *values: object) -> list[DeadLetter]:
     """Return the rows of ``dead`` that `clauses` select, with their messages."""
     rows = conn.execute(
         "select key, (select data from message m where m.key=dead.key), reason, buried_at, crashes, parked, error, "  # noqa: S608 - our own text
@@ -215,7 +215,9 @@ def read_letters(conn: Connection, clauses: str, *values: object) -> list[DeadLe
     ]
 
 
-def _revive(conn: Connection, ids: Iterable[str], parked_tasks: Iterable[str], until_at: float | None) -> list[str]:
+def _revive(
+    conn: ClockedConnection, ids: Iterable[str], parked_tasks: Iterable[str], until_at: float | None
+) -> list[str]:
     """Requeue dead letters, clearing their crash counts and failure results. Return the queue of each."""
     found = {row.key: row for task_id in ids for row in _dead_rows(conn, _NAMED, task_id, until_at)}
     found.update({row.key: row for task in parked_tasks for row in _dead_rows(conn, "parked and task=?", task)})
@@ -223,7 +225,7 @@ def _revive(conn: Connection, ids: Iterable[str], parked_tasks: Iterable[str], u
     return _requeue_dead(conn, found.values())
 
 
-def _requeue_dead(conn: Connection, rows: Iterable[_DeadRow]) -> list[str]:
+def _requeue_dead(conn: ClockedConnection, rows: Iterable[_DeadRow]) -> list[str]:
     queues: list[str] = []
     for row in sorted(rows):
         conn.execute("delete from dead where key=?", (row.key,))
@@ -236,12 +238,12 @@ def _requeue_dead(conn: Connection, rows: Iterable[_DeadRow]) -> list[str]:
     return queues
 
 
-def _has_parked(conn: Connection) -> bool:
+def _has_parked(conn: ClockedConnection) -> bool:
     """Return whether any message is parked, waiting for a worker that knows its task."""
     return conn.execute("select 1 from dead where parked limit 1").fetchone() is not None
 
 
-def _dead_rows(conn: Connection, where: str, *values: object) -> list[_DeadRow]:
+def _dead_rows(conn: ClockedConnection, where: str, *values: object) -> list[_DeadRow]:
     rows = conn.execute(
         f"select key, queue, rank, attempt, parked, task_id from dead where {where}",  # noqa: S608 - our own text
         values,
@@ -249,7 +251,7 @@ def _dead_rows(conn: Connection, where: str, *values: object) -> list[_DeadRow]:
     return [_DeadRow(*row) for row in rows]
 
 
-def _drop(conn: Connection, ids: Iterable[str], until_at: float | None) -> tuple[int, set[str]]:
+def _drop(conn: ClockedConnection, ids: Iterable[str], until_at: float | None) -> tuple[int, set[str]]:
     """Delete dead letters permanently. Return their number, and the queues in which that has freed a lane."""
     keys = {row.key for task_id in ids for row in _dead_rows(conn, _NAMED, task_id, until_at)}
     freed = lanes.queues_of(conn, keys)
@@ -257,7 +259,7 @@ def _drop(conn: Connection, ids: Iterable[str], until_at: float | None) -> tuple
     return len(keys), freed
 
 
-def _cancel(conn: Connection, ids: Sequence[str], keep_s: float) -> list[str]:
+def _cancel(conn: ClockedConnection, ids: Sequence[str], keep_s: float) -> list[str]:
     """Flag tasks as cancelled and requeue their parked messages. Return the queue of each requeued message."""
     until_at = conn.clock.wall() + keep_s
     conn.executemany(

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from celeriac.adapters.sqlite.driver import Connection
+from celeriac.adapters.sqlite.driver import ClockedConnection
 from celeriac.adapters.sqlite.lanes import LaneTurns, priorities
 
 CHECK_EVERY = 100
@@ -42,7 +42,7 @@ class StarvationGuard:
         before, worst = self._taken.get(queue, (0, 0))
         self._taken[queue] = (before + count, max(worst, int(rank)))
 
-    def find_starved(self, conn: Connection, queue: int, turns: LaneTurns) -> StarvedMessage | None:
+    def find_starved(self, conn: ClockedConnection, queue: int, turns: LaneTurns) -> StarvedMessage | None:
         """Return a starved message to claim ahead of more urgent ones, or None."""
         count, worst = self._taken.get(queue, (0, 0))
         if count < CHECK_EVERY:

@@ -13,7 +13,7 @@ from celeriac.adapters.base.backlog import Position, decode_position, encode_cur
 from celeriac.adapters.base.priorities import LEVELS
 from celeriac.adapters.sqlite import messages as messages_sql
 from celeriac.adapters.sqlite.admin import decode_or_placeholder
-from celeriac.adapters.sqlite.driver import Connection
+from celeriac.adapters.sqlite.driver import ClockedConnection
 from celeriac.adapters.sqlite.lanes import HAS_LANE, LAST_FRACTION
 from celeriac.adapters.sqlite.messages import PackedMessage, QueueIds
 from celeriac.adapters.sqlite.schema import StateRow
@@ -89,7 +89,7 @@ class SqliteBacklog(Backlog):
 
 
 def _read(
-    conn: Connection, queue: str, start: Position, limit: int, *, until: float = math.inf, skip: int = 0
+    conn: ClockedConnection, queue: str, start: Position, limit: int, *, until: float = math.inf, skip: int = 0
 ) -> list[ScannedMessage]:
     """Return the messages of one part after `start`. `until` bounds the due time or rank, and `skip` is an offset."""
     part, place, key = start
@@ -121,7 +121,7 @@ def _read(
     return found
 
 
-def _scan(conn: Connection, queue: str, state: WaitingState | None, cursor: str | None, limit: int) -> ScanStep:
+def _scan(conn: ClockedConnection, queue: str, state: WaitingState | None, cursor: str | None, limit: int) -> ScanStep:
     """Return the next messages after `cursor`."""
     now = conn.clock.wall()
     if cursor:
@@ -154,7 +154,7 @@ class _Waiting(NamedTuple):
     values: Mapping[str, object]
 
 
-def _find_waiting(conn: Connection, queue: str, cursor: str) -> _Waiting | None:
+def _find_waiting(conn: ClockedConnection, queue: str, cursor: str) -> _Waiting | None:
     """Return the state row at a cursor, or None if the message no longer waits there."""
     part, place, key = decode_position(cursor)
     column, sources = _PARTS[part]
@@ -170,7 +170,7 @@ def _find_waiting(conn: Connection, queue: str, cursor: str) -> _Waiting | None:
 
 
 def _change(
-    conn: Connection,
+    conn: ClockedConnection,
     queues: QueueIds,
     queue: str,
     changes: Iterable[tuple[ScannedMessage, PackedMessage | None]],
@@ -195,7 +195,7 @@ def _change(
     return changed
 
 
-def _replace(conn: Connection, waiting: _Waiting, data: bytes, target: int, due_at: float | None) -> None:
+def _replace(conn: ClockedConnection, waiting: _Waiting, data: bytes, target: int, due_at: float | None) -> None:
     """Give a waiting message new bytes, and put it into the queue with the id `target`."""
     conn.execute("update message set data=? where key=?", (data, waiting.key))
     stays = target == waiting.state.queue
@@ -209,7 +209,7 @@ def _replace(conn: Connection, waiting: _Waiting, data: bytes, target: int, due_
         messages_sql.enqueue_as_new(conn, waiting.key, waiting.state._replace(queue=target), due_at)
 
 
-def _seek(conn: Connection, queue: str, state: WaitingState, task_id: str) -> str | None:
+def _seek(conn: ClockedConnection, queue: str, state: WaitingState, task_id: str) -> str | None:
     """Look for a task among the messages that were stored soon after its id was generated."""
     if (at := created_at(task_id)) is None:
         return None
@@ -226,7 +226,7 @@ def _seek(conn: Connection, queue: str, state: WaitingState, task_id: str) -> st
     return None
 
 
-def _sample(conn: Connection, queue: str, state: WaitingState, size: int, total: int) -> list[ScannedMessage]:
+def _sample(conn: ClockedConnection, queue: str, state: WaitingState, size: int, total: int) -> list[ScannedMessage]:
     """Return messages at evenly spread positions. Keys are times, so positions have to be counted in the index."""
     now = conn.clock.wall()
     starts: list[Position] = [(_DUE_PART, now, 0)] if state == "delayed" else [_DUE_START, _READY_START]
@@ -245,7 +245,7 @@ def _sample(conn: Connection, queue: str, state: WaitingState, size: int, total:
     return found
 
 
-def _fronts(conn: Connection, queue: str) -> list[ScannedMessage]:
+def _fronts(conn: ClockedConnection, queue: str) -> list[ScannedMessage]:
     """Return the first message that is due, and the oldest ready one of each priority."""
     found = _read(conn, queue, _DUE_START, 1, until=conn.clock.wall())
     for priority in range(LEVELS):
@@ -271,7 +271,7 @@ select (select count(*) from {_READY}) + (select count(*) from {_BLOCKED}),
 """  # noqa: S608 - our own constants
 
 
-def _measure(conn: Connection, queue: str, mark: object) -> QueueMeasure:
+def _measure(conn: ClockedConnection, queue: str, mark: object) -> QueueMeasure:
     """Count the waiting messages, and those whose keys are larger than `mark`."""
     row: Sequence[Any] = conn.execute(_MEASURE, {"queue": queue, "mark": mark}).fetchone()
     ready, new_ready, delayed, new_delayed, last_key = row

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from celeriac.adapters.base.errors import STORE_ERRORS
 from celeriac.adapters.sqlite.channels import POLL_INTERVAL_S, wait_for_wakeup
-from celeriac.adapters.sqlite.driver import Connection
+from celeriac.adapters.sqlite.driver import ClockedConnection
 from celeriac.adapters.sqlite.leases import BOOT_ID
 from celeriac.adapters.sqlite.store import SqliteStore, StoreHandle
 from celeriac.model.ids import random_id
@@ -54,7 +54,7 @@ def _channel_of(subscriber: str) -> str:
     return f"s-{subscriber}"
 
 
-def _subscribers(conn: Connection, topic: str) -> list[str]:
+def _subscribers(conn: ClockedConnection, topic: str) -> list[str]:
     rows = conn.execute(
         "select distinct subscriber from subscription where (topic=? or substr(topic, -1)='*'"
         " and substr(?, 1, length(topic)-1)=substr(topic, 1, length(topic)-1)) and boot_id=? and lease_until>?",
@@ -63,7 +63,7 @@ def _subscribers(conn: Connection, topic: str) -> list[str]:
     return [subscriber for (subscriber,) in rows]
 
 
-def _insert_broadcast(conn: Connection, topic: str, data: bytes) -> None:
+def _insert_broadcast(conn: ClockedConnection, topic: str, data: bytes) -> None:
     conn.execute("insert into broadcast(topic, data, published_at) values(?,?,?)", (topic, data, conn.clock.wall()))
 
 
@@ -80,7 +80,7 @@ class SqliteSubscription:
         self._closed = False
         self._last_id = store.main.write(self._register)
 
-    def _register(self, conn: Connection) -> int:
+    def _register(self, conn: ClockedConnection) -> int:
         """Register or renew the subscription and return the id of the last message published so far."""
         self._lease_until = conn.clock.monotonic() + _SUBSCRIPTION_TTL_S
         conn.execute("delete from subscription where subscriber=?", (self._subscriber,))
@@ -107,7 +107,7 @@ class SqliteSubscription:
             wait_for_wakeup(self._listener, min(left_s, POLL_INTERVAL_S))
         return ()
 
-    def _read_messages(self, conn: Connection) -> list[tuple[str, bytes]]:
+    def _read_messages(self, conn: ClockedConnection) -> list[tuple[str, bytes]]:
         rows = conn.execute(
             "select id, topic, data from broadcast where id>? order by id limit ?", (self._last_id, _READ_MAX)
         ).fetchall()

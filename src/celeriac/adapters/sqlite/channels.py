@@ -26,7 +26,7 @@ POLL_INTERVAL_S = 0.05
 """How often a blocked consumer polls without a wakeup. Writers that run as another user cannot notify this process."""
 
 
-class Listener(Protocol):
+class WakeupListener(Protocol):
     """A listener on some channels."""
 
     def fileno(self) -> int:
@@ -60,7 +60,7 @@ class Channels(Protocol):
         """Release what notifying has acquired. Idempotent."""
         ...
 
-    def listen(self, names: Sequence[str]) -> Listener | None:
+    def listen(self, names: Sequence[str]) -> WakeupListener | None:
         """Return a listener for these channels, or None if wakeups are unavailable."""
         ...
 
@@ -175,7 +175,7 @@ class FileChannels(Notifier):
             listener.after_fork_in_child()
 
 
-def wait_for_wakeup(listener: Listener | None, wait_s: float) -> None:
+def wait_for_wakeup(listener: WakeupListener | None, wait_s: float) -> None:
     """Wait up to `wait_s` for a notification, or sleep for that long if wakeups are unavailable."""
     if listener is None:
         time.sleep(wait_s)

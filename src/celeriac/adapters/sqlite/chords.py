@@ -26,7 +26,7 @@ from celeriac.adapters.base.chords import (
     next_offsets,
     results_ttl_s,
 )
-from celeriac.adapters.sqlite.driver import Connection
+from celeriac.adapters.sqlite.driver import ClockedConnection
 from celeriac.adapters.sqlite.kv import ALIVE, Clocks, clocks
 from celeriac.adapters.sqlite.store import StoreHandle
 from celeriac.model.chords import KEEP_S_DEFAULT, ChordFailures, ChordHeader, CompletedHeader, HeaderResult
@@ -134,12 +134,12 @@ class _Row(Struct):
     is_alive: bool = True
 
 
-def _find(conn: Connection, chord_id: str, now: Clocks) -> _Row | None:
+def _find(conn: ClockedConnection, chord_id: str, now: Clocks) -> _Row | None:
     found = conn.execute(_FIND, {**now, "id": chord_id}).fetchone()
     return None if found is None else _Row(*found)
 
 
-def _register_chords(conn: Connection, headers: Sequence[ChordHeader]) -> None:
+def _register_chords(conn: ClockedConnection, headers: Sequence[ChordHeader]) -> None:
     now = clocks(conn)
     for header in headers:
         row = _get_or_create(conn, header.group_id, header.expires_s, now)
@@ -149,13 +149,13 @@ def _register_chords(conn: Connection, headers: Sequence[ChordHeader]) -> None:
     remove_expired(conn, now)
 
 
-def _add_header_task(conn: Connection, group_id: str, task_id: str, expires_s: float | None) -> None:
+def _add_header_task(conn: ClockedConnection, group_id: str, task_id: str, expires_s: float | None) -> None:
     row = _get_or_create(conn, group_id, expires_s, clocks(conn))
     if conn.execute(_ANNOUNCE, {"key": row.key, "task": task_id}).rowcount:
         conn.execute(_ADD_TO_SIZE, {"key": row.key, "added": 1})
 
 
-def _add_result(conn: Connection, part: HeaderResult) -> int | CompletedHeader | None:
+def _add_result(conn: ClockedConnection, part: HeaderResult) -> int | CompletedHeader | None:
     """Count a header result. If this task completed the chord, return the key to pass to `_read_results`.
 
     The results of a chord that has failed are returned at once, because they may change after this transaction.
@@ -181,7 +181,7 @@ def _add_result(conn: Connection, part: HeaderResult) -> int | CompletedHeader |
     return row.key
 
 
-def _count(conn: Connection, row: _Row, part: HeaderResult, now: Clocks) -> bool:
+def _count(conn: ClockedConnection, row: _Row, part: HeaderResult, now: Clocks) -> bool:
     """Count a result unless its task has one; a success replaces a failure. Return whether the task had none."""
     params = {"key": row.key, "task": part.task_id, "position": part.index, "entry": part.entry}
     is_new = bool(conn.execute(_ADD_RESULT, params).rowcount)
@@ -198,11 +198,11 @@ def _count(conn: Connection, row: _Row, part: HeaderResult, now: Clocks) -> bool
     return is_new
 
 
-def _keep_s(conn: Connection, row: _Row) -> float:
+def _keep_s(conn: ClockedConnection, row: _Row) -> float:
     return float(conn.execute(_KEEP_S, {"key": row.key, "mark": _FAILED}).fetchone()[0])
 
 
-def _hold(conn: Connection, row: _Row, part: HeaderResult, keep_s: float, now: Clocks) -> CompletedHeader:
+def _hold(conn: ClockedConnection, row: _Row, part: HeaderResult, keep_s: float, now: Clocks) -> CompletedHeader:
     """Keep a chord that has failed, in place of the oldest others if there is no room."""
     completed = _read_results(conn, row.key)
     ttl_s = held_ttl_s(keep_s)
@@ -220,7 +220,7 @@ def _hold(conn: Connection, row: _Row, part: HeaderResult, keep_s: float, now: C
     return replace(completed, keep_s=keep_s, dropped=dropped)
 
 
-def _add_results(conn: Connection, parts: Sequence[HeaderResult]) -> list[str]:
+def _add_results(conn: ClockedConnection, parts: Sequence[HeaderResult]) -> list[str]:
     now = clocks(conn)
     row = _get_or_create(conn, parts[0].group_id, parts[0].expires_s, now)
     if row.completed_by is not None:
@@ -245,7 +245,9 @@ def _add_results(conn: Connection, parts: Sequence[HeaderResult]) -> list[str]:
     return refused
 
 
-def _withdraw_failures(conn: Connection, group_id: str, task_ids: Sequence[str], dry_run: bool) -> ChordFailures | None:
+def _withdraw_failures(
+    conn: ClockedConnection, group_id: str, task_ids: Sequence[str], dry_run: bool
+) -> ChordFailures | None:
     now = clocks(conn)
     row = _find(conn, group_id, now)
     if row is None or not row.is_alive:
@@ -268,7 +270,7 @@ def _withdraw_failures(conn: Connection, group_id: str, task_ids: Sequence[str],
     return ChordFailures(total, held is not None, failed, counted - failed)
 
 
-def _withdraw(conn: Connection, row: _Row, task_id: str) -> bool:
+def _withdraw(conn: ClockedConnection, row: _Row, task_id: str) -> bool:
     """Remove a task's result if it is a failure, and return whether it is. The last failure ends the hold."""
     key = {"key": row.key}
     if not conn.execute(_UNMARK, {**key, "mark": _FAILED + task_id}).rowcount:
@@ -287,12 +289,12 @@ def _withdraw(conn: Connection, row: _Row, task_id: str) -> bool:
     return True
 
 
-def _first_mark(conn: Connection, row: _Row, prefix: str) -> str | None:
+def _first_mark(conn: ClockedConnection, row: _Row, prefix: str) -> str | None:
     found = conn.execute(f"select task_id {_MARKS} limit 1", {"key": row.key, "mark": prefix}).fetchone()
     return None if found is None else str(found[0])
 
 
-def _read_results(conn: Connection, key: int) -> CompletedHeader:
+def _read_results(conn: ClockedConnection, key: int) -> CompletedHeader:
     """Return all header results of a completed chord."""
     rows = conn.execute(_READ_RESULTS, {"key": key}).fetchall()
     saved = next((data for data, section, _, _ in rows[:1] if section == _SAVED_SECTION), b"")
@@ -300,7 +302,7 @@ def _read_results(conn: Connection, key: int) -> CompletedHeader:
     return CompletedHeader(tuple(entries), saved)
 
 
-def _get_or_create(conn: Connection, group_id: str, expires_s: float | None, now: Clocks) -> _Row:
+def _get_or_create(conn: ClockedConnection, group_id: str, expires_s: float | None, now: Clocks) -> _Row:
     """Return the chord with this id and renew its lifetime. Create it if it is missing or expired."""
     row = _find(conn, group_id, now)
     if row is not None:
@@ -314,12 +316,12 @@ def _get_or_create(conn: Connection, group_id: str, expires_s: float | None, now
     return _Row(key)
 
 
-def any_expired(conn: Connection) -> bool:
+def any_expired(conn: ClockedConnection) -> bool:
     """Return whether `remove_expired` has anything to delete."""
     return conn.execute(_EXPIRED, clocks(conn)).fetchone() is not None
 
 
-def remove_expired(conn: Connection, now: Clocks, many: int = _REMOVE_WITH_EACH_WRITE) -> bool:
+def remove_expired(conn: ClockedConnection, now: Clocks, many: int = _REMOVE_WITH_EACH_WRITE) -> bool:
     """Delete a few header results of one expired chord, and the chord once none are left. Return whether there was one."""
     expired = conn.execute(_EXPIRED, now).fetchone()
     if expired is not None and conn.execute(_REMOVE, {"key": expired[0], "many": many}).rowcount < many:

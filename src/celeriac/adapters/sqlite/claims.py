@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from celeriac.adapters.base.priorities import rotated
 from celeriac.adapters.sqlite import lanes
-from celeriac.adapters.sqlite.driver import Connection
+from celeriac.adapters.sqlite.driver import ClockedConnection
 from celeriac.adapters.sqlite.leases import SqliteLeaseOwner
 from celeriac.adapters.sqlite.messages import UNREADABLE, DamagedRow, decode_message
 from celeriac.model.message import Claim, Delivery, Receipt
@@ -70,7 +70,7 @@ class ClaimedRows(NamedTuple):
 NOTHING_CLAIMED = ClaimedRows(rows=[], more=[], cancelled=_NO_KEYS, retries=_NO_KEYS)
 
 
-def queue_status(conn: Connection, node: int, queues: Sequence[str]) -> dict[str, QueueStatus]:
+def queue_status(conn: ClockedConnection, node: int, queues: Sequence[str]) -> dict[str, QueueStatus]:
     """Return the status of each existing, unpaused queue by its name, in one statement."""
     placeholders = ",?" * (len(queues) - 1)
     rows = conn.execute(
@@ -83,7 +83,7 @@ def queue_status(conn: Connection, node: int, queues: Sequence[str]) -> dict[str
     return {status.name: status for status in starmap(QueueStatus, rows)}
 
 
-def has_claimable(conn: Connection, queues: Sequence[str], turns: lanes.LaneTurns) -> bool:
+def has_claimable(conn: ClockedConnection, queues: Sequence[str], turns: lanes.LaneTurns) -> bool:
     """Return whether a claim would find a message. Needs no writer lock."""
     for status in queue_status(conn, 0, queues).values():
         if status.has_due:
@@ -97,7 +97,7 @@ def has_claimable(conn: Connection, queues: Sequence[str], turns: lanes.LaneTurn
     return False
 
 
-def next_due_at(conn: Connection, queues: Iterable[str]) -> float | None:
+def next_due_at(conn: ClockedConnection, queues: Iterable[str]) -> float | None:
     """Return when the next delayed message of these queues is due. A single statement: idle consumers call it often."""
     names = tuple(queues)
     if not names:
@@ -112,7 +112,7 @@ def next_due_at(conn: Connection, queues: Iterable[str]) -> float | None:
 
 
 def claim(
-    conn: Connection,
+    conn: ClockedConnection,
     owner: SqliteLeaseOwner,
     request: Claim,
     rotation: int,
@@ -147,7 +147,9 @@ def claim(
     return ClaimedRows(taken, more, cancelled, retries)
 
 
-def _claim_from_queue(conn: Connection, owner: SqliteLeaseOwner, status: QueueStatus, limit: int) -> list[TakenRow]:
+def _claim_from_queue(
+    conn: ClockedConnection, owner: SqliteLeaseOwner, status: QueueStatus, limit: int
+) -> list[TakenRow]:
     """Claim up to `limit` messages of one queue: a starved one if there is one, then the others in delivery order."""
     has_lanes = status.has_lanes
     if status.has_due:
@@ -170,7 +172,7 @@ def _claim_from_queue(conn: Connection, owner: SqliteLeaseOwner, status: QueueSt
     return [*first, *rows] if first else rows
 
 
-def _claim_front(conn: Connection, node: int, queue: int, limit: int) -> list[TakenRow]:
+def _claim_front(conn: ClockedConnection, node: int, queue: int, limit: int) -> list[TakenRow]:
     """Claim the first messages of a queue without lanes, in three statements however many there are."""
     rows = list(starmap(TakenRow, conn.execute(_TAKE, (queue, limit)).fetchall()))
     if rows:
@@ -184,11 +186,11 @@ def _claim_front(conn: Connection, node: int, queue: int, limit: int) -> list[Ta
     return rows
 
 
-def _read_lane(conn: Connection, queue: int, rank: float, *, after_key: int, limit: int) -> list[TakenRow]:
+def _read_lane(conn: ClockedConnection, queue: int, rank: float, *, after_key: int, limit: int) -> list[TakenRow]:
     return list(starmap(TakenRow, conn.execute(_TAKE_OF_LANE, (queue, rank, after_key, limit)).fetchall()))
 
 
-def _read_in_turns(conn: Connection, turns: lanes.LaneTurns, queue: int, limit: int) -> list[TakenRow]:
+def _read_in_turns(conn: ClockedConnection, turns: lanes.LaneTurns, queue: int, limit: int) -> list[TakenRow]:
     """Read up to `limit` ready messages: by priority, and within one an equal share of each of the next lanes."""
     found: list[TakenRow] = []
     for priority in lanes.priorities(conn, queue):
@@ -203,7 +205,7 @@ def _read_in_turns(conn: Connection, turns: lanes.LaneTurns, queue: int, limit: 
     return found
 
 
-def _read_shares(conn: Connection, queue: int, ranks: list[float], limit: int) -> Iterable[list[TakenRow]]:
+def _read_shares(conn: ClockedConnection, queue: int, ranks: list[float], limit: int) -> Iterable[list[TakenRow]]:
     """Read up to `limit` messages in equal shares from these lanes. What a short lane leaves goes to the others."""
     shares: dict[float, list[TakenRow]] = {rank: [] for rank in ranks}
     while ranks and limit:
@@ -220,7 +222,7 @@ def _read_shares(conn: Connection, queue: int, ranks: list[float], limit: int) -
     return shares.values()
 
 
-def _move_to_claimed(conn: Connection, node: int, queue: int, rows: Sequence[TakenRow]) -> None:
+def _move_to_claimed(conn: ClockedConnection, node: int, queue: int, rows: Sequence[TakenRow]) -> None:
     conn.executemany(
         "insert into claimed(key, node, attempt, crashes, queue, rank) values(?,?,?,?,?,?)",
         [(row.key, node, row.earlier_attempts + 1, row.crashes, queue, row.rank) for row in rows],
@@ -230,7 +232,7 @@ def _move_to_claimed(conn: Connection, node: int, queue: int, rows: Sequence[Tak
     )
 
 
-def _retries(conn: Connection, taken: Iterable[TakenRow]) -> frozenset[int]:
+def _retries(conn: ClockedConnection, taken: Iterable[TakenRow]) -> frozenset[int]:
     query = "select 1 from ordered where key=? and retried_attempt=?"
     return frozenset(
         row.key
@@ -239,7 +241,7 @@ def _retries(conn: Connection, taken: Iterable[TakenRow]) -> frozenset[int]:
     )
 
 
-def _cancelled(conn: Connection, taken: Iterable[TakenRow]) -> frozenset[int]:
+def _cancelled(conn: ClockedConnection, taken: Iterable[TakenRow]) -> frozenset[int]:
     query = "select 1 from cancellation where id=? and (last_key>=? or until_at*1e6>?)"
     keys: set[int] = set()
     for row in taken:
@@ -250,7 +252,7 @@ def _cancelled(conn: Connection, taken: Iterable[TakenRow]) -> frozenset[int]:
     return frozenset(keys)
 
 
-def _promote(conn: Connection, queue: int, limit: int) -> None:
+def _promote(conn: ClockedConnection, queue: int, limit: int) -> None:
     """Move up to `limit` due messages to the `ready` table."""
     now = conn.clock.wall()
     last = conn.execute(

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Concatenate, ParamSpec, TypeVar
 
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
-from celeriac.adapters.sqlite.driver import Connection, MachineClock
+from celeriac.adapters.sqlite.driver import ClockedConnection, MachineClock
 from celeriac.adapters.sqlite.schema import MIGRATIONS, MigrationStep, check_version, migrate
 from celeriac.model.clock import Clock
 from celeriac.model.shield import shield
@@ -134,13 +134,13 @@ class SqliteConnection:
         self._migrations = migrations
         self._lock = threading.RLock()
         self._writer_lock = WriterLock(f"{path}-lock")
-        self._conn: Connection | None = None
+        self._conn: ClockedConnection | None = None
         self._file = (0, 0)
         self._recheck_at = 0.0
         self._inside = False
         self._closed_permanently = False
 
-    def write(self, work: Callable[Concatenate[Connection, P], T], *args: P.args, **kwargs: P.kwargs) -> T:
+    def write(self, work: Callable[Concatenate[ClockedConnection, P], T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Run `work` as one write transaction. On a database error, roll back and raise one of `STORE_ERRORS`."""
         # Helper calls are inlined here, because every message takes this path.
         now = time.monotonic()
@@ -187,7 +187,7 @@ class SqliteConnection:
             if (now := time.monotonic()) - since >= _STALLED_S:
                 self.stalled_at = now
 
-    def read(self, work: Callable[Concatenate[Connection, P], T], *args: P.args, **kwargs: P.kwargs) -> T:
+    def read(self, work: Callable[Concatenate[ClockedConnection, P], T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Run `work`, which must only read. Raises one of `STORE_ERRORS`."""
         now = time.monotonic()
         deadline = now + self.timeout_s
@@ -227,7 +227,7 @@ class SqliteConnection:
         self._lock.release()
         shield.mine.leave()
 
-    def _connected(self, now: float, deadline: float) -> Connection:
+    def _connected(self, now: float, deadline: float) -> ClockedConnection:
         """Return the connection, opening it if needed and checking that the file was not replaced or upgraded (cached briefly)."""
         conn = self._conn
         if conn is not None:
@@ -265,14 +265,14 @@ class SqliteConnection:
             return True
         return found.st_ino == inode and found.st_dev == device
 
-    def _connect(self, deadline: float) -> Connection:
+    def _connect(self, deadline: float) -> ClockedConnection:
         conn = sqlite3.connect(
             self.path,
             timeout=0,
             isolation_level=None,
             check_same_thread=False,
             cached_statements=STATEMENTS_CACHED,
-            factory=Connection,
+            factory=ClockedConnection,
         )
         conn.clock = self.clock
         try:

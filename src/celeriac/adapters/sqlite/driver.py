@@ -25,7 +25,7 @@ class MachineClock:
         return machine.now()
 
 
-class Connection(sqlite3.Connection):
+class ClockedConnection(sqlite3.Connection):
     """What the body of a transaction receives. Bodies read `clock` instead of `time`, so that tests can control it."""
 
     __slots__ = ("clock",)

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from celeriac.adapters.base import failures as base
 from celeriac.adapters.sqlite.admin import read_letters
-from celeriac.adapters.sqlite.driver import Connection
+from celeriac.adapters.sqlite.driver import ClockedConnection
 from celeriac.adapters.sqlite.messages import delete_dead
 from celeriac.adapters.sqlite.store import StoreHandle
 from celeriac.model.failures import FailureGroup, FailureLimits, FailureTotals
@@ -71,18 +71,18 @@ class SqliteFailures(base.BaseFailureStore, FailureStore):
         return [(base.position_at(letter.buried_at), letter) for letter in letters]
 
 
-def _totals(conn: Connection) -> FailureTotals:
+def _totals(conn: ClockedConnection) -> FailureTotals:
     return FailureTotals(*conn.execute(_TOTALS).fetchone())
 
 
-def _count_outside(conn: Connection, limits: FailureLimits, limit: int) -> tuple[int, int]:
+def _count_outside(conn: ClockedConnection, limits: FailureLimits, limit: int) -> tuple[int, int]:
     oldest = conn.execute(
         "select position, size from dead indexed by failed_by_position where failed order by position limit ?", (limit,)
     ).fetchall()
     return base.count_outside(oldest, _totals(conn), limits, conn.clock.wall())
 
 
-def _trim(conn: Connection, limits: FailureLimits) -> tuple[int, int]:
+def _trim(conn: ClockedConnection, limits: FailureLimits) -> tuple[int, int]:
     expired, dropped = _count_outside(conn, limits, base.TRIM_MAX)
     rows = conn.execute(
         "select key from dead indexed by failed_by_position where failed order by position limit ?",

@@ -11,7 +11,7 @@ import json
 from collections.abc import Iterable, Iterator, Sequence
 
 from celeriac.adapters.base.kv import add_to_counter, check_entries, check_entry, check_key, check_swap, check_ttl
-from celeriac.adapters.sqlite.driver import Connection
+from celeriac.adapters.sqlite.driver import ClockedConnection
 from celeriac.adapters.sqlite.leases import BOOT_ID
 from celeriac.adapters.sqlite.store import StoreHandle
 from celeriac.model.ports import AtomicKvStore
@@ -99,12 +99,12 @@ class SqliteKv(AtomicKvStore):
         return self._handle.connection().write(_compare_and_set, key, old, new, ttl_s)
 
 
-def clocks(conn: Connection) -> Clocks:
+def clocks(conn: ClockedConnection) -> Clocks:
     """Return the current times as the parameters of `ALIVE`."""
     return {"boot": BOOT_ID, "mono": conn.clock.monotonic(), "wall": conn.clock.wall()}
 
 
-def get_many(conn: Connection, keys: Sequence[str]) -> list[bytes | None]:
+def get_many(conn: ClockedConnection, keys: Sequence[str]) -> list[bytes | None]:
     """Return the values in the order of `keys`, with None for missing keys."""
     now = clocks(conn)
     if len(keys) == 1:
@@ -114,36 +114,36 @@ def get_many(conn: Connection, keys: Sequence[str]) -> list[bytes | None]:
     return [_get(conn, key, now) if _NUL in key else found.get(key) for key in keys]
 
 
-def _get(conn: Connection, key: str, now: Clocks) -> bytes | None:
+def _get(conn: ClockedConnection, key: str, now: Clocks) -> bytes | None:
     row = conn.execute(_GET, {**now, "key": key}).fetchone()
     return None if row is None else row[0]
 
 
-def put(conn: Connection, key: str, value: bytes, ttl_s: float | None) -> None:
+def put(conn: ClockedConnection, key: str, value: bytes, ttl_s: float | None) -> None:
     """Set the value and lifetime of `key`."""
     _put(conn, key, value, ttl_s, clocks(conn))
 
 
-def _put(conn: Connection, key: str, value: bytes, ttl_s: float | None, now: Clocks) -> None:
+def _put(conn: ClockedConnection, key: str, value: bytes, ttl_s: float | None, now: Clocks) -> None:
     conn.execute(_PUT, {**now, "key": key, "value": value, "ttl": ttl_s})
     conn.execute(_DELETE_EXPIRED, now)
 
 
-def _put_many(conn: Connection, entries: Iterable[tuple[str, bytes]], ttl_s: float) -> None:
+def _put_many(conn: ClockedConnection, entries: Iterable[tuple[str, bytes]], ttl_s: float) -> None:
     for key, value in entries:
         put(conn, key, value, ttl_s)
 
 
-def _add_many(conn: Connection, entries: Iterable[tuple[str, bytes]], ttl_s: float) -> list[bool]:
+def _add_many(conn: ClockedConnection, entries: Iterable[tuple[str, bytes]], ttl_s: float) -> list[bool]:
     return [_compare_and_set(conn, key, None, value, ttl_s) for key, value in entries]
 
 
-def delete_many(conn: Connection, keys: Iterable[str]) -> None:
+def delete_many(conn: ClockedConnection, keys: Iterable[str]) -> None:
     """Delete `keys`."""
     conn.executemany("delete from kv where key=?", [(key,) for key in keys])
 
 
-def _scan_after(conn: Connection, prefix: str, last: str | None) -> list[str]:
+def _scan_after(conn: ClockedConnection, prefix: str, last: str | None) -> list[str]:
     """Return up to _SCAN_MAX unexpired keys that start with `prefix` and sort after `last`, in order."""
     # The smallest string greater than `last` is `last` followed by the smallest character.
     low = prefix if last is None else last + _NUL
@@ -160,7 +160,7 @@ def _above(prefix: str) -> str | bytes:
     return stem[:-1] + chr(0xE000 if code == 0xD800 else code)  # skip the surrogate range
 
 
-def _incr(conn: Connection, key: str, by: int, ttl_s: float | None) -> int:
+def _incr(conn: ClockedConnection, key: str, by: int, ttl_s: float | None) -> int:
     now = clocks(conn)
     value = _get(conn, key, now)
     total = add_to_counter(key, value, by)
@@ -171,7 +171,9 @@ def _incr(conn: Connection, key: str, by: int, ttl_s: float | None) -> int:
     return total
 
 
-def _compare_and_set(conn: Connection, key: str, old: bytes | None, new: bytes | None, ttl_s: float | None) -> bool:
+def _compare_and_set(
+    conn: ClockedConnection, key: str, old: bytes | None, new: bytes | None, ttl_s: float | None
+) -> bool:
     now = clocks(conn)
     if _get(conn, key, now) != old:
         return False

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from celeriac.adapters.base.priorities import LEVELS
 from celeriac.adapters.sqlite.admin import decode_or_placeholder
-from celeriac.adapters.sqlite.driver import Connection
+from celeriac.adapters.sqlite.driver import ClockedConnection
 from celeriac.adapters.sqlite.lanes import HAS_LANE, LaneTurns, fraction_of
 from celeriac.adapters.sqlite.store import StoreHandle
 from celeriac.model.message import MessageState, PeekedMessage
@@ -50,7 +50,7 @@ class SqliteLanes(Lanes):
         return self._handle.connection().read(lambda conn: _describe(conn, _queue_id(conn, queue), fraction_of(name)))
 
 
-def _largest_lanes(conn: Connection, queue: str, limit: int) -> list[Lane]:
+def _largest_lanes(conn: ClockedConnection, queue: str, limit: int) -> list[Lane]:
     """Return up to `limit` lanes, the longest first. Among very many lanes, only the first ones are compared."""
     number = _queue_id(conn, queue)
     counts = Counter[float]()
@@ -69,11 +69,11 @@ def _largest_lanes(conn: Connection, queue: str, limit: int) -> list[Lane]:
     return sorted((each for each in found if each is not None and each.name), key=lambda each: -each.waiting)
 
 
-def _queue_id(conn: Connection, queue: str) -> int:
+def _queue_id(conn: ClockedConnection, queue: str) -> int:
     return int(conn.execute("select ifnull(max(id), 0) from queue where name=?", (queue,)).fetchone()[0])
 
 
-def _describe(conn: Connection, queue: int, fraction: float) -> Lane | None:
+def _describe(conn: ClockedConnection, queue: int, fraction: float) -> Lane | None:
     places = [{"queue": queue, "rank": rank + fraction, "most": COUNT_MAX} for rank in range(LEVELS)]
     counts = [
         conn.execute(f"select count(*) from (select 1 from {source} and rank=:rank limit :most)", place).fetchone()[0]  # noqa: S608

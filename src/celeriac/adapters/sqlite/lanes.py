@@ -17,7 +17,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import closing
 from itertools import islice
 
-from celeriac.adapters.sqlite.driver import Connection
+from celeriac.adapters.sqlite.driver import ClockedConnection
 from celeriac.adapters.sqlite.schema import StateRow
 
 _DIGESTS = 2**49  # a float has this many bits left for the fraction of a rank below 16
@@ -44,7 +44,7 @@ def fraction_of(lane: str) -> float:
     return (int.from_bytes(digest, "big") % (_DIGESTS - 1) + 1) / _DIGESTS
 
 
-def priorities(conn: Connection, queue: int, first: int = 0) -> Iterator[int]:
+def priorities(conn: ClockedConnection, queue: int, first: int = 0) -> Iterator[int]:
     """Yield the whole ranks, from `first` on, that have ready messages."""
     query = "select min(rank) from ready where queue=? and rank>=?"
     while (rank := conn.execute(query, (queue, first)).fetchone()[0]) is not None:
@@ -70,7 +70,7 @@ class LaneTurns:
         self._fractions = {name: self._fractions.get(name) or fraction_of(name) for name in names if name}
         self.skipped = frozenset(self._fractions.values())
 
-    def next_lanes(self, conn: Connection, queue: int, priority: int, limit: int) -> list[float]:
+    def next_lanes(self, conn: ClockedConnection, queue: int, priority: int, limit: int) -> list[float]:
         """Return the ranks of up to `limit` lanes of one priority that can be claimed from, in the order of their turns."""
         before = priority - 1 + LAST_FRACTION
         last = self._last.get((queue, priority), before)
@@ -87,7 +87,7 @@ class LaneTurns:
         self._last[queue, int(rank)] = rank
 
 
-def join(conn: Connection, key: int, row: StateRow, due_at: float | None) -> bool:
+def join(conn: ClockedConnection, key: int, row: StateRow, due_at: float | None) -> bool:
     """Add a message to an ordered lane, and return whether it is the first, which needs a state row."""
     query = "select 1 from ordered where queue=? and is_blocked=0 and rank=?"
     is_first = conn.execute(query, (row.queue, row.rank)).fetchone() is None
@@ -100,13 +100,13 @@ def join(conn: Connection, key: int, row: StateRow, due_at: float | None) -> boo
     return is_first
 
 
-def queues_of(conn: Connection, keys: Iterable[int | str]) -> set[str]:
+def queues_of(conn: ClockedConnection, keys: Iterable[int | str]) -> set[str]:
     """Return the queues of those messages that are in ordered lanes."""
     query = "select name from ordered o cross join queue q on q.id=o.queue where key=?"
     return {name for key in keys for (name,) in conn.execute(query, (key,)).fetchall()}
 
 
-def has_ready(conn: Connection, queue: str) -> bool:
+def has_ready(conn: ClockedConnection, queue: str) -> bool:
     """Return whether a lane of the queue has a message that can be claimed."""
     query = f"select 1 from ready indexed by ready_in_lane where queue=(select id from queue where name=?) and {HAS_LANE} limit 1"  # noqa: S608
     return conn.execute(query, (queue,)).fetchone() is not None

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.sqlite.aging import StarvationGuard
-from celeriac.adapters.sqlite.driver import Connection
+from celeriac.adapters.sqlite.driver import ClockedConnection
 from celeriac.adapters.sqlite.lanes import LaneTurns
 from celeriac.system import machine
 from celeriac.system.files import (
@@ -77,7 +77,7 @@ class SqliteLeaseOwner:
         """Return whether a lease is missing or has less than half of its time left."""
         return lease_until is None or lease_until < now + self.lease_s / 2
 
-    def ensure(self, conn: Connection) -> int:
+    def ensure(self, conn: ClockedConnection) -> int:
         """Return this owner's row id, ensuring that at least half a lease is left. Recreate the row if it was swept."""
         now = conn.clock.monotonic()
         row = conn.execute("select lease_until from node where id=?", (self.node,)).fetchone()
@@ -87,7 +87,7 @@ class SqliteLeaseOwner:
             self.renew(conn, self.lease_s)
         return self.node
 
-    def _register(self, conn: Connection, now: float) -> None:
+    def _register(self, conn: ClockedConnection, now: float) -> None:
         region = self.region if self.region >= 0 else None
         row = (BOOT_ID, now + self.lease_s, region, self.units, self.oid)
         node = conn.execute(
@@ -96,7 +96,7 @@ class SqliteLeaseOwner:
         assert node is not None
         self.node = node
 
-    def renew(self, conn: Connection, lease_s: float) -> bool:
+    def renew(self, conn: ClockedConnection, lease_s: float) -> bool:
         """Renew the lease. If the row was swept, create a new one and return False."""
         now = conn.clock.monotonic()
         done = conn.execute("update node set lease_until=? where id=?", (now + lease_s, self.node)).rowcount
@@ -104,13 +104,13 @@ class SqliteLeaseOwner:
             self._register(conn, now)
         return bool(done)
 
-    def renew_claims(self, conn: Connection, lease_s: float) -> set[tuple[int, int]]:
+    def renew_claims(self, conn: ClockedConnection, lease_s: float) -> set[tuple[int, int]]:
         """Renew the lease if there is one, and return the key and attempt of each claim."""
         if self.node:
             self.renew(conn, lease_s)
         return set(conn.execute("select key, attempt from claimed where node=?", (self.node,)).fetchall())
 
-    def register_owner(self, conn: Connection, slot_table_bytes: int) -> int:
+    def register_owner(self, conn: ClockedConnection, slot_table_bytes: int) -> int:
         """Lock and zero a free region of at least `slot_table_bytes`. Return a descriptor of the file that holds no lock."""
         if self._lock_fd < 0:
             units = max(1, -(-slot_table_bytes // UNIT_BYTES))
@@ -147,7 +147,7 @@ class SqliteLeaseOwner:
         # The number is 0 where the system cannot tell it, as for a file that another process has mapped.
         return not found.st_ino or (found.st_ino, found.st_dev) == (held.st_ino, held.st_dev)
 
-    def _free_region(self, conn: Connection, lock_fd: int, units: int) -> int:
+    def _free_region(self, conn: ClockedConnection, lock_fd: int, units: int) -> int:
         start = 0
         rows = conn.execute("select region, units from node where region is not null order by region").fetchall()
         for region, its_units in [*rows, (_UNITS_MAX, 0)]:
@@ -161,7 +161,7 @@ class SqliteLeaseOwner:
             start = max(start, region + its_units)
         raise OSError(f"all {_UNITS_MAX} regions of the nodes file are in use; remove stale nodes")
 
-    def leave(self, conn: Connection) -> None:
+    def leave(self, conn: ClockedConnection) -> None:
         """Unregister at shutdown. The row is deleted unless it has claims, whose lease then runs out normally."""
         conn.execute(
             "delete from node where id=? and not exists(select 1 from claimed where claimed.node=node.id)", (self.node,)
@@ -197,7 +197,7 @@ class LostOwner(NamedTuple):
     """True if its process is dead. Otherwise only its lease has expired, and it may be about to renew it."""
 
 
-def find_lost_owners(conn: Connection, fd: int, path: str) -> list[LostOwner]:
+def find_lost_owners(conn: ClockedConnection, fd: int, path: str) -> list[LostOwner]:
     """Return the owners whose lock is free, whose boot id is outdated or whose lease has expired."""
     now = conn.clock.monotonic()
     lost: list[LostOwner] = []

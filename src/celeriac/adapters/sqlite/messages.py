@@ -17,7 +17,7 @@ from celeriac.adapters.base.lanes import is_retry_in_lane
 from celeriac.adapters.base.priorities import LEVELS, validate_message
 from celeriac.adapters.sqlite import lanes
 from celeriac.adapters.sqlite.connection import SqliteConnection
-from celeriac.adapters.sqlite.driver import Connection
+from celeriac.adapters.sqlite.driver import ClockedConnection
 from celeriac.adapters.sqlite.schema import StateRow
 from celeriac.model.failures import GROUPS_MAX
 from celeriac.model.history import Cause, after
@@ -94,7 +94,7 @@ class QueueIds:
             self._generation = self._connection.generation
         return self._known
 
-    def declare(self, conn: Connection, name: str) -> int:
+    def declare(self, conn: ClockedConnection, name: str) -> int:
         """Look up and cache the id of a queue, creating the queue if needed."""
         row = conn.execute("select id from queue where name=?", (name,)).fetchone()
         number = row[0] if row else conn.execute("insert into queue(name) values(?)", (name,)).lastrowid
@@ -103,7 +103,7 @@ class QueueIds:
         return number
 
 
-def insert(conn: Connection, queues: QueueIds, packed_messages: Sequence[PackedMessage]) -> None:
+def insert(conn: ClockedConnection, queues: QueueIds, packed_messages: Sequence[PackedMessage]) -> None:
     """Insert messages, preserving their order."""
     if len(packed_messages) == 1 and not packed_messages[0].ordered:
         _insert_one(conn, queues, packed_messages[0])
@@ -131,7 +131,7 @@ def insert(conn: Connection, queues: QueueIds, packed_messages: Sequence[PackedM
         conn.executemany(_INSERT_DUE, due)
 
 
-def _insert_one(conn: Connection, queues: QueueIds, packed: PackedMessage) -> None:
+def _insert_one(conn: ClockedConnection, queues: QueueIds, packed: PackedMessage) -> None:
     """Insert a message that is in no ordered lane, with two statements instead of three."""
     name, rank, eta_at, data, _ = packed
     queue = queues.known().get(name) or queues.declare(conn, name)
@@ -142,7 +142,7 @@ def _insert_one(conn: Connection, queues: QueueIds, packed: PackedMessage) -> No
         conn.execute(_INSERT_READY, (queue, rank, key))
 
 
-def bury_damaged(conn: Connection, node: int, damaged: Iterable[DamagedRow]) -> None:
+def bury_damaged(conn: ClockedConnection, node: int, damaged: Iterable[DamagedRow]) -> None:
     """Turn undecodable rows into dead letters that have the original bytes as their body."""
     for receipt, reason, data in damaged:
         state = _held(conn, node, receipt)
@@ -165,7 +165,7 @@ def damaged_message(key: int | str, data: bytes, queue: str = "") -> Message:
     )
 
 
-def settle_acks(conn: Connection, node: int, receipts: Sequence[Receipt], any_cancelled: bool) -> None:
+def settle_acks(conn: ClockedConnection, node: int, receipts: Sequence[Receipt], any_cancelled: bool) -> None:
     """Acknowledge all of `receipts`. Raises StaleReceipt, after which the transaction must be rolled back."""
     if any_cancelled:
         start_cancellation_expiry(conn, [receipt.key for receipt in receipts])
@@ -177,12 +177,12 @@ def settle_acks(conn: Connection, node: int, receipts: Sequence[Receipt], any_ca
     conn.executemany("delete from message where key=?", [(key,) for key, _ in receipts])
 
 
-def any_cancellation(conn: Connection) -> bool:
+def any_cancellation(conn: ClockedConnection) -> bool:
     """Return whether any task is flagged as cancelled."""
     return conn.execute("select 1 from cancellation limit 1").fetchone() is not None
 
 
-def settle_one(conn: Connection, node: int, receipt: Receipt, verdict: Verdict) -> int | None:
+def settle_one(conn: ClockedConnection, node: int, receipt: Receipt, verdict: Verdict) -> int | None:
     """Apply a verdict and return the queue's id, or None if the receipt is no longer held."""
     state = _held(conn, node, receipt)
     if state is None:
@@ -191,7 +191,7 @@ def settle_one(conn: Connection, node: int, receipt: Receipt, verdict: Verdict) 
     return state.queue
 
 
-def retry_in_lane(conn: Connection, node: int, receipt: Receipt, follow_up: Message) -> bool:
+def retry_in_lane(conn: ClockedConnection, node: int, receipt: Receipt, follow_up: Message) -> bool:
     """Replace a claimed message with `follow_up` if that inherits its place. Return whether it was replaced.
 
     The retry keeps the key. It continues the count of attempts, so that the receipts of its predecessor stay stale.
@@ -208,25 +208,25 @@ def retry_in_lane(conn: Connection, node: int, receipt: Receipt, follow_up: Mess
     return True
 
 
-def queue_name(conn: Connection, number: int) -> str:
+def queue_name(conn: ClockedConnection, number: int) -> str:
     """Return the name of an existing queue."""
     (name,) = conn.execute("select name from queue where id=?", (number,)).fetchone()
     return str(name)
 
 
-def _data_of(conn: Connection, key: int | str) -> bytes:
+def _data_of(conn: ClockedConnection, key: int | str) -> bytes:
     data: bytes = conn.execute("select data from message where key=?", (key,)).fetchone()[0]
     return data
 
 
-def _held(conn: Connection, node: int, receipt: Receipt) -> StateRow | None:
+def _held(conn: ClockedConnection, node: int, receipt: Receipt) -> StateRow | None:
     row = conn.execute(
         "select queue, rank, attempt, crashes from claimed where key=? and attempt=? and node=?", (*receipt, node)
     ).fetchone()
     return None if row is None else StateRow(*row)
 
 
-def _apply_verdict(conn: Connection, key: int | str, state: StateRow, verdict: Verdict) -> None:
+def _apply_verdict(conn: ClockedConnection, key: int | str, state: StateRow, verdict: Verdict) -> None:
     conn.execute("delete from claimed where key=?", (key,))
     if isinstance(verdict, Ack):
         start_cancellation_expiry(conn, [key])
@@ -242,7 +242,7 @@ def _apply_verdict(conn: Connection, key: int | str, state: StateRow, verdict: V
     release(conn, key, state, verdict.after_s)
 
 
-def bury_acknowledged(conn: Connection, queues: QueueIds, message: Message, verdict: Bury) -> None:
+def bury_acknowledged(conn: ClockedConnection, queues: QueueIds, message: Message, verdict: Bury) -> None:
     """Store a message anew, as a dead letter, that was acknowledged before it ran."""
     (packed,) = pack([message])
     key = conn.execute(_INSERT_MESSAGE, (conn.lowest_new_key(1), packed.data)).lastrowid
@@ -251,7 +251,7 @@ def bury_acknowledged(conn: Connection, queues: QueueIds, message: Message, verd
     _bury(conn, key, state, verdict)
 
 
-def _bury(conn: Connection, key: int | str, state: StateRow, verdict: Bury) -> None:
+def _bury(conn: ClockedConnection, key: int | str, state: StateRow, verdict: Bury) -> None:
     """Add the state row of a dead letter. Unless it is parked, it gets a position and a group in the index of failures."""
     data = _data_of(conn, key)
     message = decode_message(data)
@@ -284,7 +284,7 @@ def _bury(conn: Connection, key: int | str, state: StateRow, verdict: Bury) -> N
     )
 
 
-def _next_position_and_group(conn: Connection, now: float, task: str, verdict: Bury) -> tuple[int, str]:
+def _next_position_and_group(conn: ClockedConnection, now: float, task: str, verdict: Bury) -> tuple[int, str]:
     """Return a position after all earlier ones, and the letter's group, which is a mixed one if there are too many."""
     conn.execute(
         "insert into meta(name, value) values('dead_position', ?) "
@@ -299,18 +299,18 @@ def _next_position_and_group(conn: Connection, now: float, task: str, verdict: B
     return position, group
 
 
-def count_start(conn: Connection, key: int | str, cause: Cause) -> None:
+def count_start(conn: ClockedConnection, key: int | str, cause: Cause) -> None:
     """Add one start to the run history of a message."""
     (history,) = conn.execute("select ifnull(max(history), 0) from message where key=?", (key,)).fetchone()
     conn.execute("update message set history=? where key=?", (after(history, cause), key))
 
 
-def release(conn: Connection, key: int | str, row: StateRow, after_s: float) -> None:
+def release(conn: ClockedConnection, key: int | str, row: StateRow, after_s: float) -> None:
     """Requeue a message whose state row was deleted. Its key preserves its original position."""
     enqueue(conn, key, row, conn.clock.wall() + after_s if after_s > 0 else None)
 
 
-def enqueue(conn: Connection, key: int | str, row: StateRow, due_at: float | None) -> None:
+def enqueue(conn: ClockedConnection, key: int | str, row: StateRow, due_at: float | None) -> None:
     """Add the state row of a waiting message."""
     if due_at is None:
         conn.execute("insert into ready(key, queue, rank, attempt, crashes) values(?,?,?,?,?)", (key, *row))
@@ -320,7 +320,7 @@ def enqueue(conn: Connection, key: int | str, row: StateRow, due_at: float | Non
         )
 
 
-def enqueue_as_new(conn: Connection, key: int, row: StateRow, due_at: float | None) -> None:
+def enqueue_as_new(conn: ClockedConnection, key: int, row: StateRow, due_at: float | None) -> None:
     """Like `enqueue`, for a message that was revived or moved. In an ordered lane it goes last, under a new key."""
     message = None
     is_in_lane = row.rank % 1 != 0
@@ -338,7 +338,7 @@ def enqueue_as_new(conn: Connection, key: int, row: StateRow, due_at: float | No
     enqueue(conn, key, row, due_at)
 
 
-def delete_dead(conn: Connection, keys: Collection[int]) -> None:
+def delete_dead(conn: ClockedConnection, keys: Collection[int]) -> None:
     """Delete dead letters and their messages."""
     start_cancellation_expiry(conn, keys)
     rows = [(key,) for key in keys]
@@ -346,7 +346,7 @@ def delete_dead(conn: Connection, keys: Collection[int]) -> None:
     conn.executemany("delete from message where key=?", rows)
 
 
-def start_cancellation_expiry(conn: Connection, keys: Iterable[int | str]) -> None:
+def start_cancellation_expiry(conn: ClockedConnection, keys: Iterable[int | str]) -> None:
     """Start the expiry period of any cancellation that covers these messages, which are about to be deleted."""
     if not any_cancellation(conn):
         return

@@ -15,7 +15,7 @@ from collections.abc import Iterable, Sequence
 import msgspec
 
 from celeriac.adapters.sqlite.connection import SqliteConnection
-from celeriac.adapters.sqlite.driver import Connection
+from celeriac.adapters.sqlite.driver import ClockedConnection
 from celeriac.model.message import Record
 
 _STEP = 500
@@ -66,7 +66,7 @@ def expire_results(connection: SqliteConnection, until: float) -> None:
             return
 
 
-def _load(conn: Connection) -> tuple[ExpiryScan, float]:
+def _load(conn: ClockedConnection) -> tuple[ExpiryScan, float]:
     """Return the scan state and the earliest expiry time, or initial values if they are missing or unreadable."""
     found = dict(
         conn.execute("select name, value from meta where name in (?, ?)", (_SCAN_STATE, EARLIEST_EXPIRY)).fetchall()
@@ -77,14 +77,14 @@ def _load(conn: Connection) -> tuple[ExpiryScan, float]:
         return _NOT_STARTED, 0.0
 
 
-def _is_due(conn: Connection, now: float) -> bool:
+def _is_due(conn: ClockedConnection, now: float) -> bool:
     scan, earliest_at = _load(conn)
     # A pause longer than the maximum was computed before the clock was changed.
     is_paused = now < scan.paused_until <= now + _PAUSE_MAX_S
     return scan.after is not None or (earliest_at <= now and not is_paused)
 
 
-def _step(conn: Connection, now: float) -> tuple[ExpiryScan, int]:
+def _step(conn: ClockedConnection, now: float) -> tuple[ExpiryScan, int]:
     """Scan one batch and return the new state and the number of results removed."""
     began_at = time.monotonic()
     scan, _ = _load(conn)
@@ -129,7 +129,7 @@ _READ_MANY = (
 _NUL = "\0"
 
 
-def write_records(conn: Connection, records: Sequence[Record]) -> bool:
+def write_records(conn: ClockedConnection, records: Sequence[Record]) -> bool:
     """Store records, never replacing an unexpired SUCCESS. Return False if a record was skipped for that reason."""
     now = conn.clock.wall()
     rows = [
@@ -144,7 +144,7 @@ def write_records(conn: Connection, records: Sequence[Record]) -> bool:
     return kept
 
 
-def read_records(conn: Connection, ids: Sequence[str]) -> list[Record | None]:
+def read_records(conn: ClockedConnection, ids: Sequence[str]) -> list[Record | None]:
     """Return the records in the order of `ids`, with None for unknown or expired ones.
 
     One statement reads them all, so they come from one snapshot.
@@ -164,6 +164,6 @@ def read_records(conn: Connection, ids: Sequence[str]) -> list[Record | None]:
     return [found.get(task_id) for task_id in ids]
 
 
-def forget_records(conn: Connection, ids: Iterable[str]) -> None:
+def forget_records(conn: ClockedConnection, ids: Iterable[str]) -> None:
     """Delete records; unknown ids are ignored."""
     conn.executemany("delete from result where id=?", [(task_id,) for task_id in ids])

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from celeriac.adapters.sqlite import kv
 from celeriac.adapters.sqlite.broker import SqliteBroker
-from celeriac.adapters.sqlite.driver import Connection
+from celeriac.adapters.sqlite.driver import ClockedConnection
 from celeriac.adapters.sqlite.leases import BOOT_ID
 from celeriac.adapters.sqlite.sweep import running_key
 from celeriac.model.message import Receipt
@@ -47,7 +47,7 @@ class ServedBroker(SqliteBroker):
     def report_running(self, keys: Sequence[int]) -> None:
         """Record which messages count a crash if the lease ends."""
 
-        def work(conn: Connection) -> None:
+        def work(conn: ClockedConnection) -> None:
             if keys:
                 kv.put(conn, running_key(self._owner.node), json.dumps(keys).encode(), _RUNNING_S)
             else:

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from celeriac.adapters.sqlite import lanes
 from celeriac.adapters.sqlite.claims import NOTHING_CLAIMED, QueueStatus, claim, queue_status
-from celeriac.adapters.sqlite.driver import Connection
+from celeriac.adapters.sqlite.driver import ClockedConnection
 from celeriac.adapters.sqlite.leases import SqliteLeaseOwner
 from celeriac.adapters.sqlite.messages import (
     PackedMessage,
@@ -68,7 +68,7 @@ class SettleTransaction:
         self.touched = {packed.queue for packed in self._packed} if self._packed else set[str]()
         """Queues whose consumers must be notified."""
 
-    def settle_all_acks(self, conn: Connection) -> None:
+    def settle_all_acks(self, conn: ClockedConnection) -> None:
         """Settle a batch of acknowledgements (the fast path). Raises StaleReceipt if one is no longer held."""
         request = self._request
         freed = self._queues_with_ordered(conn) if self._owner.turns.is_used else None
@@ -89,15 +89,15 @@ class SettleTransaction:
         if freed:
             self._touch_freed(conn, freed)
 
-    def _queues_with_ordered(self, conn: Connection) -> set[str]:
+    def _queues_with_ordered(self, conn: ClockedConnection) -> set[str]:
         """Return the queues in which these settlements may free an ordered lane."""
         return lanes.queues_of(conn, [receipt.key for receipt in self._receipts])
 
-    def _touch_freed(self, conn: Connection, queues: Iterable[str]) -> None:
+    def _touch_freed(self, conn: ClockedConnection, queues: Iterable[str]) -> None:
         """Notify the queues in which lanes were freed, unless this call has claimed all that they had."""
         self.touched.update(queue for queue in queues if lanes.has_ready(conn, queue))
 
-    def settle_each(self, conn: Connection) -> None:
+    def settle_each(self, conn: ClockedConnection) -> None:
         """Settle messages one at a time, allowing any verdict and stale receipts."""
         self.stale = []
         released: set[str] = set()
@@ -131,7 +131,7 @@ class SettleTransaction:
         if freed:
             self._touch_freed(conn, freed)
 
-    def _retry_in_lane(self, conn: Connection, receipt: Receipt, settlement: Settlement) -> int | None:
+    def _retry_in_lane(self, conn: ClockedConnection, receipt: Receipt, settlement: Settlement) -> int | None:
         """Let a follow-up replace an acknowledged message in its ordered lane, and return its index if one did."""
         if type(settlement.verdict) is not Ack:
             return None
@@ -140,7 +140,7 @@ class SettleTransaction:
                 return place
         return None
 
-    def _store_effects(self, conn: Connection, effective: Iterable[int], retries: Mapping[int, int]) -> None:
+    def _store_effects(self, conn: ClockedConnection, effective: Iterable[int], retries: Mapping[int, int]) -> None:
         """Store the records and follow-ups of the settlements that were not stale, except the `retries` by index."""
         self.records = []
         packed_messages: list[PackedMessage] = []

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from celeriac.adapters.sqlite.driver import Connection
+from celeriac.adapters.sqlite.driver import ClockedConnection
 from celeriac.adapters.sqlite.store import StoreHandle
 from celeriac.model.ports import KeyRange, SortedStore
 
@@ -35,7 +35,7 @@ class SqliteSortedKeys(SortedStore):
         return self._handle.connection().read(lambda conn: [key for (key,) in conn.execute(query, (*span, limit))])
 
 
-def _write(conn: Connection, entries: Mapping[bytes, bytes], delete: Sequence[bytes]) -> None:
+def _write(conn: ClockedConnection, entries: Mapping[bytes, bytes], delete: Sequence[bytes]) -> None:
     rows = list(entries.items())
     while len(rows) >= _ROWS_PER_INSERT:
         conn.execute(_INSERT_MANY, [part for row in rows[-_ROWS_PER_INSERT:] for part in row])
@@ -44,6 +44,6 @@ def _write(conn: Connection, entries: Mapping[bytes, bytes], delete: Sequence[by
     conn.executemany("delete from task_history where key=?", [(key,) for key in delete])
 
 
-def _read(conn: Connection, keys: Sequence[bytes]) -> list[bytes | None]:
+def _read(conn: ClockedConnection, keys: Sequence[bytes]) -> list[bytes | None]:
     rows = (conn.execute("select value from task_history where key=?", (key,)).fetchone() for key in keys)
     return [None if row is None else row[0] for row in rows]

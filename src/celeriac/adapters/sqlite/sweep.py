@@ -16,7 +16,7 @@ from pathlib import Path
 from celeriac.adapters.sqlite import chords, kv
 from celeriac.adapters.sqlite import messages as messages_sql
 from celeriac.adapters.sqlite.channels import remove_orphaned_dirs
-from celeriac.adapters.sqlite.driver import Connection
+from celeriac.adapters.sqlite.driver import ClockedConnection
 from celeriac.adapters.sqlite.leases import (
     BOOT_ID,
     LostOwner,
@@ -105,7 +105,7 @@ class SqliteSweeper:
         if not reclaimable:
             return 0, set()
 
-        def work(conn: Connection) -> tuple[int, set[str]]:
+        def work(conn: ClockedConnection) -> tuple[int, set[str]]:
             requeued = 0
             queues: set[str] = set()
             # Check again: an owner may have renewed its lease while this process waited for the writer lock.
@@ -131,7 +131,7 @@ class SqliteSweeper:
                 break
         expire_results(self._store.main, until)
 
-    def _any_expired(self, conn: Connection) -> bool:
+    def _any_expired(self, conn: ClockedConnection) -> bool:
         now = conn.clock.wall()
         (due,) = conn.execute(
             "select ifnull((select published_at from broadcast order by id limit 1)<=?, 0) "  # noqa: S608 - our own text
@@ -142,7 +142,7 @@ class SqliteSweeper:
         ).fetchone()
         return bool(due) or chords.any_expired(conn)
 
-    def _remove_expired(self, conn: Connection) -> bool:
+    def _remove_expired(self, conn: ClockedConnection) -> bool:
         """Remove one batch of each kind of expired row and return whether there may be more."""
         now = conn.clock.wall()
         # Ids are in time order, so only the first rows can have expired.
@@ -184,19 +184,19 @@ def running_key(node: int) -> str:
     return f"celeriac-running:{node}"
 
 
-def _pop_running(conn: Connection, node: int) -> set[int]:
+def _pop_running(conn: ClockedConnection, node: int) -> set[int]:
     (listed,) = kv.get_many(conn, [running_key(node)])
     kv.delete_many(conn, [running_key(node)])
     return set(json.loads(listed or b"[]"))
 
 
-def claimed_queues(conn: Connection, node: int) -> list[str]:
+def claimed_queues(conn: ClockedConnection, node: int) -> list[str]:
     """Return the queues from which a lease owner holds messages."""
     rows = conn.execute("select name from queue where id in (select queue from claimed where node=?)", (node,))
     return [name for (name,) in rows]
 
 
-def remove_owner(conn: Connection, node: int, running: Collection[int]) -> int:
+def remove_owner(conn: ClockedConnection, node: int, running: Collection[int]) -> int:
     """Remove a dead lease owner, requeue its messages and return their number. Those in `running` count a crash."""
     keys = conn.execute("select key from claimed where node=?", (node,)).fetchall()
     for (key,) in keys:

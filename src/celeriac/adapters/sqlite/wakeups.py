@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from celeriac.adapters.sqlite.channels import Listener, queue_channel
+from celeriac.adapters.sqlite.channels import WakeupListener, queue_channel
 from celeriac.adapters.sqlite.claims import next_due_at
 from celeriac.adapters.sqlite.store import StoreHandle
 from celeriac.model.ports import Wakeups
@@ -17,7 +17,7 @@ class SqliteWakeups(Wakeups):
         self.was_notified = False
         """Whether a wakeup has announced a message. The broker resets it when it claims."""
         self._handle = handle
-        self._listener: Listener | None = None
+        self._listener: WakeupListener | None = None
         self._seen_version = (-1, -1)
 
     def listen(self, queues: Sequence[str]) -> int | None:
