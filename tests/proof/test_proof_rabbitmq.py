@@ -49,7 +49,7 @@ def test_sending_to_a_dead_server_fails_in_time_dozens_of_times(stage: Stage):
 
 @on_rabbitmq_with_redis
 def test_confirmed_messages_survive_fifty_server_kills(stage: Stage):
-    network_faults.what_was_confirmed_survives_the_death_of_the_server(stage, rounds=sized(50, 3), seed=222)
+    network_faults.confirmed_tasks_survive_the_death_of_the_server(stage, rounds=sized(50, 3), seed=222)
 
 
 @on_rabbitmq_with_redis

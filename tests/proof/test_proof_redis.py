@@ -30,7 +30,7 @@ def test_a_send_to_a_dead_server_fails_within_a_one_second_timeout(stage: Stage)
 
 
 def test_confirmed_messages_survive_fifty_server_kills(stage: Stage):
-    network_faults.what_was_confirmed_survives_the_death_of_the_server(stage, rounds=sized(50, 3), seed=122)
+    network_faults.confirmed_tasks_survive_the_death_of_the_server(stage, rounds=sized(50, 3), seed=122)
 
 
 def test_many_connection_cuts_before_acknowledgements_record_one_completion_each(stage: Stage, proxy: FaultyProxy):

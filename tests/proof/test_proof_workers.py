@@ -21,7 +21,7 @@ def test_ten_minute_tasks_run_once_under_a_lease_of_five_seconds(stage: Stage) -
 
 @on_all_stores
 def test_completions_are_recorded_once_when_nodes_stop_before_acknowledging(stage: Stage) -> None:
-    leases.late_words_of_a_stopped_node_count_for_nothing(stage, rounds=sized(20, 2), lease_s=2, seed=41)
+    leases.late_outcomes_of_a_stopped_node_are_dropped(stage, rounds=sized(20, 2), lease_s=2, seed=41)
 
 
 @on_all_stores

@@ -79,7 +79,6 @@ _VARIANTS = {
     "test_future_tasks_survive_rolling_kills_and_fire_once": _ALL,
     # The other direction, or the other broker, between Celery and Celeriac.
     "test_task_events_are_enabled_and_disabled_by_remote_control": "rpc|theirs-ours",
-    "test_workers_are_heard_coming_and_going": "rpc|theirs",
     "test_the_command_line_of_celery_dumps_events_of_ours": "rabbitmq",
     "test_the_command_lines_see_workers_of_both": "rabbitmq-rpc-words[1-9]",
     "test_each_command_line_controls_workers_of_both_sides": "time_limit",

@@ -295,8 +295,8 @@ class _Connection:
     def _list(self, queue: str, headers: Mapping[str, str]) -> list[Any]:
         with self._writing:
             name = next(self._ids)
-            frames = []
-            self._browsed[name] = frames
+            self._browsed[name] = []
+            frames = self._browsed[name]
             browser = {"destination": self._destination(queue), "id": name, "browser": "true", **headers}
             receipt = self._write([("SUBSCRIBE", browser, b"")])
         self._wait_for(receipt)

@@ -46,13 +46,13 @@ class PingResponder(threading.Thread):
                     if broker.bus is None:
                         report("beat.no_control", "This broker has no remote control, so beat does not answer pings")
                         return
+                    broker.open()
                     self._listen(broker.bus)
             except Exception as exc:  # noqa: BLE001 - a new connection may work, whatever the error
                 report("beat.no_control", f"Cannot listen for pings; trying again: {exc}")
                 time.sleep(_RECEIVE_S)
 
     def _listen(self, bus: Bus) -> None:
-        bus.open()  # type: ignore[attr-defined]
         with closing(bus.subscribe([self._topic])) as subscription:
             while True:
                 for _, data in subscription.receive(_RECEIVE_S):

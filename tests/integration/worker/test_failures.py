@@ -180,7 +180,7 @@ def test_failures_leave_room_for_tasks_on_a_full_redis(tmp_path, make_redis):
         assert app.send_task("late", ["raise"], ignore_result=False).get(limit_s(30)) == "raise"
 
 
-def test_reading_repairs_the_index_after_an_older_release_has_deleted_a_dead_letter(request, tmp_path):
+def test_reading_repairs_the_index_after_redis_has_lost_a_dead_letter(request, tmp_path):
     url = url_of(request, "redis", tmp_path)
     with closing(Celeriac("client", broker=url, set_as_current=False)) as app, opened(app.make_broker()) as broker:
         for name in "ab":

@@ -17,8 +17,8 @@ def test_work_resumes_after_a_file_size_limit_is_lifted(stage: Stage) -> None:
 
 
 def test_a_running_worker_logs_database_damage_and_survives_it(stage: Stage) -> None:
-    faults.damage_under_a_running_worker_is_told(stage)
+    faults.damage_under_a_running_worker_is_logged(stage)
 
 
 def test_a_damaged_database_file_is_reported_at_start(stage: Stage) -> None:
-    faults.a_damaged_file_at_start_is_told(stage)
+    faults.a_damaged_file_at_start_is_reported(stage)

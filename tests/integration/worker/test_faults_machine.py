@@ -12,15 +12,15 @@ __all__ = ["empty_stage", "inspector"]
 
 
 def test_a_leaking_task_that_the_kernel_kills_is_buried_alone(stage: Stage) -> None:
-    faults.the_kernel_kills_who_leaks(stage, room_mb=150)
+    faults.the_kernel_kills_the_leaking_child(stage, room_mb=150)
 
 
 def test_a_leaking_task_that_a_watcher_kills_is_buried_alone(stage: Stage) -> None:
-    faults.a_watcher_kills_who_leaks(stage, size_mb=150)
+    faults.a_watcher_kills_the_leaking_child(stage, size_mb=150)
 
 
 def test_a_task_that_hits_a_memory_limit_is_buried_alone(stage: Stage) -> None:
-    faults.who_hits_a_memory_limit_is_buried(stage, room_mb=100)
+    faults.a_task_over_the_memory_limit_is_buried(stage, room_mb=100)
 
 
 def test_jumps_of_the_wall_clock_do_not_end_a_lease(stage: Stage) -> None:

@@ -15,4 +15,4 @@ def test_long_tasks_run_once_under_a_short_lease(stage: Stage) -> None:
 
 @on_all_stores
 def test_a_completion_is_recorded_once_when_its_node_stops_before_acknowledging(stage: Stage) -> None:
-    leases.late_words_of_a_stopped_node_count_for_nothing(stage, rounds=2, lease_s=1, seed=1)
+    leases.late_outcomes_of_a_stopped_node_are_dropped(stage, rounds=2, lease_s=1, seed=1)

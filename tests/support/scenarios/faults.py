@@ -27,7 +27,7 @@ _MEGABYTE = 1 << 20
 # ---------------------------------------------------------------- memory
 
 
-def the_kernel_kills_who_leaks(stage: Stage, *, room_mb: int) -> None:
+def the_kernel_kills_the_leaking_child(stage: Stage, *, room_mb: int) -> None:
     """In a control group with little memory a task leaks until the kernel kills: it takes the child, three times,
     then the task is a dead letter; node and main process live, other tasks run."""
     with _memory_group(room_mb) as group:
@@ -39,7 +39,7 @@ def the_kernel_kills_who_leaks(stage: Stage, *, room_mb: int) -> None:
         _leak_is_buried(stage, worker, 2 * room_mb)
 
 
-def a_watcher_kills_who_leaks(stage: Stage, *, size_mb: int) -> None:
+def a_watcher_kills_the_leaking_child(stage: Stage, *, size_mb: int) -> None:
     """The same with a watcher in the kernel's place: it kills a child that has outgrown a size."""
     worker = stage.start("-c", "1")
 
@@ -105,7 +105,7 @@ def _removed(group: Path) -> bool:
     return not group.exists()
 
 
-def who_hits_a_memory_limit_is_buried(stage: Stage, *, room_mb: int) -> None:
+def a_task_over_the_memory_limit_is_buried(stage: Stage, *, room_mb: int) -> None:
     """Where the limit is on the address space of each process, the task that outgrows it fails with MemoryError after
     one run, and others run."""
     worker = stage.start("-c", "1")
@@ -349,7 +349,7 @@ def _worker_at(stage: Stage, database: Path) -> Worker:
     return stage.start("-c", "1", environment={"CELERY_BROKER_URL": url, "CELERY_RESULT_BACKEND": url})
 
 
-def damage_under_a_running_worker_is_told(stage: Stage) -> None:
+def damage_under_a_running_worker_is_logged(stage: Stage) -> None:
     """Somebody overwrites the database of a running worker: client and worker say that it is damaged, nobody hangs,
     and when a sound file is put there the worker goes on by itself."""
     database = stage.folder / "store" / "celeriac.db"
@@ -391,7 +391,7 @@ def _sent(stage: Stage) -> object:
     return None
 
 
-def a_damaged_file_at_start_is_told(stage: Stage) -> None:
+def a_damaged_file_at_start_is_reported(stage: Stage) -> None:
     """A worker that is started on a file that is no database ends with the reason, soon, and leaves the file alone."""
     stage.database.write_bytes(b"these are no pages" * 4000)
     worker = stage.begin("-c", "1")

@@ -32,7 +32,7 @@ def long_tasks_run_once(stage: Stage, *, lease_s: float, task_s: float) -> None:
     assert all(len(entries) == 1 for entries in stage.finals().values())
 
 
-def late_words_of_a_stopped_node_count_for_nothing(stage: Stage, *, rounds: int, lease_s: float, seed: int) -> None:
+def late_outcomes_of_a_stopped_node_are_dropped(stage: Stage, *, rounds: int, lease_s: float, seed: int) -> None:
     """A node is stopped between the end of its tasks and their acknowledgement, others take over, the node goes on:
     each completion is recorded once, by one of the two."""
     stage.jobs.noop.delay()

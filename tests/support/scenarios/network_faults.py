@@ -197,7 +197,7 @@ def sending_to_a_dead_server_fails_in_time(
     fresh.close()
 
 
-def what_was_confirmed_survives_the_death_of_the_server(stage: Stage, *, rounds: int, seed: int) -> None:
+def confirmed_tasks_survive_the_death_of_the_server(stage: Stage, *, rounds: int, seed: int) -> None:
     """The server is killed in mid-burst: every task whose `delay()` returned is there when it comes back."""
     server, jobs = served(stage).server, stage.jobs
     chance = random.Random(seed)

@@ -35,7 +35,7 @@ def test_sending_to_a_dead_server_fails_in_time_every_time(stage: Stage):
 @pytest.mark.proof
 @on_rabbitmq_with_redis
 def test_confirmed_messages_survive_a_server_kill_during_a_burst(stage: Stage):
-    network_faults.what_was_confirmed_survives_the_death_of_the_server(stage, rounds=2, seed=22)
+    network_faults.confirmed_tasks_survive_the_death_of_the_server(stage, rounds=2, seed=22)
 
 
 @on_rabbitmq_with_redis

@@ -30,7 +30,7 @@ def test_sending_to_a_dead_server_fails_in_time_every_time(stage: Stage):
 
 @pytest.mark.proof
 def test_confirmed_messages_survive_a_server_kill_during_a_burst(stage: Stage):
-    network_faults.what_was_confirmed_survives_the_death_of_the_server(stage, rounds=3, seed=22)
+    network_faults.confirmed_tasks_survive_the_death_of_the_server(stage, rounds=3, seed=22)
 
 
 def test_confirmed_tasks_run_once_after_their_server_was_killed(stage: Stage, inspector: RedisInspector):
