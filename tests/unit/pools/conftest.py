@@ -129,9 +129,11 @@ class Hosting:
         config = replace(config, policy=replace(config.policy, pools=(policy,)), **options)
         tasks = bodies.app.load_tasks()
         parent = os.getpid()
-        self.spawner = ForkingSpawner(
-            self.marks, lambda post, sockets: be(post, parent, sockets, self.marks, tasks, config)
-        )
+
+        def run_in_child(position: ChildPosition, sockets: Sockets) -> None:
+            be(position, parent_pid=parent, sockets=sockets, slot_table=self.marks, tasks=tasks, config=config)
+
+        self.spawner = ForkingSpawner(self.marks, run_in_child)
         self.selector = selectors.DefaultSelector()
         self.pool = HostedPool(self.spawner, self.marks, self.selector, [policy])
         self.frames: list[Any] = []
@@ -139,7 +141,8 @@ class Hosting:
         self._seqs = itertools.count(1)
         self.pool.start(CHILD, mode.pool)
         try:
-            self.until(lambda: self.frames_of(ReadyFrame))
+            self.until(lambda: self.frames_of(ReadyFrame) or self.gone)
+            assert self.frames_of(ReadyFrame), f"the child ended before it was ready: {self.gone}"
         except BaseException:
             self.close()
             raise

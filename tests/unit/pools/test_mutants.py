@@ -283,9 +283,9 @@ FAULTS = [
 
 
 def test_a_slow_interrupt_hits_no_other_job(many: Mode):
-    def be(*args: Any) -> None:
+    def be(position: Any, **options: Any) -> None:
         _plant_slowness()
-        run_child(*args)
+        run_child(position, **options)
 
     hosting = Hosting(many, be)
     try:
@@ -299,9 +299,9 @@ def test_a_planted_fault_is_caught(fault: Fault, monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(conftest, "BOUND_S", _BOUND_S)
     started: list[Hosting] = []
 
-    def be(*args: Any) -> None:
+    def be(position: Any, **options: Any) -> None:
         fault.plant()
-        run_child(*args)
+        run_child(position, **options)
 
     def host(mode: Mode, **options: Any) -> Hosting:
         started.append(Hosting(mode, be, **options))
