@@ -53,20 +53,20 @@ class SqlBackend(StateBackend):
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         db, options = backend_database(url, options)
         self.database = db
-        self._results = Results(db, options)
+        self.results = Results(db, options)
         self._may_create = options.get("create_tables", True)
         self._has_results = options.get("has_results", True)
         self._tables = schema.Tables(
             db,
             may_create=self._may_create,
             components=(schema.RESULTS, schema.HISTORY),
-            unversioned=self._results.tables if self._has_results else (),
+            unversioned=self.results.tables if self._has_results else (),
         )
         self._expiring = ExpiringTables(self._tables, cleanups=(kv.delete_expired, chords.delete_expired))
         self.chords = chords.SqlChords(db, self._expiring)
         self.kv = kv.SqlKv(self._expiring, db.family)
         self.sorted = SqlSortedKeys(self._tables)
-        self.waits = SqlWaits(db, self._results, options)
+        self.waits = SqlWaits(db, self.results, options)
         self.facts = BackendFacts(
             name=db.family,
             shared=db.is_shared,
@@ -83,7 +83,7 @@ class SqlBackend(StateBackend):
 
     def _prepare(self) -> None:
         if self._has_results:
-            self._results.prepare()
+            self.results.prepare()
         try:
             self._tables.require(schema.RESULTS, self.database.fixed_timeout)
         except (StoreTooNew, schema.UnreleasedSchema):
@@ -106,17 +106,17 @@ class SqlBackend(StateBackend):
         self._tables.notice_upgrade()
         run = db.execute if db.family == POSTGRESQL else db.write
         try:
-            run(self._results.write, records)
+            run(self.results.write, records)
         except StoreRejected as exc:
             if len(records) == 1:
-                self._results.record_rejection(records, exc)
+                self.results.record_rejection(records, exc)
             raise
-        self._results.clean_if_due()
+        self.results.clean_if_due()
 
     def read(self, ids: Sequence[str]) -> Sequence[Record | None]:
         """Return the records in the order of `ids`, with None for unknown or expired ones."""
-        return self.database.read(self._results.read, ids, timeout=self.database.fixed_timeout)
+        return self.database.read(self.results.read, ids, timeout=self.database.fixed_timeout)
 
     def forget(self, ids: Sequence[str]) -> None:
         """Delete records; unknown ids are ignored."""
-        self.database.write(self._results.forget, ids)
+        self.database.write(self.results.forget, ids)
