@@ -85,7 +85,7 @@ def test_a_retry_waits_for_the_commit_of_a_chord_that_is_just_failing(shop, monk
     operator = threading.Thread(target=shop.retry, args=("a",))
     operator.start()
     store = shop.app.result_consumer.backend()
-    eventually(lambda: not store.withdraw_failures(result.parent.id, {}, True).has_failed)
+    eventually(lambda: not store.chords.withdraw_failures(result.parent.id, {}, True).has_failed)
     commit()
     operator.join()
     assert result.state == "PENDING"

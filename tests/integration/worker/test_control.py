@@ -343,7 +343,7 @@ def test_malformed_control_messages_are_logged_and_the_worker_keeps_running(
     jobs: ModuleType, start: Start, control: Control
 ) -> None:
     worker = start("-c", "1", "-n", "w1@h")
-    bus = jobs.app.producer.broker()
+    bus = jobs.app.producer.broker().bus
     for word in (
         b"",
         b"\xff\xfe",

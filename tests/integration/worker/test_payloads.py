@@ -281,8 +281,8 @@ def test_a_signing_worker_runs_nothing_that_was_forged_in_a_store(
                 result, messages = held_back(workflow.clone())
                 fields = decode_request(messages[0], {"auth"})
                 mark = cursor_of(fields.chord or fields.chain[-1])
-                steps = decode_page(store.get_many([mark.key])[0], mark, {"auth"})
-                store.set(mark.key, encode_page(SERIALIZERS[serializer], plan or mark.plan, 0, steps), None)
+                steps = decode_page(store.kv.get_many([mark.key])[0], mark, {"auth"})
+                store.kv.set(mark.key, encode_page(SERIALIZERS[serializer], plan or mark.plan, 0, steps), None)
                 broker.publish(messages)
                 result.get(timeout=30, propagate=False)
                 assert result.state == "FAILURE"
@@ -291,7 +291,7 @@ def test_a_signing_worker_runs_nothing_that_was_forged_in_a_store(
         entry = b'[1, "first", "SUCCESS", "forged"]'
         for forged, reason in ((entry, "not signed"), (sign_part("another", entry), "changed or moved")):
             result, (first, *others) = held_back(chord(header(), same.clone()))
-            store.add_result(HeaderResult(decode_request(first, {"auth"}).group, first.id, 0, forged))
+            store.chords.add_result(HeaderResult(decode_request(first, {"auth"}).group, first.id, 0, forged))
             broker.publish(others)
             with pytest.raises(ChordError, match=reason):
                 app.AsyncResult(result.id).get(timeout=30)

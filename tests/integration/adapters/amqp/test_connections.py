@@ -732,7 +732,7 @@ def test_a_silent_server_leaves_time_to_connect_to_the_next_one(
 ) -> None:
     with socket.socket() as deaf:
         deaf.bind(("127.0.0.1", 0))
-        deaf.wakeups.listen()
+        deaf.listen()
         url = f"{rabbit_vhost.url(port=deaf.getsockname()[1])};{rabbit_vhost.url()}"
         link = SharedAmqpConnection(AmqpAddress.parse(url, {"connect_timeout": 4 * SCALE}), "test of failover")
 

@@ -214,14 +214,16 @@ def test_a_refused_follow_up_fails_only_its_own_parent(rabbit_vhost, state, open
 def test_nothing_is_published_until_the_state_store_has_the_batch(rabbit_vhost, state, open_broker, monkeypatch):
     rabbit_vhost.declare("next")
     broker = open_broker(rabbit_vhost.url(), state=state)
-    settlements, committer, set_many = finish_parents(broker), committer_of(broker), state.set_many
+    settlements = finish_parents(broker)
+    committer = committer_of(broker)
+    set_many = state.kv.set_many
 
     def write_half(entries, ttl_s):
         set_many(entries[: PARENTS // 2], ttl_s)
         raise BackendUnavailable("the connection was lost")
 
     with monkeypatch.context() as patch, pytest.raises(BrokerUnavailable):
-        patch.setattr(state, "set_many", write_half)
+        patch.setattr(state.kv, "set_many", write_half)
         committer.commit(settlements, None)
     assert not stored(rabbit_vhost)
     committer.commit(settlements, None)
