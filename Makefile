@@ -29,7 +29,9 @@ UNIT := tests/arch tests/unit tests/property tests/golden tests/typing
 FIRST := tests/adapters/ tests/integration/adapters/amqp/ tests/interop/ tests/conformance/ tests/shim/ \
 	tests/integration/cli/ tests/integration/docs/ tests/integration/chaos/ tests/integration/worker/
 FOLDERS := $(filter-out tests/integration/adapters/,$(wildcard tests/integration/[a-z]*/ tests/integration/adapters/[a-z]*/))
-INTEGRATION := $(FIRST) $(filter-out $(FIRST),$(FOLDERS)) tests/simulation/ tests/portable/
+# The modules that lie beside those folders.
+MODULES := $(wildcard tests/integration/test_*.py tests/integration/adapters/test_*.py)
+INTEGRATION := $(FIRST) $(filter-out $(FIRST),$(FOLDERS)) $(MODULES) tests/simulation/ tests/portable/
 # Compiles the test modules once, instead of in every test process. The run that follows reports any error.
 compile = $(PYTEST) --collect-only $(1) >/dev/null || true
 RUN_UNIT := $(PYTEST) -n $(JOBS) --dist loadfile -m 'not proof' $(UNIT)

@@ -50,4 +50,4 @@ def test_a_full_redis_still_adds_keys(make_redis):
     with closing(RedisBackend(server.url(), {})) as store, closing(server.client()) as client:
         store.open()
         client.config_set("maxmemory", 1)
-        assert store.add_many([("a", b"1"), ("b", b"2")], 60) == [True, True]
+        assert store.kv.add_many([("a", b"1"), ("b", b"2")], 60) == [True, True]
