@@ -67,6 +67,13 @@ def waits(outside: Any) -> int:
     return sum(one["name"] == "celeriac-blocking" for one in outside.client_list())
 
 
+def take_claim_away(outside: Any) -> None:
+    """Remove the only claim as Celery's workers do. Its owner keeps its lease, and so still sends the settlement."""
+    (tag,) = outside.hkeys("unacked")
+    outside.zrem("unacked_index", tag)
+    outside.hdel("unacked", tag)
+
+
 def is_stopped(proxy: FaultyProxy) -> bool:
     """Whether something has come to the proxy that may not pass."""
     stalled = [flow.source for pair in proxy.pairs for flow in pair.flows() if flow.is_stalled]
@@ -213,6 +220,28 @@ class TestClaims:
         owner.publish([message("b")])
         assert not owner.settle([Settlement(take(owner, 1)[0].receipt, Ack())]).stale
         assert not outside.exists("unacked")
+
+    @pytest.mark.parametrize("verdict", [Ack(), Release()], ids=["ack", "release"])
+    def test_a_settlement_that_only_the_server_knows_to_be_stale_writes_nothing(self, broker, outside, verdict):
+        broker.publish([message("a")])
+        (got,) = take(broker, 1)
+        take_claim_away(outside)
+        record = Record("a", "SUCCESS", b'{"status": "SUCCESS", "result": 1}')
+        late = Settlement(got.receipt, verdict, records=(record,), follow_ups=(message("next", "after"),))
+        assert list(broker.settle([late]).stale) == [got.receipt]
+        assert not outside.exists("celery-task-meta-a")
+        assert ids(broker.take(["q", "after"], 10, 0.0)) == []
+
+    def test_a_stale_retry_in_an_ordered_lane_is_not_published(self, broker, outside):
+        ordered = message("a", lane="lane", ordered=True)
+        broker.publish([ordered])
+        (got,) = take(broker, 1)
+        take_claim_away(outside)
+        before = {key: outside.dump(key) for key in outside.keys("*lane*")}
+        assert before
+        assert list(broker.settle([Settlement(got.receipt, Ack(), follow_ups=(ordered,))]).stale) == [got.receipt]
+        assert {key: outside.dump(key) for key in outside.keys("*lane*")} == before
+        assert ids(broker.take(["q"], 10, 0.0)) == []
 
     def test_a_claim_swept_before_its_reply_was_read_is_delivered_once(self, make, outside):
         owner, other = make(lease_s=0.5), make()
