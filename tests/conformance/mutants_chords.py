@@ -190,13 +190,19 @@ class RaisesForeignErrorsOfChords(Chords):
 
 @caught_by("test_only_one_of_many_processes_adding_the_same_results_completes_the_chord")
 class KnowsOnlyItsOwnCompletion(ChordsOnFile):
-    def add_result(self, part):
-        def free(conn):
-            conn.execute("update chord set completed_by=null where id=?", (part.group_id,))
+    """Completes a chord once more if it was another process that completed it."""
 
+    def __init__(self, handle):
+        super().__init__(handle)
+        self._completed = set()
+
+    def add_result(self, part):
+        if part.group_id not in self._completed:
+            take_over = "update chord set completed_by=? where id=? and completed_by is not null"
+            self.execute(take_over, part.task_id, part.group_id)
         whole = super().add_result(part)
         if whole is not None:
-            self._handle.store.main.write(free)
+            self._completed.add(part.group_id)
         return whole
 
 

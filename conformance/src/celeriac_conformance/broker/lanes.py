@@ -399,6 +399,8 @@ class BrokerLaneTests(BrokerTestBase):
         assert due_at is None or due_at > time.time(), "a listener would poll without a pause"
         self.settle(held.receipt)
         assert wait_readable([wakeup_fd], prompt_s())
+        other.wakeups.drain_wakeups()
+        assert ids_of(other.take(["q"], 1, prompt_s())) == ["a1"], "the listener was woken for nothing"
 
     def test_concurrent_consumers_never_overlap_in_a_lane_or_leave_one_asleep(self) -> None:
         lanes = "abcde"
