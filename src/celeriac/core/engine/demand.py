@@ -15,65 +15,69 @@ _LIMITED_PER_SLOT = 3
 """The prefetch while limited jobs wait for a slot. They are not sent ahead to a child, and every step scans them."""
 
 
-class _Demand(Struct, frozen=True, gc=False):
+class _Room(Struct, frozen=True, gc=False):
     """The room in one pool. Both numbers are negative if the node holds too many jobs for it."""
 
     capacity: int
-    """The number of additional jobs that fit."""
-    idle: int
+    """The number of additional jobs that fit, in idle slots and as prefetch."""
+    idle_slots: int
     """The number of additional jobs that fit in idle slots."""
-    is_due: bool
+    needs_refill: bool
     """Whether a slot is idle or a child has less than half its prefetch depth."""
 
 
 def request_messages(state: EngineState, now: Now, out: StepOutput) -> None:
     """Emit a `RequestMessages` effect sized to the free prefetch capacity of all pools."""
-    total = 0
+    total_capacity = 0
     idle_slots = 0
-    surplus = 0
-    least = state.policy.batch_max
-    refilled = inf
     has_demand = False
+    # These three matter only if the queues mix the tasks of several pools.
+    surplus_jobs = 0
+    least_capacity = state.policy.batch_max
+    least_refill = inf  # among the pools that are full now, the least capacity at the previous step
     pools = () if state.stopping else state.pools.values()
     for pool in pools:
         if pool.dormant and pool.policy.is_for_batches:
             continue  # its task may never come to these queues, so the node does not search for it
-        demand = _demand_of(state, pool, now)
-        if demand.capacity > 0:
-            total += demand.capacity
-            least = min(least, demand.capacity)
-            has_demand |= demand.is_due
+        room = _room_in(state, pool, now)
+        if room.capacity > 0:
+            total_capacity += room.capacity
+            least_capacity = min(least_capacity, room.capacity)
+            has_demand |= room.needs_refill
         else:
-            least = 0
-            surplus -= demand.capacity
-            refilled = min(refilled, pool.capacity)
-        pool.capacity = demand.capacity
-        if demand.idle > 0:
-            idle_slots += demand.idle
+            least_capacity = 0
+            surplus_jobs -= room.capacity
+            least_refill = min(least_refill, pool.capacity)
+        pool.capacity = room.capacity
+        if room.idle_slots > 0:
+            idle_slots += room.idle_slots
+    wanted = total_capacity
     if state.mixed:
-        if 0 < refilled < inf:
-            postpone_search(state, now, refilled)
-        total = limit_request(state, now, total, least, surplus, has_demand=has_demand)
+        if 0 < least_refill < inf:
+            postpone_search(state, now, least_refill)
+        wanted = limit_request(state, now, total_capacity, least_capacity, surplus_jobs, has_demand=has_demand)
         # The budget refills continuously, so the request would otherwise be enlarged at every step.
         idle_slots //= 2
-    limit = min(total, state.limits.claim_max)
+    limit = min(wanted, state.limits.claim_max)
     if _needs_request(state.asked, limit, idle_slots, has_demand=has_demand):
         state.asked = limit
         out.take = RequestMessages(limit)
 
 
-def _needs_request(asked: int, limit: int, idle_slots: int, *, has_demand: bool) -> bool:
-    """Return whether to request `limit` messages. `asked` is the limit of the outstanding request, or 0."""
-    if not asked:
+def _needs_request(open_request: int, limit: int, idle_slots: int, *, has_demand: bool) -> bool:
+    """Return whether to request `limit` messages. `open_request` is the limit of the unanswered request, or 0."""
+    if not open_request:
         return has_demand and limit > 0
-    return limit < asked or asked < min(idle_slots, limit)
+    exceeds_capacity = open_request > limit
+    leaves_slots_idle = open_request < min(idle_slots, limit)
+    return exceeds_capacity or leaves_slots_idle
 
 
-def _demand_of(state: EngineState, pool: PoolState, now: Now) -> _Demand:
+def _room_in(state: EngineState, pool: PoolState, now: Now) -> _Room:
     waiting = len(pool.backlog) + pool.limited_ready
     capacity = -waiting
-    idle = -waiting
-    is_due = pool.dormant
+    idle_slots = -waiting
+    needs_refill = pool.dormant
     has_ready_child = False
     for child in pool.hosts:
         if not child.up or child.leaving:
@@ -85,19 +89,19 @@ def _demand_of(state: EngineState, pool: PoolState, now: Now) -> _Demand:
         if pool.limited_ready:
             depth = min(depth, slots * _LIMITED_PER_SLOT)
         if slots > held:
-            idle += slots - held
-            is_due = True
+            idle_slots += slots - held
+            needs_refill = True
         if depth > held:
             capacity += depth - held
             if held * 2 < depth:
-                is_due = True
+                needs_refill = True
     if not has_ready_child:
         capacity += expected_capacity(pool, now)
     elif pool.once_share and not state.pinned:
-        capacity = min(capacity, _capacity_for_once(idle, pool.once_share))
-    return _Demand(capacity, idle, is_due)
+        capacity = min(capacity, _capacity_for_at_most_once(idle_slots, pool.once_share))
+    return _Room(capacity, idle_slots, needs_refill)
 
 
-def _capacity_for_once(idle: int, share: float) -> int:
+def _capacity_for_at_most_once(idle_slots: int, once_share: float) -> int:
     """Return a capacity at which each at-most-once job finds an idle slot, or gets the next one that frees up."""
-    return max(idle, int(idle / share)) if idle > 0 else int(1.0 / share) - 1
+    return max(idle_slots, int(idle_slots / once_share)) if idle_slots > 0 else int(1.0 / once_share) - 1

@@ -178,7 +178,7 @@ class BlockingConsumer(BrokerConsumer):
     def step(self) -> list[ConsumerEvent]:
         """Commit pending settlements, take the wanted messages, and return the resulting events."""
         events = super().step()
-        self._adapter.set_demand(self._want)
+        self._adapter.set_demand(self._open_request)
         return events
 
     def _can_claim_in_commit(self) -> bool:

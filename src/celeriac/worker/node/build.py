@@ -211,7 +211,7 @@ def _make_renewer(context: NodeContext, host: NodeHost, trimmer: FailureTrimmer 
     node = LeaseOwner(
         held=lambda: list(context.held),
         running=context.pool.keys_running,
-        moved_at=lambda: context.moved_at,
+        turn_started_at=lambda: context.turn_started_at,
         unpark=partial(revive_known, context.broker, host.policies),
         give_up=host.give_up,
         trimmer=trimmer,

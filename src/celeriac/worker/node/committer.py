@@ -29,6 +29,7 @@ from celeriac.model.message import (
     Release,
     Settlement,
     SettleResult,
+    Verdict,
 )
 from celeriac.model.ports import (
     Backend,
@@ -77,6 +78,14 @@ class Commit(Struct, frozen=True, gc=False):
     """True if the store was unavailable, and False if it rejected the settlements."""
 
 
+class _Refusal(Struct, frozen=True, gc=False):
+    """What it means for a task that a store has refused a part of its outcome."""
+
+    failure: FinalState
+    needs_child: bool = False
+    """Whether a child has to run the failure path, because other tasks are affected or hooks have to run."""
+
+
 def log_dropped(settlements: Sequence[Settlement], reason: str) -> None:
     """Log each outcome among settlements that are not committed."""
     for one in settlements:
@@ -84,7 +93,7 @@ def log_dropped(settlements: Sequence[Settlement], reason: str) -> None:
             tasks.outcome_dropped(one.head, reason)
 
 
-def _refusal(exc: OperationalError) -> FinalState:
+def _not_stored(exc: OperationalError) -> FinalState:
     return FinalState(FAILURE, "BackendRejected", (f"its outcome cannot be stored: {exc}",))
 
 
@@ -231,68 +240,84 @@ class Committer:
 
         The message becomes a dead letter. If the store rejects that too, the verdict is returned for a retry.
         """
-        receipt = settlement.receipt
-        verdict = settlement.verdict
-        head = settlement.head
         has_payload = bool(settlement.records or settlement.follow_ups)
-        final, needs_child = self._commit_parts(settlement) if has_payload else (_refusal(exc), False)
+        refusal = self._commit_parts(settlement) if has_payload else _Refusal(_not_stored(exc))
         self._published.pop(id(settlement), None)
-        if final is not None:
-            if has_payload:
-                label = "A task" if head is None else f"Task {head.task}[{head.id}]"
-                self._report("settlement_refused", f"{label}: {final.args[0]}")
-            if needs_child and self._refusals is not None:
-                if self._refusals.final_state(settlement, final):
-                    return Commit(SettleResult())
-                verdict = Release(cause=Cause.NOT_STORED)
-            elif isinstance(verdict, Ack):
-                verdict = Bury(final.args[0])
-        if receipt is None:
+        if refusal is not None and has_payload:
+            head = settlement.head
+            label = "A task" if head is None else f"Task {head.task}[{head.id}]"
+            self._report("settlement_refused", f"{label}: {refusal.failure.args[0]}")
+        verdict = settlement.verdict if refusal is None else self._fail_task(settlement, refusal)
+        if verdict is None or settlement.receipt is None:
             return Commit(SettleResult())
-        bare = Settlement(receipt, verdict, head=head)
+        verdict_only = Settlement(settlement.receipt, verdict, head=settlement.head)
         try:
-            return Commit(self._broker.settle([bare]))
-        except BrokerRejected as still:
-            return Commit(SettleResult(), (bare if has_payload else settlement,), still)
+            return Commit(self._broker.settle([verdict_only]))
+        except BrokerRejected as rejection:
+            to_retry = verdict_only if has_payload else settlement
+            return Commit(SettleResult(), left=(to_retry,), error=rejection)
         except UNAVAILABLE_ERRORS as outage:
-            return Commit(SettleResult(), (bare,), outage, is_unavailable=True)
+            return Commit(SettleResult(), left=(verdict_only,), error=outage, is_unavailable=True)
 
-    def _commit_parts(self, settlement: Settlement) -> tuple[FinalState | None, bool]:
-        """Write each record and publish each follow-up by itself.
+    def _fail_task(self, settlement: Settlement, refusal: _Refusal) -> Verdict | None:
+        """Return the verdict for a refused settlement, or None if a child has taken it over and will settle anew."""
+        if refusal.needs_child and self._refusals is not None:
+            is_taken_over = self._refusals.final_state(settlement, refusal.failure)
+            return None if is_taken_over else Release(cause=Cause.NOT_STORED)
+        if isinstance(settlement.verdict, Ack):
+            return Bury(refusal.failure.args[0])
+        return settlement.verdict
 
-        Returns:
-            The failure that the refusals mean, if any, and whether it affects other tasks or needs to run hooks.
-        """
-        final = None
-        messages = self._unpublished(settlement)
+    def _commit_parts(self, settlement: Settlement) -> _Refusal | None:
+        """Write each record and publish each follow-up by itself. Return None if the task need not fail."""
+        of_records = self._write_each_record(settlement)
+        if of_records is not None and of_records.needs_child:
+            return of_records  # the task has failed, so the follow-ups of its success are not sent
+        of_follow_ups = self._publish_each_follow_up(settlement)
+        return of_follow_ups or of_records
+
+    def _write_each_record(self, settlement: Settlement) -> _Refusal | None:
+        """Write the records one by one. A refused final state becomes a failure, and any other is left out."""
+        refusal = None
+        has_sent_follow_up = len(self._unpublished(settlement)) != len(settlement.follow_ups)
         for record in settlement.records:
             try:
                 self._write([record])
             except BackendRejected as exc:
                 if record.state not in READY_STATES:
                     continue
-                final = _refusal(exc)
+                failure = _not_stored(exc)
                 # A workflow whose next step has been sent goes on without this result.
-                if record.state == SUCCESS and len(messages) == len(settlement.follow_ups):
-                    return final, True
-                with suppress(BackendRejected):  # the store may refuse every record of this task
-                    self._write(() if self._refusals is None else self._refusals.encode_failure(record, final))
-        unsent: list[Message] = []
-        ids = Counter(message.id for message in settlement.follow_ups)
+                if record.state == SUCCESS and not has_sent_follow_up:
+                    return _Refusal(failure, needs_child=True)
+                refusal = _Refusal(failure)
+                if self._refusals is not None:
+                    with suppress(BackendRejected):  # the store may refuse every record of this task
+                        self._write(self._refusals.encode_failure(record, failure))
+        return refusal
+
+    def _publish_each_follow_up(self, settlement: Settlement) -> _Refusal | None:
+        """Publish the remaining follow-ups one by one. The failure lists those that the broker has refused."""
+        messages = self._unpublished(settlement)
+        count_by_id = Counter(message.id for message in settlement.follow_ups)
+        refused: list[Message] = []
+        reason = ""
         for at, message in enumerate(messages):
             try:
                 # The refused attempt may have stored it. Alone, it would pass for a copy of another with the same id.
-                if settlement.receipt is not None and ids[message.id] == 1:
+                if settlement.receipt is not None and count_by_id[message.id] == 1:
                     self._broker.publish_follow_ups([(settlement.receipt, [message])])
                 else:
                     self._broker.publish([message])
             except BrokerRejected as exc:
-                unsent.append(message)
-                final = FinalState(FAILURE, "BrokerRejected", (f"the next task {message.task} cannot be sent: {exc}",))
+                refused.append(message)
+                reason = f"the next task {message.task} cannot be sent: {exc}"
             except UNAVAILABLE_ERRORS:
-                self._published[id(settlement)] = settlement, [*unsent, *messages[at:]]
+                self._published[id(settlement)] = settlement, [*refused, *messages[at:]]
                 raise
-        return (replace(final, unsent=tuple(unsent)), True) if final and unsent else (final, False)
+        if not refused:
+            return None
+        return _Refusal(FinalState(FAILURE, "BrokerRejected", (reason,), unsent=tuple(refused)), needs_child=True)
 
     def _lost(self, settlements: Sequence[Settlement]) -> tuple[Receipt, ...]:
         """Return the receipts known to be stale, if the broker can check that before anything is written."""

@@ -60,6 +60,10 @@ class Committed(Struct, frozen=True, gc=False):
 ConsumerEvent = Union[Arrived, Committed]
 
 
+class _SelectiveClaim(Claim, frozen=True, gc=False):
+    """A claim from only those queues that are likely to have messages. It says nothing about the others."""
+
+
 class QueueState(Enum):
     """What the consumer knows about its queues."""
 
@@ -135,7 +139,8 @@ class BrokerConsumer:
         # Claiming.
         self._queues = queues
         self._state = QueueState.BUSY
-        self._want = 0
+        self._open_request = 0
+        """The number of messages in the engine's unanswered request, or 0 if there is none."""
         self._take_max = sys.maxsize
         """The number of messages that fit in `_TAKE_BYTES`, judging by the last take."""
         self._recent_queues: Collection[str] = ()
@@ -173,13 +178,13 @@ class BrokerConsumer:
 
     def status(self) -> ConsumerStatus:
         """Return what the consumer is doing. This may be called from any thread."""
-        return ConsumerStatus(self._queues, self._want > 0, self._delivered_at, is_connected=not self._retry_at)
+        return ConsumerStatus(self._queues, self._open_request > 0, self._delivered_at, is_connected=not self._retry_at)
 
     # ---------------------------------------------------------------- what the node asks for
 
     def want(self, limit: int) -> None:
-        """Set how many messages the node wants."""
-        self._want = limit
+        """Request up to `limit` messages, replacing any earlier request. The next delivery ends the request."""
+        self._open_request = limit
         if limit == 0:
             self._stop_listening()
         elif not self._is_listening:
@@ -221,7 +226,7 @@ class BrokerConsumer:
 
         An at-most-once task must not be acknowledged when no child is left to run it.
         """
-        self._want = 0
+        self._open_request = 0
         self._pending = [one for one in self._pending if one.receipt not in self._confirm]
         self._rejected = [one for one in self._rejected if one.receipt not in self._confirm]
         self._confirm.clear()
@@ -244,7 +249,7 @@ class BrokerConsumer:
             return
         self._state = QueueState.WOKEN if self._may_claim_selectively() else QueueState.BUSY
         self._step_soon()
-        if not self._want:
+        if not self._open_request:
             # This node has no demand, so pass the wakeup on to another consumer.
             self._stop_listening()
             for queue in self._queues:
@@ -286,7 +291,7 @@ class BrokerConsumer:
         if self._retry_at:
             self._end_outage()
         if deliveries:
-            self._want = 0
+            self._open_request = 0  # even a partial delivery answers it; the engine then requests what it still wants
             self._delivered_at = now
             events.append(Arrived(tuple(deliveries)))
         if claim is not None:
@@ -296,7 +301,7 @@ class BrokerConsumer:
         """Set `due_at` to the next time at which there is something to commit, claim or poll."""
         if self._pending:
             due_at = 0.0
-        elif not self._want or not self._queues:
+        elif not self._open_request or not self._queues:
             due_at = inf
         elif self._state is QueueState.DRAINED:
             due_at = self._poll_at
@@ -354,13 +359,16 @@ class BrokerConsumer:
 
     def _next_claim(self) -> Claim | None:
         """Return what this step claims, or None if it has no reason to."""
-        if not self._want or not self._queues:
+        if not self._open_request or not self._queues:
             return None
-        limit = min(self._want, self._take_max)
+        limit = min(self._open_request, self._take_max)
         if self._state is QueueState.BUSY:
             return Claim(self._queues, limit)
         if self._state is QueueState.WOKEN or (self._pending and self._can_claim_in_commit()):
-            return Claim(self._likely_queues(), limit)
+            woken = self._woken_queues()
+            if woken is None:
+                return Claim(self._queues, limit)
+            return _SelectiveClaim(self._likely_queues(woken), limit)
         return None
 
     def _can_claim_in_commit(self) -> bool:
@@ -374,11 +382,8 @@ class BrokerConsumer:
         """Return the queues that have had a wakeup, or None if that is unknown or not worth knowing."""
         return self.wakeups.woken_queues() if len(self._queues) > _FEW_QUEUES else None
 
-    def _likely_queues(self) -> tuple[str, ...]:
+    def _likely_queues(self, woken: Collection[str]) -> tuple[str, ...]:
         """Return the queues that may have messages, given that all were empty and that no poll is due."""
-        woken = self._woken_queues()
-        if woken is None:
-            return self._queues
         self._recent_queues = woken or self._recent_queues
         follow_ups = (message.queue for one in self._pending for message in one.follow_ups)
         likely = {*self._recent_queues, *follow_ups}
@@ -398,7 +403,7 @@ class BrokerConsumer:
         if len(deliveries) >= min(claim.limit, self._take_max):  # a broker may end a take early for its size
             self._state = QueueState.BUSY
             return
-        if claim.queues is self._queues:  # a claim from some of them must not put off the poll of all
+        if not isinstance(claim, _SelectiveClaim):  # a claim from all queues is as good as a poll
             self._poll_at = now + _POLL_S
         if self._is_listening:
             self._state = QueueState.DRAINED

@@ -53,8 +53,8 @@ class NodeContext:
         """The deliveries whose leases the node renews."""
         self.totals = dict.fromkeys(tasks, 0)
         """The number of finished jobs, by task name."""
-        self.moved_at = clock.monotonic()
-        """The monotonic time at which the event loop last began an iteration."""
+        self.turn_started_at = clock.monotonic()
+        """The monotonic time at which the event loop last began a turn, which is when its wait ended."""
         self.is_running = False
         self.exit_code: int | None = None
         """Set when the event loop must end."""

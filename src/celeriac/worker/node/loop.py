@@ -1,7 +1,7 @@
 """The event loop of the node, the worker process that talks to the broker and assigns jobs to children.
 
 `celeriac.core.engine` makes all decisions, and this module carries them out. One thread waits on one selector for the
-children, the main process, the broker's wakeup and the mailbox. Each iteration waits, collects events, calls `step`,
+children, the main process, the broker's wakeup and the mailbox. Each turn waits, collects events, calls `step`,
 applies the effects and commits, and repeats the last three while the commit produces new events. What happens is
 reported to the observers (`celeriac.worker.observers.base`).
 """
@@ -64,7 +64,7 @@ from celeriac.worker.observers.base import NodeObserver, Observers
 log = logging.getLogger("celeriac.worker")
 
 _STEPS_MAX = 64
-"""Maximum engine steps per iteration, so that reading from children is not starved."""
+"""Maximum engine steps per turn, so that reading from children is not starved."""
 _WAIT_MAX_S = 5.0
 
 
@@ -106,7 +106,7 @@ class Node:
 
     def status(self) -> NodeStatus | None:
         """Return what the probes need, without waiting for the node's thread, or None if the node is not running."""
-        overdue_s = self._clock.monotonic() - self._context.moved_at - _WAIT_MAX_S
+        overdue_s = self._clock.monotonic() - self._context.turn_started_at - _WAIT_MAX_S
         return NodeStatus(self._state, self._consumer.status(), overdue_s) if self._context.is_running else None
 
     def run(self) -> int:
@@ -116,7 +116,7 @@ class Node:
         selector = self._pool.selector
         selector.register(self._pool.spawner.fileno(), selectors.EVENT_READ, ("spawner", 0))
         selector.register(context.mailbox.fileno(), selectors.EVENT_READ, ("mailbox", 0))
-        context.moved_at = self._clock.monotonic()  # bootsteps may have taken long to start
+        context.turn_started_at = self._clock.monotonic()  # bootsteps may have taken long to start
         context.is_running = True
         self._observers.tell(self._observers.all, "on_node_start")
         services.renewer.start()
@@ -175,7 +175,7 @@ class Node:
         self._consumer.wakeups.rearm()
         if self._services.renewer.is_resting and self._held:
             self._services.renewer.wake()
-        busy_s = self._clock.monotonic() - context.moved_at
+        busy_s = self._clock.monotonic() - context.turn_started_at
         pause_s = self._gathering.pause_s(self._gathered, self._pool.is_congested, busy_s)
         if pause_s:
             self._pool.is_congested = False
@@ -183,13 +183,13 @@ class Node:
         now = self._clock.monotonic()
         due_at = min(self._consumer.due_at, self._state.wake_at or inf, now + _WAIT_MAX_S)
         ready = self._pool.selector.select(0.0 if has_events else max(0.0, due_at - now))
-        self._busy_s = now - context.moved_at
-        context.moved_at = self._clock.monotonic()
+        self._busy_s = now - context.turn_started_at
+        context.turn_started_at = self._clock.monotonic()
         return ready
 
     def _collect_events(self, ready: Sequence[tuple[selectors.SelectorKey, int]], events: list[ev.Event]) -> None:
         """Add the events of the ready descriptors, the engine's timer and an outage of the broker."""
-        now = self._context.moved_at
+        now = self._context.turn_started_at
         watching = [each for each in self._observers.all if each.watches_tasks]
         if watching != self._observers.watching:
             self._observers.set_watching(watching)
@@ -211,7 +211,9 @@ class Node:
             if events:
                 now = ev.Now(self._clock.monotonic(), self._clock.wall(), self._busy_s)
                 self._apply(step(self._state, events, now))
-            if self._context.exit_code is not None or self._context.moved_at < self._consumer.due_at:
+            # New settlements and requests are due at once. A poll or retry that falls due later waits for the next turn.
+            is_consumer_due = self._consumer.due_at <= self._context.turn_started_at
+            if self._context.exit_code is not None or not is_consumer_due:
                 return []
             events = self._step_consumer()
             if not events:

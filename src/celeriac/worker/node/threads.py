@@ -85,8 +85,8 @@ class LeaseOwner(Struct, frozen=True):
     """Returns the receipts that the node holds."""
     running: Callable[[], Sequence[int]]
     """Returns the keys of the messages whose tasks have been running for a moment."""
-    moved_at: Callable[[], float]
-    """Returns the monotonic time of the main thread's last progress."""
+    turn_started_at: Callable[[], float]
+    """Returns the monotonic time at which the event loop last began a turn."""
     unpark: Callable[[], object]
     """Requeues messages that another worker parked as unregistered, if this worker has their task."""
     give_up: Callable[[], object]
@@ -168,7 +168,7 @@ class LeaseRenewer(threading.Thread):
         self.wake()
 
     def _renew(self) -> bool:
-        if self._clock.monotonic() - self._node.moved_at() > max(_STALL_S, 5 * self._lease_s):
+        if self._clock.monotonic() - self._node.turn_started_at() > max(_STALL_S, 5 * self._lease_s):
             self._report(
                 "node_stalled", "the node's main thread is stuck; ending the node so that its tasks are redelivered"
             )
