@@ -67,7 +67,7 @@ _ROWS: tuple[Setting, ...] = (
     Setting("error_mail_to", "texts", (), "", _USED, "addresses that get a mail when a task fails; empty: no mail is sent"),
     Setting("error_mail_from", "text", "celeriac@localhost", "", _USED, "sender address of failure mail"),
     Setting("error_mail_server", "text", "smtp://localhost", "", _USED, "mail server: smtp://user:password@host:587 (STARTTLS) or smtps://host (TLS)"),
-    Setting("error_mail_timeout_s", "secs", 10.0, "", _USED, "seconds to wait for each answer of the mail server"),
+    Setting("error_mail_timeout_s", "finite secs", 10.0, "", _USED, "seconds to wait for each answer of the mail server"),
     Setting("error_mail_per_hour", "positive", 5, "", _USED, "maximum number of failure mails per hour, for each task name and worker"),
     Setting("broker_durability", ("process", "power"), "process", "", _USED, "SQLite: whether an accepted task survives a process crash (process) or also a power failure (power)"),
     Setting("security_signed_headers", "flag", False, "", _USED, "reject signed messages with unsigned headers, and unsigned chord results, such as Celery's"),

@@ -121,7 +121,7 @@ def parse_text(name: str, text: str) -> Any:
             return int(text)
         if kind == "mode":
             return int(text) if text.isdigit() else text
-        if kind in {"float", "number", "secs"}:
+        if kind in {"float", "number", "secs", "finite secs"}:
             return float(text) if not text.lstrip("-").isdigit() else int(text)
         if kind in {"list", "tuple", "texts"}:
             return [item.strip() for item in text.split(",") if item.strip()]

@@ -43,6 +43,10 @@ def _is_seconds(value: Any) -> bool:
     return (_is_number(value) and value >= 0) or (isinstance(value, timedelta) and value >= timedelta(0))
 
 
+def _is_finite_seconds(value: Any) -> bool:
+    return _is_seconds(value) and value != math.inf
+
+
 def _is_rate(value: Any) -> bool:
     try:
         rate_interval_s(value)
@@ -62,6 +66,7 @@ KINDS: dict[str, tuple[Callable[[Any], bool], str]] = {
     "count": (lambda value: _is_whole(value, 0), "a whole number from 0"),
     "positive": (lambda value: _is_whole(value, 1), "a whole number from 1"),
     "secs": (_is_seconds, "a number of seconds from 0, or a timedelta"),
+    "finite secs": (_is_finite_seconds, "a finite number of seconds from 0, or a timedelta"),
     "priority": (_is_priority, "a whole number from 0 to 9, or low, normal or high; on RabbitMQ numbers go up to 255"),
     "rate": (_is_rate, "a number per second, or text such as 10/s, 10/m or 10/h"),
     "mode": (lambda value: value in (1, 2, "persistent", "transient"), "2 (persistent) or 1 (transient)"),
@@ -73,7 +78,9 @@ KINDS: dict[str, tuple[Callable[[Any], bool], str]] = {
 """Kind of value to its validator and its description in error messages."""
 
 
-_NUMERIC = frozenset({"number", "count", "positive", "secs"})
+_DURATIONS = frozenset({"secs", "finite secs"})
+_NUMERIC = frozenset({"number", "count", "positive", *_DURATIONS})
+_QUOTED_LITERAL = re.compile(r"\s*(-?[\d_.]+(e-?\d+)?|None)\s*")
 _ZERO_IS_DEFAULT = frozenset({"task_body_bytes_max", "worker_async_slots"})
 """Limits for which 0 selects the default. Settings shared with Celery keep their 0, which is interpreted on use."""
 
@@ -153,10 +160,14 @@ def _censor_url(value: Any, *, is_connection: bool) -> Any:
 
 
 def _hint(kind: str, value: Any) -> str:
-    if kind == "texts" and isinstance(value, str):
+    if not isinstance(value, str):
+        return ""
+    if kind == "texts":
         return f"; write [{value!r}]"
-    if isinstance(value, str) and kind in {"flag", "number", "count", "positive", "secs"}:
+    if kind == "flag" or (kind in _NUMERIC and _QUOTED_LITERAL.fullmatch(value)):
         return "; write it without quotes"
+    if kind in _DURATIONS:
+        return "; units are not read from text, so write an hour as 3600 or timedelta(hours=1)"
     return ""
 
 
