@@ -53,6 +53,7 @@ from celeriac.model.errors import (
     BrokerUnavailable,
     OperationalError,
     SchemaTooNew,
+    SchemaTooOld,
 )
 from celeriac.model.ids import random_id
 from celeriac.result import AsyncResult
@@ -69,6 +70,8 @@ _POLL_S = 0.5
 _REREAD_S = 30.0
 """Seconds between two reads of all stored entries, in case a process died before it announced its change."""
 _LOCK_RETRY_S = 0.05
+_SCHEMA_ERRORS = (SchemaTooNew, SchemaTooOld)
+"""The errors that end the scheduler, because waiting does not help."""
 _BATCH_MAX = 500
 """The most entries that are sent under one lock, so that the lock is released long before its lease ends."""
 _BROKEN_RETRY_S = 60.0
@@ -313,7 +316,7 @@ class StoreScheduler(Scheduler):
             self._refresh(now)
             if self._checks and self._checks[0].at <= now and not self._send_due(now):
                 return _LOCK_RETRY_S
-        except SchemaTooNew:
+        except _SCHEMA_ERRORS:
             raise
         except (OperationalError, BackendError) as exc:
             self._is_failing = True
@@ -490,7 +493,7 @@ class StoreScheduler(Scheduler):
         try:
             return super().apply_async(entry, producer, advance=False)
         except SchedulingError as exc:
-            if advance or not isinstance(exc.__cause__, (BrokerUnavailable, BackendUnavailable, SchemaTooNew)):
+            if advance or not isinstance(exc.__cause__, (BrokerUnavailable, BackendUnavailable, *_SCHEMA_ERRORS)):
                 raise
             self._send_error = exc.__cause__  # `apply_entry` would only log it, and the run would be lost
             return None

@@ -21,6 +21,7 @@ from celeriac.model.errors import (
     NotRegistered,
     OperationalError,
     SchemaTooNew,
+    SchemaTooOld,
     UnknownOption,
 )
 from celeriac.system.machine import SYSTEM_NAME
@@ -75,6 +76,7 @@ class CommandError(Exception):
 _EITHER_URL = "Correct that server's URL: broker_url (-b) or result_backend (--result-backend)."
 _HINTS: tuple[tuple[type[CeleriacError], int, str], ...] = (
     (SchemaTooNew, EXIT_UNAVAILABLE, "Install the release that the other processes use."),
+    (SchemaTooOld, EXIT_CONFIG, ""),  # its message has the next step
     (LoginRefused, EXIT_CONFIG, _EITHER_URL),
     (BrokerUnavailable, EXIT_UNAVAILABLE, "Check that the broker is running and reachable, then try again."),
     (BackendUnavailable, EXIT_UNAVAILABLE, "Check that the result backend is running and reachable, then try again."),

@@ -157,6 +157,10 @@ class SchemaTooNew(BackendUnavailable, ImproperlyConfigured):
     """
 
 
+class SchemaTooOld(ImproperlyConfigured):
+    """A store has a schema from which there is no upgrade. The message says what to do with it."""
+
+
 class TimeoutError(TaskError, OSError):  # noqa: A001 - Celery's public name
     """The result did not arrive in time. The task goes on.
 

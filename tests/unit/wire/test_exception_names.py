@@ -39,6 +39,7 @@ CELERIAC_ONLY = frozenset(
         errors.NoEffectWarning,
         errors.Replaced,
         errors.SchemaTooNew,
+        errors.SchemaTooOld,
         errors.SignatureError,
         errors.UnknownOption,
         errors.WaitTimeout,

@@ -9,11 +9,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from celeriac.adapters.base.errors import StoreMisconfigured
-from celeriac.model.errors import SchemaTooNew
+from celeriac.model.errors import SchemaTooNew, SchemaTooOld
 
 
 class StoreTooNew(StoreMisconfigured, SchemaTooNew):
     """A newer release has changed the store in a way that this one cannot work with."""
+
+
+class UnreleasedSchema(StoreMisconfigured, SchemaTooOld):
+    """A development version has written the store."""
 
 
 def oldest_version(are_compatible: Sequence[bool]) -> int:

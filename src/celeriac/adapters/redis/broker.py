@@ -147,15 +147,17 @@ class RedisBroker(Broker):
     # ---------------------------------------------------------------- lifecycle
 
     def open(self) -> None:
-        """Connect. Idempotent. Raises `StoreUnavailable` or `StoreMisconfigured`."""
+        """Connect, and check the layout of the keys. Idempotent. Raises `StoreUnavailable` or `StoreMisconfigured`."""
         if self._is_open:
             return
         self._enable_connections(True)
         try:
             self._shared.open()
+            check_layout(self._shared, self._keys)
         except BaseException:
             if not self._is_open:  # otherwise another thread has opened it meanwhile
                 self._enable_connections(False)
+                self._shared.close()
             raise
         self._claims.begin(self._lease_s)
         self._is_open = True
@@ -186,13 +188,7 @@ class RedisBroker(Broker):
         self._maintenance.is_enabled = is_enabled
 
     def notices(self) -> Sequence[str]:
-        """Return warnings about the server's durability and topology.
-
-        Raises:
-            BrokerMisconfigured: The store has a layout that this version cannot read. It is checked here and not in
-                `open`, so that a program that only sends makes no further request.
-        """
-        check_layout(self._maintenance, self._keys)
+        """Return warnings about the server's durability and topology."""
         return fetch_notices(self._maintenance, self._replicas)
 
     # ---------------------------------------------------------------- messages

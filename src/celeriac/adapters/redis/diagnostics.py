@@ -11,7 +11,8 @@ import time
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
+from celeriac.adapters.base.errors import StoreUnavailable
+from celeriac.adapters.base.versions import UnreleasedSchema
 from celeriac.adapters.redis.client.connection import RedisConnection
 from celeriac.adapters.redis.client.errors import ServerError
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
@@ -22,9 +23,9 @@ _NO_EVICTION = "noeviction"
 
 
 def check_layout(shared: SharedRedisConnection, keys: RedisKeys) -> None:
-    """Raise `StoreMisconfigured` if the store may hold tasks in keys that this version does not read."""
+    """Raise `UnreleasedSchema` if the store may hold tasks in keys that this version does not read."""
     if shared.call("EXISTS", *keys.unsupported):
-        raise StoreMisconfigured(
+        raise UnreleasedSchema(
             f"{shared.conn.where} has keys of a development version of celeriac, whose layout this version cannot read; "
             f"let workers of that version finish its tasks, stop them, and delete the keys {keys.own_prefix}*, or use "
             "another database or global_keyprefix"

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected
-from celeriac.adapters.base.versions import StoreTooNew
+from celeriac.adapters.base.versions import StoreTooNew, UnreleasedSchema
 from celeriac.adapters.sql import chords, kv, schema
 from celeriac.adapters.sql.database import Database
 from celeriac.adapters.sql.dialects import POSTGRESQL
@@ -86,7 +86,7 @@ class SqlBackend(StateBackend):
             self.results.prepare()
         try:
             self._tables.require(schema.RESULTS, self.database.fixed_timeout)
-        except (StoreTooNew, schema.UnreleasedSchema):
+        except (StoreTooNew, UnreleasedSchema):
             raise
         except STORE_ERRORS:
             pass  # plain tasks need none of our own tables, and whatever does gets the error

@@ -14,7 +14,7 @@ import sqlalchemy as sa
 from sqlalchemy.ext.compiler import compiles
 
 from celeriac.adapters.base.errors import StoreMisconfigured
-from celeriac.adapters.base.versions import check_usable, oldest_version
+from celeriac.adapters.base.versions import UnreleasedSchema, check_usable, oldest_version
 from celeriac.adapters.sql.database import Database
 from celeriac.adapters.sql.deadlines import BULK, Timeout
 from celeriac.adapters.sql.dialects import BYTES, KEY, MYSQL, POSTGRESQL, SECONDS, SERIAL, STALL_S, name_type
@@ -224,10 +224,6 @@ broadcast = sa.Table(
     sa.Index("celeriac_broadcast_expiry", "expires_at"),
     sqlite_autoincrement=True,
 )
-
-
-class UnreleasedSchema(StoreMisconfigured):
-    """The tables are those of a development version, from which there is no upgrade."""
 
 
 class Upgrade(NamedTuple):

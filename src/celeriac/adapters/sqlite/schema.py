@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from celeriac.adapters.base.errors import StoreMisconfigured
-from celeriac.adapters.base.versions import check_usable, oldest_version
+from celeriac.adapters.base.versions import UnreleasedSchema, check_usable, oldest_version
 
 _SCHEMA = """
 create table meta(name text primary key, value) without rowid;
@@ -161,7 +161,7 @@ def version_of(conn: sqlite3.Connection) -> int:
         return int(row[0]) if row else 0
     if application_id == _PRERELEASE_ID:
         _, _, path = conn.execute("pragma database_list").fetchone()
-        raise StoreMisconfigured(
+        raise UnreleasedSchema(
             f"{path!r} was written by a development version before Celeriac 0.1.0 and cannot be upgraded; "
             "let that version finish its tasks, then delete the file, or use another file"
         )

@@ -15,6 +15,7 @@ from celeriac.adapters.sql.database import Database
 from celeriac.adapters.sql.deadlines import BULK
 from celeriac.adapters.sqlite.connection import SqliteConnection
 from celeriac.adapters.sqlite.schema import MIGRATIONS, MigrationStep
+from celeriac.beat import StoreScheduler
 from celeriac.cli.program import run
 from celeriac.exceptions import BackendMisconfigured, BrokerMisconfigured, BrokerUnavailable, ImproperlyConfigured
 from celeriac.model.chords import ChordHeader
@@ -177,6 +178,8 @@ def test_the_tables_of_a_development_version_are_refused_until_they_are_dropped(
         opened(url)
     with pytest.raises(BackendMisconfigured, match=fix):
         opened(url, SqlBackend)
+    with pytest.raises(BackendMisconfigured, match=fix):
+        StoreScheduler(make_app(url)).tick()
     for action in ("create", "upgrade", "sql"):
         assert command(make_app(url), action) == 78
         assert "development version" in capsys.readouterr().err

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 import sqlite3
+import subprocess
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -15,6 +17,7 @@ from celeriac.adapters import sqlite
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.sqlite.connection import SqliteConnection
 from celeriac.adapters.sqlite.schema import MIGRATIONS, MigrationStep
+from support.waiting import MIN_WAIT_S
 
 
 def _add_colour(conn: sqlite3.Connection) -> None:
@@ -118,3 +121,14 @@ def test_a_file_of_a_development_version_is_refused_by_name_and_left_alone(tmp_p
         versions(path, MIGRATIONS)
     with closing(sqlite3.connect(path)) as conn:
         assert conn.execute("select name from sqlite_master").fetchall() == [("meta",)]
+
+
+def test_beat_exits_with_the_refusal_of_a_file_of_a_development_version(tmp_path: Path) -> None:
+    path = tmp_path / "early.db"
+    with closing(sqlite3.connect(path, isolation_level=None)) as conn:
+        conn.execute("pragma application_id=0x43656C51")
+    line = [sys.executable, "-m", "celeriac", "-b", f"sqlite:///{path}", "beat"]
+    done = subprocess.run(line, cwd=tmp_path, capture_output=True, text=True, timeout=4 * MIN_WAIT_S, check=False)
+    assert done.returncode == 78, done.stderr
+    assert "was written by a development version" in done.stderr
+    assert "Correct" not in done.stderr
