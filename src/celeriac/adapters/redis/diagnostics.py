@@ -24,7 +24,9 @@ _NO_EVICTION = "noeviction"
 
 def check_layout(shared: SharedRedisConnection, keys: RedisKeys) -> None:
     """Raise `UnreleasedSchema` if the store may hold tasks in keys that this version does not read."""
-    if shared.call("EXISTS", *keys.unsupported):
+    (count,) = shared.run([("EXISTS", *keys.unsupported)])
+    # A sender's ACL rules may allow only the keys of its queues. What it may not do is reported when it tries.
+    if not isinstance(count, ServerError) and count:
         raise UnreleasedSchema(
             f"{shared.conn.where} has keys of a development version of celeriac, whose layout this version cannot read; "
             f"let workers of that version finish its tasks, stop them, and delete the keys {keys.own_prefix}*, or use "
