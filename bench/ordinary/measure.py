@@ -53,6 +53,12 @@ class Cost(NamedTuple):
     cpu: float
 
 
+def _writer_lock(database: Path) -> Path:
+    """Return the file that the writers of an SQLite store lock. A baseline commit may use the second name."""
+    candidates = [Path(f"{database}-lock"), Path(f"{database}-gate")]
+    return next(path for path in candidates if path.exists())
+
+
 class System:
     """A system whose processes run until `stack` is closed.
 
@@ -142,7 +148,8 @@ class System:
         """Stop the workers' processes for the block, so that a backlog builds up without a new worker start."""
         with ExitStack() as stack:
             if self._database:  # no worker may be stopped while it holds a lock for writing
-                fcntl.flock(stack.enter_context(Path(f"{self._database}-lock").open("rb")), fcntl.LOCK_EX)
+                lock = stack.enter_context(_writer_lock(self._database).open("rb"))
+                fcntl.flock(lock, fcntl.LOCK_EX)
                 stack.enter_context(closing(sqlite3.connect(self._database, timeout=30))).execute("BEGIN IMMEDIATE")
             _signal(self._pids, signal.SIGSTOP)
             time.sleep(_COMMIT_S)
