@@ -8,15 +8,19 @@ pickle must name an importable class, so it uses the nearest base class that has
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from enum import Enum
 from functools import lru_cache, partial
-from types import ModuleType
+from types import MemberDescriptorType, ModuleType
 from typing import Any
 
 from celeriac.model import errors
 from celeriac.model.errors import DecodeError, SecurityError, UnpickleableExceptionWrapper
 from celeriac.model.hidden import ENCRYPTED_TEXT, hides_all
+from celeriac.wire.converters import make_strict_converter
 from celeriac.wire.saferepr import saferepr
+from celeriac.wire.serialization.models import is_model, plain_model
 
 Name = tuple[str, str]
 """A module name and a qualified class name."""
@@ -127,6 +131,10 @@ def name_to_import(cls: type[BaseException]) -> Name:
 
 _TEXT_CHARS_MAX = 4096
 _NAME_CHARS_MAX = 200
+_ABSENT = object()
+_CONTAINERS: Mapping[str, type] = {cls.__name__: cls for cls in (list, tuple, set, frozenset, dict)}
+_UNRECORDED_SLOTS = frozenset({(BaseException, "__suppress_context__"), (AttributeError, "obj")})
+"""The first belongs to the traceback, and the second may be any object of the program."""
 
 
 def exception_record(exc: BaseException, encodable: Callable[[Any], object]) -> dict[str, Any]:
@@ -224,36 +232,148 @@ def exception_from(record: Any) -> BaseException:
 
 
 def caught_error_record(exc: BaseException, encodable: Callable[[Any], object]) -> dict[str, Any]:
-    """Like `exception_record`, with what an ``except`` clause may depend on: the base classes and the attributes."""
-    attributes = {name: value for name, value in vars(exc).items() if _encodable_or_text(value, encodable) is value}
+    """Like `exception_record`, with what an ``except`` clause may depend on: bases, arguments and attributes.
+
+    Enums, models, tuples, sets, dict keys and exceptions in them keep their types. An argument that cannot be encoded is
+    replaced by its repr, and such an attribute is left out.
+    """
+    return _caught_record(exc, encodable, (id(exc),))
+
+
+def _caught_record(exc: BaseException, encodable: Callable[[Any], object], parents: tuple[int, ...]) -> dict[str, Any]:
+    args = []
+    for arg in _args_of(exc):
+        try:
+            args.append(_tagged(arg, encodable, parents))
+        except Exception:  # noqa: BLE001 - hooks are user code
+            args.append(["plain", saferepr(arg, _TEXT_CHARS_MAX)])
+    attributes = {}
+    for name in (*vars(exc), *_slots_of(type(exc))):
+        with suppress(Exception):  # an empty slot, or a value that cannot be encoded
+            value = vars(exc)[name] if name in vars(exc) else getattr(exc, name)
+            attributes[name] = _tagged(value, encodable, parents)
     bases = [[*name_of(cls)] for cls in type(exc).__mro__[1:] if issubclass(cls, Exception)]
-    return {**exception_record(exc, encodable), "bases": bases, "attributes": attributes}
+    return {**exception_record(exc, encodable), "bases": bases, "args": args, "attributes": attributes}
+
+
+def _slots_of(cls: type) -> list[str]:
+    """Return the attributes that are not in an instance's dict: ``__slots__``, and fields such as OSError's errno."""
+    return [
+        name
+        for base in cls.__mro__
+        for name, member in vars(base).items()
+        if isinstance(member, MemberDescriptorType) and (base, name) not in _UNRECORDED_SLOTS
+    ]
+
+
+def _tagged(value: Any, encodable: Callable[[Any], object], parents: tuple[int, ...]) -> list[Any]:
+    """Return a value as a list that begins with its kind. Raises if a part cannot be encoded or contains itself."""
+    if id(value) in parents:
+        raise ValueError("the value contains itself")
+    parents = (*parents, id(value))
+    inner = partial(_tagged, encodable=encodable, parents=parents)
+    cls = type(value)
+    if isinstance(value, BaseException):
+        return ["error", _caught_record(value, encodable, parents)]
+    if isinstance(value, Enum):
+        return ["class", inner(value.value), cls.__module__, cls.__qualname__]
+    if _is_named_tuple(cls):
+        return ["class", inner(tuple(value)), cls.__module__, cls.__qualname__]
+    if is_model(cls):
+        with suppress(TypeError, ValueError):  # it has no plain form, but the serializer may still know it
+            return ["class", inner(plain_model(value)), cls.__module__, cls.__qualname__]
+    if cls is dict:
+        return ["dict", [inner(pair) for pair in value.items()]]
+    if cls in _CONTAINERS.values():
+        return [cls.__name__, [inner(item) for item in value]]
+    encodable(value)
+    return ["plain", value]
+
+
+def _untagged(tagged: Sequence[Any]) -> Any:
+    kind, content, *class_name = tagged
+    if kind == "plain":
+        return content
+    if kind == "error":
+        return caught_error_from(content)
+    if kind != "class":
+        items = [_untagged(item) for item in content]
+        try:
+            return _CONTAINERS[kind](items)
+        except TypeError:  # a key or a member of a set has stayed plain, and is not hashable
+            return items
+    plain = _untagged(content)
+    cls = _loaded(*class_name)
+    is_allowed = isinstance(cls, type) and (issubclass(cls, Enum) or is_model(cls) or _is_named_tuple(cls))
+    convert = make_strict_converter(cls) if is_allowed else None
+    try:
+        return plain if convert is None else convert(plain)
+    except ValueError:  # the class has changed
+        return plain
+
+
+def _is_named_tuple(cls: type) -> bool:
+    return issubclass(cls, tuple) and hasattr(cls, "_fields")
 
 
 def caught_error_from(record: Mapping[str, Any]) -> Exception:
-    """Rebuild the exception of `caught_error_record`. A class that is not loaded is replaced by its nearest loaded base."""
-    error = exception_from(record)
-    for module, name in record.get("bases") or ():
-        is_unknown = type(error) is placeholder_class(type(error).__module__, record["exc_type"][:_NAME_CHARS_MAX])
-        if not is_unknown or name == "Exception":
-            break
-        record = {**record, "exc_module": module, "exc_type": name}
-        error = exception_from(record)
-    vars(error).update(record.get("attributes") or {})
+    """Rebuild the exception of `caught_error_record`, without importing anything.
+
+    An exception class that is not loaded, or cannot be instantiated, is replaced by its nearest base that can. An enum or
+    a model whose class is not loaded stays plain data.
+    """
+    error = _rebuilt(record) if "args" in record else exception_from(record)
     return error if isinstance(error, Exception) else errors.TaskError(format_exception(error))
 
 
-def _class_of(module: str, name: str) -> type[BaseException]:
-    ours = READ_AS.get((module, name))
-    if ours is not None:
-        return ours
+def _rebuilt(record: Mapping[str, Any]) -> BaseException:
+    args = tuple(map(_untagged, record["args"]))
+    attributes = {name: _untagged(tagged) for name, tagged in record["attributes"].items()}
+    for module, name in ((record["exc_module"], record["exc_type"]), *record["bases"]):
+        cls = _class_of(module, name)
+        if cls is Exception or cls is placeholder_class(module, name[:_NAME_CHARS_MAX]):
+            continue
+        for make in (cls, partial(cls.__new__, cls)):
+            with suppress(Exception):  # constructors are user code, and need not accept what they have passed on
+                error: BaseException = make(*args)
+                if type(error) is cls:
+                    return _restored(error, args, attributes)
+    is_plain = (record["exc_module"], record["exc_type"]) == name_of(Exception)
+    cls = Exception if is_plain else placeholder_class(record["exc_module"], record["exc_type"][:_NAME_CHARS_MAX])
+    return _restored(cls(), args, attributes)
+
+
+def _restored(error: BaseException, args: tuple[Any, ...], attributes: Mapping[str, Any]) -> BaseException:
+    """Overwrite what the constructor has set. Raises if the exception cannot be shown afterwards."""
+    slots = _slots_of(type(error))
+    with suppress(AttributeError):  # it is a property
+        object.__setattr__(error, "args", args)
+    for name, value in attributes.items():
+        if name not in slots:
+            vars(error)[name] = value
+        elif getattr(error, name, _ABSENT) is not value:  # OSError would show a filename that was set to None
+            with suppress(AttributeError):  # it is read-only, and comes from the arguments
+                object.__setattr__(error, name, value)
+    _ = str(error), repr(error)
+    return error
+
+
+def _loaded(module: str, name: str) -> Any:
+    """Return what has this qualified name in a module that is already loaded, or `_ABSENT`."""
     found: Any = sys.modules.get(module or "builtins")
     for part in name.split("."):
         # Avoid `getattr`: a module's `__getattr__` could import something.
         space = vars(found) if isinstance(found, (ModuleType, type)) else {}
         if part not in space:
-            return placeholder_class(module, name[:_NAME_CHARS_MAX])
+            return _ABSENT
         found = space[part]
+    return found
+
+
+def _class_of(module: str, name: str) -> type[BaseException]:
+    found = READ_AS.get((module, name)) or _loaded(module, name)
+    if found is _ABSENT:
+        return placeholder_class(module, name[:_NAME_CHARS_MAX])
     if isinstance(found, type) and issubclass(found, BaseException):
         return found
     raise SecurityError(
