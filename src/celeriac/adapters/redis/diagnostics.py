@@ -66,10 +66,10 @@ def build_notices(facts: Mapping[str, str], address: RedisAddress, publish_repli
         )
     policy = facts.get("maxmemory_policy", _NO_EVICTION)
     if policy != _NO_EVICTION:
-        what = "results" if policy.startswith("volatile") or not has_tasks else "tasks and results"
+        what = "results" if policy.startswith("volatile") or not has_tasks else "tasks, results"
         notices.append(
-            f"the Redis server has maxmemory-policy {policy}: when memory is low it silently evicts {what}; set "
-            f"maxmemory-policy {_NO_EVICTION}"
+            f"the Redis server has maxmemory-policy {policy}: when memory is low it silently evicts {what} and the "
+            f"journals of durable tasks; set maxmemory-policy {_NO_EVICTION}"
         )
     if not has_tasks:
         return notices

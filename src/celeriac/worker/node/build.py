@@ -41,7 +41,13 @@ from celeriac.worker.node.loop import Node, NodeServices
 from celeriac.worker.node.overlaps import OverlapRenewer
 from celeriac.worker.node.permits import PermitService, require_state_store
 from celeriac.worker.node.refusals import RefusedOutcomes
-from celeriac.worker.node.startup import log_broker_notices, open_stores, retry_until_available, revive_known
+from celeriac.worker.node.startup import (
+    log_broker_notices,
+    log_store_notices,
+    open_stores,
+    retry_until_available,
+    revive_known,
+)
 from celeriac.worker.node.threads import LeaseOwner, LeaseRenewer
 from celeriac.worker.observers.base import NodeObserver
 from celeriac.worker.observers.events import EventObserver
@@ -106,6 +112,7 @@ def build_node(worker: WorkController, tasks: Mapping[str, Runnable], host: Node
         attempt(lambda: open_stores(broker, backend))
         pool: HostedPool = attempt(lambda: host.make_pool(broker))
         attempt(lambda: log_broker_notices(broker, config.queues))
+        log_store_notices(app, broker, backend, tasks)
         attempt(lambda: revive_known(broker, tasks))
         context = _make_context(config, tasks, host, broker, backend, pool)
         yield _assemble(worker, context, host, probes, stores, user_code)

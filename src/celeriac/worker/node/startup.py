@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
+from contextlib import closing, suppress
 from typing import TypeVar
 
-from celeriac.model.errors import BrokerRejected, LoginRefused, OperationalError, SchemaTooNew
+from celeriac.model.errors import BrokerRejected, ImproperlyConfigured, LoginRefused, OperationalError, SchemaTooNew
 from celeriac.model.ports import (
     Backend,
     Broker,
 )
+from celeriac.model.run import Runnable
 from celeriac.runtime.backoff import Backoff
+from celeriac.worker.config import WorkerApp
 
 T = TypeVar("T")
 
@@ -64,6 +67,29 @@ def log_broker_notices(broker: Broker, queues: Collection[str]) -> None:
                 broker.topology.check_queue(queue)
             except BrokerRejected as exc:
                 log.warning("queue %s cannot be consumed: %s", queue, exc, extra={"action": "queue_unusable"})
+
+
+def log_store_notices(app: WorkerApp, broker: Broker, backend: Backend | None, tasks: Mapping[str, Runnable]) -> None:
+    """Log the notices of the result store and of a state store with journals, where these are separate stores.
+
+    A store that cannot be reached is skipped, because a notice is no reason to fail the start.
+    """
+    reported = {broker.facts.store_id}
+    if backend is not None and backend.facts.store_id not in reported:
+        reported.add(backend.facts.store_id)
+        with suppress(OperationalError):
+            _log_notices("result store", backend)
+    if not any(task.policy.is_durable for task in tasks.values()):
+        return
+    with suppress(OperationalError, ImproperlyConfigured), closing(app.make_state_store("durable tasks")) as store:
+        if store.facts.store_id not in reported:
+            store.open()
+            _log_notices("state store", store)
+
+
+def _log_notices(role: str, store: Backend) -> None:
+    for notice in store.notices():
+        log.warning("%s: %s", role, notice, extra={"action": "store_notice"})
 
 
 def revive_known(broker: Broker, tasks: Collection[str]) -> None:

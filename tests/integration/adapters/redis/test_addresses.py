@@ -509,6 +509,7 @@ def test_a_server_that_drops_keys_when_memory_is_short_is_named(make_redis, poli
     (said,) = fetch_notices(line)
     assert f"maxmemory-policy {policy}" in said
     assert "noeviction" in said
+    assert "journals of durable tasks" in said
 
 
 def test_a_server_that_denies_the_info_command_is_still_usable(make_redis):
