@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 
 from celeriac.adapters.registry import CLIENT_BROKERS
-from celeriac.client.producer import BatchBlock
+from celeriac.client.producer import AtomicBatch, BatchBlock
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.logs import tasks as log_tasks
 from celeriac.model.atomic import ATTEMPTS_MAX, AtomicCall, AtomicControl
@@ -52,13 +52,15 @@ def perform_atomic(task: TaskLike, body: Callable[[], Any]) -> Any:
     try:
         if completion is None and (completion := transaction.begin(control.call)) is None:
             phase = "body"
-            with _joining(app, transaction):
+            sends = AtomicBatch(app.producer, transaction.connection)
+            with sends.collecting():
                 with _inside(run, transaction):
                     value = body()
                 _end_interrupts(run)
                 transaction.record(control.encode(value, run.check_result))
             phase = "commit"
             transaction.commit()
+            sends.is_committed = True
             return value
         _end_interrupts(run)
     except BaseException as error:
@@ -108,11 +110,6 @@ def _inside(run: Run, transaction: TaskTransaction) -> Iterator[None]:
             raise Retry("the task has asked for a retry")
     finally:
         run.transaction = None
-
-
-def _joining(app: AppLike, transaction: TaskTransaction) -> Any:
-    """Return the block whose messages are stored in the transaction. Django's broker joins it by itself."""
-    return nullcontext() if transaction.connection is None else BatchBlock(app.producer, transaction.connection)
 
 
 def _end_interrupts(run: Run) -> None:
@@ -190,9 +187,11 @@ def _perform_unrecorded(app: AppLike, run: Run, body: Callable[[], Any]) -> Any:
         with BatchBlock(app.producer) if is_simulated else nullcontext():
             try:
                 transaction.begin(None)
-                with _inside(run, transaction), nullcontext() if is_simulated else _joining(app, transaction):
+                sends = AtomicBatch(app.producer, transaction.connection)
+                with nullcontext() if is_simulated else sends.collecting(), _inside(run, transaction):
                     value = body()
                 transaction.commit()
+                sends.is_committed = True
             except BaseException:
                 transaction.rollback()
                 raise

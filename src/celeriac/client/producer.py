@@ -11,7 +11,8 @@ import os
 import platform
 import threading
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager
 from contextvars import ContextVar, Token
 from typing import TYPE_CHECKING, TypeVar
 
@@ -61,6 +62,13 @@ class Batch:
         self._implicit = transactions
         self._began_in = began_in
 
+    def is_transactional(self) -> bool:
+        """Return whether a rollback must undo what is sent in this batch."""
+        return self._is_open and self.transaction is not None
+
+    def check_not_late(self) -> None:
+        """Raise BrokerRejected if the batch has ended and what is sent after it must not be published."""
+
     def covers(self, inside: object) -> bool:
         """Return whether the batch takes the messages of a caller with this `ImplicitTransactions.current`."""
         return self._implicit is None or inside in (None, self._began_in)
@@ -76,7 +84,9 @@ class Batch:
                 self._messages.extend(messages)
                 self.on_published += on_published
                 self.retries = retries
-            return self._is_open
+                return True
+        self.check_not_late()
+        return False
 
     @property
     def is_open(self) -> bool:
@@ -109,6 +119,44 @@ class Batch:
         with self._lock:
             self._is_open = False
             return self._messages
+
+
+class AtomicBatch(Batch):
+    """The messages of an atomic body and of the threads that have a copy of its context.
+
+    They are stored in the body's transaction when it returns. `transaction` is None if that is an implicit one, which the
+    sends of the body's own thread join at once.
+    """
+
+    def __init__(self, sender: MessageProducer, transaction: object) -> None:
+        super().__init__(sender, _batch.get(), transaction)
+        self.is_committed = False
+        implicit = sender.transactions()
+        if transaction is None and implicit is not None:
+            self.exclude_inner(implicit, None)
+
+    @contextmanager
+    def collecting(self) -> Iterator[None]:
+        """Collect the messages of a block, and store them unless it raises."""
+        token = _batch.set(self)
+        try:
+            yield
+        finally:
+            _batch.reset(token)
+            self.end()
+        self.sender.send_batch(self)
+
+    def is_transactional(self) -> bool:
+        """Return True until the transaction has committed."""
+        return not self.is_committed
+
+    def check_not_late(self) -> None:
+        """Raise BrokerRejected if the body has ended and its transaction has not committed."""
+        if not self.is_open and not self.is_committed:
+            raise BrokerRejected(
+                "a thread of an atomic task sends a task after the body has ended, and the transaction has not "
+                "committed; wait for the thread before the body ends, or send the task from the body"
+            )
 
 
 _batch: ContextVar[Batch | None] = ContextVar("celeriac_batch", default=None)
@@ -282,11 +330,15 @@ class MessageProducer:
     def send_now(self, message: Message, retries: PublishRetries) -> None:
         """Publish a message at once, even inside a batch. Raises as `send` does."""
         batch = self._own_batch()
-        if batch is not None and batch.is_open and batch.transaction is not None:
+        if batch is not None and batch.is_transactional() and not self._joins_at_once(batch):
             raise BrokerRejected(
                 f"transaction: {message.task} has unique_for, which a rollback cannot undo; send it after the commit"
             )
         self._publish([message], retries)
+
+    def _joins_at_once(self, batch: Batch) -> bool:
+        """Return whether the caller's messages bypass `batch` for an implicit transaction."""
+        return batch.transaction is None and self.open_transaction() is not None
 
     async def sending(self, call: Callable[[], T]) -> T:
         """Run `call`, publish its messages together without blocking the event loop, and return its result.
@@ -323,7 +375,7 @@ class MessageProducer:
     def is_in_transaction(self) -> bool:
         """Return whether a rollback could undo what the caller publishes now."""
         batch = self._own_batch()
-        is_given = batch is not None and batch.is_open and batch.transaction is not None
+        is_given = batch is not None and batch.is_transactional()
         return is_given or self.open_transaction() is not None
 
     def collect_messages(self, call: Callable[[], object]) -> list[Message]:
@@ -363,8 +415,10 @@ class MessageProducer:
         self, transaction: object, implicit: ImplicitTransactions | None, inside: object
     ) -> tuple[Batch, Token[Batch | None]] | None:
         batch = self._own_batch()
-        if batch is not None and batch.is_open and transaction is None and batch.covers(inside):
-            return None
+        if batch is not None and transaction is None and batch.covers(inside):
+            if batch.is_open:
+                return None
+            batch.check_not_late()
         batch = Batch(self, _batch.get(), transaction)
         if transaction is None and implicit is not None:
             batch.exclude_inner(implicit, inside)

@@ -85,6 +85,35 @@ def test_a_run_that_fails_leaves_nothing_and_commits_once_when_it_is_retried(ban
     assert (bank.take_effects(), bank.runs(ignored), ignored.state) == (0, 1, "PENDING")
 
 
+def send_and_count(bank, task, how, *, fails):
+    """Return the outcome of a task as text, and the number of its sends that have run."""
+    outcome = bank.app.send_task(task, (how, fails)).get(WAIT_S, propagate=False)
+    bank.wait_until_idle()
+    ((booked,),) = bank.query("SELECT count(*) FROM ledger")
+    bank.query("DELETE FROM ledger")
+    return type(outcome).__name__, booked
+
+
+@pytest.mark.parametrize("how", ["delay", "group"])
+def test_a_send_from_a_thread_with_the_context_joins_the_transaction(bank, how):
+    assert send_and_count(bank, "send_from_thread", how, fails=False) == ("NoneType", 1)
+    assert send_and_count(bank, "send_from_thread", how, fails=True) == ("ValueError", 0)
+
+
+@pytest.mark.parametrize("how", ["delay", "group"])
+def test_a_send_from_a_thread_after_the_body_is_refused_unless_it_has_committed(bank, how):
+    assert send_and_count(bank, "send_late", how, fails=False) == ("NoneType", 1)
+    assert send_and_count(bank, "send_late", how, fails=True) == ("BrokerRejected", 0)
+
+
+def test_a_thread_cannot_send_a_unique_task(bank):
+    assert send_and_count(bank, "send_from_thread", "unique", fails=False) == ("BrokerRejected", 0)
+
+
+def test_a_send_from_a_thread_without_the_context_survives_the_rollback(bank):
+    assert send_and_count(bank, "send_from_thread", "without context", fails=True) == ("ValueError", 1)
+
+
 def test_a_kill_after_the_commit_loses_neither_the_result_nor_the_next_step(bank):
     killed, echo = bank.transfer(after="kill"), bank.app.signature("echo")
     result = (killed | echo).delay()

@@ -5,13 +5,15 @@ import os
 import signal
 import socket
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from contextvars import copy_context
 from pathlib import Path
 
 import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
-from celeriac import Celeriac, Task
+from celeriac import Celeriac, Task, group
 from celeriac.exceptions import BrokerRejected, Ignore, Reject
 
 IS_DJANGO = "SITE_DATABASE" in os.environ
@@ -193,6 +195,46 @@ def move(self, source, target, amount):
     else:
         book.delay(self.request.id)
     return amount
+
+
+contexts = []
+
+
+@app.task(name="once", unique_for=60)
+def once():
+    pass
+
+
+@app.task(name="send_from_thread", atomic=True)
+def send_from_thread(how, fails):
+    sends = {
+        "delay": lambda: book.delay("thread"),
+        "group": lambda: group([book.s("thread")]).delay(),
+        "unique": once.delay,
+    }
+    with ThreadPoolExecutor(1) as executor:
+        if how == "without context":
+            executor.submit(sends["delay"]).result()
+        else:
+            executor.submit(copy_context().run, sends[how]).result()
+    if fails:
+        raise ValueError("undone")
+
+
+@app.task(name="leave_context", atomic=True)
+def leave_context(fails):
+    contexts.append(copy_context())
+    if fails:
+        raise ValueError("undone")
+
+
+@app.task(name="send_late")
+def send_late(how, fails):
+    with suppress(ValueError):
+        leave_context(fails)
+    signature = group([book.s("late")]) if how == "group" else book.s("late")
+    with ThreadPoolExecutor(1) as executor:
+        executor.submit(contexts.pop().run, signature.delay).result()
 
 
 @app.task(name="echo")
