@@ -46,6 +46,13 @@ class Integration:
             "use apply_async(transaction=session) with a SQL broker"
         )
 
+    def current_transaction(self) -> object:
+        """Return an object whose identity stands for the caller's transaction, or None if there is none.
+
+        A durable task uses it to refuse a step or a wait inside a transaction that its body has opened.
+        """
+        return None
+
     def perform(self, task: TaskLike, body: Callable[[], Any]) -> Any:
         """Run a task's body through `run`, or return the coroutine that runs it through `arun`."""
         if task.durable and (run := get_current_run()) is not None and run.durable is not None:

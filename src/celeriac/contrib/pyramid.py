@@ -92,18 +92,23 @@ class PyramidIntegration(Integration):
 
     def on_commit(self, send: Callable[[], object]) -> None:
         """Call `send` after ``request.tm`` has committed, or now if there is no transaction."""
-        manager = getattr(get_current_request(), "tm", None)
-        if manager is None:
-            send()
-            return
-        from transaction.interfaces import NoTransaction  # imported lazily: installed only with pyramid_tm
-
-        try:
-            current = manager.get()
-        except NoTransaction:
+        current = self.current_transaction()
+        if current is None:
             send()
         else:
             current.addAfterCommitHook(lambda is_committed: is_committed and send())
+
+    def current_transaction(self) -> Any:
+        """Return the transaction of the current request's ``tm``, or None."""
+        manager = getattr(get_current_request(), "tm", None)
+        if manager is None:
+            return None
+        from transaction.interfaces import NoTransaction  # imported lazily: installed only with pyramid_tm
+
+        try:
+            return manager.get()
+        except NoTransaction:
+            return None
 
 
 @contextmanager

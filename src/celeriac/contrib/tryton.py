@@ -107,6 +107,11 @@ class TrytonIntegration(Integration):
         else:
             transaction.join(_DeferredSends()).sends.append((_header_of(transaction), send))
 
+    def current_transaction(self) -> object:
+        """Return the current transaction if it has been started, or None."""
+        transaction = Transaction()
+        return None if transaction.database is None else transaction
+
     def _sender_of(self, request: Context) -> tuple[str, int, dict[str, Any]]:
         from trytond.protocols.jsonrpc import JSONDecoder
 

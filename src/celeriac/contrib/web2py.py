@@ -72,6 +72,10 @@ class Web2pyIntegration(Integration):
         else:
             _current_commit().sends.append(send)
 
+    def current_transaction(self) -> object:
+        """Return the current response, at whose end web2py commits, or None."""
+        return getattr(current, "response", None)
+
 
 class _CommitThenSend:
     """A ``response.custom_commit``: web2py calls it with each database adapter, and then with None."""

@@ -40,6 +40,10 @@ def test_a_task_commits_only_if_it_succeeds(site, ending, commits):
     assert site.app.AsyncResult(f"after-{ending}").state == ("SUCCESS" if commits else "PENDING")
 
 
+def test_only_a_transaction_that_was_opened_after_a_check_began_counts(site):
+    assert site.call("shop_tasks.check_transactions") == [None, "a transaction of PyramidIntegration"]
+
+
 def test_an_eager_run_and_a_plain_call_use_the_callers_request(site):
     assert site.post("/eager") == ["seen", "seen"]
 

@@ -1,5 +1,6 @@
 from pyramid.threadlocal import get_current_request
 
+from celeriac.app.open_transactions import TransactionCheck
 from celeriac.contrib.pyramid import celery_app
 
 events = []
@@ -33,6 +34,16 @@ def write(self, ending):
     if ending == "replace":
         return self.replace(describe.s())
     return None
+
+
+@celery_app.task
+def check_transactions():
+    manager = get_current_request().tm
+    check = TransactionCheck(celery_app)
+    in_earlier = check.opened_since()
+    manager.commit()
+    manager.begin()
+    return [in_earlier, check.opened_since()]
 
 
 @celery_app.task
