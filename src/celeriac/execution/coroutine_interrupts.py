@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Coroutine
+from types import FrameType
 from typing import TYPE_CHECKING, Any
 
 from celeriac.model.errors import SoftTimeLimitExceeded, TaskError, Terminated, TimeLimitExceeded, WorkerTerminate
@@ -144,6 +145,11 @@ def unwrap_interrupt(error: BaseException) -> BaseException:
     original.__context__ = error.__context__
     original.__suppress_context__ = error.__suppress_context__
     return original.with_traceback(error.__traceback__)
+
+
+def is_wrapper_frame(frame: FrameType | None) -> bool:
+    """Return whether a signal has arrived in this module's code, where an exception would miss the coroutine."""
+    return frame is not None and frame.f_globals is globals()
 
 
 def is_finished(coroutine: Coroutine[Any, Any, Any]) -> bool:

@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable
 
 from celeriac.execution.coroutine_interrupts import INTERRUPT_ERRORS
+from celeriac.model.errors import SoftTimeLimitExceeded
 from celeriac.model.shield import Guard
 
 _DELIVERY_STEPS = 100
@@ -21,10 +22,11 @@ class ThreadGuard(Guard):
     `send_interrupt` checks that the body is running, and `close` cancels an undelivered exception when the body ends.
     """
 
-    __slots__ = ("_thread",)
+    __slots__ = ("_sending", "_thread")
 
     def __init__(self) -> None:
         super().__init__()
+        self._sending = threading.Lock()
         self._thread = threading.get_ident()
 
     def adopt(self) -> None:
@@ -32,11 +34,14 @@ class ThreadGuard(Guard):
         self._thread = threading.get_ident()
 
     def send_interrupt(self, error: BaseException, is_open: Callable[[], bool]) -> bool:
-        """Interrupt the thread. Return False if `is_open` returns False.
+        """Interrupt the thread. Return False if `is_open` does, or if a soft limit would replace a deferred exception.
 
-        Always call it from the same other thread. The exception loses its arguments unless the guard defers it.
+        Call it from another thread. The exception loses its arguments unless the guard defers it.
         """
-        return self.interrupt(error, is_open, lambda: _send(self._thread, type(error)))
+        with self._sending:
+            if isinstance(error, SoftTimeLimitExceeded) and isinstance(self.pending_interrupt, BaseException):
+                return False
+            return self.interrupt(error, is_open, lambda: _send(self._thread, type(error)))
 
     def close(self) -> None:
         """Cancel any undelivered exception. Call it after the body has ended and `is_open` returns False."""

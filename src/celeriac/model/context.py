@@ -21,7 +21,7 @@ from celeriac.model.durable import DurableControl
 from celeriac.model.inspection import LogTail
 from celeriac.model.message import Record
 from celeriac.model.policy import TaskPolicy
-from celeriac.model.ports import TaskTransaction
+from celeriac.model.ports import Clock, TaskTransaction
 from celeriac.model.run import Outcome, Runnable
 from celeriac.model.shield import Guard
 
@@ -38,6 +38,8 @@ class RunEnvironment(Struct, frozen=True):
     soft_time_limit_s: float | None = None
     is_stopping: Callable[[], bool] = bool
     """Returns whether the worker's shutdown has begun."""
+    virtual_clock: Clock | None = None
+    """The clock of a sandbox, on which its time limits run."""
 
 
 class Context:
@@ -269,6 +271,12 @@ def time_limits_of(context: Context) -> tuple[float | None, float | None]:
     return _time_limits(context.__dict__["_source"])
 
 
+def environment_of(context: Context) -> RunEnvironment:
+    """Return the environment of a message's context."""
+    source: _Source = context.__dict__["_source"]
+    return source.place
+
+
 def _delivery_info(source: _Source) -> dict[str, Any]:
     return {
         "exchange": "",
@@ -385,6 +393,8 @@ class Run(Struct, eq=False):
     """What lets an atomic task commit only once. None outside a worker."""
     transaction: TaskTransaction | None = None
     """The transaction of an atomic task, while its body runs."""
+    step_limits: Any = None
+    """The `celeriac.execution.step_limits.StepLimits` of a run in which a step has had a time limit."""
 
 
 _current: ContextVar[Run | None] = ContextVar("celeriac_run", default=None)

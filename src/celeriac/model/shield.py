@@ -102,12 +102,19 @@ class Guard:
             if self.pending_interrupt is not None:
                 self.raise_if_sent()
 
+    def withdraw(self, error: BaseException) -> bool:
+        """Discard `error` if it is the deferred exception, and return whether it was."""
+        if self.pending_interrupt is not error:
+            return False
+        self.pending_interrupt = None
+        return True
+
     def close(self) -> None:
         """Discard any pending interrupt, because the task body has finished."""
         self.pending_interrupt = None
 
     def interrupt(self, error: BaseException, is_open: Callable[[], bool], send: Callable[[], None]) -> bool:
-        """Interrupt the guarded thread from another thread. Only one thread may call this method.
+        """Interrupt the guarded thread from another thread. Only one thread at a time may call this method.
 
         Args:
             error: The exception to defer if the thread is in a critical section.

@@ -19,7 +19,7 @@ from contextlib import AbstractContextManager
 from types import FrameType
 from typing import Any, NamedTuple, Protocol
 
-from celeriac.execution.coroutine_interrupts import InterruptibleCoroutine
+from celeriac.execution.coroutine_interrupts import InterruptibleCoroutine, is_wrapper_frame
 from celeriac.execution.thread_calls import renew_asgiref_executor, track_thread_calls
 from celeriac.model.message import Record
 from celeriac.model.run import JobResult
@@ -218,6 +218,10 @@ class AsyncioHost:
         loop_slot = pending.loop_slot
         if pending.is_done or loop_slot.seq != pending.seq:
             return
+        if delay_s := loop_slot.runner.postponement_s(pending.error):
+            pending.at = time.monotonic() + delay_s
+            self._loop.call_later(delay_s, self._cancel, pending, context=self._context)
+            return
         pending.is_done = True
         if loop_slot.interruptible is not None and loop_slot.runner.accept_interrupt(pending.error):
             loop_slot.interruptible.break_in(pending.error)
@@ -227,7 +231,7 @@ class AsyncioHost:
         if not self._interrupts or self._is_copy or not self._loop.is_running():
             return
         task = asyncio.current_task(self._loop)
-        if task is None or (frame is not None and frame.f_code.co_filename == _INTERRUPTIBLE_FILE):
+        if task is None or is_wrapper_frame(frame):
             return
         for pending in self._interrupts:
             loop_slot = pending.loop_slot
@@ -425,9 +429,6 @@ class AsyncioHost:
             if ready is not None:
                 ready.clear()
             self._loop.call_soon(os._exit, 0)
-
-
-_INTERRUPTIBLE_FILE = InterruptibleCoroutine.throw.__code__.co_filename
 
 
 def _log_loop_error(_loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:

@@ -184,6 +184,10 @@ class PoolRunner:
         """Run one job."""
         return perform_in(self._pool, self._runner.perform, job)
 
+    def postponement_s(self, error: BaseException) -> float:
+        """Return the seconds for which `error` is postponed, or 0."""
+        return self._runner.postponement_s(error)
+
     def accept_interrupt(self, error: BaseException) -> bool:
         """Return whether the body can be interrupted now."""
         return self._runner.accept_interrupt(error)

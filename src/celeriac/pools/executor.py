@@ -45,6 +45,10 @@ class JobRunner(Protocol):
         """Run one job. Raises only exceptions that must end the process."""
         ...
 
+    def postponement_s(self, error: BaseException) -> float:
+        """Return the seconds for which a step with a limit of its own postpones `error`, or 0. Ask again after them."""
+        ...
+
     def accept_interrupt(self, error: BaseException) -> bool:
         """Return whether the body can be interrupted now. If so, the caller must deliver `error`."""
         ...
@@ -84,12 +88,14 @@ class _Slot:
 class _PendingInterrupt:
     """An interrupt that has not been delivered yet."""
 
-    __slots__ = ("error", "seq", "slot")
+    __slots__ = ("error", "not_before", "seq", "slot")
 
     def __init__(self, slot: _Slot, seq: int, error: BaseException) -> None:
         self.slot = slot
         self.seq = seq
         self.error = error
+        self.not_before = 0.0
+        """The monotonic time until which it is postponed."""
 
 
 class ThreadExecutor:
@@ -177,7 +183,7 @@ class ThreadExecutor:
         """Deliver pending interrupts where possible. Return the seconds until the next attempt, or None."""
         now = time.monotonic()
         self._interrupts = [pending for pending in self._interrupts if not self._is_done(pending, now)]
-        return _RETRY_S if self._interrupts else None
+        return min((max(_RETRY_S, pending.not_before - now) for pending in self._interrupts), default=None)
 
     def end(self) -> None:
         """Stop all idle threads at shutdown, waiting at most `_JOIN_S` seconds."""
@@ -197,7 +203,10 @@ class ThreadExecutor:
         error = pending.error
         if slot.seq != seq:
             return True
-        if now - slot.interrupted_at < _APART_S:
+        if now < pending.not_before or now - slot.interrupted_at < _APART_S:
+            return False
+        if delay_s := slot.runner.postponement_s(error):
+            pending.not_before = now + delay_s
             return False
         if not slot.guard.send_interrupt(error, lambda: slot.seq == seq and slot.runner.accept_interrupt(error)):
             return False

@@ -23,6 +23,7 @@ from celeriac.core.engine import events as ev
 from celeriac.core.engine.step import new_state, start, step
 from celeriac.execution.batches import BatchItems, limits_of_batch
 from celeriac.execution.failures import final_record
+from celeriac.execution.step_limits import StepLimits
 from celeriac.logs.errors import log_server_error
 from celeriac.model.context import Run
 from celeriac.model.errors import SoftTimeLimitExceeded
@@ -100,6 +101,10 @@ class _Child(Struct, eq=False):
     members: list[tuple[float, fx.Job]] = field(default_factory=list[tuple[float, fx.Job]])
     limits: list[_TimeLimit] = field(default_factory=list[_TimeLimit])
     """The time limits that the running batch has not reached yet."""
+
+    def step_limits(self) -> StepLimits | None:
+        """Return the limits of the steps of the running job, if it has had any."""
+        return None if self.slot.run is None else self.slot.run.step_limits
 
     def batch_due_at(self) -> float | None:
         """Return the time at which the next batch runs or the running one is interrupted, if there is one."""
@@ -218,7 +223,8 @@ class SandboxNode:
         if due_at is not None:
             due_at = self._clock.monotonic() + max(0.0, due_at - self._clock.wall())
         batches = [child.batch_due_at() for child in self._children.values()]
-        return min((moment for moment in (at, due_at, *batches) if moment is not None), default=None)
+        steps = [limits.next_at() for child in self._children.values() if (limits := child.step_limits())]
+        return min((moment for moment in (at, due_at, *batches, *steps) if moment is not None), default=None)
 
     def raise_pending_interrupt(self) -> None:
         """Interrupt the innermost running task if it has exceeded a time limit. Called after the clock advances."""
@@ -227,10 +233,12 @@ class SandboxNode:
             return
         if child.limits and child.limits[0].at <= self._clock.monotonic():
             raise child.limits.pop(0).error
-        if child.pending_interrupt is not None:
-            error = child.pending_interrupt
+        error = child.pending_interrupt
+        if error is not None and not child.slot.postponement_s(error):
             child.pending_interrupt = None
             child.slot.break_in(error)
+        if limits := child.step_limits():
+            limits.raise_if_due()
 
     def revoke_stamps(self, revoked: StampsRevoked) -> None:
         """Revoke the tasks with these stamps, now and for the life of this node."""

@@ -79,12 +79,18 @@ class _Thread:
         """Raise `error` in the running task, if there is one."""
         guard = self.guard
         job_slot = self.job_slot
-        if (
-            guard is not None
-            and job_slot is not None
-            and guard.send_interrupt(error, lambda: job_slot.accept_interrupt(error))
-        ):
+        if guard is None or job_slot is None:
+            return
+        if delay_s := job_slot.postponement_s(error):
+            timer = threading.Timer(delay_s, self._send_postponed, (job_slot.job, error))
+            timer.daemon = True
+            timer.start()
+        elif guard.send_interrupt(error, lambda: job_slot.accept_interrupt(error)):
             job_slot.wake_coroutine()
+
+    def _send_postponed(self, job: object, error: BaseException) -> None:
+        if self.job_slot is not None and self.job_slot.job is job:
+            self.send_interrupt(error)
 
 
 class _ThreadSpawner:

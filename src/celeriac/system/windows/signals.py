@@ -42,6 +42,7 @@ class Signals(IntEnum):
     SIGALRM = 14
     SIGTERM = 15
     SIGCHLD = 17
+    SIGURG = 23
     SIGVTALRM = 26
     SIGWINCH = 28
 
@@ -49,7 +50,7 @@ class Signals(IntEnum):
 DUMP_SIGNAL = 0
 SIGNALLED = 0x2000_0100
 """Added to a signal's number, this is the exit code of a process that the signal has ended."""
-IGNORED_BY_DEFAULT = (Signals.SIGCHLD, Signals.SIGWINCH)
+IGNORED_BY_DEFAULT = (Signals.SIGCHLD, Signals.SIGURG, Signals.SIGWINCH)
 _EVENT_MODIFY_STATE = 2
 _CTRL_CLOSE = 2
 _CONSOLE_SIGNALS = {0: Signals.SIGINT, 1: Signals.SIGTERM, _CTRL_CLOSE: Signals.SIGTERM}

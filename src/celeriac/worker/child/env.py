@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import itertools
+import time
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from copy import copy
 from functools import partial
+from types import FrameType
 
 from celeriac.execution.chords import DeferredParts
 from celeriac.execution.coroutine_interrupts import InterruptibleCoroutine
 from celeriac.execution.coroutines import CoroutineRunner
+from celeriac.execution.step_limits import postponement_s
+from celeriac.execution.watchdog import watchdog
 from celeriac.model.clock import SystemClock
 from celeriac.model.context import Run, RunEnvironment
 from celeriac.model.durable import OnRecord
@@ -129,6 +133,8 @@ class ExecutionSlot:
             self.early = error
         elif not run.in_body:
             run.broken_by = error
+        elif delay_s := postponement_s(run, error):
+            self._break_in_later(run, error, delay_s)
         else:
             _record_interrupt(error, run)
             if shield.mine.inside:
@@ -136,13 +142,25 @@ class ExecutionSlot:
             elif not self.run_coroutine.break_in(error):
                 raise error
 
+    def _break_in_later(self, run: Run, error: BaseException, delay_s: float) -> None:
+        def again(_frame: FrameType | None) -> None:
+            watchdog.cancel(again)
+            if self.run is run and run.ended_by is None:
+                self.break_in(error)
+
+        watchdog.signal_at(time.monotonic() + delay_s, again)
+
+    def postponement_s(self, error: BaseException) -> float:
+        """Return the seconds for which a step with a limit of its own postpones `error`, or 0. Ask again after them."""
+        return postponement_s(self.run, error)
+
     def accept_interrupt(self, error: BaseException) -> bool:
         """Return whether another thread may interrupt the body now. If so, the caller must deliver `error`.
 
         After any interrupt but a soft time limit, the run can only succeed or fail with that error.
         """
         run = self.run
-        if run is None or not run.in_body:
+        if run is None or not run.in_body or postponement_s(run, error):
             return False
         _record_interrupt(error, run)
         return True

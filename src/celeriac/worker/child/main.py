@@ -65,6 +65,7 @@ def make_env(
         time_limit_s=config.policy.time_limit_s,
         soft_time_limit_s=config.policy.soft_time_limit_s,
         is_stopping=is_stopping,
+        virtual_clock=clock,
     )
     env = ProcessEnv(run_environment, config.results, tasks=tasks, clock=clock)
     env.log_lines_max = config.log_lines_max
