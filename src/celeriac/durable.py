@@ -1,44 +1,38 @@
 """Steps and waits for tasks with ``durable=True``.
 
 A durable task records each finished step and gives up its slot while it waits. When it starts again, its body runs from
-the top, and recorded steps return their values instead of running. Each call has a name that is unique within the task.
+the top, and recorded steps return their values instead of running. Each call has a name. If a name is used again, its
+uses are told apart by their order, so concurrent branches need different names.
 
-In eager mode and in plain calls nothing is recorded: steps are plain calls, `sleep` returns at once, `call` applies its
-signature, and `wait_for` raises RuntimeError.
+In eager mode and in plain calls the records stay in memory: retries and `sleep` take no time, `call` applies its
+signature, and a wait for an event fails the task with RuntimeError.
 """
 
 from __future__ import annotations
 
-import inspect
-import typing
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import suppress
-from datetime import datetime, timedelta
-from functools import lru_cache, partial
-from typing import Any, Concatenate, ParamSpec, TypeVar, overload
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, cast, overload
 
-import msgspec
-
-from celeriac.app.durable import DurableRun
-from celeriac.app.task import TaskBase
+from celeriac.app.durable.calls import idempotency_key, is_done
+from celeriac.app.durable.children import WorkflowCall
+from celeriac.app.durable.drivers import BLOCKING, ON_LOOP, Driver, run_blocking
+from celeriac.app.durable.options import Step
+from celeriac.app.durable.run import DurableRun
+from celeriac.app.durable.steps import LoopCall, StepCall
+from celeriac.app.durable.waits import EventCall, SleepCall, When
+from celeriac.app.durable.writer import describe
 from celeriac.canvas import Signature
-from celeriac.canvas.children import result_as_annotated
 from celeriac.canvas.mapping import as_node
-from celeriac.client.blocking import run_in_thread
-from celeriac.core.durable import StepKind, check_name
-from celeriac.core.durations import seconds_of
+from celeriac.core.durable import check_name
 from celeriac.model.context import get_current_run
-from celeriac.model.durable import Suspended
+from celeriac.model.durable import Cancelled, Suspended
 from celeriac.model.errors import JournalLost, WaitTimeout
-from celeriac.model.introspection import resolved_hints, signature_of
-from celeriac.result import allow_join_result
 from celeriac.runtime.event_loop import running_loop
-from celeriac.wire.arguments import may_name_models
-from celeriac.wire.converters import Converter, make_converter
-from celeriac.wire.headers import aware
 
 __all__ = [
+    "Cancelled",
     "JournalLost",
+    "Step",
     "Suspended",
     "WaitTimeout",
     "acall",
@@ -46,129 +40,83 @@ __all__ = [
     "asleep",
     "astep",
     "await_for",
+    "await_for_any",
     "call",
     "done",
+    "key",
     "loop",
     "sleep",
     "step",
     "wait_for",
+    "wait_for_any",
 ]
 
 P = ParamSpec("P")
 R = TypeVar("R")
 C = TypeVar("C")
 
-When = float | timedelta | datetime
-"""Seconds or a timedelta from now, or a time. A naive datetime is in UTC."""
 
-_END: Any = object()
-_WAIT_S_MAX = 100 * 365 * 86400.0
+def step(name: str | Step, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+    """Call `function` with the arguments and record its value, unless this step is recorded.
 
+    A step that is interrupted by a kill runs again. An error that ``autoretry_for`` covers is retried here, and is raised
+    only when the retries are used up. It is recorded for good if the body catches it and makes another durable call.
 
-def step(name: str, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-    """Call `function` with the arguments and record its value, unless a step of this name is recorded.
-
-    A step that is interrupted by a kill runs again. An exception is recorded only if the body catches it and makes
-    another durable call.
+    Args:
+        name: The name of the step, or a `Step` with options.
+        function: Any callable. It cannot make durable calls.
+        args: Its arguments.
+        kwargs: Its keyword arguments.
 
     Returns:
-        The value as the result serializer decodes it. Models are rebuilt from the function's return annotation.
+        The recorded value, with the type of the function's return annotation. Without one, as for a lambda, it is what
+        the result serializer decodes.
 
     Raises:
-        RuntimeError: The caller is not the body of a durable task, or is on an event loop.
-        ValueError: The name is invalid or was used before, or the task has too many steps.
+        Cancelled: The task was revoked, so the function was not called.
+        RuntimeError: The caller is not the body of a durable task, is on an event loop, or has opened a transaction.
+        ValueError: The name is invalid or is used by a concurrent branch, or the task has too many steps.
     """
-    run = _current(name, "step")
-    if run is None:
-        return function(*args, **kwargs)
-    if run.enter(name, "step"):
-        _save(run)
-        with run.running(name, "step") as record:
-            value = _enclosed(run, partial(function, *args, **kwargs))
-            if inspect.iscoroutine(value):
-                value.close()
-                raise TypeError(run.describe(name, "its function is a coroutine function; use durable.astep"))
-            record(value)
-            run.save()
-    return typing.cast("R", run.value_of(name, _converters(function)[0]))
+    text, options = _parts_of(name)
+    run = _current(text, "step")
+    return cast("R", run_blocking(StepCall(run, BLOCKING, text, options, function, args, kwargs).perform()))
 
 
-async def astep(name: str, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
+async def astep(name: str | Step, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
     """Await a coroutine function as a step. See `step`. Several steps may be awaited concurrently."""
-    run = _current(name)
-    if run is None:
-        return await function(*args, **kwargs)
-    if run.enter(name, "step"):
-        await _asave(run)
-        with run.running(name, "step") as record:
-            record(await _aenclosed(run, partial(function, *args, **kwargs)))
-            await run_in_thread(run.save)
-    return typing.cast("R", run.value_of(name, _converters(function)[0]))
+    text, options = _parts_of(name)
+    return cast("R", await StepCall(_current(text), ON_LOOP, text, options, function, args, kwargs).perform())
 
 
 def loop(
-    name: str, function: Callable[Concatenate[C | None, P], Iterator[C]], /, *args: P.args, **kwargs: P.kwargs
+    name: str | Step, function: Callable[Concatenate[C | None, P], Iterator[C]], /, *args: P.args, **kwargs: P.kwargs
 ) -> None:
     """Run a generator to its end, and continue after its last cursor if the task starts again.
 
     The cursor is saved at most once a second, and when the generator raises or the task is suspended. After a kill, the
-    items since then are repeated. Raises like `step`.
+    items since then are repeated. A revocation stops the loop after its current item. Raises like `step`.
 
     Args:
-        name: The name of the loop.
+        name: The name of the loop, or a `Step` with options.
         function: A generator function. Its first argument is the last cursor, or None at first. It yields a cursor after
             the work on each item.
         args: Its further arguments.
         kwargs: Its keyword arguments.
     """
-    run = _current(name, "loop")
-    if run is None:
-        for _ in function(None, *args, **kwargs):
-            pass
-        return
-    if run.enter(name, "loop"):
-        _save(run)
-        with run.running(name, "loop") as record:
-            items = _Items(lambda: iter(function(run.cursor_of(name, _converters(function)[1]), *args, **kwargs)))
-            try:
-                while (cursor := _enclosed(run, lambda: next(items.begin_item(), _END))) is not _END:
-                    items.is_in_item = False
-                    run.advance(name, cursor)
-                    _save(run)
-                    run.pause_if_due(own_steps=1)
-            finally:
-                if inspect.isgenerator(items.iterator):
-                    items.iterator.close()
-            record(None)
-            run.save()
-    run.value_of(name, None)
+    text, options = _parts_of(name)
+    run_blocking(LoopCall(_current(text, "loop"), BLOCKING, text, options, function, args, kwargs).perform())
 
 
 async def aloop(
-    name: str, function: Callable[Concatenate[C | None, P], AsyncIterator[C]], /, *args: P.args, **kwargs: P.kwargs
+    name: str | Step,
+    function: Callable[Concatenate[C | None, P], AsyncIterator[C]],
+    /,
+    *args: P.args,
+    **kwargs: P.kwargs,
 ) -> None:
     """Run an asynchronous generator to its end. See `loop`."""
-    run = _current(name)
-    if run is None:
-        async for _ in function(None, *args, **kwargs):
-            pass
-        return
-    if run.enter(name, "loop"):
-        await _asave(run)
-        with run.running(name, "loop") as record:
-            items = _Items(lambda: aiter(function(run.cursor_of(name, _converters(function)[1]), *args, **kwargs)))
-            try:
-                while (cursor := await _aenclosed(run, lambda: anext(items.begin_item(), _END))) is not _END:
-                    items.is_in_item = False
-                    run.advance(name, cursor)
-                    await _asave(run)
-                    run.pause_if_due(own_steps=1)
-            finally:
-                if inspect.isasyncgen(items.iterator):
-                    await items.iterator.aclose()  # pyright: ignore[reportGeneralTypeIssues] - narrowed to Never
-            record(None)
-            await run_in_thread(run.save)
-    run.value_of(name, None)
+    text, options = _parts_of(name)
+    await LoopCall(_current(text), ON_LOOP, text, options, function, args, kwargs).perform()
 
 
 def sleep(name: str, until: When, /) -> None:
@@ -177,14 +125,12 @@ def sleep(name: str, until: When, /) -> None:
     The deadline is fixed when the task first gets here. Raises like `step`, and ValueError for a negative or infinite
     duration.
     """
-    if run := _wait(_current(name, "sleep"), name, "sleep", until, None):
-        _save(run)
+    run_blocking(SleepCall(_current(name, "sleep"), BLOCKING, name, {}, until).perform())
 
 
 async def asleep(name: str, until: When, /) -> None:
     """Suspend a coroutine task. See `sleep`."""
-    if run := _wait(_current(name), name, "sleep", until, None):
-        await _asave(run)
+    await SleepCall(_current(name), ON_LOOP, name, {}, until).perform()
 
 
 @overload
@@ -192,19 +138,21 @@ def wait_for(name: str, kind: type[R], /, *, timeout: When | None = None) -> R: 
 @overload
 def wait_for(name: str, kind: Any = ..., /, *, timeout: When | None = None) -> Any: ...
 def wait_for(name: str, kind: Any = Any, /, *, timeout: When | None = None) -> Any:
-    """Return the value of an event that `AsyncResult.notify` sends, and suspend the task until it has arrived.
+    """Return the value of the oldest unread event of this name, and suspend the task until there is one.
+
+    `AsyncResult.notify` sends events.
 
     Args:
         name: The name of the event.
-        kind: The type of its value, such as a model. A value that does not fit fails the task.
+        kind: The type of its value, such as a model. An event that does not fit is logged and passed over.
         timeout: Seconds, a timedelta or a datetime. None waits without a limit.
 
     Raises:
-        WaitTimeout: The event has not arrived in time. Other errors are those of `sleep`.
+        WaitTimeout: No event has arrived in time. A later one is kept for the next wait. Other errors are those of
+            `sleep`.
     """
-    run, convert = _event_wait(_current(name, "wait_for"), name, kind, timeout)
-    _save(run)
-    return run.value_of(name, convert)
+    _, value = run_blocking(EventCall(_current(name, "wait_for"), BLOCKING, {name: kind}, timeout).perform())
+    return value
 
 
 @overload
@@ -213,160 +161,120 @@ async def await_for(name: str, kind: type[R], /, *, timeout: When | None = None)
 async def await_for(name: str, kind: Any = ..., /, *, timeout: When | None = None) -> Any: ...
 async def await_for(name: str, kind: Any = Any, /, *, timeout: When | None = None) -> Any:
     """Wait for an event in a coroutine task. See `wait_for`."""
-    run, convert = _event_wait(_current(name), name, kind, timeout)
-    await _asave(run)
-    return run.value_of(name, convert)
+    _, value = await EventCall(_current(name), ON_LOOP, {name: kind}, timeout).perform()
+    return value
 
 
-def call(name: str, signature: Signature[R], /) -> R:
+def wait_for_any(kinds: Mapping[str, Any], /, *, timeout: When | None = None) -> tuple[str, Any]:
+    """Return the name and the value of the oldest unread event that has one of these names. See `wait_for`.
+
+    Args:
+        kinds: The type of the value for each name. The wait is recorded under the first name, so add new ones after it.
+        timeout: Seconds, a timedelta or a datetime. None waits without a limit.
+    """
+    run = _current_for_events(kinds, "wait_for_any")
+    return cast("tuple[str, Any]", run_blocking(EventCall(run, BLOCKING, kinds, timeout).perform()))
+
+
+async def await_for_any(kinds: Mapping[str, Any], /, *, timeout: When | None = None) -> tuple[str, Any]:
+    """Wait for the first of several events in a coroutine task. See `wait_for_any`."""
+    return cast("tuple[str, Any]", await EventCall(_current_for_events(kinds), ON_LOOP, kinds, timeout).perform())
+
+
+@overload
+def call(
+    name: str | Step, signature: Signature[R], /, *, timeout: When | None = None, propagate: Literal[True] = True
+) -> R: ...
+@overload
+def call(name: str | Step, signature: Signature[Any], /, *, timeout: When | None = None, propagate: bool) -> Any: ...
+def call(name: str | Step, signature: Signature[Any], /, *, timeout: When | None = None, propagate: bool = True) -> Any:
     """Send a task or a workflow once, suspend this task until it has ended, and return its result.
 
+    An error that ``autoretry_for`` covers sends it again. Of a group, only the members that have failed are sent again.
+
+    Args:
+        name: The name of the call, or a `Step` with retry options.
+        signature: The task or the workflow.
+        timeout: Seconds, a timedelta or a datetime, for all attempts together. The tasks are then revoked.
+        propagate: If False, an error is returned instead of raised: for a group, in the place of its member's value.
+
     Raises:
-        Exception: The error of the workflow: that of its task, or ChordError for a group. If it leaves the body, a retry
-            of this task sends the workflow again. Other errors are those of `step` and `apply_async`.
+        Exception: The error of the workflow: that of its task, or ChordError for a group.
+        WaitTimeout: It has not ended in time. Other errors are those of `step` and `apply_async`.
     """
-    run = _current(name, "call")
-    if run is None:
-        return _applied(signature)
-    convert = _call(run, name, signature)
-    _save(run)
-    return typing.cast("R", run.value_of(name, convert))
+    return run_blocking(_workflow_call(BLOCKING, name, signature, timeout, propagate).perform())
 
 
-async def acall(name: str, signature: Signature[R], /) -> R:
+@overload
+async def acall(
+    name: str | Step, signature: Signature[R], /, *, timeout: When | None = None, propagate: Literal[True] = True
+) -> R: ...
+@overload
+async def acall(
+    name: str | Step, signature: Signature[Any], /, *, timeout: When | None = None, propagate: bool
+) -> Any: ...
+async def acall(
+    name: str | Step, signature: Signature[Any], /, *, timeout: When | None = None, propagate: bool = True
+) -> Any:
     """Call a task or a workflow from a coroutine task. See `call`."""
-    run = _current(name)
-    if run is None:
-        return await run_in_thread(partial(_applied, signature))
-    convert = _call(run, name, signature)
-    await _asave(run)
-    return typing.cast("R", run.value_of(name, convert))
+    return await _workflow_call(ON_LOOP, name, signature, timeout, propagate).perform()
 
 
 def done(name: str, /) -> bool:
-    """Return whether a step of this name is recorded. New code can use it to recognize tasks that are further on."""
-    run = _current(name)
-    return run is not None and run.is_recorded(name)
+    """Return whether a call of this name was recorded when the task first asked here.
+
+    New code can use it to recognize the tasks that were already further on.
+    """
+    return is_done(_current(name), name)
 
 
-class _Items(typing.Generic[R]):
-    """The iterator of a loop. It starts again at the cursor if a framework rolls an item back and repeats it."""
+def key(name: str | Step, /) -> str:
+    """Return an idempotency key, in the form of a UUID, for the next step of this name or the one that is running.
 
-    def __init__(self, start: Callable[[], R]) -> None:
-        self._start = start
-        self.iterator: R | None = None
-        self.is_in_item = False
-
-    def begin_item(self) -> R:
-        if self.iterator is None or self.is_in_item:
-            self.iterator = self._start()
-        self.is_in_item = True
-        return self.iterator
+    It derives from the task's name and id, the step's name and the number of its use. So it is the same in every attempt
+    and replay, and after ``celeriac retry --from``.
+    """
+    text, _ = _parts_of(name)
+    return idempotency_key(_current(text), text)
 
 
-def _current(name: str, blocking_call: str = "") -> DurableRun | None:
-    """Check a durable call, and return its run: None in eager mode and in a plain call."""
+def _parts_of(name: str | Step) -> tuple[str, Mapping[str, Any]]:
+    return (name.name, name.options) if isinstance(name, Step) else (name, {})
+
+
+def _current(name: object, blocking_call: str = "") -> DurableRun:
+    """Check a durable call, and return its run."""
     run = get_current_run()
-    if run is None or not run.task.durable:
+    if run is None or not run.task.durable or not isinstance(run.durable, DurableRun):
         caller = "no task is running in this thread" if run is None else f"task {run.task.name} lacks durable=True"
+        if run is not None and run.task.durable:
+            caller = "hooks and signal receivers cannot make them"
         raise RuntimeError(f"step {name!r:.220}: durable calls belong in the body of a durable task, but {caller}")
     try:
+        if isinstance(name, Step):
+            raise ValueError("this call has no options; give the name alone")  # noqa: TRY004 - as for any other name
         check_name(name)
     except ValueError as error:
-        raise ValueError(f"task {run.task.name}, step {name!r:.220}: {error}") from None
-    if not isinstance(run.durable, DurableRun):
-        return None
-    if blocking_call and running_loop() is not None:
+        raise ValueError(describe(run.task.name, name, error)) from None
+    if blocking_call and not run.durable.is_eager and running_loop() is not None:
         advice = f"durable.{blocking_call} would block the event loop; await durable.a{blocking_call}"
-        raise RuntimeError(run.durable.describe(name, advice))
+        raise RuntimeError(describe(run.task.name, name, advice))
     return run.durable
 
 
-def _save(run: DurableRun) -> None:
-    if run.has_changes:
-        run.save()
+def _current_for_events(kinds: object, blocking_call: str = "") -> DurableRun:
+    if not isinstance(kinds, Mapping) or not kinds:
+        raise TypeError(f'wait_for_any needs the type of each event, such as {{"approved": Any}}, not {kinds!r:.200}')
+    runs = [_current(name, blocking_call) for name in kinds]
+    return runs[0]
 
 
-async def _asave(run: DurableRun) -> None:
-    if run.has_changes:
-        await run_in_thread(run.save)
-
-
-def _enclosed(run: DurableRun, work: Callable[[], R]) -> R:
-    """Do the work in the framework's context. Its transaction commits before the work is recorded."""
-    integration = typing.cast("TaskBase[..., Any, Any]", run.task).app.integration
-    return work() if integration is None else typing.cast("R", integration.run(run.task.request, work))
-
-
-def _aenclosed(run: DurableRun, work: Callable[[], Awaitable[R]]) -> Awaitable[R]:
-    integration = typing.cast("TaskBase[..., Any, Any]", run.task).app.integration
-    return work() if integration is None else integration.arun(run.task.request, work)
-
-
-def _wait(
-    run: DurableRun | None, name: str, kind: StepKind, until: When | None, convert: Converter | None
-) -> DurableRun | None:
-    if run is not None and run.has_begun(name):
-        until = 0  # it is not used, and a duration such as `due - now` has become negative
-    try:
-        wait_s = None if until is None or isinstance(until, datetime) else seconds_of(until)
-        if (until is None and kind == "sleep") or (wait_s or 0) > _WAIT_S_MAX:
-            raise ValueError(f"give seconds, a timedelta or a datetime within 100 years, not {until!r}")
-    except (TypeError, ValueError, OverflowError) as error:
-        current = get_current_run()
-        raise ValueError(f"task {current and current.task.name}, step {name!r}: {error}") from None
-    if run is not None and run.enter(name, kind):
-        clock = run.task.app.times
-        until_at = None if wait_s is None else clock.wall() + wait_s
-        if isinstance(until, datetime):
-            until_at = aware(clock.placed({"eta": until})["eta"]).timestamp()
-        run.wait(name, kind, until_at, convert)
-    return run
-
-
-def _event_wait(
-    run: DurableRun | None, name: str, kind: Any, timeout: When | None
-) -> tuple[DurableRun, Converter | None]:
-    convert = None if kind is Any else make_converter(kind) or partial(msgspec.convert, type=kind)
-    if _wait(run, name, "wait_for", timeout, convert) is None or run is None:
-        raise RuntimeError(
-            f"step {name!r}: no event can reach a task in eager mode or a plain call; use celeriac.testing.Sandbox"
-        )
-    return run, convert
-
-
-def _call(run: DurableRun, name: str, signature: Signature[Any]) -> Converter:
+def _workflow_call(
+    driver: Driver, name: str | Step, signature: object, timeout: When | None, propagate: bool
+) -> WorkflowCall:
+    text, options = _parts_of(name)
+    run = _current(text, "call" if driver is BLOCKING else "")
     if not isinstance(signature, Signature):
-        raise TypeError(run.describe(name, f"give a signature such as task.s(), not {type(signature).__name__}"))
-    node = as_node(signature)
-    if run.enter(name, "call"):
-        run.wait(name, "call", None, None, node)
-    return partial(result_as_annotated, run.task.app, node)
-
-
-def _applied(signature: Signature[R]) -> R:
-    result: Any = signature.apply(throw=True)
-    with allow_join_result():
-        return typing.cast("R", [] if result is None else result.get())
-
-
-def _converters(function: Any) -> tuple[Converter | None, Converter | None]:
-    """Return the converters for the models in a function's return value and in its first parameter."""
-    while isinstance(function, partial):
-        function = function.func
-    function = function.run if isinstance(function, TaskBase) else function
-    if isinstance(function, type):
-        return make_converter(function), None
-    if not inspect.isroutine(function):
-        function = getattr(type(function), "__call__", None) and function.__call__  # noqa: B004 - for its annotations
-    plain = getattr(function, "__func__", function)
-    return _read_converters(plain, plain is not function) if may_name_models(plain) else (None, None)
-
-
-@lru_cache(maxsize=1024)
-def _read_converters(function: Callable[..., Any], is_method: bool) -> tuple[Converter | None, Converter | None]:
-    hints = resolved_hints(function)
-    first = None
-    with suppress(TypeError, ValueError, IndexError):  # it has no such parameter
-        first = hints.get([*signature_of(function).parameters][is_method])
-    return make_converter(hints.get("return")), make_converter(first)
+        advice = f"give a signature such as task.s(), not {type(signature).__name__}"
+        raise TypeError(describe(run.task.name, text, advice))
+    return WorkflowCall(run, driver, text, options, as_node(signature), timeout=timeout, propagate=propagate)

@@ -157,7 +157,9 @@ OPTIONAL = {
     ("eventlet", "celeriac.pools"),
     ("gevent", "celeriac.runtime.patching"),
     ("eventlet", "celeriac.runtime.patching"),
+    ("eventlet", "celeriac.execution.green_threads"),
     ("greenlet", "celeriac.pools.green"),
+    ("greenlet", "celeriac.execution.step_limits"),
     ("watchfiles", "celeriac.worker.autoreload"),
 }
 """(package, where it may be imported)."""

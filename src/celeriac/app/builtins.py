@@ -13,8 +13,8 @@ from celeriac.canvas.maps import chunks
 from celeriac.canvas.signature import Signature
 from celeriac.client.protocols import AppLike
 from celeriac.execution.chords import retry_backend_call
-from celeriac.model.durable import CALLER_HEADER, NOTIFY_TASK
-from celeriac.model.errors import BackendUnavailable, BrokerUnavailable, ChordError, EncodeError, TaskError
+from celeriac.model.durable import CALLER_HEADER, NOTIFY_TASK, Caller
+from celeriac.model.errors import BackendUnavailable, BrokerUnavailable, ChordError, TaskError
 from celeriac.model.hidden import hides_all
 from celeriac.model.states import PROPAGATE_STATES, SUCCESS
 from celeriac.result import AsyncResult, ResultBase, ResultSet, result_from_tuple
@@ -128,11 +128,17 @@ def _header_values(result: ResultBase) -> Any:
     return result.result
 
 
-def _notify(self: Task[Any, Any], value: Any = None, has_failed: bool = False) -> None:
-    """Pass the outcome of `durable.call` to its caller. A Celery worker reports a failure by the id of its task."""
-    from celeriac.client.journals import notify  # imported lazily: rarely needed
+def _notify(self: Task[Any, Any], value: Any = None, has_failed: bool = False, event: str | None = None) -> None:
+    """Pass an event, or the outcome of `durable.call`, to a durable task.
 
-    task_id, name, attempt = self.request.get(CALLER_HEADER)
+    A Celery worker reports a failure by the id of its task.
+    """
+    from celeriac.client.call_outcomes import deliver_outcome  # imported lazily: rarely needed
+    from celeriac.client.durable_events import deliver_event
+
+    if event is not None:
+        deliver_event(self.app, event)
+        return
     if has_failed and isinstance(value, str):
         error = self.app.AsyncResult(value).result if self.app.result_consumer.keeps_results() else None
         if error is None and self.request.retries < _ERROR_POLLS_MAX:  # Celery stores that of a chord's body later
@@ -140,24 +146,8 @@ def _notify(self: Task[Any, Any], value: Any = None, has_failed: bool = False) -
         error = error if isinstance(error, BaseException) else TaskError(f"task {value} has failed")
         value = caught_error_record(error, JSON.dumps)
     is_encrypted = hides_all(self.request)  # otherwise the caller may continue on a worker that has no keys yet
-    try:
-        notify(
-            self.app,
-            task_id,
-            name,
-            value=value,
-            failed_attempt=attempt if has_failed else None,
-            is_encrypted=is_encrypted,
-        )
-    except EncodeError as error:  # the caller must not wait for ever
-        notify(
-            self.app,
-            task_id,
-            name,
-            value=caught_error_record(error, JSON.dumps),
-            failed_attempt=attempt,
-            is_encrypted=is_encrypted,
-        )
+    caller = Caller(*self.request.get(CALLER_HEADER))
+    deliver_outcome(self.app, caller, value, is_error=has_failed, is_encrypted=is_encrypted)
 
 
 def _chain(self: Task[Any, Any], *_args: Any, **_kwargs: Any) -> Any:

@@ -41,7 +41,14 @@ from celeriac.client.options import (
 from celeriac.client.resolved import ResolvedOptions
 from celeriac.core.options import TASK_OPTIONS
 from celeriac.core.prepare import ArgumentCheck
-from celeriac.core.retry import Attempt, BackoffPolicy, GiveUp, automatic_delay_s, decide_retry, retries_automatically
+from celeriac.core.retry import (
+    Attempt,
+    GiveUp,
+    automatic_delay_s,
+    backoff_policy_of,
+    decide_retry,
+    retries_automatically,
+)
 from celeriac.model.atomic import AtomicCall
 from celeriac.model.blobs import BodyOffloader
 from celeriac.model.call import RequestFields
@@ -57,7 +64,7 @@ from celeriac.model.context import (
     get_current_run,
     leave_run,
 )
-from celeriac.model.durable import DurableControl, OnRecord
+from celeriac.model.durable import Duplicate, DurableControl, DurableJob
 from celeriac.model.errors import BackendUnavailable, Retry
 from celeriac.model.hidden import hides_all
 from celeriac.model.ids import as_text
@@ -134,6 +141,8 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             run.context.update(_entered=True)
             return self.run(*args, **kwargs)
         run = Run(self, context_of_call(self, args, kwargs))
+        if self.durable:
+            return cast("C", self._call_durable(run, partial(self.run, *args, **kwargs)))
         token = enter_run(run)
         try:
             app: Celeriac | None = getattr(self, "app", None)  # a task need not be registered to be called
@@ -141,9 +150,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
                 value = self.run(*args, **kwargs)
             else:
                 value = self._enclosed(partial(self.run, *args, **kwargs))
-            if self.durable and type(value) is CoroutineType:  # its steps have to find this task
-                return cast("C", awaited_in(Run(self, run.context), cast("Any", value)))
-            return value  # pyright: ignore[reportReturnType] - the test of its type above has widened it
+            return value
         except vars(self).get("_autoretry_for", ()) as exc:
             again = self._retry_automatically(exc)  # raises `exc`, unless a test has replaced `retry`
             if again is exc:
@@ -151,6 +158,18 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             raise again from exc
         finally:
             run.is_over = True
+            leave_run(token)
+
+    def _call_durable(self, run: Run, body: Callable[[], Any]) -> Any:
+        """Call the body of a durable task with a journal in memory."""
+        run.durable = self.open_eager_journal(run)
+        token = enter_run(run)
+        value = None
+        try:
+            value = run.durable.enclose(body)
+            return awaited_in(run, value) if type(value) is CoroutineType else value  # its steps have to find the run
+        finally:
+            run.is_over = type(value) is not CoroutineType
             leave_run(token)
 
     # Sending
@@ -645,13 +664,25 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         """Return the app's state store. Raises ImproperlyConfigured, naming `needed_by`, if there is none."""
         return self.app.state_store.open(needed_by)
 
-    def open_journal(
-        self, fields: RequestFields, final_state: str | None, on_record: OnRecord | None
-    ) -> DurableControl | JobResult | None:
+    def open_journal(self, fields: RequestFields, job: DurableJob) -> DurableControl | JobResult | Duplicate | None:
         """Claim the journal of a durable task for the current run, or return how to settle its message instead."""
-        from celeriac.app.durable import begin_run  # imported lazily: rarely needed
+        from celeriac.app.durable.admission import begin_run  # imported lazily: rarely needed
 
-        return begin_run(self, fields, final_state, on_record)
+        return begin_run(self, fields, job)
+
+    def open_eager_journal(self, run: Run, earlier: Run | None = None) -> DurableControl:
+        """Return the journal of an eager run or a plain call. Raises RuntimeError inside a task of a worker."""
+        from celeriac.app.durable.admission import begin_eager_run  # imported lazily: rarely needed
+
+        return begin_eager_run(self, run, earlier)
+
+    def revoke_journals(self, task_ids: Sequence[str], running: Mapping[str, str], *, terminate: bool) -> set[str]:
+        """See `Runnable.revoke_journals`."""
+        from celeriac.client.journals import revoke_durable_tasks, revoke_running  # imported lazily: rarely needed
+
+        for task_id, name in running.items():
+            revoke_running(self.app, name, task_id, terminate=terminate)
+        return revoke_durable_tasks(self.app, task_ids, terminate=terminate)
 
     def find_completion(self, call: AtomicCall) -> Record | None:
         """Return the record with which an atomic call has committed, or else keep its earlier runs from committing."""
@@ -707,18 +738,20 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         """Return the Retry to raise for `error`, or `error` itself. Raises like `retry` when no retries are left."""
         if not retries_automatically(error, self._autoretry_for, self._dont_autoretry_for):
             return error
+        run = get_current_run()
+        if run is not None and run.durable is not None and run.durable.has_raised(error):
+            return error
         if self.batching is not None and self.request.called_directly:  # each item decides, by its own count
             return error
         import random  # imported lazily: rarely needed
 
         options = dict(self.retry_kwargs or {})
-        factor = 1.0 if self.retry_backoff is True else float(self.retry_backoff) or None
-        backoff = BackoffPolicy(
-            factor,
-            self.retry_backoff_max,
-            self.retry_jitter,
-            options.get("countdown"),
-            self.default_retry_delay,
+        backoff = backoff_policy_of(
+            retry_backoff=self.retry_backoff,
+            delay_max_s=self.retry_backoff_max,
+            jitter=self.retry_jitter,
+            countdown_s=options.get("countdown"),
+            default_delay_s=self.default_retry_delay,
         )
         request = self.request
         if "eta" not in options:

@@ -2,37 +2,48 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator
 from typing import Any
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from celeriac.canvas.sending import check_node_options, split_start_actions
 from celeriac.canvas.workflow_form import make_plan_builder
 from celeriac.client.embedded_calls import check_workflow
 from celeriac.client.encrypted_calls import as_encrypted, has_encrypted_task
 from celeriac.client.protocols import AppLike, TaskLike
-from celeriac.core.workflow.build import concatenate
+from celeriac.core.workflow.build import concatenate, ends_in_group, flat_members
 from celeriac.core.workflow.start import freeze, options_of, starts
 from celeriac.model.call import RequestFields
-from celeriac.model.canvas import Chain, Chord, Group, Leaf, Node, add_error_link, is_empty, parts_of
+from celeriac.model.canvas import (
+    Chain,
+    Chord,
+    Group,
+    Leaf,
+    Node,
+    add_error_link,
+    has_chord,
+    is_empty,
+    parts_of,
+    with_tasks,
+)
 from celeriac.model.chords import ChordHeader
 from celeriac.model.context import get_current_run
 from celeriac.model.derived_ids import DerivedIds
-from celeriac.model.durable import CALLER_HEADER, NOTIFY_TASK
+from celeriac.model.durable import CALLER_HEADER, NOTIFY_TASK, Caller
 from celeriac.model.message import Message
 from celeriac.model.plans import PlanPage
-from celeriac.result.outcomes import as_annotated
 from celeriac.wire.serialization.serializers import by_content_type
+from celeriac.wire.step_values import converters_of
 
 
 class Children(Struct, frozen=True):
-    """The first messages of a called workflow, and what must be stored before they are sent."""
+    """The first messages of called workflows, and what must be stored before they are sent."""
 
-    messages: Sequence[Message]
-    headers: Sequence[ChordHeader]
-    pages: Mapping[str, PlanPage]
-    task_ids: tuple[str, ...]
+    messages: list[Message] = []
+    headers: list[ChordHeader] = []
+    pages: dict[str, PlanPage] = {}
 
     def write_metadata(self, app: AppLike) -> None:
         """Store the plans and the sizes of the chords. Idempotent."""
@@ -42,36 +53,72 @@ class Children(Struct, frozen=True):
             app.result_consumer.chord_store().register_chords(self.headers)
 
 
-def prepare_children(task: TaskLike, fields: RequestFields, node: Node, name: str, attempt: int) -> Children:
-    """Encode a workflow, followed by the task that notifies the caller. Raises the errors of `apply_async`."""
-    app = task.app
+def members_of(node: Node) -> tuple[Node, ...]:
+    """Return the members of a group, or any other workflow as the only member."""
+    return flat_members(node) if isinstance(node, Group) else (node,)
+
+
+def check_call(app: AppLike, node: Node) -> None:
+    """Raise the errors of `apply_async` for a workflow that cannot be sent."""
     check_node_options(node, app, warn_long_chains=False)
     check_workflow(app, node)
-    options = {
-        "queue": fields.queue,
-        "serializer": by_content_type(fields.content_type).name,
-        "headers": {CALLER_HEADER: [fields.id, name, attempt]},
-    }
-    last = Leaf(NOTIFY_TASK, options=options)
-    if is_empty(node):
-        node = Leaf(NOTIFY_TASK, ([],), options=options)
-    else:
-        # Our workers report a failure when they skip the last task. Celery's need an error callback.
-        node = add_error_link(concatenate(node, last), Leaf(NOTIFY_TASK, (), {"has_failed": True}, options))
+
+
+def needs_chord(member: Node) -> bool:
+    """Return whether the result store has to count a part of a called workflow."""
+    return has_chord(member) or ends_in_group(member)
+
+
+def add_member(
+    children: Children, task: TaskLike, fields: RequestFields, node: Node, caller: Caller
+) -> tuple[str, ...]:
+    """Encode a workflow, followed by the task that notifies the caller, and return the ids of its tasks.
+
+    Raises the errors of `apply_async`.
+    """
+    app = task.app
+    node = _with_notification(with_durable_ids(app, node, caller), fields, caller)
     if has_encrypted_task(app, (node,)):
         node = as_encrypted(node)
-    purpose = f"CALL {fields.replaced_task_nesting} {attempt} {name}"
-    frozen = freeze(node, DerivedIds(fields.id, purpose), None, fields.reply_to)
-    plan_builder = make_plan_builder(app, DerivedIds(fields.id, f"PLAN {purpose}"), get_current_run())
+    purpose = f"CALL {caller.member} {caller.attempt}"
+    frozen = freeze(node, DerivedIds(caller.call_id, purpose), None, fields.reply_to)
+    plan_builder = make_plan_builder(app, DerivedIds(caller.call_id, f"PLAN {purpose}"), get_current_run())
     sends, headers = split_start_actions(app, starts(frozen, plan_builder=plan_builder))
     if headers:
         app.result_consumer.require_chords()
-    messages = [
-        message
-        for send in sends
-        for message in task.follow_ups(send.leaf.task, send.leaf.args, send.leaf.kwargs, options_of(send))
-    ]
-    return Children(messages, headers, {} if plan_builder is None else plan_builder.pages, tuple(_task_ids(frozen)))
+    for send in sends:
+        children.messages.extend(task.follow_ups(send.leaf.task, send.leaf.args, send.leaf.kwargs, options_of(send)))
+    children.headers.extend(headers)
+    if plan_builder is not None:
+        children.pages.update(plan_builder.pages)
+    return tuple(_task_ids(frozen))
+
+
+def with_durable_ids(app: AppLike, node: Node, caller: Caller) -> Node:
+    """Give each durable task the same id in every attempt, so that it resumes instead of starting from the top."""
+    new_id = DerivedIds(caller.call_id, f"DURABLE {caller.member}")
+
+    def with_id(leaf: Leaf) -> Leaf:
+        task = app.tasks.get(leaf.task)
+        if task is None or not task.policy.is_durable or leaf.options.get("task_id"):
+            return leaf
+        return replace(leaf, options={**leaf.options, "task_id": new_id()})
+
+    return with_tasks(node, with_id)
+
+
+def _with_notification(node: Node, fields: RequestFields, caller: Caller) -> Node:
+    options = {
+        "queue": fields.queue,
+        "serializer": by_content_type(fields.content_type).name,
+        "headers": {CALLER_HEADER: [*caller]},
+    }
+    if is_empty(node):
+        return Leaf(NOTIFY_TASK, args=([],), options=options)
+    on_success = Leaf(NOTIFY_TASK, options=options)
+    # Our workers report a failure when they skip the last task. Celery's need an error callback.
+    on_failure = Leaf(NOTIFY_TASK, kwargs={"has_failed": True}, options=options)
+    return add_error_link(concatenate(node, on_success), on_failure)
 
 
 def _task_ids(node: Node) -> Iterator[str]:
@@ -83,13 +130,15 @@ def _task_ids(node: Node) -> Iterator[str]:
 
 
 def result_as_annotated(app: AppLike, node: Node, value: Any) -> Any:
-    """Rebuild the models in the result of a workflow, from the return annotations of its last tasks."""
+    """Give the result of a workflow the return types of its last tasks. Raises ValueError if it does not fit."""
     if isinstance(node, Leaf):
-        return as_annotated(app, node.task, value)
+        task = app.tasks.get(node.task)
+        convert = None if task is None else converters_of(getattr(task, "run", None)).value
+        return value if convert is None else convert(value)
     if isinstance(node, Chord):
         return result_as_annotated(app, node.header if is_empty(node.body) else node.body, value)
     if isinstance(node, Chain) and node.steps:
         return result_as_annotated(app, node.steps[-1], value)
-    if isinstance(node, Group) and isinstance(value, list) and len(value) == len(node.members):
-        return [result_as_annotated(app, *pair) for pair in zip(node.members, value, strict=True)]
+    if isinstance(node, Group) and isinstance(value, list) and len(value) == len(members_of(node)):
+        return [result_as_annotated(app, *pair) for pair in zip(members_of(node), value, strict=True)]
     return value

@@ -194,8 +194,9 @@ class _EagerSession:
     def _run_task(self, task: TaskLike, fields: RequestFields) -> Sequence[Message]:
         """Run one task with its retries, and return the messages that follow it."""
         resolved = task.resolved()
+        run = None
         while True:
-            run, outcome, workflow = self._run_once(task, resolved, fields)
+            run, outcome, workflow = self._run_once(task, resolved, fields, earlier=run)
             if not run.retry_calls:
                 break
             fields = self.fields_of(run.retry_calls[-1])
@@ -215,11 +216,13 @@ class _EagerSession:
         return workflow.messages
 
     def _run_once(
-        self, task: TaskLike, resolved: ResolvedOptions, fields: RequestFields
+        self, task: TaskLike, resolved: ResolvedOptions, fields: RequestFields, earlier: Run | None
     ) -> tuple[Run, Outcome, Workflow | None]:
         context = context_of(fields, resolved.policy, self.environment)
         context.update(is_eager=True)
         run = Run(task, context, collects=True, propagates=_ENDS_CALLER)
+        if task.durable:
+            run.durable = task.open_eager_journal(run, earlier)
         workflow = read_workflow(self, self.tasks, run, fields) if fields.is_linked else None
 
         def finalize(outcome: Outcome) -> Outcome:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial
@@ -24,6 +25,7 @@ from celeriac.client.unique import OWN_IDENTITY, call_key, send_once
 from celeriac.core.prepare import prepare
 from celeriac.model.call import Call
 from celeriac.model.context import Context, get_current_run, get_worker_run, peek_run
+from celeriac.model.durable import SENT_PROPERTY
 from celeriac.model.errors import BrokerRejected, EncodeError
 from celeriac.model.hidden import ALL_HIDDEN
 from celeriac.model.ids import new_id
@@ -77,6 +79,8 @@ def make_call(
         call, serializer = _for_serializer(app, resolved, call)
         if is_sent and has_publish_receivers():
             call, on_published = before_publish(app, call, resolved.protocol, chosen.get("retry_policy"))
+        if resolved.policy.is_durable:
+            call = replace(call, properties={**call.properties, SENT_PROPERTY: f"{time.time()!r}:{new_id()}"})
         if resolved.policy.lane or resolved.policy.limits or "order_key" in options or "fair_key" in options:
             call = with_lane(app.producer if is_sent else None, resolved.policy, call, options)
         message = encode_call(call, serializer, resolved.protocol)

@@ -1,36 +1,36 @@
-"""The journals of durable tasks in the state store: reading, changing, events, and the form for display."""
+"""The journals of durable tasks in the state store: finding, reading and changing them, and waking their tasks."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from functools import cached_property, partial
 from typing import Any
 
 import msgspec
-from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac.client.options import resolve_options_by_name
 from celeriac.client.protocols import AppLike
 from celeriac.core import durable as rules
-from celeriac.core.durable import Journal, Notification, Payload, RecordedStep, StepKind, StepOutcome, Wait
+from celeriac.core.durable import Journal, Payload, RecordedStep, Revocation
 from celeriac.execution.failures import require_fit
 from celeriac.model.durable import COPY_PROPERTY
 from celeriac.model.errors import (
     BackendError,
     BackendUnavailable,
-    CeleriacError,
     DecodeError,
-    EncodeError,
     ImproperlyConfigured,
     JournalLost,
 )
 from celeriac.model.ids import new_id
 from celeriac.model.message import Message
+from celeriac.model.ports import AtomicKvStore
 from celeriac.model.shield import shielded
 from celeriac.runtime.batches import batched
 from celeriac.settings.adapters import result_formats
 from celeriac.settings.serializers import result_serializer
+from celeriac.wire.exceptions import caught_error_record
 from celeriac.wire.headers import decode_mapping, encode_mapping
 from celeriac.wire.serialization.serializers import load_body
 
@@ -39,7 +39,6 @@ _CONFLICTS_MAX = 10_000
 _PAGE_S = 3 * rules.JOURNAL_S
 """The lifetime of a page. It is renewed after a third of this, so it outlasts its journal."""
 
-_SHOWN_IDS_MAX = 100
 _KEYS_PER_READ = 500
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -47,38 +46,55 @@ _decode_journal = msgspec.msgpack.Decoder(Journal).decode
 _decode_page = msgspec.msgpack.Decoder(dict[str, RecordedStep]).decode
 
 
-def journal_key(task_id: str) -> str:
-    """Return the key of a task's journal in the state store."""
-    return f"durable:{task_id}"
+def journal_key(task_id: str, task: str = "") -> str:
+    """Return the key of the first journal of an id or, with `task`, that of a further task with the same id."""
+    return f"durable-of:{task}:{task_id}" if task else f"durable:{task_id}"
 
 
 class StoredJournal:
     """The journal of one task. It is assumed to be absent until it is read or a write conflicts. Not thread-safe.
 
-    Values are encrypted if the app has keys, unless `is_encrypted` is false: the sender of an event cannot know the task.
+    Args:
+        app: The app whose state store has it.
+        task_id: The task's id.
+        further_task: The task's name, if another task was the first to use the id. See `find_stored`.
+        is_encrypted: Whether values are encrypted if the app has keys. The sender of an event cannot know the task.
 
     Raises:
-        ImproperlyConfigured: There is no state store.
-        BackendUnavailable: From any method, if the store cannot be reached.
+        ImproperlyConfigured: From any method that reads or writes, if there is no state store.
+        BackendUnavailable: From those methods, if the store cannot be reached.
     """
 
-    def __init__(self, app: AppLike, task_id: str, is_encrypted: bool = True) -> None:
-        self._app = app
-        self._is_encrypted = is_encrypted
-        self._key = journal_key(task_id)
-        self._store = app.state_store.open("a durable task")
-        self._data: bytes | None = None
+    def __init__(self, app: AppLike, task_id: str, further_task: str = "", *, is_encrypted: bool = True) -> None:
+        self.app = app
+        self.task_id = task_id
         self.journal = Journal()
         """The journal as it was last read or written."""
         self.steps: dict[str, RecordedStep] = {}
-        """The steps of the journal, and of its pages that have been read or written."""
+        """The steps of the journal, and of its pages that have been read or written, in the order of their records."""
+        self.is_encrypted = is_encrypted
+        self._key = journal_key(task_id, further_task)
+        self._data: bytes | None = None
+        self._is_read = False
         self._known_pages: set[str] = set()
+
+    @cached_property
+    def _store(self) -> AtomicKvStore:
+        return self.app.state_store.open("a durable task")
+
+    def of_further_task(self, task: str) -> StoredJournal:
+        """Return the journal of another task with the same id."""
+        return StoredJournal(self.app, self.task_id, task, is_encrypted=self.is_encrypted)
 
     def read(self) -> bool:
         """Read the journal, and return whether it exists. Raises JournalLost if it is malformed."""
         (data,) = self._store.get_many([self._key])
-        self._remember(Journal() if data is None else self._decoded(_decode_journal, data), data)
+        self.adopt(data)
         return data is not None
+
+    def adopt(self, data: bytes | None) -> None:
+        """Take the stored value from somebody who has read it. Raises JournalLost if it is malformed."""
+        self._remember(Journal() if data is None else self._decoded(_decode_journal, data), data)
 
     def read_pages(self) -> None:
         """Complete `steps`. Raises JournalLost if a page is missing."""
@@ -95,32 +111,50 @@ class StoredJournal:
         It is applied again to the newer journal whenever another process has written first.
         """
         for _ in range(_CONFLICTS_MAX):
-            before = self.journal
-            journal = transition(before)
+            journal = transition(self.journal)
             if journal is None:
-                return
-            steps = journal.steps
-            journal = self._paged(journal)
-            data = _encode(journal)
-            keep_s = rules.lifetime_s(journal, self._app.conf.seconds("result_expires"))
-            if self._store.compare_and_set(self._key, self._data, data, keep_s):
-                self.steps.update(steps)
-                self._known_pages.update(journal.pages[len(before.pages) :])
-                self._remember(journal, data)
-                if before.pages and not journal.pages:
-                    with suppress(BackendError):  # they expire
-                        self._store.delete_many([self._page_key(page) for page in before.pages])
+                if self._is_read:
+                    return
+            elif self._write(journal):
                 return
             self.read()
         raise BackendUnavailable(f"other processes keep changing {self._key}; try again")
 
+    def _write(self, journal: Journal) -> bool:
+        """Replace the journal, unless another process has changed it. Return whether it was replaced."""
+        before = self.journal
+        steps = journal.steps
+        journal = self._paged(journal)
+        data = _encode(journal)
+        result_expires_s = self.app.conf.seconds("result_expires")
+        if not self._store.compare_and_set(self._key, self._data, data, rules.lifetime_s(journal, result_expires_s)):
+            return False
+        self._remember(journal, data)
+        self.steps.update(steps)
+        self._known_pages.update(journal.pages[len(before.pages) :])
+        if before.pages or journal.pages:
+            with suppress(BackendError, JournalLost):  # pages expire by themselves
+                self._tidy_pages(before, result_expires_s)
+        return True
+
+    def _tidy_pages(self, before: Journal, result_expires_s: float | None) -> None:
+        """Delete the pages that the journal has dropped. After a success, keep the others as long as the result."""
+        dropped = set(before.pages) - set(self.journal.pages)
+        if dropped:
+            self._store.delete_many([self._page_key(page) for page in dropped])
+        if self.journal.result is not None and before.result is None:
+            self._renew_pages(self.journal.pages, result_expires_s or rules.JOURNAL_S)
+
+    def _renew_pages(self, pages: Sequence[str], keep_s: float) -> None:
+        for page, data in zip(pages, self._read_pages(pages), strict=True):
+            self._store.set(self._page_key(page), data, keep_s)
+
     def _paged(self, journal: Journal) -> Journal:
         """Renew old pages, and move the journal's steps to a new page if they have become large."""
-        now = self._app.times.wall()
+        now = self.app.times.wall()
         if journal.pages and now - journal.pages_at > rules.JOURNAL_S:
             with suppress(JournalLost):  # the next run reports it
-                for page, data in zip(journal.pages, self._read_pages(journal.pages), strict=True):
-                    self._store.set(self._page_key(page), data, _PAGE_S)
+                self._renew_pages(journal.pages, _PAGE_S)
             journal = replace(journal, pages_at=now)
         if not rules.needs_page(journal):
             return journal
@@ -140,6 +174,7 @@ class StoredJournal:
     def _remember(self, journal: Journal, data: bytes | None) -> None:
         if journal.nesting != self.journal.nesting:
             self.steps = {}
+        self._is_read = True
         self.journal = journal
         self._data = data
         self.steps.update(journal.steps)
@@ -152,61 +187,87 @@ class StoredJournal:
 
     def encode(self, value: Any) -> Payload:
         """Encode a value with the result serializer. Raises EncodeError, also if the value is too large."""
-        conf = self._app.conf
-        serializer = result_serializer(conf, self._is_encrypted)
+        conf = self.app.conf
+        serializer = result_serializer(conf, self.is_encrypted)
         data = serializer.dumps([value])  # a custom serializer may accept only containers
         require_fit(len(data), conf["task_body_bytes_max"], "the value")
         return Payload(serializer.content_type, data)
+
+    def encode_error(self, error: BaseException) -> Payload:
+        """Encode an error with what an ``except`` clause may depend on. Raises like `encode`."""
+        return self.encode(caught_error_record(error, self.encode))
 
     def decode(self, payload: Payload | None) -> Any:
         """Decode a value, accepting the formats of results. Raises DecodeError."""
         if payload is None:
             return None
-        formats = self._app.conf.derived(result_formats)
+        formats = self.app.conf.derived(result_formats)
         found = load_body(payload.data, payload.content_type, accept=formats.accepted | {formats.written, "encrypted"})
         if not isinstance(found, (list, tuple)) or len(found) != 1:
             raise DecodeError("the recorded value is malformed")
         return found[0]
 
 
-def new_copy(continuation: Message) -> Message:
-    """Return a continuation with a new copy id."""
-    properties = {**decode_mapping("properties", continuation.properties), COPY_PROPERTY: new_id()}
-    return replace(continuation, properties=encode_mapping("properties", properties))
+class UnstoredJournal(StoredJournal):
+    """The journal of an eager run or a plain call. It encodes values as a stored one does, and stays in memory."""
+
+    def __init__(self, app: AppLike, task: str, task_id: str) -> None:
+        super().__init__(app, task_id, is_encrypted=False)
+        self.outcomes: dict[tuple[str, int], Any] = {}
+        """The outcomes of the members of its calls, by the id of the call and the number of the member."""
+        self._family = {(task, task_id): self}
+
+    def of_task(self, task: str, task_id: str) -> UnstoredJournal:
+        """Return the journal of a retry of this task, or of a task that it runs. Those resume as in a worker."""
+        found = self._family.setdefault((task, task_id), UnstoredJournal(self.app, task, task_id))
+        found._family = self._family  # noqa: SLF001 - same class
+        return found
+
+    def read(self) -> bool:
+        """Return True, because nobody else can have changed it."""
+        return True
+
+    def change(self, transition: Callable[[Journal], Journal | None]) -> None:
+        """Apply a transition."""
+        journal = transition(self.journal) or self.journal
+        self.steps.update(journal.steps)
+        self._remember(replace(journal, steps={}), None)
 
 
-def notify(
-    app: AppLike, task_id: str, name: str, value: Any, failed_attempt: int | None = None, is_encrypted: bool = True
-) -> bool:
-    """Implement `AsyncResult.notify`. With `failed_attempt`, `value` is the error of that attempt of a call."""
-    stored = StoredJournal(app, task_id, is_encrypted)
+def find_stored(app: AppLike, task_id: str, task: str | None = None, *, is_encrypted: bool = True) -> StoredJournal:
+    """Read and return the journal of a task, which is empty if there is none.
 
-    def add(journal: Journal) -> Journal | None:
-        stored.read_pages()
-        added = journal if name in stored.steps else rules.with_event(journal, name, event, failed_attempt or 0)
-        return None if added is journal else added
+    Args:
+        app: The app whose state store has it.
+        task_id: The task's id.
+        task: Its name, if that is known. Otherwise, of several tasks with this id, the latest unfinished one is meant.
+        is_encrypted: See `StoredJournal`.
 
-    try:
-        rules.check_name(name)
-        event = Notification(app.times.wall(), stored.encode(value), failed_attempt is not None)
-        stored.change(add)
-    except (ValueError, EncodeError) as error:
-        raise type(error)(f"task {task_id}, event {name!r:.220}: {error}") from error.__cause__
-    journal = stored.journal
-    wait = stored.journal.wait
-    # Also if an earlier call has added the event, because that call may have failed or been killed before this point.
-    if wait is not None and wait.name == name and not journal.end and not rules.delay_s(journal, name, event.at):
-        wake(app, wait)
-    return journal.events.get(name) == event
-
-
-def wake(app: AppLike, wait: Wait) -> None:
-    """Publish the continuation of a wait without a delay."""
-    wakeup = new_copy(wait.messages[0])
-    app.producer.send(wakeup, resolve_options_by_name(app, wakeup.task).retries)
+    Raises:
+        ImproperlyConfigured: There is no state store.
+        BackendUnavailable: The store cannot be reached.
+        JournalLost: The journal is malformed.
+    """
+    first = StoredJournal(app, task_id, is_encrypted=is_encrypted)
+    first.read()
+    journal = first.journal
+    if task is None:
+        found = [first, *_further_journals(first)]
+        return next((each for each in reversed(found) if not each.journal.end), found[-1])
+    is_replaced = journal.nesting > 0 and task not in journal.others
+    if journal.task in ("", task) or is_replaced:
+        return first
+    further = first.of_further_task(task)
+    further.read()
+    return further
 
 
-def journals_of(app: AppLike, task_ids: Sequence[str]) -> Iterator[Journal]:
+def _further_journals(first: StoredJournal) -> list[StoredJournal]:
+    further = map(first.of_further_task, first.journal.others)
+    return [each for each in further if each.read()]
+
+
+def journals_of(app: AppLike, task_ids: Sequence[str]) -> Iterator[StoredJournal]:
     """Yield the readable journals of any tasks, without their pages. Raises BackendUnavailable."""
     try:
         store = app.state_store.open("a durable task")
@@ -215,85 +276,56 @@ def journals_of(app: AppLike, task_ids: Sequence[str]) -> Iterator[Journal]:
     except ImproperlyConfigured:  # no task is durable
         return
     for some in batched(task_ids, _KEYS_PER_READ):
-        for data in filter(None, store.get_many([journal_key(task_id) for task_id in some])):
-            with suppress(msgspec.MsgspecError):  # the next run reports it
-                yield _decode_journal(data)
+        for task_id, data in zip(some, store.get_many([journal_key(each) for each in some]), strict=True):
+            if data is None:
+                continue
+            with suppress(JournalLost):  # the next run reports it
+                first = StoredJournal(app, task_id)
+                first.adopt(data)
+                yield first
+                yield from _further_journals(first)
 
 
-def resume_call(app: AppLike, task_id: str, name: str, attempt: int) -> None:
-    """Notify a durable task that the failed tasks of its call are about to be retried. Raises BackendUnavailable."""
-    stored = StoredJournal(app, task_id)
-    with suppress(JournalLost):  # its next run reports it
-        stored.read()
-        stored.change(lambda journal: rules.with_resumed_call(journal, name, attempt))
+def new_copy(continuation: Message) -> Message:
+    """Return a continuation with a new copy id."""
+    properties = {**decode_mapping("properties", continuation.properties), COPY_PROPERTY: new_id()}
+    return replace(continuation, properties=encode_mapping("properties", properties))
 
 
-class JournalEntry(Struct, frozen=True):
-    """A durable call of a task. Times are POSIX seconds."""
+def wake_if_due(stored: StoredJournal) -> None:
+    """Publish the continuation of a task whose wait is over, without a delay. Raises BrokerUnavailable.
 
-    name: str
-    kind: StepKind
-    started_at: float
-    ended_at: float | None = None
-    """None for a wait or a loop that has not ended."""
-    outcome: StepOutcome | None = None
-    until_at: float | None = None
-    """The deadline of a wait that has not ended, if it has one."""
-    task_ids: tuple[str, ...] = ()
-    """The first 100 tasks of a call that has failed or not ended."""
+    Call it also if an earlier attempt has ended the wait, because that may have failed before it got here.
+    """
+    app = stored.app
+    journal = stored.journal
+    if journal.wait is None or journal.end or rules.delay_s(journal, journal.wait, app.times.wall()):
+        return
+    wakeup = new_copy(journal.wait.messages[0])
+    app.producer.send_now(wakeup, resolve_options_by_name(app, wakeup.task).retries)
 
 
-class JournalView(Struct, frozen=True):
-    """The progress of a durable task, without its values."""
-
-    steps: list[JournalEntry]
-    """In the order of their starts. A task that has succeeded keeps only its last steps."""
-    wait: JournalEntry | None
-    """The step at which the task is suspended, if it is."""
-    events: dict[str, float]
-    """The events that the task has not read, with the times of their arrival."""
-    end: str | None
-    """The state in which the task has ended, or None."""
-    owner: str | None
-    """The copy id of the message that has run the task last, or None before its first run."""
-
-    def is_owned_by(self, continuation: Message) -> bool:
-        """Return whether a continuation has run the task, or is the retry of one that has. A timer has not."""
-        return bool(self.owner and self.owner.encode() in continuation.properties)
+def revoke_journal(stored: StoredJournal, revocation: Revocation) -> None:
+    """Record a revocation in a journal, and wake its task if that waits. Raises BackendUnavailable or BrokerUnavailable."""
+    stored.change(partial(rules.revoked, revocation=revocation))
+    wake_if_due(stored)
 
 
-def read_journal(app: AppLike, task_id: str) -> JournalView | None:
-    """Return the progress of a durable task, or None if it has no journal. No value is decoded.
+def revoke_running(app: AppLike, task: str, task_id: str, *, terminate: bool) -> None:
+    """Revoke a task that a worker has started, even if it has not written its journal yet. Raises like `revoke_journal`."""
+    revoke_journal(find_stored(app, task_id, task), "terminate" if terminate else "cancel")
+
+
+def revoke_durable_tasks(app: AppLike, task_ids: Sequence[str], *, terminate: bool) -> set[str]:
+    """Revoke those of any tasks that have a journal. Return the ids of those that have begun, and so end in a worker.
 
     Raises:
-        ImproperlyConfigured: There is no state store.
-        BackendUnavailable: The store cannot be reached.
-        JournalLost: The journal is malformed.
+        BackendUnavailable: The state store cannot be reached.
+        BrokerUnavailable: A task could not be woken. Its timer does that within 12 hours.
     """
-    stored = StoredJournal(app, task_id)
-    if not stored.read():
-        return None
-    with suppress(JournalLost):  # the task has just ended, or its next run reports the loss
-        stored.read_pages()
-    journal = stored.journal
-    entries = {
-        name: JournalEntry(name, step.kind, step.started_at, step.ended_at, step.outcome)
-        for name, step in stored.steps.items()
-    }
-    for name, begun in (journal.resumable | journal.open_steps).items():
-        ids = () if begun.sent is None else begun.sent.task_ids[:_SHOWN_IDS_MAX]
-        entries[name] = JournalEntry(name, begun.kind, begun.started_at, until_at=begun.until_at, task_ids=ids)
-    return JournalView(
-        sorted(entries.values(), key=lambda entry: entry.started_at),
-        None if journal.wait is None else entries.get(journal.wait.name),
-        {name: event.at for name, event in journal.events.items()},
-        journal.end or None,
-        journal.owner,
-    )
-
-
-def find_journal(app: AppLike, task_id: str) -> JournalView | None:
-    """Like `read_journal`, but also return None if the journal cannot be read. For callers that only explain."""
-    with suppress(CeleriacError):
-        return read_journal(app, task_id)
-    return None
+    begun: set[str] = set()
+    for stored in journals_of(app, task_ids):
+        revoke_journal(stored, "terminate" if terminate else "cancel")
+        if stored.journal.owner is not None and not stored.journal.end:
+            begun.add(stored.task_id)
+    return begun

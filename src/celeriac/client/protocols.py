@@ -12,7 +12,8 @@ from celeriac.client.results import ResultConsumer
 from celeriac.client.state import StateConnection
 from celeriac.core.route import Router
 from celeriac.model.clock import AppClock
-from celeriac.model.context import Context
+from celeriac.model.context import Context, Run
+from celeriac.model.durable import DurableControl
 from celeriac.model.logical_clock import LogicalClock
 from celeriac.model.message import Record
 from celeriac.model.ports import Backend, Broker, StateBackend
@@ -59,6 +60,10 @@ class TaskLike(Runnable, Protocol):
     @property
     def apply(self) -> Callable[..., Any]:
         """The method that runs the task in this process."""
+        ...
+
+    def open_eager_journal(self, run: Run, earlier: Run | None = None) -> DurableControl:
+        """Return the journal of a durable task's eager run. `earlier` is the run that it retries."""
         ...
 
     def shadow_name(self, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]) -> str | None:

@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 
 from celeriac.model import states
 from celeriac.model.context import Run, leave_run, peek_run, set_current_run
-from celeriac.model.durable import Suspended
+from celeriac.model.durable import Revoked, Suspended
 from celeriac.model.errors import Ignore, Reject, Retry, SoftTimeLimitExceeded, Terminated, TimeLimitExceeded
 from celeriac.model.ports import Clock
 from celeriac.model.run import ExceptionInfo, Outcome
@@ -151,6 +151,8 @@ def raised_outcome(error: BaseException, runtime_s: float = 0.0) -> Outcome:
     cause: BaseException = error
     if isinstance(error, Suspended) and error.messages:
         return Outcome(states.SUSPENDED, raised=error, runtime_s=runtime_s)
+    if isinstance(error, Revoked):
+        return Outcome(states.REVOKED, raised=error, runtime_s=runtime_s)
     if isinstance(error, Retry):
         state = states.RETRY
         if isinstance(error.exc, BaseException):

@@ -2,7 +2,7 @@
 
 The node times whole tasks. A step is timed in its own process, because the steps of one run may be on several threads,
 greenlets or asyncio tasks, and only the one whose time is over must be interrupted. Code that waits in an event loop or
-a hub is interrupted by a timer there. Code that keeps its thread is interrupted by the watchdog: with a signal on the
+a hub is interrupted by a timer there. Code that keeps its thread is interrupted by the timer thread: with a signal on the
 main thread, and with an asynchronous exception on any other.
 """
 
@@ -26,7 +26,7 @@ from celeriac.execution.coroutine_interrupts import (
 from celeriac.execution.coroutines import CoroutineRunner
 from celeriac.execution.green_threads import call_in_hub
 from celeriac.execution.thread_interrupts import ThreadGuard
-from celeriac.execution.watchdog import watchdog
+from celeriac.execution.timer_thread import timer_thread
 from celeriac.model.context import Run, environment_of, time_limits_of
 from celeriac.model.errors import SoftTimeLimitExceeded
 from celeriac.model.shield import shield
@@ -166,7 +166,7 @@ class _Limit:
         elif is_green:
             greenlet = importlib.import_module("greenlet").getcurrent()
             self._cancel_timer = call_in_hub(limit_s, partial(self._throw_into, greenlet))
-        if watchdog.signal_at(self.at, self.raise_in_caller) or is_green:
+        if timer_thread.signal_at(self.at, self.raise_in_caller) or is_green:
             return
         if self._task is not None:
             # In any other asyncio task, an asynchronous exception could arrive in the code of the loop.
@@ -176,7 +176,7 @@ class _Limit:
         elif not isinstance(self._guard, ThreadGuard) and not self._guard.inside:  # a thread that the body has started
             self._guard = ThreadGuard()
             shield.mine = self._guard
-        watchdog.call_at(self.at, self._send_to_thread)
+        timer_thread.call_at(self.at, self._send_to_thread)
 
     def close(self) -> None:
         """Make sure that the error does not arrive later. One that was already sent is raised here. Idempotent."""
@@ -220,8 +220,8 @@ class _Limit:
 
     def _disarm(self) -> None:
         self._is_armed = False
-        watchdog.cancel(self.raise_in_caller)
-        watchdog.cancel(self._send_to_thread)
+        timer_thread.cancel(self.raise_in_caller)
+        timer_thread.cancel(self._send_to_thread)
 
     def _may_interrupt(self) -> bool:
         # The error must not take the place of a hard limit or a termination.

@@ -127,7 +127,7 @@ def task_ended(
         if logger.isEnabledFor(logging.INFO):
             data = _data(fields, runtime=outcome.runtime_s, reason=str(outcome.raised))
             _write(logging.INFO, "task.suspended", LOG_SUSPENDED, data)
-    elif logger.isEnabledFor(logging.WARNING):
+    elif state != states.REVOKED and logger.isEnabledFor(logging.WARNING):  # the node reports a revocation
         _write(logging.WARNING, "task.rejected", LOG_REJECTED, _data(fields, exc=_text(outcome.raised)))
 
 
@@ -196,6 +196,12 @@ def error_after_commit(fields: RequestFields, error: BaseException) -> None:
     """Log an error that does not fail an atomic task, because its transaction has committed."""
     data = _data(fields, exc=format_exception(shown_error(fields, error)))
     _write(logging.ERROR, "task.error_after_commit", LOG_AFTER_COMMIT, data)
+
+
+def durable_duplicate(fields: RequestFields) -> None:
+    """Log that a durable task was sent twice."""
+    reason = "is not run again: a durable task with this name and id has been sent before"
+    _write(logging.WARNING, "task.duplicate", LOG_DURABLE, _data(fields, reason=reason))
 
 
 def durable_note(fields: RequestFields, reason: str) -> None:

@@ -388,7 +388,7 @@ class Run(Struct, eq=False):
     is_over: bool = False
     """True once the run has ended. A thread or coroutine that it started may still have it in a copy of its context."""
     durable: DurableControl | None = None
-    """The journal of a durable task. None outside a worker."""
+    """The journal of a durable task."""
     atomic: AtomicControl | None = None
     """What lets an atomic task commit only once. None outside a worker."""
     transaction: TaskTransaction | None = None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Literal, Protocol
+from typing import Any, Literal, NamedTuple, Protocol
 
 from celeriac.model.message import Message
 
@@ -16,10 +16,14 @@ stored continuation can be published with a new value."""
 COPY_BYTES = COPY_PROPERTY.encode("ascii")
 """Message properties without these bytes do not belong to a continuation."""
 
+SENT_PROPERTY = "celeriac_sent"
+"""The property that tells a second call with the same id from a redelivery: the POSIX time of the call, a colon, and a
+random id. Only a sender that knows that the task is durable adds it."""
+
 NOTIFY_TASK = "celery.notify"
-"""The built-in task that delivers the outcome of `durable.call` to the task that waits for it."""
+"""The built-in task that passes the outcome of `durable.call`, or an event from a transaction, to a durable task."""
 CALLER_HEADER = "celeriac_caller"
-"""The header of that task: the id of the waiting task, the name of its call, and the number of the attempt."""
+"""The header of that task for the outcome of a call. It has the fields of a `Caller`."""
 
 TIMER_S_MAX = 12 * 3600.0
 """The longest delay of a timer. Each delivery renews what the waiting task has stored, and recovers a lost wakeup."""
@@ -29,13 +33,34 @@ OnRecord = Callable[[RecordPoint, str], None]
 """Called with the name of a step before and after it is recorded. The sandbox kills its process there."""
 
 
-def caller_of(options: Mapping[str, Any]) -> tuple[str, str, int] | None:
+class Caller(NamedTuple):
+    """The durable task that waits for one member of a call. A call that is no group has one member."""
+
+    task_id: str
+    task: str
+    key: str
+    """The key of the call in the journal."""
+    call_id: str
+    member: int
+    size: int
+    attempt: int
+    """How often this member was sent before."""
+
+
+def caller_of(options: Mapping[str, Any]) -> Caller | None:
     """Return the `CALLER_HEADER` in the options of a signature, or None."""
     headers = options.get("headers")
     match headers.get(CALLER_HEADER) if isinstance(headers, Mapping) else None:
-        case [str(task_id), str(name), int(attempt)]:
-            return task_id, name, attempt
+        case [str(), str(), str(), str(), int(), int(), int()] as values:
+            return Caller(*values)
     return None
+
+
+class Cancelled(BaseException):
+    """A durable call raises this once after the task was revoked. It is no `Exception`.
+
+    Durable calls in ``except`` and ``finally`` blocks then run as usual. The task ends REVOKED, also if it returns.
+    """
 
 
 class Suspended(BaseException):
@@ -45,14 +70,54 @@ class Suspended(BaseException):
     """The messages that continue the task, published with the end of this run."""
 
 
+class Revoked(BaseException):
+    """Ends the run of a revoked durable task. The node then ends the task as it ends any revoked one."""
+
+
+class DurableJob(NamedTuple):
+    """What a worker knows about a delivery of a durable task, apart from its message."""
+
+    final_state: str | None
+    """The state that the node has given the task, if only its failure path is to run."""
+    is_cancelled: bool
+    is_redelivered: bool
+    on_record: OnRecord | None
+
+
+class Duplicate(NamedTuple):
+    """A second call of a durable task that has ended. Its sender gets the outcome, and the body does not run."""
+
+    value: Any
+    error: Exception | None
+    """Stands for the outcome if the task has not succeeded."""
+    workflow: Literal["same", "of_caller", "other"]
+    """What follows this call.
+
+    - `same`: Nothing, or the steps that the first call has already dealt with.
+    - `of_caller`: The rest of another durable task's `call`. It goes on with the outcome.
+    - `other`: Other steps. They fail, because a task continues only one workflow.
+    """
+
+
 class DurableControl(Protocol):
     """The journal of a durable task, as the worker of one run uses it."""
 
-    release_after_s: float
-    """The delay of the message, if the run has given up because of its store or another run."""
     new_steps: list[tuple[str, float]]
     """The names of the steps that this run has recorded, with their durations in seconds."""
 
+    @property
+    def release_after_s(self) -> float:
+        """The delay of the message, if the run has given up because of its store or another run."""
+        ...
+
+    def enclose(self, body: Callable[[], Any]) -> Any:
+        """Like `perform`, for a body that is called as a function."""
+        ...
+
     def perform(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Run the body like `Runnable.perform`, and record how it has ended."""
+        ...
+
+    def has_raised(self, error: BaseException) -> bool:
+        """Return whether a durable call has raised `error`. That call has had its automatic retries."""
         ...

@@ -13,7 +13,7 @@ from celeriac.model.blobs import BodyOffloader
 from celeriac.model.call import RequestFields
 from celeriac.model.canvas import Leaf
 from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
-from celeriac.model.durable import DurableControl, OnRecord
+from celeriac.model.durable import Duplicate, DurableControl, DurableJob
 from celeriac.model.failures import FailureLimits
 from celeriac.model.message import Message, Record, Verdict
 from celeriac.model.plans import PlanBuilder, PlanStore
@@ -94,7 +94,7 @@ class Outcome(Struct, frozen=True):
     """The outcome of one run.
 
     Attributes:
-        state: SUCCESS, FAILURE, RETRY, IGNORED, REJECTED or SUSPENDED.
+        state: SUCCESS, FAILURE, RETRY, IGNORED, REJECTED, or for a durable task SUSPENDED or REVOKED.
         value: The return value of the body.
         error: The exception that readers of the result see. For RETRY it is the cause of the retry.
         raised: The exception that the body raised.
@@ -248,12 +248,23 @@ class Runnable(WorkflowTask, Protocol):
         """Return the app's state store. Raises ImproperlyConfigured, naming `needed_by`, if there is none."""
         ...
 
-    def open_journal(
-        self, fields: RequestFields, final_state: str | None, on_record: OnRecord | None
-    ) -> DurableControl | JobResult | None:
+    def open_journal(self, fields: RequestFields, job: DurableJob) -> DurableControl | JobResult | Duplicate | None:
         """Claim the journal of the current run, or return how to settle a message that must not run.
 
-        With `final_state`, record that end and return None. Raises BackendUnavailable.
+        If the job has a final state, record that end and return None. Raises BackendUnavailable or BrokerUnavailable.
+        """
+        ...
+
+    def revoke_journals(self, task_ids: Sequence[str], running: Mapping[str, str], *, terminate: bool) -> set[str]:
+        """Record a revocation in the journals of the app's durable tasks, and wake those that wait.
+
+        Args:
+            task_ids: Any tasks. Those without a journal are left out.
+            running: The names of durable tasks that have started, by id. They may not have written a journal yet.
+            terminate: Whether they must not clean up.
+
+        Returns:
+            Those of `task_ids` that have begun and not ended.
         """
         ...
 

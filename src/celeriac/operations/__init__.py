@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import cached_property
 
-from celeriac.client.journals import JournalEntry, JournalView
+from celeriac.client.journal_views import JournalEntry, JournalView
 from celeriac.client.protocols import AppLike
 from celeriac.control.worker_registry import WorkerRecord
 from celeriac.model.errors import InvalidArgument, NotFound

@@ -188,8 +188,8 @@ class RetryLetters(LetterAction):
         found: dict[str, DeadLetter] = {}
         while letters:
             journals = journals_of(self._connections.app, _ids_of(letters))
-            steps = (step for each in journals for step in (each.resumable | each.open_steps).values())
-            calls = [step.sent.task_ids for step in steps if step.sent]
+            steps = (step for each in journals for step in each.journal.open_steps.values())
+            calls = [task_ids for step in steps if step.sent for task_ids in step.sent.task_ids]
             wanted = [task_id for ids in calls for task_id in ids if task_id not in found]
             kept = find_letters(self._connections, wanted) if wanted else ()
             by_id = {letter.message.id: letter for letter in kept if not letter.parked}
@@ -212,7 +212,11 @@ class RetryLetters(LetterAction):
         now = time.time()
         expired = [each for each in ended if (head_of(each.message).expires_at or math.inf) <= now]
         revoked = () if store is None else sorted(store.cancelled(_ids_of(ended)))
-        return dict.fromkeys(_ids_of(expired), _EXPIRED) | dict.fromkeys(revoked, _REVOKED)
+        refused = dict.fromkeys(_ids_of(expired), _EXPIRED) | dict.fromkeys(revoked, _REVOKED)
+        for stored in journals_of(self._connections.app, [*refused]):
+            if stored.journal.owner is not None and not stored.journal.is_over:  # it goes on, or cleans up
+                refused.pop(stored.task_id, None)
+        return refused
 
     def _retry(self, letters: Sequence[DeadLetter], until_at: float, warnings: Counter[str], chords: _Chords) -> int:
         with _exclusively(self._connections) as renew:

@@ -14,13 +14,13 @@ from typing import Any, TypeVar
 from msgspec import Struct, field
 
 from celeriac.client.blobs import make_blobs
-from celeriac.client.journals import resume_call
+from celeriac.client.call_outcomes import resume_member
 from celeriac.client.plans import StoredPlans
 from celeriac.core.workflow.chords import first_tasks
 from celeriac.execution.chords import ChordPosition, chord_position, resolve_next_step, skipped_positions
 from celeriac.model.blobs import BLOB
 from celeriac.model.chords import ChordFailures
-from celeriac.model.durable import NOTIFY_TASK, caller_of
+from celeriac.model.durable import NOTIFY_TASK, Caller, caller_of
 from celeriac.model.errors import ContentDisallowed, DecodeError, ImproperlyConfigured, SecurityError
 from celeriac.model.message import DeadLetter
 from celeriac.model.plans import FollowingSteps
@@ -101,8 +101,8 @@ class _Steps(Struct):
     ids: list[str] = field(default_factory=list[str])
     positions: list[ChordPosition] = field(default_factory=list[ChordPosition])
     """Their places in the headers of chords."""
-    callers: list[tuple[str, str, int]] = field(default_factory=list[tuple[str, str, int]])
-    """The calls of durable tasks that they end, as in `CALLER_HEADER`."""
+    callers: list[Caller] = field(default_factory=list[Caller])
+    """The calls of durable tasks that they end."""
     has_errbacks: bool = False
     obstacle: str | None = None
 
@@ -292,7 +292,7 @@ class _Batch:
     def _resume_calls(self, level: Iterable[_Steps]) -> None:
         for caller in {caller for steps in level for caller in steps.callers}:
             self._keep_lock()
-            resume_call(self._connections.app, *caller)
+            resume_member(self._connections.app, caller)
 
     def _still_kept(self, letters: Sequence[DeadLetter]) -> Sequence[DeadLetter]:
         """Leave out the letters that have been retried meanwhile, whose workflows may have a new outcome."""

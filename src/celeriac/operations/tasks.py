@@ -14,8 +14,10 @@ from msgspec.structs import replace
 
 from celeriac.client.control import make_control_channel
 from celeriac.client.debounce import successor_of
+from celeriac.client.durable_events import Recipient, notify
 from celeriac.client.hidden import hidden_of
-from celeriac.client.journals import JournalView, find_journal, journals_of, notify, wake
+from celeriac.client.journal_views import JournalView, find_journal
+from celeriac.client.journals import revoke_durable_tasks
 from celeriac.control.client import NO_REPLY_TTL_S, request_replies, send_request
 from celeriac.control.messages import Request
 from celeriac.control.revocation import can_revoke_waiting, free_lanes, unclaimed_unfinished_ids
@@ -267,11 +269,11 @@ class TaskOperations:
         """Return the steps, the wait and the unread events of a durable task, or None if it has no readable journal."""
         return find_journal(self._connections.app, task_id)
 
-    def notify(self, task_id: str, name: str, value: object = None) -> bool:
+    def notify(self, task_id: str, name: str, value: object = None, *, key: str | None = None) -> bool:
         """Send an event to a durable task, as `AsyncResult.notify` does, but refuse an id that is probably wrong.
 
         Returns:
-            False if an event of this name was first, if the wait has timed out, or if the task is over.
+            False if an event with this name and `key` was sent before, or if the task is over.
 
         Raises:
             NotFound: Nothing is known about the task.
@@ -287,7 +289,7 @@ class TaskOperations:
             if (task := app.tasks.get(found.name or "")) is not None and not task.policy.is_durable:
                 raise InvalidArgument("task_id", f"{found.name} is not a durable task, so it cannot receive events")
         try:
-            return notify(app, task_id, name, value)
+            return notify(app, Recipient(task_id), name, value, key=key)
         except ValueError as exc:
             raise InvalidArgument("name", str(exc)) from exc
 
@@ -348,7 +350,7 @@ class TaskOperations:
     ) -> None:
         """Revoke tasks: store the cancellations, notify the workers, and write REVOKED for those that are waiting.
 
-        The outcome of a task that a worker already holds is written by that worker.
+        The outcome of a task that a worker already holds, or of a durable task that has begun, is written by a worker.
 
         Args:
             task_id: One task id or a sequence of ids.
@@ -376,6 +378,7 @@ class TaskOperations:
             raise NotImplementedError(
                 f"the {broker.facts.name} broker supports neither cancellations nor broadcast; set state_backend"
             )
+        begun = self._revoke_durable(ids, terminate=terminate)
         broker.admin.cancel(ids)
         if broker.bus is not None:
             send = send or partial(send_request, make_control_channel(app, broker.bus))
@@ -387,16 +390,19 @@ class TaskOperations:
         if can_revoke_waiting(broker):
             depths = broker.admin.depth()
             free_lanes(broker, depths, ids)
-            self._write_revoked(broker.admin, depths, ids)
-        self._wake_suspended(ids)
+            self._write_revoked(broker.admin, depths, [task_id for task_id in ids if task_id not in begun])
 
-    def _wake_suspended(self, ids: Sequence[str]) -> None:
-        """Send a message to each waiting durable task, so that a worker ends it and its workflow."""
-        app = self._connections.app
-        with suppress(CeleriacError):  # its timer does the same, at the latest
-            for journal in journals_of(app, ids):
-                if journal.wait is not None and not journal.end:
-                    wake(app, journal.wait)
+    def _revoke_durable(self, ids: Sequence[str], *, terminate: bool) -> set[str]:
+        """Tell the durable tasks among `ids`, and return those that have begun.
+
+        It comes first, so that a terminated task does not begin to clean up when its message arrives as cancelled.
+        """
+        try:
+            return revoke_durable_tasks(self._connections.app, ids, terminate=terminate)
+        except CeleriacError as error:
+            text = "A durable task among the revoked ones may learn of that up to 12 hours later: %s"
+            log.warning(text, error, extra={"action": "journals_not_revoked"})
+            return set()
 
     def _write_revoked(self, admin: BrokerAdmin, depths: Sequence[Depth], ids: Sequence[str]) -> None:
         results = self._connections.results()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Generator, Iterator, Mapping
+from contextlib import nullcontext
 from datetime import datetime, timezone
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 from uuid import UUID
@@ -449,31 +450,64 @@ class AsyncResult(ResultBase, Generic[R_co]):
 
     # Events for durable tasks
 
-    def notify(self, name: str, value: Any = None) -> bool:
-        """Send an event to a durable task, which receives it from `durable.wait_for`.
+    def notify(self, name: str, value: Any = None, *, key: str | None = None, transaction: Any = None) -> bool:
+        """Send an event to a durable task, which receives it from `durable.wait_for` or `durable.wait_for_any`.
 
-        The event is kept even if the task has not started. After an error, call this method again.
+        The event is kept until a wait takes it, even if the task has not started. The result of a workflow passes it to
+        the workflow's only durable task. In a transaction that tasks are sent in, the event commits and rolls back with
+        them.
 
         Args:
             name: The name that the task waits for.
             value: Anything that the result serializer can encode.
+            key: An idempotency key. Further events with this name and key are ignored, so after an error it is safe to
+                call this method again.
+            transaction: A session or connection, as in `apply_async`.
 
         Returns:
-            False if an event of this name was first, if the wait has timed out, or if the task is over.
+            False if the key is repeated or the task is over.
 
         Raises:
-            ValueError: The name is invalid, or the task has too many unread events.
+            ValueError: The name is invalid, the task has too many unread events, or it is not durable and is not the end
+                of a workflow with exactly one durable task.
             EncodeError: The value cannot be serialized.
             BackendUnavailable: The state store cannot be reached.
             BrokerUnavailable: The event is kept, but the task could not be woken.
         """
-        from celeriac.client.journals import notify  # imported lazily: rarely needed
+        from celeriac.client.durable_events import Recipient, notify  # imported lazily: rarely needed
 
-        return notify(self.app, self.id, name, value)
+        target = self._durable_target()
+        queue, _ = target.destination
+        recipient = Recipient(target.id, target._name, queue)  # noqa: SLF001 - same class
+        with nullcontext() if transaction is None else self.app.batch(transaction):
+            return notify(self.app, recipient, name, value, key=key)
 
-    async def anotify(self, name: str, value: Any = None) -> bool:
+    async def anotify(self, name: str, value: Any = None, *, key: str | None = None, transaction: Any = None) -> bool:
         """Send an event like `notify`, without blocking the event loop."""
-        return await self.app.producer.run_sync(lambda: self.notify(name, value))
+        async with nullcontext() if transaction is None else self.app.batch(transaction):
+            return await self.app.producer.run_sync(lambda: self.notify(name, value, key=key))
+
+    def _durable_target(self) -> AsyncResult[Any]:
+        """Return this result, or that of the only task before it in its workflow that may be durable."""
+        if self._is_durable() or self.parent is None:
+            candidates = [] if self._is_durable() is False else [self]
+        else:
+            leaves = (leaf for each in (self, *self.parents()) for leaf in each.leaves())
+            results = [leaf for leaf in leaves if isinstance(leaf, AsyncResult)]
+            known = [each for each in results if each._is_durable()]  # noqa: SLF001 - same class
+            candidates = known or [each for each in results if each._is_durable() is None]  # noqa: SLF001 - as above
+        if len(candidates) == 1:
+            return candidates[0]
+        if not candidates:
+            raise ValueError(f"{self._name} is not a durable task, so it cannot receive events")
+        raise ValueError(
+            f"{len(candidates)} tasks of this workflow may be durable; notify one of them, such as result.parent"
+        )
+
+    def _is_durable(self) -> bool | None:
+        """Return whether the task is durable, or None if this process does not know it."""
+        task = self.app.tasks.get(self._name or "")
+        return None if task is None else task.policy.is_durable
 
     # Forgetting and revoking
 

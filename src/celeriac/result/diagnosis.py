@@ -34,7 +34,7 @@ from celeriac.wire.protocol2 import decode_head, decode_request
 from celeriac.wire.serialization.serializers import RUNS_CODE
 
 if TYPE_CHECKING:
-    from celeriac.client.journals import JournalView
+    from celeriac.client.journal_views import JournalView
     from celeriac.history import WorkflowStep
 
 WAIT_S = 1.0
@@ -377,7 +377,7 @@ class Explainer:
         return replace(reason, text=f"{subject} {reason.text}", message=message)
 
     def _journal(self, task_id: str) -> JournalView | None:
-        from celeriac.client.journals import find_journal  # few programs need it
+        from celeriac.client.journal_views import find_journal  # few programs need it
 
         return find_journal(self._app, task_id)
 
@@ -500,10 +500,12 @@ def _describe_wait(journal: JournalView | None) -> str:
     """Describe what a durable task waits for, or return an empty string if it does not."""
     if journal is None or journal.end or (wait := journal.wait) is None:
         return ""
-    if wait.kind != "sleep" and wait.name in journal.events:
-        return ""
     until = "" if wait.until_at is None else f" until {_format_timestamp(wait.until_at)}"
-    action = {"sleep": "sleeps in the step", "call": "waits for the tasks of the call"}.get(wait.kind, "waits for")
+    if wait.events:
+        return "waits for " + " or ".join(f'"{name}"' for name in wait.events) + until
+    if wait.retry:
+        return f'waits for retry {wait.retry} of the step "{wait.name}"{until}'
+    action = "sleeps in the step" if wait.kind == "sleep" else "waits for the tasks of the call"
     return f'{action} "{wait.name}"{until}'
 
 

@@ -57,7 +57,7 @@ class SandboxRun(Struct, frozen=True):
     task: str
     id: str
     state: str
-    """SUCCESS, FAILURE, RETRY, IGNORED, REJECTED, SUSPENDED, or CRASHED if the process died during the run."""
+    """SUCCESS, FAILURE, RETRY, IGNORED, REJECTED, SUSPENDED, REVOKED, or CRASHED if the process died during the run."""
     at: float
     """When it ended, on the sandbox's clock."""
 
@@ -118,7 +118,15 @@ class _Child(Struct, eq=False):
 def _frame_of(job: fx.Job) -> JobFrame:
     delivery = job.arrival.delivery
     final = None if job.final_state is None else astuple(job.final_state)
-    return JobFrame(job.seq, 0, delivery.message, delivery.receipt.attempt, delivery.history or 0, final)
+    return JobFrame(
+        seq=job.seq,
+        key=0,
+        message=delivery.message,
+        attempt=delivery.receipt.attempt,
+        history=delivery.history or 0,
+        final_state=final,
+        is_cancelled=delivery.cancelled,
+    )
 
 
 def _finished(child: _Child, job: fx.Job, result: JobResult) -> ev.JobFinished:

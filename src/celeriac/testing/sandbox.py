@@ -19,7 +19,7 @@ from celeriac._state import use_as_current
 from celeriac.adapters.memory.store import discard_memory_store, get_memory_store
 from celeriac.beat.store_scheduler import StoreScheduler
 from celeriac.client.control import make_control_channel
-from celeriac.client.journals import read_journal
+from celeriac.client.journal_views import read_journal
 from celeriac.client.producer import MessageProducer
 from celeriac.client.state import StateConnection
 from celeriac.control.messages import control_topic, decode_request

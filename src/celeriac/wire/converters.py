@@ -192,6 +192,10 @@ def _fit(annotation: Any, value: Any, path: str) -> Any:
         return _fit_enum(cls, value, path)
     if is_model(cls):
         return value if isinstance(value, cls) else _fit_model(annotation, value, path)
+    return _fit_container(cls, arguments, value, path)
+
+
+def _fit_container(cls: type, arguments: tuple[Any, ...], value: Any, path: str) -> Any:
     if issubclass(cls, dict) and hasattr(cls, "__required_keys__"):
         return _fit_typed_dict(cls, value, path)
     if issubclass(cls, Mapping) and isinstance(value, Mapping):
@@ -249,7 +253,9 @@ def _fit_annotated(annotation: Any, value: Any, path: str) -> Any:
 
 def _fit_union(annotation: Any, value: Any, path: str) -> Any:
     members = typing.get_args(annotation)
-    if type(value) in members:  # serializers keep these types, so text that has come back was text before
+    if (
+        type(value) is str and str in members
+    ):  # serializers keep these types, so text that has come back was text before
         members = tuple(member for member in members if member not in _FROM_TEXT)
     incomplete = []
     reasons = []

@@ -42,6 +42,8 @@ class JobFrame(Struct, frozen=True, gc=False, array_like=True):
     """Whether the outcome should also be reported as text, for monitors."""
     group: str | None = None
     """The task's group, if the node can count its result in that group's chord."""
+    is_cancelled: bool = False
+    """Whether the task is revoked. Only a durable task gets to a child then, because it may have to clean up."""
 
 
 class JobsFrame(Struct, frozen=True, gc=False, array_like=True, tag="jobs"):

@@ -13,7 +13,7 @@ import pytest
 
 from celeriac import Celeriac, chain, chord, durable, group, signals
 from celeriac.app.integration import Integration
-from celeriac.client.journals import read_journal
+from celeriac.client.journal_views import read_journal
 from celeriac.exceptions import ChordError, DecodeError, EncodeError, Ignore, JournalLost, TaskRevokedError
 from celeriac.operations import FailureFilter
 from celeriac.testing import Sandbox
@@ -120,8 +120,8 @@ def test_every_durable_call_works_and_the_workflow_continues_once(app, sandbox, 
     journal = read_journal(app, result.parent.id)
     assert (journal.wait.name, journal.wait.until_at) == ("approval", sandbox.clock.wall() + 2 * DAY_S)
     assert result.parent.state == "PENDING"
-    assert asyncio.run(result.parent.anotify("approval", Receipt(2)))
-    assert not result.parent.notify("approval", Receipt(9))
+    assert asyncio.run(result.parent.anotify("approval", Receipt(2), key="mail 1"))
+    assert not result.parent.notify("approval", Receipt(9), key="mail 1")
     sandbox.advance("59 minutes")
     assert did == ["charge"]
     sandbox.advance("40 days")
@@ -351,7 +351,7 @@ def test_an_event_is_received_once_whenever_it_comes(app, sandbox, did, moment):
     if moment == "at the timer":
         sandbox.clock.move_to(60)
         send(moment)
-        assert not app.AsyncResult("id").notify("go", 5)  # a second wakeup
+        assert app.AsyncResult("id").notify("go", 5)  # a second wakeup
         sandbox.drain()
     sandbox.drain()
     assert did == [("won", True), ("after", 0)]
@@ -373,7 +373,7 @@ def test_a_timeout_stays_one_if_the_event_comes_later(app, sandbox):
 
     result = task.delay()
     sandbox.advance(20)
-    assert not result.notify("go", "late")
+    assert result.notify("go", "late")
     assert result.get() == "timeout"
     assert not result.notify("other")
 
@@ -400,6 +400,7 @@ def test_a_long_sleep_outlasts_limits_expiry_and_the_lifetimes_of_journal_and_pa
         return len("".join(values))
 
     assert (task.delay().get(), len(did), len(sandbox.ran)) == (20_000, 20, 2)
+    sandbox.advance("2 days")  # the pages expire with the result
     assert [key.partition(":")[0] for key in app.state_store.open("test").scan("") if "durable" in key] == ["durable"]
 
 
@@ -546,7 +547,8 @@ def test_a_call_delivers_every_outcome_of_its_workflow(app, did, form, workflow,
 
     with Sandbox(app) as sandbox:
         assert task.delay().get(timeout=60) == getattr(expected, "__name__", expected)
-        assert len(sandbox.sent_of("celery.notify")) == 1
+        sent = workflow(ok, bad)
+        assert len(sandbox.sent_of("celery.notify")) == (len(sent.tasks) if type(sent) is group else 1)
     assert len(did) <= 1
 
 
@@ -635,7 +637,7 @@ def test_durable_tasks_are_members_of_chords_children_and_replacements(app, sand
     assert sandbox.clock.wall() - began_at == pytest.approx(11 * DAY_S, abs=5)
 
 
-def test_a_task_that_is_revoked_in_a_step_records_it_and_ends_at_its_next_wait(app, sandbox, did):
+def test_a_task_that_is_revoked_in_a_step_records_it_and_ends_at_its_next_call(app, sandbox, did):
     @app.task(durable=True, bind=True)
     def task(self):
         durable.step("a", app.revoke, self.request.id)
@@ -643,8 +645,8 @@ def test_a_task_that_is_revoked_in_a_step_records_it_and_ends_at_its_next_wait(a
         did("after")
 
     result = task.delay()
-    sandbox.advance("13 hours")
-    assert (result.state, sandbox.steps(result)) == ("REVOKED", ["a"])
+    sandbox.drain()
+    assert (result.state, sandbox.steps(result)) == ("REVOKED", ["a", "go"])
     sandbox.advance("5 days")  # the broker has forgotten the revocation
     assert not result.notify("go")
     sandbox.advance("1 day")
@@ -744,14 +746,14 @@ def test_the_timer_of_a_finished_task_runs_nothing_after_the_option_is_removed(a
     assert did == ["body", "body"]
 
 
-def test_an_event_that_does_not_fit_can_be_replaced(app, sandbox):
+def test_an_event_that_does_not_fit_is_logged_once_and_passed_over(app, sandbox, caplog):
     result = app.task(durable=True, name="task")(lambda: durable.wait_for("go", Receipt).number).delay()
     assert result.notify("go", "text")
-    sandbox.drain()
-    assert isinstance(result.result, DecodeError)
+    sandbox.advance("2 days")
+    assert result.state == "PENDING"
     assert result.notify("go", Receipt(3))
-    retry(app, sandbox, result)
     assert result.get() == 3
+    assert caplog.text.count("passes over an event 'go'") == 1
 
 
 def _wait_on_a_thread():
@@ -761,6 +763,10 @@ def _wait_on_a_thread():
 
 async def _blocking_on_a_loop():
     durable.step("a", int)
+
+
+async def _one_name_in_two_branches():
+    await asyncio.gather(*(durable.astep("a", asyncio.sleep, 0) for _ in range(2)))
 
 
 async def _wait_in_another_task():
@@ -775,7 +781,10 @@ async def _wait_in_another_task():
         (_wait_in_another_task, RuntimeError, "own thread or asyncio task"),
         (_blocking_on_a_loop, RuntimeError, "await durable.astep"),
         (lambda: durable.step("a", asyncio.sleep, 0), TypeError, "use durable.astep"),
-        (lambda: [durable.step("a", int) for _ in range(2)], ValueError, "used twice"),
+        (_one_name_in_two_branches, ValueError, "two concurrent branches"),
+        (lambda: durable.step("a#2", int), ValueError, "leave out the #"),
+        (lambda: durable.sleep(durable.Step("a"), 1), ValueError, "no options"),
+        (lambda: durable.call(durable.Step("a", soft_time_limit=1), group()), TypeError, "give timeout="),
         (lambda: durable.step("", int), ValueError, "1 to 200"),
         (lambda: durable.step("a" * 201, int), ValueError, "1 to 200"),
         (lambda: durable.step(int, int), ValueError, "1 to 200"),
@@ -826,7 +835,7 @@ def test_bad_events_are_refused_and_the_awaited_one_always_fits(app, sandbox):
     assert result.get() == 1
 
 
-def test_eager_mode_and_plain_calls_record_nothing(app, did):
+def test_eager_mode_and_plain_calls_do_not_wait(app, did):
     child = app.task(name="child")(lambda value: value)
 
     @app.task(durable=True)
@@ -845,6 +854,6 @@ def test_eager_mode_and_plain_calls_record_nothing(app, did):
         ]
 
     values = [blocking(), blocking.apply().get(), asyncio.run(awaiting()), awaiting.apply().get()]
-    assert (values, did) == ([[1, False, [2]]] * 4, [None, None, "a", "a"])
+    assert (values, did) == ([[1, True, [2]]] * 4, [None, None, "a", "a"])
     with pytest.raises(RuntimeError, match="Sandbox"):
         app.task(durable=True, name="waits")(lambda: durable.wait_for("go")).apply().get()

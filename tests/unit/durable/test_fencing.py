@@ -15,6 +15,8 @@ from celeriac.worker.child.execute import JobSlot
 from celeriac.worker.child.main import make_env
 from support.signers import make_signer
 
+WRITES_BEFORE_TIMEOUT = 4
+"""The claim, the step, the suspension, and the claim of the timer."""
 KEY = "MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY="
 
 
@@ -76,7 +78,7 @@ def test_a_run_that_wakes_after_a_failure_leaves_the_task_to_its_retry(app):
     with Sandbox(app) as sandbox:
         result = task.delay()
         sandbox.advance(5)
-        assert run_without_lease(sandbox, sandbox.sent[0]).state == "SUSPENDED"
+        assert run_without_lease(sandbox, sandbox.sent[0]).state == "SKIPPED"
         app.operations.failures.retry(result.id)
         sandbox.advance(5)
         assert (result.state, did) == ("SUCCESS", [1, 1])
@@ -116,7 +118,8 @@ def test_each_write_survives_an_event_before_it_and_the_loss_of_its_reply(app, m
     def compare_and_set(store, *args):
         number = next(writes)
         if number == write and "event" in fault:
-            won.append(app.AsyncResult("id").notify("go", "event"))
+            is_accepted = app.AsyncResult("id").notify("go", "event")
+            won.append(is_accepted and write <= WRITES_BEFORE_TIMEOUT)
         is_written = original(store, *args)
         if is_written and number >= write and "lost" in fault and "lost" not in won and len(won) == ("event" in fault):
             won.append("lost")

@@ -7,7 +7,7 @@ from math import inf
 from celeriac.core.engine.admission import admit, note_claim
 from celeriac.core.engine.effects import FinalState, LogMessage, SettleItem
 from celeriac.core.engine.events import Arrival, Delivered, Now
-from celeriac.core.engine.settle import ACK, BACK, REVOKED_FINAL, move_to_lane, schedule_failure_path, settle_arrival
+from celeriac.core.engine.settle import ACK, BACK, move_to_lane, revocation_of, schedule_failure_path, settle_arrival
 from celeriac.core.engine.state import (
     ALONE_WAIT_S,
     UNKNOWN_NAMES_MAX,
@@ -20,11 +20,8 @@ from celeriac.core.engine.state import (
 from celeriac.core.lanes import is_lane_of
 from celeriac.model.message import Bury, Delivery, Head
 from celeriac.model.policy import LaneRule, TaskPolicy
-from celeriac.model.states import FAILURE, REVOKED
+from celeriac.model.states import FAILURE
 
-_EXPIRED = FinalState(REVOKED, "TaskRevokedError", ("expired",))
-_SUPERSEDED = FinalState(REVOKED, "TaskRevokedError", ("superseded by a later call, or revoked",))
-"""A cancellation does not record its cause."""
 _ONCE_MEMORY = 16.0
 """The approximate number of arrivals over which the share of at-most-once tasks is averaged."""
 _PINNED_HOLD_S = 0.5
@@ -85,12 +82,12 @@ def _accept(state: EngineState, arrival: Arrival, release_at: float, now: Now, o
     task = state.tasks.get(head.task)
     if task is not None and task.lane is not None and _moves_into_order(state, delivery, task.lane, out):
         return None
-    if delivery.cancelled:
-        _end(state, arrival, head, task, _cancelled_state(task), now, out)
-        return None
-    if head.expires_at is not None and head.expires_at <= now.wall:
-        _end(state, arrival, head, task, _EXPIRED, now, out)
-        return None
+    if delivery.cancelled or head.expires_at is not None:
+        final = revocation_of(delivery, head, task, now)
+        # A durable task may have begun in an earlier delivery, which only its journal shows.
+        if final is not None and not (task is not None and task.is_durable):
+            _end(state, arrival, head, task, final, now, out)
+            return None
     if task is None:
         _unknown(state, arrival, head, now, out)
         return None
@@ -101,10 +98,6 @@ def _accept(state: EngineState, arrival: Arrival, release_at: float, now: Now, o
         _fail_at_crash_limit(state, job, now, out)
         return None
     return job
-
-
-def _cancelled_state(task: TaskPolicy | None) -> FinalState:
-    return _SUPERSEDED if task is not None and task.debounce else REVOKED_FINAL
 
 
 def _queue_crashed(state: EngineState, job: InFlightJob, now: Now) -> None:

@@ -111,7 +111,7 @@ def _hand_back_if_due(
     t = now.monotonic
     expires_at = job.head.expires_at
     # An expired message is recorded as such on its next delivery, and so does not use a turn.
-    is_expired = expires_at is not None and expires_at <= now.wall
+    is_expired = expires_at is not None and expires_at <= now.wall and not job.task.is_durable
     is_overdue = limiter in overdue or (job.release_at <= t and not _holds_longer(state, job, limiter, t))
     if not (state.stopping or is_expired or is_overdue):
         return False

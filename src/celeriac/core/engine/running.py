@@ -24,9 +24,12 @@ from celeriac.core.engine.interrupts import enforce_hard_limit, interrupt_job, l
 from celeriac.core.engine.pool_size import retire_spare, swap_with_spare
 from celeriac.core.engine.prefetch import least_time_s
 from celeriac.core.engine.settle import (
+    ACK,
+    REVOKED_FINAL,
     final_verdict,
     finish_interrupted,
     requeue_jobs,
+    revocation_of,
     revoke,
     schedule_failure_path,
     settle_without_child,
@@ -47,7 +50,7 @@ from celeriac.core.engine.state import (
 from celeriac.core.engine.waits import stop_waiting
 from celeriac.model.message import Bury, Release
 from celeriac.model.policy import TaskPolicy
-from celeriac.model.states import FAILURE, RETRY, SUCCESS
+from celeriac.model.states import FAILURE, RETRY, REVOKED, SUCCESS
 
 ALARMS_MANY = 1024
 """The number of alarms above which stale ones are pruned."""
@@ -99,6 +102,9 @@ def _settle_finished(state: EngineState, job: InFlightJob, event: JobFinished, n
         finish_interrupted(state, out, now, job, job.final)
     elif isinstance(event.verdict, Release) and job.is_failure_path:
         settle_without_child(out, job, event.verdict.after_s)  # its failure handling cannot run now
+    elif event.state == REVOKED and job.task.is_durable and not job.is_failure_path:
+        final = job.final or revocation_of(job.arrival.delivery, job.head, job.task, now) or REVOKED_FINAL
+        schedule_failure_path(state, out, now, job, ACK, final, again=True)
     else:
         verdict = event.verdict
         # The failure path of an atomic task reports SUCCESS if it finds that the task had committed.

@@ -20,6 +20,9 @@ ACK = Ack()
 BACK = Release()
 """The verdict that requeues a message immediately, without counting a crash."""
 REVOKED_FINAL = FinalState(REVOKED, "TaskRevokedError", ("revoked",))
+_EXPIRED = FinalState(REVOKED, "TaskRevokedError", ("expired",))
+_SUPERSEDED = FinalState(REVOKED, "TaskRevokedError", ("superseded by a later call, or revoked",))
+"""A cancellation does not record its cause."""
 SHUTDOWN_FINAL = FinalState(FAILURE, "WorkerLostError", ("the worker was shut down while the task was running",))
 """The final state of a job that a shutdown interrupts. It is recorded only if the job cannot return to the broker."""
 
@@ -118,9 +121,18 @@ def move_to_lane(out: StepOutput, delivery: Delivery, lane: str) -> None:
     out.items.append(SettleItem(delivery.receipt, ACK, follow_ups=(moved,), is_move=True))
 
 
+def revocation_of(delivery: Delivery, head: Head, task: TaskPolicy | None, now: Now) -> FinalState | None:
+    """Return the final state of a message that is cancelled or has expired, or None."""
+    if delivery.cancelled:
+        return _SUPERSEDED if task is not None and task.debounce else REVOKED_FINAL
+    return _EXPIRED if head.expires_at is not None and head.expires_at <= now.wall else None
+
+
 def revoke(state: EngineState, out: StepOutput, now: Now, job: InFlightJob) -> None:
     """Mark a job as revoked that was cancelled before it started."""
-    if job.head.linked or job.task.ends_in_child:
+    if job.task.is_durable:  # it may have to clean up, and comes back as cancelled
+        hand_back(out, job)
+    elif job.head.linked or job.task.ends_in_child:
         schedule_failure_path(state, out, now, job, ACK, REVOKED_FINAL, again=True)
     else:
         settle_final(out, job, ACK, REVOKED_FINAL)

@@ -14,7 +14,7 @@ from celeriac.execution.chords import DeferredParts
 from celeriac.execution.coroutine_interrupts import InterruptibleCoroutine
 from celeriac.execution.coroutines import CoroutineRunner
 from celeriac.execution.step_limits import postponement_s
-from celeriac.execution.watchdog import watchdog
+from celeriac.execution.timer_thread import timer_thread
 from celeriac.model.clock import SystemClock
 from celeriac.model.context import Run, RunEnvironment
 from celeriac.model.durable import OnRecord
@@ -97,7 +97,19 @@ class ExecutionSlot:
         waiting: The value of `Run.waiting` for its runs.
     """
 
-    __slots__ = ("early", "env", "guard", "job", "log", "on_loop", "run", "run_coroutine", "waiting", "wants_summary")
+    __slots__ = (
+        "early",
+        "env",
+        "guard",
+        "is_cancelled",
+        "job",
+        "log",
+        "on_loop",
+        "run",
+        "run_coroutine",
+        "waiting",
+        "wants_summary",
+    )
 
     def __init__(
         self,
@@ -115,6 +127,8 @@ class ExecutionSlot:
         """The current job, unless it runs on an event loop."""
         self.wants_summary = False
         """Whether the current job's outcome also needs a text summary, for task events."""
+        self.is_cancelled = False
+        """See `JobFrame.is_cancelled`."""
         self.run: Run | None = None
         """The run of the current job, from before its first hook until its outcome is encoded."""
         self.on_loop: InterruptibleCoroutine | None = None
@@ -144,11 +158,11 @@ class ExecutionSlot:
 
     def _break_in_later(self, run: Run, error: BaseException, delay_s: float) -> None:
         def again(_frame: FrameType | None) -> None:
-            watchdog.cancel(again)
+            timer_thread.cancel(again)
             if self.run is run and run.ended_by is None:
                 self.break_in(error)
 
-        watchdog.signal_at(time.monotonic() + delay_s, again)
+        timer_thread.signal_at(time.monotonic() + delay_s, again)
 
     def postponement_s(self, error: BaseException) -> float:
         """Return the seconds for which a step with a limit of its own postpones `error`, or 0. Ask again after them."""

@@ -5,6 +5,7 @@ The message is settled as follows (the options are Celery's):
 | outcome | `acks_late` unset or True | `acks_late=False` (acknowledged at start) |
 |---|---|---|
 | SUCCESS, RETRY, IGNORED, SUSPENDED | ack | - |
+| REVOKED, from a durable task | the node runs the failure path; ack | - |
 | FAILURE (also a soft time limit) | ack; `acks_on_failure=False`: dead letter | FAILURE |
 | ``Reject(requeue=True)`` | requeued at once, not counted | FAILURE |
 | ``Reject(requeue=False)`` | FAILURE, dead letter | FAILURE |
@@ -49,11 +50,12 @@ from celeriac.model import states
 from celeriac.model.blobs import BLOB
 from celeriac.model.call import RequestFields
 from celeriac.model.context import TASK_SCOPED, Run, context_of, enter_run, leave_run
-from celeriac.model.durable import COPY_PROPERTY
+from celeriac.model.durable import COPY_PROPERTY, Duplicate, DurableJob
 from celeriac.model.errors import (
     BackendError,
     BackendRejected,
     BackendUnavailable,
+    BrokerUnavailable,
     CeleriacError,
     DecodeError,
     ImproperlyConfigured,
@@ -70,6 +72,7 @@ from celeriac.wire.ipc import JobFrame
 from celeriac.wire.protocol2 import decode_head, decode_request
 from celeriac.wire.records import RecordHead
 from celeriac.worker.child.atomic import AtomicRun, yields_to_commit
+from celeriac.worker.child.duplicates import answer_duplicate
 from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
 from celeriac.worker.child.outcome import ACK, OutcomeBuilder, reason_of
 from celeriac.worker.child.ticks import TICK_BYTES, TickGuard
@@ -230,6 +233,7 @@ class JobSlot(ExecutionSlot):
         final_state = None if job.final_state is None else FinalState(*job.final_state)
         self.job = job
         self.wants_summary = job.wants_summary
+        self.is_cancelled = job.is_cancelled
         self.log.seq = job.seq
         try:
             if TICK_BYTES in job.message.headers:
@@ -245,6 +249,7 @@ class JobSlot(ExecutionSlot):
     def perform_async(self, job: JobFrame) -> Coroutine[Any, Any, JobResult]:
         """Run one job of a coroutine task. Await it in its own `asyncio.Task`."""
         self.wants_summary = job.wants_summary
+        self.is_cancelled = job.is_cancelled
         self.log.seq = job.seq
         if TICK_BYTES in job.message.headers:
             return self._perform_tick_async(job)
@@ -350,7 +355,7 @@ def _prepare_run(
     fields = builder.fields
     # The timers of a durable task outlive the removal of the option.
     if policy.is_durable or policy.is_atomic or COPY_PROPERTY in fields.properties:
-        known = _consult_store(tasks, builder, slot, final_state)
+        known = _consult_store(tasks, builder, slot, history, final_state)
         if isinstance(known, JobResult):
             return known
         final_state = known
@@ -395,15 +400,16 @@ def _open_workflow(
     return None
 
 
-def _open_journal(tasks: Mapping[str, Runnable], builder: OutcomeBuilder, final: FinalState | None) -> JobResult | None:
+def _open_journal(tasks: Mapping[str, Runnable], builder: OutcomeBuilder, job: DurableJob) -> JobResult | None:
     """Give the run of a durable task its journal. Return the job's result instead if the message must not run."""
     run = builder.run
     fields = builder.fields
-    env = builder.env
     token = enter_run(run)
     try:
-        opened = run.task.open_journal(fields, None if final is None else final.state, env.on_record)
-    except (BackendUnavailable, ImproperlyConfigured) as error:
+        opened = run.task.open_journal(fields, job)
+        if isinstance(opened, Duplicate):
+            return answer_duplicate(tasks, builder, opened)
+    except (BackendUnavailable, BrokerUnavailable, ImproperlyConfigured) as error:
         log_tasks.message_postponed(fields.id, fields.task, error)
         return JobResult(states.SKIPPED, Release(_UNAVAILABLE_DELAY_S))
     finally:
@@ -413,19 +419,25 @@ def _open_journal(tasks: Mapping[str, Runnable], builder: OutcomeBuilder, final:
         return None
     if isinstance(opened.verdict, Release) and fields.is_linked:
         with suppress(CeleriacError, NotImplementedError):  # the run that continues reports it
-            read_workflow(env, tasks, run, fields)  # renews the stored plans of a task that keeps waiting
+            read_workflow(builder.env, tasks, run, fields)  # renews the stored plans of a task that keeps waiting
     return opened
 
 
 def _consult_store(
-    tasks: Mapping[str, Runnable], builder: OutcomeBuilder, slot: ExecutionSlot, final: FinalState | None
+    tasks: Mapping[str, Runnable], builder: OutcomeBuilder, slot: ExecutionSlot, history: int, final: FinalState | None
 ) -> JobResult | FinalState | None:
     """Prepare a durable or atomic run. Return the job's result, or the final state that still applies."""
     run = builder.run
     fields = builder.fields
     job = slot.job
     if not builder.policy.is_atomic or COPY_PROPERTY in fields.properties:
-        return _open_journal(tasks, builder, final) or final
+        durable_job = DurableJob(
+            final_state=None if final is None else final.state,
+            is_cancelled=slot.is_cancelled,
+            is_redelivered=history > 0,
+            on_record=builder.env.on_record,
+        )
+        return _open_journal(tasks, builder, durable_job) or final
     if job is None or (final is not None and not yields_to_commit(final)):
         return final
     run.atomic = AtomicRun(builder.env, run, Receipt(job.key, job.attempt), fields.is_linked or not builder.ignored)

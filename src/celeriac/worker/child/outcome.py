@@ -404,7 +404,7 @@ class OutcomeBuilder(Struct, eq=False):
                 return OutcomeSummary(ENCRYPTED_TEXT, durable_steps=steps)
             shown = writable(saferepr(outcome.value, self.run.task.resultrepr_maxsize))
             return OutcomeSummary(shown, log=log, durable_steps=steps)
-        if outcome.state == states.SUSPENDED:
+        if outcome.state in (states.SUSPENDED, states.REVOKED):
             return OutcomeSummary(str(outcome.raised), log=log, durable_steps=steps)
         error = outcome.raised if outcome.error is None else outcome.error
         text = None if error is None else writable(saferepr(shown_error(self.fields, error)))
@@ -452,7 +452,7 @@ class OutcomeBuilder(Struct, eq=False):
         """Return the verdict according to the table in `celeriac.worker.child.execute`."""
         state = outcome.state
         policy = self.policy
-        if state in (states.SUCCESS, states.RETRY, states.IGNORED, states.SUSPENDED):
+        if state in (states.SUCCESS, states.RETRY, states.IGNORED, states.SUSPENDED, states.REVOKED):
             return ACK
         raised = outcome.raised
         error = outcome.error

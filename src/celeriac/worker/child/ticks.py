@@ -116,7 +116,9 @@ class TickGuard:
             is_waiting = result.state == states.SKIPPED and COPY_BYTES in self._message.properties
             with suppress(BackendError, ImproperlyConfigured):  # runs may then overlap, or the mark expires
                 kv = self._task.open_state_store("periodic tasks")
-                if result.state == states.SUSPENDED or (is_waiting and isinstance(result.verdict, Release)):
+                if result.state in (states.SUSPENDED, states.RETRY) or (
+                    is_waiting and isinstance(result.verdict, Release)
+                ):
                     _claim(kv, key, own, 2 * TIMER_S_MAX)
                 elif result.state in states.READY_STATES or result.state == states.IGNORED:
                     kv.compare_and_set(key, own, None, None)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Protocol
 
 from msgspec import Struct, to_builtins
@@ -19,6 +19,7 @@ from celeriac.core.engine.effects import FinalState
 from celeriac.core.engine.events import RateLimitChanged, TasksCancelled, TimeLimitsChanged
 from celeriac.core.limits import rate_interval_s
 from celeriac.execution.failures import final_record
+from celeriac.logs.errors import log_server_error
 from celeriac.logs.setup import level_of
 from celeriac.model.entities import Exchange, Queue
 from celeriac.model.errors import CeleriacError
@@ -274,8 +275,9 @@ class CommandHandlers:
     def _revoke(self, arguments: Arguments, snapshot: NodeSnapshot) -> dict[str, str]:
         ids: list[str] = arguments["task_id"]
         signal_number(arguments["signal"])
+        begun = self._revoke_durable(() if arguments["stored"] else ids, set(ids), arguments["terminate"], snapshot)
         if not arguments["stored"]:
-            self._cancel_in_store(ids, snapshot)
+            self._cancel_in_store(ids, begun, snapshot)
             self._post(TasksCancelled(tuple(ids), arguments["terminate"], arguments["signal"]))
         self._note_revoked(ids)
         if not arguments["terminate"]:
@@ -433,7 +435,22 @@ class CommandHandlers:
             self._state_file.add([task_id for task_id in ids if task_id not in self._revoked])
         self._revoked.update(ids)
 
-    def _cancel_in_store(self, ids: Sequence[str], snapshot: NodeSnapshot) -> None:
+    def _revoke_durable(
+        self, untold: Sequence[str], revoked: Collection[str], terminate: bool, snapshot: NodeSnapshot
+    ) -> set[str]:
+        """Tell the journals of the `untold` tasks, and of the `revoked` ones that run here. Return those that have begun."""
+        durable = {name: task for name, task in self._tasks.items() if task.policy.is_durable}
+        heads = (held.head for held in snapshot.running)
+        running = {head.id: head.task for head in heads if head.id in revoked and head.task in durable}
+        if not durable or not (untold or running):
+            return set()
+        try:
+            return next(iter(durable.values())).revoke_journals(untold, running, terminate=terminate)
+        except CeleriacError as error:
+            log_server_error("journals_not_revoked", f"could not tell durable tasks of their revocation: {error}")
+            return set()
+
+    def _cancel_in_store(self, ids: Sequence[str], begun: Collection[str], snapshot: NodeSnapshot) -> None:
         """Record a revocation in the store. Celeriac clients do this before they broadcast; other clients do not."""
         admin = self._broker.admin
         if admin is None:
@@ -453,7 +470,7 @@ class CommandHandlers:
             [
                 final_record(final, Head(task_id, ""), "", self._config.results, wall)
                 for task_id in unclaimed_unfinished_ids(
-                    admin, backend, depths, [task_id for task_id in ids if task_id not in here]
+                    admin, backend, depths, [task_id for task_id in ids if task_id not in here and task_id not in begun]
                 )
             ]
         )

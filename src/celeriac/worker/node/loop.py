@@ -442,6 +442,7 @@ class Node:
                 final_state=None if job.final_state is None else astuple(job.final_state),
                 wants_summary=needs_summary,
                 group=deferrable_group,
+                is_cancelled=delivery.cancelled,
             )
             frames.append(frame)
             if TICK_BYTES in delivery.message.headers:

@@ -10,7 +10,7 @@ from celeriac.core.engine.events import StopRequested
 from celeriac.core.engine.state import InFlightJob
 from celeriac.model.durable import COPY_BYTES
 from celeriac.model.message import Delivery, Head, Release
-from celeriac.model.states import FAILURE, RETRY, SKIPPED, SUCCESS
+from celeriac.model.states import FAILURE, RETRY, REVOKED, SKIPPED, SUCCESS
 from celeriac.pools.pool import ChildExit
 from celeriac.runtime.throttle import LogThrottle
 from celeriac.wire.ipc import DoneFrame
@@ -163,6 +163,8 @@ class Observers:
             # The child ran only the failure path. If it could not, the message is delivered again.
             if job.final is not None and type(done.verdict) is not Release:
                 self.tell(self.watching, "on_ended", job.head, job.arrival.delivery, job.final)
+            return
+        if done.state == REVOKED and job.task.is_durable:  # its failure path follows
             return
         if not was_reported:
             pid = self._context.pool.pid_of(child)

@@ -21,7 +21,7 @@ SignalAction = Callable[[FrameType | None], None]
 """Called by a signal handler with the interrupted frame. It may raise an exception there."""
 
 
-class Watchdog:
+class TimerThread:
     """Calls each action from its time on, again and again until it is cancelled. The thread starts on first use.
 
     It takes no lock, because its callers are signal handlers and code that can be interrupted at any instruction.
@@ -40,7 +40,7 @@ class Watchdog:
         self._started = real_thread_function("allocate_lock")()
 
     def call_at(self, at: float, action: Callable[[], None]) -> None:
-        """Call `action` on the watchdog's thread from the monotonic time `at` on. It must not raise."""
+        """Call `action` on the timer thread from the monotonic time `at` on. It must not raise."""
         self._on_thread[action] = at
         self._wake_by(at)
 
@@ -56,7 +56,7 @@ class Watchdog:
         return True
 
     def cancel(self, action: Callable[..., None]) -> None:
-        """Stop calling `action`. A call that is about to begin on the watchdog's thread still happens. Idempotent."""
+        """Stop calling `action`. A call that is about to begin on the timer thread still happens. Idempotent."""
         self._on_thread.pop(action, None)
         self._in_handler.pop(action, None)
 
@@ -93,5 +93,5 @@ class Watchdog:
                 action(frame)
 
 
-watchdog = Watchdog()
-after_fork(watchdog.reset)
+timer_thread = TimerThread()
+after_fork(timer_thread.reset)

@@ -1,0 +1,256 @@
+"""The decision whether a message of a durable task runs, and the claim of its journal."""
+
+from __future__ import annotations
+
+import hashlib
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from itertools import chain
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from celeriac.app.durable.children import revoke_children
+from celeriac.app.durable.run import DurableRun
+from celeriac.client.call_outcomes import recover_call
+from celeriac.client.journal_index import remove_from_index
+from celeriac.client.journals import StoredJournal, UnstoredJournal, new_copy
+from celeriac.client.protocols import TaskLike
+from celeriac.core import durable as rules
+from celeriac.core.durable import Admission, Claimant, Journal
+from celeriac.logs import tasks as log_tasks
+from celeriac.model import states
+from celeriac.model.call import RequestFields
+from celeriac.model.context import Run, get_current_run
+from celeriac.model.durable import (
+    COPY_PROPERTY,
+    NOTIFY_TASK,
+    SENT_PROPERTY,
+    TICKET_HEADER,
+    Duplicate,
+    DurableControl,
+    DurableJob,
+)
+from celeriac.model.errors import BackendRejected, CeleriacError, DecodeError, JournalLost, TaskError, TaskRevokedError
+from celeriac.model.hidden import hides_all
+from celeriac.model.ids import new_id
+from celeriac.model.message import Ack, Release
+from celeriac.model.run import JobResult
+from celeriac.wire.headers import aware
+
+_DROP = JobResult(states.SKIPPED, Ack())
+_REVOKE = JobResult(states.REVOKED, Ack())
+"""Asks the node to end the task as a revoked one, with its failure path."""
+_DUPLICATE_S_MIN = 1.0
+_DUPLICATE_S_MAX = 3600.0
+
+
+class _Claim(Struct):
+    """One message's attempt to become the owner of a journal."""
+
+    claimant: Claimant
+    job: DurableJob
+    is_expired: bool
+    now: float
+    token: str
+    admission: Admission = Admission.RUN
+    is_of_other_task: bool = False
+    """Whether the first journal of the id belongs to a task of another name."""
+
+    def apply_to_first(self, journal: Journal) -> Journal | None:
+        """Like `apply`, for the first journal of the id. If that is another task's, list this task in it."""
+        self.is_of_other_task = not rules.is_journal_of(journal, self.claimant)
+        if not self.is_of_other_task:
+            return self.apply(journal)
+        return replace(journal, others=tuple(dict.fromkeys((*journal.others, self.claimant.task))))
+
+    def apply(self, journal: Journal) -> Journal | None:
+        """Decide, and return the journal with the claim, or with the final state that the node has given the task."""
+        claimant = self.claimant
+        final_state = self.job.final_state
+        if self.job.is_cancelled:
+            journal = rules.revoked(journal, "cancel") or journal
+        self.admission = rules.admit(journal, claimant, self.now)
+        if (
+            final_state == journal.end
+            and claimant.copy != journal.ended_by
+            and self.admission is not Admission.DUPLICATE
+        ):
+            self.admission = Admission.DISCARD  # the end has reached both the timer and a wakeup
+        if self.admission in (Admission.DISCARD, Admission.DUPLICATE, Admission.LOST):
+            return None
+        if final_state is not None:
+            if journal.owner is None or journal.end:
+                journal = rules.claimed(journal, claimant, self.token, self.now)
+            return rules.ended(replace(journal, token=self.token), final_state, claimant.copy, time.time())
+        if self.admission is not Admission.RUN:
+            return replace(journal, end="")  # the write renews its lifetime
+        return None if self.ends_unrun(journal) else rules.claimed(journal, claimant, self.token, self.now)
+
+    def ends_unrun(self, journal: Journal) -> bool:
+        """Return whether the task is revoked or expired, and has nothing to clean up or must not."""
+        if journal.owner is None:
+            return self.is_expired or self.job.is_cancelled or bool(journal.revocation)
+        if journal.end == states.REVOKED and (journal.is_over or (self.is_expired and not journal.steps)):
+            return True
+        return journal.revocation == "terminate" and journal.result is None
+
+
+def begin_run(task: TaskLike, fields: RequestFields, job: DurableJob) -> DurableControl | JobResult | Duplicate | None:
+    """Implement `Runnable.open_journal`."""
+    run = get_current_run()
+    assert run is not None
+    now = task.app.times.wall()
+    is_expired = fields.expires is not None and aware(fields.expires).timestamp() <= now
+    claim = _Claim(_claimant_of(fields, job), job, is_expired, now, token=new_id())
+    stored = StoredJournal(task.app, fields.id, is_encrypted=hides_all(fields))
+    try:
+        stored = _make_claim(stored, claim)
+    except (JournalLost, BackendRejected) as error:
+        return _failing_run(task, run, stored, job, error)
+    if claim.admission is Admission.DISCARD:
+        return _DROP
+    if claim.admission is Admission.DUPLICATE:
+        return _settle_duplicate(stored, claim, fields)
+    if claim.admission is Admission.LOST:
+        lost = JournalLost(f"the journal of task {fields.task}[{fields.id}] is missing from the state store")
+        return _REVOKE if job.is_cancelled and job.final_state is None else _failing_run(task, run, stored, job, lost)
+    if job.final_state is not None:
+        _clean_up(stored, fields)
+        return None
+    if claim.admission is not Admission.RUN:
+        return _go_on_waiting(stored, claim)
+    return _REVOKE if stored.journal.token != claim.token else DurableRun(task, run, stored, job.on_record)
+
+
+def _claimant_of(fields: RequestFields, job: DurableJob) -> Claimant:
+    copy = str(fields.properties.get(COPY_PROPERTY, ""))
+    sent = str(fields.properties.get(SENT_PROPERTY, ""))
+    sent_at = None
+    with suppress(ValueError):  # its sender does not know the task
+        sent_at = float(sent.partition(":")[0])
+    return Claimant(
+        task=fields.task,
+        queue=fields.queue,
+        nesting=fields.replaced_task_nesting,
+        copy=copy,
+        ticket=str(fields.headers.get(TICKET_HEADER)) if copy else "",
+        sent=sent,
+        sent_at=sent_at,
+        is_redelivered=job.is_redelivered or job.final_state is not None,
+        workflow=_workflow_of(fields),
+        has_caller=any(map(_is_notification, fields.errbacks or ())),
+    )
+
+
+def _is_notification(errback: object) -> bool:
+    return isinstance(errback, Mapping) and errback.get("task") == NOTIFY_TASK
+
+
+def _workflow_of(fields: RequestFields) -> str:
+    """Return a digest of the steps whose results somebody may be waiting for, or an empty string."""
+    if not (fields.chain or fields.chord):
+        return ""
+    return hashlib.blake2b(repr((fields.chain, fields.chord, fields.group)).encode(), digest_size=8).hexdigest()
+
+
+def _make_claim(stored: StoredJournal, claim: _Claim) -> StoredJournal:
+    """Apply a claim to the task's journal, and return that."""
+    if claim.claimant.copy:  # otherwise there is usually no journal yet
+        stored.read()
+    stored.change(claim.apply_to_first)
+    if claim.is_of_other_task:
+        stored = stored.of_further_task(claim.claimant.task)
+        stored.change(claim.apply)
+    wait = stored.journal.wait
+    if claim.job.final_state is None and claim.admission is Admission.WAIT and wait and wait.kind == "call":
+        recover_call(stored, wait.key)
+        stored.change(claim.apply)
+    if claim.job.final_state is None and stored.journal.token == claim.token and stored.journal.result is None:
+        stored.read_pages()
+    return stored
+
+
+def _failing_run(
+    task: TaskLike, run: Run, stored: StoredJournal, job: DurableJob, error: CeleriacError
+) -> DurableRun | None:
+    if job.final_state is not None:
+        return None
+    failing = DurableRun(task, run, stored)
+    failing.writer.abort(error)
+    return failing
+
+
+def _go_on_waiting(stored: StoredJournal, claim: _Claim) -> JobResult:
+    wait = stored.journal.wait
+    assert wait is not None
+    if claim.admission is Admission.WAIT:
+        return JobResult(states.SKIPPED, Release(rules.delay_s(stored.journal, wait, claim.now)))
+    wakeup, *sent = wait.messages
+    return JobResult(states.SKIPPED, Ack(), follow_ups=(new_copy(wakeup), *sent))
+
+
+def _clean_up(stored: StoredJournal, fields: RequestFields) -> None:
+    """Deal with a task that the node has ended."""
+    remove_from_index(stored)
+    if stored.journal.end == states.REVOKED:
+        is_terminated = stored.journal.revocation == "terminate"
+        revoke_children(stored.app, fields, [*_called_task_ids(stored.journal)], terminate=is_terminated)
+
+
+def _called_task_ids(journal: Journal) -> Iterator[str]:
+    for begun in journal.open_steps.values():
+        if begun.sent is not None and begun.raised is None and not begun.is_reopened:
+            yield from chain(*begun.sent.task_ids)
+
+
+def _settle_duplicate(stored: StoredJournal, claim: _Claim, fields: RequestFields) -> JobResult | Duplicate:
+    """Drop a second call, or keep it until the first has an outcome that its sender or its workflow needs."""
+    journal = stored.journal
+    claimant = claim.claimant
+    is_same_workflow = claimant.workflow in ("", journal.workflow)
+    facts = stored.app.result_consumer.facts()
+    needs_reply = facts is not None and facts.addressed and claim.job.final_state is None
+    needs_outcome = needs_reply or not is_same_workflow
+    if not journal.end and (needs_outcome or rules.may_be_owner(journal, claimant)):
+        age_s = claim.now - journal.started_at
+        return JobResult(states.SKIPPED, Release(min(max(_DUPLICATE_S_MIN, age_s / 10), _DUPLICATE_S_MAX)))
+    log_tasks.durable_duplicate(fields)
+    value = None
+    error = _error_of_ended(journal, fields)
+    try:
+        value = stored.decode(journal.result)
+    except DecodeError as refusal:
+        error = refusal
+    if is_same_workflow:
+        return Duplicate(value, error, "same") if needs_reply or error is None else _DROP
+    return Duplicate(value, error, "of_caller" if claimant.has_caller else "other")
+
+
+def _error_of_ended(journal: Journal, fields: RequestFields) -> Exception | None:
+    if journal.result is not None:
+        return None
+    if journal.end == states.REVOKED:
+        return TaskRevokedError("revoked")
+    return TaskError(f"task {fields.task}[{fields.id}] was sent twice, and its one run has ended in {journal.end}")
+
+
+def begin_eager_run(task: TaskLike, run: Run, earlier: Run | None) -> DurableRun:
+    """Implement `TaskLike.open_eager_journal`."""
+    caller = get_current_run()
+    relative = None if earlier is None else earlier.durable
+    while caller is not None:
+        context = caller.context
+        if not (context.is_eager or context.called_directly):
+            raise RuntimeError(
+                f"task {task.name} is durable, but task {caller.task.name} runs it in its own process, where its steps "
+                "would not be recorded; send it with delay(), or from a durable task with durable.call(name, task.s())"
+            )
+        relative = relative or caller.durable
+        caller = caller.parent
+    task_id = run.context.id or new_id()
+    stored = relative.writer.stored if isinstance(relative, DurableRun) else None
+    if isinstance(stored, UnstoredJournal):
+        return DurableRun(task, run, stored.of_task(task.name, task_id))
+    return DurableRun(task, run, UnstoredJournal(task.app, task.name, task_id))

@@ -1,0 +1,231 @@
+"""The threads and asyncio tasks of one run that make durable calls.
+
+A *branch* is one of them; the body is the first. A replay has to give each call of each branch the entry that it had
+before, and has to end concurrent calls in their earlier order.
+"""
+
+from __future__ import annotations
+
+import gc
+import itertools
+import sys
+import threading
+from collections.abc import Coroutine
+from concurrent.futures import Future
+from contextvars import ContextVar
+from typing import Any
+
+from msgspec import Struct
+
+from celeriac.app.durable.drivers import Driver
+from celeriac.core.durable import key_of
+from celeriac.model.context import TASK_SCOPED
+from celeriac.runtime.event_loop import running_loop
+
+GRACE_S = 2.0
+"""For how long a replay waits for something that changed code may never do."""
+
+
+class Branch(Struct, eq=False):
+    """A thread or an asyncio task. Moments are values of a counter of the run."""
+
+    run_id: object
+    caller: Any
+    """The thread or the asyncio task."""
+    parent: Branch | None = None
+    began: int = 0
+    """The moment of its first durable call."""
+    ended: int | None = None
+    """The moment at which its asyncio task was seen to be done."""
+    is_cleanup: bool = False
+    """Whether it has begun while an exception was being handled."""
+
+    def descends_from(self, other: Branch) -> bool:
+        """Return whether `other` has started this branch, directly or not."""
+        return self.parent is not None and (self.parent is other or self.parent.descends_from(other))
+
+    def has_ended_before(self, moment: int) -> bool:
+        """Return whether it was over at that moment. For a thread, only the present is known."""
+        if isinstance(self.caller, threading.Thread):
+            return self.caller not in threading.enumerate()
+        return self.caller.done() if self.ended is None else self.ended < moment
+
+
+class Use(Struct, eq=False):
+    """One durable call."""
+
+    name: str
+    occurrence: int
+    key: str
+    branch: Branch
+    ended: int | None = None
+    """The moment at which it has returned or raised."""
+
+
+_branch: ContextVar[Branch | None] = ContextVar("celeriac_branch", default=None)
+TASK_SCOPED.append(_branch)
+
+
+class Branches:
+    """The branches of one run, and the names that they have used."""
+
+    def __init__(self) -> None:
+        self._id = object()
+        self.body = Branch(self._id, caller=None)
+        """If its caller stays None, because a custom `__call__` has started it, every caller counts as the body."""
+        self.has_others = False
+        """Whether any branch but the body has made a call."""
+        self._coroutine: Coroutine[Any, Any, Any] | None = None
+        self._outer_error: BaseException | None = None
+        self._moments = itertools.count(1)
+        self._body_called = 0
+        self._last_uses: dict[str, Use] = {}
+        self._lock = threading.Lock()
+
+    def begin_body(self, coroutine: Coroutine[Any, Any, Any] | None = None) -> None:
+        """Take the caller for the body. `coroutine` is the body of a coroutine task."""
+        self.body.caller = _caller()
+        self._coroutine = coroutine
+        self._outer_error = sys.exc_info()[1]
+
+    def current(self) -> Branch:
+        """Return the caller's branch."""
+        caller = _caller()
+        if self.body.caller is None or self.body.caller is caller:
+            return self.body
+        inherited = _branch.get()
+        parent = inherited if inherited is not None and inherited.run_id is self._id else self.body
+        if parent.caller is caller:
+            return parent
+        is_cleanup = parent.is_cleanup or self._is_body_handling_error()
+        branch = Branch(self._id, caller, parent, began=next(self._moments), is_cleanup=is_cleanup)
+        if not isinstance(caller, threading.Thread):
+            caller.add_done_callback(lambda _: setattr(branch, "ended", next(self._moments)))
+        self.has_others = True
+        _branch.set(branch)
+        return branch
+
+    # Names
+
+    def occurrences(self, name: str) -> int:
+        """Return how many calls have had this name."""
+        last = self._last_uses.get(name)
+        return 0 if last is None else last.occurrence
+
+    def begin_use(self, branch: Branch, name: str) -> Use:
+        """Give a call its key. Raises ValueError if a concurrent branch has used its name."""
+        with self._lock:
+            last = self._last_uses.get(name)
+            if last is not None and not self._is_in_sequence(last, branch):
+                raise ValueError(
+                    "two concurrent branches use this name; add what tells them apart, such as an item's id"
+                )
+            if branch is self.body:
+                self._body_called = next(self._moments)
+            occurrence = self.occurrences(name) + 1
+            use = Use(name, occurrence, key_of(name, occurrence), branch)
+            self._last_uses[name] = use
+            return use
+
+    def next_key(self, name: str) -> str:
+        """Return the key of a use that has no duration, and so may come from any branch."""
+        with self._lock:
+            occurrence = self.occurrences(name) + 1
+            self._last_uses[name] = Use(name, occurrence, key_of(name, occurrence), self.body)
+            return self._last_uses[name].key
+
+    def end_use(self, use: Use) -> None:
+        """Note that a call has returned or raised."""
+        use.ended = next(self._moments)
+
+    def has_used(self, key: str) -> bool:
+        """Return whether this run has reached the entry with this key."""
+        name, _, number = key.rpartition("#")
+        return key in self._last_uses or (number.isdecimal() and int(number) <= self.occurrences(name))
+
+    def _is_in_sequence(self, last: Use, branch: Branch) -> bool:
+        if last.ended is None:
+            return False
+        return self.precedes(last, branch) or last.ended < self._body_called < branch.began
+
+    def precedes(self, use: Use, branch: Branch) -> bool:
+        """Return whether the structure of the body puts the end of a call before what `branch` does now."""
+        other = use.branch
+        if use.ended is None:
+            return False
+        if other is branch or other.descends_from(branch):
+            return True
+        if branch.descends_from(other):
+            return use.ended < branch.began
+        return other.has_ended_before(branch.began)
+
+    # Exceptions
+
+    def is_handling_error(self, branch: Branch) -> bool:
+        """Return whether the caller, which is `branch`, is in an ``except`` or ``finally`` block of an exception."""
+        return branch.is_cleanup or self._is_own(sys.exc_info()[1])
+
+    def _is_body_handling_error(self) -> bool:
+        if self._coroutine is not None:
+            return _is_handling_error(self._coroutine)
+        handled: Any = sys._current_exceptions().get(self.body.caller.ident)  # noqa: SLF001 - documented
+        return self._is_own(handled[1] if isinstance(handled, tuple) else handled)  # a tuple before Python 3.12
+
+    def _is_own(self, error: BaseException | None) -> bool:
+        return error is not None and error is not self._outer_error
+
+
+def _is_handling_error(coroutine: Any) -> bool:
+    """Return whether a waiting coroutine, or one that it awaits, is handling an exception.
+
+    Python has no attribute for that. The garbage collector lists the exception last, or before 3.11 with its traceback.
+    """
+    count = 1 if sys.version_info >= (3, 11) else 3
+    while hasattr(coroutine, "cr_await"):
+        if any(isinstance(each, BaseException) for each in gc.get_referents(coroutine)[-count:]):
+            return True
+        coroutine = coroutine.cr_await
+    return False
+
+
+def _caller() -> Any:
+    """Return the current asyncio task, or else the current thread."""
+    task = None if running_loop() is None else sys.modules["asyncio"].current_task()
+    return task or threading.current_thread()
+
+
+class EndOrder:
+    """The order in which concurrent calls return to the body. It is that of their records, in every run."""
+
+    def __init__(self) -> None:
+        self.last_key: str | None = None
+        """The entry that this run has recorded last."""
+        self._returned: set[str] = set()
+        self._awaited: dict[str, Future[None]] = {}
+        self._is_given_up = False
+        self._lock = threading.Lock()
+
+    async def wait_for_turn(self, driver: Driver, after: str) -> None:
+        """Wait until the call with the key `after` has returned, and the body has had time to see that."""
+        with self._lock:
+            is_due = not after or after in self._returned or self._is_given_up
+            future = None if is_due else self._awaited.setdefault(after, Future())
+        if future is not None and not await driver.wait_for(future, GRACE_S):
+            self.give_up()  # the code has changed
+        await driver.settle()
+
+    def give_up(self) -> None:
+        """Let all calls return in any order."""
+        with self._lock:
+            self._is_given_up = True
+            keys = [*self._awaited]
+        for key in keys:
+            self.note_return(key)
+
+    def note_return(self, key: str) -> None:
+        """Let the call go on that has ended after this one."""
+        with self._lock:
+            self._returned.add(key)
+            future = self._awaited.pop(key, None)
+        if future is not None:
+            future.set_result(None)

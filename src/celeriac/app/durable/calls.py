@@ -1,0 +1,283 @@
+"""The course of every durable call.
+
+A call gets its key, works until the journal has an outcome for that key, and then returns or raises what the journal has.
+A replay only leaves out the work. That is why the body cannot tell the two apart.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from abc import ABC, abstractmethod
+from collections.abc import Mapping
+from contextvars import ContextVar
+from typing import Any, ClassVar, NoReturn
+from uuid import UUID
+
+import msgspec
+from msgspec.structs import replace
+
+from celeriac.app.durable.branches import GRACE_S, Branch, Use
+from celeriac.app.durable.drivers import Driver, is_asyncio_cancellation
+from celeriac.app.durable.options import StepRetries
+from celeriac.app.durable.run import DurableRun, StepRetry, Suspension
+from celeriac.app.durable.writer import describe
+from celeriac.core import durable as rules
+from celeriac.core.durable import CHECK_PREFIX, OpenStep, Payload, RecordedStep, StepKind, StepOutcome
+from celeriac.model.durable import Cancelled, Revoked
+from celeriac.model.errors import DecodeError, WaitTimeout
+from celeriac.wire.exceptions import caught_error_from
+
+running_step: ContextVar[DurableCall | None] = ContextVar("celeriac_step", default=None)
+"""The step whose function the caller is in."""
+
+
+class DurableCall(ABC):
+    """One durable call.
+
+    Args:
+        run: The run that makes it.
+        driver: The driver of its caller.
+        name: Its name, which is valid.
+        options: The options of its `Step`.
+    """
+
+    kind: ClassVar[StepKind]
+    is_wait: ClassVar[bool] = False
+    """Whether it waits for something outside the run."""
+    _use: Use
+
+    def __init__(self, run: DurableRun, driver: Driver, name: str, options: Mapping[str, Any]) -> None:
+        self.run = run
+        self.name = name
+        self._writer = run.writer
+        self._driver = driver
+        self._options = options
+        self._started_at = run.now()
+        self._original_error: BaseException | None = None
+
+    @abstractmethod
+    async def _advance(self) -> None:
+        """Make one attempt: record an outcome, suspend the run, or prepare the next attempt."""
+
+    @abstractmethod
+    def _value_of(self, step: RecordedStep) -> Any:
+        """Return what the call returns."""
+
+    async def perform(self) -> Any:
+        """Make the call, and return or raise its outcome."""
+        run = self.run
+        branch = await self._enter()
+        try:
+            self._use = run.branches.begin_use(branch, self.name)
+        except ValueError as error:
+            raise ValueError(self.describe(error)) from None
+        try:
+            run.record_caught_errors(branch)
+            step = await self._reach_outcome()
+            if run.branches.has_others or step.after:
+                await run.order.wait_for_turn(self._driver, step.after)
+        finally:
+            self._leave()
+        if step.outcome == "value":
+            return self._value_of(step)
+        raise self._error_of(step)
+
+    @property
+    def key(self) -> str:
+        """The key of its entry."""
+        return self._use.key
+
+    @property
+    def occurrence(self) -> int:
+        """Which use of its name it is, from 1."""
+        return self._use.occurrence
+
+    def describe(self, problem: object) -> str:
+        """Return the text of an error that concerns this call."""
+        return describe(self.run.task.name, self.name, problem)
+
+    async def _enter(self) -> Branch:
+        """Refuse a call that cannot be made safe, and return the caller's branch."""
+        run = self.run
+        transactions = run.transactions
+        if transactions is None:
+            raise RuntimeError(self.describe("hooks and signal receivers cannot make durable calls"))
+        if current_step(run) is not None:
+            raise RuntimeError(self.describe("a step cannot make durable calls; make them in the task's body"))
+        branch = run.branches.current()
+        if branch is not run.branches.body and (run.uncaught or run.cancelled):
+            await self._driver.settle()  # that error may be about to leave the body
+        if run.is_ending:
+            await run.stop(self._driver)
+        if self.is_wait and (run.running or branch is not run.branches.body):
+            text = "only the body's own thread or asyncio task can wait, and only while no step is running"
+            raise RuntimeError(self.describe(text))
+        if (transaction := transactions.opened_since()) is not None:
+            text = (
+                f"it is called inside {transaction}, which a wait or a retry would roll back while the steps stay "
+                "recorded; open the transaction inside the function of one step"
+            )
+            raise RuntimeError(self.describe(text))
+        return branch
+
+    def _leave(self) -> None:
+        run = self.run
+        run.branches.end_use(self._use)
+        run.order.note_return(self.key)
+        if self._writer.step(self.key) is None and self._outcome() is not None:
+            run.uncaught[self.key] = self._use
+
+    def _outcome(self) -> RecordedStep | None:
+        step = self._writer.step(self.key)
+        begun = None if step is not None else self._writer.open_step(self.key)
+        return step if begun is None else begun.raised
+
+    async def _reach_outcome(self) -> RecordedStep:
+        self._check_entry()
+        step = self._outcome()
+        abandoned = None
+        if step is not None and step.outcome == "abandoned":
+            # The body has cancelled this call before, and does so again unless its code has changed.
+            await self._driver.sleep(step.ended_at - step.started_at + GRACE_S)
+            abandoned = step
+        try:
+            while step is None or step is abandoned:
+                await self._advance()
+                step = self._outcome()
+        except BaseException as error:
+            is_by_body = is_asyncio_cancellation(error) and self.run.run.interrupted_by is None
+            if is_by_body and not self.is_wait and not self.run.is_ending and self._outcome() is None:
+                self._keep_open(raised=RecordedStep(self.kind, self._started_at, self.run.now(), "abandoned"))
+            raise
+        return step
+
+    def _check_entry(self) -> None:
+        known = self._writer.step(self.key) or self._writer.open_step(self.key)
+        if known is None and self._writer.step_count >= rules.STEPS_MAX:
+            raise ValueError(self.describe(f"a task has at most {rules.STEPS_MAX:,} steps; use durable.loop"))
+        if known is not None and known.kind != self.kind:
+            text = f"it was recorded by durable.{known.kind}; give durable.{self.kind} another name"
+            self._writer.fail(DecodeError, self.key, text)
+        if known is not None:
+            self._started_at = known.started_at
+
+    def _error_of(self, step: RecordedStep) -> BaseException:
+        if step.outcome == "cancelled":
+            self.run.cancelled.append(self._use)
+            return Cancelled(self.describe("the task was revoked"))
+        error: BaseException
+        if step.outcome == "timeout":
+            awaited = "its tasks have not ended" if self.kind == "call" else "no event has arrived"
+            error = WaitTimeout(self.describe(f"{awaited} in time"))
+        else:
+            error = caught_error_from(self._writer.decode(self.key, step.payload))
+        original = self._original_error
+        self.run.note_raised(error, original)
+        return error if original is None else BaseException.with_traceback(error, original.__traceback__)
+
+    # For `_advance`
+
+    def _begun(self) -> OpenStep:
+        """Return the progress of this call."""
+        return self._writer.open_step(self.key) or OpenStep(self.kind, self._started_at)
+
+    def _keep_open(self, **changes: Any) -> OpenStep:
+        """Change the progress of this call, with the next write."""
+        begun = replace(self._begun(), **changes)
+        self._writer.keep_open(self.key, begun)
+        return begun
+
+    async def _is_cancelled(self) -> bool:
+        """Look for a revocation, and return whether this call has to raise `Cancelled`. A termination stops the run."""
+        run = self.run
+        writer = self._writer
+        if writer.is_stale and not run.is_ending:
+            await self._driver.do_io(writer.refresh)
+        journal = writer.journal
+        run.signals = journal.signals
+        if journal.revocation == "terminate" and writer.may_write:
+            writer.ending = Revoked()
+        if run.is_ending:
+            await run.stop(self._driver)
+        branch = self._use.branch
+        if not journal.revocation or run.branches.is_handling_error(branch):
+            return False
+        return not any(run.branches.precedes(use, branch) for use in run.cancelled)
+
+    def _ended(self, outcome: StepOutcome, payload: Payload | None = None, **more: Any) -> RecordedStep:
+        """Return the record of this call, as the latest of the run."""
+        run = self.run
+        after = self._latest_key() if run.branches.has_others else ""
+        run.order.last_key = self.key
+        return RecordedStep(self.kind, self._started_at, run.now(), outcome, payload, after, **more)
+
+    def _latest_key(self) -> str:
+        if self.run.order.last_key is not None:
+            return self.run.order.last_key
+        steps = reversed(self._writer.steps().items())
+        return next((key for key, step in steps if step.kind != "done" and step.outcome != "abandoned"), "")
+
+    async def _record(self, outcome: StepOutcome, payload: Payload | None = None, **more: Any) -> None:
+        """Record the outcome for good."""
+        step = self._ended(outcome, payload, **more)
+        self._writer.record(self.key, step)
+        self.run.note_recorded(self.key, step.ended_at - step.started_at)
+        await self._driver.do_io(self._writer.save)
+
+    async def _record_error(self, error: BaseException) -> None:
+        """Record an error, until it is known whether the body catches it."""
+        self._original_error = error
+        step = self._ended("error", self._writer.encode_error(self.key, error))
+        if self._writer.step(self.key) is None:
+            self._keep_open(raised=step, retry_at=None)
+        else:  # it takes the place of an abandoned call
+            self._writer.record(self.key, step)
+        await self._driver.do_io(self._writer.save)
+
+    async def _retry(self, error: BaseException, retries: StepRetries, until_at: float | None = None) -> None:
+        """Count a failed attempt, and suspend the run until the next one or `until_at`. An eager run goes on at once."""
+        count = self._begun().retries
+        retry_at = self.run.now() + (0.0 if self.run.is_eager else retries.delay_s(count))
+        self._keep_open(retries=count + 1, retry_at=retry_at, raised=None, is_reopened=False)
+        if not self.run.is_eager:
+            await self._wait_for_retry(min(retry_at, until_at or retry_at), StepRetry(error, retries.call_options))
+
+    async def _wait_for_retry(self, until_at: float | None, retry: StepRetry | None = None) -> NoReturn:
+        await self.run.suspend(self._driver, Suspension("retry", self.key, until_at, retry=retry))
+
+
+def current_step(run: DurableRun) -> DurableCall | None:
+    """Return the step of this run whose function the caller is in."""
+    step = running_step.get()
+    return step if step is not None and step.run is run else None
+
+
+def is_done(run: DurableRun, name: str) -> bool:
+    """Implement `durable.done`. The answer is written with the next change: until then, a replay gets the same."""
+    writer = run.writer
+    if run.transactions is None or current_step(run) is not None or run.is_ending:
+        return _is_recorded(run, name)
+    branch = run.branches.current()
+    # Concurrent branches may ask the same question, so this is not checked like a name.
+    key = run.branches.next_key(CHECK_PREFIX + name)
+    step = writer.step(key)
+    if step is None:
+        run.record_caught_errors(branch)
+        step = RecordedStep("done", run.now(), run.now(), payload=writer.encode(name, _is_recorded(run, name)))
+        writer.record(key, step)
+    return bool(writer.decode(name, step.payload))
+
+
+def _is_recorded(run: DurableRun, name: str) -> bool:
+    writer = run.writer
+    return writer.step(name) is not None or any(step.event == name for step in writer.steps().values())
+
+
+def idempotency_key(run: DurableRun, name: str) -> str:
+    """Implement `durable.key`."""
+    step = current_step(run)
+    occurrence = step.occurrence if step is not None and step.name == name else run.branches.occurrences(name) + 1
+    stored = run.writer.stored
+    parts = (run.task.name, stored.task_id, stored.journal.nesting, name, occurrence)
+    digest = hashlib.blake2b(msgspec.msgpack.encode(parts), digest_size=16).digest()
+    return str(UUID(bytes=digest, version=4))

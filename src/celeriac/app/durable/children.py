@@ -1,0 +1,256 @@
+"""The durable call that sends a workflow and waits for it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
+from typing import Any, cast
+
+from msgspec.structs import replace
+
+from celeriac.app.durable.drivers import Driver
+from celeriac.app.durable.options import retries_of, warn_of_unused_retries
+from celeriac.app.durable.run import DurableRun, Suspension
+from celeriac.app.durable.waits import WaitCall, When
+from celeriac.canvas import children as workflows
+from celeriac.canvas.sending import apply_node
+from celeriac.client.call_outcomes import GROUP_WAIT_S_MAX, MemberOutcome, delete_outcomes, read_outcomes
+from celeriac.client.journals import UnstoredJournal
+from celeriac.client.protocols import AppLike
+from celeriac.core import durable as rules
+from celeriac.core.durable import OpenStep, RecordedStep, SentCall
+from celeriac.logs import tasks as log_tasks
+from celeriac.model.call import RequestFields
+from celeriac.model.canvas import Group, Node
+from celeriac.model.durable import Caller
+from celeriac.model.errors import ChordError, DecodeError
+from celeriac.model.ids import new_id
+from celeriac.model.result_handle import tuple_if_handle
+from celeriac.result import allow_join_result
+from celeriac.wire.exceptions import caught_error_from
+
+
+class WorkflowCall(WaitCall):
+    """`durable.call`. The members of a group are sent, awaited and retried one by one."""
+
+    kind = "call"
+
+    def __init__(
+        self,
+        run: DurableRun,
+        driver: Driver,
+        name: str,
+        options: Mapping[str, Any],
+        node: Node,
+        *,
+        timeout: When | None,
+        propagate: bool,
+    ) -> None:
+        super().__init__(run, driver, name, options, timeout)
+        if "soft_time_limit" in options:
+            raise TypeError(self.describe("soft_time_limit cannot stop another task; give timeout= to durable.call"))
+        if options:
+            warn_of_unused_retries(run.task, name, options)
+        self._app = run.task.app
+        self._node = node
+        self._members = workflows.members_of(node)
+        self._is_group = isinstance(node, Group)
+        self._propagates = propagate
+
+    async def _advance(self) -> None:
+        is_cancelled = await self._is_cancelled()
+        begun = self._begun()
+        sent = begun.sent
+        if sent is None:
+            await (self._record("cancelled") if is_cancelled else self._send_all())
+            return
+        outcomes = await self._read_outcomes(sent, begun.until_at)
+        errors = {member: self._error_in(each) for member, each in enumerate(outcomes) if each and each.is_error}
+        pending = [member for member, each in enumerate(outcomes) if each is None]
+        if not pending and not errors:  # even after a revocation, so that the body knows what it has to undo
+            await self._record_values(sent, outcomes, errors)
+        elif is_cancelled:
+            await self._give_up(sent, pending, "cancelled")
+        elif begun.is_reopened and errors:
+            await self._send(errors)
+        elif pending or begun.retry_at is not None:
+            await self._go_on_waiting(begun, sent, pending, errors)
+        else:
+            await self._handle_errors(begun, sent, outcomes, errors)
+
+    async def _go_on_waiting(
+        self, begun: OpenStep, sent: SentCall, pending: Sequence[int], errors: Mapping[int, Exception]
+    ) -> None:
+        now = self.run.now()
+        if rules.is_due(begun.until_at, now) and not self.run.is_eager:
+            await self._give_up(sent, pending, "timeout")
+        elif pending:
+            self._keep_open(is_reopened=False, retry_at=None)
+            await self.run.suspend(self._driver, Suspension("call", self.key, begun.until_at))
+        elif rules.is_due(begun.retry_at, now):
+            await self._send(self._to_retry(errors, begun.retries - 1) or errors)
+        else:
+            await self._wait_for_retry(min(at for at in (begun.retry_at, begun.until_at) if at is not None))
+
+    async def _handle_errors(
+        self,
+        begun: OpenStep,
+        sent: SentCall,
+        outcomes: Sequence[MemberOutcome | None],
+        errors: Mapping[int, Exception],
+    ) -> None:
+        if retried := self._to_retry(errors, begun.retries):
+            error = self._error_of_call(sent, retried)
+            await self._retry(error, retries_of(self.run.task, self._options), begun.until_at)
+        elif self._propagates:
+            await self._record_error(self._error_of_call(sent, errors))
+        else:
+            await self._record_values(sent, outcomes, errors)
+
+    def _to_retry(self, errors: Mapping[int, Exception], count: int) -> Mapping[int, Exception]:
+        """Return the errors of the members that are to be sent again, after `count` retries."""
+        retries = retries_of(self.run.task, self._options)
+        if self._is_group and retries.allows(ChordError(), count):
+            return errors
+        covered = {member: error for member, error in errors.items() if retries.allows(error, count)}
+        is_in_vain = self._propagates and len(covered) < len(errors)
+        return {} if is_in_vain else covered
+
+    def _error_of_call(self, sent: SentCall, errors: Mapping[int, Exception]) -> Exception:
+        member, error = next(iter(errors.items()))
+        if not self._is_group:
+            return error
+        failure = ChordError(f"Dependency {', '.join(sent.task_ids[member][-1:])} raised {error!r}")
+        failure.__cause__ = error
+        return failure
+
+    # Sending
+
+    async def _send_all(self) -> None:
+        workflows.check_call(self._app, self._node)
+        begun = self._begun()
+        limits = [at for at in (begun.until_at, self._implicit_deadline()) if at is not None]
+        sent = SentCall(new_id(), task_ids=((),) * len(self._members))
+        await self._send(range(len(self._members)), replace(begun, until_at=min(limits, default=None), sent=sent))
+
+    def _implicit_deadline(self) -> float | None:
+        """Return the time at which the stores forget the members that have ended first."""
+        if any(map(workflows.needs_chord, self._members)):
+            return self.run.now() + max(rules.JOURNAL_S, self._app.conf.seconds("result_expires") or 0.0)
+        return self.run.now() + GROUP_WAIT_S_MAX if len(self._members) > 1 else None
+
+    async def _send(self, members: Iterable[int], first: OpenStep | None = None) -> None:
+        """Send members for the first time, or else again, and wait for them."""
+        begun = first or self._begun()
+        sent = begun.sent
+        assert sent is not None
+        if len(sent.task_ids) != len(self._members):
+            text = (
+                f"it had {len(sent.task_ids)} members and now has {len(self._members)}; retry the task --from this call"
+            )
+            self._writer.fail(DecodeError, self.key, text)
+        children = workflows.Children()
+        task_ids = [*sent.task_ids]
+        attempts = dict(sent.attempts)
+        for member in members:
+            if first is None:
+                attempts[member] = attempts.get(member, 0) + 1
+            task_ids[member] = await self._start(children, self._caller(sent, member, attempts.get(member, 0)))
+        sent = SentCall(sent.id, tuple(task_ids), attempts)
+        self._writer.keep_open(self.key, replace(begun, sent=sent, retry_at=None, is_reopened=False))
+        if children.messages:
+            await self.run.suspend(self._driver, Suspension("call", self.key, begun.until_at, children=children))
+
+    def _caller(self, sent: SentCall, member: int, attempt: int) -> Caller:
+        task_id = self._writer.stored.task_id
+        return Caller(task_id, self.run.task.name, self.key, sent.id, member, len(self._members), attempt)
+
+    async def _start(self, children: workflows.Children, caller: Caller) -> tuple[str, ...]:
+        """Add the messages of one member to `children`, and return the ids of its tasks. An eager run runs it."""
+        node = self._members[caller.member]
+        if not self.run.is_eager:
+            return workflows.add_member(children, self.run.task, self.run.fields, node, caller)
+        outcome = await self._driver.do_io(partial(self._apply, node, caller))
+        self._eager_outcomes()[caller.call_id, caller.member] = outcome
+        return (f"number {caller.member + 1}",)
+
+    def _eager_outcomes(self) -> dict[tuple[str, int], Any]:
+        stored = self._writer.stored
+        assert isinstance(stored, UnstoredJournal)
+        return stored.outcomes
+
+    def _apply(self, node: Node, caller: Caller) -> MemberOutcome:
+        writer = self._writer
+        node = workflows.with_durable_ids(self._app, node, caller)
+        try:
+            result: Any = apply_node(node, self._app, (), {}, {"throw": False})
+            with allow_join_result():
+                value = [] if result is None else result.get()
+        except Exception as error:  # noqa: BLE001 - the outcome of the member
+            return MemberOutcome(self.run.now(), caller.attempt, writer.encode_error(self.key, error), is_error=True)
+        return MemberOutcome(
+            self.run.now(), caller.attempt, writer.encode(self.key, tuple_if_handle(value)), is_error=False
+        )
+
+    # Ending
+
+    async def _read_outcomes(self, sent: SentCall, until_at: float | None) -> Sequence[MemberOutcome | None]:
+        """Return the outcome of each member, or None if it has none or has ended too late."""
+        if self.run.is_eager:
+            return [self._eager_outcomes()[sent.id, member] for member in range(len(sent.task_ids))]
+        read = partial(self._writer.use_store, partial(read_outcomes, self._app, sent))
+        outcomes: list[MemberOutcome | None] = await self._driver.do_io(read)
+        if until_at is None or not rules.is_due(until_at, self.run.now()):
+            return outcomes
+        return [each if each is not None and each.at <= until_at else None for each in outcomes]
+
+    def _error_in(self, outcome: MemberOutcome) -> Exception:
+        return caught_error_from(self._writer.decode(self.key, outcome.payload))
+
+    async def _give_up(self, sent: SentCall, pending: Sequence[int], outcome: rules.StepOutcome) -> None:
+        """Revoke the members that have not ended. That comes first, so that a kill cannot leave them running."""
+        task_ids = [task_id for member in pending for task_id in sent.task_ids[member]]
+        revoke = partial(revoke_children, self._app, self.run.fields, task_ids)
+        await self._driver.do_io(partial(self._writer.use_store, revoke))
+        await self._record(outcome)
+        await self._delete_outcomes(sent)
+
+    async def _record_values(
+        self, sent: SentCall, outcomes: Sequence[MemberOutcome | None], errors: Mapping[int, Exception]
+    ) -> None:
+        values = [self._writer.decode(self.key, each.payload) for each in outcomes if each is not None]
+        payload = self._writer.encode(self.key, values if self._is_group else values[0])
+        await self._record("value", payload, failed_members=tuple(errors))
+        await self._delete_outcomes(sent)
+
+    async def _delete_outcomes(self, sent: SentCall) -> None:
+        if not self.run.is_eager:
+            await self._driver.do_io(partial(delete_outcomes, self._app, sent))
+
+    def _value_of(self, step: RecordedStep) -> Any:
+        if not step.failed_members:
+            return self._writer.decode(
+                self.key, step.payload, partial(workflows.result_as_annotated, self._app, self._node)
+            )
+        if not self._is_group:
+            return caught_error_from(self._writer.decode(self.key, step.payload))
+        values = self._writer.decode(self.key, step.payload, partial(self._with_types, step.failed_members))
+        for member in step.failed_members:
+            values[member] = caught_error_from(values[member])
+        return values
+
+    def _with_types(self, failed_members: Sequence[int], values: list[Any]) -> list[Any]:
+        failed = set(failed_members)
+        for member, node in enumerate(self._members[: len(values)]):
+            if member not in failed:
+                values[member] = workflows.result_as_annotated(self._app, node, values[member])
+        return values
+
+
+def revoke_children(app: AppLike, caller: RequestFields, task_ids: Sequence[str], *, terminate: bool = False) -> None:
+    """Revoke the tasks of a call, or log that the broker cannot. Raises BrokerUnavailable or BackendUnavailable."""
+    try:
+        if task_ids:
+            cast("Any", app).revoke(list(task_ids), terminate=terminate)
+    except NotImplementedError as error:
+        log_tasks.durable_note(caller, f"cannot revoke the tasks that it has called, so they go on: {error}")

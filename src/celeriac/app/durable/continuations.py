@@ -1,0 +1,54 @@
+"""The messages that continue a durable task after a wait or a retry."""
+
+from __future__ import annotations
+
+from datetime import datetime, timezone
+
+from msgspec.structs import replace
+
+from celeriac.client.hidden import with_hidden
+from celeriac.client.lanes import with_retry_lane
+from celeriac.client.protocols import TaskLike
+from celeriac.core.lanes import LANE_HEADER
+from celeriac.core.prepare import prepare_retry
+from celeriac.model.call import Call, RequestFields
+from celeriac.model.durable import COPY_PROPERTY, TICKET_HEADER
+from celeriac.model.hidden import ALL_HIDDEN, hides_all
+from celeriac.model.ids import new_id
+from celeriac.model.message import Message
+from celeriac.settings.serializers import app_serializer
+from celeriac.wire.protocol2 import encode_call
+from celeriac.wire.serialization.serializers import by_content_type
+
+
+def next_run_of(task: TaskLike, fields: RequestFields) -> Call:
+    """Return the call of a run again. Unlike a retry, it is not counted and causes no publish signal."""
+    serializer = by_content_type(fields.content_type).name
+    call = prepare_retry(fields, task.app.router(), serializer, {}, fields.args, fields.kwargs, task.app.times.wall())
+    call = replace(call, retries=fields.retries)
+    hidden = ALL_HIDDEN if hides_all(fields) else task.policy.hidden
+    if hidden is not None:
+        call = with_hidden(hidden, call)
+    return with_retry_lane(task.policy, call, fields.lane)
+
+
+def as_continuation(call: Call, ticket: str) -> Call:
+    """Return a call as the continuation of the wait with this ticket. It is due at once, and never expires."""
+    headers = {**call.headers, TICKET_HEADER: ticket}
+    if call.ordered:  # from a sender that does not know the task; a wakeup would wait behind its timer
+        del headers[LANE_HEADER]
+        call = replace(call, lane="", ordered=False)
+    properties = {**call.properties, COPY_PROPERTY: new_id()}
+    return replace(call, eta=None, expires=None, headers=headers, properties=properties)
+
+
+def delayed(continuation: Call, now: float, delay_s: float) -> Call:
+    """Return a continuation as a timer."""
+    if not delay_s:
+        return continuation
+    return replace(continuation, eta=datetime.fromtimestamp(now + delay_s, timezone.utc))
+
+
+def encode_continuation(task: TaskLike, continuation: Call) -> Message:
+    """Return the message of a continuation. Raises EncodeError."""
+    return encode_call(continuation, app_serializer(task.app.conf, continuation.serializer))

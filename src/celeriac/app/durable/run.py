@@ -1,0 +1,388 @@
+"""One run of a durable task: its body, and the record of how that ends.
+
+A suspension is written after the body has unwound.
+"""
+
+from __future__ import annotations
+
+import builtins
+import math
+import time
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from contextlib import suppress
+from copy import deepcopy
+from functools import partial
+from types import CoroutineType
+from typing import Any, NamedTuple, NoReturn, cast
+
+from msgspec import Struct
+
+from celeriac.app.durable.branches import Branch, Branches, EndOrder, Use
+from celeriac.app.durable.continuations import as_continuation, delayed, encode_continuation, next_run_of
+from celeriac.app.durable.drivers import ON_LOOP, Driver
+from celeriac.app.durable.writer import JournalWriter
+from celeriac.app.open_transactions import TransactionCheck
+from celeriac.app.retry import collect_retry
+from celeriac.canvas.children import Children
+from celeriac.client.journal_index import add_to_index, remove_from_index
+from celeriac.client.journals import StoredJournal, UnstoredJournal
+from celeriac.client.protocols import TaskLike
+from celeriac.core import durable as rules
+from celeriac.core.durable import CHECK_PREFIX, Payload, Wait, WaitKind
+from celeriac.core.execute import raised_outcome
+from celeriac.execution.coroutines import run_in_thread
+from celeriac.logs import tasks as log_tasks
+from celeriac.model import states
+from celeriac.model.call import Call, RequestFields
+from celeriac.model.context import Run, amend_fields, environment_of
+from celeriac.model.durable import TICKET_HEADER, Cancelled, OnRecord, RecordPoint, Revoked, Suspended
+from celeriac.model.errors import CeleriacError, EncodeError, Reject, Retry
+from celeriac.model.ids import new_id
+from celeriac.model.result_handle import tuple_if_handle
+from celeriac.runtime.event_loop import running_loop
+
+_FRESH_S = 0.05
+"""A call that begins this soon after the last write does not read the journal for a revocation."""
+_STEPS_POLL_S = 0.01
+
+
+class StepRetry(NamedTuple):
+    """The cause of a step's retry, and the options of its message."""
+
+    error: BaseException
+    options: Mapping[str, Any]
+
+
+class Suspension(Struct, frozen=True):
+    """What a run stops for. See `Wait`."""
+
+    kind: WaitKind = "pause"
+    key: str = ""
+    until_at: float | None = None
+    events: tuple[str, ...] = ()
+    children: Children | None = None
+    retry: StepRetry | None = None
+    """Set if a step has just failed. The run then ends in RETRY."""
+
+
+class DurableRun:
+    """The state that the durable calls of one run share.
+
+    Args:
+        task: The task.
+        run: Its run.
+        stored: The journal, which this run has claimed.
+        on_record: See `OnRecord`.
+    """
+
+    def __init__(self, task: TaskLike, run: Run, stored: StoredJournal, on_record: OnRecord | None = None) -> None:
+        self.task = task
+        self.run = run
+        self.is_eager = isinstance(stored, UnstoredJournal)
+        """Whether it runs in its sender's process, where it cannot be suspended."""
+        self.writer = JournalWriter(stored, task.name, self._fresh_s())
+        self.branches = Branches()
+        self.order = EndOrder()
+        self.new_steps: list[tuple[str, float]] = []
+        self.running: set[str] = set()
+        """The keys of the steps whose functions are running."""
+        self.uncaught: dict[str, Use] = {}
+        """The calls whose errors may yet leave the body, by key."""
+        self.cancelled: list[Use] = []
+        """The calls that have raised `Cancelled`."""
+        self.signals = stored.journal.signals
+        """`Journal.signals` when a call last looked for a revocation."""
+        self.transactions: TransactionCheck | None = None
+        """None outside the body."""
+        self._on_record = on_record
+        self._raised: dict[int, tuple[BaseException, BaseException]] = {}
+        """Each error that a call has raised, by its id, with the error that it was rebuilt from."""
+        self._suspension: Suspension | None = None
+        self._has_progress = False
+        self._has_returned = False
+
+    def _fresh_s(self) -> float:
+        if self.is_eager:
+            return math.inf
+        is_in_sandbox = environment_of(self.run.context).virtual_clock is not None
+        return 0.0 if is_in_sandbox else _FRESH_S
+
+    @property
+    def release_after_s(self) -> float:
+        """See `DurableControl`."""
+        return self.writer.release_after_s
+
+    @property
+    def fields(self) -> RequestFields:
+        """The message of the run. A plain call has none."""
+        fields = self.run.context.fields
+        assert fields is not None
+        return fields
+
+    def now(self) -> float:
+        """Return the POSIX time."""
+        return self.task.app.times.wall()
+
+    # The body
+
+    def perform(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        """Run the body like `Runnable.perform`, and record how it has ended."""
+        copied_args = [_copied(each) for each in args]
+        copied_kwargs = {name: _copied(each) for name, each in kwargs.items()}
+        return self.enclose(partial(self.task.perform, copied_args, copied_kwargs))
+
+    def enclose(self, body: Callable[[], Any]) -> Any:
+        """Call the body, or return a coroutine that awaits it, and record how it has ended."""
+        writer = self.writer
+        self._begin_body(None)
+        value = None
+        try:
+            if writer.journal.result is not None:
+                value = writer.stored.decode(writer.journal.result)
+            elif writer.ending is None:
+                value = body()
+        except self.run.propagates:
+            raise
+        except BaseException as error:  # noqa: BLE001 - raised again
+            ending = self._finish(None, error)
+        else:
+            is_awaited = self.task.runs_on_loop and running_loop() is not None
+            if type(value) is CoroutineType or is_awaited:
+                return self._enclose_async(value)
+            ending = self._finish(value, None)
+        if ending is not None:
+            raise ending
+        return value
+
+    async def _enclose_async(self, value: Coroutine[Any, Any, Any] | Any) -> Any:
+        raised = None
+        try:
+            try:
+                if type(value) is CoroutineType:
+                    self._begin_body(value)
+                    value = await value
+            finally:
+                # `gather` does not wait for its other steps when one has failed. Unrecorded, they would run again.
+                self._has_returned = True
+                await self._wait_for_steps(ON_LOOP)
+        except self.run.propagates:
+            raise
+        except BaseException as error:  # noqa: BLE001 - raised again
+            raised = error
+        self.run.in_body = False
+        ending = await run_in_thread(partial(self._finish, value), raised)
+        if ending is not None:
+            raise ending
+        return value
+
+    def _begin_body(self, coroutine: Coroutine[Any, Any, Any] | None) -> None:
+        self.transactions = TransactionCheck(cast("Any", self.task.app))
+        if self.task.custom_call is None:
+            self.branches.begin_body(coroutine)
+
+    async def _wait_for_steps(self, driver: Driver) -> None:
+        while self.running and self.writer.may_write and self.run.interrupted_by is None:
+            await driver.sleep(_STEPS_POLL_S)
+
+    # For the calls
+
+    @property
+    def is_ending(self) -> bool:
+        """Whether no further call may begin."""
+        return self.writer.ending is not None or self._has_returned or self.run.ended_by is not None
+
+    async def stop(self, driver: Driver) -> NoReturn:
+        """Unwind the caller once no step is running, because a task group would cancel those."""
+        self.order.give_up()
+        if self.run.ended_by is None:
+            await self._wait_for_steps(driver)
+        raise Suspended
+
+    async def suspend(self, driver: Driver, suspension: Suspension) -> NoReturn:
+        """End the run for a wait, unless something else ends it already."""
+        if self.writer.ending is None:
+            self._suspension = suspension
+            reason = f"at {suspension.kind} {suspension.key!r}" if suspension.key else "to continue in another run"
+            self.writer.ending = Suspended(reason)
+        await self.stop(driver)
+
+    @property
+    def should_pause(self) -> bool:
+        """Whether to continue in a new message: the worker is stopping, or progress has reset the crash count."""
+        context = self.run.context
+        if self.is_eager or self.running:
+            return False
+        return context.is_stopping or (self._has_progress and context.attempt > 1)
+
+    def note_progress(self) -> None:
+        """Give the task its retries and its crashes anew."""
+        self._has_progress = True
+        self.run.context.retries = 0
+
+    def note_recorded(self, key: str, duration_s: float) -> None:
+        """Count a call that has ended for good."""
+        self.new_steps.append((key, duration_s))
+        self.note_progress()
+
+    def record_caught_errors(self, branch: Branch) -> None:
+        """Record for good the errors that must have been caught, since `branch` makes another call after them."""
+        for key, use in [*self.uncaught.items()]:
+            begun = self.writer.open_step(key)
+            is_caught = self.branches.precedes(use, branch) and self.uncaught.pop(key, None) is not None
+            if is_caught and begun is not None and begun.raised is not None:
+                self.writer.record(key, begun.raised)
+                self.note_recorded(key, begun.raised.ended_at - begun.started_at)
+
+    def note_raised(self, error: BaseException, original: BaseException | None) -> None:
+        """Remember an error that a call raises. If it leaves the body, the task fails with `original`."""
+        self._raised[id(error)] = (error, error if original is None else original)
+
+    def has_raised(self, error: BaseException) -> bool:
+        """See `DurableControl`."""
+        members = _members_of(error)
+        return id(error) in self._raised or (bool(members) and all(map(self.has_raised, members)))
+
+    def reach_point(self, point: RecordPoint, key: str) -> None:
+        """Let the sandbox kill the run."""
+        if self._on_record is not None:
+            try:
+                self._on_record(point, key)
+            except BaseException as error:
+                self.writer.abort(error)
+                raise
+
+    # The end
+
+    def _finish(self, value: Any, raised: BaseException | None) -> BaseException | None:
+        """Write the suspension or the end of the task. Return the exception that ends the run, if any."""
+        run = self.run
+        writer = self.writer
+        run.in_body = False  # a time limit must not separate this write from the outcome
+        self._has_returned = True
+        if writer.ending is not None:
+            run.retry_calls.clear()
+        ending = writer.ending or self._ending_of_body(raised)
+        try:
+            if run.ended_by is not None and ending is not None:  # the node decides how the task ends
+                ending = ending if isinstance(ending, type(run.ended_by)) else run.ended_by
+                writer.save()
+            elif writer.may_write:
+                ending = self._write_end(value, ending)
+        except Suspended:
+            run.retry_calls.clear()
+            ending = run.ended_by or writer.ending
+        finally:
+            writer.ending = None
+            writer.may_write = False
+            self.transactions = None
+            self._raised.clear()
+        return ending
+
+    def _ending_of_body(self, raised: BaseException | None) -> BaseException | None:
+        if raised is None:
+            return Revoked() if self.cancelled and not self.run.retry_calls else None
+        if _is_cancellation(raised):
+            self.run.retry_calls.clear()
+            return Revoked()
+        _, original = self._raised.get(id(raised), (None, raised))
+        return original
+
+    def _write_end(self, value: Any, ending: BaseException | None) -> BaseException | None:
+        suspension = self._suspension
+        if suspension is not None and isinstance(ending, Suspended):
+            try:
+                return self._write_suspension(suspension, ending)
+            except (CeleriacError, Reject, TypeError, ValueError) as error:  # its messages cannot be sent
+                self.run.retry_calls.clear()
+                ending = error
+        self.writer.add(rules.without_errors)
+        if self.is_eager or (isinstance(ending, Reject) and ending.requeue):
+            self.writer.save()
+        elif self.run.retry_calls:
+            eta = self.run.retry_calls[-1].eta
+            self._write_retry(Suspension("retry", until_at=self.now() if eta is None else eta.timestamp()))
+        else:
+            self._write_final(value, ending)
+        return ending
+
+    def _write_final(self, value: Any, ending: BaseException | None) -> None:
+        writer = self.writer
+        result: Payload | None = None
+        if ending is None and writer.journal.result is None:
+            with suppress(EncodeError):  # the task then fails, and its retry replays the steps
+                result = writer.stored.encode(tuple_if_handle(value))
+            self._warn_of_missed_steps()
+        state = states.SUCCESS if ending is None else raised_outcome(ending).state
+        writer.add(partial(rules.ended, state=state, copy=writer.journal.owner or "", now=time.time(), result=result))
+        writer.save()
+        remove_from_index(writer.stored)
+
+    def _warn_of_missed_steps(self) -> None:
+        keys = (key for key in self.writer.stored.steps if not key.startswith(CHECK_PREFIX))
+        if missed := [key for key in keys if not self.branches.has_used(key)]:
+            text = f"has not reached the recorded steps {missed!r:.1000}; a step that is renamed runs again"
+            log_tasks.durable_note(self.fields, text)
+
+    def _write_suspension(self, suspension: Suspension, ending: Suspended) -> BaseException:
+        task = self.task
+        if suspension.retry is not None:
+            error, options = suspension.retry
+            collect_retry(task, None, None, options, error)
+            retry = Retry(exc=error, when=round(self._write_retry(suspension), 3))
+            retry.__cause__ = error
+            return retry
+        children = suspension.children or Children()
+        self.writer.use_store(partial(children.write_metadata, task.app))
+        call = as_continuation(next_run_of(task, amend_fields(self.fields, self.run.context)), new_id())
+        delay_s = self._write_wait(suspension, call, children)
+        timer = encode_continuation(task, delayed(call, self.now(), delay_s))
+        ending.messages = (timer, *children.messages)
+        return ending
+
+    def _write_retry(self, suspension: Suspension) -> float:
+        """Turn the run's retry into the continuation of a wait, and return its delay."""
+        calls = self.run.retry_calls
+        call = as_continuation(calls[-1], new_id())
+        try:
+            delay_s = self._write_wait(suspension, call, Children())
+        except EncodeError:  # the worker reports that when it encodes the retry
+            self._write_final(None, Reject())
+            return 0.0
+        calls[:] = [delayed(call, self.now(), delay_s)]
+        return delay_s
+
+    def _write_wait(self, suspension: Suspension, continuation: Call, children: Children) -> float:
+        """Write a wait, and return the delay of its timer."""
+        writer = self.writer
+        wait = Wait(
+            ticket=continuation.headers[TICKET_HEADER],
+            since_at=self.now(),
+            signals=self.signals,
+            kind=suspension.kind,
+            key=suspension.key,
+            until_at=suspension.until_at,
+            events=suspension.events,
+            messages=(encode_continuation(self.task, continuation), *children.messages),
+        )
+        writer.use_store(partial(add_to_index, writer.stored))
+        writer.add(partial(rules.suspended, wait=wait))
+        writer.save()
+        return rules.delay_s(writer.journal, wait, self.now())
+
+
+def _members_of(error: BaseException) -> Sequence[BaseException]:
+    """Return the members of an exception group, which Python has from 3.11 on."""
+    is_group = isinstance(error, getattr(builtins, "BaseExceptionGroup", ()))
+    return getattr(error, "exceptions", ()) if is_group else ()
+
+
+def _is_cancellation(error: BaseException) -> bool:
+    members = _members_of(error)
+    return isinstance(error, Cancelled) or (bool(members) and all(map(_is_cancellation, members)))
+
+
+def _copied(argument: Any) -> Any:
+    """Copy an argument for the body, whose changes would otherwise reach the next run through the message."""
+    with suppress(Exception):  # a hook or a custom serializer may have made anything
+        return deepcopy(argument)
+    return argument

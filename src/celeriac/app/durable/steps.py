@@ -1,0 +1,167 @@
+"""The durable calls that run the user's code: steps and loops."""
+
+from __future__ import annotations
+
+import inspect
+from abc import abstractmethod
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
+from functools import partial
+from typing import Any
+
+from celeriac.app.durable.calls import DurableCall, running_step
+from celeriac.app.durable.drivers import END, Driver
+from celeriac.app.durable.options import retries_of, warn_of_unused_retries
+from celeriac.app.durable.run import DurableRun, Suspension
+from celeriac.core import durable as rules
+from celeriac.core.durable import RecordedStep
+from celeriac.execution.coroutine_interrupts import unwrap_interrupt
+from celeriac.execution.step_limits import limit_step
+from celeriac.model.errors import TaskPredicate
+from celeriac.wire.step_values import converters_of
+
+_CURSOR_EACH_S = 1.0
+
+
+class _Work(DurableCall):
+    """A call that runs a function of the user, with retries."""
+
+    def __init__(
+        self,
+        run: DurableRun,
+        driver: Driver,
+        name: str,
+        options: Mapping[str, Any],
+        function: Callable[..., Any],
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any],
+    ) -> None:
+        super().__init__(run, driver, name, options)
+        self._function = function
+        self._args = args
+        self._kwargs = kwargs
+        self._converters = converters_of(function)
+        if options:
+            warn_of_unused_retries(run.task, name, options)
+
+    @abstractmethod
+    async def _attempt(self) -> None:
+        """Run the function and record its value. A loop may return earlier, when the run has to stop or pause."""
+
+    async def _advance(self) -> None:
+        run = self.run
+        if await self._is_cancelled():
+            await self._record("cancelled")
+            return
+        retry_at = self._begun().retry_at
+        if retry_at is not None and not rules.is_due(retry_at, run.now()):
+            await self._wait_for_retry(retry_at)
+        if run.should_pause:
+            await run.suspend(self._driver, Suspension())
+        run.running.add(self.key)
+        try:
+            await self._attempt()
+        except run.run.propagates as error:
+            self._writer.abort(error)
+            raise
+        except TaskPredicate:
+            raise
+        except Exception as error:
+            if run.run.ended_by is not None or self._outcome() is not None:  # it is no error of the step
+                raise
+            failure = unwrap_interrupt(error)
+        else:
+            return
+        finally:
+            run.running.discard(self.key)
+        await self._handle(failure)
+
+    async def _handle(self, error: BaseException) -> None:
+        retries = retries_of(self.run.task, self._options)
+        if retries.allows(error, self._begun().retries):
+            await self._retry(error, retries)
+        else:
+            await self._record_error(error)
+
+    async def _perform(self, work: Callable[[], Any]) -> Any:
+        """Run the user's code, within the step's time limit."""
+        limit_s = self._options.get("soft_time_limit")
+        token = running_step.set(self)
+        try:
+            with nullcontext() if limit_s is None else limit_step(self.run.run, limit_s):
+                return await self._driver.perform(self.run.task, work)
+        finally:
+            running_step.reset(token)
+
+    async def _record_value(self, value: Any) -> None:
+        payload = self._writer.encode(self.key, value)
+        self.run.reach_point("before_record", self.key)
+        await self._record("value", payload)
+        self.run.reach_point("after_record", self.key)
+
+
+class StepCall(_Work):
+    """`durable.step`."""
+
+    kind = "step"
+
+    async def _attempt(self) -> None:
+        value = await self._perform(partial(self._function, *self._args, **self._kwargs))
+        if inspect.iscoroutine(value):
+            value.close()
+            raise TypeError(self.describe("its function is a coroutine function; use durable.astep"))
+        await self._record_value(value)
+
+    def _value_of(self, step: RecordedStep) -> Any:
+        return self._writer.decode(self.key, step.payload, self._converters.value)
+
+
+class LoopCall(_Work):
+    """`durable.loop`."""
+
+    kind = "loop"
+    _iterator: Any = None
+    _is_in_item = False
+
+    async def _attempt(self) -> None:
+        run = self.run
+        clock = run.task.app.times
+        saved_at = clock.monotonic()
+        self._iterator = None
+        try:
+            while (cursor := await self._perform(self._next_item)) is not END:
+                self._is_in_item = False
+                self._note_cursor(cursor)
+                if clock.monotonic() - saved_at >= _CURSOR_EACH_S:
+                    await self._driver.do_io(self._writer.save)
+                    saved_at = clock.monotonic()
+                if await self._must_stop():
+                    return
+        finally:
+            await self._driver.close(self._iterator)
+        await self._record_value(None)
+
+    def _next_item(self) -> Any:
+        # The iterator starts again at the cursor if a framework rolls an item back and repeats it.
+        if self._iterator is None or self._is_in_item:
+            cursor = self._writer.decode(self.key, self._begun().cursor, self._converters.cursor)
+            self._iterator = self._driver.iterate(self._function(cursor, *self._args, **self._kwargs))
+        self._is_in_item = True
+        return self._driver.next_item(self._iterator)
+
+    def _note_cursor(self, cursor: Any) -> None:
+        payload = self._writer.encode(self.key, cursor)
+        if payload != self._begun().cursor:
+            self._keep_open(cursor=payload, retries=0, retry_at=None)
+            self.run.note_progress()
+
+    async def _must_stop(self) -> bool:
+        """Return whether `_advance` has to act between two items, where the loop does not count as running."""
+        running = self.run.running
+        running.discard(self.key)
+        must_stop = await self._is_cancelled() or self.run.should_pause
+        running.add(self.key)
+        return must_stop
+
+    def _value_of(self, step: RecordedStep) -> None:
+        del step

@@ -1,0 +1,238 @@
+"""The journal as one run sees it: what is stored, together with the changes that it has not written yet."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Any, NoReturn
+
+from msgspec.structs import replace
+
+from celeriac.client.journals import StoredJournal
+from celeriac.core import durable as rules
+from celeriac.core.durable import Journal, OpenStep, Payload, RecordedStep
+from celeriac.execution.chords import retry_backend_call
+from celeriac.model.durable import Suspended
+from celeriac.model.errors import (
+    BackendRejected,
+    BackendUnavailable,
+    BrokerUnavailable,
+    DecodeError,
+    EncodeError,
+    JournalLost,
+    Reject,
+)
+from celeriac.model.result_handle import ResultHandle
+from celeriac.result import result_from_tuple
+from celeriac.wire.converters import Converter
+from celeriac.wire.serialization.serializers import by_content_type, is_pickle
+
+_RELEASE_S_MIN = 1.0
+
+
+class _TakenOver(Exception):
+    """Another run has claimed the journal."""
+
+
+def describe(task: str, name: object, problem: object) -> str:
+    """Return the text of an error that concerns a step."""
+    return f"task {task}, step {name!r:.220}: {problem}"
+
+
+class JournalWriter:
+    """Collects the changes of one run and writes them. Several threads may use it.
+
+    A method that cannot go on sets `ending` and raises `Suspended`, so that the body cannot take another way.
+
+    Args:
+        stored: The journal, which this run has claimed.
+        task: The task's name.
+        fresh_s: For how long a journal that was read or written is taken to be current.
+    """
+
+    def __init__(self, stored: StoredJournal, task: str, fresh_s: float) -> None:
+        self.stored = stored
+        self.ending: BaseException | None = None
+        """What ends this run, whatever the body does next."""
+        self.may_write = True
+        self.release_after_s = 0.0
+        self._task = task
+        self._fresh_s = fresh_s
+        self._token = stored.journal.token
+        self._began_at = stored.app.times.monotonic()
+        self._synced_at = time.monotonic()
+        self._lock = threading.Lock()
+        self._open_steps: dict[str, OpenStep] = {}
+        self._steps: dict[str, RecordedStep] = {}
+        self._transitions: list[Callable[[Journal], Journal]] = []
+
+    # Reading
+
+    @property
+    def journal(self) -> Journal:
+        """The journal as it was last read or written."""
+        return self.stored.journal
+
+    @property
+    def step_count(self) -> int:
+        """The number of recorded steps."""
+        return len(self.stored.steps) + len(self._steps)
+
+    def step(self, key: str) -> RecordedStep | None:
+        """Return a step that is recorded for good."""
+        return self._steps.get(key) or self.stored.steps.get(key)
+
+    def steps(self) -> dict[str, RecordedStep]:
+        """Return all recorded steps, in order."""
+        unwritten = dict(self._steps)  # first, because a write moves them
+        return self.stored.steps | unwritten
+
+    def open_step(self, key: str) -> OpenStep | None:
+        """Return the progress of a step that is not recorded for good."""
+        return self._open_steps.get(key) or self.journal.open_steps.get(key)
+
+    # Changing
+
+    def record(self, key: str, step: RecordedStep) -> None:
+        """Record a step for good, with the next write."""
+        self._open_steps.pop(key, None)
+        self._steps[key] = step
+
+    def keep_open(self, key: str, begun: OpenStep) -> None:
+        """Record the progress of a step, with the next write."""
+        self._open_steps[key] = begun
+
+    def add(self, transition: Callable[[Journal], Journal]) -> None:
+        """Apply a transition with the next write, after the steps. It may be applied twice."""
+        self._transitions.append(transition)
+
+    @property
+    def is_stale(self) -> bool:
+        """Whether a revocation or another run may have changed the journal unnoticed."""
+        return time.monotonic() - self._synced_at >= self._fresh_s
+
+    def refresh(self) -> None:
+        """Read the journal again."""
+        with self._lock:
+            self._sync(self._read)
+
+    def save(self) -> None:
+        """Write the collected changes, if there are any."""
+        with self._lock:
+            open_steps = dict(self._open_steps)
+            steps = dict(self._steps)
+            transitions = [*self._transitions]
+            if self.may_write and not (open_steps or steps or transitions):
+                return
+
+            def apply(journal: Journal) -> Journal:
+                self._check_token()
+                self.stored.read_pages()  # a write whose reply was lost may have made one
+                for key, begun in open_steps.items():
+                    journal = rules.with_open_step(journal, key, begun)
+                for key, step in steps.items():
+                    if self.stored.steps.get(key) != step:
+                        journal = rules.with_step(journal, key, step)
+                for transition in transitions:
+                    journal = transition(journal)
+                return journal
+
+            self._sync(partial(self.stored.change, apply), ", ".join(steps))
+            del self._transitions[: len(transitions)]
+            _forget_written(self._open_steps, open_steps)
+            _forget_written(self._steps, steps)
+
+    def use_store(self, call: Callable[[], Any]) -> Any:
+        """Make a call that needs a server. During an outage, try again and finally return the message."""
+        try:
+            return retry_backend_call(call)
+        except (BackendUnavailable, BrokerUnavailable) as error:
+            self.release(f"a store is unavailable: {error}")
+
+    def _read(self) -> None:
+        self.stored.read()
+        self._check_token()
+
+    def _check_token(self) -> None:
+        if self.journal.token == self._token:
+            return
+        if self.journal.owner is None:
+            raise JournalLost(f"the journal of task {self._task}[{self.stored.task_id}] has left the state store")
+        raise _TakenOver
+
+    def _sync(self, call: Callable[[], None], keys: str = "") -> None:
+        if not self.may_write:
+            raise Suspended
+        try:
+            self.use_store(call)
+        except _TakenOver:
+            self.release("another run has taken the task over")
+        except JournalLost as error:
+            self.abort(error)
+            raise Suspended from None
+        except BackendRejected as error:
+            self.may_write = False
+            self.fail(EncodeError, keys, f"the state store has refused the journal: {error}")
+        self._synced_at = time.monotonic()
+
+    # Ending the run
+
+    def abort(self, ending: BaseException) -> None:
+        """End the run with this exception, and write nothing more."""
+        self.ending = ending
+        self.may_write = False
+
+    def release(self, reason: str) -> NoReturn:
+        """Give up and return the message. It is never acknowledged, because the other run may have lost its lease."""
+        # The delay keeps two copies of a message from displacing each other for ever.
+        self.release_after_s = max(_RELEASE_S_MIN, 2 * (self.stored.app.times.monotonic() - self._began_at))
+        self.abort(Reject(reason, requeue=True))
+        raise Suspended
+
+    def fail(self, kind: type[Exception], key: str, problem: object) -> NoReturn:
+        """Fail the task without an automatic retry."""
+        self.ending = kind(describe(self._task, key, problem))
+        raise Suspended
+
+    # Values
+
+    def encode(self, key: str, value: Any) -> Payload:
+        """Encode the value of a step, or fail the task."""
+        try:
+            if isinstance(value, ResultHandle):
+                return replace(self.stored.encode(value.as_tuple()), is_handle=True)
+            return self.stored.encode(value)
+        except EncodeError as error:
+            self.fail(EncodeError, key, f"its value cannot be recorded: {error}")
+
+    def encode_error(self, key: str, error: BaseException) -> Payload:
+        """Encode the error of a step, or fail the task."""
+        try:
+            return self.stored.encode_error(error)
+        except EncodeError as refusal:
+            self.fail(EncodeError, key, f"its error, a {type(error).__name__}, cannot be recorded: {refusal}")
+
+    def decode(self, key: str, payload: Payload | None, convert: Converter | None = None) -> Any:
+        """Decode a value and give it its annotated type, or fail the task."""
+        try:
+            return self.try_decode(payload, convert)
+        except (DecodeError, ValueError) as error:
+            text = f"its value cannot be read or does not fit its annotation; fix that and retry the task: {error}"
+            self.fail(DecodeError, key, text)
+
+    def try_decode(self, payload: Payload | None, convert: Converter | None) -> Any:
+        """Like `decode`, but raise DecodeError or ValueError."""
+        value = self.stored.decode(payload)
+        if payload is not None and payload.is_handle:
+            return result_from_tuple(value, self.stored.app)
+        is_exact = payload is None or is_pickle(by_content_type(payload.content_type))
+        return value if convert is None or is_exact else convert(value)
+
+
+def _forget_written(unwritten: dict[str, Any], written: dict[str, Any]) -> None:
+    """Remove what a write has stored, unless another thread has changed it meanwhile."""
+    for key, value in written.items():
+        if unwritten.get(key) is value:
+            unwritten.pop(key, None)

@@ -1,0 +1,158 @@
+"""The outcomes of the workflows that durable tasks have called.
+
+Each member of a call has a key of its own in the state store, so that the members of a large group do not all rewrite
+the journal. The member that finds all others present signals the journal. The calling task then reads them.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import msgspec
+from msgspec import Struct
+
+from celeriac.client.journals import StoredJournal, find_stored, wake_if_due
+from celeriac.client.protocols import AppLike
+from celeriac.core import durable as rules
+from celeriac.core.durable import Payload, SentCall
+from celeriac.model.durable import Caller
+from celeriac.model.errors import BackendError, EncodeError, TaskRevokedError
+from celeriac.model.ports import AtomicKvStore
+from celeriac.model.states import REVOKED
+from celeriac.runtime.batches import batched
+
+GROUP_WAIT_S_MAX = 3 * rules.JOURNAL_S
+"""The longest wait for a group, whose first outcomes must be kept until its last."""
+_OUTCOME_S = GROUP_WAIT_S_MAX + rules.JOURNAL_S
+_KEYS_PER_READ = 500
+_SAMPLE_FIRST = 8
+
+
+class MemberOutcome(Struct, frozen=True, gc=False, array_like=True):
+    """How one member of a call has ended."""
+
+    at: float
+    attempt: int
+    payload: Payload
+    is_error: bool
+    """Whether `payload` is an error record. It counts only for its own attempt, and a value for any."""
+
+
+def deliver_outcome(app: AppLike, caller: Caller, value: Any, *, is_error: bool, is_encrypted: bool) -> None:
+    """Store the value or the error record of a member, and wake the calling task after the last one. Idempotent.
+
+    Raises:
+        BackendUnavailable: The state store cannot be reached.
+        BrokerUnavailable: The task could not be woken.
+    """
+    codec = StoredJournal(app, caller.task_id, is_encrypted=is_encrypted)
+    try:
+        payload = codec.encode(value)
+    except EncodeError as error:  # the caller must not wait for ever
+        payload = codec.encode_error(error)
+        is_error = True
+    store = _store_of(app)
+    _put(store, _key(caller.call_id, caller.member), MemberOutcome(app.times.wall(), caller.attempt, payload, is_error))
+    if caller.size == 1 or _are_all_present(store, caller):
+        stored = find_stored(app, caller.task_id, caller.task)
+        stored.change(partial(rules.with_call_ended, key=caller.key, call_id=caller.call_id))
+        wake_if_due(stored)
+
+
+def _put(store: AtomicKvStore, key: str, outcome: MemberOutcome) -> None:
+    """Store an outcome, unless the member has a value or an error of this or a later attempt."""
+    data = msgspec.msgpack.encode(outcome)
+    known_data = None
+    while not store.compare_and_set(key, known_data, data, _OUTCOME_S):
+        (known_data,) = store.get_many([key])
+        known = _decode(known_data)
+        if known is not None and (not known.is_error or (outcome.is_error and known.attempt >= outcome.attempt)):
+            return
+
+
+def _are_all_present(store: AtomicKvStore, caller: Caller) -> bool:
+    """Look at growing samples first, so that a member reads few keys while many are missing."""
+    count = _SAMPLE_FIRST
+    while True:
+        members = random.sample(range(caller.size), min(count, caller.size))
+        for some in batched(members, _KEYS_PER_READ):
+            if None in store.get_many([_key(caller.call_id, member) for member in some]):
+                return False
+        if count >= caller.size:
+            return True
+        count *= _SAMPLE_FIRST
+
+
+def read_outcomes(app: AppLike, sent: SentCall) -> list[MemberOutcome | None]:
+    """Return the outcome of each member, or None while its latest attempt has not ended. Raises BackendUnavailable."""
+    store = _store_of(app)
+    outcomes: list[MemberOutcome | None] = []
+    for some in batched(_keys(sent), _KEYS_PER_READ):
+        outcomes += map(_decode, store.get_many(some))
+    for member, attempt in sent.attempts.items():
+        outcome = outcomes[member]
+        if outcome is not None and outcome.is_error and outcome.attempt < attempt:
+            outcomes[member] = None
+    return outcomes
+
+
+def delete_outcomes(app: AppLike, sent: SentCall) -> None:
+    """Delete the outcomes of a call that is recorded. Never raises a store's error."""
+    with suppress(BackendError):  # they expire
+        for some in batched(_keys(sent), _KEYS_PER_READ):
+            _store_of(app).delete_many(some)
+
+
+def resume_member(app: AppLike, caller: Caller) -> None:
+    """Forget the error of a member whose failed tasks are about to be retried. Raises BackendUnavailable."""
+    store = _store_of(app)
+    key = _key(caller.call_id, caller.member)
+    (data,) = store.get_many([key])
+    known = _decode(data)
+    if known is not None and known.is_error and known.attempt == caller.attempt:
+        store.compare_and_set(key, data, None, None)
+
+
+def recover_call(stored: StoredJournal, key: str) -> None:
+    """End the wait of a call whose signal will not come. Raises BackendUnavailable.
+
+    A signal may have been lost with its task, and a revoked task that is deleted from its queue never sends one.
+    """
+    app = stored.app
+    sent = stored.journal.open_steps[key].sent
+    assert sent is not None
+    for member, outcome in enumerate(read_outcomes(app, sent)):
+        if outcome is None and _has_revoked_task(app, sent.task_ids[member]):
+            payload = stored.encode_error(TaskRevokedError("revoked"))
+            outcome = MemberOutcome(app.times.wall(), sent.attempts.get(member, 0), payload, is_error=True)  # noqa: PLW2901
+            _put(_store_of(app), _key(sent.id, member), outcome)
+        if outcome is None:
+            return
+    stored.change(partial(rules.with_call_ended, key=key, call_id=sent.id))
+
+
+def _has_revoked_task(app: AppLike, task_ids: Sequence[str]) -> bool:
+    facts = app.result_consumer.facts()
+    if facts is None or facts.addressed:
+        return False
+    return any(record is not None and record.state == REVOKED for record in app.result_consumer.read_many(task_ids))
+
+
+def _store_of(app: AppLike) -> AtomicKvStore:
+    return app.state_store.open("a durable task")
+
+
+def _key(call_id: str, member: int) -> str:
+    return f"durable-call:{call_id}:{member}"
+
+
+def _keys(sent: SentCall) -> list[str]:
+    return [_key(sent.id, member) for member in range(len(sent.task_ids))]
+
+
+def _decode(data: bytes | None) -> MemberOutcome | None:
+    return None if data is None else msgspec.msgpack.decode(data, type=MemberOutcome)

@@ -1,0 +1,92 @@
+"""Sending an event to the mailbox of a durable task."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+from typing import Any
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from celeriac.client.calls import make_call
+from celeriac.client.journals import StoredJournal, find_stored, wake_if_due
+from celeriac.client.options import resolve_options_by_name
+from celeriac.client.protocols import AppLike
+from celeriac.core import durable as rules
+from celeriac.core.durable import Event, Journal
+from celeriac.model.durable import NOTIFY_TASK
+from celeriac.model.errors import EncodeError
+from celeriac.model.ids import new_id
+
+
+class Recipient(Struct, frozen=True, array_like=True):
+    """A durable task, as far as the sender of an event knows it."""
+
+    task_id: str
+    task: str | None = None
+    queue: str | None = None
+
+
+def notify(app: AppLike, recipient: Recipient, name: str, value: Any, *, key: str | None = None) -> bool:
+    """Implement `AsyncResult.notify`."""
+    stored = find_stored(app, recipient.task_id, recipient.task)
+    try:
+        rules.check_name(name)
+        event = Event(_event_id(name, key), name, app.times.wall(), stored.encode(value))
+        if app.producer.is_in_transaction():
+            return _send_as_message(stored, recipient, event)
+        return _add(stored, recipient, event)
+    except (ValueError, EncodeError) as error:
+        raise type(error)(f"task {recipient.task_id}, event {name!r:.220}: {error}") from error.__cause__
+
+
+def _event_id(name: str, key: object) -> int:
+    if key is not None and not (isinstance(key, str) and key):
+        raise ValueError(f"key must be text that is not empty, not {key!r:.80}")
+    digest = hashlib.blake2b(msgspec.msgpack.encode((name, key or new_id())), digest_size=8).digest()
+    return int.from_bytes(digest, "big")
+
+
+def _add(stored: StoredJournal, recipient: Recipient, event: Event) -> bool:
+    """Put an event into the mailbox and wake the task. Return whether the event is new."""
+    is_added = False
+
+    def add(journal: Journal) -> Journal | None:
+        nonlocal is_added
+        added = rules.with_event(journal, event)
+        is_added = added is not None or event in journal.events  # a write whose reply was lost
+        return None if added is None else replace(added, task=journal.task or recipient.task or "")
+
+    stored.change(add)
+    wake_if_due(stored)
+    return is_added
+
+
+def _send_as_message(stored: StoredJournal, recipient: Recipient, event: Event) -> bool:
+    """Send the event in the caller's transaction, to a worker that adds it. Return whether it would be new now.
+
+    The journal itself is not written in that transaction: the task could not record a step until its end.
+    """
+    if rules.with_event(stored.journal, event) is None:
+        return False
+    app = stored.app
+    encoded = base64.b64encode(msgspec.msgpack.encode((recipient, event))).decode("ascii")
+    options = {"queue": stored.journal.queue or recipient.queue or _queue_of(app, recipient.task)}
+    call = make_call(app, resolve_options_by_name(app, NOTIFY_TASK), (), {"event": encoded}, options, None)
+    app.producer.send(call.message, call.retries, call.on_published)
+    return True
+
+
+def _queue_of(app: AppLike, task: str | None) -> str:
+    """Return the queue that a task is routed to. Its workers are those that know durable tasks."""
+    known = None if task is None else app.tasks.get(task)
+    resolved = resolve_options_by_name(app, task or NOTIFY_TASK) if known is None else known.resolved()
+    return resolved.send.router.address_of(resolved.send.options).queue
+
+
+def deliver_event(app: AppLike, encoded: str) -> None:
+    """Add an event that was sent in a transaction. Idempotent."""
+    recipient, event = msgspec.msgpack.decode(base64.b64decode(encoded), type=tuple[Recipient, Event])
+    _add(find_stored(app, recipient.task_id, recipient.task), recipient, event)

@@ -1,0 +1,45 @@
+"""The answer to a second call of a durable task that has ended. Neither its body nor its hooks run."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from msgspec.structs import replace
+
+from celeriac.core.execute import raised_outcome
+from celeriac.execution.workflow import fallback_workflow, read_workflow
+from celeriac.model import states
+from celeriac.model.durable import Duplicate
+from celeriac.model.errors import DecodeError, TaskError
+from celeriac.model.message import Release
+from celeriac.model.run import JobResult, Outcome, Runnable
+from celeriac.worker.child.outcome import ACK, OutcomeBuilder
+
+
+def answer_duplicate(tasks: Mapping[str, Runnable], builder: OutcomeBuilder, duplicate: Duplicate) -> JobResult:
+    """Give the sender, and the steps that follow this call, their outcome. Raises BackendUnavailable."""
+    own = Outcome(states.SUCCESS, duplicate.value) if duplicate.error is None else raised_outcome(duplicate.error)
+    if duplicate.workflow == "same":
+        builder.finalize(own)
+    elif duplicate.workflow == "of_caller":
+        _open_workflow(tasks, builder)
+        builder.end_workflow(builder.finalize(own) if duplicate.error is None else own)
+    else:
+        fields = builder.fields
+        builder.fields = replace(fields, callbacks=None, errbacks=None)  # nothing has failed that they could handle
+        _open_workflow(tasks, builder)
+        text = (
+            f"task {fields.task}[{fields.id}] was sent twice, and only the steps after its first call follow it; "
+            "give those steps fixed ids too"
+        )
+        builder.end_workflow(raised_outcome(TaskError(text)))
+    if builder.requeue_after_s:
+        return JobResult(states.SKIPPED, Release(builder.requeue_after_s))
+    return JobResult(states.SKIPPED, ACK, records=builder.records(), follow_ups=builder.messages())
+
+
+def _open_workflow(tasks: Mapping[str, Runnable], builder: OutcomeBuilder) -> None:
+    try:
+        builder.workflow = read_workflow(builder.env, tasks, builder.run, builder.fields)
+    except (DecodeError, NotImplementedError):
+        builder.workflow = fallback_workflow(builder.env, tasks, builder.run, builder.fields)

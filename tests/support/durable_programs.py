@@ -1,0 +1,214 @@
+"""Random durable tasks, as source code, and what happens to them from outside. `support.durable_world` runs them.
+
+In the source, `world` has the functions of steps, and `run` notes what the body sees. Every duration is a multiple of
+`UNIT_S` and every action has an offset of its own, so that no two things are due at the same time.
+"""
+
+from __future__ import annotations
+
+import itertools
+import random
+from dataclasses import dataclass, field
+from typing import Literal, NamedTuple
+
+UNIT_S = 1000
+TASK_TRIES = 2
+"""The attempts that a task's own retry options give to a step."""
+EVENTS = ("approved", "rejected")
+LAST_EVENT = "go"
+"""The only event that is awaited without a timeout. It is sent whenever nothing else happens."""
+
+_NAMES = ("a", "b", "c")
+_VALUES = ("number", "verdict", "debts", "pair")
+_DEPTH_MAX = 2
+_CALL_TIMEOUT_S = UNIT_S + 20
+_ERRORS = "Declined, ConnectionError, ChordError, durable.WaitTimeout"
+
+
+class Action(NamedTuple):
+    at_s: int
+    kind: Literal["event", "repeated event", "malformed event", "duplicate", "revoke"]
+    event: str
+
+
+@dataclass
+class Program:
+    seed: int
+    bodies: dict[str, list[str]] = field(default_factory=dict)
+    """The lines of each task. The one that is sent is named main."""
+    actions: list[Action] = field(default_factory=list)
+    needs_worker: bool = False
+    """Whether it depends on events, time or cancellation, which eager mode lacks."""
+
+    @property
+    def source(self) -> str:
+        return "\n\n".join("\n".join(lines) for lines in self.bodies.values())
+
+    def __str__(self) -> str:
+        return "\n".join([f"# seed {self.seed}", self.source, "", *(f"# {action}" for action in self.actions)])
+
+
+def generate(seed: int, *, is_async: bool) -> Program:
+    return _Generator(seed, is_async).generate()
+
+
+def _indented(lines: list[str]) -> list[str]:
+    return [f"    {line}" for line in lines]
+
+
+class _Generator:
+    def __init__(self, seed: int, is_async: bool) -> None:
+        self.chance = random.Random(seed)
+        self.is_async = is_async
+        self.program = Program(seed)
+        self.sites = itertools.count(1)
+        # A few kinds of statement meet each other more often than all of them would.
+        self.simple = [
+            self.step,
+            *self.chance.sample([self.loop, self.sleep, self.wait, self.call, self.concurrent, self.done], 3),
+        ]
+        self.is_in_child = False
+        self.is_cancelled = self.chance.random() < 0.4
+
+    def generate(self) -> Program:
+        self.program.needs_worker = self.is_cancelled
+        self.task("main", depth=0)
+        kinds = ["duplicate"]
+        if self.wait in self.simple:
+            kinds += ["event", "event", "event", "repeated event", "malformed event"]
+        chosen = self.chance.choices(kinds, k=self.chance.randint(0, min(6, 2 * len(kinds))))
+        if self.is_cancelled:
+            chosen.insert(self.chance.randint(0, len(chosen)), "revoke")
+        for position, kind in enumerate(chosen, start=1):
+            at_s = self.chance.choice([0, *(units * UNIT_S + position * 100 for units in range(4))])
+            self.program.actions.append(Action(at_s, kind, self.chance.choice(EVENTS)))
+        self.program.actions.sort(key=lambda action: action.at_s)
+        return self.program
+
+    def task(self, name: str, depth: int) -> None:
+        self.program.bodies[name] = [
+            "@durable_task",
+            f"{'async def' if self.is_async else 'def'} {name}(self):",
+            *_indented(["run = world.begin(self)", *self.block(depth, most=5), "return run.seen"]),
+        ]
+
+    def block(self, depth: int, most: int = 2) -> list[str]:
+        lines = []
+        for _ in range(self.chance.randint(most // 2, most)):
+            is_compound = depth < _DEPTH_MAX and self.chance.random() < 0.5
+            kinds = [self.branch, self.repeat, self.guarded, self.guarded] if is_compound else self.simple
+            lines += self.chance.choice(kinds)(depth + 1)
+        return lines
+
+    # Statements with blocks
+
+    def branch(self, depth: int) -> list[str]:
+        return ["if run.is_odd():", *_indented(self.block(depth)), "else:", *_indented(self.block(depth))]
+
+    def repeat(self, depth: int) -> list[str]:
+        return ["for _ in range(2):", *_indented(self.block(depth))]
+
+    def guarded(self, depth: int) -> list[str]:
+        lines = ["try:", *_indented(self.block(depth, most=3))]
+        if self.chance.random() < 0.25:
+            # A step comes first, because it stops a suspended body from seeing more.
+            compensation = [*self.step(depth), *self.block(depth, most=1)]
+            return [*lines, "finally:", "    if not run.is_killed:", *_indented(_indented(compensation))]
+        caught = self.chance.choice([_ERRORS, f"{_ERRORS}, durable.Cancelled"])
+        handler = ["run.see(error)", *self.block(depth)]
+        if self.chance.random() < 0.2:
+            handler.append("raise")
+        return [*lines, f"except ({caught}) as error:", *_indented(handler)]
+
+    # Durable calls
+
+    def durable(self, function: str, *arguments: object) -> str:
+        listed = ", ".join(str(argument) for argument in arguments if argument)
+        if self.is_async:
+            return f"await durable.a{function}({listed})"
+        return f"durable.{function}({listed})"
+
+    def named(self, name: str) -> tuple[str, int]:
+        """Return a name or a Step as source, and the number of attempts that it allows."""
+        if self.chance.random() < 0.6:
+            return repr(name), TASK_TRIES
+        retries = self.chance.randint(0, 3)
+        options = f"autoretry_for=(ConnectionError, ChordError), max_retries={retries}, default_retry_delay={UNIT_S}"
+        return f"durable.Step({name!r}, {options})", retries + 1
+
+    def work(self, name: str, depth: int, tries: int | None = None, may_revoke: bool = False) -> str:
+        """Return the source of a `Work`. It fails more often in a block, which may catch the error."""
+        fields = [str(next(self.sites)), f"durable.key({name!r})"]
+        if self.chance.random() < 0.3:
+            fields.append(f"outages={self.chance.randint(1, depth + 1)}, tries={tries}")
+        if self.chance.random() < 0.1 * (depth - 1):
+            fields.append("is_declined=True")
+        if may_revoke and self.is_cancelled and not self.is_in_child and self.chance.random() < 0.15:
+            fields.append("revokes=True")
+        return f"run.work({', '.join(fields)})"
+
+    def step(self, depth: int) -> list[str]:
+        name = self.chance.choice(_NAMES)
+        named, tries = self.named(name)
+        function = f"world.{'a' * self.is_async}{self.chance.choice(_VALUES)}"
+        return [f"run.see({self.durable('step', named, function, self.work(name, depth, tries, may_revoke=True))})"]
+
+    def loop(self, depth: int) -> list[str]:
+        named, tries = self.named("items")
+        function = f"world.{'a' * self.is_async}items"
+        return [self.durable("loop", named, function, self.work("items", depth, tries, may_revoke=True))]
+
+    def done(self, _depth: int) -> list[str]:
+        return [f"run.see(durable.done({self.chance.choice([*_NAMES, *EVENTS, 'nap', 'call', 'items'])!r}))"]
+
+    def sleep(self, _depth: int) -> list[str]:
+        return [f"run.waited({self.durable('sleep', repr('nap'), str(self.chance.randint(0, 2) * UNIT_S))})"]
+
+    def wait(self, _depth: int) -> list[str]:
+        self.program.needs_worker = True
+        timeout = f"timeout={self.chance.randint(0, 3) * UNIT_S}"
+        kinds = ", ".join(f"{name!r}: Approval" for name in EVENTS)
+        choices = [
+            self.durable("wait_for", repr(self.chance.choice(EVENTS)), "Approval", timeout),
+            self.durable("wait_for_any", f"{{{kinds}}}", timeout),
+        ]
+        if not self.is_in_child:
+            choices.append(self.durable("wait_for", repr(LAST_EVENT), "Approval"))
+        return [f"run.waited({self.chance.choice(choices)})"]
+
+    def call(self, depth: int) -> list[str]:
+        named, _ = self.named("call")
+        shape = self.chance.choice(["task", "chain", "group", "group", "task" if self.is_in_child else "child"])
+        options = []
+        if self.chance.random() < 0.25:
+            self.program.needs_worker = True
+            options.append(f"timeout={_CALL_TIMEOUT_S}")
+        if shape == "child":
+            name = f"child_{next(self.sites)}"
+            self.is_in_child = True
+            self.task(name, depth=1)
+            self.is_in_child = False
+            signature = f"{name}.s()"
+        elif shape == "chain":  # only its first task fails, since a retry sends the whole chain
+            signature = f"{self.member(depth)} | plain.si(run.work({next(self.sites)}, durable.key('call')))"
+        elif shape == "group":
+            signature = f"group({self.member(depth)}, {self.member(depth)})"
+            options += self.chance.choice([[], ["propagate=False"]])
+        else:
+            signature = self.member(depth)
+        return [f"run.waited({self.durable('call', named, signature, *options)})"]
+
+    def member(self, depth: int) -> str:
+        countdown = self.chance.choice(["", "", f".set(countdown={2 * UNIT_S})"])
+        return f"plain.si({self.work('call', depth)}){countdown}"
+
+    def concurrent(self, _depth: int) -> list[str]:
+        """Steps that start in the order of their names, and end in the order in which they are listed."""
+        names = self.chance.sample(["x", "y", "z"], self.chance.randint(2, 3))
+        works = ", ".join(
+            f"{name}=run.work({next(self.sites)}, durable.key({name!r}), is_declined={self.chance.random() < 0.15})"
+            for name in names
+        )
+        if not self.is_async:
+            return [f"run.on_threads({works})"]
+        return [f"await run.{self.chance.choice(['gather', 'as_completed', 'race', 'race_and_cancel'])}({works})"]
