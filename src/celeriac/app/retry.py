@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NoReturn
 
+from msgspec.structs import replace
+
 from celeriac.client.hidden import with_hidden
 from celeriac.client.lanes import with_retry_lane
 from celeriac.client.protocols import TaskLike
@@ -39,6 +41,8 @@ def collect_retry(
     if run is None or fields is None:
         raise RuntimeError(f"{task.name}: retry() can only be used in a task run by a worker or by apply()")
     fields = amend_fields(fields, request)
+    if task.durable:  # it has begun, and may have had effects
+        fields = replace(fields, expires=None)
     try:
         call = prepare_retry(
             fields,

@@ -11,7 +11,7 @@ from datetime import date, datetime, timedelta, timezone
 
 import pytest
 
-from celeriac import Celeriac, chain, chord, durable, group, signals
+from celeriac import chain, chord, durable, group, signals
 from celeriac.app.integration import Integration
 from celeriac.client.journal_views import read_journal
 from celeriac.exceptions import ChordError, DecodeError, EncodeError, Ignore, JournalLost, TaskRevokedError
@@ -30,39 +30,6 @@ class DeclinedError(Exception):
     def __init__(self, code, reason):
         super().__init__(f"{code}: {reason}")
         self.code = code
-
-
-@pytest.fixture
-def app():
-    made = Celeriac("shop", broker="memory://", backend="memory://")
-    yield made
-    made.close()
-
-
-@pytest.fixture
-def sandbox(app):
-    with Sandbox(app) as opened:
-        yield opened
-
-
-class Effects(list):
-    """The work that steps have done. Call it to do some."""
-
-    def __call__(self, name, value=None):
-        self.append(name)
-        if isinstance(value, BaseException):
-            raise value
-        return value
-
-    async def later(self, name, value=None, turns=0):
-        for _ in range(turns):
-            await asyncio.sleep(0.01)
-        return self(name, value)
-
-
-@pytest.fixture
-def did():
-    return Effects()
 
 
 def states(sandbox, task):

@@ -4,7 +4,7 @@ import itertools
 
 import pytest
 
-from celeriac import Celeriac, durable
+from celeriac import durable
 from celeriac.adapters.sqlite.kv import SqliteKv
 from celeriac.exceptions import BackendUnavailable
 from celeriac.model.message import Release
@@ -18,13 +18,6 @@ from support.signers import make_signer
 WRITES_BEFORE_TIMEOUT = 4
 """The claim, the step, the suspension, and the claim of the timer."""
 KEY = "MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY="
-
-
-@pytest.fixture
-def app():
-    made = Celeriac("shop", broker="memory://", backend="memory://")
-    yield made
-    made.close()
 
 
 def run_without_lease(sandbox, sent):

@@ -23,6 +23,7 @@ from celeriac.wire.serialization.serializers import by_content_type
 
 def next_run_of(task: TaskLike, fields: RequestFields) -> Call:
     """Return the call of a run again. Unlike a retry, it is not counted and causes no publish signal."""
+    fields = replace(fields, expires=None)
     serializer = by_content_type(fields.content_type).name
     call = prepare_retry(fields, task.app.router(), serializer, {}, fields.args, fields.kwargs, task.app.times.wall())
     call = replace(call, retries=fields.retries)

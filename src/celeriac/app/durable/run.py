@@ -285,7 +285,7 @@ class DurableRun:
             self.run.retry_calls.clear()
             return Revoked()
         _, original = self._raised.get(id(raised), (None, raised))
-        return original
+        return BaseException.with_traceback(original, raised.__traceback__)  # that also has the body's frames
 
     def _write_end(self, value: Any, ending: BaseException | None) -> BaseException | None:
         suspension = self._suspension

@@ -1,0 +1,219 @@
+"""Revoking durable tasks: where `Cancelled` is raised, the clean-up, and the tasks that they have called."""
+
+import asyncio
+import contextvars
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from celeriac import durable, group
+from celeriac.exceptions import TaskRevokedError
+
+
+def saga(app, did, work, **options):
+    """Return a task that charges, does the work, and refunds if that is cancelled."""
+
+    @app.task(durable=True, name="saga", **options)
+    def task():
+        durable.step("charge", did, "charge")
+        try:
+            work()
+            durable.step("ship", did, "ship")
+        except durable.Cancelled:
+            durable.sleep("for the bank", 60)
+            durable.step("refund", did, "refund")
+            raise
+
+    return task
+
+
+def _failing():
+    raise ConnectionError
+
+
+WAITS = {
+    "sleep": lambda _: durable.sleep("nap", 1000),
+    "event": lambda _: durable.wait_for("go"),
+    "call": lambda child: durable.call("child", child.s().set(countdown=1000)),
+    "retry": lambda _: durable.step(durable.Step("a", autoretry_for=(ConnectionError,)), _failing),
+}
+
+
+@pytest.mark.parametrize("wait", WAITS)
+def test_a_waiting_task_cleans_up_and_only_then_is_revoked(app, sandbox, did, wait):
+    child = app.task(name="child")(lambda: did("child"))
+    after = app.task(name="after")(lambda _: did("after"))
+    result = (saga(app, did, lambda: WAITS[wait](child)).s() | after.s()).delay()
+    sandbox.advance(10)
+    result.parent.revoke()
+    sandbox.advance(59)
+    assert (did, result.parent.ready(), result.ready()) == (["charge"], False, False)
+    sandbox.advance(1)
+    assert (did, result.parent.state, result.state) == (["charge", "refund"], "REVOKED", "REVOKED")
+    sandbox.advance("2 days")
+    assert did == ["charge", "refund"]
+    assert not app.operations.failures.groups().groups
+
+
+@pytest.mark.parametrize("wait", WAITS)
+def test_a_terminated_task_cleans_nothing_up_and_its_children_do_not_run(app, sandbox, did, wait):
+    child = app.task(name="child")(lambda: did("child"))
+    result = saga(app, did, lambda: WAITS[wait](child)).delay()
+    sandbox.advance(10)
+    result.revoke(terminate=True)
+    sandbox.drain()
+    assert result.state == "REVOKED"
+    sandbox.advance("2 days")
+    assert did == ["charge"]
+
+
+def test_a_termination_stops_a_clean_up(app, sandbox, did):
+    result = saga(app, did, lambda: durable.wait_for("go")).delay()
+    for terminate in (False, True):
+        sandbox.advance(10)
+        result.revoke(terminate=terminate)
+    sandbox.advance("1 hour")
+    assert (result.state, did) == ("REVOKED", ["charge"])
+
+
+def test_a_task_that_is_revoked_before_its_start_does_not_run(app, sandbox, did):
+    result = app.task(durable=True, name="task")(lambda: did("body")).delay()
+    result.revoke()
+    sandbox.drain()
+    assert (result.state, did) == ("REVOKED", [])
+
+
+def test_a_loop_stops_after_its_current_item(app, sandbox, did):
+    def items(_last):
+        for number in range(5):
+            if number == 1:
+                result.revoke()
+            yield did(number, number)
+
+    result = saga(app, did, lambda: durable.loop("items", items)).delay()
+    sandbox.advance(60)
+    assert (result.state, did) == ("REVOKED", ["charge", 0, 1, "refund"])
+
+
+@pytest.mark.parametrize(("ending", "state"), [("returns unaware", "SUCCESS"), ("catches and returns", "REVOKED")])
+def test_a_task_succeeds_only_if_it_has_not_received_the_cancellation(app, sandbox, did, ending, state):
+    @app.task(durable=True)
+    def task():
+        durable.step("a", result.revoke)
+        if ending == "catches and returns":
+            with pytest.raises(durable.Cancelled):
+                durable.step("b", did, "b")
+            durable.step("c", did, "c")  # it is raised once
+
+    result = task.delay()
+    sandbox.drain()
+    assert (result.state, did) == (state, ["c"] if state == "REVOKED" else [])
+
+
+async def _refund_by_gather(did):
+    await asyncio.gather(*(durable.astep(name, did.later, name) for name in ("refund 1", "refund 2")))
+
+
+def _refund_on_threads(did):
+    with ThreadPoolExecutor(1) as pool:
+        for name in ("refund 1", "refund 2"):
+            pool.submit(contextvars.copy_context().run, durable.step, name, did, name).result()
+
+
+def _refund_in_turn(did):
+    for name in ("refund 1", "refund 2"):
+        durable.step(name, did, name)
+
+
+@pytest.mark.parametrize("refund", [_refund_in_turn, _refund_on_threads, _refund_by_gather])
+def test_a_revocation_does_not_interrupt_the_handling_of_an_error(app, sandbox, did, refund):
+    def blocking():
+        try:
+            durable.step("a", result.revoke)
+            raise KeyError
+        except KeyError:
+            refund(did)
+        durable.step("next", did, "next")
+
+    async def awaiting():
+        try:
+            await durable.astep("a", asyncio.to_thread, result.revoke)
+            raise KeyError
+        except KeyError:
+            await refund(did)
+        await durable.astep("next", did.later, "next")
+
+    result = app.task(durable=True, name="task")(awaiting if refund is _refund_by_gather else blocking).delay()
+    sandbox.drain()
+    assert (result.state, did) == ("REVOKED", ["refund 1", "refund 2"])
+
+
+@pytest.mark.parametrize("way", ["gather", "task group"])
+def test_no_concurrent_branch_starts_a_step_after_a_revocation(app, sandbox, did, way):
+    if way == "task group" and sys.version_info < (3, 11):
+        pytest.skip("asyncio.TaskGroup needs Python 3.11")
+
+    @app.task(durable=True)
+    async def task():
+        await durable.asleep("nap", 0)
+        await durable.astep("a", asyncio.to_thread, result.revoke)
+        steps = [durable.astep(name, did.later, name) for name in "xyz"]
+        try:
+            if way == "gather":
+                await asyncio.gather(*steps)
+            else:
+                async with asyncio.TaskGroup() as tasks:
+                    for step in steps:
+                        tasks.create_task(step)
+        finally:
+            await _refund_by_gather(did)
+
+    result = task.delay()
+    sandbox.drain()
+    assert (result.state, did) == ("REVOKED", ["refund 1", "refund 2"])
+
+
+def test_a_failed_clean_up_is_kept_and_can_be_retried(app, sandbox, did):
+    @app.task(durable=True)
+    def task():
+        try:
+            durable.wait_for("go")
+        finally:
+            durable.step("refund", did, "refund", None if did else KeyError())
+
+    result = task.delay()
+    sandbox.drain()
+    result.revoke()
+    sandbox.drain()
+    assert result.state == "FAILURE"
+    assert app.operations.failures.retry(result.id).count == 1
+    sandbox.drain()
+    assert (app.AsyncResult(result.id).state, did) == ("REVOKED", ["refund", "refund"])
+
+
+def test_a_revocation_reaches_durable_children_which_clean_up_too(app, sandbox, did):
+    child = saga(app, did, lambda: durable.wait_for("go"))
+    result = app.task(durable=True, name="parent")(lambda: durable.call("both", group(child.s(), child.s()))).delay()
+    sandbox.drain()
+    result.revoke()
+    sandbox.advance(60)
+    assert did == ["charge", "charge", "refund", "refund"]
+    with pytest.raises(TaskRevokedError):
+        result.get()
+
+
+def test_a_task_that_has_begun_does_not_expire(app, sandbox, did):
+    @app.task(durable=True, bind=True, autoretry_for=(KeyError,), default_retry_delay=60, rate_limit="1/s")
+    def task(self):
+        durable.step("charge", did, "charge")
+        durable.step("ship", did, "ship", None if "ship" in did else KeyError())
+        if "retried" not in did:
+            did("retried")
+            raise self.retry()
+
+    sandbox.crash_at("after_record", task, step="charge")
+    begun = task.apply_async(expires=0.001)
+    late = task.apply_async(countdown=20, expires=10)
+    sandbox.advance(600)
+    assert (begun.state, late.state, did) == ("SUCCESS", "REVOKED", ["charge", "ship", "ship", "retried"])
