@@ -6,13 +6,18 @@ import os
 import runpy
 import shutil
 import signal
+import subprocess
 from contextlib import suppress
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
+import sqlalchemy as sa
+from sqlalchemy.orm import Session
 
-from celeriac import group
-from celeriac.client.journals import read_journal
+from celeriac import Celeriac, group
+from celeriac.client.journal_views import read_journal
+from celeriac.exceptions import TaskRevokedError, TimeLimitExceeded
 from support.databases import new_url
 from support.events import Listener
 from support.paths import APPS, celery_python
@@ -162,6 +167,77 @@ def test_a_step_is_recorded_after_an_outage_of_the_store_and_the_body_sees_no_er
     assert (result.get(WAIT_S), lines(tmp_path / "gated")) == ("last", ["first", "gate", "last"])
 
 
+@pytest.mark.parametrize("store", ["sqlite", "redis", "rabbit"])
+def test_an_id_that_is_sent_twice_at_once_runs_and_continues_once(cluster, store, monkeypatch, tmp_path):
+    jobs, start = cluster
+    if store == "rabbit":
+        monkeypatch.setenv("CELERY_RESULT_BACKEND", "rpc://")
+        jobs.app.conf.result_backend = "rpc://"
+    worker = start()
+    with Celeriac("sender", set_as_current=False) as stranger:
+        for name, app in [("known", jobs.app), ("by name", stranger)]:
+            send = partial(app.send_task, jobs.gated.name, [name], task_id=name, link=jobs.write.s(name))
+            send()
+            eventually(lambda name=name: lines(tmp_path / name) == ["first", "gate"], WAIT_S)
+            second = send()
+            if (store, name) != ("rabbit", "known"):
+                jobs.write.delay("", "other").get(WAIT_S)  # by now the second has been delivered
+            (tmp_path / f"{name}.open").touch()
+            assert second.get(WAIT_S) == "last"
+    eventually(lambda: worker.output().count("is not run again") == 2, WAIT_S)
+    eventually(lambda: len(lines(tmp_path / "known") + lines(tmp_path / "by name")) >= 8, WAIT_S)
+    assert lines(tmp_path / "known") == lines(tmp_path / "by name") == ["first", "gate", "last", "last"]
+
+
+@pytest.mark.parametrize("store", ["sqlite", pytest.param("postgres", marks=PROOF), "rabbit"])
+def test_a_revoked_task_cleans_up_and_is_reported_once(cluster, tmp_path):
+    jobs, start = cluster
+    start("-E")
+    with Listener(jobs.app) as listener:
+        results = {work: jobs.saga.delay(work, work) for work in ("step", "event", "call")}
+        eventually(lambda: lines(tmp_path / "step") == ["charge", "gate"] and lines(tmp_path / "call.child"), WAIT_S)
+        waits_at(jobs, results["event"], "go")
+        jobs.app.control.revoke([result.id for result in results.values()])
+        (tmp_path / "step.open").touch()
+        for work, result in results.items():
+            with pytest.raises(TaskRevokedError):
+                result.get(WAIT_S)
+            assert [line for line in lines(tmp_path / work) if line != "gate"] == ["charge", "refund"]
+            listener.the("task-revoked", result.id)
+    eventually(lambda: lines(tmp_path / "call.child") == ["charge", "refund"], WAIT_S)
+
+
+@pytest.mark.parametrize("pool", ["prefork", "threads", "asyncio", pytest.param("gevent", marks=PROOF)])
+def test_a_step_is_limited_and_no_step_starts_after_a_termination_or_a_hard_limit(cluster, pool, tmp_path):
+    jobs, start = cluster
+    start("-P", pool)
+    courier, slow = (jobs.async_courier, jobs.async_slow_step) if pool == "asyncio" else (jobs.courier, jobs.slow_step)
+    assert (slow.delay("slow").get(WAIT_S), lines(tmp_path / "slow")) == ("limited", ["gate", "gate"])
+    terminated = courier.delay("terminated")
+    eventually(lambda: lines(tmp_path / "terminated"), WAIT_S)
+    terminated.revoke(terminate=True)
+    assert isinstance(terminated.get(WAIT_S, propagate=False), TaskRevokedError)
+    late = courier.apply_async(["late"], time_limit=0.3 * SCALE)
+    assert isinstance(late.get(WAIT_S, propagate=False), TimeLimitExceeded)
+    assert lines(tmp_path / "terminated") == lines(tmp_path / "late") == ["gate"]
+
+
+@pytest.mark.parametrize("store", ["postgres"])
+def test_an_event_commits_and_rolls_back_with_a_session(cluster):
+    jobs, start = cluster
+    start()
+    result = jobs.limited.delay("limited")
+    waits_at(jobs, result, "go")
+    engine = sa.create_engine(sa.make_url(jobs.app.conf.broker_url).set(drivername="postgresql+psycopg"))
+    with Session(engine) as session:
+        assert result.notify("go", "rolled back", transaction=session)
+        session.rollback()
+        assert result.notify("go", "committed", transaction=session)
+        session.commit()
+    engine.dispose()
+    assert result.get(WAIT_S) == "committed"
+
+
 THEIR_TASKS = """
 from celery import Celery
 
@@ -187,3 +263,19 @@ def test_the_tasks_of_a_call_may_run_on_celerys_workers(cluster, tmp_path):
         assert [each.get(WAIT_S) for each in results] == [0.5, "ZeroDivisionError", [0.5, 0.5], "ChordError"]
     finally:
         theirs.kill_all()
+
+
+@pytest.mark.skipif(celery_python() is None, reason="real Celery is not installed (.ci/celery-venv)")
+@pytest.mark.parametrize("store", ["redis"])
+def test_a_task_that_celerys_workers_or_clients_revoke_cleans_up(cluster, tmp_path):
+    jobs, start = cluster
+    start()
+    results = {work: jobs.saga.delay(work, work) for work in ("step", "event")}
+    eventually(lambda: lines(tmp_path / "step") == ["charge", "gate"], WAIT_S)
+    waits_at(jobs, results["event"], "go")
+    program = "import sys, celery; assert celery.Celery().control.revoke(sys.argv[1:], reply=True, limit=1, timeout=30)"
+    subprocess.run([celery_python(), "-c", program, *(each.id for each in results.values())], check=True, cwd=tmp_path)
+    (tmp_path / "step.open").touch()
+    for work, result in results.items():
+        assert isinstance(result.get(WAIT_S, propagate=False), TaskRevokedError)
+        assert [line for line in lines(tmp_path / work) if line != "gate"] == ["charge", "refund"]

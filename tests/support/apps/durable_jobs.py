@@ -7,6 +7,7 @@ import time
 from pathlib import Path
 
 from celeriac import Celeriac, durable, group
+from celeriac.exceptions import SoftTimeLimitExceeded
 
 app = Celeriac("durable_jobs")
 app.conf.update(state_backend=os.environ.get("STATE_BACKEND"), task_keep_failures=False)
@@ -111,3 +112,70 @@ def caller(signature):
 def limited(file):
     durable.step("first", note, file, "first")
     return durable.wait_for("go")
+
+
+@app.task(durable=True)
+def courier(file):
+    """Treats every error of the first courier as a reason to book the second."""
+    try:
+        durable.step("first", gate, file)
+    except Exception:
+        durable.step("second", note, file, "second")
+    finally:
+        durable.step("cleanup", note, file, "cleanup")
+
+
+@app.task(durable=True)
+async def async_courier(file):
+    async def wait():
+        note(file, "gate")
+        await asyncio.Event().wait()
+
+    try:
+        await durable.astep("first", wait)
+    except Exception:
+        await durable.astep("second", asyncio.to_thread, note, file, "second")
+    finally:
+        await durable.astep("cleanup", asyncio.to_thread, note, file, "cleanup")
+
+
+@app.task(durable=True)
+def saga(file, work):
+    durable.step("charge", note, file, "charge")
+    try:
+        if work == "step":
+            durable.step("gate", gate, file)
+        elif work == "call":
+            durable.call("child", saga.s(f"{file}.child", "event"))
+        else:
+            durable.wait_for("go")
+        durable.step("ship", note, file, "ship")
+    except durable.Cancelled:
+        durable.sleep("for the bank", 0.1)
+        durable.step("refund", note, file, "refund")
+        raise
+
+
+SLOW = durable.Step(
+    "gate", soft_time_limit=0.2, autoretry_for=(SoftTimeLimitExceeded,), default_retry_delay=0, max_retries=1
+)
+
+
+@app.task(durable=True)
+def slow_step(file):
+    try:
+        durable.step(SLOW, gate, file)
+    except SoftTimeLimitExceeded:
+        return "limited"
+
+
+@app.task(durable=True)
+async def async_slow_step(file):
+    async def wait():
+        note(file, "gate")
+        await asyncio.Event().wait()
+
+    try:
+        await durable.astep(SLOW, wait)
+    except SoftTimeLimitExceeded:
+        return "limited"
