@@ -168,7 +168,7 @@ class Branches:
     def _is_body_handling_error(self) -> bool:
         if self._coroutine is not None:
             return _is_handling_error(self._coroutine)
-        handled: Any = sys._current_exceptions().get(self.body.caller.ident)  # noqa: SLF001 - documented
+        handled: Any = sys._current_exceptions().get(getattr(self.body.caller, "ident", 0))  # noqa: SLF001 - documented
         return self._is_own(handled[1] if isinstance(handled, tuple) else handled)  # a tuple before Python 3.12
 
     def _is_own(self, error: BaseException | None) -> bool:
