@@ -1,29 +1,31 @@
-"""The CPU time of a durable task of three steps, beside a chain of three and DBOS's queued workflow of three steps.
+"""The CPU time of a durable task of three steps, beside a chain of three, an earlier commit and DBOS's queued workflow.
 
-Usage: python -m bench.durable sqlite|redis|postgres [PYTHON_WITH_DBOS]
-
-The time is that of the sender, the worker and the database server together, without their start. It is the median of
-three rounds. On Redis, the memory of a worker is compared before and after it has put 100,000 tasks to sleep.
+The time is that of the sender, the worker and the database server together, without their start. The systems take turns,
+and each figure is the median of its rounds.
 """
 
 from __future__ import annotations
 
-import contextlib
+import argparse
 import os
 import statistics
 import subprocess
 import sys
 import tempfile
-import time
+from collections import defaultdict
+from contextlib import ExitStack
 from pathlib import Path
 
 from bench import ROOT
+from bench.ordinary.measure import System, extract
 from bench.processes import cpu_s, pss_mb, tree
 from bench.stores import empty_store
-from celeriac import Celeriac, durable
 
-ROUNDS = 3
-WARM_UP, SLEEPERS = 20, 100_000
+OURS = "Celeriac"
+WORKLOADS = ("def", "async def", "chain")
+SLEEPERS = 100_000
+DBOS_COUNT = 300
+DBOS_WARM_UP = 20
 DBOS_PROGRAM = """
 import sys
 from dbos import DBOS
@@ -45,109 +47,78 @@ DBOS.destroy()
 """
 
 
-def increment(number):
-    return number + 1
+def parse():
+    parser = argparse.ArgumentParser(prog="python -m bench.durable", description=__doc__)
+    parser.add_argument("store", choices=("sqlite", "redis", "postgres"))
+    parser.add_argument("--baseline", metavar="COMMIT", help="a commit to compare with")
+    parser.add_argument("--dbos", metavar="PYTHON", help="an interpreter that has DBOS; not on Redis")
+    parser.add_argument("--memory", action="store_true", help=f"also put {SLEEPERS:,} tasks to sleep")
+    parser.add_argument("--count", type=int, default=1000, help="tasks in each round")
+    parser.add_argument("--rounds", type=int, default=3)
+    return parser.parse_args()
 
 
-def steps(number):
-    for name in ("first", "second", "third"):
-        number = durable.step(name, increment, number)
-    return number
+def start(stack, folder, source, store):
+    system = System(stack, folder, "durable", sys.executable, source, store)
+    system.warm_up(("def", "async def"))
+    return system
 
 
-def sleeps(seconds):
-    durable.sleep("pause", seconds)
+def medians_us(systems, count, rounds):
+    """Return the CPU time to send and run one task, by system and workload."""
+    costs = defaultdict(list)
+    for _ in range(rounds):
+        for workload in WORKLOADS:
+            for name, system in systems.items():
+                rows = system.measure(workload, count)
+                costs[name, workload].append(sum(cost.cpu for cost in rows.values()))
+    return {key: statistics.median(each) for key, each in costs.items()}
 
 
-def make_app(url):
-    made = Celeriac(broker=url)
-    made.task(name="increment", shared=False)(increment)
-    made.task(name="steps", durable=True, shared=False)(steps)
-    made.task(name="sleeps", durable=True, shared=False)(sleeps)
-    return made
-
-
-if "BENCH_STORE" in os.environ:
-    app = make_app(os.environ["BENCH_STORE"])
-
-
-@contextlib.contextmanager
-def running_worker(url):
-    command = [sys.executable, "-m", "celeriac", "-A", "bench.durable", "worker", "-c", "2", "-l", "warning"]
-    env = {**os.environ, "BENCH_STORE": url, "PYTHONPATH": str(ROOT)}
-    with (
-        subprocess.Popen(command, env=env, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as worker,
-        make_app(url) as made,
-    ):
-        try:
-            yield made, worker.pid
-        finally:
-            worker.terminate()
-
-
-def cpu_ms_each(run, count):
-    """Return the CPU time of this process and all below it, which include the server, for one of `count` runs."""
-    run(WARM_UP)
-    before = {pid: cpu_s(pid) for pid in tree(os.getpid())}
-    run(count)
-    return sum(cpu_s(pid) - before.get(pid, 0.0) for pid in tree(os.getpid())) / count * 1000
-
-
-def ours(url, is_durable):
-    with running_worker(url) as (made, _):
-        step = made.tasks["increment"]
-
-        def run(count):
-            send = made.tasks["steps"].delay if is_durable else lambda n: (step.s(n) | step.s() | step.s()).delay()
-            results = [send(number) for number in range(count)]
-            assert [result.get(timeout=120) for result in results] == [number + 3 for number in range(count)]
-
-        return cpu_ms_each(run, 1000)
-
-
-def dbos(url, python):
+def dbos_us(url, python, rounds):
+    """Return the CPU time for one workflow, of this process and all below it. Those include the server."""
     command = [python, "-c", DBOS_PROGRAM, url.replace("+psycopg", "")]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
 
-        def run(count):
+        def run_s(count):
+            before = {pid: cpu_s(pid) for pid in tree(os.getpid())}
             print(count, file=process.stdin, flush=True)
             assert "done\n" in process.stdout
+            return sum(cpu_s(pid) - before.get(pid, 0.0) for pid in tree(os.getpid()))
 
-        return cpu_ms_each(run, 300)
-
-
-def memory(url):
-    with running_worker(url) as (made, pid):
-        sizes_mb = []
-        for seconds in (0, 86400):  # first without a wait, so that both sizes are those of a worker that was busy
-            for _ in range(SLEEPERS // 1000):
-                with made.batch():
-                    for _ in range(1000):
-                        made.tasks["sleeps"].delay(seconds)
-            while (depth := made.operations.queues.list("celery", exact=True)[0]).ready or depth.claimed:
-                time.sleep(1)
-            sizes_mb.append(sum(map(pss_mb, tree(pid))))
-        assert depth.delayed == SLEEPERS, f"{depth.delayed} tasks sleep"
-        return sizes_mb
+        run_s(DBOS_WARM_UP)
+        return statistics.median(run_s(DBOS_COUNT) for _ in range(rounds)) / DBOS_COUNT * 1e6
 
 
-def main(kind, python=None):
-    def measure(function, *arguments):
-        with tempfile.TemporaryDirectory() as folder, empty_store(kind, Path(folder)) as (url, _):
-            return function(url, *arguments)
+def memory_mb(system, workload, sleepers):
+    system.call(workload, SLEEPERS)
+    system.call("drain", 1, sleepers)
+    return sum(map(pss_mb, system.worker_pids()))
 
-    subjects = {"durable task": (ours, True), "chain": (ours, False), **({"DBOS": (dbos, python)} if python else {})}
-    rounds = [[measure(*subject) for subject in subjects.values()] for _ in range(ROUNDS)]
-    medians = [statistics.median(each) for each in zip(*rounds, strict=True)]
-    for name, median in zip(subjects, medians, strict=True):
-        print(
-            f"{kind}: {name}: {median:.2f} ms of CPU; a durable task costs {medians[0] / median:.2f} of that",
-            flush=True,
-        )
-    if kind == "redis":
-        before, after = measure(memory)
-        print(f"a worker has {before:.1f} MB, and {after:.1f} MB with {SLEEPERS:,} sleeping tasks")
+
+def main():
+    options = parse()
+    with tempfile.TemporaryDirectory(prefix="celeriac-bench-") as name:
+        folder = Path(name)
+        with ExitStack() as stack:
+            systems = {OURS: start(stack, folder / "ours", ROOT, options.store)}
+            if options.baseline:
+                source = extract(options.baseline, folder)
+                systems[options.baseline] = start(stack, folder / "baseline", source, options.store)
+            medians = medians_us(systems, options.count, options.rounds)
+            for (system, workload), median in medians.items():
+                ratio = "" if system == OURS else f"; {OURS} costs {medians[OURS, workload] / median:.2f} of that"
+                print(f"{options.store}: {workload}: {system}: {median:,.0f} µs of CPU{ratio}", flush=True)
+            if options.memory:
+                before = memory_mb(systems[OURS], "no sleep", 0)  # so that both are sizes of a worker that was busy
+                after = memory_mb(systems[OURS], "sleep", SLEEPERS)
+                print(f"a worker has {before:.1f} MB, and {after:.1f} MB with {SLEEPERS:,} sleeping tasks")
+        if options.dbos:
+            with empty_store(options.store, folder) as (url, _):
+                median = dbos_us(url, options.dbos, options.rounds)
+            ratio = medians[OURS, "def"] / median
+            print(f"{options.store}: def: DBOS: {median:,.0f} µs of CPU; {OURS} costs {ratio:.2f} of that")
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    main()

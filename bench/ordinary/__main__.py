@@ -6,7 +6,6 @@ import argparse
 import os
 import platform
 import statistics
-import subprocess
 import sys
 import tempfile
 import time
@@ -16,7 +15,7 @@ from pathlib import Path
 
 from bench import ROOT
 from bench.ordinary import report
-from bench.ordinary.measure import PEERS, WORKERS, Cost, System, demo_ratio
+from bench.ordinary.measure import PEERS, Cost, System, demo_ratio, extract
 from bench.peers import peer_versions, peers_python
 from bench.rabbit_server import RabbitServer, rabbit_server
 from bench.redis_server import BenchError
@@ -33,6 +32,7 @@ COUNTS = {
     "trip": 400,
 }
 """The units of each workload per round."""
+_LIBRARIES = sorted({name for names in PEERS.values() for name in names})
 _PEER_SHARE = 0.15
 """The other systems are slower, so they get this share of the units, except in the chord."""
 _POLLING_TRIPS = 5
@@ -45,7 +45,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--store", action="append", choices=PEERS, help="default: redis")
     parser.add_argument("--only", action="append", choices=(*COUNTS, "demo"), help="default: all workloads")
     parser.add_argument(
-        "--peer", action="append", choices=(*WORKERS, "none"), help="default: all that run on the store"
+        "--peer", action="append", choices=(*_LIBRARIES, "none"), help="default: all that run on the store"
     )
     parser.add_argument("--baseline", default="none", help="a commit to compare with, which the tables then show too")
     parser.add_argument("--rounds", type=int, default=3)
@@ -55,7 +55,7 @@ def parse() -> argparse.Namespace:
 
 def take(options: argparse.Namespace, trees: dict[str, Path], store: str, folder: Path) -> report.Medians:
     """Start all systems on a store, measure them in turns, and return the medians."""
-    peers = [name for name in PEERS[store] if name in (options.peer or WORKERS)]
+    peers = [name for name in PEERS[store] if name in (options.peer or _LIBRARIES)]
     costs: dict[str, dict[str, list[Cost]]] = defaultdict(lambda: defaultdict(list))
     with ExitStack() as stack:
         server: str | RabbitServer = stack.enter_context(rabbit_server(folder)) if store == "rabbitmq" else store
@@ -103,10 +103,7 @@ def main() -> None:
         folder, trees = Path(name), {report.OURS: ROOT}
         folder.chmod(0o755)  # RabbitMQ may run as another user
         if options.baseline != "none":
-            command = ["git", "archive", options.baseline, "src", "shim/src", "examples"]
-            archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=True).stdout
-            subprocess.run(["tar", "-x", "-C", name], input=archive, check=True)
-            trees[options.baseline] = folder
+            trees[options.baseline] = extract(options.baseline, folder)
         for store in [] if options.only == ["demo"] else options.store or ["redis"]:
             medians = take(options, trees, store, folder)
             show(store, report.table(medians, options.baseline))

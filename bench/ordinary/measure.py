@@ -33,7 +33,9 @@ WORKERS = {
     "dramatiq": ("-m dramatiq bench.ordinary.on_dramatiq --processes 2",),
     "huey": ("-m huey.bin.huey_consumer bench.ordinary.on_huey.huey -w 2 -k process -q",),
     "procrastinate": ("-m bench.ordinary.on_procrastinate",) * 2,
+    "durable": (f"-m celeriac -A bench.ordinary.on_durable worker {_QUIET} -l warning",),
 }
+"""The worker commands for each module `on_NAME`."""
 PEERS = {
     "redis": ("celery", "taskiq", "dramatiq", "huey"),
     "sqlite": (),
@@ -42,6 +44,7 @@ PEERS = {
 }
 """The libraries that run beside Celeriac on each store."""
 _WAIT_S = 45.0
+_WARM_UP = 20
 _COMMIT_S = 0.02
 """Time for the outcomes of the last tasks to be stored, before the CPU time is read."""
 
@@ -118,7 +121,8 @@ class System:
             raise self._failure("the client ended")
         return list(json.loads(line))
 
-    def _call(self, name: str, times: int, *arguments: int) -> list[float]:
+    def call(self, name: str, times: int, *arguments: int) -> list[float]:
+        """Make one of `calls` several times in the client, and return the seconds of each."""
         assert self._client.stdin is not None
         self._client.stdin.write(json.dumps([name, times, arguments]).encode() + b"\n")
         self._client.stdin.flush()
@@ -136,12 +140,16 @@ class System:
     def _cpu_s(self) -> float:
         return sum(map(cpu_s, (*self._pids, self._client.pid))) + sum(map(tree_cpu_s, self._servers))
 
-    def warm_up(self) -> None:
-        """Wait until the workers run tasks."""
-        self._call("order", 20)
-        self._call("empty", 20)
-        self._wait_for(40)
-        self._call("trip", 5)
+    def worker_pids(self) -> list[int]:
+        """Return the processes of all workers."""
+        return [pid for worker in self._workers for pid in tree(worker.pid)]
+
+    def warm_up(self, names: Sequence[str] = ("order", "empty")) -> None:
+        """Wait until the workers run these workloads, each of which counts once."""
+        for name in names:
+            self.call(name, _WARM_UP)
+        self._wait_for(_WARM_UP * len(names))
+        self.call("trip", 5)
 
     @contextmanager
     def _paused(self) -> Iterator[None]:
@@ -160,17 +168,17 @@ class System:
 
     def measure(self, name: str, count: int) -> dict[str, Cost]:
         """Run a workload of `count` units, and return the cost per unit of each of its rows."""
-        self._pids = [pid for worker in self._workers for pid in tree(worker.pid)]
+        self._pids = self.worker_pids()
         scale, before = 1e6 / count, self._cpu_s()
         if name in {"chord", "trip"}:
             wall = (
-                self._call(name, 1, count)[0] / count if name == "chord" else statistics.median(self._call(name, count))
+                self.call(name, 1, count)[0] / count if name == "chord" else statistics.median(self.call(name, count))
             )
             return {name: Cost(wall * 1e6, (self._cpu_s() - before) * scale)}
         goal = self._counter.total() + count * (3 if name == "chain" else 1)
         with self._paused():
             before = self._cpu_s()
-            send_s = sum(self._call(name, count))
+            send_s = sum(self.call(name, count))
             sent, began = self._cpu_s(), time.perf_counter()
         self._wait_for(goal)
         run_s = time.perf_counter() - began
@@ -179,6 +187,14 @@ class System:
             f"{name} send": Cost(send_s * scale, (sent - before) * scale),
             f"{name} run": Cost(run_s * scale, (self._cpu_s() - sent) * scale),
         }
+
+
+def extract(commit: str, folder: Path) -> Path:
+    """Write the sources of a commit to a folder, and return that."""
+    command = ["git", "archive", commit, "src", "shim/src", "examples"]
+    archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=True).stdout
+    subprocess.run(["tar", "-x", "-C", folder], input=archive, check=True)
+    return folder
 
 
 def demo_ratio(source: Path) -> float:
