@@ -162,6 +162,9 @@ class Journal(Struct, frozen=True, omit_defaults=True):
     signals: int = 0
     """Counts the revocations and the ends of calls."""
     revocation: Revocation = ""
+    may_be_in_step: bool = False
+    """Set when a run is revoked or taken over, until its step has ended. That step may have had its effect, so the next
+    run repeats it before it raises `Cancelled`."""
     wait: Wait | None = None
     has_timers: bool = False
     end: str = ""
@@ -174,6 +177,11 @@ class Journal(Struct, frozen=True, omit_defaults=True):
     """The copy id of a kept failure that the sender's message has resumed in its place, possibly without a lease."""
     result: Payload | None = None
     """The return value."""
+
+    @property
+    def is_running(self) -> bool:
+        """Whether a run has claimed it, and has neither suspended nor ended the task. That run may be lost."""
+        return self.owner is not None and self.wait is None and not self.end
 
     @property
     def is_over(self) -> bool:
@@ -296,6 +304,8 @@ def claimed(journal: Journal, message: Claimant, token: str, now: float) -> Jour
         )
     elif message.copy == journal.displaced or (journal.end and not message.copy and journal.ended_by):
         journal = replace(journal, displaced=None if message.copy else journal.ended_by)
+    if not is_new and journal.is_running and not journal.revocation:
+        journal = replace(journal, may_be_in_step=True)
     is_call = is_new or not message.copy
     return replace(
         journal,
@@ -316,7 +326,12 @@ def revoked(journal: Journal, revocation: Revocation) -> Journal | None:
     """Record a revocation, which ends a wait. Return None if that changes nothing."""
     if journal.is_over or journal.revocation in (revocation, "terminate"):
         return None
-    return replace(journal, revocation=revocation, signals=journal.signals + 1)
+    return replace(journal, revocation=revocation, may_be_in_step=journal.is_running, signals=journal.signals + 1)
+
+
+def between_steps(journal: Journal) -> Journal:
+    """Record that no step is running."""
+    return replace(journal, may_be_in_step=False) if journal.may_be_in_step else journal
 
 
 # ---------------------------------------------------------------- entries
@@ -415,7 +430,7 @@ def with_refusal(journal: Journal, event_id: int, refusal: str) -> Journal:
 
 def suspended(journal: Journal, wait: Wait) -> Journal:
     """Record a suspension."""
-    return replace(journal, wait=wait, has_timers=True)
+    return replace(between_steps(journal), wait=wait, has_timers=True)
 
 
 def ended(journal: Journal, state: str, copy: str, now: float, result: Payload | None = None) -> Journal:

@@ -84,6 +84,55 @@ def test_a_task_that_is_revoked_before_its_start_does_not_run(app, sandbox, did)
     assert (result.state, did) == ("REVOKED", [])
 
 
+@pytest.mark.parametrize(("point", "holds"), [("before_record", 2), ("after_record", 1)])
+def test_a_step_that_a_kill_interrupts_after_a_revocation_still_ends_and_is_undone(app, sandbox, did, point, holds):
+    def hold():
+        did("hold")
+        result.revoke()
+
+    @app.task(durable=True)
+    def task():
+        durable.step("hold", hold)
+        try:
+            durable.step("ship", did, "ship")
+        except durable.Cancelled:
+            durable.step("release", did, "release")
+            raise
+
+    sandbox.crash_at(point, task, step="hold")
+    result = task.delay()
+    sandbox.drain()
+    assert (result.state, did) == ("REVOKED", ["hold"] * holds + ["release"])
+
+
+def test_a_loop_that_is_killed_after_a_revocation_ends_only_its_item(app, sandbox, did):
+    def items(_last):
+        for number in range(5):
+            did(number)
+            if did == ["charge", 0]:
+                result.revoke()
+                sandbox.kill()
+            yield number
+
+    result = saga(app, did, lambda: durable.loop("items", items)).delay()
+    sandbox.advance(70)
+    assert (result.state, did) == ("REVOKED", ["charge", 0, 0, "refund"])
+
+
+def test_a_step_that_is_killed_after_a_revocation_and_then_fails_is_not_retried(app, sandbox, did):
+    def hold():
+        did("hold")
+        if did == ["charge", "hold"]:
+            result.revoke()
+            sandbox.kill()
+        raise ConnectionError
+
+    step = durable.Step("hold", autoretry_for=(ConnectionError,), default_retry_delay=1000)
+    result = saga(app, did, lambda: durable.step(step, hold)).delay()
+    sandbox.advance(70)
+    assert (result.state, did) == ("REVOKED", ["charge", "hold", "hold", "refund"])
+
+
 def test_a_loop_stops_after_its_current_item(app, sandbox, did):
     def items(_last):
         for number in range(5):

@@ -209,6 +209,7 @@ class DurableCall(ABC):
         run = self.run
         after = self._latest_key() if run.branches.has_others else ""
         run.order.last_key = self.key
+        run.note_step_end(self.key)
         return RecordedStep(self.kind, self._started_at, run.now(), outcome, payload, after, **more)
 
     def _latest_key(self) -> str:

@@ -92,6 +92,8 @@ class DurableRun:
         """The calls that have raised `Cancelled`."""
         self.signals = stored.journal.signals
         """`Journal.signals` when a call last looked for a revocation."""
+        self.repeats_lost_steps = stored.journal.may_be_in_step
+        """Whether an earlier run is lost, and this one has not yet ended the steps that it may have been in."""
         self.transactions: TransactionCheck | None = None
         """None outside the body."""
         self._on_record = on_record
@@ -210,7 +212,7 @@ class DurableRun:
     def should_pause(self) -> bool:
         """Whether to continue in a new message: the worker is stopping, or progress has reset the crash count."""
         context = self.run.context
-        if self.is_eager or self.running:
+        if self.is_eager or self.running or self.repeats_lost_steps:
             return False
         return context.is_stopping or (self._has_progress and context.attempt > 1)
 
@@ -218,6 +220,12 @@ class DurableRun:
         """Give the task its retries and its crashes anew."""
         self._has_progress = True
         self.run.context.retries = 0
+
+    def note_step_end(self, key: str) -> None:
+        """Note that a call or an item has ended. If no other is running, a revocation need not wait for any."""
+        if self.running <= {key}:
+            self.repeats_lost_steps = False
+            self.writer.add(rules.between_steps)
 
     def note_recorded(self, key: str, duration_s: float) -> None:
         """Count a call that has ended for good."""

@@ -41,6 +41,7 @@ class _Work(DurableCall):
         self._args = args
         self._kwargs = kwargs
         self._converters = converters_of(function)
+        self._has_attempted = False
         if options:
             warn_of_unused_retries(run.task, name, options)
 
@@ -51,14 +52,17 @@ class _Work(DurableCall):
     async def _advance(self) -> None:
         run = self.run
         if await self._is_cancelled():
-            await self._record("cancelled")
-            return
+            if self._has_attempted or not run.repeats_lost_steps:
+                await self._record("cancelled")
+                return
+            run.signals -= 1  # the revocation counts as unseen, so it ends the wait for a retry
         retry_at = self._begun().retry_at
         if retry_at is not None and not rules.is_due(retry_at, run.now()):
             await self._wait_for_retry(retry_at)
         if run.should_pause:
             await run.suspend(self._driver, Suspension())
         run.running.add(self.key)
+        self._has_attempted = True
         try:
             await self._attempt()
         except run.run.propagates as error:
@@ -159,6 +163,8 @@ class LoopCall(_Work):
         """Return whether `_advance` has to act between two items, where the loop does not count as running."""
         running = self.run.running
         running.discard(self.key)
+        if self.run.repeats_lost_steps:
+            self.run.note_step_end(self.key)
         must_stop = await self._is_cancelled() or self.run.should_pause
         running.add(self.key)
         return must_stop
