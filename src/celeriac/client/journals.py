@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -25,9 +25,10 @@ from celeriac.model.errors import (
 )
 from celeriac.model.ids import new_id
 from celeriac.model.message import Message
-from celeriac.model.ports import AtomicKvStore
+from celeriac.model.ports import AtomicKvStore, Serializer
 from celeriac.model.shield import shielded
 from celeriac.runtime.batches import batched
+from celeriac.settings import Settings
 from celeriac.settings.adapters import result_formats
 from celeriac.settings.serializers import result_serializer
 from celeriac.wire.exceptions import caught_error_record
@@ -44,6 +45,24 @@ _KEYS_PER_READ = 500
 _encode = msgspec.msgpack.Encoder().encode
 _decode_journal = msgspec.msgpack.Decoder(Journal).decode
 _decode_page = msgspec.msgpack.Decoder(dict[str, RecordedStep]).decode
+
+
+class _JournalSettings(NamedTuple):
+    """The settings that every step needs, read once."""
+
+    result_expires_s: float | None
+    value_bytes_max: int | None
+    accepted: frozenset[str]
+    """The formats of values."""
+
+
+def _journal_settings(conf: Settings) -> _JournalSettings:
+    formats = conf.derived(result_formats)
+    return _JournalSettings(
+        result_expires_s=conf.seconds("result_expires"),
+        value_bytes_max=conf["task_body_bytes_max"],
+        accepted=frozenset({*formats.accepted, formats.written, "encrypted"}),
+    )
 
 
 def journal_key(task_id: str, task: str = "") -> str:
@@ -82,6 +101,14 @@ class StoredJournal:
     def _store(self) -> AtomicKvStore:
         return self.app.state_store.open("a durable task")
 
+    @cached_property
+    def _settings(self) -> _JournalSettings:
+        return self.app.conf.derived(_journal_settings)
+
+    @cached_property
+    def _serializer(self) -> Serializer:
+        return result_serializer(self.app.conf, self.is_encrypted)
+
     def of_further_task(self, task: str) -> StoredJournal:
         """Return the journal of another task with the same id."""
         return StoredJournal(self.app, self.task_id, task, is_encrypted=self.is_encrypted)
@@ -98,6 +125,8 @@ class StoredJournal:
 
     def read_pages(self) -> None:
         """Complete `steps`. Raises JournalLost if a page is missing."""
+        if not self.journal.pages:
+            return
         pages = [page for page in self.journal.pages if page not in self._known_pages]
         earlier = [self._decoded(_decode_page, data) for data in self._read_pages(pages)]
         if earlier:
@@ -126,13 +155,13 @@ class StoredJournal:
         steps = journal.steps
         journal = self._paged(journal)
         data = _encode(journal)
-        result_expires_s = self.app.conf.seconds("result_expires")
+        result_expires_s = self._settings.result_expires_s
         if not self._store.compare_and_set(self._key, self._data, data, rules.lifetime_s(journal, result_expires_s)):
             return False
         self._remember(journal, data)
         self.steps.update(steps)
-        self._known_pages.update(journal.pages[len(before.pages) :])
         if before.pages or journal.pages:
+            self._known_pages.update(journal.pages[len(before.pages) :])
             with suppress(BackendError, JournalLost):  # pages expire by themselves
                 self._tidy_pages(before, result_expires_s)
         return True
@@ -187,10 +216,9 @@ class StoredJournal:
 
     def encode(self, value: Any) -> Payload:
         """Encode a value with the result serializer. Raises EncodeError, also if the value is too large."""
-        conf = self.app.conf
-        serializer = result_serializer(conf, self.is_encrypted)
+        serializer = self._serializer
         data = serializer.dumps([value])  # a custom serializer may accept only containers
-        require_fit(len(data), conf["task_body_bytes_max"], "the value")
+        require_fit(len(data), self._settings.value_bytes_max, "the value")
         return Payload(serializer.content_type, data)
 
     def encode_error(self, error: BaseException) -> Payload:
@@ -201,8 +229,7 @@ class StoredJournal:
         """Decode a value, accepting the formats of results. Raises DecodeError."""
         if payload is None:
             return None
-        formats = self.app.conf.derived(result_formats)
-        found = load_body(payload.data, payload.content_type, accept=formats.accepted | {formats.written, "encrypted"})
+        found = load_body(payload.data, payload.content_type, accept=self._settings.accepted)
         if not isinstance(found, (list, tuple)) or len(found) != 1:
             raise DecodeError("the recorded value is malformed")
         return found[0]

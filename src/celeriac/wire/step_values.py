@@ -6,6 +6,7 @@ import inspect
 from collections.abc import Callable
 from contextlib import suppress
 from functools import lru_cache, partial
+from types import FunctionType
 from typing import Any, NamedTuple
 
 from celeriac.model.introspection import resolved_hints, signature_of
@@ -25,6 +26,8 @@ def converters_of(function: Any) -> StepConverters:
     """Return the converters of any callable. A class returns its own instances."""
     while isinstance(function, partial):
         function = function.func
+    if isinstance(function, FunctionType):
+        return _converters_of_function(function, is_method=False)
     if isinstance(function, type):
         return StepConverters(value=make_strict_converter(function))
     if hasattr(type(function), "apply_async"):  # a task
@@ -32,9 +35,13 @@ def converters_of(function: Any) -> StepConverters:
     if callable(function) and not inspect.isroutine(function):
         function = function.__call__
     plain = getattr(function, "__func__", function)
-    if not inspect.isfunction(plain) or plain.__name__ == "<lambda>":
+    if not isinstance(plain, FunctionType):
         return StepConverters()
-    return _read_converters(plain, is_method=plain is not function)
+    return _converters_of_function(plain, is_method=plain is not function)
+
+
+def _converters_of_function(function: FunctionType, *, is_method: bool) -> StepConverters:
+    return StepConverters() if function.__name__ == "<lambda>" else _read_converters(function, is_method=is_method)
 
 
 @lru_cache(maxsize=1024)
