@@ -10,12 +10,14 @@ store's audit log and the tasks' own run logs.
   log counts them as they are written, using SQLite triggers or the server's own reports.
 - *Silently repeated*: a task that was restarted more often than the workers logged.
 - *Out of order*: a task that was started before an earlier one of its key was over, or that repeated a recorded step.
+- *Wrong refund*: a durable task that was revoked after its charge and did not refund it, or that refunded in any other case.
 - *Recovery*: the time from the kill of a process until every task that it held is running again or done; see
   `celeriac.chaos.verdict.recoveries`.
 """
 
 from __future__ import annotations
 
+import heapq
 import json
 import random
 import secrets
@@ -26,7 +28,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal, NamedTuple
 
 from msgspec import Struct
 
@@ -60,6 +62,9 @@ _BATCH = 500
 """Tasks per `app.batch()`, typical of a busy client."""
 _READ = 500
 _DURABLE_PER_SLOT = 20
+_SENT_TWICE_SHARE = 0.25
+_CANCELLED_SHARE = 0.25
+"""The shares of durable tasks that are sent twice and revoked. A task may be in both."""
 _POLL_S = 0.05
 _COUNT_EACH_S = 0.25
 _STALLED_S = 2.0
@@ -170,6 +175,8 @@ class _ChaosRun:
             settings=plan.settings,
             workload=plan.workload,
         )
+        self._finished: set[str] = set()
+        """The durable tasks that were seen to have a final result."""
         self._began_at = time.monotonic()
         # Audit log timestamps use the wall clock.
         self._wall_s = time.time() - self._began_at
@@ -192,8 +199,9 @@ class _ChaosRun:
             self._began_at = time.monotonic()
             producer = _Producer(app, self._ids, self._plan, self._rng.random(), self._audit_log.reply_to)
             stack.callback(producer.stop)
-            self._kill_until_done(cluster, producer)
+            self._kill_until_done(app, cluster, producer)
             duration_s = time.monotonic() - self._began_at
+            producer.stop()
             problems: list[str] = []
             if down := cluster.await_up():
                 problems.append(f"{down} workers did not restart")
@@ -207,7 +215,7 @@ class _ChaosRun:
                 problems.append(f"{left_behind} worker processes were left behind")
             if cluster.unexpected_exits:
                 problems.append(f"{cluster.unexpected_exits} workers exited without being killed")
-            return judge(self._evidence(app, cluster, duration_s, problems), self._plan.recovery_max_s)
+            return judge(self._evidence(app, cluster, producer, duration_s, problems), self._plan.recovery_max_s)
 
     def _close_audit_log(self, app: Celeriac) -> None:
         # If the store itself failed, that error has already been reported.
@@ -222,7 +230,7 @@ class _ChaosRun:
                 if self._config.queue in record.queues:
                     app.operations.workers.dismiss(record.name)
 
-    def _kill_until_done(self, cluster: ChaosCluster, producer: _Producer) -> None:
+    def _kill_until_done(self, app: Celeriac, cluster: ChaosCluster, producer: _Producer) -> None:
         """Kill processes until all tasks are done or progress stops. Raises ChaosError, also if sending failed."""
         plan = self._plan
         kill_at = time.monotonic() + self._next_kill_s()
@@ -238,7 +246,7 @@ class _ChaosRun:
             if now - counted_at >= _COUNT_EACH_S:
                 counted_at = now
                 before = done
-                done = self._audit_log.completed()
+                done = self._count_done(app, producer.sent)
                 if done != before or moved_at == 0.0:
                     moved_at = now
                 self._watch(ChaosProgress(producer.sent, done, plan.tasks, len(cluster.kills), now - self._began_at))
@@ -257,10 +265,20 @@ class _ChaosRun:
                     return
             _sleep(_POLL_S)
 
+    def _count_done(self, app: Celeriac, sent: int) -> int:
+        if self._plan.workload != "durable":
+            return self._audit_log.completed()
+        # Duplicates and revocations add records to the audit log.
+        unfinished = [each for each in self._ids[:sent] if each not in self._finished]
+        self._finished.update(_read_final_results(app, unfinished))
+        return len(self._finished)
+
     def _next_kill_s(self) -> float:
         return self._plan.kill_each_s * self._rng.uniform(*_JITTER)
 
-    def _evidence(self, app: Celeriac, cluster: ChaosCluster, duration_s: float, problems: list[str]) -> Evidence:
+    def _evidence(
+        self, app: Celeriac, cluster: ChaosCluster, producer: _Producer, duration_s: float, problems: list[str]
+    ) -> Evidence:
         if damage := self._audit_log.damage():
             problems.append(f"the store is damaged: {damage}")
         return Evidence(
@@ -284,6 +302,8 @@ class _ChaosRun:
             keys={each: self._plan.key_of(number) for number, each in enumerate(self._ids)}
             if self._plan.workload == "ordered"
             else {},
+            sent_twice=frozenset(producer.sent_twice),
+            cancelled=frozenset(producer.cancelled),
         )
 
     def _claims(self) -> list[ClaimInterval]:
@@ -361,8 +381,16 @@ def _final_results_from_replies(records: Sequence[RecordEntry]) -> dict[str, Fin
     return finals
 
 
+class _Disturbance(NamedTuple):
+    """What is done to a durable task once `after_done` tasks are done."""
+
+    after_done: int
+    number: int
+    action: Literal["send", "revoke"]
+
+
 class _Producer(threading.Thread):
-    """Thread that sends all tasks while the workers run."""
+    """Thread that sends all tasks while the workers run. It also sends some durable tasks again, and revokes some."""
 
     def __init__(self, app: Celeriac, ids: Sequence[str], plan: ChaosPlan, seed: float, reply_to: str) -> None:
         super().__init__(name="chaos-sender", daemon=True)
@@ -380,30 +408,59 @@ class _Producer(threading.Thread):
         self.sent = 0
         self.done = 0
         """Number of tasks that no longer count towards the backlog."""
+        self.sent_twice: set[str] = set()
+        self.cancelled: set[str] = set()
+        self._disturbances: list[_Disturbance] = []
+        """A heap."""
         self.start()
 
     def run(self) -> None:
-        """Send tasks until all are sent or `stop` is called."""
+        """Send tasks until all are sent and disturbed, or `stop` is called."""
         try:
-            tasks = [self._app.tasks[name] for name in self._names]
-            while self.sent < len(self._ids) and not self._stopping.is_set():
+            while (self.sent < len(self._ids) or self._disturbances) and not self._stopping.is_set():
                 end = min(self.sent + _BATCH, self.done + self._backlog, len(self._ids))
                 if end == self.sent:
                     self._stopping.wait(_POLL_S)
                 with self._app.batch():
-                    for number, task_id in enumerate(self._ids[self.sent : end], self.sent):
-                        seconds = round(self._rng.uniform(0.0, 2 * self._plan.task_s), 6)
-                        args = (seconds, self._plan.key_of(number))
-                        tasks[number % len(tasks)].apply_async(args, task_id=task_id, reply_to=self._reply_to)
+                    for number in range(self.sent, end):
+                        self._send(number)
+                        self._plan_disturbances(number)
                 self.sent = end
+                while self._disturbances and self._disturbances[0].after_done <= self.done:
+                    self._disturb(heapq.heappop(self._disturbances))
         except BaseException as exc:  # noqa: BLE001 - raised again in the main thread
             self._error = exc
 
+    def _send(self, number: int) -> None:
+        task = self._app.tasks[self._names[number % len(self._names)]]
+        seconds = round(self._rng.uniform(0.0, 2 * self._plan.task_s), 6)
+        task.apply_async((seconds, self._plan.key_of(number)), task_id=self._ids[number], reply_to=self._reply_to)
+
+    def _plan_disturbances(self, number: int) -> None:
+        """Choose moments from now until about the task's end, which is when `number` tasks are done."""
+        if self._plan.workload != "durable":
+            return
+        earliest = min(self.done, number)
+        if self._rng.random() < _SENT_TWICE_SHARE:
+            heapq.heappush(self._disturbances, _Disturbance(self._rng.randint(earliest, number), number, "send"))
+        if self._rng.random() < _CANCELLED_SHARE:
+            heapq.heappush(self._disturbances, _Disturbance(self._rng.randint(earliest, number), number, "revoke"))
+
+    def _disturb(self, disturbance: _Disturbance) -> None:
+        task_id = self._ids[disturbance.number]
+        if disturbance.action == "send":
+            self.sent_twice.add(task_id)
+            self._send(disturbance.number)
+        else:
+            self.cancelled.add(task_id)
+            self._app.control.revoke(task_id)
+
     def finished(self) -> bool:
-        """Return whether all tasks are sent. Raises ChaosError if sending failed."""
+        """Return whether all tasks are sent and disturbed. Raises ChaosError if sending failed."""
+        has_ended = not self.is_alive()
         if self._error is not None:
             raise ChaosError(f"sending failed: {self._error}") from self._error
-        return self.sent == len(self._ids)
+        return has_ended
 
     def stop(self) -> None:
         """Stop before the next batch. Idempotent."""

@@ -37,7 +37,11 @@ TASKS_OF_POOL: dict[str, tuple[str, ...]] = {
 }
 """The task names to send, in rotation, for each pool."""
 Workload = Literal["plain", "ordered", "durable"]
-"""The kind of tasks: independent ones, ones with `ordered_by`, or durable ones with two steps and a sleep."""
+"""The kind of tasks: independent ones, ones with `ordered_by`, or durable ones that charge, sleep and ship."""
+CHARGE = 0
+SHIP = 1
+REFUND = 2
+"""The numbers of a durable task's steps. It refunds instead of shipping if it is cancelled after its charge."""
 _KEEP_S = 86400.0
 """Result expiry, longer than any chaos test."""
 
@@ -142,17 +146,25 @@ def make_app(url: str, queue: str, folder: str, settings: Mapping[str, Any], wor
     def work(self: Task[..., str], seconds: float, key: int) -> str:  # noqa: ARG001 - it selects the lane
         if not is_durable:
             return run_step(_id_of(self), 0, seconds)
-        durable.step("first", run_step, _id_of(self), 0, seconds / 2)
-        durable.sleep("pause", seconds)
-        return durable.step("second", run_step, _id_of(self), 1, seconds / 2)
+        durable.step("charge", run_step, _id_of(self), CHARGE, seconds / 2)
+        try:
+            durable.sleep("pause", seconds)
+            return durable.step("ship", run_step, _id_of(self), SHIP, seconds / 2)
+        except durable.Cancelled:
+            durable.step("refund", run_step, _id_of(self), REFUND, seconds / 2)
+            raise
 
     @app.task(name=COROUTINE, bind=True, **options)
     async def work_async(self: Task[..., str], seconds: float, key: int) -> str:  # noqa: ARG001 - it selects the lane
         if not is_durable:
             return await await_step(_id_of(self), 0, seconds)
-        await durable.astep("first", await_step, _id_of(self), 0, seconds / 2)
-        await durable.asleep("pause", seconds)
-        return await durable.astep("second", await_step, _id_of(self), 1, seconds / 2)
+        await durable.astep("charge", await_step, _id_of(self), CHARGE, seconds / 2)
+        try:
+            await durable.asleep("pause", seconds)
+            return await durable.astep("ship", await_step, _id_of(self), SHIP, seconds / 2)
+        except durable.Cancelled:
+            await durable.astep("refund", await_step, _id_of(self), REFUND, seconds / 2)
+            raise
 
     return app
 

@@ -17,8 +17,8 @@ from typing import Literal
 
 from msgspec import Struct
 
-from celeriac.chaos.tasks import ChaosTaskRun
-from celeriac.model.states import READY_STATES, SUCCESS
+from celeriac.chaos.tasks import CHARGE, REFUND, SHIP, ChaosTaskRun
+from celeriac.model.states import READY_STATES, REVOKED, SUCCESS
 
 KillKind = Literal["main", "node", "child"]
 CRASHES_MAX = 3
@@ -81,6 +81,10 @@ class Evidence(Struct, frozen=True):
     """How often the workers' logs name each task as repeated, or possibly repeated. None if they were not read."""
     keys: Mapping[str, int] = {}
     """The key of each task that must run in order. The ids of a key were sent in ascending order."""
+    sent_twice: frozenset[str] = frozenset()
+    """The durable tasks that were sent a second time."""
+    cancelled: frozenset[str] = frozenset()
+    """The durable tasks that were revoked, possibly too late."""
 
 
 class Recovery(Struct, frozen=True):
@@ -116,6 +120,12 @@ class ChaosReport(Struct, frozen=True):
     """The reasons for failure. Empty if the test passed."""
     out_of_order: int = 0
     """Tasks that were started before an earlier one of their key was over, or that repeated a recorded step."""
+    sent_twice: int = 0
+    revoked: int = 0
+    """Tasks that were cancelled in time, and so ended REVOKED."""
+    refunded: int = 0
+    wrong_refunds: int = 0
+    """Tasks that were revoked after their charge and did not refund it, or that refunded in any other case."""
 
     @property
     def passed(self) -> bool:
@@ -127,8 +137,12 @@ def judge(evidence: Evidence, recovery_max_s: float) -> ChaosReport:
     """Evaluate the evidence. The test fails as inconclusive if no killed process had unfinished tasks."""
     started = _starts(evidence.runs)
     completed = _count(one.id for one in evidence.completions)
-    lost = [each for each in evidence.ids if _is_lost(evidence.finals.get(each), started.get(each, 0))]
-    doubled = [each for each in evidence.ids if completed.get(each, 0) > 1]
+    states = {task_id: final.state for task_id, final in evidence.finals.items()}
+    revoked = {each for each in evidence.cancelled if states.get(each) == REVOKED}
+    unrevoked = [each for each in evidence.ids if each not in revoked]
+    lost = [each for each in unrevoked if _is_lost(evidence.finals.get(each), started.get(each, 0))]
+    doubled = [each for each in evidence.ids if completed.get(each, 0) > _completions_max(evidence, each)]
+    wrong_refunds = _wrong_refunds(evidence)
     succeeded = sum(final.state == SUCCESS for final in evidence.finals.values())
     out_of_order = _out_of_order(evidence)
     took = recoveries(evidence)
@@ -139,6 +153,7 @@ def judge(evidence: Evidence, recovery_max_s: float) -> ChaosReport:
         *([] if evidence.may_repeat else _format_problem("completed twice", doubled)),
         *_format_problem("started again without a warning in the log", _silent_repeats(evidence, started)),
         *_format_problem("out of order", out_of_order),
+        *_format_problem("wrong refunds", wrong_refunds),
         *_contradictions(evidence, completed),
         *evidence.problems,
     ]
@@ -153,7 +168,7 @@ def judge(evidence: Evidence, recovery_max_s: float) -> ChaosReport:
         succeeded=succeeded,
         lost=len(lost),
         doubled=len(doubled),
-        given_up=len(evidence.finals) - succeeded - sum(each in evidence.finals for each in lost),
+        given_up=len(evidence.finals) - succeeded - len(revoked) - sum(each in evidence.finals for each in lost),
         may_repeat=evidence.may_repeat,
         repeated=sum(count > 1 for count in started.values()),
         runs_more=sum(started.values()) - len(started),
@@ -165,7 +180,36 @@ def judge(evidence: Evidence, recovery_max_s: float) -> ChaosReport:
         duration_s=evidence.duration_s,
         problems=tuple(problems),
         out_of_order=len(out_of_order),
+        sent_twice=len(evidence.sent_twice),
+        revoked=len(revoked),
+        refunded=len({run.id for run in evidence.runs if run.step == REFUND}),
+        wrong_refunds=len(wrong_refunds),
     )
+
+
+def _completions_max(evidence: Evidence, task_id: str) -> int:
+    """Return how many final records a task may have.
+
+    A second call is answered with the result of the first, and the sender of a revocation may write REVOKED itself.
+    """
+    return 1 + (task_id in evidence.sent_twice) + (task_id in evidence.cancelled)
+
+
+def _wrong_refunds(evidence: Evidence) -> list[str]:
+    """Return the tasks whose effects do not fit their end. A step that was killed may have had its effect, or not."""
+    begun = {(run.id, run.step) for run in evidence.runs}
+    ended = {(run.id, run.step) for run in evidence.runs if run.ended_at is not None}
+    wrong: list[str] = []
+    for task_id, final in evidence.finals.items():
+        if final.state == REVOKED and (task_id, CHARGE) in begun:
+            is_right = (task_id, REFUND) in ended and (task_id, SHIP) not in begun
+        elif final.state in (REVOKED, SUCCESS):
+            is_right = (task_id, REFUND) not in begun
+        else:
+            continue  # it was given up
+        if not is_right:
+            wrong.append(task_id)
+    return wrong
 
 
 def _starts(runs: Iterable[ChaosTaskRun]) -> dict[str, int]:

@@ -83,8 +83,9 @@ def chaos(tmp_path: Path) -> Chaos:
 def test_kills_lose_nothing_and_repeat_no_completion(chaos: Chaos, pool: str, tasks: int, workload: str) -> None:
     code, report = chaos.prove("--tasks", str(tasks), "--seed", "1", "--pool", pool, "--workload", workload)
     assert (code, report["passed"], report["problems"]) == (0, True, [])
-    assert (report["sent"], report["succeeded"] + report["given_up"]) == (tasks, tasks)
-    assert (report["lost"], report["doubled"]) == (0, 0)
+    assert (report["sent"], report["succeeded"] + report["revoked"] + report["given_up"]) == (tasks, tasks)
+    assert (report["lost"], report["doubled"], report["wrong_refunds"]) == (0, 0, 0)
+    assert [report[name] > 0 for name in ("sent_twice", "revoked", "refunded")] == [workload == "durable"] * 3
     assert report["kills_felt"] >= 2
     assert 0 < report["recovery_p50_s"] <= report["recovery_p99_s"] < _RECOVERY_MAX_S
     assert chaos.folders() == []

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec import structs
 
-from celeriac.chaos.tasks import ChaosTaskRun
+from celeriac.chaos.tasks import CHARGE, REFUND, SHIP, ChaosTaskRun
 from celeriac.chaos.verdict import (
     ClaimInterval,
     Completion,
@@ -85,6 +85,56 @@ def test_a_durable_task_may_repeat_a_step_only_until_the_next_one_has_started(ag
     first = [_run("b", name, _OTHER_CHILD, at, at + 0.01) for name, at in (("b0", 4.0), ("b0 again", again_at))]
     runs = [*_GOOD.runs[:2], *first, structs.replace(_run("b", "b1", _OTHER_CHILD, 4.2, 5.2), step=1)]
     assert _judged(runs=runs, warned={"a": 1, "b": 1}) == problems
+
+
+def _with_order(state: str, steps: list[int], killed: int | None = None) -> dict[str, object]:
+    """Return the changes that add the cancelled task c, whose step `killed` has not ended."""
+    runs = [
+        ChaosTaskRun("c", "c1", _OTHER_MAIN, _OTHER_CHILD, step, None if step == killed else step + 0.5, step)
+        for step in steps
+    ]
+    return {
+        "ids": ["a", "b", "c"],
+        "finals": {**_GOOD.finals, "c": FinalResult(state, "c1")},
+        "runs": [*_GOOD.runs, *runs],
+        "completions": [*_GOOD.completions, Completion("c", state, 3.0)],
+        "cancelled": frozenset("c"),
+    }
+
+
+@pytest.mark.parametrize(
+    ("state", "steps", "killed", "problems"),
+    [
+        ("REVOKED", [], None, []),
+        ("REVOKED", [CHARGE, REFUND], None, []),
+        ("SUCCESS", [CHARGE, SHIP], None, []),
+        ("REVOKED", [CHARGE], None, ["wrong refunds"]),
+        ("REVOKED", [CHARGE], CHARGE, ["wrong refunds"]),
+        ("REVOKED", [CHARGE, REFUND], REFUND, ["wrong refunds"]),
+        ("REVOKED", [REFUND], None, ["wrong refunds"]),
+        ("REVOKED", [CHARGE, SHIP, REFUND], None, ["wrong refunds"]),
+        ("SUCCESS", [CHARGE, SHIP, REFUND], None, ["wrong refunds"]),
+    ],
+)
+def test_a_cancelled_task_must_refund_exactly_when_it_has_charged(state, steps, killed, problems):
+    assert _judged(**_with_order(state, steps, killed)) == problems
+
+
+def test_a_revoked_task_is_lost_unless_it_was_cancelled():
+    order = _with_order("REVOKED", [CHARGE, REFUND])
+    report = judge(structs.replace(_GOOD, **order), 10.0)
+    assert (report.succeeded, report.revoked, report.refunded, report.given_up) == (2, 1, 1, 0)
+    assert _judged(**order | {"cancelled": frozenset()}) == ["lost"]
+
+
+@pytest.mark.parametrize("disturbance", ["sent_twice", "cancelled"])
+def test_a_second_call_or_a_revocation_excuses_one_more_record_and_no_further_run(disturbance):
+    disturbed = {disturbance: frozenset("b"), "warned": {"a": 1}}
+    again = Completion("b", "SUCCESS", 5.4)
+    assert _judged(completions=[*_GOOD.completions, again], **disturbed) == []
+    assert _judged(completions=[*_GOOD.completions, again, again], **disturbed) == ["completed twice"]
+    runs = [*_GOOD.runs, _run("b", "b2", _OTHER_CHILD, 4.1, 4.2)]
+    assert _judged(runs=runs, **disturbed) == ["started again without a warning in the log"]
 
 
 def test_a_task_without_a_final_state_is_lost():

@@ -35,6 +35,7 @@ Examples:
   celeriac chaos                                     50,000 tasks, 8 workers, one kill per second
   celeriac chaos --tasks 2000 --workers 2 --kill-each 300ms
   celeriac chaos --workload ordered                  also check the order of the tasks of each key
+  celeriac chaos --workload durable                  also send tasks twice, and cancel some
   celeriac -A proj chaos --tasks 5000                use the broker of proj, with a separate queue
 
 Sends tasks to a separate queue while killing child, node and main processes with SIGKILL.
@@ -46,12 +47,14 @@ completed twice  tasks with more than one final result; on RabbitMQ, a kill betw
                  the result and acknowledging the message causes this
 out of order     tasks that started before an earlier one of their key was over, or durable
                  tasks that ran a recorded step again
+wrong refunds    durable tasks that were cancelled after their charge and did not refund
+                 it, or that refunded in any other case
 restarted        extra runs of tasks that a kill interrupted
 recovery         time from a kill until all of that process's tasks are running again or done
 
 \b
-Exit code: 0 if no task was lost, out of order or wrongly completed twice and recovery p99 is
-below --recovery-max; otherwise 1.
+Exit code: 0 if no task was lost, out of order, wrongly refunded or wrongly completed twice
+and recovery p99 is below --recovery-max; otherwise 1.
 """
 _REFRESH_INTERVAL_S = 0.2
 _DURATION_TYPE = DurationType(may_be_zero=False)
@@ -235,11 +238,17 @@ def _show(invocation: Invocation, plan: ChaosPlan, outcome: ChaosOutcome) -> Non
     table.add_column(justify="right")
     table.add_column(style="dim")
     kills = ", ".join(f"{count} {kind}" for kind, count in sorted(report.kills.items())) or "none"
+    durable_rows = (
+        ("sent twice", f"{report.sent_twice:,}", ""),
+        ("revoked", f"{report.revoked:,}", f"{report.refunded:,} refunded"),
+        ("wrong refunds", f"{report.wrong_refunds:,}", ""),
+    )
     rows = (
         ("tasks sent", f"{report.sent:,}", f"{report.sent / max(report.duration_s, 0.001):,.0f} per second"),
         ("lost", f"{report.lost:,}", ""),
         ("completed twice", f"{report.doubled:,}", "allowed: killed before the acknowledgement" * report.may_repeat),
         *([("out of order", f"{report.out_of_order:,}", "")] if plan.workload != "plain" else ()),
+        *(durable_rows if plan.workload == "durable" else ()),
         ("restarted", f"{report.runs_more:,}", f"extra runs of {report.repeated:,} tasks"),
         ("given up", f"{report.given_up:,}", "killed three times: dead letters"),
         ("kills", f"{sum(report.kills.values()):,}", f"{kills}; {report.kills_felt} interrupted tasks"),
@@ -249,7 +258,7 @@ def _show(invocation: Invocation, plan: ChaosPlan, outcome: ChaosOutcome) -> Non
     )
     for title, value, beside in rows:
         is_bad = value != "0" and (
-            title in {"lost", "out of order"} or (title == "completed twice" and not report.may_repeat)
+            title in {"lost", "out of order", "wrong refunds"} or (title == "completed twice" and not report.may_repeat)
         )
         table.add_row(title, Text(value, style="bold red" if is_bad else ""), Text(beside))
     console = _console(invocation)
