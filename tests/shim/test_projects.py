@@ -112,6 +112,6 @@ def test_a_site_of_django_whose_tasks_lie_in_its_apps(project):
     assert project("website").run_with_worker("website", "python", "client.py").splitlines() == ["1", "new True"]
 
 
-def test_a_durable_task_is_kept_and_resumed_despite_celerys_defaults(project):
+def test_a_durable_task_is_kept_resumed_and_cancelled_despite_celerys_defaults(project):
     printed = project("durable_orders").run_with_worker("shop", "python", "shop.py")
-    assert printed.splitlines() == ["KeyError('ship')", "1", "42 charge ship ship"]
+    assert printed.splitlines() == ["KeyError('ship')", "1", "42 charge ship ship", "REVOKED hold release"]

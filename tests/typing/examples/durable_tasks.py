@@ -11,6 +11,7 @@ from typing_extensions import assert_type
 from celeriac import Celeriac, durable, group
 
 app = Celeriac("typing")
+RETRIED = durable.Step("retried", autoretry_for=(ConnectionError,), max_retries=None, soft_time_limit=30)
 
 
 @app.task
@@ -42,6 +43,11 @@ def blocking() -> None:
     assert_type(durable.call("d", label.s(1)), str)
     assert_type(durable.call("e", group(label.s(n) for n in range(2))), list[str])
     durable.loop("f", lines, "text")
+    assert_type(durable.step(RETRIED, charge, 1), float)
+    assert_type(durable.key(RETRIED), str)
+    assert_type(durable.wait_for_any({"g": int, "h": str}, timeout=60), tuple[str, Any])
+    assert_type(durable.call(RETRIED, label.s(1), timeout=timedelta(hours=1)), str)
+    assert_type(durable.call("i", label.s(1), propagate=False), Any)
 
 
 @app.task(durable=True)
@@ -50,7 +56,11 @@ async def awaiting() -> None:
     assert_type(await durable.await_for("b", bytes), bytes)
     assert_type(await durable.acall("d", label.s(1)), str)
     await durable.aloop("f", alines, "text")
+    assert_type(await durable.astep(RETRIED, acharge, 1), float)
+    assert_type(await durable.await_for_any({"g": int}), tuple[str, Any])
+    assert_type(await durable.acall("i", label.s(1), propagate=False), Any)
 
 
-assert_type(blocking.delay().notify("b", b""), bool)
+assert_type(blocking.delay().notify("b", b"", key="click-1"), bool)
+durable.Step("a", max_retries="5")  # E: [arg-type]
 durable.step("a", charge, "text")  # E: [arg-type]

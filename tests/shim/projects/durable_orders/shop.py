@@ -1,4 +1,4 @@
-"""A project with Celery's defaults, which keep no failures and acknowledge early, and one durable task."""
+"""A project with Celery's defaults, which keep no failures and acknowledge early, and two durable tasks."""
 
 import time
 from pathlib import Path
@@ -30,12 +30,34 @@ def order():
     return value
 
 
+@app.task(durable=True, name="booking")
+def booking():
+    durable.step("hold", work, "hold")
+    try:
+        durable.wait_for("confirmation")
+    except durable.Cancelled:
+        durable.step("release", work, "release")
+        raise
+
+
+def wait_until(has_happened):
+    ends_at = time.monotonic() + 60
+    while not has_happened() and time.monotonic() < ends_at:
+        time.sleep(0.02)
+
+
 if __name__ == "__main__":
     result = order.delay()
     result.notify("go", 21)
     print(repr(result.get(60, propagate=False)))
     print(app.operations.failures.retry(result.id).count)
-    ends_at = time.monotonic() + 60
-    while not app.AsyncResult(result.id).successful() and time.monotonic() < ends_at:
-        time.sleep(0.02)
+    wait_until(lambda: app.AsyncResult(result.id).successful())
     print(app.AsyncResult(result.id).result, *Path("steps").read_text().split())
+
+    Path("steps").write_text("")
+    for _ in range(2):
+        result = booking.apply_async(task_id="booking-1")
+    wait_until(Path("steps").read_text)
+    result.revoke()
+    result.get(60, propagate=False)
+    print(result.state, *Path("steps").read_text().split())
