@@ -532,6 +532,8 @@ class AsyncResult(ResultBase, Generic[R_co]):
     ) -> None:
         """Revoke the task. A task that has not started does not run, and its state becomes REVOKED.
 
+        A durable task that has begun gets `durable.Cancelled` at its next call, and is REVOKED after its clean-up.
+
         Args:
             connection: Ignored; accepted for compatibility with Celery.
             terminate: Also stop the task if it is already running.
