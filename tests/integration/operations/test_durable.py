@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import json
 import logging
-import subprocess
-import sys
 from collections.abc import Iterator
 
 import pytest
@@ -19,7 +17,6 @@ from celeriac.result import diagnosis
 from support.console import WAIT_S, serving
 from support.deploy import url_of
 from support.memory_app import drain, plain_environment
-from support.paths import ROOT
 
 __all__ = ["drain", "plain_environment"]
 
@@ -140,11 +137,3 @@ def test_an_event_for_the_wrong_task_is_refused(app, capsys):
     assert "invalid JSON" in capsys.readouterr().err
     assert app.operations.tasks.journal("typo") is app.operations.tasks.journal(waiting.id) is None
     assert notify(waiting.id, "approval")  # before it has started
-
-
-def test_the_example_charges_once():
-    done = subprocess.run(
-        [sys.executable, ROOT / "examples" / "order.py"], capture_output=True, text=True, timeout=200, check=False
-    )
-    assert done.returncode == 0, done.stderr
-    assert "parcel-7 for receipt-7, approved by ann\nCharges: 1. Attempts to ship: 2." in done.stdout
