@@ -224,6 +224,7 @@ class DurableCall(ABC):
         self._writer.record(self.key, step)
         self.run.note_recorded(self.key, step.ended_at - step.started_at)
         await self._driver.do_io(self._writer.save)
+        self._writer.discount_loop_delay()
 
     async def _record_error(self, error: BaseException) -> None:
         """Record an error, until it is known whether the body catches it."""

@@ -162,6 +162,7 @@ class DurableRun:
             try:
                 if type(value) is CoroutineType:
                     self._begin_body(value)
+                    self.writer.discount_loop_delay()
                     value = await value
             finally:
                 # `gather` does not wait for its other steps when one has failed. Unrecorded, they would run again.

@@ -30,6 +30,8 @@ from celeriac.wire.converters import Converter
 from celeriac.wire.serialization.serializers import by_content_type, is_pickle
 
 _RELEASE_S_MIN = 1.0
+_LOOP_DELAY_S_MAX = 0.5
+"""A longer wait for the event loop means that it was blocked or frozen, and not just busy."""
 
 
 class _TakenOver(Exception):
@@ -63,6 +65,7 @@ class JournalWriter:
         self._token = stored.journal.token
         self._began_at = stored.app.times.monotonic()
         self._synced_at = time.monotonic()
+        self._seen_at = self._synced_at
         self._lock = threading.Lock()
         self._open_steps: dict[str, OpenStep] = {}
         self._steps: dict[str, RecordedStep] = {}
@@ -111,7 +114,13 @@ class JournalWriter:
     @property
     def is_stale(self) -> bool:
         """Whether a revocation or another run may have changed the journal unnoticed."""
-        return time.monotonic() - self._synced_at >= self._fresh_s
+        return time.monotonic() - self._seen_at >= self._fresh_s
+
+    def discount_loop_delay(self) -> None:
+        """Count the journal's age from now, when its caller has got the event loop back. A read would wait as long."""
+        now = time.monotonic()
+        if now - self._synced_at < _LOOP_DELAY_S_MAX:
+            self._seen_at = now
 
     def refresh(self) -> None:
         """Read the journal again."""
@@ -176,6 +185,7 @@ class JournalWriter:
             self.may_write = False
             self.fail(EncodeError, keys, f"the state store has refused the journal: {error}")
         self._synced_at = time.monotonic()
+        self._seen_at = self._synced_at
 
     # Ending the run
 
