@@ -153,3 +153,15 @@ def test_activemq_without_its_scheduler_delivers_no_message_early_and_does_not_p
         assert broker._undelivered or time.time() >= due_at
         assert take_one(broker).message.id == "late"
         assert time.time() >= due_at
+
+
+@each_system
+def test_a_silent_server_is_passed_over(system, tmp_path):
+    given = system.fresh(tmp_path)
+    with FaultyProxy(address(given)) as silent:
+        silent.stall()
+        url = f"{given['broker_url'].rpartition(':')[0]}:{silent.port};{given['broker_url']}"
+        with opened(system, {**given, "broker_url": url}) as broker:
+            broker.publish([message("a")])
+            assert take_one(broker).message.id == "a"
+        assert silent.accepted == 1

@@ -292,8 +292,5 @@ class QpidBroker(ConnectionBroker):
         store_id = f"qpid://{hosts}/{self._urls[0].path.strip('/')}/{options.get('queue_name_prefix', '')}"
         super().__init__(url, options, _TRAITS, store_id)
 
-    def _new_connection(self) -> _Connection:
-        for url in self._urls[:-1]:
-            with suppress(OSError, StoreUnavailable):  # try the next server
-                return _Connection(url, self.options, self.timeout_s, self._tls)
-        return _Connection(self._urls[-1], self.options, self.timeout_s, self._tls)
+    def _connect_to(self, url: Url) -> _Connection:
+        return _Connection(url, self.options, self.timeout_s, self._tls)

@@ -91,9 +91,9 @@ class _Connection:
         self._ended = threading.Event()
         self._client: Any = None
 
-    def open(self, urls: Sequence[Url], tls: TlsOptions | None) -> None:
-        """Connect to the first server that answers, with the credentials of the first URL."""
-        hosts = [(url.host or "localhost", url.port or 61613) for url in urls]
+    def open(self, url: Url, login: Url, tls: TlsOptions | None) -> None:
+        """Connect to the server of `url`, with the credentials of `login`."""
+        hosts = [(url.host or "localhost", url.port or 61613)]
         beat_ms = int(parse_seconds_option(self._options, ("heartbeat",), 30.0) * 1000)
         client = stomp.Connection12(
             hosts,
@@ -113,7 +113,7 @@ class _Connection:
             client.transport.receive = self._noticing_the_end(client.transport.receive)
         client.set_listener("celeriac", self)
         try:
-            client.connect(urls[0].user, urls[0].password)
+            client.connect(login.user, login.password)
         except Exception:
             if tls:
                 tls.check_certificates(hosts, self._timeout_s)
@@ -349,10 +349,10 @@ class StompBroker(ConnectionBroker):
         hosts = ",".join(sorted(f"{each.host or 'localhost'}:{each.port or 61613}" for each in self._urls))
         super().__init__(url, options, _TRAITS, f"stomp://{hosts}/{options.get('queue_name_prefix', '')}")
 
-    def _new_connection(self) -> _Connection:
+    def _connect_to(self, url: Url) -> _Connection:
         connection = _Connection(self.options, self.timeout_s, _IDLE_S + 2 * self._poll_s)
         try:
-            connection.open(self._urls, self._tls)
+            connection.open(url, self._urls[0], self._tls)
         except Exception:
             connection.close()
             raise

@@ -7,10 +7,12 @@ import time
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any, Protocol
 
-from celeriac.adapters.base.errors import StoreUnavailable
+from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
 from celeriac.adapters.base.queues import QueueItem, Received
+from celeriac.adapters.base.server_order import NoServerError, ServerOrder
 from celeriac.adapters.base.simple_broker import SimpleBroker
 from celeriac.model.message import Depth
+from celeriac.model.urls import Url
 from celeriac.wire.envelope import decode_envelope
 
 
@@ -42,17 +44,34 @@ class QueueConnection(Protocol):
 
 
 class ConnectionBroker(SimpleBroker):
-    """A `SimpleBroker` that replaces its connection after a failure. A subclass implements `_new_connection`."""
+    """A `SimpleBroker` that replaces its connection after a failure. A subclass sets `_urls` and implements `_connect_to`."""
 
+    _urls: Sequence[Url]
+    _order: ServerOrder[int]
+    """Servers are identified by their position in `_urls`."""
+    _position = 0
     _connection: QueueConnection
     _reconnecting: threading.Lock
     _used_queues: frozenset[str] = frozenset()
 
-    def _new_connection(self) -> QueueConnection:
+    def _connect_to(self, url: Url) -> QueueConnection:
         raise NotImplementedError
+
+    def _new_connection(self) -> QueueConnection:
+        if len(self._urls) == 1:
+            return self._connect_to(self._urls[0])
+        try:
+            self._position, connection = self._order.connect(
+                range(len(self._urls)), lambda position: self._connect_to(self._urls[position]), self.timeout_s
+            )
+        except NoServerError as exc:
+            errors = list(exc.errors.values())
+            raise next((each for each in errors if isinstance(each, StoreMisconfigured)), errors[-1]) from None
+        return connection
 
     def _connect(self) -> None:
         self._reconnecting = threading.Lock()
+        self._order = ServerOrder()
         self._connection = self._new_connection()
 
     def _disconnect(self) -> None:
@@ -65,6 +84,7 @@ class ConnectionBroker(SimpleBroker):
                 self._connection.close()
                 if not self._is_open:
                     raise StoreUnavailable(f"the {self.facts.name} broker was closed")
+                self._order.note_failure(self._position)
                 self._connection = self._new_connection()
             return self._connection
 
