@@ -69,7 +69,10 @@ def broker_url(conf: Settings, for_writing: bool = False) -> str:
             # Sentinels, cluster nodes or a failover list.
             return ";".join(urls)
         if len(urls) != 1:
-            raise BrokerMisconfigured("broker_url: several URLs (failover) are planned for a later version; give one")
+            raise BrokerMisconfigured(
+                "broker_url: this broker does not accept several URLs; give one (for PostgreSQL, list the hosts in it, "
+                "as in postgresql://db1:5432,db2:5432/name)"
+            )
         url = urls[0]
     return _SQLALCHEMY_SQLITE.sub("sqlite:", str(url))
 

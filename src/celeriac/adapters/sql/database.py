@@ -18,11 +18,12 @@ from sqlalchemy.engine.default import DefaultDialect
 
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.options import DEFAULT_CONNECT_TIMEOUT_S, load_credential_provider, parse_seconds_option
-from celeriac.adapters.sql import dialects
+from celeriac.adapters.base.server_order import close_unused
+from celeriac.adapters.sql import dialects, hosts
 from celeriac.adapters.sql.deadlines import Timeout, WatchedCall, current_call, socket_of
 from celeriac.adapters.sql.dialects import MYSQL, POSTGRESQL, SQLITE
 from celeriac.adapters.sql.pool import SqlPool, shared_pool
-from celeriac.adapters.sql.tls import DatabaseTls
+from celeriac.adapters.sql.tls import LIBPQ_DRIVERS, DatabaseTls
 from celeriac.model.extras import install_advice
 from celeriac.model.shield import shielded
 from celeriac.runtime.background import run_within
@@ -210,7 +211,7 @@ class Database:
             self._options["database_engine_callback"](engine)
         if self.family != SQLITE:  # after the callback, whose handlers may change the arguments
             credentials = load_credential_provider(self._options.get("credential_provider"))
-            event.listen(engine, "do_connect", partial(_connect, credentials))
+            event.listen(engine, "do_connect", partial(_connect, credentials, self._timeout_s))
             event.listen(engine, "connect", _watch_new_connection, insert=True)
         return engine
 
@@ -284,6 +285,7 @@ class Database:
         # Only a transaction has a lock timeout. Without one, each repeat would leave a session waiting on the server.
         in_transaction = mode == "write" or (self.family == POSTGRESQL and pool.has_timed_out())
         with pool.engine.connect() as conn:
+            host = conn.info.get("host")
             try:
                 call.socket = conn.info.get("socket")
                 _ping_if_idle(conn, call)
@@ -301,6 +303,8 @@ class Database:
                 return result
             except BaseException as exc:
                 call.is_lost = dialects.is_lost_connection(self.family, exc)
+                if host is not None and (call.is_expired or dialects.is_read_only(exc)):
+                    hosts.try_last(host)
                 if in_transaction and not (call.is_lost or call.is_expired):
                     _roll_back(conn)
                 raise
@@ -431,21 +435,33 @@ def _array_item(column: sa.Column[Any]) -> Any:
 
 
 def _connect(
-    credentials: Callable[[], tuple[str, str]] | None, dialect: Any, _record: Any, args: Any, kwargs: Any
+    credentials: Callable[[], tuple[str, str]] | None,
+    timeout_s: float,
+    dialect: Any,
+    record: Any,
+    args: Any,
+    kwargs: Any,
 ) -> Any:
-    """Open a driver's connection within the time that the caller has left."""
+    """Open a driver's connection within the time that the caller has left. `timeout_s` is for calls without a limit."""
 
-    def connect() -> Any:
+    def connect(arguments: Mapping[str, Any]) -> Any:
         login = {} if credentials is None else dict(zip(("user", "password"), credentials(), strict=True))
-        return dialect.connect(*args, **(kwargs | {name: value for name, value in login.items() if value}))
+        return dialect.connect(*args, **{**arguments, **{name: value for name, value in login.items() if value}})
 
-    if (call := current_call.get()) is None:
-        return connect()
+    call = current_call.get()
+    several = hosts.hosts_in(kwargs) if dialect.driver in LIBPQ_DRIVERS else []
+    if several:
+        left_s = timeout_s if call is None else call.left_s
+        host, connection = hosts.connect_to_any(several, kwargs, connect, left_s, dialect.dbapi.OperationalError)
+        record.info["host"] = host
+        return connection
+    if call is None:
+        return connect(kwargs)
     # The drivers' own timeouts are whole seconds, and leave out the name lookup or the login.
-    future = run_within(call.left_s, connect, "sql-connect")
+    future = run_within(call.left_s, partial(connect, kwargs), "sql-connect")
     if future.done():
         return future.result()
-    future.add_done_callback(lambda late: late.exception() or late.result().close())
+    future.add_done_callback(close_unused)
     raise TimeoutError
 
 
@@ -504,8 +520,11 @@ def _prepare_mysql_session(connection: Any, record: Any) -> None:
     cursor.execute("SET SESSION sql_mode = CONCAT_WS(',', NULLIF(@@sql_mode, ''), 'STRICT_ALL_TABLES')")
     cursor.execute("SELECT @@max_allowed_packet, @@version")
     record.info["packet_bytes"], version = cursor.fetchone()
-    if "MariaDB" in version:
-        cursor.execute(f"SET SESSION idle_transaction_timeout = {dialects.STALL_S}")
+    # The server does not notice that a client's machine is lost, and would keep the locks of its transaction for hours.
+    # MySQL has no timeout for transactions alone, so there an idle connection ends too, and is replaced at its next use.
+    idle = "idle_transaction_timeout" if "MariaDB" in version else "wait_timeout"
+    timeouts = (f"{name} = {dialects.MYSQL_IDLE_S}" for name in (idle, "net_read_timeout", "net_write_timeout"))
+    cursor.execute(f"SET SESSION {', '.join(timeouts)}")
     cursor.close()
 
 

@@ -17,6 +17,7 @@ from sqlalchemy.sql.functions import FunctionElement
 from sqlalchemy.types import TypeEngine
 
 from celeriac.adapters.base.errors import StoreLoginRefused, StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.sql.hosts import keepalives_for, parse_postgresql_url
 from celeriac.adapters.sql.tls import connect_error
 from celeriac.model.urls import mask_url
 
@@ -42,6 +43,8 @@ INSTALL = {
 
 STALL_S = 30
 """Seconds after which a slow statement or an abandoned transaction is given up."""
+MYSQL_IDLE_S = 15
+"""Seconds after which MySQL and MariaDB end the transaction of a client that sends nothing, and release its locks."""
 
 BEGIN = {
     # A process that freezes inside a transaction must not keep its rows locked. And the server does not notice that a
@@ -66,8 +69,9 @@ def parse_database_url(text: str, base_dir: str = "") -> tuple[str, sa.URL]:
     # SQLAlchemy ends a password at its first @, and would show the rest of it as the host.
     text = re.sub(r"^[^/]*//[^/?#]*(?=@)", lambda start: start[0].replace("@", "%40"), text)
     prefix, _, rest = text.partition("+")
+    plain = rest if prefix.lower() in {"db", "database", "sqla", "sqlalchemy"} else text
     try:
-        url = sa.engine.make_url(rest if prefix.lower() in {"db", "database", "sqla", "sqlalchemy"} else text)
+        url = parse_postgresql_url(plain) if plain.lower().startswith("postgres") else sa.engine.make_url(plain)
     except (sa_exc.ArgumentError, ValueError):
         raise StoreMisconfigured(
             f"{mask_url(text)} is not a database URL; write it as db+postgresql://user:password@host/database"
@@ -109,6 +113,8 @@ def connect_arguments(url: sa.URL, timeout_s: float) -> dict[str, Any]:
     """Return driver arguments for connecting and for keeping a connection. Those that the URL sets are left out."""
     seconds = math.ceil(timeout_s)
     libpq = {"connect_timeout": seconds, "keepalives_idle": STALL_S, "tcp_user_timeout": STALL_S * 1000}
+    if url.get_backend_name() == POSTGRESQL:
+        libpq |= keepalives_for(url)
     of_mysql = {"connect_timeout": seconds, "read_timeout": 2 * STALL_S, "charset": "utf8mb4"}
     by_driver: dict[str, Mapping[str, Any]] = {
         # Prepared statements do not work through every pooler. `Database` turns them on for direct connections.
@@ -258,12 +264,17 @@ def is_lock_timeout(exc: Exception) -> bool:
     return _code(exc) in _LOCK_TIMEOUTS
 
 
+def is_read_only(exc: BaseException) -> bool:
+    """Return whether the server has refused a write because it is not the primary."""
+    return _code(exc) in _READ_ONLY
+
+
 def needs_new_connection(exc: Exception) -> bool:
     """Return whether the server has refused a statement that another connection may be able to run.
 
     Either the server is no longer the primary, or the type of a column has changed since the statement was prepared.
     """
-    return _code(exc) in {"0A000", *_READ_ONLY}
+    return is_read_only(exc) or _code(exc) == "0A000"
 
 
 def translate(exc: Exception, where: str) -> Exception:

@@ -271,7 +271,11 @@ def _url_of(connection: Any) -> sa.URL:
     host = settings["HOST"] or None
     port = str(settings["PORT"])
     query: dict[str, Any] = {}
-    if host and host.startswith("/"):
+    if host and "," in host and connection.vendor == POSTGRESQL:
+        query = {"host": host, "port": port} if port else {"host": host}
+        host = None
+        port = ""
+    elif host and host.startswith("/"):
         query["host" if connection.vendor == POSTGRESQL else "unix_socket"] = host
         host = None
     driver = f"{connection.vendor}+{connection.Database.__name__.lower()}"

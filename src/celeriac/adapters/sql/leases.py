@@ -7,6 +7,7 @@ not expired. So a claim needs no second write, and one write renews any number o
 from __future__ import annotations
 
 import json
+import logging
 from collections.abc import Collection, Sequence
 from typing import NamedTuple, TypeAlias
 
@@ -20,7 +21,11 @@ from celeriac.adapters.sql.schema import CLAIMED, DEAD, broadcast, cancellation,
 from celeriac.model.history import Cause
 from celeriac.model.message import Receipt, Release
 
+log = logging.getLogger("celeriac.sql")
+
 _LEASE_KEEP_S = 3600.0
+_LOCKED_S = 2.0
+"""Another worker that is recovering the same claims has them locked for less than this."""
 
 _RETURNED = sa.select(m.id, m.queue, m.crashes, m.history, m.owner)
 _IS_LOST = (m.due_at < NOW, ~sa.exists().where(lease.c.owner == m.owner, lease.c.expires_at > NOW))
@@ -82,6 +87,31 @@ def recover(conn: sa.Connection, db: Database, is_claimed: IsClaimed) -> tuple[i
     held = Release(cause=Cause.HELD_BY_LOST_WORKER)
     release_or_bury(conn, [(row, crashed if (row.owner, row.id) in running else held) for row in rows])
     return len(rows), atomic.sessions_running(conn, db, [row.id for row in rows])
+
+
+class RecoveryLog:
+    """Logs that the claims of a lost worker cannot be recovered because they are locked, and when that has ended."""
+
+    def __init__(self) -> None:
+        self._locked_since: float | None = None
+        self._has_warned = False
+
+    def note_sweep(self, now: float, *, has_lost_claims: bool, requeued: int) -> None:
+        """Record the outcome of a sweep at the monotonic time `now`."""
+        if requeued and self._has_warned:
+            text = "the locks of a lost worker were released; %d of its tasks are delivered again"
+            log.warning(text, requeued, extra={"action": "lost_claims_unlocked"})
+        if requeued or not has_lost_claims:
+            self._locked_since = None
+            self._has_warned = False
+        elif self._locked_since is None:
+            self._locked_since = now
+        elif now - self._locked_since >= _LOCKED_S and not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "tasks of a lost worker are locked by an open transaction; they are taken over when the database ends it",
+                extra={"action": "lost_claims_locked"},
+            )
 
 
 def expire_cancellations(conn: sa.Connection) -> None:

@@ -9,6 +9,7 @@ from contextlib import ExitStack
 from typing import Any, NamedTuple
 
 from celeriac.adapters.base.options import parse_seconds_option
+from celeriac.adapters.sql import hosts
 from celeriac.adapters.sql.database import Database, is_direct
 from celeriac.adapters.sql.deadlines import WatchedCall
 from celeriac.runtime.backoff import Backoff
@@ -44,6 +45,7 @@ class Listener:
     def __init__(self, db: Database, channel: Callable[[], str], options: Mapping[str, Any]) -> None:
         direct = options.get("listen_url")
         self._db = Database(direct, options) if direct else db
+        self._main_db = db
         self._owns_db = bool(direct)
         self._channel = channel
         self.interval_s = parse_seconds_option(options, ("polling_interval",), _POLL_S)
@@ -129,12 +131,14 @@ class Listener:
         if self._owns_db:
             self._db.open(lambda: None)
         pool = self._db.pool
-        generation = pool.generation
+        main_pool = self._main_db.pool
+        generation = main_pool.generation
         with ExitStack() as stack:
             with pool.watching(call := WatchedCall(self._db.fixed_timeout.first_s)):
                 pooled = pool.engine.raw_connection()
                 conn = pooled.driver_connection
                 call.socket = pooled.info.get("socket")
+                host = pooled.info.get("host")
                 assert conn is not None
                 pooled.detach()
                 stack.callback(pooled.invalidate)
@@ -149,8 +153,10 @@ class Listener:
             self._has_tried.set()
             while stop.fileno() not in wait_readable([stop.fileno(), conn.fileno()], _CHECK_POOL_S):
                 # This connection sends nothing, so it cannot tell that its server is silent or no longer the primary.
-                if pool.generation != generation:
+                if main_pool.generation != generation:
                     raise ConnectionError("the other connections were given up")
+                if host is not None and hosts.has_failed(host):
+                    raise ConnectionError(f"the other connections have left {host}")
                 conn.pgconn.consume_input()
                 while (notification := conn.pgconn.notifies()) is not None:
                     self._dispatch(notification.extra.decode("utf-8", "replace"))

@@ -16,7 +16,7 @@ from celeriac.adapters.base.options import refuse_tls_options
 from celeriac.adapters.base.tls import CONTEXT_NAMES, FILE_NAMES, OPTION_NAMES, TlsOptions, parse_tls_options, tls_error
 from celeriac.model.tls import is_tls_option
 
-_LIBPQ_DRIVERS = ("psycopg", "psycopg2")
+LIBPQ_DRIVERS = ("psycopg", "psycopg2")
 _LIBPQ_PARAMETER = re.compile(r"ssl[a-z]+|ssl_m(?:in|ax)_protocol_version")
 _LIBPQ_SUPPORTS = (*FILE_NAMES, "min_version", "max_version")
 _PYMYSQL_PARAMETERS = {
@@ -50,7 +50,7 @@ class DatabaseTls:
         self._driver = driver
         in_url = {name: values[-1] for name, values in url.normalized_query.items() if is_tls_option(name)}
         self.options = None
-        if driver in _LIBPQ_DRIVERS:
+        if driver in LIBPQ_DRIVERS:
             in_url = {name: value for name, value in in_url.items() if not _LIBPQ_PARAMETER.fullmatch(name)}
             self.options = parse_tls_options("", {**options, **in_url}, supported=_LIBPQ_SUPPORTS)
         elif driver == "pymysql":
@@ -71,7 +71,7 @@ class DatabaseTls:
 
     def install(self, engine: sa.Engine) -> None:
         """Make every connection of `engine` use the options. Files are read each time, as they may be renewed."""
-        if self._driver in _LIBPQ_DRIVERS:
+        if self._driver in LIBPQ_DRIVERS:
             event.listen(engine, "do_connect", self._set_libpq_arguments)
         elif self._driver == "pymysql":
             event.listen(engine, "do_connect", self._set_pymysql_arguments)
