@@ -20,7 +20,7 @@ from celeriac.control.messages import (
     encode_request,
     reply_topic,
 )
-from celeriac.model.errors import OperationalError
+from celeriac.model.errors import BrokerRejected, ImproperlyConfigured, OperationalError
 from celeriac.model.logical_clock import LogicalClock
 from celeriac.model.ports import Bus
 from celeriac.wire.serialization.serializers import ACCEPT_DEFAULT
@@ -50,6 +50,18 @@ class ControlChannel(Struct, frozen=True):
     """The serializers accepted for replies. Requests are encoded with one of them."""
 
 
+def _stamped(channel: ControlChannel, request: Request, life_s: float) -> Request:
+    """Return the request with the logical clock and its expiry."""
+    bus_clock = channel.bus.clock
+    on_bus = None
+    if bus_clock is not None:
+        # The server may refuse to tell its time. Nodes then compare their clock with this machine's.
+        with suppress(BrokerRejected, ImproperlyConfigured):
+            bus_clock.measure_if_due()
+            on_bus = bus_clock.now() + life_s
+    return replace(request, expires_at=time.time() + life_s, expires_at_on_bus=on_bus, clock=channel.clock.forward())
+
+
 def send_request(channel: ControlChannel, request: Request) -> int | None:
     """Broadcast a request without waiting for replies.
 
@@ -61,7 +73,7 @@ def send_request(channel: ControlChannel, request: Request) -> int | None:
         EncodeError: An argument cannot be serialized.
     """
     topic = control_topic(channel.name)
-    stamped = replace(request, expires_at=time.time() + NO_REPLY_TTL_S, clock=channel.clock.forward())
+    stamped = _stamped(channel, request, NO_REPLY_TTL_S)
     return channel.bus.publish_topic(topic, encode_request(stamped, topic, channel.accept))
 
 
@@ -83,8 +95,7 @@ def request_replies(
     topic = control_topic(channel.name)
     reply_to = reply_topic(str(uuid.uuid4()), channel.name)
     deadline = time.monotonic() + timeout_s
-    expires_at = time.time() + max(timeout_s, life_s)
-    stamped = replace(request, ticket=ticket, reply_to=reply_to, expires_at=expires_at, clock=channel.clock.forward())
+    stamped = _stamped(channel, replace(request, ticket=ticket, reply_to=reply_to), max(timeout_s, life_s))
     encoded = encode_request(stamped, topic, channel.accept)
     subscription = bus.subscribe([reply_to])
     try:

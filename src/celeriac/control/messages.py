@@ -28,6 +28,7 @@ _TOPIC_CHARS_MAX = 255
 _LATE_S = 2.0
 """How long after its expiry a request is still accepted, to allow for clock skew."""
 _TIME_MAX = 1e18
+_EXPIRES_ON_BUS = "celeriac_expires"
 _MATCHERS = ("glob", "pcre")
 _REPLY_TOPIC = re.compile(r"reply\.[^/\x00-\x1f]+\.pidbox/[^/\x00-\x1f]+")
 
@@ -65,6 +66,8 @@ class Request(Struct, frozen=True, omit_defaults=True):
     """The topic for replies, or "" if none are wanted."""
     expires_at: float | None = None
     """The time in POSIX seconds after which nodes ignore the request."""
+    expires_at_on_bus: float | None = None
+    """The same time on `Bus.clock`, if the sender has read that clock. Celery does not send it."""
     clock: int = 0
     """The sender's logical clock."""
 
@@ -135,6 +138,8 @@ def encode_request(request: Request, topic: str = CONTROL_TOPIC, accept: Collect
         body["ticket"] = request.ticket
         body["reply_to"] = {"exchange": exchange, "routing_key": key}
     headers = {"clock": request.clock, "expires": request.expires_at or 0}
+    if request.expires_at_on_bus is not None:
+        headers[_EXPIRES_ON_BUS] = request.expires_at_on_bus
     return encode_broadcast_envelope(
         body, headers, exchange=topic, persistent=True, serializer=preferred_serializer(accept)
     )
@@ -151,12 +156,9 @@ def decode_request(data: bytes, accept: Collection[str] = ACCEPT_DEFAULT) -> Req
         body = msgspec.convert(message.body, _Body)
     except (msgspec.MsgspecError, RecursionError) as exc:
         raise MalformedMessage(str(exc)) from exc
-    expires = message.headers.get("expires")
+    expires_at = _time_in(message.headers, "expires")
+    expires_at_on_bus = _time_in(message.headers, _EXPIRES_ON_BUS)
     clock = message.headers.get("clock")
-    if expires is not None and (isinstance(expires, bool) or not isinstance(expires, (int, float))):
-        raise MalformedMessage("its header 'expires' is not a number")
-    if expires is not None and not -_TIME_MAX < expires < _TIME_MAX:
-        raise MalformedMessage("its header 'expires' is not a valid time")
     matcher = None if body.pattern is None else body.matcher or "glob"
     if body.pattern is not None:
         _check_pattern(body.pattern, matcher)
@@ -173,9 +175,21 @@ def decode_request(data: bytes, accept: Collection[str] = ACCEPT_DEFAULT) -> Req
         matcher=matcher,
         ticket=body.ticket or "",
         reply_to=reply_to,
-        expires_at=float(expires) if expires else None,
+        expires_at=expires_at,
+        expires_at_on_bus=expires_at_on_bus,
         clock=clock if isinstance(clock, int) else 0,
     )
+
+
+def _time_in(headers: Mapping[str, Any], name: str) -> float | None:
+    value = headers.get(name)
+    if value is None:
+        return None
+    if isinstance(value, bool) or not isinstance(value, (int, float)):
+        raise MalformedMessage(f"its header {name!r} is not a number")
+    if not -_TIME_MAX < value < _TIME_MAX:
+        raise MalformedMessage(f"its header {name!r} is not a valid time")
+    return float(value) or None
 
 
 def _check_pattern(pattern: str, matcher: str | None) -> None:

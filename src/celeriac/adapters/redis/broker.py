@@ -54,6 +54,7 @@ from celeriac.model.message import (
     SettleResult,
 )
 from celeriac.model.ports import Broker
+from celeriac.model.server_clock import ServerClock
 
 _SWEEP_S = 0.5
 """Interval between sweeps while `take` blocks, for programs that run no node."""
@@ -103,6 +104,8 @@ class RedisBroker(Broker):
 
         unnamed = Entities()
         self.bus = RedisBus(address, maintenance, keys, options)
+        self._clock = ServerClock(maintenance.server_time)
+        self.bus.clock = self._clock
         self.topology = RedisExchanges(maintenance, keys, self.bus, options.get("entities") or (lambda: unnamed))
         self.backlog = RedisBacklog(shared, keys)
         self.failures = RedisFailures(shared, keys)
@@ -186,6 +189,10 @@ class RedisBroker(Broker):
     def _enable_connections(self, is_enabled: bool) -> None:
         self._shared.is_enabled = is_enabled
         self._maintenance.is_enabled = is_enabled
+
+    def server_clock(self) -> ServerClock:
+        """Return the server's clock, by which messages are due."""
+        return self._clock
 
     def notices(self) -> Sequence[str]:
         """Return warnings about the server's durability and topology."""

@@ -8,6 +8,7 @@ import threading
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, NamedTuple
 
 import sqlalchemy as sa
@@ -31,7 +32,7 @@ from celeriac.adapters.sql.bus import SqlBus
 from celeriac.adapters.sql.database import BATCH_ROWS, ENGINE_OPTIONS, Database, Row
 from celeriac.adapters.sql.deadlines import Timeout
 from celeriac.adapters.sql.delays import LOOKUP_EACH_S
-from celeriac.adapters.sql.dialects import MYSQL, ORACLE, POSTGRESQL, STALL_S
+from celeriac.adapters.sql.dialects import MYSQL, NOW, ORACLE, POSTGRESQL, STALL_S
 from celeriac.adapters.sql.failures import SqlFailures
 from celeriac.adapters.sql.lane_views import SqlLanes
 from celeriac.adapters.sql.listener import Listener
@@ -54,6 +55,7 @@ from celeriac.model.facts import BrokerFacts
 from celeriac.model.ids import random_id
 from celeriac.model.message import Ack, Claim, Delivery, Message, Receipt, Release, Settlement, SettleResult
 from celeriac.model.ports import Broker
+from celeriac.model.server_clock import ServerClock
 from celeriac.system.fork import after_fork_each
 
 _CLEAN_EACH_S = 60.0
@@ -114,6 +116,8 @@ class SqlBroker(Broker):
         self._dead_expires_s = options.get("dead_expires_s", DEFAULT_DEAD_EXPIRES_S)
         self._clean_at = -math.inf
 
+        self._clock = ServerClock(partial(db.read, _read_clock, timeout=self._lease_timeout))
+        self._recovery_log = leases.RecoveryLog()
         self._messages = Messages(db)
         self._bounds = self._messages.bounds
         self._lane_claims = self._messages.lanes
@@ -124,11 +128,18 @@ class SqlBroker(Broker):
         self._claim_numbers = itertools.count()
 
         self.wakeups = self._wakeups = SqlWakeups(
-            db, self._listener, self._bounds, outages=self._outages, lease_s=self._lease_s, timeout=self._lease_timeout
+            db,
+            self._listener,
+            self._bounds,
+            clock=self._clock,
+            outages=self._outages,
+            lease_s=self._lease_s,
+            timeout=self._lease_timeout,
         )
         self.admin = SqlAdmin(db, self._results, self.wakeups, worker_timeout=self._lease_timeout)
         self.backlog = SqlBacklog(db)
         self.bus = SqlBus(db, self._listener)
+        self.bus.clock = self._clock
         self.failures = SqlFailures(db)
         self.lanes = SqlLanes(db, self._lane_claims, self.wakeups)
         self.transactions = SqlTransactions(db, self._for_tasks)
@@ -184,6 +195,10 @@ class SqlBroker(Broker):
         """Create the tables of the broker and of a backend in the same database, and return the statements."""
         return self._tables.migrate(may_upgrade=may_upgrade, is_dry_run=is_dry_run)
 
+    def server_clock(self) -> ServerClock:
+        """Return the server's clock, by which messages are due."""
+        return self._clock
+
     def publish(self, messages: Sequence[Message]) -> None:
         """Store all of `messages` in one transaction, or none. After an error with `maybe_sent`, either may be true."""
         if not messages:
@@ -191,7 +206,7 @@ class SqlBroker(Broker):
         timeout = Timeout(self.database.fixed_timeout.first_s + len(messages) // _SLOWEST_ROWS_PER_S)
         self._tables.require(schema.BROKER, timeout)
         try:
-            self._write_once(self._messages.insert, rows_of(messages), timeout=timeout)
+            self._write_once(self._messages.insert, rows_of(messages, self._clock.offset_s), timeout=timeout)
         except StoreUnavailable as exc:
             exc.maybe_sent = exc.maybe_done
             raise
@@ -286,7 +301,8 @@ class SqlBroker(Broker):
         """Apply verdicts, write records, publish follow-ups and make the next claim, in one transaction."""
         if self._results is None and any(each.records for each in settlements):
             raise StoreRejected("the result backend is not in the broker's database, so results cannot be committed")
-        follow_ups = [rows_of(each.follow_ups) if each.follow_ups else [] for each in settlements]
+        offset_s = self._clock.offset_s
+        follow_ups = [rows_of(each.follow_ups, offset_s) if each.follow_ups else [] for each in settlements]
         claim = None
         if then_take is not None and then_take.limit > 0:
             claim = self._rotated(then_take)
@@ -475,9 +491,11 @@ class SqlBroker(Broker):
             is_claimed = self._bounds.is_claimed()
             needs = leases.SweepNeeds() if is_quiet else db.read(leases.sweep_needs, is_claimed, timeout=timeout)
         requeued = 0
-        if needs.has_lost_claims and self._outages.leases_may_end():
+        has_lost_claims = needs.has_lost_claims and self._outages.leases_may_end()
+        if has_lost_claims:
             requeued, sessions = db.write(leases.recover, db, is_claimed, timeout=timeout)
             end_sessions(db, sessions)
+        self._recovery_log.note_sweep(now, has_lost_claims=has_lost_claims, requeued=requeued)
         if needs.has_ended_cancellations:
             db.write(leases.expire_cancellations, timeout=timeout)
         if now >= self._clean_at:
@@ -493,6 +511,10 @@ class SqlBroker(Broker):
 
 
 _brokers = after_fork_each(SqlBroker.become_new_owner)
+
+
+def _read_clock(conn: sa.Connection) -> float:
+    return float(conn.execute(sa.select(NOW)).scalar_one())
 
 
 def _results_in(db: Database, backend: Mapping[str, Any] | None) -> Results | None:

@@ -69,9 +69,12 @@ def notify_queues(conn: sa.Connection, queues: Iterable[str]) -> None:
     notify(conn, [(CHANNEL, queue_payload(queue)) for queue in set(queues)])
 
 
-def rows_of(messages: Iterable[Message]) -> list[Row]:
-    """Return the rows for new messages. Raises BrokerRejected, naming the field, if one cannot be stored."""
-    now = time.time()
+def rows_of(messages: Iterable[Message], clock_offset_s: float = 0.0) -> list[Row]:
+    """Return the rows for new messages. Raises BrokerRejected, naming the field, if one cannot be stored.
+
+    `clock_offset_s` is the database's time minus this machine's, if that is known.
+    """
+    now = time.time() + clock_offset_s
     return [_row_of(each, now) for each in messages]
 
 

@@ -41,6 +41,7 @@ from celeriac.adapters.sql.schema import (
     versions,
 )
 from celeriac.model.ports import Wakeups
+from celeriac.model.server_clock import ServerClock
 from celeriac.system.fork import after_fork_each
 from celeriac.system.sockets import Wakeup
 
@@ -141,6 +142,7 @@ class SqlWakeups(Wakeups):
         listener: Listener,
         bounds: ScanBounds,
         *,
+        clock: ServerClock,
         outages: OutageWatch,
         lease_s: float,
         timeout: Timeout,
@@ -152,6 +154,7 @@ class SqlWakeups(Wakeups):
         self._timeout = timeout
         self._probe_each_s = min(PROBE_EACH_S, lease_s / 3)
         self._poll_at = -math.inf
+        self._clock = clock
         self.delays = DelayedMessages(db, bounds)
         self.reset()
         _instances.add(self)
@@ -228,7 +231,8 @@ class SqlWakeups(Wakeups):
     def next_due_at(self, queues: Sequence[str]) -> float | None:
         """Return when the next delayed message of `queues` is due. Most calls answer from memory."""
         self.prepare_claim()
-        return self.delays.next_due_at(tuple(queues))
+        due_at = self.delays.next_due_at(tuple(queues))
+        return None if due_at is None else due_at - self._clock.offset_s
 
     def prepare_claim(self) -> None:
         """Refresh the bounds of scans, and make the delayed messages ready that are due. Most calls do nothing."""

@@ -25,6 +25,7 @@ from celeriac.model.ports.lanes import Lanes
 from celeriac.model.ports.topology import Topology
 from celeriac.model.ports.transactions import Transactions
 from celeriac.model.ports.wakeups import Wakeups
+from celeriac.model.server_clock import ServerClock
 
 
 class SlotTableFile(NamedTuple):
@@ -129,6 +130,13 @@ class Broker(StoreAdapter):
         Raises:
             BrokerUnavailable: The broker cannot be reached.
         """
+
+    def server_clock(self) -> ServerClock | None:
+        """Return the server's clock if that decides when a message is due, always as the same object.
+
+        A node then converts the `eta_at` of follow-ups to it, and warns if its own clock differs.
+        """
+        return None
 
     # ---------------------------------------------------------------- hooks for lease owners that die
 

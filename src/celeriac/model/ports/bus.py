@@ -6,6 +6,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from typing import Protocol
 
+from celeriac.model.server_clock import ServerClock
+
 
 class Bus(ABC):
     """The part `Broker.bus`: a broadcast channel.
@@ -15,6 +17,9 @@ class Bus(ABC):
     A topic is a string of the form ``exchange`` or ``exchange/key``. A topic of an exchange named
     ``reply.<name>.pidbox`` has one subscriber, which subscribes to no other topic.
     """
+
+    clock: ServerClock | None = None
+    """The clock by which remote commands expire. Without it, the clocks of the sender and the worker are compared."""
 
     @abstractmethod
     def publish_topic(self, topic: str, data: bytes) -> int | None:

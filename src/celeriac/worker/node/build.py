@@ -41,6 +41,7 @@ from celeriac.worker.node.loop import Node, NodeServices
 from celeriac.worker.node.overlaps import OverlapRenewer
 from celeriac.worker.node.permits import PermitService, require_state_store
 from celeriac.worker.node.refusals import RefusedOutcomes
+from celeriac.worker.node.skew import SkewWatch
 from celeriac.worker.node.startup import (
     log_broker_notices,
     log_store_notices,
@@ -215,6 +216,11 @@ def _make_consumer(context: NodeContext, refusals: RefusedOutcomes, trimmer: Fai
 
 
 def _make_renewer(context: NodeContext, host: NodeHost, trimmer: FailureTrimmer | None) -> LeaseRenewer:
+    server_clock = context.broker.server_clock()
+    skew = None
+    if server_clock is not None:
+        skew = SkewWatch(server_clock, log_server_error)
+        skew.check()  # before the first task, which may be retried
     node = LeaseOwner(
         held=lambda: list(context.held),
         running=context.pool.keys_running,
@@ -222,6 +228,7 @@ def _make_renewer(context: NodeContext, host: NodeHost, trimmer: FailureTrimmer 
         unpark=partial(revive_known, context.broker, host.policies),
         give_up=host.give_up,
         trimmer=trimmer,
+        skew=skew,
     )
     return LeaseRenewer(context.broker, context.config.lease_s, node, context.mailbox, context.clock, log_server_error)
 

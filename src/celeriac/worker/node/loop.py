@@ -56,6 +56,7 @@ from celeriac.worker.node.gathering import Gathering
 from celeriac.worker.node.overlaps import OverlapRenewer
 from celeriac.worker.node.permits import PermitService
 from celeriac.worker.node.refusals import RefusedOutcomes
+from celeriac.worker.node.skew import on_server_clock
 from celeriac.worker.node.start_failures import StartFailures
 from celeriac.worker.node.stop_signals import StopSignals
 from celeriac.worker.node.threads import LeaseRenewer
@@ -352,7 +353,7 @@ class Node:
             verdict=frame.verdict,
             runtime_s=frame.runtime_s,
             records=frame.records,
-            follow_ups=frame.follow_ups,
+            follow_ups=frame.follow_ups and on_server_clock(frame.follow_ups, self._context.broker.server_clock()),
             retiring=frame.retiring,
             obsolete_keys=frame.obsolete_keys,
         )

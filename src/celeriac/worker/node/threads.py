@@ -13,8 +13,9 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from msgspec import Struct
+from msgspec.structs import replace
 
-from celeriac.control.client import ControlChannel
+from celeriac.control.client import NO_REPLY_TTL_S, ControlChannel
 from celeriac.control.commands import BadArguments, checked_arguments, find_command
 from celeriac.control.messages import MalformedMessage, Request, control_topic, decode_request
 from celeriac.core.engine.events import LeaseLost, TasksCancelled
@@ -22,13 +23,15 @@ from celeriac.model.errors import SchemaTooNew
 from celeriac.model.message import Receipt
 from celeriac.model.ports import Broker, Clock, Subscription
 from celeriac.runtime.backoff import Backoff
-from celeriac.runtime.throttle import LogOnce
+from celeriac.runtime.throttle import LogOnce, LogThrottle
 from celeriac.system.signals import signal_number
 from celeriac.system.sockets import Wakeup
+from celeriac.worker.control.custom import CUSTOM_COMMANDS
 from celeriac.worker.control.responder import ControlRequest
 from celeriac.worker.control.revoked import StampsRevoked
 from celeriac.worker.node.committer import UNAVAILABLE_ERRORS
 from celeriac.worker.node.failures import FailureTrimmer
+from celeriac.worker.node.skew import SkewWatch
 
 log = logging.getLogger("celeriac.worker")
 
@@ -40,10 +43,7 @@ _REPORT_S = 0.25
 """Seconds between reports of running jobs, for stores that cannot read the slot table."""
 _RECEIVE_S = 5.0
 _RESUBSCRIBE_S = 1.0
-_LATE = (
-    "a remote command arrived after its deadline and is ignored: either this node was suspended, or the sender's "
-    "clock differs from this machine's"
-)
+_LATE_LOG_EACH_S = 60.0
 _STALL_S = 60.0
 """A node whose main thread makes no progress for this many seconds exits, so that another takes over."""
 
@@ -92,6 +92,7 @@ class LeaseOwner(Struct, frozen=True):
     give_up: Callable[[], object]
     """Ends the node at once so that another takes over."""
     trimmer: FailureTrimmer | None = None
+    skew: SkewWatch | None = None
 
 
 class LeaseRenewer(threading.Thread):
@@ -207,6 +208,8 @@ class LeaseRenewer(threading.Thread):
     def _sweep(self, now: float) -> None:
         try:
             self._broker.sweep()
+            if self._node.skew is not None:
+                self._node.skew.check()
             if self._node.trimmer is not None:
                 self._node.trimmer.trim_if_due()
             if now >= self._unpark_at:
@@ -248,6 +251,7 @@ class ControlListener(threading.Thread):
         self._clock = clock
         self._report = LogOnce(report)
         self._stopping = threading.Event()
+        self._late_logs = {outcome: LogThrottle(1, _LATE_LOG_EACH_S) for outcome in ("ignored", "answered")}
 
     def run(self) -> None:
         """Receive control messages until stopped, subscribing again after errors."""
@@ -302,11 +306,45 @@ class ControlListener(threading.Thread):
         except MalformedMessage as exc:
             # Reply with the reason. Nodes that the request was not meant for may reply as well.
             refused = str(exc)
-        # A node that was suspended must not run a command that its sender has given up on.
-        if request.is_late(self._clock.wall()):
-            self._report("control_late", _LATE)
+        timely = self._unless_expired(request)
+        if timely is not None:
+            self._mailbox.post(ControlRequest(timely, cancelled, refused))
+
+    def _unless_expired(self, request: Request) -> Request | None:
+        """Return the request with its expiry on this machine's clock, or None if its sender has given up on it."""
+        bus_clock = self._channel.bus.clock
+        if bus_clock is not None:
+            with contextlib.suppress(*UNAVAILABLE_ERRORS):  # the last offset stays
+                bus_clock.measure_if_due()
+        offset_s = 0.0 if bus_clock is None else bus_clock.offset_s
+        if bus_clock is not None and request.expires_at_on_bus is not None:
+            expires_at = request.expires_at_on_bus - offset_s
+            may_be_skew = False
+        elif request.expires_at is not None:
+            # The sender's clock may agree with the broker's or with this one, so the later expiry counts.
+            expires_at = request.expires_at - min(offset_s, 0.0)
+            may_be_skew = True
         else:
-            self._mailbox.post(ControlRequest(request, cancelled, refused))
+            return request
+
+        now = self._clock.wall()
+        request = replace(request, expires_at=expires_at)
+        if not request.is_late(now):
+            return request
+        # A late answer does no harm, whereas a node that does not answer looks dead.
+        is_answered = may_be_skew and _only_reads(request)
+        outcome = "answered" if is_answered else "ignored"
+        if self._late_logs[outcome].allow(self._clock.monotonic()):
+            text = f"a remote command arrived after its deadline and is {outcome}: it was held up for {now - expires_at:.1f} s"
+            if may_be_skew:
+                text += ", or this machine's clock is ahead of the sender's by as much; if so, synchronize the clocks"
+            self._report("control_late", text)
+        return replace(request, expires_at=now + NO_REPLY_TTL_S) if is_answered else None
+
+
+def _only_reads(request: Request) -> bool:
+    command = CUSTOM_COMMANDS.get(request.command) or find_command(request.command)
+    return command is not None and command.kind == "inspect"
 
 
 def cancelled_by(request: Request) -> TasksCancelled | StampsRevoked | None:
