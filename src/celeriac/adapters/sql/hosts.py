@@ -69,6 +69,12 @@ def parse_postgresql_url(text: str) -> sa.URL:
     found = [_split_port(entry) for entry in in_query or entries]
     hosts = [host.host if in_query else unquote(host.host) for host in found]
     ports = [host.port or str(url.port or "") for host in found]
+    return _with_lists(url, hosts, ports)
+
+
+def _with_lists(url: sa.URL, hosts: Sequence[str], ports: Sequence[str]) -> sa.URL:
+    """Return the URL with the hosts and their ports in its query. Ports that the query already has take precedence."""
+    query = url.normalized_query
     if "port" in query:
         ports = _one_for_each("port", ",".join(query["port"]), len(hosts))
     if not all(port.isdecimal() for port in ports if port):
