@@ -39,10 +39,12 @@ _READ_MAX = 1000
 """The maximum number of messages per read, which bounds the memory of a slow reader."""
 _SILENCE_S = 30.0
 """A subscription that has received nothing for this long pings the server."""
-_SENTINEL_SILENCE_S = 4.0
-"""The same interval with Sentinel, where the master can change."""
+_FAILOVER_SILENCE_S = 4.0
+"""The same interval where another server can take over."""
 _PONG_S = 3.0
-"""Timeout for the reply to that ping."""
+"""Timeout for the reply to that ping, and for that to a blocking read whose time is up."""
+_MASTER_CHECK_S = 4.0
+"""How often a subscription checks whether another server has taken over, even while messages arrive."""
 _CONNECT_S = 3.0
 """Connect timeout. A slower attempt may have started during a network outage, and a new one is faster."""
 _UNSUBSCRIBE_S = 1.0
@@ -137,6 +139,7 @@ class _Subscription(ABC):
         self._reading = threading.Lock()
         self._closed = threading.Event()
         self._pid = os.getpid()
+        self._check_at = time.monotonic() + _MASTER_CHECK_S
 
     def receive(self, wait_s: float) -> Sequence[tuple[str, bytes]]:
         """Return the received messages in order, or none after about `wait_s` or once closed. Raises a store error."""
@@ -174,6 +177,16 @@ class _Subscription(ABC):
     @abstractmethod
     def _read(self, wait_s: float) -> Sequence[tuple[str, bytes]]:
         """Implement `receive`."""
+
+    def _check_master(self) -> None:
+        """Disconnect and raise `StoreUnavailable` if the check is due and another server has taken over."""
+        if time.monotonic() < self._check_at:
+            return
+        has_changed = self._conn.master_changed()
+        self._check_at = time.monotonic() + _MASTER_CHECK_S
+        if has_changed:
+            self._conn.close()
+            raise StoreUnavailable(f"{self._conn.where} is no longer the master")
 
     def _unsubscribe(self) -> None:
         """Unsubscribe on the connection, which no other thread is reading."""
@@ -213,7 +226,7 @@ class _Channels(_Subscription):
             if isinstance(reply, ServerError):
                 self._conn.close()
                 raise translate_error(reply, self._conn.where)
-        self._silence_s = _SENTINEL_SILENCE_S if address.master_name else _SILENCE_S
+        self._silence_s = _FAILOVER_SILENCE_S if address.can_fail_over else _SILENCE_S
         self._received_at = time.monotonic()
         self._pinged_at: float | None = None
 
@@ -221,8 +234,11 @@ class _Channels(_Subscription):
         deadline = time.monotonic() + wait_s
         got: list[tuple[str, bytes]] = []
         while len(got) < _READ_MAX:
-            now = time.monotonic()
-            left_s = 0.0 if got else max(0.0, min(deadline - now, self._read_timeout_s(now)))
+            left_s = 0.0
+            if not got:
+                self._check_master()
+                now = time.monotonic()
+                left_s = max(0.0, min(deadline - now, self._check_at - now, self._read_timeout_s(now)))
             reply = self._conn.receive(left_s)
             if reply is not NOTHING:
                 self._received_at = time.monotonic()
@@ -237,9 +253,6 @@ class _Channels(_Subscription):
         if self._pinged_at is None:
             if now - self._received_at < self._silence_s:
                 return self._received_at + self._silence_s - now
-            if self._conn.master_changed():
-                self._conn.close()
-                raise StoreUnavailable(f"{self._conn.where} is no longer the master")
             self._conn.send([("PING",)])
             self._pinged_at = now
         if now - self._pinged_at >= _PONG_S:
@@ -297,8 +310,8 @@ class _Replies(_Subscription):
         self._replies = keys.replies
         self._deadlines = keys.binding_deadlines
         self._renew_at = 0.0
-        self._is_blocked = False
-        """Whether a blocking read is outstanding."""
+        self._overdue_at: float | None = None
+        """When the reply to the outstanding blocking read is overdue (monotonic), or None if there is no such read."""
         self._declare()
 
     def _declare(self) -> None:
@@ -308,30 +321,38 @@ class _Replies(_Subscription):
         self._shared.eval(script("bind_reply_queue"), keys, arguments)
 
     def _read(self, wait_s: float) -> Sequence[tuple[str, bytes]]:
-        if time.monotonic() >= self._renew_at:
-            self._declare()
         deadline = time.monotonic() + wait_s
         while True:
-            got = self._pop(max(0.0, deadline - time.monotonic()))
+            if time.monotonic() >= self._renew_at:
+                self._declare()
+            try:
+                got = self._pop(min(max(0.0, deadline - time.monotonic()), _MASTER_CHECK_S))
+            except StoreUnavailable:
+                self._conn.close()
+                self._renew_at = 0.0  # the next server may lack the binding
+                raise
             if got or time.monotonic() >= deadline:
                 return got
 
     def _pop(self, wait_s: float) -> Sequence[tuple[str, bytes]]:
         conn = self._conn
         if not conn.is_open:
-            self._is_blocked = False
+            self._overdue_at = None
             conn.connect()
         more = ("RPOP", self._list, _READ_MAX)
-        if not self._is_blocked:
+        if self._overdue_at is None:
+            self._check_master()
             if wait_s < _BLOCK_MIN_S:
                 return self._topics(conn.check(conn.run([more])[0]))
             # The other replies are fetched afterwards, which works on Kvrocks too.
             conn.send([("BRPOP", self._list, round(wait_s, 3))])
-            self._is_blocked = True
+            self._overdue_at = time.monotonic() + wait_s + _PONG_S
         first = conn.receive(wait_s)
         if first is NOTHING:
+            if time.monotonic() >= self._overdue_at:
+                raise StoreUnavailable(f"{conn.where} has not answered for {_PONG_S:g} s")
             return ()
-        self._is_blocked = False
+        self._overdue_at = None
         popped = conn.check(first)
         return self._topics(popped and [popped[1], *(conn.check(conn.run([more])[0]) or ())])
 

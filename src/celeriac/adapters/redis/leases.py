@@ -19,8 +19,8 @@ _IDLE_LEASE_S = 45.0
 _IDLE_EACH_S = 15.0
 _ALIVE_S = 10.0
 """Interval at which an idle owner pings the server, unless other traffic has been answered."""
-_SENTINEL_ALIVE_S = 1.5
-"""The same interval with Sentinel, where a change of master must be noticed quickly."""
+_FAILOVER_ALIVE_S = 1.5
+"""The same interval where another server can take over, which must be noticed quickly."""
 _CHECK_S = 20.0
 """Seconds after a server error at which to check for claims that the server has but this process does not know."""
 
@@ -34,7 +34,7 @@ class RedisLeases:
         self._seen_error_epoch = claims.error_epoch
         self._check_at = 0.0
         self._idle_until = 0.0
-        self._alive_s = _SENTINEL_ALIVE_S if maintenance.address.master_name else _ALIVE_S
+        self._alive_s = _FAILOVER_ALIVE_S if maintenance.address.can_fail_over else _ALIVE_S
         maintenance.on_connected(claims.note_connected)
 
     def renew(self, receipts: Sequence[Receipt], lease_s: float) -> list[Receipt]:

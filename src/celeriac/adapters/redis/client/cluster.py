@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import binascii
-from typing import Any
+from typing import Any, NamedTuple
 
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.redis.client.errors import ServerError
+from celeriac.adapters.redis.client.nodes import Endpoint, Node
 from celeriac.adapters.redis.client.url import CLUSTER_PREFIX, hash_tag
 
 SLOTS = 16384
@@ -31,16 +32,31 @@ def prefix_slot(prefix: str, where: str) -> int:
     return key_slot(prefix)
 
 
-def find_slot_owner(slot: int, nodes: Any) -> tuple[str, int] | None:
-    """Return the host and port of a slot's master from a CLUSTER SLOTS reply, or None if the slot is unassigned.
+class ClusterView(NamedTuple):
+    """What one node knows about its cluster."""
 
-    An empty host means the node that was queried.
-    """
-    for first, last, master, *_ in nodes if isinstance(nodes, list) else ():
+    owner: Node | None
+    """The master of the app's slot, or None if the slot is unassigned."""
+    ids: dict[Endpoint, str]
+    """The ids of all masters and replicas, by endpoint."""
+
+
+def parse_slots(reply: Any, slot: int, asked_host: str) -> ClusterView:
+    """Parse the CLUSTER SLOTS reply of the node on `asked_host`."""
+    owner = None
+    ids: dict[Endpoint, str] = {}
+    for first, last, *members in reply:
+        nodes = [_parse_node(member, asked_host) for member in members]
+        ids.update(nodes)
         if first <= slot <= last:
-            host = master[0]
-            return (host.decode() if isinstance(host, bytes) else ""), int(master[1])
-    return None
+            owner = nodes[0]
+    return ClusterView(owner, ids)
+
+
+def _parse_node(member: Any, asked_host: str) -> Node:
+    host, port, node_id, *_ = member
+    # A node without a host is on the one that was asked.
+    return Node((host.decode() if host else asked_host, int(port)), node_id.decode())
 
 
 def parse_redirect(error: ServerError) -> tuple[str, int] | None:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any, Literal
 
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable, TlsError
-from celeriac.adapters.redis.client.cluster import find_slot_owner, prefix_slot
+from celeriac.adapters.redis.client.cluster import parse_slots, prefix_slot
 from celeriac.adapters.redis.client.errors import ServerError, check_replies, connection_error, translate_error
-from celeriac.adapters.redis.client.sentinel import find_master, newest_master
+from celeriac.adapters.redis.client.nodes import Endpoint, Node, NodeSearch, known_nodes, server_in_use
+from celeriac.adapters.redis.client.sentinel import find_master, is_master_confirmed
 from celeriac.adapters.redis.client.transport import (
     Argument,
     Command,
@@ -26,6 +28,7 @@ MIN_VERSION = (6, 2)
 """The oldest Redis version that supports every command Celeriac uses."""
 _HELLO_VERSION = (6, 0)
 """The first Redis version with HELLO. A server that gives a lower one in its reply only imitates Redis, as Kvrocks does."""
+_SHARDED_PUBSUB_VERSION = (7, 0)
 
 # Pause between attempts to connect to the master that the sentinels name.
 _MASTER_RETRY_S = 0.1
@@ -33,12 +36,12 @@ SLOW_S = 0.5
 """A master that takes this long to reply may have been replaced in the meantime without knowing it."""
 _SLOW_HANDSHAKE_S = 0.1
 _HANDSHAKE_MIN_S = 0.3
-# Maximum number of cluster redirections. More than this means that the nodes disagree.
-_HOPS_MAX = 4
+_CHECK_EACH_S = 10.0
+"""How often a process checks that its cluster node or listed server still serves, and learns the cluster's nodes."""
+_CHECK_TIMEOUT_S = 1.0
+NOT_SERVING = ("READONLY", "MASTERDOWN", "CLUSTERDOWN", "NOREPLICAS", "MISCONF", "LOADING")
+"""The errors for which a server of a failover list is left. A full server (OOM) is not, because it must be drained."""
 _NO_PROXIES = "note that twemproxy and Envoy's Redis filter cannot be used: they lack subscriptions and blocking reads"
-
-_in_use: dict[tuple[tuple[str, int], ...], Target] = {}
-"""By failover list, the server that all connections of this process use. Claims are valid on one server only."""
 
 
 class RedisConnection(RedisTransport):
@@ -56,11 +59,19 @@ class RedisConnection(RedisTransport):
         self.is_replica = False
         self.client_id = 0
         """The server's id for this connection, as needed by CLIENT UNBLOCK."""
-        self.redirect: Target | None = None
+        self.redirect: Endpoint | None = None
         """The target of the next connect, set after a cluster redirection."""
-        self._master: Target | None = None
-        self._elected: Target | None = None
+        self._version: tuple[int, int] | None = None
+        self._nodes = known_nodes(address)
+        self._in_use = server_in_use(address)
+        self._master: Node | None = None
+        """The server that this connection has found, or None if no other can take its place."""
         _connections.add(self)
+
+    @property
+    def has_sharded_pubsub(self) -> bool:
+        """Whether the server is a cluster node that has SSUBSCRIBE."""
+        return self.mode == "cluster" and self._version is not None and self._version >= _SHARDED_PUBSUB_VERSION
 
     def connect(self, timeout_s: float | None = None) -> None:
         """Open the connection, closing any previous one.
@@ -77,7 +88,7 @@ class RedisConnection(RedisTransport):
             elif self.address.is_failover_list:
                 self._connect_listed(deadline)
             elif self.address.unix_path:
-                self._handshake(self.address.unix_path, deadline)
+                self._handshake(self.address.unix_path, deadline, self.address.connect_timeout_s)
             else:
                 self._connect_node(deadline)
         except BaseException:
@@ -127,26 +138,48 @@ class RedisConnection(RedisTransport):
 
     # ---------------------------------------------------------------- finding the server
 
-    def master_changed(self, thoroughly: bool = False) -> bool | None:
-        """Check whether the sentinels name a different master, and if so, use it for the next connect.
+    def master_changed(self, *, thoroughly: bool = False, timeout_s: float = _CHECK_TIMEOUT_S) -> bool | None:
+        """Return whether another server has taken the place of this one, or None if no sentinel answers.
 
-        One sentinel is queried first. All are queried if that one disagrees or if `thoroughly` is set. Returns None if
-        no sentinel reports a master. With a failover list, checks whether another connection has changed servers.
+        Sends nothing on this connection, which may be subscribed or blocked.
+
+        Args:
+            thoroughly: Query all sentinels, even if the first one names this server.
+            timeout_s: The time for the check, of which it uses a second at most.
         """
         known = self._master
         if known is None:
             return False
-        if self.address.is_failover_list:
-            return known != _in_use[self.address.endpoints]
-        if not thoroughly and newest_master(self.address, one=True) == known:
-            return False
-        newest = newest_master(self.address)
-        if newest is None:
-            return None
-        if newest == known:
-            return False
-        self._elected = newest
-        return True
+        timeout_s = min(timeout_s, _CHECK_TIMEOUT_S)
+        if self.address.master_name:
+            deadline = time.monotonic() + timeout_s
+            if not thoroughly and is_master_confirmed(self.address, known.endpoint, timeout_s / 2):
+                return False
+            try:
+                return find_master(self.address, deadline) != known.endpoint
+            except (StoreUnavailable, StoreMisconfigured):
+                return None
+        in_use = self._in_use
+        assert in_use.node is not None
+        if time.monotonic() - in_use.checked_at >= _CHECK_EACH_S:
+            in_use.checked_at = time.monotonic()
+            RedisConnection(self.address, self.name)._check_server(in_use.node, timeout_s)  # noqa: SLF001 - our own class
+        return known.id != in_use.node.id
+
+    def _check_server(self, node: Node, timeout_s: float) -> None:
+        """Move the process to another server if `node` no longer serves and another one does. Closes this connection."""
+        deadline = time.monotonic() + timeout_s
+        try:
+            with suppress(StoreUnavailable, StoreMisconfigured):  # with nowhere to go, the process stays
+                if not self.address.is_failover_list:
+                    self._connect_node(deadline)
+                    return
+                # Listed servers may hold different data, so a slow answer to this check is no reason to move.
+                self._handshake(node.endpoint, deadline, timeout_s)
+                if self.is_replica or self._try_write(deadline, timeout_s):
+                    self._connect_listed(deadline)
+        finally:
+            self.close()
 
     def _connect_master(self, deadline: float) -> None:
         """Connect to the master that the sentinels name, retrying until the server confirms that role.
@@ -155,15 +188,13 @@ class RedisConnection(RedisTransport):
         resumes it does not know that it was replaced, so a slow handshake triggers another check.
         """
         while True:
-            target = self._elected or find_master(self.address, deadline)
-            self._master = target
-            self._elected = None
+            target = find_master(self.address, deadline)
+            self._master = Node(target, id="")
             began = time.monotonic()
             try:
-                role = self._handshake(
-                    target, min(deadline, began + max((deadline - began) / 3, _HANDSHAKE_MIN_S))
-                ).role
-                if role == "master" and (time.monotonic() - began < _SLOW_HANDSHAKE_S or not self.master_changed(True)):
+                role = self._handshake(target, deadline, max((deadline - began) / 3, _HANDSHAKE_MIN_S)).role
+                was_quick = time.monotonic() - began < _SLOW_HANDSHAKE_S
+                if role == "master" and (was_quick or not self.master_changed(thoroughly=True)):
                     return
                 last: Exception = StoreUnavailable(f"{self.where} is a {role} now, and no new master is known yet")
             except TlsError:
@@ -175,91 +206,134 @@ class RedisConnection(RedisTransport):
             time.sleep(_MASTER_RETRY_S)
 
     def _connect_listed(self, deadline: float) -> None:
-        """Connect to the server of a failover list that is in use, or else to the next one that is not a replica."""
-        endpoints = self.address.endpoints
-        first = endpoints.index(_in_use.get(endpoints, endpoints[0]))
-        errors: list[object] = []
-        for target in (*endpoints[first:], *endpoints[:first]):
+        """Connect to the server of a failover list that is in use, or else to the next one that accepts writes.
+
+        If none does, connect to the first master that has answered, which still serves reads.
+        """
+        search = NodeSearch(self._nodes, deadline)
+        if self._in_use.node is not None:
+            search.prefer(self._in_use.node.endpoint)
+        read_only: list[Endpoint] = []
+        for target in search:
+            share_s = search.share_s()
             try:
-                role = self._handshake(target, deadline).role
+                if self._handshake(target, deadline, share_s).role == "replica":
+                    raise StoreUnavailable(f"{self.where} is a replica")
+                refusal = self._try_write(deadline, share_s)
             except StoreUnavailable as exc:
-                errors.append(exc)
+                search.note_failure(target, exc)
                 continue
-            if role != "replica":
-                self._master = _in_use[endpoints] = target
+            if refusal is None:
+                self._use(Node(target, id=self.where))
                 return
-            errors.append(f"{self.where} is a replica")
-        text = f"no server of the failover list is available: {'; '.join(map(str, errors))}"
-        is_tls = any(isinstance(each, TlsError) for each in errors)
-        raise TlsError(text) if is_tls else connection_error(text, maybe_done=False)
+            search.note_failure(target, translate_error(refusal, self.where))
+            read_only.append(target)
+        if not read_only or time.monotonic() >= deadline:
+            raise search.error("no server of the failover list is available")
+        self._handshake(read_only[0], deadline, search.share_s())
+        self._use(Node(read_only[0], id=self.where))
 
     def _connect_node(self, deadline: float) -> None:
-        """Connect to the standalone server, or to the cluster node that holds the app's keys."""
-        redirect = self.redirect
-        self.redirect = None
-        targets = list(self.address.endpoints)
-        if isinstance(redirect, tuple):
-            targets.insert(0, redirect)
-        failed: Exception | None = None
-        for target in targets:
+        """Connect to the standalone server, or to the cluster node that holds the app's keys and serves them."""
+        search = NodeSearch(self._nodes, deadline)
+        in_use = self._in_use.node
+        if in_use is not None and not self._nodes.has_failed_lately(in_use.endpoint):
+            search.prefer(in_use.endpoint)
+        if self.redirect is not None:
+            search.refer(self.redirect)
+            self.redirect = None
+        for target in search:
             try:
-                if self._handshake(target, deadline).mode == "cluster":
-                    self._connect_slot_owner(target, deadline)
-                    self.mode = "cluster"
-                elif self.address.is_cluster:
-                    # A hash tag in the keys is harmless on a standalone server.
-                    self.mode = "standalone"
-                return
+                if self._try_node(target, search, deadline):
+                    return
             except StoreUnavailable as exc:
-                failed = failed if isinstance(failed, TlsError) else exc
-        raise failed or StoreUnavailable("the URL names no Redis server")
+                search.note_failure(target, exc)
+            except StoreMisconfigured as exc:
+                if not search.is_only_remembered(target):
+                    raise
+                search.note_failure(target, exc)  # the endpoint may have passed to somebody else's server
+        raise search.error("no node of the cluster serves the app's keys")
 
-    def _connect_slot_owner(self, target: tuple[str, int], deadline: float) -> None:
+    def _try_node(self, target: Endpoint, search: NodeSearch, deadline: float) -> bool:
+        """Connect to a node and return whether it serves the app's keys. If it names their owner, that is tried next."""
+        share_s = search.share_s()
+        if self._handshake(target, deadline, share_s).mode != "cluster":
+            if target not in self._nodes.seeds:
+                raise StoreUnavailable(f"{self.where} is no longer a cluster node")
+            # A hash tag in the keys is harmless on a standalone server.
+            self.mode = "standalone"
+            self._master = None
+            return True
         slot = prefix_slot(self.address.prefix, self.where)
-        for _ in range(_HOPS_MAX):
-            nodes, me = self.exchange(
-                pack((("CLUSTER", "SLOTS"), ("CLUSTER", "MYID"))), 2, _remaining(deadline, self.where)
+        commands = (("CLUSTER", "SLOTS"), ("CLUSTER", "MYID"), self._empty_write())
+        slots, own_id, written = self._exchange_setup(commands, deadline, share_s)
+        check_replies([slots, own_id], self.where)
+        node = Node(target, own_id.decode())
+        self._nodes.check_identity(node)
+        view = parse_slots(slots, slot, target[0])
+        self._nodes.add(view.ids)
+        if view.owner is None:
+            raise StoreUnavailable(
+                f"{self.where} knows no node for the app's keys (slot {slot}); the cluster is incomplete"
             )
-            check_replies([nodes, me], self.where)
-            if _owns_slot(slot, nodes, me):
-                return
-            owner = find_slot_owner(slot, nodes)
-            if owner is None:
-                raise StoreUnavailable(
-                    f"{self.where} knows no node for the app's keys (slot {slot}); the cluster is incomplete"
-                )
-            target = (owner[0] or target[0], owner[1])
-            self._handshake(target, deadline)
-        raise StoreUnavailable(f"the cluster nodes disagree about the owner of slot {slot}; try again")
+        if view.owner.id != node.id:
+            search.refer(view.owner.endpoint)
+            return False
+        # A master that is cut off from the majority still claims its slots.
+        if isinstance(written, ServerError) and written.code == "CLUSTERDOWN":
+            raise translate_error(written, self.where)
+        self._nodes.replace(view.ids)
+        self.mode = "cluster"
+        self._use(node)
+        return True
+
+    def _use(self, node: Node) -> None:
+        """Make the server of this connection that of the whole process."""
+        self._master = node
+        self._in_use.node = node
+        self._in_use.checked_at = time.monotonic()
+        self._nodes.note_success(node.endpoint)
+
+    def _empty_write(self) -> Command:
+        """Return a write that changes nothing, and that is allowed at ``maxmemory``."""
+        return ("DEL", f"{self.address.prefix}celeriac:1:nothing")
+
+    def _try_write(self, deadline: float, share_s: float) -> ServerError | None:
+        """Return the error with which the server refuses all writes, or None if it accepts them."""
+        (reply,) = self._exchange_setup((self._empty_write(),), deadline, share_s)
+        return reply if isinstance(reply, ServerError) and reply.code in NOT_SERVING else None
+
+    def _exchange_setup(self, commands: Sequence[Command], deadline: float, share_s: float) -> list[Any]:
+        try:
+            return self.exchange(pack(commands), len(commands), min(share_s, _remaining(deadline, self.where)))
+        except StoreUnavailable as exc:
+            # None of the caller's commands has been sent yet.
+            exc.maybe_done = False
+            raise
 
     def _setup_commands(self, target: Target) -> list[Command]:
         hello = hello_command(*_get_credentials(self.address, target), self.name)
         return [hello, ("SELECT", self.address.db)] if self.address.db else [hello]
 
-    def _handshake(self, target: Target, deadline: float) -> HelloReply:
-        address = self.address
-        # With several endpoints, one dead host must not use up the whole timeout.
-        share_s = _remaining(deadline, str(target))
-        self.open_socket(target, share_s if len(address.endpoints) < 2 else max(share_s / 2, 0.05), address.tls)
-        if address.is_failover_list:
-            deadline -= _remaining(deadline, self.where) / 2  # nor must a frozen server
-        commands = self._setup_commands(target)
+    def _handshake(self, target: Target, deadline: float, share_s: float) -> HelloReply:
+        """Connect and log in. Gives up at `deadline`, or when the server has been silent for `share_s`."""
+        self.open_socket(target, min(share_s, _remaining(deadline, str(target))), self.address.tls)
         try:
-            replies = self.exchange(pack(commands), len(commands), _remaining(deadline, self.where))
+            replies = self._exchange_setup(self._setup_commands(target), deadline, share_s)
         except StoreUnavailable as exc:
-            # None of the caller's commands has been sent yet.
-            exc.maybe_done = False
             if "invalid RESP reply" in str(exc):
                 raise StoreMisconfigured(f"{self.where} is not a Redis server: {exc}") from exc
             if str(exc).endswith("closed the connection"):
                 exc.args = (f"{exc} during the handshake; if it is a proxy, {_NO_PROXIES}",)
             raise
         hello = HelloReply(check_replies(replies, self.where)[0])
-        if _is_too_old(hello.version):
+        version = _parse_version(hello.version)
+        if version is not None and _HELLO_VERSION <= version < MIN_VERSION:
             raise StoreMisconfigured(
                 f"{self.where} is Redis {hello.version}; celeriac needs 6.2 or newer, or Valkey. If it is a proxy, "
                 f"{_NO_PROXIES}"
             )
+        self._version = version
         self.client_id = hello.client_id
         self.is_replica = hello.role == "replica"
         return hello
@@ -271,15 +345,11 @@ def _get_credentials(address: RedisAddress, target: Target) -> tuple[str, str]:
     return address.credentials()
 
 
-def _is_too_old(version: str) -> bool:
-    """Return whether a version is that of a Redis below `MIN_VERSION`. An unparsable version is accepted."""
+def _parse_version(version: str) -> tuple[int, int] | None:
+    """Return the major and minor number of a version, or None if it has another form."""
     major, _, rest = version.partition(".")
     minor = rest.partition(".")[0]
-    return major.isdecimal() and minor.isdecimal() and _HELLO_VERSION <= (int(major), int(minor)) < MIN_VERSION
-
-
-def _owns_slot(slot: int, nodes: Any, me: Any) -> bool:
-    return any(first <= slot <= last and len(master) > 2 and master[2] == me for first, last, master, *_ in nodes)
+    return (int(major), int(minor)) if major.isdecimal() and minor.isdecimal() else None
 
 
 def _remaining(deadline: float, where: str) -> float:

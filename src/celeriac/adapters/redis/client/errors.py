@@ -23,7 +23,7 @@ _UNAVAILABLE = {
     "READONLY": "it is a replica now, or was made read-only; the next attempt reconnects to the master",
     "LOADING": "it is loading its data after a start; try again",
     "MASTERDOWN": "it is a replica that has lost its master; try again",
-    "CLUSTERDOWN": "the cluster is incomplete; try again when its nodes are back",
+    "CLUSTERDOWN": "the cluster is incomplete, or this node is cut off from most others; try again",
     "TRYAGAIN": "the keys are being moved to another node of the cluster; try again",
     "MOVED": "the keys belong to another node of the cluster now; the next attempt uses that node",
     "ASK": "the keys are being moved to another node of the cluster; try again",

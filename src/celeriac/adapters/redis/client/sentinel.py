@@ -3,91 +3,127 @@
 from __future__ import annotations
 
 import random
-import time
 from collections.abc import Mapping
+from typing import Any, NamedTuple
 
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable, TlsError
 from celeriac.adapters.redis.client.errors import check_replies
+from celeriac.adapters.redis.client.nodes import Endpoint, Node, NodeSearch, known_nodes
 from celeriac.adapters.redis.client.transport import Command, RedisTransport, hello_command, pack
 from celeriac.adapters.redis.client.url import RedisAddress
 
 _SHORT_S = 0.4
-"""Timeout per sentinel when checking for a newer master."""
+"""Timeout for a sentinel whose answer would only confirm or correct one that is already known."""
 
 
-def find_master(address: RedisAddress, deadline: float) -> tuple[str, int]:
-    """Return the master's host and port from the first sentinel that knows it.
+class _Report(NamedTuple):
+    """What one sentinel says."""
+
+    master: Endpoint
+    epoch: int
+    """The number of the election that chose this master."""
+    sentinel_ids: dict[Endpoint, str]
+    """The ids of all sentinels of this master, by endpoint."""
+
+
+def find_master(address: RedisAddress, deadline: float) -> Endpoint:
+    """Return the master of the latest election that a sentinel knows of, and remember the other sentinels.
+
+    All sentinels are queried, because some lag behind for a few seconds after an election, and one that is cut off from
+    the majority names the former master for as long as that lasts.
 
     Raises:
         StoreUnavailable: No sentinel provided the master.
         StoreMisconfigured: Every sentinel denied access or does not know the master name.
     """
-    errors: list[Exception] = []
-    for sentinel in address.endpoints:
-        remaining_s = deadline - time.monotonic()
-        if remaining_s <= 0:
-            break
+    sentinels = known_nodes(address)
+    search = NodeSearch(sentinels, deadline)
+    reports: list[_Report] = []
+    for sentinel in search:
+        timeout_s = search.share_s()
+        if reports:
+            if sentinels.has_failed_lately(sentinel):
+                continue
+            # The caller still has to connect to the master.
+            timeout_s = min(timeout_s / 2, _SHORT_S)
         try:
-            # Split the remaining time among the remaining sentinels, so that one dead host cannot use it all.
-            asked_s = max(remaining_s / (len(address.endpoints) - len(errors)), 0.05)
-            found, _ = _query_sentinel(address, sentinel, min(asked_s, remaining_s))
+            report = _query_sentinel(address, sentinel, timeout_s)
         except (StoreUnavailable, StoreMisconfigured) as exc:
-            errors.append(exc)
+            search.note_failure(sentinel, exc)
             continue
-        if found is not None:
-            return found
-        errors.append(
-            StoreMisconfigured(f"{sentinel[0]}:{sentinel[1]} does not know the master {address.master_name!r}")
-        )
-    text = "; ".join(str(exc) for exc in errors) or "timed out before querying any sentinel"
+        sentinels.note_success(sentinel)
+        sentinels.add(report.sentinel_ids)
+        reports.append(report)
+    if not reports:
+        raise _no_master_error(address, search)
+    newest = max(reports, key=lambda report: report.epoch)
+    sentinels.replace(newest.sentinel_ids)
+    return newest.master
+
+
+def is_master_confirmed(address: RedisAddress, master: Endpoint, timeout_s: float) -> bool:
+    """Return whether one random sentinel names this master."""
+    sentinels = known_nodes(address)
+    candidates = [each for each in sentinels.in_order() if not sentinels.has_failed_lately(each)]
+    if not candidates:
+        return False
+    sentinel = random.choice(candidates)
+    try:
+        return _query_sentinel(address, sentinel, min(timeout_s, _SHORT_S)).master == master
+    except (StoreUnavailable, StoreMisconfigured):
+        sentinels.note_failure(sentinel)
+        return False
+
+
+def _no_master_error(address: RedisAddress, search: NodeSearch) -> Exception:
+    errors = search.errors
+    summary = f"no sentinel could provide the master {address.master_name!r}"
     if errors and all(isinstance(exc, StoreMisconfigured) for exc in errors):
         kind = TlsError if any(isinstance(exc, TlsError) for exc in errors) else StoreMisconfigured
-        raise kind(f"no sentinel could provide the master {address.master_name!r} (master_name): {text}")
-    raise StoreUnavailable(f"no sentinel could provide the master {address.master_name!r}: {text}")
+        return kind(f"{summary} (master_name): {search.describe_errors()}")
+    return StoreUnavailable(f"{summary}: {search.describe_errors()}")
 
 
-def newest_master(address: RedisAddress, *, one: bool = False) -> tuple[str, int] | None:
-    """Return the master of the latest known election, or None if no sentinel reports one.
-
-    All sentinels are queried, because some lag behind for a few seconds after an election. With `one`, only a random
-    sentinel is queried.
-    """
-    found: dict[int, tuple[str, int]] = {}
-    asked = (random.choice(address.endpoints),) if one else address.endpoints
-    for sentinel in asked:
-        try:
-            where, epoch = _query_sentinel(address, sentinel, _SHORT_S)
-        except (StoreUnavailable, StoreMisconfigured):
-            continue
-        if where is not None:
-            found[epoch] = where
-    return found[max(found)] if found else None
-
-
-def _query_sentinel(
-    address: RedisAddress, sentinel: tuple[str, int], timeout_s: float
-) -> tuple[tuple[str, int] | None, int]:
-    """Return the master that this sentinel reports and its configuration epoch."""
+def _query_sentinel(address: RedisAddress, sentinel: Endpoint, timeout_s: float) -> _Report:
+    """Return what a sentinel says. Raises `StoreUnavailable` or `StoreMisconfigured`."""
+    commands: list[Command] = [
+        hello_command(address.sentinel_user, address.sentinel_password, ""),
+        ["SENTINEL", "GET-MASTER-ADDR-BY-NAME", address.master_name],
+        ["SENTINEL", "MASTER", address.master_name],
+        ["SENTINEL", "SENTINELS", address.master_name],
+        ["SENTINEL", "MYID"],
+    ]
     transport = RedisTransport()
     transport.open_socket(sentinel, min(timeout_s, address.connect_timeout_s), address.sentinel_tls)
     try:
-        commands: list[Command] = [
-            hello_command(address.sentinel_user, address.sentinel_password, ""),
-            ["SENTINEL", "GET-MASTER-ADDR-BY-NAME", address.master_name],
-            ["SENTINEL", "MASTER", address.master_name],
-        ]
-        hello, where, facts = transport.exchange(pack(commands), len(commands), timeout_s)
-        check_replies([hello, where], f"the sentinel at {sentinel[0]}:{sentinel[1]}")
-        if not where:
-            return None, 0
-        info = dict(zip(facts[::2], facts[1::2], strict=False)) if isinstance(facts, list) else {}
-        _check_min_other_sentinels(address, sentinel, info)
-        return (where[0].decode(), int(where[1])), _number(info, b"config-epoch")
+        hello, where, facts, others, own_id = transport.exchange(pack(commands), len(commands), timeout_s)
     finally:
         transport.close()
+    host, port = sentinel
+    check_replies([hello, where], f"the sentinel at {host}:{port}")
+    if not where:
+        raise StoreMisconfigured(f"{host}:{port} does not know the master {address.master_name!r}")
+    # ACL rules may forbid the last three commands.
+    info = _fields(facts)
+    _check_min_other_sentinels(address, sentinel, info)
+    ids: dict[Endpoint, str] = {}
+    if isinstance(others, list) and isinstance(own_id, bytes):
+        known_nodes(address).check_identity(Node(sentinel, own_id.decode()))
+        ids = dict(map(_parse_sentinel, others))
+        ids[sentinel] = own_id.decode()
+    return _Report(master=(where[0].decode(), int(where[1])), epoch=_number(info, b"config-epoch"), sentinel_ids=ids)
 
 
-def _check_min_other_sentinels(address: RedisAddress, sentinel: tuple[str, int], info: Mapping[bytes, bytes]) -> None:
+def _parse_sentinel(reply: Any) -> Node:
+    fields = _fields(reply)
+    return Node((fields[b"ip"].decode(), _number(fields, b"port")), fields[b"runid"].decode())
+
+
+def _fields(reply: Any) -> dict[bytes, bytes]:
+    return dict(zip(reply[::2], reply[1::2], strict=False)) if isinstance(reply, list) else {}
+
+
+def _check_min_other_sentinels(address: RedisAddress, sentinel: Endpoint, info: Mapping[bytes, bytes]) -> None:
     """Reject a sentinel that sees too few peers, because it may be partitioned together with a demoted master."""
     if not address.min_other_sentinels or not info:
         return

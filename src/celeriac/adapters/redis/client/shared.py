@@ -10,7 +10,7 @@ from typing import Any
 
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.redis.client.cluster import parse_redirect
-from celeriac.adapters.redis.client.connection import SLOW_S, RedisConnection
+from celeriac.adapters.redis.client.connection import NOT_SERVING, SLOW_S, RedisConnection
 from celeriac.adapters.redis.client.errors import ServerError, check_replies, connection_error
 from celeriac.adapters.redis.client.scripts import Script, script_by_sha
 from celeriac.adapters.redis.client.transport import Argument, Command, pack
@@ -27,8 +27,7 @@ _MASTER_CHECK_S = 3.0
 # Pause after no sentinel replied, because each unanswered query costs a timeout.
 _SENTINEL_BACKOFF_S = 30.0
 _REDIRECTED = frozenset({"MOVED", "ASK"})
-# Matched by text, because Redis 6.2 reports these errors under another code when a script raises them.
-_is_not_master_error = re.compile("READONLY |MASTERDOWN ").search
+_NOT_MASTER = ("READONLY", "MASTERDOWN", "CLUSTERDOWN")
 
 Hook = Callable[[RedisConnection], None]
 
@@ -51,6 +50,9 @@ class SharedRedisConnection:
         self._owner = 0
         self._used_at = 0.0
         self._trust_s = 0.0 if address.master_name or address.is_failover_list else _TRUST_S
+        # Matched by text, because Redis 6.2 reports these errors under another code when a script raises them.
+        codes = NOT_SERVING if address.is_failover_list else _NOT_MASTER
+        self._is_reason_to_leave = re.compile("|".join(f"{code} " for code in codes)).search
         self._suspect_until = 0.0
         self._check_at = 0.0
         """The end of the period of frequent Sentinel checks, and the time of the next check (monotonic)."""
@@ -125,7 +127,7 @@ class SharedRedisConnection:
         try:
             conn = self.conn
             was_open = conn.is_open
-            if not was_open or now - self._used_at > self._trust_s:
+            if not was_open or now - self._used_at > self._trust_s or now >= self._check_at:
                 was_open = self._ensure_connected(deadline)
             errors = conn.errors_seen
             # Reuse the same timeout while it is nearly accurate, which avoids resetting the socket options.
@@ -193,7 +195,7 @@ class SharedRedisConnection:
         self.check_enabled()
         conn = self.conn
         if conn.is_open:
-            if not conn.is_stale() and not (self._trust_s == 0.0 and self._master_changed()):
+            if not conn.is_stale() and not self._master_changed(deadline):
                 return True
             conn.close()
         conn.connect(_time_left(deadline))
@@ -209,17 +211,17 @@ class SharedRedisConnection:
             raise
         return False
 
-    def _master_changed(self) -> bool:
-        """Return whether the sentinels name another master. Checks periodically, and more often after a problem.
+    def _master_changed(self, deadline: float) -> bool:
+        """Return whether another server is the master. Asks the sentinels periodically, and more often after a problem.
 
         A master that was unreachable, or was replaced by a manual failover, keeps acting as master until it is demoted.
         The writes that it confirms in that time are lost.
         """
         now = time.monotonic()
-        if now < self._check_at and not self.address.is_failover_list:  # that check needs no request
+        if now < self._check_at and self.address.master_name:  # the other checks limit their requests themselves
             return False
         is_suspect = now < self._suspect_until
-        changed = self.conn.master_changed(is_suspect)
+        changed = self.conn.master_changed(thoroughly=is_suspect, timeout_s=(deadline - now) / 2)
         if is_suspect:
             self._check_at = now + _SUSPECT_CHECK_S
         elif changed is None:
@@ -240,8 +242,8 @@ class SharedRedisConnection:
             if all(texts):
                 for index, reply in zip(again, self.conn.run(texts, _time_left(deadline)), strict=True):
                     replies[index] = reply
-        if any(type(reply) is ServerError and _is_not_master_error(reply.text) for reply in replies):
-            # Another server is the master now. Reconnecting finds it.
+        if any(type(reply) is ServerError and self._is_reason_to_leave(reply.text) for reply in replies):
+            # Another server may be the master now. Reconnecting finds it.
             self.conn.close()
         return replies
 

@@ -95,6 +95,11 @@ class RedisAddress(Struct, frozen=True, kw_only=True):
         return bool(self.logins)
 
     @property
+    def can_fail_over(self) -> bool:
+        """Whether another server can take the place of the one in use."""
+        return bool(self.master_name) or self.is_failover_list or self.is_cluster
+
+    @property
     def server_id(self) -> str:
         """An identifier of the server, without credentials or database number."""
         if self.unix_path:

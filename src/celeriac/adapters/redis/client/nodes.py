@@ -1,0 +1,159 @@
+"""What a process remembers about the nodes behind a URL, and the order in which it tries them.
+
+The nodes are those of a cluster, the servers of a failover list, or the sentinels.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Mapping
+from math import inf
+from typing import NamedTuple
+
+from celeriac.adapters.base.errors import StoreUnavailable, TlsError
+from celeriac.adapters.redis.client.errors import connection_error
+from celeriac.adapters.redis.client.url import RedisAddress, hash_tag
+
+Endpoint = tuple[str, int]
+
+_SHARE_MIN_S = 0.05
+_AVOID_S = 15.0
+"""For how long a node that has failed is only asked if no other one answers."""
+
+
+class Node(NamedTuple):
+    """A server. Its id tells it from another that answers at the same endpoint later."""
+
+    endpoint: Endpoint
+    id: str
+
+
+class KnownNodes:
+    """The nodes in a URL, and those that they have named. Thread-safe, because every change is one assignment."""
+
+    def __init__(self, seeds: tuple[Endpoint, ...]) -> None:
+        self.seeds = seeds
+        self._learned: Mapping[Endpoint, str] = {}
+        self._failed_at: Mapping[Endpoint, float] = {}
+
+    def in_order(self) -> list[Endpoint]:
+        """Return all nodes. Those that have failed come last, and the latest failure at the very end."""
+        failed_at = self._failed_at
+        endpoints = dict.fromkeys((*self.seeds, *self._learned))
+        return sorted(endpoints, key=lambda endpoint: failed_at.get(endpoint, -inf))
+
+    def add(self, ids: Mapping[Endpoint, str]) -> None:
+        """Remember further nodes, given as their ids by endpoint."""
+        self._learned = {**self._learned, **ids}
+
+    def replace(self, ids: Mapping[Endpoint, str]) -> None:
+        """Remember these nodes, and forget all others that are not in the URL."""
+        self._learned = ids
+        self._failed_at = {each: at for each, at in self._failed_at.items() if each in ids or each in self.seeds}
+
+    def check_identity(self, node: Node) -> None:
+        """Raise `StoreUnavailable` if a remembered endpoint has passed to another server, which may hold other data."""
+        if node.endpoint not in self.seeds and self._learned.get(node.endpoint, node.id) != node.id:
+            host, port = node.endpoint
+            raise StoreUnavailable(f"{host}:{port} is no longer the node that it was")
+
+    def note_failure(self, endpoint: Endpoint) -> None:
+        """Record that a node did not answer or does not serve."""
+        self._failed_at = {**self._failed_at, endpoint: time.monotonic()}
+
+    def note_success(self, endpoint: Endpoint) -> None:
+        """Record that a node serves."""
+        self._failed_at = {each: at for each, at in self._failed_at.items() if each != endpoint}
+
+    def has_failed_lately(self, endpoint: Endpoint) -> bool:
+        """Return whether asking this node would probably cost a timeout."""
+        return time.monotonic() - self._failed_at.get(endpoint, -inf) < _AVOID_S
+
+
+class ServerInUse:
+    """The server that all connections of this process use for one app's keys. Claims are valid on one server only."""
+
+    def __init__(self) -> None:
+        self.node: Node | None = None
+        self.checked_at = 0.0
+        """When a connection last found the server, or began to check it (monotonic)."""
+
+
+class NodeSearch:
+    """One pass over the known nodes, including those that become known during it. Each node is tried once.
+
+    Args:
+        deadline: The monotonic time at which the pass ends.
+    """
+
+    def __init__(self, nodes: KnownNodes, deadline: float) -> None:
+        self._nodes = nodes
+        self._deadline = deadline
+        self._tried: set[Endpoint] = set()
+        self._preferred: list[Endpoint] = []
+        self._referred: set[Endpoint] = set()
+        self.errors: list[Exception] = []
+
+    def __iter__(self) -> Iterator[Endpoint]:
+        while time.monotonic() < self._deadline:
+            untried = self._untried()
+            if not untried:
+                return
+            self._tried.add(untried[0])
+            yield untried[0]
+
+    def prefer(self, endpoint: Endpoint) -> None:
+        """Try this node next, unless it has been tried."""
+        self._preferred.insert(0, endpoint)
+
+    def refer(self, endpoint: Endpoint) -> None:
+        """Like `prefer`, for a node that another has just named."""
+        self._referred.add(endpoint)
+        self.prefer(endpoint)
+
+    def is_only_remembered(self, endpoint: Endpoint) -> bool:
+        """Return whether neither the URL nor a node in this pass has named the endpoint."""
+        return endpoint not in self._nodes.seeds and endpoint not in self._referred
+
+    def share_s(self) -> float:
+        """Return how long the current node may stay silent: half of the time that is left, or all if it is the last."""
+        left_s = self._deadline - time.monotonic()
+        return max(left_s / 2 if self._untried() else left_s, _SHARE_MIN_S)
+
+    def note_failure(self, endpoint: Endpoint, error: Exception) -> None:
+        """Record why a node cannot be used. Later passes try it last."""
+        self.errors.append(error)
+        self._nodes.note_failure(endpoint)
+
+    def describe_errors(self) -> str:
+        """Return the reasons of all failures as one text."""
+        if self.errors:
+            return "; ".join(map(str, self.errors))
+        return "the time ran out" if self._untried() else "the nodes refer to each other; try again"
+
+    def error(self, summary: str) -> Exception:
+        """Return the exception for a pass that found no node. A single node's own error needs no summary."""
+        if len(self._tried) == 1 and self.errors:
+            return self.errors[0]
+        text = f"{summary}: {self.describe_errors()}"
+        if any(isinstance(each, TlsError) for each in self.errors):
+            return TlsError(text)
+        return connection_error(text, maybe_done=False)
+
+    def _untried(self) -> list[Endpoint]:
+        return [each for each in (*self._preferred, *self._nodes.in_order()) if each not in self._tried]
+
+
+_known: dict[str, KnownNodes] = {}
+_in_use: dict[tuple[str, str], ServerInUse] = {}
+
+
+def known_nodes(address: RedisAddress) -> KnownNodes:
+    """Return the nodes behind an address, which all connections of this process share. A forked child inherits them."""
+    return _known.setdefault(address.server_id, KnownNodes(address.endpoints))
+
+
+def server_in_use(address: RedisAddress) -> ServerInUse:
+    """Return this process's choice of a server. On a cluster, each hash tag has its own."""
+    tag = "" if address.is_failover_list else hash_tag(address.prefix)
+    return _in_use.setdefault((address.server_id, tag), ServerInUse())
