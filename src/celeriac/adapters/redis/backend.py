@@ -11,7 +11,6 @@ from typing import Any
 
 from celeriac.adapters.base.listener import MailboxWatch
 from celeriac.adapters.redis.chords import RedisChordStore
-from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.diagnostics import fetch_notices
 from celeriac.adapters.redis.kv import RedisKv
 from celeriac.adapters.redis.result_connections import BackendConnection
@@ -79,7 +78,7 @@ class RedisBackend(StateBackend):
                 key, value, expires_ms = self._layout.args(record)
                 keys.append(key)
                 args += (value, expires_ms)
-            unsure = shared.eval(script("write_records"), keys, args)
+            unsure = shared.eval(self._layout.script("write_records"), keys, args)
             if unsure:
                 self._layout.store_over_compressed(shared, [some[index] for index in unsure])
 

@@ -111,7 +111,8 @@ class RedisBroker(Broker):
         self.failures = RedisFailures(shared, keys)
         self.lanes = RedisLanes(shared, keys)
         self._publisher = RedisPublisher(shared, keys, self.topology, self._replicas)
-        scripts = LeaseScripts(keys, broker_db=address.db, result_db=address.db if layout is None else layout.db)
+        result_db = address.db if layout is None else layout.db
+        scripts = LeaseScripts(keys, broker_db=address.db, result_db=result_db, is_cluster=address.is_cluster)
         self._claims = RedisClaims(shared, keys, scripts, publisher=self._publisher, lanes=self.lanes, layout=layout)
         self._leases = RedisLeases(self._claims, maintenance)
         self._listeners = ListenerPool(

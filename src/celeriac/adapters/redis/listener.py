@@ -3,6 +3,9 @@
 A result record is published on a channel named after its key. A waiter subscribes and then looks the key up once, in
 case the record already exists. RESP3 allows both in one write on one connection. After a reconnect, all wanted ids are
 subscribed to and looked up again. Records from writers that do not publish are found by rechecking with backoff.
+
+On a cluster, a waiter subscribes to the shard channel, on which Celeriac publishes, and to the plain channel, on which
+Celery does. ``records.lua`` compares the numbers of subscribers, so the shard channel is entered last and left first.
 """
 
 from __future__ import annotations
@@ -80,6 +83,8 @@ class RedisResultListener:
         """The id of the latest SUCCESS that was published."""
         self._spent: list[bytes] = []
         """At most one channel that is given up with the next request."""
+        self._shard_exits = 0
+        """The number of shard channels that have been given up without a confirmation so far."""
         self._seen: list[Record] = []
         """The records found while the current connection was being opened."""
         self._queue: deque[tuple[list[str], int]] = deque()
@@ -121,7 +126,7 @@ class RedisResultListener:
                 # Nothing follows a SUCCESS, so the caller of `get` need not wait for this write.
                 self._spent = keys
             else:
-                self._send([(b"UNSUBSCRIBE", *some) for some in batched(keys, _CHUNK)])
+                self._send([command for some in batched(keys, _CHUNK) for command in self._unsubscribe_commands(some)])
 
     def run_timers(self) -> float:
         """Recheck a batch of wanted ids if that is due, and return the monotonic time of the next call."""
@@ -156,18 +161,33 @@ class RedisResultListener:
             if not ids:
                 continue  # no waiter needs these ids any more
             key = self._layout.key
-            commands = [(b"MGET", *map(key, ids))]
+            commands: list[Sequence[bytes]] = [(b"MGET", *map(key, ids))]
             new = [task_id for task_id in ids if task_id not in self._subscribed]
             if new:
                 self._subscribed.update(new)
-                commands.insert(0, (b"SUBSCRIBE", *map(key, new)))
+                commands = [*self._subscribe_commands(new), *commands]
             self._lookups.append(_Lookup(ids, number, time.monotonic() + self._layout.address.timeout_s, new))
             self._send(commands)
+
+    def _subscribe_commands(self, ids: Iterable[str]) -> list[Sequence[bytes]]:
+        assert self.conn is not None
+        channels = list(map(self._layout.key, ids))
+        if self.conn.has_sharded_pubsub:
+            return [(b"SUBSCRIBE", *channels), (b"SSUBSCRIBE", *channels)]
+        return [(b"SUBSCRIBE", *channels)]
+
+    def _unsubscribe_commands(self, channels: Sequence[bytes]) -> list[Sequence[bytes]]:
+        """Return the commands that give up these channels. The caller must send them."""
+        assert self.conn is not None
+        if self.conn.has_sharded_pubsub:
+            self._shard_exits += len(channels)
+            return [(b"SUNSUBSCRIBE", *channels), (b"UNSUBSCRIBE", *channels)]
+        return [(b"UNSUBSCRIBE", *channels)]
 
     def _send(self, commands: Sequence[Sequence[bytes]]) -> None:
         assert self.conn is not None
         if self._spent:
-            commands = [(b"UNSUBSCRIBE", *self._spent), *commands]
+            commands = [*self._unsubscribe_commands(self._spent), *commands]
             self._spent = []
         try:
             self.conn.send(commands)
@@ -201,14 +221,7 @@ class RedisResultListener:
     def _dispatch(self, conn: RedisConnection, reply: object) -> None:
         # Kvrocks sends plain arrays in place of pushes. No record is one of these words.
         if isinstance(reply, PushNotification) or (isinstance(reply, list) and len(reply) == 3 and reply[0] in _PUSHES):
-            kind, channel, data = reply
-            if kind == b"message":
-                task_id = channel[self._key_len :].decode("utf-8", "surrogatepass")
-                if task_id in self._wanted:
-                    record = record_of(task_id, data, self._layout.formats)
-                    if record.state == SUCCESS:
-                        self._succeeded = task_id
-                    self._report(record)
+            self._dispatch_push(conn, *reply)
             return
         conn.check(reply)
         assert isinstance(reply, list)
@@ -221,6 +234,19 @@ class RedisResultListener:
         self._down_since = None
         self._connect_backoff.reset()
         self._send_lookups()
+
+    def _dispatch_push(self, conn: RedisConnection, kind: bytes, channel: bytes, data: bytes) -> None:
+        if kind in {b"message", b"smessage"}:
+            task_id = channel[self._key_len :].decode("utf-8", "surrogatepass")
+            if task_id in self._wanted:
+                record = record_of(task_id, data, self._layout.formats)
+                if record.state == SUCCESS:
+                    self._succeeded = task_id
+                self._report(record)
+        elif kind == b"sunsubscribe":
+            if not self._shard_exits:
+                raise StoreUnavailable(f"{conn.where} has ended a subscription, because its slot has moved")
+            self._shard_exits -= 1
 
     def _report(self, record: Record) -> None:
         """Pass on a record, except a failure that was sent for an earlier wait.
@@ -292,7 +318,7 @@ class RedisResultListener:
         over = {record.id for record in seen if record.state in READY_STATES and record.id in self._wanted}
         if over:  # these need no second lookup, but may still change
             self._subscribed |= over
-            self._send([(b"SUBSCRIBE", *map(self._layout.key, over))])
+            self._send(self._subscribe_commands(over))
         left = [task_id for task_id in self._wanted if task_id not in over]
         self._enqueue(left, self._asked)
         if not left:
@@ -308,6 +334,7 @@ class RedisResultListener:
             self._record_outage()
         self._subscribed.clear()
         self._spent = []
+        self._shard_exits = 0
         self._queue.clear()
         self._lookups.clear()
         self._round.clear()

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
+from functools import cache
 from itertools import chain
 from typing import Any
 
@@ -14,7 +15,7 @@ from msgspec import Struct
 
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.base.records import TASK_KEY, key_prefix, record_of, value_of
-from celeriac.adapters.redis.client.scripts import script
+from celeriac.adapters.redis.client.scripts import Script, register_script, script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import Argument, Command
 from celeriac.adapters.redis.client.url import RedisAddress, merge_url_options
@@ -79,6 +80,10 @@ class RecordLayout(Struct, frozen=True):
         """Return the arguments of ``store_record`` in ``records.lua``: key, value and lifetime in ms (0: no expiry)."""
         return self.key(record.id), value_of(record, self.formats), milliseconds(record.expires_s)
 
+    def script(self, name: str) -> Script:
+        """Return a script that stores records, with the constant that ``records.lua`` needs."""
+        return _record_script(name, is_cluster=self.address.is_cluster)
+
     def read(self, shared: SharedRedisConnection, ids: Sequence[str]) -> list[Record | None]:
         """Return the records of `ids` in order, with None for missing ones."""
         if not ids:
@@ -102,12 +107,17 @@ class RecordLayout(Struct, frozen=True):
                 if old is not None and record_of(record.id, old, self.formats).state == SUCCESS:
                     break
                 if old is None:  # deleted in the meantime
-                    if not shared.eval(script("write_records"), [key], [value, expires_ms]):
+                    if not shared.eval(self.script("write_records"), [key], [value, expires_ms]):
                         break
-                elif shared.eval(script("replace_record"), [key], [old, value, expires_ms]):
+                elif shared.eval(self.script("replace_record"), [key], [old, value, expires_ms]):
                     break
             else:
                 raise StoreUnavailable(f"the record of {record.id} changed {_SWAPS_MAX} times while it was written")
+
+
+@cache
+def _record_script(name: str, *, is_cluster: bool) -> Script:
+    return register_script(name, f"local IS_CLUSTER = {str(is_cluster).lower()}\n{script(name).text}")
 
 
 def milliseconds(seconds: float | None) -> int:

@@ -227,7 +227,7 @@ class LeaseScripts:
         result_db: The database number of the results on the same server.
     """
 
-    def __init__(self, keys: RedisKeys, broker_db: int, result_db: int) -> None:
+    def __init__(self, keys: RedisKeys, broker_db: int, result_db: int, *, is_cluster: bool = False) -> None:
         names = {
             "PREFIX": _quoted(keys.prefix),
             "SEP": _quoted(keys.sep),
@@ -236,6 +236,7 @@ class LeaseScripts:
             "INDEX": _quoted(keys.unacked_index),
             "RESULT_DB": str(result_db),
             "BROKER_DB": str(broker_db),
+            "IS_CLUSTER": str(is_cluster).lower(),
         }
         head = "".join(f"local {name} = {value}\n" for name, value in names.items())
         self.step = _with_constants("step", head)

@@ -28,6 +28,9 @@ NEWER_IN_LUA = {
 }
 """What scripts may not use: with it they would not run on 6.2."""
 
+WITH_FALLBACK = {("records.lua", "SPUBLISH")}
+"""Newer commands that a script tries with `redis.pcall`, and does without."""
+
 EXPIRING = {"EXPIRE", "PEXPIRE", "EXPIREAT", "PEXPIREAT"}
 CONDITIONS = {"NX", "XX", "GT", "LT"}
 """Of these commands since 7.0 only."""
@@ -93,6 +96,9 @@ def test_scripts_use_no_command_that_is_newer(since):
         # A name may be chosen at run time: then it stands between quotes elsewhere.
         calls = CALL.findall(text) + [(word, "") for word in QUOTED.findall(text) if word in since]
         for first, second in calls:
+            if (path.name, first) in WITH_FALLBACK:
+                assert f"redis.call('{first}'" not in text
+                continue
             if found := too_new(since, first, second if f"{first}|{second}".upper() in since else ""):
                 wrong.append(f"{path.name} calls {found}")
     assert LUA

@@ -1,5 +1,6 @@
 -- Functions that store result records, for inclusion in other scripts.
 -- A SUCCESS is never replaced, and each record is published to waiters on the channel named after its key.
+-- A script that stores records must define IS_CLUSTER first.
 
 local SUCCESS = 'success'
 local REPLACEABLE = 'replaceable' -- another state, or no record
@@ -32,6 +33,22 @@ local function record_at(key)
   return UNREADABLE
 end
 
+-- Send a record to its waiters. A cluster copies a PUBLISH to all its nodes, and an SPUBLISH only within the shard.
+-- Celeriac's waiters subscribe in both ways and Celery's only in the plain way, so a surplus of plain subscribers shows
+-- that PUBLISH is needed too.
+local function publish_record(key, value)
+  if IS_CLUSTER then
+    local reached = redis.pcall('SPUBLISH', key, value) -- an error before Redis 7, or if ACL rules forbid it
+    if type(reached) == 'number' then
+      local plain = redis.pcall('PUBSUB', 'NUMSUB', key)[2]
+      if plain and plain <= reached then
+        return
+      end
+    end
+  end
+  redis.call('PUBLISH', key, value)
+end
+
 -- Store a record unconditionally for `ms` milliseconds ('0' for no expiry) and publish it.
 local function put_record(key, value, ms)
   if ms == '0' then
@@ -39,7 +56,7 @@ local function put_record(key, value, ms)
   else
     redis.call('SET', key, value, 'PX', ms)
   end
-  redis.call('PUBLISH', key, value)
+  publish_record(key, value)
 end
 
 -- Like put_record, but never replace a SUCCESS.
@@ -52,7 +69,7 @@ local function store_record(key, value, ms)
     stored = redis.call('SET', key, value, 'PX', ms, 'NX')
   end
   if stored then
-    redis.call('PUBLISH', key, value)
+    publish_record(key, value)
     return REPLACEABLE
   end
   local earlier = record_at(key)
