@@ -329,7 +329,6 @@ class _Replies(_Subscription):
                 got = self._pop(min(max(0.0, deadline - time.monotonic()), _MASTER_CHECK_S))
             except StoreUnavailable:
                 self._conn.close()
-                self._renew_at = 0.0  # the next server may lack the binding
                 raise
             if got or time.monotonic() >= deadline:
                 return got
