@@ -329,6 +329,7 @@ class AmqpBus(Bus):
         self._sync()
         made = _BusSubscription(self._consume_connection, SubscriptionPlan(topics, self._names))
         made.begin(self._undeclarable)
+        self._consume_connection.start_receiving()
         self._open.add(made)
         return made
 
@@ -405,7 +406,8 @@ class _BusSubscription:
                 is_taken = is_taken or _is_locked(exc)
                 undeclarable.update(binding.exchange.name for binding in self._plan.bindings if _is_undeclarable(exc))
             except BaseException:
-                channel.close()
+                # Do not wait for the close, which is answered only after the request that has just timed out.
+                self._connection.drop(channel)
                 raise
             else:
                 self._channel = channel

@@ -7,7 +7,6 @@ program dead-lettered into these queues are listed and can be revived, too.
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Iterable, Mapping
 from datetime import datetime
@@ -16,6 +15,7 @@ from typing import Any, NamedTuple
 
 from msgspec import Struct, structs
 
+from celeriac.adapters.amqp.client.declaring import DeclarationLock
 from celeriac.adapters.amqp.client.errors import ChannelRefused, is_not_permitted
 from celeriac.adapters.amqp.client.publisher import Outgoing
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
@@ -221,7 +221,7 @@ class DeadLetterQueues:
         self._connection = connection
         self._topology = topology
         self._declarer = Declarer(connection)
-        self._lock = threading.Lock()
+        self._lock = DeclarationLock(connection)
         self._declared: dict[str, int] = {}
         """Per queue, the epoch of the connection on which it was declared."""
         self._refused_until: dict[str, float] = {}

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import logging
-import threading
 import time
 import warnings
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 from celeriac.adapters.amqp import delays
+from celeriac.adapters.amqp.client.declaring import DeclarationLock
 from celeriac.adapters.amqp.client.errors import ChannelRefused, is_not_permitted
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.declare import (
@@ -88,7 +88,7 @@ class AmqpTopology(Topology):
     def _reset_state(self) -> None:
         """Forget all declarations."""
         self._declarer = Declarer(self._connection)
-        self._lock = threading.Lock()
+        self._lock = DeclarationLock(self._connection)
         """Serializes declarations. The cache is read without it."""
         self._cache = _DeclarationCache(-1)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple, Protocol, TypeVar
@@ -55,10 +56,11 @@ def parse_reply(reply: MethodReply, kind: type[_R]) -> _R:
 class PendingReply:
     """A reply that a thread is waiting for."""
 
-    __slots__ = ("done", "error", "expects", "reply", "wake")
+    __slots__ = ("created_at", "done", "error", "expects", "reply", "wake")
 
     def __init__(self, expects: Kind = (0, 0)) -> None:
         self.expects = expects
+        self.created_at = time.monotonic()
         self.done = False
         self.reply: MethodReply | None = None
         self.error: AmqpError | None = None
@@ -180,6 +182,14 @@ class AmqpChannel:
     def close(self) -> None:
         """Close the channel, which requeues its unacknowledged deliveries. Idempotent; errors are ignored."""
         self.connection.close_channel(self)
+
+    def is_stalled(self, timeout_s: float) -> bool:
+        """Return whether a request has gone unanswered for `timeout_s` seconds."""
+        try:
+            oldest = self.awaited[0]
+        except IndexError:  # the reading thread may remove it at any time
+            return False
+        return time.monotonic() - oldest.created_at > timeout_s
 
     def closed_error(self) -> AmqpError:
         """Return the exception to raise for using the closed channel."""

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import platform
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from celeriac.adapters.amqp.client.errors import ACCESS_REFUSED, connection_error, error_from_reply
@@ -213,20 +213,41 @@ class OpenedConnection(NamedTuple):
     handshake: HandshakeResult
 
 
-def connect(address: AmqpAddress, last: Endpoint | None, identity: ClientIdentity, deadline: float) -> OpenedConnection:
+def connect_to(
+    address: AmqpAddress, endpoint: Endpoint, identity: ClientIdentity, timeout_s: float
+) -> OpenedConnection:
+    """Connect to one server. Raises StoreUnavailable, StoreMisconfigured."""
+    deadline = time.monotonic() + timeout_s
+    parser = FrameParser()
+    sock = AmqpSocket((endpoint.host, endpoint.port), timeout_s, address.tls)
+    try:
+        handshake = perform_handshake(sock, parser, address, endpoint, identity, deadline)
+    except BaseException:
+        sock.close()
+        raise
+    return OpenedConnection(endpoint, sock, parser, handshake)
+
+
+def connect(
+    address: AmqpAddress,
+    order: Sequence[Endpoint],
+    identity: ClientIdentity,
+    deadline: float,
+    on_failure: Callable[[Endpoint], None],
+) -> OpenedConnection:
     """Connect to the first server that is reachable and completes the handshake.
 
     Args:
-        address: The servers and connection settings.
-        last: The server of the previous connection, or None.
+        address: The connection settings.
+        order: The servers to try.
         identity: The connection name and requested heartbeat.
         deadline: The monotonic time limit for all attempts together.
+        on_failure: Called with each server that was unavailable.
 
     Raises:
         StoreUnavailable: No server could be reached in time.
         StoreMisconfigured: A server rejected the settings. The others are not tried.
     """
-    order = address.order(last)
     failed = connection_error(f"{order[0].peer} could not be reached in time", maybe_done=False)
     for index, endpoint in enumerate(order):
         left_s = deadline - time.monotonic()
@@ -234,17 +255,9 @@ def connect(address: AmqpAddress, last: Endpoint | None, identity: ClientIdentit
             break
         # With several servers, one dead host must not use up the whole timeout.
         share_s = left_s if index + 1 == len(order) else max(left_s / 2, _SHARE_MIN_S)
-        until = time.monotonic() + share_s
-        parser = FrameParser()
         try:
-            sock = AmqpSocket((endpoint.host, endpoint.port), share_s, address.tls)
-            try:
-                handshake = perform_handshake(sock, parser, address, endpoint, identity, until)
-            except BaseException:
-                sock.close()
-                raise
+            return connect_to(address, endpoint, identity, share_s)
         except StoreUnavailable as exc:
+            on_failure(endpoint)
             failed = failed if isinstance(failed, TlsError) else exc
-        else:
-            return OpenedConnection(endpoint, sock, parser, handshake)
     raise failed

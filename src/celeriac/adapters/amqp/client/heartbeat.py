@@ -100,6 +100,10 @@ _REPLY_MAX_S = 20.0
 _KEPT_S = 60.0
 """How long timeouts stay raised after one expired. A quick reply to a small request does not reset them."""
 _CONNECT_FACTOR_MAX = 4
+BATCH_TIMEOUT_FACTOR = 10
+"""The limit for a whole batch, as a multiple of one reply's timeout. A busy server needs many seconds for a long batch
+such as the delay queues, and gets them as long as it keeps replying.
+"""
 
 
 class AdaptiveTimeout:
@@ -124,6 +128,11 @@ class AdaptiveTimeout:
         if now - self._since > _KEPT_S:
             self._reply_factor = 1
         return max(self._reply_timeout_s, min(_REPLY_MAX_S, self._reply_timeout_s * self._reply_factor))
+
+    def declaration_timeout_s(self, now: float) -> float:
+        """Return the timeout for a series of declarations: that of one reply where a caller relies on a fixed limit."""
+        factor = BATCH_TIMEOUT_FACTOR if self.grows else 1
+        return factor * self.reply_timeout_s(now)
 
     def record_timeout(self, now: float) -> None:
         """Double the reply timeout, if `grows`, after a live server missed it."""

@@ -10,11 +10,12 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import takewhile
 
 from msgspec import Struct
 
-from celeriac.adapters.amqp.client.channel import AmqpChannel, ChannelEnded, ChannelEvent, PendingReply, ignore_event
+from celeriac.adapters.amqp.client.channel import AmqpChannel, ChannelEnded, ChannelEvent, PendingReply
 from celeriac.adapters.amqp.client.errors import AmqpError, ChannelRefused, connection_error, copy_error
 from celeriac.adapters.amqp.client.locks import WriteLock
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
@@ -22,7 +23,7 @@ from celeriac.adapters.amqp.client.url import AmqpAddress
 from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.codec.frames import BasicReturn, PublisherConfirm
 from celeriac.adapters.amqp.codec.publishing import publish_frames
-from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
+from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.model.shield import shielded
 from celeriac.system.fork import after_fork, after_fork_each
 
@@ -31,7 +32,10 @@ _WINDOW = 1024
 _WRITE_BYTES = 1 << 17
 # A connection used this recently is assumed to be alive, which saves a system call.
 _RECENT_USE_S = 0.02
-_DRAIN_S = 0.25
+_STALLED_CHANNELS_MAX = 3
+"""After this many channels in a row without a confirm, the connection is replaced too. Behind a load balancer, that is
+the only way to another node.
+"""
 
 
 class Outgoing(Struct, frozen=True, gc=False):
@@ -81,6 +85,21 @@ class _Batch:
         """Whether no other batch had unconfirmed messages when the channel closed."""
 
 
+class _ConfirmChannel:
+    """A channel in confirm mode and its unconfirmed messages. The publisher's lock guards the attributes."""
+
+    channel: AmqpChannel
+
+    def __init__(self) -> None:
+        self.next_tag = 1
+        self.returned_tag = 0
+        """The sequence number of the last returned message. Returns arrive in order."""
+        self.pending: dict[int, tuple[_Batch, int]] = {}
+        """Sequence number to (batch, position in the batch), in ascending order."""
+        self.callers = 0
+        """The number of `publish` calls that use it. The last one closes a channel that has been replaced."""
+
+
 class AmqpPublisher:
     """A thread-safe publisher. Concurrent callers share the connection, and each waits for its own confirms.
 
@@ -97,12 +116,10 @@ class AmqpPublisher:
         """Held while messages are numbered and written, so that both orders match."""
         self._lock = threading.RLock()
         """Guards the attributes below and the counters of batches. Held only briefly."""
-        self._channel: AmqpChannel | None = None
-        self._next_tag = 1
-        self._returned_tag = 0
-        """The sequence number of the last returned message. Returns arrive in order."""
-        self._pending: dict[int, tuple[_Batch, int]] = {}
-        """Sequence number to (batch, position in the batch), in ascending order."""
+        self._channel: _ConfirmChannel | None = None
+        """The channel for new calls."""
+        self._stalled_channels = 0
+        """The number of channels that have timed out since the last successful call."""
         self._used_at = 0.0
 
     @shielded
@@ -124,11 +141,13 @@ class AmqpPublisher:
         batch = _Batch(items)
         at = 0
         taken = 0
+        confirms: _ConfirmChannel | None = None
         try:
             while at < len(items):
-                channel = self._confirm_channel(deadline, bound_s, at > 0)
+                self._await_unblocked(deadline, bound_s, at > 0)
+                confirms = confirms or self._acquire_channel(deadline)
                 began = time.monotonic()
-                at = self._write(channel, batch, at, deadline)
+                at = self._write(confirms, batch, at, deadline)
                 # Time spent writing does not count as waiting, because the server is accepting data.
                 deadline += time.monotonic() - began
                 self.connection.wait_for_reply(batch.awaited, deadline, bound_s)
@@ -140,14 +159,15 @@ class AmqpPublisher:
         except StoreUnavailable as exc:
             exc.maybe_done = exc.maybe_done or at > 0
             exc.maybe_sent = exc.maybe_done
+            if confirms is not None and batch.missing:
+                self._replace_stalled(confirms)
             raise
         finally:
-            if batch.missing:
-                self._forget(batch)
+            if confirms is not None:
+                self._release_channel(confirms, batch)
         self._used_at = time.monotonic()
+        self._stalled_channels = 0
         if batch.nacked:
-            with suppress(*STORE_ERRORS):
-                self._discard_channel()
             # Report nacks first: a caller that resends only returned messages would assume that these were stored.
             raise _nacked_error(self.connection.peer, batch)
         if batch.returned:
@@ -159,8 +179,8 @@ class AmqpPublisher:
 
     # ---------------------------------------------------------------- the confirm channel
 
-    def _confirm_channel(self, deadline: float, bound_s: float, began: bool) -> AmqpChannel:
-        """Return a confirm channel on an unblocked connection. Raises StoreUnavailable, StoreMisconfigured."""
+    def _await_unblocked(self, deadline: float, bound_s: float, began: bool) -> None:
+        """Wait until no resource alarm blocks the connection. Raises StoreUnavailable."""
         connection = self.connection
         if time.monotonic() - self._used_at > _RECENT_USE_S:
             # Detect a lost connection before writing, while it is certain that nothing was sent.
@@ -172,55 +192,71 @@ class AmqpPublisher:
                 raise self._blocked_error(bound_s, began)
             with suppress(StoreUnavailable):
                 connection.poll_events(left_s)
-        channel = self._channel
-        if channel is not None and channel.is_open:
-            return channel
-        left_s = deadline - time.monotonic()
-        if left_s <= 0:
-            raise connection_error(f"{connection.peer} was not reached in time", maybe_done=began)
-        return self._open_channel(left_s)
 
-    def _open_channel(self, timeout_s: float) -> AmqpChannel:
+    def _acquire_channel(self, deadline: float) -> _ConfirmChannel:
+        """Return the channel for one call, which must release it. Raises StoreUnavailable, StoreMisconfigured."""
+        while True:
+            with self._lock:
+                confirms = self._channel
+                if confirms is not None and confirms.channel.is_open:
+                    confirms.callers += 1
+                    return confirms
+            left_s = deadline - time.monotonic()
+            if left_s <= 0:
+                raise connection_error(f"{self.connection.peer} was not reached in time", maybe_done=False)
+            self._open_channel(left_s)
+
+    def _open_channel(self, timeout_s: float) -> None:
         self._order.begin(self.connection.peer, timeout_s)
         try:
-            channel = self._channel
-            if channel is not None and channel.is_open:
-                return channel
-            channel = self.connection.open_channel(self._on_event, timeout_s)
+            current = self._channel
+            if current is not None and current.channel.is_open:
+                return
+            confirms = _ConfirmChannel()
+            channel = self.connection.open_channel(partial(self._on_event, confirms), timeout_s)
             channel.call(methods.confirm_select(channel.number), replies.CONFIRM_SELECT_OK, timeout_s)
-            with self._lock:
-                self._next_tag = 1
-                self._returned_tag = 0
-                self._pending = {}
-                self._channel = channel
-            return channel
+            confirms.channel = channel
+            self._channel = confirms
         finally:
             self._order.end()
 
-    def _discard_channel(self) -> None:
-        """Discard the channel once no confirms are pending on it. Raises a store error.
-
-        On RabbitMQ 3.10, a channel that first used a quorum queue during a leader election nacks all later messages for
-        it.
-        """
-        until = time.monotonic() + _DRAIN_S
-        self._order.begin(self.connection.peer, _DRAIN_S)
-        try:
-            while self._pending and time.monotonic() < until:
-                self.connection.poll_events(0.002)
-            channel = self._channel
-            if channel is not None and not self._pending:
-                # A late confirm for a caller that gave up would be mistaken for one on the next channel.
+    def _release_channel(self, confirms: _ConfirmChannel, batch: _Batch) -> None:
+        with self._lock:
+            if batch.missing:
+                confirms.pending = {tag: entry for tag, entry in confirms.pending.items() if entry[0] is not batch}
+            # On RabbitMQ 3.10, a channel that first used a quorum queue during an election nacks all later messages for it.
+            if batch.nacked and self._channel is confirms:
                 self._channel = None
-                channel.on_event = ignore_event
-                self.connection.drop(channel)
-        finally:
-            self._order.end()
+            confirms.callers -= 1
+            is_unused = self._channel is not confirms and not confirms.callers
+        if is_unused:
+            self.connection.drop(confirms.channel)
+
+    def _replace_stalled(self, confirms: _ConfirmChannel) -> None:
+        """Give later calls a new channel. Calls that wait on this one may still get their confirms.
+
+        A channel that first used a quorum queue while its leader was silent waits a minute for that node, long after
+        another has been elected.
+        """
+        connection = self.connection
+        endpoint = connection.endpoint
+        if endpoint is None or connection.is_blocked or not confirms.channel.is_open:
+            return
+        with self._lock:
+            if self._channel is not confirms:
+                return
+            self._channel = None
+            self._stalled_channels += 1
+            if self._stalled_channels < _STALLED_CHANNELS_MAX:
+                return
+            self._stalled_channels = 0
+        connection.leave(endpoint, f"{endpoint.peer} confirmed no message on {_STALLED_CHANNELS_MAX} channels in a row")
 
     # ---------------------------------------------------------------- writing
 
-    def _write(self, channel: AmqpChannel, batch: _Batch, at: int, deadline: float) -> int:
+    def _write(self, confirms: _ConfirmChannel, batch: _Batch, at: int, deadline: float) -> int:
         """Write as many items as the window allows, starting at position `at`, and return the next position."""
+        channel = confirms.channel
         number = channel.number
         frame_max = self.connection.frame_max
         items = batch.items
@@ -245,25 +281,21 @@ class AmqpPublisher:
         self._order.begin(self.connection.peer, left_s)
         try:
             with self._lock:
-                if self._channel is not channel and not batch.missing:
-                    # This call has nothing unconfirmed, so it can continue on the next channel.
-                    batch.awaited.resolve(error=batch.awaited.error)
-                    return at
-                if self._channel is not channel or not channel.is_open:
+                if not channel.is_open:
                     raise connection_error(f"the connection to {self.connection.peer} was lost", maybe_done=at > 0)
-                first = self._next_tag
-                self._next_tag = first + stop - at
+                first = confirms.next_tag
+                confirms.next_tag = first + stop - at
                 batch.missing += stop - at
                 batch.enough = 0 if stop == len(items) else _WINDOW // 2
                 batch.awaited = PendingReply()
                 for position in range(at, stop):
-                    self._pending[first + position - at] = (batch, position)
+                    confirms.pending[first + position - at] = (batch, position)
             try:
                 channel.send(b"".join(pieces), left_s)
             except BaseException:
                 with self._lock:
                     # Either nothing was written, or the connection has failed.
-                    self._next_tag = first
+                    confirms.next_tag = first
                 raise
         finally:
             self._order.end()
@@ -272,34 +304,29 @@ class AmqpPublisher:
                 batch.awaited.resolve(error=batch.awaited.error)
         return stop
 
-    def _forget(self, batch: _Batch) -> None:
-        with self._lock:
-            for tag in [tag for tag, (owner_batch, _) in self._pending.items() if owner_batch is batch]:
-                del self._pending[tag]
-
     # ---------------------------------------------------------------- server events, on the reading thread
 
-    def _on_event(self, event: ChannelEvent) -> None:
+    def _on_event(self, confirms: _ConfirmChannel, event: ChannelEvent) -> None:
         if type(event) is PublisherConfirm:
             with self._lock:
-                self._confirmed(event)
+                self._confirmed(confirms, event)
         elif type(event) is BasicReturn:
             with self._lock:
-                self._returned(event)
+                self._returned(confirms, event)
         elif type(event) is ChannelEnded:
             with self._lock:
-                pending = self._pending
-                self._pending = {}
+                pending = confirms.pending
+                confirms.pending = {}
             batches = {id(each): each for each, _ in pending.values()}
             for batch in batches.values():
                 batch.was_alone = len(batches) == 1
                 batch.awaited.resolve(error=event.error)
 
-    def _confirmed(self, event: PublisherConfirm) -> None:
-        pending = self._pending
+    def _confirmed(self, confirms: _ConfirmChannel, event: PublisherConfirm) -> None:
+        pending = confirms.pending
         tags: Sequence[int] = (event.tag,)
         if event.multiple:
-            last = event.tag or self._next_tag
+            last = event.tag or confirms.next_tag
             tags = list(takewhile(lambda tag: tag <= last, pending))
         for tag in tags:
             found = pending.pop(tag, None)
@@ -312,18 +339,18 @@ class AmqpPublisher:
             if batch.missing == batch.enough:
                 batch.awaited.resolve()
 
-    def _returned(self, event: BasicReturn) -> None:
+    def _returned(self, confirms: _ConfirmChannel, event: BasicReturn) -> None:
         """Attribute a return to the first pending message after the previous return that has its destination and body."""
         destination = (event.exchange, event.routing_key)
-        for tag in range(self._returned_tag + 1, self._next_tag):
-            found = self._pending.get(tag)
+        for tag in range(confirms.returned_tag + 1, confirms.next_tag):
+            found = confirms.pending.get(tag)
             if found is None:
                 continue
             batch, position = found
             item = batch.items[position]
             if (item.exchange, item.routing_key) == destination and item.body == event.body:
                 batch.returned[position] = event
-                self._returned_tag = tag
+                confirms.returned_tag = tag
                 return
 
     def _closed_error(self, batch: _Batch, error: AmqpError) -> AmqpError:

@@ -19,11 +19,12 @@ from celeriac.adapters.amqp.client.channel import (
     PendingReply,
     ignore_event,
 )
+from celeriac.adapters.amqp.client.cluster import monitor_for
 from celeriac.adapters.amqp.client.connection import CLOSE_S, AmqpConnection, ConnectionWakeup
 from celeriac.adapters.amqp.client.errors import connection_error, copy_error
 from celeriac.adapters.amqp.client.handshake import ClientIdentity, OpenedConnection, connect
-from celeriac.adapters.amqp.client.heartbeat import heartbeat_sender
-from celeriac.adapters.amqp.client.url import AmqpAddress
+from celeriac.adapters.amqp.client.heartbeat import BATCH_TIMEOUT_FACTOR, heartbeat_sender
+from celeriac.adapters.amqp.client.url import AmqpAddress, Endpoint
 from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.codec.frames import Method
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
@@ -40,9 +41,13 @@ _HEARTBEAT_WRITE_S = 1.0
 _SILENCE_TOLERANCE = 0.9
 # A last read before a reply counts as missing, in case it arrived while this thread was stalled.
 _GRACE_S = 0.05
-# The limit for a whole batch, as a multiple of one reply's timeout. A busy server needs many seconds for a long batch
-# such as the delay queues, and gets them as long as it keeps replying.
-_BATCH_TIMEOUT_FACTOR = 10
+
+
+class _Caller(threading.local):
+    """The state of the calling thread."""
+
+    deadline = float("inf")
+    """The monotonic time after which it waits for no reply. Set by `DeclarationLock`."""
 
 
 class SharedAmqpConnection(AmqpConnection):
@@ -62,7 +67,31 @@ class SharedAmqpConnection(AmqpConnection):
             self.heartbeat_s = heartbeat_s
         self.spare: SharedAmqpConnection | None = None
         """A connection to the same servers whose socket is taken over, if unused, instead of opening a new one."""
+        self.cluster = monitor_for(address)
+        self.is_receiving = False
+        """Whether the connection waits for deliveries. See `start_receiving`."""
+        self.caller = _Caller()
         _connections.add(self)
+
+    # ---------------------------------------------------------------- the choice of a node
+
+    @property
+    def endpoint(self) -> Endpoint | None:
+        """The node to which the connection is open, or None."""
+        return self._endpoint if self.is_open else None
+
+    def start_receiving(self) -> None:
+        """Have the node probed at intervals until `close`, because a missing delivery causes no timeout."""
+        if not self.is_receiving:
+            self.is_receiving = True
+            self.cluster.register(self)
+
+    def leave(self, endpoint: Endpoint, reason: str) -> None:
+        """Fail the connection if it is open to `endpoint`. The next use prefers the other nodes."""
+        sock = self._sock
+        if sock is not None and self._endpoint == endpoint:
+            self.cluster.avoid(endpoint)
+            self._fail(sock, connection_error(reason, maybe_done=True))
 
     # ---------------------------------------------------------------- open, close
 
@@ -87,9 +116,11 @@ class SharedAmqpConnection(AmqpConnection):
                 identity = ClientIdentity(self.name, self.heartbeat_s)
                 unused = self.spare._detach_unused() if self.spare is not None else None  # noqa: SLF001 - same class
                 try:
-                    self._install(unused or connect(self.address, self._endpoint, identity, deadline))
+                    order = self.cluster.order(self._endpoint)
+                    self._install(unused or connect(self.address, order, identity, deadline, self.cluster.avoid))
                 finally:
                     self.timeouts.record_handshake(time.monotonic() < deadline)
+                self.cluster.register(self)
                 if self.agreed_heartbeat_s:
                     heartbeat_sender.register(self)
         finally:
@@ -115,6 +146,8 @@ class SharedAmqpConnection(AmqpConnection):
     @shielded
     def close(self) -> None:
         """Close the connection gracefully; the next use reopens it. Idempotent; never raises."""
+        self.is_receiving = False
+        self.cluster.unregister(self)
         sock = self._sock
         if sock is not None:
             self._fatal_error = self._fatal_error or connection_error(
@@ -140,6 +173,7 @@ class SharedAmqpConnection(AmqpConnection):
             channel.awaited.clear()
         self._reset_state()
         self.has_reader = False
+        self.is_receiving = False
         self.blocked_by = ""
         if sock is not None:
             sock.close()
@@ -192,7 +226,7 @@ class SharedAmqpConnection(AmqpConnection):
         """See `AmqpChannel.calls`. With `last`, nothing more can be sent on the channel afterwards."""
         now = time.monotonic()
         bound_s = timeout_s or self.timeouts.reply_timeout_s(now)
-        deadline = now + (timeout_s or bound_s * _BATCH_TIMEOUT_FACTOR)
+        deadline = min(now + (timeout_s or bound_s * BATCH_TIMEOUT_FACTOR), self.caller.deadline)
         awaited = [PendingReply(expects) for _, expects in requests]
         self._send_frames(channel, b"".join([frames for frames, _ in requests]), bound_s, awaited, last)
         try:
@@ -200,7 +234,9 @@ class SharedAmqpConnection(AmqpConnection):
                 if not each.done:
                     self.wait_for_reply(each, min(deadline, time.monotonic() + bound_s), bound_s)
         except BaseException as exc:
-            if any(each.expects == replies.BASIC_GET_OK and not each.done for each in awaited):
+            # Later requests would wait behind the unanswered one, so only a channel with a consumer is kept.
+            awaits_message = any(each.expects == replies.BASIC_GET_OK and not each.done for each in awaited)
+            if awaits_message or channel.on_event is ignore_event:
                 self.drop(channel, exc)
             raise
         for each in awaited:
@@ -240,6 +276,8 @@ class SharedAmqpConnection(AmqpConnection):
                 text = f"{self.peer} did not answer within {min(bound_s, timeouts.silence_s):.3g} s"
                 hint = f"it has an alarm: {alarm}" if alarm else "if it is only busy, raise broker_connection_timeout"
                 made = connection_error(f"{text}; {hint}", maybe_done=True)
+                if not alarm and self._endpoint is not None:
+                    self.cluster.suspect(self._endpoint)
                 if is_silent and not alarm and sock is not None:
                     timeouts.record_silence()
                     self._fail(sock, made)

@@ -158,6 +158,7 @@ class NodeConsumer:
     def start_listening(self, queues: Sequence[str]) -> None:
         """Start push delivery from exactly these queues, and the maintenance thread."""
         self.dispatcher.is_node = True
+        self._connection.start_receiving()
         self._connection.timeouts.grows = True
         self._publish_connection.timeouts.grows = True
         if self.queues != tuple(queues):
@@ -307,6 +308,7 @@ class NodeConsumer:
         error: BaseException | None = None
         pause_s = _INTERVAL_S
         steps: tuple[Callable[[], float | None], ...] = (
+            self.push.discard_stalled_channels,
             self._reconnect,
             self._process_received,
             self._poll_front_queues,

@@ -43,6 +43,8 @@ _KEPT_S = 3.0
 _CONSUMERS_MAX = 200
 _CONSUMER_KEPT_S = 60.0
 """How long after its start a cancelled consumer is remembered, for deliveries still in flight."""
+_STALLED_TIMEOUTS = 3
+"""A channel counts as stalled when a request has gone unanswered for this many reply timeouts."""
 _RETRY_S = 1.0
 """The delay before retrying a refused consumer, e.g. on another connection's exclusive queue."""
 
@@ -229,8 +231,21 @@ class PushConsumer:
             feed.needs_consumer = known.needs_consumer
             feed.epoch = self.connection.epoch
 
+    def discard_stalled_channels(self) -> None:
+        """Give the queues of a cluster a new channel where the old one answers no more and holds no deliveries.
+
+        A channel that starts or cancels a consumer while the queue's leader is silent waits a minute for that node.
+        """
+        if not self.connection.cluster.has_choice:
+            return
+        timeout_s = _STALLED_TIMEOUTS * self.connection.address.timeout_s
+        for feed in list(self.feeds.values()):
+            inbound = feed.inbound
+            if inbound is not None and not feed.is_changing and inbound.channel.is_stalled(timeout_s):
+                self._discard_channel(feed)
+
     def _discard_channel(self, feed: QueueFeed) -> None:
-        """Give a recreated queue a new channel, unless the old one still has deliveries.
+        """Give a queue a new channel, unless the old one still has deliveries.
 
         A channel tracks queues by name, and may learn of the old queue's deletion while already consuming the new one.
         """

@@ -135,13 +135,13 @@ class Republisher:
             self._publisher.publish(items)
         except Unroutable as exc:
             unsent = [messages[at] for at in exc.unsent]
-            self._topology.forget({message.queue for message in unsent})
-            fresh = self._topology.routes(unsent, now)
-            again = [
-                replace(items[at], exchange=route.exchange, routing_key=route.routing_key)
-                for at, route in zip(exc.unsent, fresh, strict=True)
-            ]
             try:
+                self._topology.forget({message.queue for message in unsent})
+                fresh = self._topology.routes(unsent, now)
+                again = [
+                    replace(items[at], exchange=route.exchange, routing_key=route.routing_key)
+                    for at, route in zip(exc.unsent, fresh, strict=True)
+                ]
                 self._publisher.publish(again)
             except Unroutable as second:
                 positions = [exc.unsent[at] for at in second.unsent]
@@ -151,7 +151,7 @@ class Republisher:
                     second.nacked = [exc.unsent[at] for at in second.nacked]
                     second.unsent = [exc.unsent[at] for at in second.unsent]
                 # The rest of the batch is already stored.
-                second.maybe_sent = second.maybe_sent or len(again) < len(items)
+                second.maybe_sent = second.maybe_sent or len(unsent) < len(items)
                 raise
 
     def move(self, moves: Sequence[CopyRequest]) -> list[str | None]:

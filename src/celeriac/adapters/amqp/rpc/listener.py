@@ -12,7 +12,6 @@ which arrives after all earlier ones. A fence also proves that the server and th
 from __future__ import annotations
 
 import logging
-import threading
 import time
 from collections import OrderedDict, deque
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
@@ -20,7 +19,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from celeriac.adapters.amqp.client.channel import AmqpChannel, ChannelEvent
-from celeriac.adapters.amqp.client.errors import connection_error
+from celeriac.adapters.amqp.client.declaring import DeclarationLock
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.client.url import AmqpAddress
 from celeriac.adapters.amqp.codec import methods, replies
@@ -217,7 +216,7 @@ class RpcResultListener:
         """The monotonic time until which the queue is known to exist."""
         self._poll_at = 0.0
         """When to next check, before a task is sent, that the connection is alive."""
-        self._reaching = threading.Lock()
+        self._reaching = DeclarationLock(self.connection)
         self._channel: AmqpChannel | None = None
         self._consumer_channel: AmqpChannel | None = None
         """The channel that receives results. `declare_reply_queue` may have opened a newer one since."""
@@ -264,12 +263,7 @@ class RpcResultListener:
 
     @shielded
     def _reach(self, timeout_s: float) -> AmqpChannel:
-        # The timeout prevents a deadlock if a signal handler re-enters on the declaring thread.
-        if not self._reaching.acquire(timeout=timeout_s):
-            raise connection_error(
-                f"the queue of results at {self.connection.peer} is being declared; try again", maybe_done=False
-            )
-        try:
+        with self._reaching:
             channel = self._channel
             is_new = channel is None or not channel.is_open
             if channel is None or is_new:
@@ -292,10 +286,6 @@ class RpcResultListener:
                 # A declaration counts as a use, so the queue does not expire while this process sends tasks.
                 self._reached_until = now + self._expires_s / 2
             return channel
-        finally:
-            # After a fork by another thread, the lock is a new, unlocked one.
-            with suppress(RuntimeError):
-                self._reaching.release()
 
     # ---------------------------------------------------------------- requests
 
@@ -352,6 +342,8 @@ class RpcResultListener:
         if self._fences:
             if now < self._fences[0].deadline:
                 return self._fences[0].deadline
+            if endpoint := self.connection.endpoint:
+                self.connection.cluster.avoid(endpoint)
             self.connection.close()
             self.disconnect()
         elif now >= self._received_at + _SILENCE_S:
@@ -442,7 +434,12 @@ class RpcResultListener:
             # Use a new consumer tag, because the server may still know the previous one on this channel.
             self._consumer_count += 1
             frames = methods.basic_consume(channel.number, self.queue, f"results-{self._consumer_count}")
-            channel.call(frames, replies.BASIC_CONSUME_OK, timeout_s)
+            try:
+                channel.call(frames, replies.BASIC_CONSUME_OK, timeout_s)
+            except StoreUnavailable as unanswered:
+                # The channel may be waiting for a leader that has gone silent, and a new one finds its successor.
+                self.connection.drop(channel, unanswered)
+                raise
         except (StoreUnavailable, StoreRejected) as exc:
             if isinstance(exc, StoreRejected):
                 self._reached_until = min(self._reached_until, time.monotonic())

@@ -1,0 +1,184 @@
+"""The choice of a node, shared by all connections of a process to one cluster.
+
+There is one rule: a node is left if it fails a probe, another node then passes it, and the first fails it again. Closing
+a connection requeues its deliveries, so an election or an overload, which affects all nodes alike, must not cause that.
+
+A node is probed after a request to it has timed out. A connection that only receives makes no requests and cannot tell
+an empty queue from a node in the minority, so its node is probed at intervals.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+import weakref
+from contextlib import closing, suppress
+from typing import Protocol
+
+from celeriac.adapters.amqp.client.probe import PROBE_QUEUE, Health, NodeProbe
+from celeriac.adapters.amqp.client.url import AmqpAddress, Endpoint
+from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected
+from celeriac.system.fork import after_fork_each
+
+log = logging.getLogger("celeriac.amqp")
+
+_AVOIDED_S = 60.0
+"""How long a node that has failed is tried after all others."""
+_TIMEOUTS_PER_INTERVAL = 2
+"""The interval between probes, as a multiple of the reply timeout."""
+_REFUSED_S = 60.0
+"""How long to go without probes after the server has refused one."""
+
+
+class ClusterConnection(Protocol):
+    """A connection to one of the nodes."""
+
+    is_receiving: bool
+    """Whether it waits for deliveries, so that its node needs regular probes."""
+
+    @property
+    def endpoint(self) -> Endpoint | None:
+        """The node to which it is connected, or None."""
+        ...
+
+    def leave(self, endpoint: Endpoint, reason: str) -> None:
+        """Fail the connection if it is connected to `endpoint`."""
+        ...
+
+
+class ClusterMonitor:
+    """The nodes of one address, and the thread that probes them while there is a need. Thread-safe."""
+
+    def __init__(self, address: AmqpAddress) -> None:
+        self._address = address
+        self.has_choice = len(set(address.endpoints)) > 1
+        """Whether the address names several nodes. Otherwise nothing is probed."""
+        self._failed_at: dict[Endpoint, float] = {}
+        self._refused_until = 0.0
+        self._reset_state()
+        _all_monitors.add(self)
+
+    def _reset_state(self) -> None:
+        # Reentrant, because a signal handler may publish on a thread that holds it.
+        self._lock = threading.RLock()
+        self._connections: weakref.WeakSet[ClusterConnection] = weakref.WeakSet()
+        self._suspects: set[Endpoint] = set()
+        self._wakeup = threading.Event()
+        self._is_running = False
+
+    def order(self, last: Endpoint | None) -> list[Endpoint]:
+        """Return the nodes in the order of the failover strategy, but those that failed recently last."""
+        forgotten_at = time.monotonic() - _AVOIDED_S
+        return sorted(
+            self._address.order(last),
+            key=lambda endpoint: max(self._failed_at.get(endpoint, forgotten_at), forgotten_at),
+        )
+
+    def avoid(self, endpoint: Endpoint) -> None:
+        """Let new connections try the other nodes first."""
+        self._failed_at[endpoint] = time.monotonic()
+
+    def register(self, connection: ClusterConnection) -> None:
+        """Apply the rule to a connection. Call this when it has connected, and when it starts to receive."""
+        if not self.has_choice:
+            return
+        with self._lock:
+            self._connections.add(connection)
+            if connection.is_receiving:
+                self._start()
+
+    def unregister(self, connection: ClusterConnection) -> None:
+        """Forget a closed connection. The thread ends if no other needs it."""
+        with self._lock:
+            self._connections.discard(connection)
+            if self._is_running and not self._receiving_nodes():
+                self._wakeup.set()
+
+    def suspect(self, endpoint: Endpoint) -> None:
+        """Probe a node in the background, because a request to it has timed out."""
+        if not self.has_choice:
+            return
+        with self._lock:
+            self._suspects.add(endpoint)
+            self._wakeup.set()
+            self._start()
+
+    def _start(self) -> None:
+        """Start the thread unless it runs. The caller holds the lock."""
+        if self._is_running:
+            return
+        # No thread can start during interpreter shutdown, and none is needed then.
+        with suppress(RuntimeError):
+            threading.Thread(target=self._run, name="celeriac-probes", daemon=True).start()
+            self._is_running = True
+
+    def _receiving_nodes(self) -> set[Endpoint]:
+        """Return the nodes from which connections receive. The caller holds the lock."""
+        endpoints = [connection.endpoint for connection in self._connections if connection.is_receiving]
+        return {endpoint for endpoint in endpoints if endpoint is not None}
+
+    def _run(self) -> None:
+        probes: dict[Endpoint, NodeProbe] = {}
+        while True:
+            self._wakeup.wait(_TIMEOUTS_PER_INTERVAL * self._address.timeout_s)
+            with self._lock:
+                self._wakeup.clear()
+                due = self._suspects | self._receiving_nodes()
+                self._suspects = set()
+                self._is_running = bool(due)
+            for endpoint in probes.keys() - due:
+                probes.pop(endpoint).close()
+            if not due:
+                return
+            for endpoint in due:
+                probe = probes.setdefault(endpoint, NodeProbe(self._address, endpoint))
+                self._examine_if_permitted(endpoint, probe)
+
+    def _examine_if_permitted(self, endpoint: Endpoint, probe: NodeProbe) -> None:
+        if time.monotonic() < self._refused_until:
+            return
+        try:
+            self._examine(endpoint, probe)
+        except (StoreRejected, StoreMisconfigured) as exc:
+            if not self._refused_until:
+                text = "a RabbitMQ node that is cut off from its cluster may go unnoticed, because queue %s cannot be used: %s"
+                log.warning(text, PROBE_QUEUE, exc, extra={"action": "amqp_no_probe"})
+            self._refused_until = time.monotonic() + _REFUSED_S
+
+    def _examine(self, endpoint: Endpoint, probe: NodeProbe) -> None:
+        """Apply the rule to one node. Raises as `NodeProbe.check`."""
+        if probe.check() is not Health.FAILING:
+            return
+        serving = self._find_serving_node(but=endpoint)
+        # An election may have ended between the two probes.
+        if serving is None or probe.check() is not Health.FAILING:
+            return
+        self.avoid(endpoint)
+        self._failed_at.pop(serving, None)
+        reason = f"{endpoint.peer} confirms no messages, while {serving.peer} does"
+        with self._lock:
+            leaving = [connection for connection in self._connections if connection.endpoint == endpoint]
+        if leaving:
+            log.warning("%s; leaving the former", reason, extra={"action": "amqp_node_left"})
+        for connection in leaving:
+            connection.leave(endpoint, reason)
+
+    def _find_serving_node(self, but: Endpoint) -> Endpoint | None:
+        for endpoint in self.order(but):
+            if endpoint == but:
+                continue
+            with closing(NodeProbe(self._address, endpoint)) as probe:
+                if probe.check() is Health.SERVING:
+                    return endpoint
+            self.avoid(endpoint)
+        return None
+
+
+_all_monitors = after_fork_each(ClusterMonitor._reset_state)  # noqa: SLF001 - our own class
+_monitors: weakref.WeakValueDictionary[AmqpAddress, ClusterMonitor] = weakref.WeakValueDictionary()
+
+
+def monitor_for(address: AmqpAddress) -> ClusterMonitor:
+    """Return this process's monitor for `address`. If threads race, each may get its own, which only costs probes."""
+    return _monitors.get(address) or _monitors.setdefault(address, ClusterMonitor(address))

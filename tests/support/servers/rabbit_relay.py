@@ -1,0 +1,80 @@
+"""A relay to a RabbitMQ that stands for a node of a cluster, and withholds what such a node would."""
+
+from __future__ import annotations
+
+import socket
+import struct
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+
+_METHOD = 1
+_PUBLISH = struct.pack(">HH", 60, 40)
+_CONSUME = struct.pack(">HH", 60, 20)
+_DECLARE = struct.pack(">HH", 50, 10)
+_NEED_A_MAJORITY = (struct.pack(">HH", 60, 80), struct.pack(">HH", 60, 60))
+_HEAD = struct.Struct(">BHI")
+
+
+class NodeRelay:
+    """Listens on `port` until `close`."""
+
+    def __init__(self, server_port: int) -> None:
+        self.is_in_minority = False
+        """No confirms and no deliveries arrive."""
+        self.is_electing = False
+        """A channel that publishes, consumes or declares a queue now stops for good."""
+        self.accepted = 0
+        self._server_port = server_port
+        self._listener = socket.create_server(("127.0.0.1", 0))
+        self.port: int = self._listener.getsockname()[1]
+        self._sockets = [self._listener]
+        threading.Thread(target=self._accept, daemon=True).start()
+
+    def close(self) -> None:
+        """End all connections."""
+        for sock in self._sockets:
+            with suppress(OSError):
+                sock.shutdown(socket.SHUT_RDWR)
+            sock.close()
+
+    def _accept(self) -> None:
+        with suppress(OSError):
+            while True:
+                client, _ = self._listener.accept()
+                server = socket.create_connection(("127.0.0.1", self._server_port))
+                self._sockets += [client, server]
+                self.accepted += 1
+                threading.Thread(target=self._requests, args=(client, server), daemon=True).start()
+                threading.Thread(target=self._replies, args=(server, client), daemon=True).start()
+
+    def _requests(self, client: socket.socket, server: socket.socket) -> None:
+        stopped: set[int] = set()
+
+        def passes(channel: int, method: bytes) -> bool:
+            if self.is_electing and method in (_PUBLISH, _CONSUME, _DECLARE):
+                stopped.add(channel)
+            return channel not in stopped
+
+        _forward(client, server, passes, preamble_bytes=8)
+
+    def _replies(self, server: socket.socket, client: socket.socket) -> None:
+        _forward(server, client, lambda _, method: not (self.is_in_minority and method in _NEED_A_MAJORITY))
+
+
+def _forward(
+    source: socket.socket, sink: socket.socket, passes: Callable[[int, bytes], bool], preamble_bytes: int = 0
+) -> None:
+    """Copy frames. The content of a message shares the fate of its method."""
+    withheld: dict[int, bool] = {}
+    with suppress(OSError, ValueError), source.makefile("rb") as frames:
+        sink.sendall(frames.read(preamble_bytes))
+        while len(head := frames.read(_HEAD.size)) == _HEAD.size:
+            kind, channel, size = _HEAD.unpack(head)
+            rest = frames.read(size + 1)
+            if kind == _METHOD:
+                withheld[channel] = not passes(channel, rest[:4])
+            if not withheld.get(channel):
+                sink.sendall(head + rest)
+    with suppress(OSError):
+        sink.shutdown(socket.SHUT_RDWR)
