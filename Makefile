@@ -178,6 +178,11 @@ test-adapters: adapter-venvs ## all further brokers and result stores, on their 
 test-versions: $(STAMP) ## the conformance suites on the oldest and newest servers; needs micromamba (ONLY=redis-6.2 for one)
 	$(PY) scripts/test-versions --only '$(ONLY)' -n $(INTEGRATION_JOBS) --dist worksteal
 
+.PHONY: test-hosts
+test-hosts: $(STAMP) ## failovers of real clusters on network namespaces; needs root, nftables and micromamba (ONLY=rabbitmq for some)
+	@mkdir -p out
+	CELERIAC_TEST_SCALE=1 $(PYTEST) -m proof --basetemp out/hosts tests/hosts $(if $(ONLY),-k '$(ONLY)')
+
 .PHONY: test-ecosystem
 test-ecosystem: $(STAMP) ## other projects' packages with ours, each installed in an environment of its own (ONLY=tryton for some)
 	$(PYTEST) -n $(JOBS) --dist loadfile -m '' tests/ecosystem $(if $(ONLY),-k '$(ONLY)')
@@ -199,10 +204,10 @@ test-lowest: $(STAMP) ## the same under Python 3.10, with the lowest declared ve
 proof: export CELERIAC_TEST_MIN_WAIT_S = 0
 proof: servers peers pyright ## random faults, clusters, soaks, promptness and other interpreters; takes hours (QUICK=1 for a sample)
 ifdef QUICK
-	CELERIAC_PROOF_QUICK=1 $(PYTEST) -n $(JOBS) --dist loadgroup -m '' tests --ignore tests/ecosystem --ignore tests/release
+	CELERIAC_PROOF_QUICK=1 $(PYTEST) -n $(JOBS) --dist loadgroup -m '' tests --ignore tests/ecosystem --ignore tests/release --ignore tests/hosts
 	CELERIAC_PROOF_QUICK=1 .ci/interpreters 3.10
 else
-	HYPOTHESIS_PROFILE=proof $(PYTEST) --timeout 3600 -m proof tests
+	HYPOTHESIS_PROFILE=proof $(PYTEST) --timeout 3600 -m proof tests --ignore tests/hosts
 	HYPOTHESIS_PROFILE=proof $(RUN_UNIT) --timeout 3600
 	HYPOTHESIS_PROFILE=proof $(RUN_INTEGRATION) --timeout 3600 -n $(JOBS)
 	.ci/interpreters

@@ -1,0 +1,85 @@
+"""The app that the hosts run. As a program it is a client, which sends tasks and reads their results.
+
+Clients and tasks append what happens to one file, with the time of the monotonic clock, which all hosts share.
+"""
+
+import json
+import os
+import queue
+import socket
+import sys
+import threading
+import time
+from pathlib import Path
+
+from celeriac import Celeriac
+from celeriac.exceptions import BackendUnavailable, BrokerUnavailable
+from celeriac.exceptions import TimeoutError as ResultTimeout
+
+_SLOW_TASK_S = 0.2
+_SEND_INTERVAL_S = 0.05
+_SENDS_MAX = 10_000
+
+app = Celeriac("shop", broker=os.environ["SHOP_BROKER"], backend=os.environ["SHOP_BACKEND"])
+if app.conf.broker_url.startswith("amqp"):
+    app.conf.task_default_queue_type = "quorum"
+
+
+def record(kind, task_id, began_at):
+    event = {"kind": kind, "task_id": task_id, "host": socket.gethostname(), "began_at": began_at}
+    with Path("events").open("a") as events:
+        events.write(json.dumps({**event, "at": time.monotonic()}) + "\n")
+
+
+@app.task(bind=True)
+def work(self):
+    record("ran", self.request.id, time.monotonic())
+    if Path("slow").exists():
+        time.sleep(_SLOW_TASK_S)
+
+
+def read_results(results):
+    """Read the results in the order of sending, so that each one shows that all earlier tasks have finished."""
+    while True:
+        result = results.get()
+        began_at = time.monotonic()
+        while not has_succeeded(result):
+            time.sleep(_SEND_INTERVAL_S)
+        record("finished", result.id, began_at)
+
+
+def has_succeeded(result):
+    try:
+        result.get(timeout=5)
+    except (ResultTimeout, BackendUnavailable, BrokerUnavailable):
+        return False
+    return True
+
+
+def send(results, countdown_s):
+    began_at = time.monotonic()
+    try:
+        result = work.apply_async(countdown=countdown_s)
+    except (BackendUnavailable, BrokerUnavailable) as exc:
+        print(f"{began_at:.1f} {exc!r}", flush=True)
+        record("refused", "", began_at)
+    else:
+        record("confirmed", result.id, began_at)
+        results.put(result)
+
+
+def main(burst, countdown_s):
+    """Send `burst` tasks at once, and then about 20 a second until the file `stop` exists."""
+    results = queue.SimpleQueue()
+    threading.Thread(target=read_results, args=(results,)).start()
+    for number in range(_SENDS_MAX):
+        if Path("stop").exists():
+            break
+        send(results, countdown_s)
+        if number >= burst:
+            time.sleep(_SEND_INTERVAL_S)
+    record("stopped", "", time.monotonic())
+
+
+if __name__ == "__main__":
+    main(burst=int(sys.argv[1]), countdown_s=float(sys.argv[2]) or None)
