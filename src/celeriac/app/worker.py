@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from msgspec.structs import replace
 
 from celeriac.model.errors import ImproperlyConfigured
+from celeriac.model.node_names import full_node_name
 from celeriac.runtime.signals import celeryd_after_setup, celeryd_init, worker_init
 from celeriac.system.processes import exit_now, send_signal
 from celeriac.system.signals import Signals
@@ -57,7 +58,7 @@ class AppWorker(WorkController):
         if self._is_forbidden:
             sys.stderr.write(f"{_UNGUARDED}\n")
             exit_now(_EXIT_CONFIG)  # an exception could be caught, by the command line too
-        hostname = options.get("hostname") or f"celery@{socket.gethostname()}"
+        hostname = full_node_name(options.get("hostname"), socket.gethostname())
         super().__init__(app, hostname, {**dict.fromkeys(_USUAL_OPTIONS), **options})
         self.on_before_init(**options)
         if include:

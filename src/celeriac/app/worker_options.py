@@ -13,6 +13,7 @@ from celeriac.control.messages import CONTROL_NAME
 from celeriac.core.route import Router
 from celeriac.model.entities import DIRECT
 from celeriac.model.errors import EncodeError, ImproperlyConfigured
+from celeriac.model.node_names import full_node_name
 from celeriac.model.policy import EnginePolicy
 from celeriac.model.run import ResultPolicy
 from celeriac.settings import Settings
@@ -73,7 +74,7 @@ def worker_config(
         crash_limit=conf["task_crash_limit"],
         starts_slowly=not CAN_FORK,
     )
-    name = _hostname(hostname or f"celery@{socket.gethostname()}")
+    name = _hostname(full_node_name(hostname, socket.gethostname()))
     fields: dict[str, Any] = {
         "hostname": name,
         "queues": _queues(router, queues, exclude_queues) + ((name + DIRECT,) if conf["worker_direct"] else ()),

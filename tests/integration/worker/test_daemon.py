@@ -167,7 +167,7 @@ def test_multi_starts_restarts_and_stops_workers(folder: Path, client: Celeriac)
 
 
 def test_the_state_file_keeps_a_revocation_when_the_worker_is_killed(folder: Path, rabbit_url: str) -> None:
-    options = ("-c", "1", "-n", "w1", "--statedb=%n.state")
+    options = ("-c", "1", "-n", "w1@%h", "--statedb=%n.state")
     with running(folder, *options, url=rabbit_url) as (app, _):
         eventually(lambda: app.control.revoke("revoked-id", reply=True, limit=1))
     with running(folder, *options, url=rabbit_url) as (app, _), pytest.raises(TaskRevokedError):

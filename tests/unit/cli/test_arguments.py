@@ -15,15 +15,16 @@ HOST = "george.example.com"
     ("template", "name"),
     [
         (None, "celery@george.example.com"),
-        ("w1", "w1@george.example.com"),
+        ("w1", "celery@w1"),
+        ("w1@", "w1@george.example.com"),
         ("w1@%h", "w1@george.example.com"),
         ("w1@%n", "w1@george"),
         ("w1@%d", "w1@example.com"),
         ("w1@%%h", "w1@%h"),
-        ("%n.w", "george.w@george.example.com"),
+        ("%n.w", "celery@george.w"),
         ("@box", "celery@box"),
         ("odd%x@%h", "odd%x@george.example.com"),
-        ("end%", "end%@george.example.com"),
+        ("end%", "celery@end%"),
     ],
 )
 def test_placeholders_in_a_node_name_are_expanded(template: str | None, name: str):

@@ -57,7 +57,7 @@ Any number of schedulers may run, unless the banner says otherwise. Each due tas
 def beat(invocation: Invocation, /, **params: Any) -> DeferredRun:
     """Start a scheduler that sends periodic tasks."""
     extra = read_settings(params["settings"])
-    params["hostname"] = node_name(params["hostname"] or "celerybeat@%h", socket.gethostname())
+    params["hostname"] = node_name(params["hostname"], socket.gethostname(), default_name="celerybeat")
     app = daemonize("beat", invocation, params, keeps_terminal=True)
     app.conf.update(extra)
     return DeferredRun(lambda: _run(invocation, app, params))

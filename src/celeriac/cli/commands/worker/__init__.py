@@ -89,7 +89,10 @@ def _celery_options(command: Any) -> Any:
 
 @click.command(cls=CliCommand, epilog=_EPILOG)
 @click.option(
-    "-n", "--hostname", metavar="NAME", help="Node name; %h is the host name, %n its first part, %d its domain."
+    "-n",
+    "--hostname",
+    metavar="NAME",
+    help="Node name, such as w1@%h; without an @, it is the host in celery@NAME. %h is the host name, %n its first part, %d its domain.",
 )
 @click.option(
     "-c", "--concurrency", type=_COUNT, metavar="N", help="Number of concurrent tasks. [default: one per core]"
