@@ -209,7 +209,7 @@ logging.getLogger("celeriac.worker").warning("")
     assert say(program) == [
         "celery.task hears proj.tasks",
         "celery hears proj.tasks",
-        "celery hears celeriac.worker",
+        "celery hears celery.worker",
     ]
 
 

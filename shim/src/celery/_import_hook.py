@@ -19,6 +19,7 @@ from celery._integrations import exception_bases
 from celery._refused import RULES, Rule, first_rule, rule_for
 
 _IMPORTED_AFTER = {
+    "celeriac.logs.tasks": "celery._patches.task_lines",
     "celeriac.worker.steps.controller": "celery._patches.worker",
     "sentry_sdk.integrations.celery": "celery._integrations.sentry",
 }

@@ -21,6 +21,8 @@ from celeriac.wire.exceptions import format_exception, shown_error
 from celeriac.wire.saferepr import saferepr
 
 logger = logging.getLogger("celeriac.worker.task")
+received_logger = logger
+"""The logger of `task_received`. The ``celery`` package replaces both loggers with Celery's, which differ."""
 
 LOG_RECEIVED = "Task %(name)s[%(id)s] received"
 LOG_SUCCESS = "Task %(name)s[%(id)s] succeeded in %(runtime).6fs: %(return_value)s"
@@ -67,11 +69,11 @@ _REPEATS = {
 
 def task_received(*heads: Head) -> None:
     """Log that this node received these task messages."""
-    if not heads or not logger.isEnabledFor(logging.INFO):
+    if not heads or not received_logger.isEnabledFor(logging.INFO):
         return
     lines = [LOG_RECEIVED % {"name": on_one_line(one.shadow or one.task), "id": on_one_line(one.id)} for one in heads]
     try:
-        if write_info(logger, "task.received", *lines):
+        if write_info(received_logger, "task.received", *lines):
             return
     except Exception:  # noqa: BLE001 - a log that cannot be written must not affect the tasks
         return
@@ -244,19 +246,20 @@ def _data(fields: RequestFields, **more: Any) -> dict[str, Any]:
 
 
 def _write(level: int, action: str, text: str, data: Mapping[str, Any], error: BaseException | None = None) -> None:
-    if not logger.isEnabledFor(level):  # fast path: called several times per task
+    target = received_logger if text is LOG_RECEIVED else logger
+    if not target.isEnabledFor(level):  # fast path: called several times per task
         return
     try:
         shown = data
         if not (data["id"].isprintable() and data["name"].isprintable()):
             shown = {**data, "id": on_one_line(data["id"]), "name": on_one_line(data["name"])}
-        if level == logging.INFO and error is None and write_info(logger, action, text % shown):
+        if level == logging.INFO and error is None and write_info(target, action, text % shown):
             return
         # `Logger.log` would search the stack for its caller, which is always this function.
         exc_info = None if error is None else (type(error), error, error.__traceback__)
-        record = logger.makeRecord(logger.name, level, __file__, 0, text, (dict(shown),), exc_info, "_write")
+        record = target.makeRecord(target.name, level, __file__, 0, text, (dict(shown),), exc_info, "_write")
         record.action = action
         record.data = data
-        logger.handle(record)
+        target.handle(record)
     except (Exception, SystemExit):  # noqa: BLE001 - handlers are user code, and their errors must not affect the task
         return

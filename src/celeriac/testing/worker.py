@@ -12,6 +12,7 @@ from celeriac._state import use_as_current
 from celeriac.app.base import Celeriac
 from celeriac.result.in_tasks import allow_join_result
 from celeriac.runtime.dispatch import Signal
+from celeriac.runtime import logger_names
 from celeriac.runtime.signals import worker_init, worker_process_init
 from celeriac.worker.embedded import EmbeddedWorker
 from celeriac.worker.steps.controller import WorkController
@@ -105,7 +106,7 @@ def _check(app: Celeriac, queue: str, timeout_s: float) -> None:
 @contextmanager
 def _logging(app: Celeriac, loglevel: str | int | None) -> Iterator[None]:
     """Set the worker's log level temporarily, if the app has logging enabled. Handlers are left to the test."""
-    log = logging.getLogger("celeriac")
+    log = logging.getLogger(logger_names.PACKAGE)
     before = log.level
     if loglevel is not None and getattr(app, "enable_logging", True):
         log.setLevel(loglevel.upper() if isinstance(loglevel, str) else loglevel)

@@ -64,6 +64,7 @@ class _OwnFormats(logging.Filter):
 
 
 lines.logger.addFilter(_OwnFormats())
+lines.received_logger.addFilter(_OwnFormats())
 
 _REQUEST_FIELDS = (
     "id", "task", "args", "kwargs", "retries", "root_id", "parent_id", "group", "hostname", "delivery_info", "eta",
