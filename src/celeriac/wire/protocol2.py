@@ -38,7 +38,15 @@ from celeriac.wire.saferepr import saferepr
 from celeriac.wire.serialization.compression import compress, decompress
 from celeriac.wire.serialization.encryption import ENCRYPTED
 from celeriac.wire.serialization.json import TYPE_MARK, decode, encode_bytes, encode_simple, encode_text
-from celeriac.wire.serialization.serializers import ACCEPT_DEFAULT, JSON, by_content_type, load_body, serializer_named
+from celeriac.wire.serialization.serializers import (
+    ACCEPT_DEFAULT,
+    BY_CONTENT_TYPE,
+    JSON,
+    SERIALIZERS,
+    by_content_type,
+    load_body,
+    serializer_named,
+)
 from celeriac.wire.serialization.signed_headers import SIGNED_HEADERS_KEY, check_signed_headers, encode_signed_headers
 from celeriac.wire.serialization.signing import SIGNED, SignedSerializer
 from celeriac.wire.signatures import KEYS, plain, plain_list
@@ -76,7 +84,7 @@ def encode_call(call: Call, serializer: Serializer | None = None, protocol: int 
         EncodeError: An argument cannot be serialized, or the serializer or compression is unknown.
     """
     if serializer is None:
-        serializer = JSON if call.serializer == JSON.name else serializer_named(call.serializer)
+        serializer = SERIALIZERS["json"] if call.serializer == "json" else serializer_named(call.serializer)
     if serializer.content_type == ENCRYPTED:
         if protocol == 1:
             raise EncodeError("the serializer 'encrypted' needs task_protocol=2")
@@ -353,7 +361,7 @@ def decode_request(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -
     if fields.task is None:
         return protocol1.decode_request(message, accept)
     compression = fields.compression or None
-    if message.content_type == JSON.content_type and "json" in accept and message.content_encoding == "utf-8":
+    if BY_CONTENT_TYPE.get(message.content_type) is JSON and "json" in accept and message.content_encoding == "utf-8":
         body: Any = decode(message.body if compression is None else decompress(message.body, compression))
     else:
         body = load_body(message.body, message.content_type, message.content_encoding, compression, accept)

@@ -21,7 +21,7 @@ from celeriac.wire.saferepr import saferepr
 from celeriac.wire.serialization.compression import compress, decompress
 from celeriac.wire.serialization.encryption import ENCRYPTED
 from celeriac.wire.serialization.json import decode, encode_text
-from celeriac.wire.serialization.serializers import ACCEPT_DEFAULT, JSON, load_body
+from celeriac.wire.serialization.serializers import ACCEPT_DEFAULT, BY_CONTENT_TYPE, JSON, load_body
 
 _INT_MAX = 1 << 63
 """Larger integers go to the encoder, which reports those that Python refuses to print."""
@@ -316,7 +316,7 @@ def _load_meta(record: Record, accept: Collection[str]) -> dict[str, Any]:
     payload = record.payload
     if payload.startswith(COMPRESSED_MARK):
         payload = decompress_record(payload)
-    if record.content_type == JSON.content_type and "json" in accept:
+    if BY_CONTENT_TYPE.get(record.content_type) is JSON and "json" in accept:
         meta = decode(payload)
     else:
         meta = load_body(payload, record.content_type, "binary", compression=None, accept=accept)

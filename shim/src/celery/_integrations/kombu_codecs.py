@@ -1,4 +1,4 @@
-"""Support for serializers, compression methods and JSON types that a program registers with kombu.
+"""Support for compression methods and JSON types that a program registers with kombu.
 
 Kombu is consulted only for names that Celeriac does not know, and only if the program has imported it.
 """
@@ -10,26 +10,7 @@ from typing import Any
 
 from celeriac import compression, serialization
 from celeriac.wire.serialization import compression as compressions
-from celeriac.wire.serialization import json, registry
-
-
-def _register_serializer(wanted: str) -> None:
-    """Register kombu's serializer for a name or content type, if it has one."""
-    kombu: Any = sys.modules.get("kombu.serialization")
-    if kombu is None:
-        return
-    theirs = kombu.registry
-    name = theirs.type_to_name.get(wanted, wanted)
-    codec = theirs._encoders.get(name)  # noqa: SLF001 - nothing public tells the encoding
-    if codec is None:
-        return
-    decoder = theirs._decoders.get(codec.content_type)  # noqa: SLF001 - as above
-    binary = codec.content_encoding == "binary"
-
-    def decode(data: bytes) -> Any:
-        return decoder(data if binary else data.decode(codec.content_encoding))
-
-    serialization.register(name, codec.encoder, decode if decoder else None, codec.content_type, codec.content_encoding)
+from celeriac.wire.serialization import json
 
 
 def _register_compression(wanted: str) -> None:
@@ -56,6 +37,5 @@ def _register_type(wanted: type | str) -> None:
             return
 
 
-registry.LOOKUP_HOOKS.append(_register_serializer)
 compressions.LOOKUP_HOOKS.append(_register_compression)
 json.LOOKUP_HOOKS.append(_register_type)

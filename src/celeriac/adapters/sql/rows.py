@@ -104,7 +104,7 @@ def record_of(record_id: str, state: str, row: Mapping[Any, Any], formats: Resul
     try:
         encoded = {name: _decompressed(data) for name, data in encoded.items()}
         serializers = {name: _serializer_of(data, formats) for name, data in encoded.items()}
-        if "stamps" not in encoded and all(each is JSON for each in serializers.values()):
+        if "stamps" not in encoded and all(each.content_type == JSON.content_type for each in serializers.values()):
             return Record(record_id, state, _join_json(meta, encoded))
         serializer = serializers.get("result", JSON)
         content_type = serializer.content_type

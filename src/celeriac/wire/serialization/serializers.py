@@ -286,6 +286,8 @@ def require_accepted(content_type: str, accept: Collection[str]) -> None:
     found = known(content_type)
     if found is not None and found.name in accept:
         return
+    if any(name in SERIALIZERS and SERIALIZERS[name].content_type == content_type for name in accept):
+        return  # several serializers share this content type
     shown = found.name if found is not None else content_type[:80]
     raise ContentDisallowed(
         f"refused to read content type {shown!r}; accepted are: {', '.join(sorted({*accept} - KEY_RINGS.keys())) or 'none'}. "
