@@ -20,7 +20,8 @@ from typing import Any
 
 import click
 
-from celeriac.cli.program import COMMANDS, program
+from celeriac.cli.command_table import COMMANDS
+from celeriac.cli.program import program
 from celeriac.settings.defaults import SETTINGS, Setting
 
 ROOT = Path(__file__).resolve().parents[1]

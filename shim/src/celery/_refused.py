@@ -57,8 +57,8 @@ RULES = (
     ),
     Rule(
         "celery.bin",
-        "amqp beat call control events graph list logtool migrate multi purge result shell upgrade worker",
-        "use app.worker_main(), or celery.bin.celery.main()",
+        "amqp beat call control events graph list logtool migrate multi purge result shell upgrade",
+        "take the command from celery.bin.celery.celery.commands, or use app.start()",
     ),
     Rule("celery.concurrency", "asynpool custom", "select a pool with -P, or subclass BasePool"),
     Rule("celery.events celery.events.snapshot", "cursesmon evcam", "use the command `celery events`"),

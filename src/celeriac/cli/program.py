@@ -5,7 +5,6 @@ from __future__ import annotations
 import ast
 import importlib.util
 import os
-import pkgutil
 import sys
 import warnings
 from collections.abc import Iterator, Sequence
@@ -16,9 +15,9 @@ from typing import TYPE_CHECKING, Any, TextIO
 import click
 
 from celeriac import __version__
-from celeriac.cli import commands
 from celeriac.cli.command import DeferredRun, GlobalOptionHint, check_command
-from celeriac.cli.extensions import extension_context, installed_commands, load_command
+from celeriac.cli.command_table import COMMANDS, UNSUPPORTED, CommandTable, module_of
+from celeriac.cli.extensions import extension_context
 from celeriac.cli.failure import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE, CommandError, to_command_error
 from celeriac.cli.invocation import Invocation
 from celeriac.model.errors import CeleriacError, CeleriacWarning, NoEffectWarning
@@ -28,26 +27,8 @@ from celeriac.system.terminal import is_output_closed
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
 
-_HELP_ORDER = (
-    "worker", "beat", "schedule", "call", "result", "task", "why", "history", "workflows", "gateway", "status", "inspect", "control", "events",
-    "console", "queues", "purge", "migrate", "schema", "serve", "list", "multi", "chaos", "logtool", "shell",
-    "graph", "report", "doctor", "upgrade",
-)  # fmt: skip
-"""The order of the commands in ``--help``. Those that are not named here follow alphabetically."""
-
-_MODULES = {found.name.replace("_", "-"): found.name for found in pkgutil.iter_modules(commands.__path__)}
-"""The name of each built-in command's module, and of the click command in it."""
-
-COMMANDS = (*_HELP_ORDER, *sorted(_MODULES.keys() - set(_HELP_ORDER)))
-"""The names of the built-in commands, in the order of ``--help``."""
-
 _WARN_NO_EFFECT = ("worker", "beat", "report")
 """Commands that warn about settings without effect. Frequently used commands do not repeat the warnings."""
-
-_UNSUPPORTED: dict[str, str] = {
-    "amqp": "Use `celeriac queues`, `celeriac purge` and `celeriac list bindings`, or RabbitMQ's rabbitmqadmin.",
-}
-"""Celery commands that Celeriac does not provide, with the alternative."""
 
 _EXAMPLES = """
 \b
@@ -62,6 +43,8 @@ Examples:
 Every option can be set in the environment: CELERY_APP=proj, CELERY_WORKER_CONCURRENCY=4.
 Global options go before the command. For a command's own options, see celeriac COMMAND --help.
 """
+
+_commands = CommandTable()
 
 
 class _LazyGroup(GlobalOptionHint, click.Group):
@@ -85,41 +68,30 @@ class _LazyGroup(GlobalOptionHint, click.Group):
         return super().make_context(info_name, args, parent, **extra)
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        return [*COMMANDS, *self._extensions()]
-
-    def _extensions(self) -> list[str]:
-        """Return the names of the commands that other packages add. They cannot replace a built-in command."""
-        return sorted({*self.commands, *installed_commands()} - _MODULES.keys())
-
-    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        if cmd_name not in _MODULES:
-            return self.commands.get(cmd_name) or load_command(cmd_name)
-        name = _MODULES[cmd_name]
-        command: click.Command = getattr(importlib.import_module(f"{commands.__name__}.{name}"), name)
-        return command
+        return list(_commands)
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         name = args[0]
-        if name in _UNSUPPORTED:
-            raise CommandError(f"`celeriac {name}` is not supported.", _UNSUPPORTED[name], EXIT_USAGE)
-        if name not in _MODULES:
+        if name in UNSUPPORTED:
+            raise CommandError(f"`celeriac {name}` is not supported.", UNSUPPORTED[name], EXIT_USAGE)
+        if not _commands.is_built_in(name):
             check_command(name, self.list_commands(ctx))
         return super().resolve_command(ctx, args)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the list of commands without importing them."""
         with formatter.section("Commands"):
-            formatter.write_dl([(name, _summary(name)) for name in COMMANDS])
-        if extensions := self._extensions():
+            formatter.write_dl([(name, _summary(name)) for name in COMMANDS if _commands.is_built_in(name)])
+        if extensions := [name for name in _commands if not _commands.is_built_in(name)]:
             with formatter.section("Commands of other packages"):
                 formatter.write_dl([(name, f"See {ctx.command_path} {name} --help.") for name in extensions])
 
 
 def _summary(name: str) -> str:
     """Return the first line of the docstring of a command's module, without importing that."""
-    spec: Any = importlib.util.find_spec(f"{commands.__name__}.{_MODULES[name]}")
+    spec: Any = importlib.util.find_spec(module_of(name))
     source = spec.loader.get_source(spec.name)
     return (ast.get_docstring(ast.parse(source or "")) or "").partition("\n")[0]
 
@@ -139,6 +111,7 @@ def _disable_color(ctx: click.Context, _param: click.Parameter, value: bool) -> 
 
 @click.group(
     cls=_LazyGroup,
+    commands=_commands,
     context_settings={"auto_envvar_prefix": "CELERY", "help_option_names": ["-h", "--help"], "max_content_width": 100},
     epilog=_EXAMPLES,
     subcommand_metavar="COMMAND ...",
@@ -219,7 +192,7 @@ def program(ctx: click.Context, /, **params: Any) -> None:
         warnings.simplefilter("ignore", NoEffectWarning)
     if ctx.invoked_subcommand is None:
         click.echo(ctx.get_help())
-    elif ctx.invoked_subcommand not in _MODULES:
+    elif not _commands.is_built_in(ctx.invoked_subcommand):
         ctx.obj = extension_context(ctx.obj)
 
 

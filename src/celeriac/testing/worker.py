@@ -11,8 +11,8 @@ from typing import Any
 from celeriac._state import use_as_current
 from celeriac.app.base import Celeriac
 from celeriac.result.in_tasks import allow_join_result
-from celeriac.runtime.dispatch import Signal
 from celeriac.runtime import logger_names
+from celeriac.runtime.dispatch import Signal
 from celeriac.runtime.signals import worker_init, worker_process_init
 from celeriac.worker.embedded import EmbeddedWorker
 from celeriac.worker.steps.controller import WorkController

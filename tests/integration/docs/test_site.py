@@ -12,7 +12,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from celeriac.cli.program import COMMANDS
+from celeriac.cli.command_table import COMMANDS
 from celeriac.settings.defaults import SETTINGS
 from support.paths import ROOT
 
