@@ -31,6 +31,7 @@ class Request:
 
     Name a subclass in a task's `Request` attribute to have its ``on_...`` methods called. They run in the node process,
     on the thread for user code, and only observe: the outcome does not wait for them, and their exceptions are logged.
+    A hook that is replaced in this class before the worker starts is called for every task.
 
     Args:
         message: The claimed message.
@@ -131,6 +132,14 @@ class Request:
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__}: {self.humaninfo()} {self.argsrepr} {self.kwargsrepr}>"
+
+
+_HOOKS = {name: method for name, method in vars(Request).items() if name.startswith("on_")}
+
+
+def has_replaced_hooks() -> bool:
+    """Return whether a program has replaced a hook in `Request` itself, so that it applies to every task."""
+    return any(getattr(Request, name) is not method for name, method in _HOOKS.items())
 
 
 def _moment(at: float | None) -> datetime | None:

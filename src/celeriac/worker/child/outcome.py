@@ -58,6 +58,7 @@ from celeriac.wire.records import ExtendedFields, RecordHead, encode_state, enco
 from celeriac.wire.saferepr import saferepr
 from celeriac.wire.serialization.serializers import accepted_serializer
 from celeriac.worker.child.env import ProcessEnv
+from celeriac.worker.request import has_replaced_hooks
 
 ACK = Ack()
 _REASON_CHARS_MAX = 1000
@@ -412,7 +413,7 @@ class OutcomeBuilder(Struct, eq=False):
         traceback = None if traceback is None else writable(traceback[-_TRACEBACK_CHARS_MAX:])
         is_expected = self._is_expected(error)
         record = None
-        if error is not None and getattr(self.run.task, "Request", None) is not None:
+        if error is not None and (getattr(self.run.task, "Request", None) is not None or has_replaced_hooks()):
             record = failure_record(
                 RecordHead(self.fields.id),
                 error,

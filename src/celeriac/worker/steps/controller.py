@@ -94,11 +94,11 @@ class WorkController(MissingAttributeHints):
             ImproperlyConfigured: A step or the `Request` of a task is invalid, or a step raised.
         """
         self.config = config
-        self.notifier = TaskNotifier(config, tasks, self.consumer)
         self.consumer.heart.interval = config.events.heartbeat_s
         for name, parent in (("worker", self), ("consumer", self.consumer)):
             parent.blueprint = Blueprint(self.app.steps[name], f'app.steps["{name}"]')
             parent.blueprint.apply(parent, **self.options)
+        self.notifier = TaskNotifier(config, tasks, self.consumer)  # after the steps, which may replace hooks
         if any(
             built_in_name(entry) == "Gossip" for step in self.consumer.steps for entry in requirements_of(type(step))
         ):

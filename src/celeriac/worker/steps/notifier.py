@@ -25,7 +25,7 @@ from celeriac.wire.ipc import DoneFrame
 from celeriac.wire.records import decode_record
 from celeriac.worker.config import WorkerConfig
 from celeriac.worker.control.snapshot import HeldTask
-from celeriac.worker.request import Request, safe_formats
+from celeriac.worker.request import Request, has_replaced_hooks, safe_formats
 from celeriac.worker.steps.messages import ReceivedMessage
 
 _REQUESTS_MAX = 10_000
@@ -34,12 +34,12 @@ _DEFAULT_REQUEST = ("celery.worker.request:Request", "celery.worker.request.Requ
 
 
 def request_classes(tasks: Mapping[str, Runnable]) -> dict[str, type[Request]]:
-    """Return the `Request` subclasses that tasks name, by task name.
+    """Return the `Request` class of each task that has hooks, by task name.
 
     Raises:
         ImproperlyConfigured: A task names something else.
     """
-    classes: dict[str, type[Request]] = {}
+    classes = dict.fromkeys(tasks if has_replaced_hooks() else (), Request)
     for name, task in tasks.items():
         given = getattr(task, "Request", None)
         if given is None or given is Request or given in _DEFAULT_REQUEST:
@@ -68,7 +68,7 @@ class TaskNotifier:
         self.tasks = tasks
         self._consumer = consumer
         self.hooked = request_classes(tasks)
-        """The tasks that have their own `Request` class."""
+        """The `Request` class of each task that has hooks."""
         self._requests: OrderedDict[str, Request] = OrderedDict()
         """The requests with hooks, by task id."""
         self._terminated_by: OrderedDict[str, str] = OrderedDict()
@@ -79,7 +79,7 @@ class TaskNotifier:
         if request is None:
             cls = self.hooked.get(head.task, Request)
             request = cls(delivery, head=head, task=self.tasks[head.task], config=self._config)
-            if cls is not Request:
+            if head.task in self.hooked:
                 _remember(self._requests, head.id, request)
         return request
 
