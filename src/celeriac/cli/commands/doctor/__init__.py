@@ -22,6 +22,7 @@ import click
 from celeriac.cli.command import CliCommand
 from celeriac.cli.commands.doctor.source_checks import Finding, Level, Source
 from celeriac.cli.failure import EXIT_FAILED
+from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation
 from celeriac.cli.output.as_data import dump
 from celeriac.cli.output.text import counted
@@ -100,11 +101,17 @@ def _as_data(one: Finding) -> dict[str, Any]:
 
 def _check(invocation: Invocation, source: Source, no_servers: bool, timeout_s: float) -> Iterator[Finding]:
     from celeriac.cli.commands.doctor.app_checks import Loaded, check_servers, check_settings
+    from celeriac.cli.commands.doctor.loaded_checks import check_loaded
 
     # The app comes first, because importing the compatibility package makes the process tolerate mistakes.
     loaded = Loaded(invocation)
+    examined: list[Finding] = []
+    if loaded.app is not None and not (loaded.failure or loaded.is_celery):
+        with cwd_in_path():
+            examined += check_loaded(loaded.app, loaded.tasks, source, has_shim="celery._refused" in sys.modules)
     found = [*source.findings, *_check_names(source, loaded), *check_settings(loaded, source)]
     yield from found
+    yield from examined
     later = [loaded.failure] if loaded.failure else []
     if loaded.app is None:
         reason = "the app cannot be loaded" if later else "name the app with -A"

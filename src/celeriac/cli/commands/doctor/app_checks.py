@@ -218,7 +218,7 @@ def _find_queues(
     """Add the queues that tasks, calls and the schedule use to `queues`, and yield the routes that are invalid."""
     router = app.router()
     uses: list[tuple[str, Mapping[str, Any], Place | None]] = [
-        (name, {key: getattr(task, key) for key in ADDRESS if getattr(task, key, None)}, _place_of(task))
+        (name, {key: getattr(task, key) for key in ADDRESS if getattr(task, key, None)}, place_of_task(task))
         for name, task in tasks.items()
         if not name.startswith(("celery.", "celeriac."))
     ]
@@ -236,6 +236,7 @@ def _find_queues(
             yield Finding("error", "queue", str(exc), place)
 
 
-def _place_of(task: Task[Any, Any]) -> Place | None:
+def place_of_task(task: Task[Any, Any]) -> Place | None:
+    """Return where a task's function is defined, if that is in a file."""
     code = getattr(inspect.unwrap(task.run), "__code__", None)
     return Place(code.co_filename, code.co_firstlineno) if code and Path(code.co_filename).exists() else None

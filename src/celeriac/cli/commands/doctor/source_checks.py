@@ -40,7 +40,7 @@ class Finding(Struct, frozen=True):
     """One line of the report. The message says what was found, and the fix."""
 
     level: Level
-    check: Literal["install", "app", "name", "setting", "habit", "server", "queue"]
+    check: Literal["install", "app", "name", "setting", "habit", "override", "serializer", "logging", "server", "queue"]
     message: str
     place: Place | None = None
 

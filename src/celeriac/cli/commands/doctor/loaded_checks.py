@@ -1,0 +1,124 @@
+"""The checks of ``celeriac doctor`` that examine what importing the app has set up: methods, serializers and loggers."""
+
+from __future__ import annotations
+
+import importlib
+import logging
+import sys
+from collections.abc import Callable, Collection, Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from celeriac.app.base import Celeriac
+from celeriac.cli.commands.doctor.app_checks import place_of_task
+from celeriac.cli.commands.doctor.source_checks import Finding, Place, Source
+from celeriac.model.errors import CeleriacError
+from celeriac.settings.adapters import backend_url, result_formats
+from celeriac.settings.serializers import accepted_content, app_serializer
+from celeriac.wire.serialization.serializers import BY_CONTENT_TYPE, SERIALIZERS, is_built_in, load_body
+
+_BODY = ([1, "ä"], {"key": [None, 1.5]}, {"callbacks": None, "errbacks": None, "chain": None, "chord": None})
+_RECORD = {"status": "SUCCESS", "result": [1, "ä"], "traceback": None, "children": [], "task_id": "id"}
+_KOMBU_NAMES = frozenset({"json", "msgpack", "pickle", "yaml"})
+_KOMBU_PACKAGES = frozenset({"kombu", "yaml"})
+"""Where the functions come from that kombu registers itself."""
+
+
+def check_loaded(app: Celeriac, tasks: Mapping[str, Any], source: Source, has_shim: bool) -> Iterator[Finding]:
+    """Examine an app whose tasks have been imported. `has_shim` tells whether they use the compatibility package."""
+    try:
+        if has_shim:
+            yield from _check_overrides(app)
+        yield from _check_round_trips(app, tasks, source)
+    except Exception as exc:  # noqa: BLE001 - a wrong setting or backend class, which its own check reports
+        yield Finding("note", "app", f"methods and serializers were not all checked: {' '.join(str(exc).split())}")
+    yield from _check_kombu_registry(has_shim)
+    yield from _check_loggers(has_shim)
+
+
+def _place_of_code(code: Any) -> Place | None:
+    return Place(code.co_filename, code.co_firstlineno) if code and Path(code.co_filename).exists() else None
+
+
+def _check_overrides(app: Celeriac) -> Iterator[Finding]:
+    check = importlib.import_module("celery._overrides.check")
+    for one in check.find_overrides(app, [app.conf["worker_pool"]]):
+        place = _place_of_code(one.code)
+        if one.is_allowed(app):
+            yield Finding("warning", "override", str(one), place)
+        else:
+            text = f"{one}. A worker does not start unless worker_allowed_overrides has {one.name!r}"
+            yield Finding("error", "override", text, place)
+
+
+def _check_round_trips(app: Celeriac, tasks: Mapping[str, Any], source: Source) -> Iterator[Finding]:
+    """Encode and decode a message with each serializer that a task uses, and a result."""
+    conf = app.conf
+    places = {conf["task_serializer"]: source.place_of("task_serializer")}
+    for task in tasks.values():
+        if task.serializer:
+            places.setdefault(task.serializer, place_of_task(task))
+    for name, place in places.items():
+        if fault := _round_trip(app, name, _BODY, accepted_content(conf)):
+            yield Finding("error", "serializer", f"a task that is sent with {name!r} cannot run: {fault}", place)
+    formats = result_formats(conf)
+    if backend_url(conf) != "disabled" and (fault := _round_trip(app, formats.written, _RECORD, formats.accepted)):
+        text = f"a result that is stored with {formats.written!r} cannot be read: {fault}"
+        yield Finding("error", "serializer", text, source.place_of("result_serializer"))
+
+
+def _round_trip(app: Celeriac, name: str, value: Any, accept: Collection[str]) -> str | None:
+    """Return why a value does not arrive as it was sent, or None if it does."""
+    try:
+        serializer = app_serializer(app.conf, name)
+        data = serializer.dumps(value)
+        received = load_body(data, serializer.content_type, serializer.content_encoding, accept=accept)
+    except CeleriacError as exc:
+        return str(exc)
+    return None if _plain(received) == _plain(value) else f"{value!r} is decoded as {received!r:.200}"
+
+
+def _plain(value: Any) -> Any:
+    """Return the value with lists in place of tuples, which a serializer need not tell apart."""
+    if isinstance(value, Mapping):
+        return {key: _plain(item) for key, item in value.items()}
+    return [_plain(item) for item in value] if isinstance(value, (list, tuple)) else value
+
+
+def _check_kombu_registry(has_shim: bool) -> Iterator[Finding]:
+    """Name the registrations with kombu that have no effect, or that replace a built-in decoder."""
+    registry = getattr(sys.modules.get("kombu.serialization"), "registry", None)
+    if registry is None:
+        return
+    built_in_types = {one.content_type for one in SERIALIZERS.values() if is_built_in(one)} | {"application/json"}
+    for name, content_type in registry.name_to_type.items():
+        decoder: Callable[..., Any] | None = registry._decoders.get(content_type)  # noqa: SLF001 - nothing public tells it
+        is_kombus = (getattr(decoder, "__module__", None) or "").partition(".")[0] in _KOMBU_PACKAGES
+        is_last = registry.type_to_name.get(content_type) == name
+        if name in _KOMBU_NAMES and (is_kombus or not is_last):
+            continue
+        place = None if is_kombus else _place_of_code(getattr(decoder, "__code__", None))
+        reader = BY_CONTENT_TYPE.get(content_type)
+        is_applied = reader is not None and not is_built_in(reader)
+        if has_shim and is_applied and content_type in built_in_types:
+            text = f"the decoder of {name!r} reads all {content_type}, also what other serializers have written"
+            yield Finding("note", "serializer", text, place)
+        elif not has_shim and not is_applied:
+            text = f"the serializer {name!r} is registered with kombu, which has no effect on tasks"
+            fix = "use celeriac.serialization, or the compatibility package"
+            yield Finding("warning", "serializer", f"{text}; {fix}", place)
+
+
+def _check_loggers(has_shim: bool) -> Iterator[Finding]:
+    """Name the loggers of Celery that have a handler and get no record."""
+    written = importlib.import_module("celery._patches.loggers").WRITTEN if has_shim else ()
+    for name, logger in sorted(logging.root.manager.loggerDict.items()):
+        is_celerys = name.partition(".")[0] == "celery"
+        if not isinstance(logger, logging.Logger) or not (is_celerys or (has_shim and name == "celeriac")):
+            continue
+        has_handler = any(not isinstance(handler, logging.NullHandler) for handler in logger.handlers)
+        gets_records = name.startswith("celery.task.") or any(f"{one}.".startswith(f"{name}.") for one in written)
+        if has_handler and not gets_records:
+            instead = "celery, celery.worker or celery.app.trace" if has_shim else "celeriac or celeriac.task"
+            text = f"the logger {name} has a handler, but gets none of the worker's records; use {instead}"
+            yield Finding("warning", "logging", text)
