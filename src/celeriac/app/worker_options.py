@@ -20,7 +20,7 @@ from celeriac.settings import Settings
 from celeriac.settings.adapters import backend_url, broker_url, failure_limits, worker_lease_s
 from celeriac.settings.logs import log_options
 from celeriac.settings.pools import PoolSelection, import_subclass
-from celeriac.settings.serializers import accepted_content, app_serializer, hidden_by_settings
+from celeriac.settings.serializers import accepted_content, app_serializer, hidden_by_settings, result_serializer_name
 from celeriac.system.processes import CAN_FORK
 from celeriac.wire.serialization.compression import get_compression
 from celeriac.worker.autoscale import Autoscaler
@@ -202,7 +202,7 @@ def result_policy(conf: Settings) -> ResultPolicy:
     if "encrypted" in {conf["task_serializer"], conf["result_serializer"], *conf["accept_content"]}:
         app_serializer(conf, "encrypted")  # without a key, every message would become a dead letter
     return ResultPolicy(
-        serializer=conf["result_serializer"],
+        serializer=result_serializer_name(conf),
         accept=tuple(sorted(accepted_content(conf))),
         expires_s=conf.seconds("result_expires"),
         extended=bool(conf["result_extended"]),

@@ -16,8 +16,9 @@ from celeriac.model.ports import Backend, Broker, ImplicitTransactions, StateBac
 from celeriac.model.tls import find_tls_options
 from celeriac.model.urls import parse_url
 from celeriac.settings import Settings
-from celeriac.settings.serializers import key_ring_names
+from celeriac.settings.serializers import key_ring_names, result_serializer_name
 from celeriac.wire.result_formats import ResultFormats
+from celeriac.wire.serialization.registry import find_serializer
 
 
 def make_entities(conf: Mapping[str, Any]) -> Entities:
@@ -140,10 +141,15 @@ def implicit_transactions(conf: Settings) -> ImplicitTransactions | None:
     return None if transactions is None else transactions.implicit
 
 
-def make_backend(conf: Settings, **overrides: Any) -> Backend | None:
-    """Return a new, unopened result backend, or None if results are disabled. Raises BackendMisconfigured."""
+def make_backend(conf: Settings, cls: type | None = None, **overrides: Any) -> Backend | None:
+    """Return a new, unopened result backend, or None if results are disabled. Raises BackendMisconfigured.
+
+    `cls` is a class to use instead of the one that the URL selects.
+    """
+    url = backend_url(conf)
     options = {**_backend_options(conf), **overrides}
-    return open_backend_class(backend_url(conf), options, conf["override_backends"] or {}, conf.owner)
+    aliases = (conf["override_backends"] or {}) if cls is None else {parse_url(url).scheme: cls}
+    return open_backend_class(url, options, aliases, conf.owner)
 
 
 def make_store(conf: Settings, url: Any) -> Backend | None:
@@ -275,7 +281,15 @@ def result_formats(conf: Settings) -> ResultFormats:
         return ResultFormats("json", keys | {"json"} | (accepted - {"encrypted"}))
     if listed is None and written == "json":
         accepted |= {"json"}  # signed messages with plain results
-    return ResultFormats(written, accepted)
+    wrapper = result_serializer_name(conf)
+    if wrapper != written and _is_accepted(written, accepted):
+        accepted |= {wrapper}
+    return ResultFormats(wrapper, accepted)
+
+
+def _is_accepted(name: str, accepted: frozenset[str]) -> bool:
+    serializer = find_serializer(name)
+    return name in accepted or (serializer is not None and serializer.content_type in accepted)
 
 
 def _row_settings(conf: Settings, row: Adapter) -> dict[str, Any]:

@@ -52,6 +52,7 @@ _ROWS: tuple[Setting, ...] = (
     Setting("workflow_form", ("stored", "embedded"), None, "", _USED, "where a workflow's remaining steps are kept: stored once in the result store, or embedded in each message as in Celery; None: stored on memory and SQLite, embedded elsewhere"),
     Setting("workflow_stored_steps_min", "positive", 8, "", _USED, "minimum number of remaining steps or chord header tasks for the stored form; smaller workflows are embedded, which is faster"),
     Setting("worker_start", ("fork", "exec", "auto"), "fork", "", _USED, "how a worker starts its child processes: fork, exec, or auto (exec if importing the app starts threads)"),
+    Setting("worker_allowed_overrides", "texts", (), "", _USED, "with the compatibility package: replaced methods, such as Request.execute, that do not stop the worker although they are never called"),
     Setting("worker_async_slots", "positive", 1000, "", _USED, "number of coroutines that one asyncio child process runs at once; -P asyncio alone uses worker_concurrency if that is set"),
     Setting("worker_http_port", "count?", None, "", _USED, "port on which a worker serves /healthz, /readyz and /metrics (--http-port); None: no server"),
     Setting("worker_http_host", "text", "127.0.0.1", "", _USED, "address on which a worker serves its probes and metrics (--http-host)"),

@@ -12,6 +12,9 @@ from celeriac.settings import Settings
 from celeriac.wire.serialization.encryption import KEY_RINGS, NO_KEYS, WITHOUT_KEYS, EncryptedSerializer
 from celeriac.wire.serialization.serializers import serializer_named
 
+RESULT_SERIALIZER_HOOKS: list[Callable[[Settings, str], str]] = []
+"""Each may name a serializer that wraps the given one. The ``celery`` package does if ``Backend.encode`` is replaced."""
+
 
 def _make_key_ring(conf: Settings) -> EncryptedSerializer:
     keys = conf["encryption_keys"]
@@ -45,10 +48,18 @@ def app_serializer(conf: Settings, name: str) -> Serializer:
     return found
 
 
+def result_serializer_name(conf: Settings) -> str:
+    """Return the name of the serializer that results are written with."""
+    name: str = conf["result_serializer"]
+    for hook in RESULT_SERIALIZER_HOOKS:
+        name = hook(conf, name)
+    return name
+
+
 def result_serializer(conf: Settings, is_encrypted: bool = False) -> Serializer:
     """Return the serializer for a result. That of an encrypted task is encrypted whatever `result_serializer` says."""
     return app_serializer(
-        conf, WITHOUT_KEYS.name if is_encrypted and key_ring_names(conf) else conf["result_serializer"]
+        conf, WITHOUT_KEYS.name if is_encrypted and key_ring_names(conf) else result_serializer_name(conf)
     )
 
 

@@ -15,7 +15,9 @@ from celeriac.app.base import Celeriac
 from celeriac.app.events import send_from_task
 from celeriac.logs.setup import level_of
 from celeriac.model.context import Context
+from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.message import Delivery
+from celeriac.runtime.signals import worker_process_init
 from celeriac.worker.autoscale import PoolSize
 from celeriac.worker.control.handlers import CommandHandlers
 from celeriac.worker.request import Request
@@ -42,6 +44,9 @@ def _option(name: str, setting: str = "") -> derived:
     return derived(lambda self: self.options.get(name) or (self.app.conf[setting] if setting else None))
 
 
+_create_steps = WorkController.create_steps
+
+
 @extends(WorkController)
 class _WorkController:
     logfile, pool_restarts = _path("config.logfile"), _path("config.pool_restarts")
@@ -60,6 +65,22 @@ class _WorkController:
     state = derived(lambda _: importlib.import_module("celery.worker.state"))
     max_concurrency = derived(lambda self: self.autoscale and self.autoscale[0])
     min_concurrency = derived(lambda self: self.autoscale[1] if self.autoscale else self.concurrency)
+
+    def create_steps(self: Any, config: Any, tasks: Any) -> None:
+        """Create the app's steps. Raises ImproperlyConfigured also if a replaced method would have no effect."""
+        from celery._overrides.check import require_effect  # it imports this module's classes
+
+        _create_steps(self, config, tasks)
+        logged = require_effect(self.app, config, logged={})
+
+        def check_child(**_: Any) -> None:
+            try:
+                require_effect(self.app, config, logged)
+            except ImproperlyConfigured as error:
+                raise SystemExit(str(error)) from None  # the signal would only log an `Exception`
+
+        if self.main_pid:
+            worker_process_init.connect(check_child, weak=False)  # after the app's receivers, which may replace more
 
     @derived
     def autoscale(self: Any) -> list[int] | None:

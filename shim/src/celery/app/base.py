@@ -18,15 +18,18 @@ from types import GenericAlias
 from typing import Any, ClassVar
 from uuid import NAMESPACE_OID, uuid3
 
+from msgspec.structs import replace
+
 import celeriac
 from celeriac._state import Forwarded
 from celeriac.adapters.table import backend_row
 from celeriac.app.decorators import check_task_options
 from celeriac.app.task import TaskBase
-from celeriac.settings.adapters import backend_url
+from celeriac.settings.adapters import backend_url, make_backend
 from celeriac.settings.sources import read_source, resolve
 from celeriac.system.machine import SYSTEM_NAME
 from celery._attributes import derived, positional
+from celery._overrides.results import celery_class, stores_through_class
 from celery.app._bound_results import bound_class
 from celery.loaders import get_loader_cls
 from celery.local import PromiseProxy
@@ -303,6 +306,19 @@ class Celery(celeriac.Celeriac):
             is_redis = backend_row(backend_url(self.conf)).name == "redis"
             importlib.import_module("celery.backends.redis" if is_redis else "celery.backends.base")
         return super().backend
+
+    def make_backend(self) -> Any:
+        """Return a new, unopened result backend. It is a `RedisBackend` if that has a replaced method for storing."""
+        if not stores_through_class(self.conf):
+            return super().make_backend()
+        return make_backend(self.conf, cls=celery_class(self.conf))
+
+    def worker_config(self, **options: Any) -> Any:
+        """Return the configuration of one worker. A replaced method for storing runs in the process of the task."""
+        config = super().worker_config(**options)
+        if stores_through_class(self.conf):
+            return replace(config, results=replace(config.results, written_by_task=True))
+        return config
 
     def _get_backend(self) -> Any:
         return self.backend

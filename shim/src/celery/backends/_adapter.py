@@ -28,6 +28,7 @@ from celeriac.wire.records import (
     SAVED_GROUP,
     ExtendedFields,
     RecordHead,
+    ResultMeta,
     decode_record,
     encode_failure,
     encode_group,
@@ -35,6 +36,15 @@ from celeriac.wire.records import (
 )
 from celeriac.wire.saferepr import saferepr
 from celeriac.wire.serialization.serializers import serializer_named
+from celery._overrides.origin import has_foreign
+
+_MARKING = {
+    states.STARTED: "mark_as_started",
+    states.SUCCESS: "mark_as_done",
+    states.FAILURE: "mark_as_failure",
+    states.RETRY: "mark_as_retry",
+    states.REVOKED: "mark_as_revoked",
+}
 
 
 class CeleryBackendAdapter(KeyValueBackend):
@@ -50,7 +60,12 @@ class CeleryBackendAdapter(KeyValueBackend):
         self._app = options["app"]
         self._thread = threading.local()
         self.facts = BackendFacts(
-            cls.__name__, shared=True, durability="process", expires=cls.supports_autoexpire, pushes=False, store_id=url
+            cls.__name__,
+            shared=True,
+            durability="process",
+            expires=cls.supports_autoexpire,
+            pushes=False,
+            store_id=f"{cls.__name__}+{url}",
         )
         self.chords = _ChordsInStateStore(self._app, fallback=self.chords)
 
@@ -89,7 +104,7 @@ class CeleryBackendAdapter(KeyValueBackend):
                 run = get_current_run()
                 is_own = run is not None and run.context.id == record.id and not token_of(meta.result, meta.task_id)
                 request = run.context if run is not None and is_own else _request_of(meta)
-                backend.store_result(record.id, meta.result, record.state, meta.traceback, request=request)
+                _store(backend, meta, request)
 
     def read(self, ids: Sequence[str]) -> Sequence[Record | None]:
         """Return the records in the order of `ids`, with None for unknown ones."""
@@ -159,6 +174,37 @@ class _ChordsInStateStore(ChordStore):
 
     def add_result(self, part: HeaderResult) -> CompletedHeader | None:
         return self._chosen().add_result(part)
+
+
+class _WithoutWorkflow:
+    """A request for the ``mark_as`` methods, which would otherwise continue a workflow that the worker continues."""
+
+    chord = chain = errbacks = None
+
+    def __init__(self, request: Context) -> None:
+        self._request = request
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._request, name)
+
+
+def _store(backend: Any, meta: ResultMeta, request: Context) -> None:
+    """Pass a state to the method that Celery's worker calls for it, if that is overridden, else to `store_result`."""
+    task_id = meta.task_id
+    state = meta.status
+    name = _MARKING.get(state)
+    if name is None or not has_foreign(type(backend), [name]):
+        backend.store_result(task_id, meta.result, state, meta.traceback, request=request)
+        return
+    mark = getattr(backend, name)
+    if state == states.STARTED:
+        mark(task_id, **(meta.result if isinstance(meta.result, dict) else {}))
+    elif state == states.SUCCESS:
+        mark(task_id, meta.result, request=_WithoutWorkflow(request))
+    elif state == states.REVOKED:
+        mark(task_id, str(meta.result), request=_WithoutWorkflow(request))
+    else:
+        mark(task_id, meta.result, meta.traceback, request=_WithoutWorkflow(request))
 
 
 def _group_id(key: str) -> str:

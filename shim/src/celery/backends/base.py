@@ -1,7 +1,9 @@
 """The base classes of result backends that are written for Celery.
 
-A subclass stores and loads results. Celeriac waits for results and counts chords itself, so its clients and workers
-never call Celery's methods for those, such as ``apply_chord``.
+A subclass stores and loads results. For methods that are replaced in these classes, see `celery._overrides.results`.
+
+Celeriac waits for results and counts chords itself, so its clients and workers never call Celery's
+methods for those, such as ``apply_chord``.
 """
 
 from __future__ import annotations
@@ -27,6 +29,7 @@ from celeriac.settings.adapters import result_formats
 from celeriac.wire.exceptions import ensure_picklable, exception_from, exception_record
 from celeriac.wire.serialization.serializers import load_body, serializer_named
 from celery._attributes import derived, extends
+from celery._overrides.results import PREFIX
 from celery._patches.canvas import maybe_signature
 from celery.backends._adapter import CeleryBackendAdapter
 
@@ -50,7 +53,7 @@ class _ResultStore:
     TimeoutError = exceptions.TimeoutError
     persistent = supports_native_join = True
     url = derived(lambda self: self.as_uri(include_password=True))
-    serializer = derived(lambda self: result_formats(self.app.conf).written)
+    serializer = derived(lambda self: result_formats(self.app.conf).written.removeprefix(PREFIX))
     compression = derived(lambda self: self.app.conf["result_compression"])
     content_type = derived(lambda self: serializer_named(self.serializer).content_type)
     content_encoding = derived(lambda self: serializer_named(self.serializer).content_encoding)
@@ -101,7 +104,7 @@ class _ResultStore:
 
     def encode_result(self, result: Any, state: str) -> Any:
         """Return a return value or exception in the form in which it is stored."""
-        return self.prepare_exception(result) if isinstance(result, BaseException) else tuple_if_handle(result)
+        return self.prepare_exception(result) if isinstance(result, BaseException) else self.prepare_value(result)
 
     def current_task_children(self, request: Any = None) -> list[Any] | None:
         """Return the results of the tasks that a run has sent, as tuples."""

@@ -149,10 +149,10 @@ class BaseLoader:
         self.init_worker()
 
     def _on_process_init(self, **_: Any) -> None:
-        self.on_worker_process_init()
+        self.init_worker_process()
 
     def _on_shutdown(self, **_: Any) -> None:
-        self.on_worker_shutdown()
+        self.shutdown_worker()
 
     def _on_prerun(self, task_id: str, task: Any, **_: Any) -> None:
         if task.app is self.app:

@@ -46,8 +46,8 @@ __all__ = [
     "serializer_named",
 ]
 
-RUNS_CODE = frozenset({"pickle", "application/x-python-serialize"})
-"""The entries of `accept_content` with which decoding a message runs the sender's code."""
+RUNS_CODE = frozenset({"pickle", "application/x-python-serialize", "backend+pickle"})
+"""The entries of an accept list with which decoding runs the sender's code. The last is the ``celery`` package's."""
 
 ACCEPT_DEFAULT: frozenset[str] = frozenset({"json"})
 """The default accept list. It excludes formats that run code (pickle) or need an extra."""

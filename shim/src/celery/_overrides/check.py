@@ -1,0 +1,213 @@
+"""Finding the replaced and overridden methods that have no effect, for a starting worker and for ``doctor``."""
+
+from __future__ import annotations
+
+import logging
+import pkgutil
+import sys
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from celeriac.app.base import Celeriac
+from celeriac.app.task import TaskBase
+from celeriac.model.errors import ImproperlyConfigured
+from celeriac.pools.custom import BasePool
+from celeriac.result.backend import STORE_CLASSES, ResultStore
+from celeriac.settings.serializers import result_serializer_name
+from celeriac.worker.config import WorkerConfig
+from celeriac.worker.request import Request
+from celeriac.worker.steps.notifier import request_classes
+from celery._overrides import inventory, results
+from celery._overrides.origin import function_of, is_foreign
+from celery._refused import rule_for
+
+logger = logging.getLogger("celery.worker")
+
+_SELECTED = (Celeriac, TaskBase, Request, BasePool, ResultStore)
+"""A subclass of these counts only if the app uses it. Packages define several, of which an app selects one or none."""
+_NEVER = "Celery calls it, and Celeriac never does"
+_ONLY_IN_SUBCLASS = "it is called only in a subclass that the app selects; override it there"
+_NOT_ON_STORE = (
+    "it is not called for this result store; subclass KeyValueStoreBackend and name your class in result_backend, or "
+    "encrypt results with encryption_keys alone"
+)
+_ON_INSTANCE = "it is not called on this object; replace it in the class, or override it in a subclass"
+_TOO_LATE = "it was replaced after the worker had been configured; replace it when the app's module is imported"
+
+
+class Override(NamedTuple):
+    """A program's method that has no effect."""
+
+    owner: type
+    attribute: str
+    method: Any
+    reason: str
+
+    @property
+    def name(self) -> str:
+        """The name for `worker_allowed_overrides`, such as ``Request.execute``."""
+        return f"{self.owner.__name__}.{self.attribute}"
+
+    @property
+    def code(self) -> Any:
+        """The code object of the method, or None if it is not a function."""
+        return getattr(function_of(self.method), "__code__", None)
+
+    def is_allowed(self, app: Celeriac) -> bool:
+        """Return whether the app's workers run in spite of it."""
+        return self.name in app.conf["worker_allowed_overrides"]
+
+    def __str__(self) -> str:
+        return f"the override of {self.name} has no effect: {self.reason}"
+
+
+def find_overrides(app: Celeriac, pools: Iterable[Any]) -> list[Override]:
+    """Return the methods without effect, for an app whose tasks are imported, and the names or paths of its pools."""
+    selected = {type(app), *(task.__class__ for task in app.tasks.values()), *_pool_classes(pools), Request}
+    with suppress(ImproperlyConfigured):  # the worker reports an invalid class
+        selected.update(request_classes(app.tasks).values())
+    used = {base for cls in selected for base in cls.__mro__}
+    found = [*_in_classes(used), *_in_place_of_subclasses(used), *_in_result_backend(app)]
+    unique = {(one.owner, one.attribute): one for one in found}
+    return sorted(unique.values(), key=lambda one: one.name)
+
+
+def _pool_classes(pools: Iterable[Any]) -> Iterator[type]:
+    for pool in pools:
+        with suppress(ImportError, AttributeError, ValueError):  # a built-in pool, or a path that the worker reports
+            cls = pkgutil.resolve_name(pool) if isinstance(pool, str) and {":", "."} & {*pool} else pool
+            if isinstance(cls, type):
+                yield cls
+
+
+def _descendants(cls: type) -> Iterator[type]:
+    """Yield a class and all its subclasses."""
+    yield cls
+    for subclass in type.__subclasses__(cls):
+        yield from _descendants(subclass)
+
+
+def _is_own(cls: type) -> bool:
+    """Return whether Celeriac or this package defines the class. Subclasses made at run time may copy `__module__`."""
+    module = sys.modules.get(cls.__module__)
+    is_in_package = cls.__module__.partition(".")[0] in {"celery", "celeriac"}
+    return is_in_package and module is not None and vars(module).get(cls.__name__) is cls
+
+
+def _foreign_in(classes: Iterable[type], names: Iterable[str]) -> Iterator[tuple[type, str, Any]]:
+    """Yield the class, the name and the method for each of these names that a program has defined in a class."""
+    wanted = set(names)
+    for cls in classes:
+        for name in wanted & vars(cls).keys():
+            if is_foreign(vars(cls)[name]):
+                yield cls, name, vars(cls)[name]
+
+
+def _uncalled(base: type, owner: type, name: str, method: Any) -> Override:
+    rule = None if name.startswith("_") else rule_for(base, name)
+    return Override(owner, name, method, f"{_NEVER}; {rule.advice}" if rule and rule.advice else _NEVER)
+
+
+def _provided_below(base: type, cls: type) -> set[str]:
+    """Return the methods that Celeriac's own subclasses of `base` add for `cls`, as the app's worker adds `start`."""
+    between = [one for one in cls.__mro__ if one is not base and base in one.__mro__ and _is_own(one)]
+    return {name for one in between for name, value in vars(one).items() if not is_foreign(value)}
+
+
+def _in_classes(used: set[type]) -> Iterator[Override]:
+    """Yield what is defined for an uncalled method, in a class of the inventory or in a subclass."""
+    for base, names in inventory.uncalled_by_class().items():
+        if issubclass(base, ResultStore):
+            continue
+        for cls in _descendants(base):
+            if cls in used or _is_own(cls) or not issubclass(cls, _SELECTED):
+                # Its bases include mixins. Those of the class in the inventory may be those of another library.
+                classes = [one for one in cls.__mro__ if one not in base.__mro__ or _is_own(one)]
+                for owner, name, method in _foreign_in(classes, names):
+                    if name not in _provided_below(base, cls):
+                        yield _uncalled(base, owner, name, method)
+
+
+def _in_place_of_subclasses(used: set[type]) -> Iterator[Override]:
+    """Yield the methods that are replaced in a class which only serves as a base, unless a subclass inherits them."""
+    for base, names in inventory.loaded(inventory.ONLY_IN_SUBCLASSES).items():
+        for cls in filter(_is_own, _descendants(base)):
+            subclasses = [one for one in _descendants(cls) if not _is_own(one)]
+            if not any(one in used or not issubclass(one, _SELECTED) for one in subclasses):
+                for owner, name, method in _foreign_in([cls], names):
+                    yield Override(owner, name, method, _ONLY_IN_SUBCLASS)
+
+
+def _in_result_backend(app: Celeriac) -> Iterator[Override]:
+    """Yield what has no effect in the class of the app's result backend, or in those that stand for its store."""
+    if "celery.backends.base" not in sys.modules:
+        return
+    stand_in = results.celery_class(app.conf)
+    if stand_in is not None:
+        yield from _in_built_in_store(app, stand_in)
+        return
+    backend = app.result_consumer.user_backend()
+    if backend is None:
+        return
+    cls = type(backend)
+    names = inventory.uncalled_methods(cls) - {*results.STORING}
+    is_new_store = not any(one.__name__ == "RedisBackend" and _is_own(one) for one in cls.__mro__)
+    for owner, name, method in _foreign_in(cls.__mro__, names):
+        if not (is_new_store and name in inventory.NOT_NEEDED_BY_STORES and not _is_own(owner)):
+            yield _uncalled(ResultStore, owner, name, method)
+
+
+def _in_built_in_store(app: Celeriac, stand_in: type) -> Iterator[Override]:
+    applied: set[str] = set()
+    if results.encodes_through_class(app.conf):
+        applied.update(results.ENCODING)
+    if results.stores_through_class(app.conf):
+        applied.update(results.STORING)
+    # Programs reach these through `app.backend`.
+    of_app = STORE_CLASSES.get(results.store_name(app.conf), ResultStore)
+    uncalled = (inventory.uncalled_methods(stand_in) | inventory.uncalled_methods(of_app)) - {*results.STORING}
+    names = {*uncalled, *results.ENCODING, *results.STORING}
+    for owner, name, method in _foreign_in({*stand_in.__mro__, *of_app.__mro__}, names):
+        if name in uncalled:
+            yield _uncalled(ResultStore, owner, name, method)
+        elif name not in applied or getattr(stand_in, name, None) is not getattr(owner, name):
+            yield Override(owner, name, method, _NOT_ON_STORE)
+    instance = vars(app).get("_backend")
+    if isinstance(instance, ResultStore):
+        for name in names & vars(instance).keys():
+            yield Override(type(instance), name, vars(instance)[name], _ON_INSTANCE)
+
+
+def _replaced_too_late(app: Celeriac, config: WorkerConfig) -> Iterator[Override]:
+    """Yield the methods of the result backend that would take effect, had they been replaced before `config` was made."""
+    names: list[str] = []
+    if result_serializer_name(app.conf) != config.results.serializer:
+        names += results.ENCODING
+    if results.stores_through_class(app.conf) and not config.results.written_by_task:
+        names += results.STORING
+    cls = results.celery_class(app.conf)
+    for owner, name, method in _foreign_in(cls.__mro__ if cls else (), names):
+        yield Override(owner, name, method, _TOO_LATE)
+
+
+def require_effect(app: Celeriac, config: WorkerConfig, logged: Mapping[str, Override]) -> dict[str, Override]:
+    """Log each method without effect that is not in `logged`, and return all by name.
+
+    Raises:
+        ImproperlyConfigured: One of them is not in `worker_allowed_overrides`.
+    """
+    pools = [pool.class_path for pool in config.policy.pools]
+    found = {one.name: one for one in (*find_overrides(app, pools), *_replaced_too_late(app, config))}
+    for name, one in found.items():
+        if name not in logged:
+            place = f"{one.code.co_filename}:{one.code.co_firstlineno}" if one.code else one.owner.__module__
+            level = logging.WARNING if one.is_allowed(app) else logging.ERROR
+            logger.log(level, "%s: %s", place, one, extra={"action": "override_without_effect"})
+    refused = [name for name, one in found.items() if not one.is_allowed(app)]
+    if refused:
+        raise ImproperlyConfigured(
+            f"these overrides would have no effect: {', '.join(refused)}. Remove them or, to run without them, add "
+            f"{refused} to the setting worker_allowed_overrides"
+        )
+    return found
