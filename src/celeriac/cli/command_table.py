@@ -63,7 +63,7 @@ class CommandTable(MutableMapping[str, click.Command]):
         return command
 
     def __contains__(self, name: object) -> bool:
-        return name in iter(self)  # without importing the command
+        return any(name == one for one in self)  # without importing the command
 
     def __setitem__(self, name: str, command: click.Command) -> None:
         self._added[name] = command

@@ -7,27 +7,26 @@ import logging
 from celeriac.runtime import logger_names
 
 RENAMED = {
-    "celeriac": "celery",
-    "celeriac.amqp": "celery.amqp",
-    "celeriac.beat": "celery.beat",
-    "celeriac.bus": "celery.bus",
-    "celeriac.client": "celery.app",
-    "celeriac.console": "celery.console",
-    "celeriac.contrib.starlette": "celery.contrib.starlette",
-    "celeriac.contrib.tryton": "celery.contrib.tryton",
-    "celeriac.contrib.web2py": "celery.contrib.web2py",
-    "celeriac.django": "celery.fixups.django",
-    "celeriac.events": "celery.events",
-    "celeriac.operations": "celery.operations",
-    "celeriac.redis": "celery.redis",
-    "celeriac.results": "celery.backends",
-    "celeriac.serve": "celery.serve",
-    "celeriac.signals": "celery.utils.dispatch.signal",
-    "celeriac.sql": "celery.sql",
-    "celeriac.web": "celery.web",
-    "celeriac.worker": "celery.worker",
+    "amqp": "celery.amqp",
+    "beat": "celery.beat",
+    "bus": "celery.bus",
+    "client": "celery.app",
+    "console": "celery.console",
+    "contrib.starlette": "celery.contrib.starlette",
+    "contrib.tryton": "celery.contrib.tryton",
+    "contrib.web2py": "celery.contrib.web2py",
+    "django": "celery.fixups.django",
+    "events": "celery.events",
+    "operations": "celery.operations",
+    "redis": "celery.redis",
+    "results": "celery.backends",
+    "serve": "celery.serve",
+    "signals": "celery.utils.dispatch.signal",
+    "sql": "celery.sql",
+    "web": "celery.web",
+    "worker": "celery.worker",
 }
-"""By Celeriac's logger: the name of its records."""
+"""By the name of a logger below ``celeriac``: the name of its records."""
 RECEIVED = "celery.worker.strategy"
 FINISHED = "celery.app.trace"
 TASK = "celery.task"
@@ -57,8 +56,9 @@ def _rename(own_name: str, celery_name: str) -> None:
     logger.__class__ = _RenamedLogger
 
 
-for _names in RENAMED.items():
-    _rename(*_names)
+_rename(logger_names.PACKAGE, "celery")
+for _below, _celery_name in RENAMED.items():
+    _rename(f"{logger_names.PACKAGE}.{_below}", _celery_name)
 logging.getLogger(logger_names.TASK).parent = logging.getLogger(TASK)
 logger_names.PACKAGE = "celery"
 logger_names.TASK = TASK
