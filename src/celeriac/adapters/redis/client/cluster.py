@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.redis.client.errors import ServerError
-from celeriac.adapters.redis.client.nodes import Endpoint, Node
+from celeriac.adapters.redis.client.nodes import Endpoint, RedisNode
 from celeriac.adapters.redis.client.url import CLUSTER_PREFIX, hash_tag
 
 SLOTS = 16384
@@ -35,7 +35,7 @@ def prefix_slot(prefix: str, where: str) -> int:
 class ClusterView(NamedTuple):
     """What one node knows about its cluster."""
 
-    owner: Node | None
+    owner: RedisNode | None
     """The master of the app's slot, or None if the slot is unassigned."""
     ids: dict[Endpoint, str]
     """The ids of all masters and replicas, by endpoint."""
@@ -53,10 +53,10 @@ def parse_slots(reply: Any, slot: int, asked_host: str) -> ClusterView:
     return ClusterView(owner, ids)
 
 
-def _parse_node(member: Any, asked_host: str) -> Node:
+def _parse_node(member: Any, asked_host: str) -> RedisNode:
     host, port, node_id, *_ = member
     # A node without a host is on the one that was asked.
-    return Node((host.decode() if host else asked_host, int(port)), node_id.decode())
+    return RedisNode((host.decode() if host else asked_host, int(port)), node_id.decode())
 
 
 def parse_redirect(error: ServerError) -> tuple[str, int] | None:

@@ -10,7 +10,7 @@ from typing import Any, Literal
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable, TlsError
 from celeriac.adapters.redis.client.cluster import parse_slots, prefix_slot
 from celeriac.adapters.redis.client.errors import ServerError, check_replies, connection_error, translate_error
-from celeriac.adapters.redis.client.nodes import Endpoint, Node, NodeSearch, known_nodes, server_in_use
+from celeriac.adapters.redis.client.nodes import Endpoint, NodeSearch, RedisNode, known_nodes, server_in_use
 from celeriac.adapters.redis.client.sentinel import find_master, is_master_confirmed
 from celeriac.adapters.redis.client.transport import (
     Argument,
@@ -64,7 +64,7 @@ class RedisConnection(RedisTransport):
         self._version: tuple[int, int] | None = None
         self._nodes = known_nodes(address)
         self._in_use = server_in_use(address)
-        self._master: Node | None = None
+        self._master: RedisNode | None = None
         """The server that this connection has found, or None if no other can take its place."""
         _connections.add(self)
 
@@ -166,7 +166,7 @@ class RedisConnection(RedisTransport):
             RedisConnection(self.address, self.name)._check_server(in_use.node, timeout_s)  # noqa: SLF001 - our own class
         return known.id != in_use.node.id
 
-    def _check_server(self, node: Node, timeout_s: float) -> None:
+    def _check_server(self, node: RedisNode, timeout_s: float) -> None:
         """Move the process to another server if `node` no longer serves and another one does. Closes this connection."""
         deadline = time.monotonic() + timeout_s
         try:
@@ -189,7 +189,7 @@ class RedisConnection(RedisTransport):
         """
         while True:
             target = find_master(self.address, deadline)
-            self._master = Node(target, id="")
+            self._master = RedisNode(target, id="")
             began = time.monotonic()
             try:
                 role = self._handshake(target, deadline, max((deadline - began) / 3, _HANDSHAKE_MIN_S)).role
@@ -224,14 +224,14 @@ class RedisConnection(RedisTransport):
                 search.note_failure(target, exc)
                 continue
             if refusal is None:
-                self._use(Node(target, id=self.where))
+                self._use(RedisNode(target, id=self.where))
                 return
             search.note_failure(target, translate_error(refusal, self.where))
             read_only.append(target)
         if not read_only or time.monotonic() >= deadline:
             raise search.error("no server of the failover list is available")
         self._handshake(read_only[0], deadline, search.share_s())
-        self._use(Node(read_only[0], id=self.where))
+        self._use(RedisNode(read_only[0], id=self.where))
 
     def _connect_node(self, deadline: float) -> None:
         """Connect to the standalone server, or to the cluster node that holds the app's keys and serves them."""
@@ -268,7 +268,7 @@ class RedisConnection(RedisTransport):
         commands = (("CLUSTER", "SLOTS"), ("CLUSTER", "MYID"), self._empty_write())
         slots, own_id, written = self._exchange_setup(commands, deadline, share_s)
         check_replies([slots, own_id], self.where)
-        node = Node(target, own_id.decode())
+        node = RedisNode(target, own_id.decode())
         self._nodes.check_identity(node)
         view = parse_slots(slots, slot, target[0])
         self._nodes.add(view.ids)
@@ -287,7 +287,7 @@ class RedisConnection(RedisTransport):
         self._use(node)
         return True
 
-    def _use(self, node: Node) -> None:
+    def _use(self, node: RedisNode) -> None:
         """Make the server of this connection that of the whole process."""
         self._master = node
         self._in_use.node = node

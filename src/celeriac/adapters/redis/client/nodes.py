@@ -21,7 +21,7 @@ _AVOID_S = 15.0
 """For how long a node that has failed is only asked if no other one answers."""
 
 
-class Node(NamedTuple):
+class RedisNode(NamedTuple):
     """A server. Its id tells it from another that answers at the same endpoint later."""
 
     endpoint: Endpoint
@@ -51,7 +51,7 @@ class KnownNodes:
         self._learned = ids
         self._failed_at = {each: at for each, at in self._failed_at.items() if each in ids or each in self.seeds}
 
-    def check_identity(self, node: Node) -> None:
+    def check_identity(self, node: RedisNode) -> None:
         """Raise `StoreUnavailable` if a remembered endpoint has passed to another server, which may hold other data."""
         if node.endpoint not in self.seeds and self._learned.get(node.endpoint, node.id) != node.id:
             host, port = node.endpoint
@@ -74,7 +74,7 @@ class ServerInUse:
     """The server that all connections of this process use for one app's keys. Claims are valid on one server only."""
 
     def __init__(self) -> None:
-        self.node: Node | None = None
+        self.node: RedisNode | None = None
         self.checked_at = 0.0
         """When a connection last found the server, or began to check it (monotonic)."""
 

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable, TlsError
 from celeriac.adapters.redis.client.errors import check_replies
-from celeriac.adapters.redis.client.nodes import Endpoint, Node, NodeSearch, known_nodes
+from celeriac.adapters.redis.client.nodes import Endpoint, NodeSearch, RedisNode, known_nodes
 from celeriac.adapters.redis.client.transport import Command, RedisTransport, hello_command, pack
 from celeriac.adapters.redis.client.url import RedisAddress
 
@@ -108,15 +108,15 @@ def _query_sentinel(address: RedisAddress, sentinel: Endpoint, timeout_s: float)
     _check_min_other_sentinels(address, sentinel, info)
     ids: dict[Endpoint, str] = {}
     if isinstance(others, list) and isinstance(own_id, bytes):
-        known_nodes(address).check_identity(Node(sentinel, own_id.decode()))
+        known_nodes(address).check_identity(RedisNode(sentinel, own_id.decode()))
         ids = dict(map(_parse_sentinel, others))
         ids[sentinel] = own_id.decode()
     return _Report(master=(where[0].decode(), int(where[1])), epoch=_number(info, b"config-epoch"), sentinel_ids=ids)
 
 
-def _parse_sentinel(reply: Any) -> Node:
+def _parse_sentinel(reply: Any) -> RedisNode:
     fields = _fields(reply)
-    return Node((fields[b"ip"].decode(), _number(fields, b"port")), fields[b"runid"].decode())
+    return RedisNode((fields[b"ip"].decode(), _number(fields, b"port")), fields[b"runid"].decode())
 
 
 def _fields(reply: Any) -> dict[bytes, bytes]:
