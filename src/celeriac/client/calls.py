@@ -82,7 +82,7 @@ def make_call(
         if resolved.policy.is_durable:
             call = replace(call, properties={**call.properties, SENT_PROPERTY: f"{time.time()!r}:{new_id()}"})
         if resolved.policy.lane or resolved.policy.limits or "order_key" in options or "fair_key" in options:
-            call = with_lane(app.producer if is_sent else None, resolved.policy, call, options)
+            call = with_lane(app, resolved.policy, call, options, is_sent)
         message = encode_call(call, serializer, resolved.protocol)
     finally:
         if in_task:
@@ -275,5 +275,5 @@ def prepare_eager_call(
     routed = send.routed(args, kwargs, options, task)
     call = prepare(send, args, kwargs, routed, parent=_calling_request(), now=app.times.wall(), new_id=new_id)
     call = with_models(app, resolved, call)
-    call = with_lane(None, resolved.policy, call, options)
+    call = with_lane(app, resolved.policy, call, options, is_sent=False)
     return call if resolved.policy.hidden is None else with_hidden(resolved.policy.hidden, call)

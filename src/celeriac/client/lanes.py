@@ -9,25 +9,28 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from celeriac.client.producer import MessageProducer
+from celeriac.client.protocols import AppLike
+from celeriac.core.keys import argument_key
 from celeriac.core.lanes import FAIR, LANE_HEADER, ORDER, keyed_lane, lane_of, limit_lane
-from celeriac.core.limits import LIMIT_KEY_HEADER, argument_key
+from celeriac.core.limits import LIMIT_KEY_HEADER
 from celeriac.core.options import check_lane_options, require_lanes
 from celeriac.model.call import Call
 from celeriac.model.policy import TaskPolicy
+from celeriac.settings.serializers import key_secret
 
 _CLOCK_SKEW = timedelta(seconds=1)
 """A retry that is due this long after it expires is not run by a worker whose clock is a little behind."""
 
 
-def with_lane(producer: MessageProducer | None, policy: TaskPolicy, call: Call, options: Mapping[str, Any]) -> Call:
+def with_lane(app: AppLike, policy: TaskPolicy, call: Call, options: Mapping[str, Any], is_sent: bool) -> Call:
     """Return a call with its lane.
 
     Args:
-        producer: The producer that will publish the call, or None if the call runs in this process.
+        app: The app.
         policy: The task's policy.
         call: The prepared call.
         options: The caller's own options. An ordered call silently loses a priority that comes from anywhere else.
+        is_sent: False if the call runs in this process.
 
     Raises:
         TypeError, ValueError: The key is invalid, or does not fit the task or the other options.
@@ -39,15 +42,15 @@ def with_lane(producer: MessageProducer | None, policy: TaskPolicy, call: Call, 
         return _with_limit_lane(policy, call)
     try:
         own = "" if policy.lane is None else lane_of(policy, call.args, call.kwargs)
-        lane = own if option is None else _lane_of_key(policy, option, options[option])
+        lane = own if option is None else _lane_of_key(policy, option, options[option], key_secret(app.conf))
     except TypeError as exc:
         raise TypeError(f"task {call.task}: {exc}") from None
     if policy.is_durable and lane.startswith(ORDER):
         raise ValueError(f"task {call.task}: order_key cannot go with durable=True, because a suspension ends its turn")
     if own and lane != own:
         raise ValueError(f"task {call.task}: {option} is not the key that its arguments give; leave it out")
-    if producer is not None:
-        require_lanes(producer.facts(), call.task, is_ordered=lane.startswith(ORDER))
+    if is_sent:
+        require_lanes(app.producer.facts(), call.task, is_ordered=lane.startswith(ORDER))
     return _in_lane(call, lane)
 
 
@@ -64,18 +67,18 @@ def with_retry_lane(policy: TaskPolicy, call: Call, lane: str) -> Call:
     return _in_lane(call, lane) if lane else call
 
 
-def _lane_of_key(policy: TaskPolicy, option: str, key: object) -> str:
+def _lane_of_key(policy: TaskPolicy, option: str, key: object, secret: bytes) -> str:
     if not isinstance(key, Mapping):
         names = ("key",) if policy.lane is None else policy.lane.names
         values = key if len(names) > 1 and isinstance(key, (list, tuple)) else (key,)
         key = dict(zip(names, values, strict=False))
-    return keyed_lane(ORDER if option == "order_key" else FAIR, key)
+    return keyed_lane(ORDER if option == "order_key" else FAIR, key, secret)
 
 
 def _with_limit_lane(policy: TaskPolicy, call: Call) -> Call:
     if policy.limits is not None and policy.limits.by:
         with suppress(Exception):  # the worker then reads the arguments, or warns that it cannot
-            key = argument_key(policy.limits.by, call.args, call.kwargs)
+            key = argument_key(policy.limits.by, call.args, call.kwargs, policy.limits.secret)
             return _in_lane(replace(call, headers={**call.headers, LIMIT_KEY_HEADER: key}), limit_lane(call.task, key))
     return call
 

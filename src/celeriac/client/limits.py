@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
 from typing import Any, TypeVar
@@ -10,6 +10,8 @@ from typing import Any, TypeVar
 from celeriac.core.durations import seconds_of
 from celeriac.core.limits import key_arguments, rate_interval_s
 from celeriac.model.policy import Debounce, LaneRule, TaskLimits, Uniqueness
+from celeriac.settings import Settings
+from celeriac.settings.serializers import key_secret
 
 T = TypeVar("T")
 
@@ -17,7 +19,7 @@ _DEBOUNCE_MAX_FACTOR = 10
 
 
 def make_limits(
-    option: Callable[[str], Any], function: Callable[..., Any], conf: Mapping[str, Any] | None = None
+    option: Callable[[str], Any], function: Callable[..., Any], conf: Settings | None = None
 ) -> TaskLimits | None:
     """Return the limits of a task, or None if it has none.
 
@@ -41,18 +43,24 @@ def make_limits(
     if concurrency is not None and (type(concurrency) is not int or concurrency < 1):
         raise ValueError(f"max_concurrency: {concurrency!r} is not a whole number from 1; use None for no limit")
     by = _parsed(option, "limit_by", partial(key_arguments, function))
-    limits = TaskLimits(interval_s, scope == "global", concurrency or 0, by)
+    secret = key_secret(conf) if by and conf is not None else b""
+    limits = TaskLimits(interval_s, scope == "global", concurrency or 0, by, secret)
     return None if limits == TaskLimits() else limits
 
 
-def make_lane_rule(option: Callable[[str], Any], function: Callable[..., Any]) -> LaneRule | None:
+def make_lane_rule(
+    option: Callable[[str], Any], function: Callable[..., Any], conf: Settings | None = None
+) -> LaneRule | None:
     """Return a task's `fair_by` or `ordered_by`, or None if it has neither. Arguments as for `make_limits`."""
     keys = {name: _parsed(option, name, partial(key_arguments, function)) for name in ("ordered_by", "fair_by")}
     given = [name for name in (*keys, "limit_by") if option(name)]
     if len(given) > 1:
         raise ValueError(f"{given[0]} cannot be combined with {given[1]}, because a call waits in only one lane")
-    if not keys["ordered_by"]:
-        return LaneRule(keys["fair_by"], is_ordered=False) if keys["fair_by"] else None
+    if not any(keys.values()):
+        return None
+    secret = b"" if conf is None else key_secret(conf)
+    if keys["fair_by"]:
+        return LaneRule(keys["fair_by"], is_ordered=False, secret=secret)
     if option("acks_late") is False:
         raise ValueError("ordered_by cannot be combined with acks_late=False: the next call would start during the run")
     for name in ("priority", "debounce"):
@@ -60,7 +68,7 @@ def make_lane_rule(option: Callable[[str], Any], function: Callable[..., Any]) -
             raise ValueError(
                 f"ordered_by cannot be combined with {name}: calls run in the order in which they are sent"
             )
-    return LaneRule(keys["ordered_by"], is_ordered=True)
+    return LaneRule(keys["ordered_by"], is_ordered=True, secret=secret)
 
 
 def make_uniqueness(option: Callable[[str], Any], function: Callable[..., Any]) -> Uniqueness | None:

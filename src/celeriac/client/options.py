@@ -455,7 +455,7 @@ def make_task_policy(task: TaskLike, app: AppLike) -> TaskPolicy:
     failure = choose("acks_on_failure", "task_acks_on_failure")
     timeout = choose("acks_on_timeout", "task_acks_on_timeout")
     expires = explicit_option(task, "expires")
-    lane = make_lane_rule(partial(explicit_option, task), task.run)
+    lane = make_lane_rule(partial(explicit_option, task), task.run, conf)
     acks_late = choose("acks_late", "task_acks_late")
     if lane is not None and lane.is_ordered and not acks_late:
         acks_late = None  # the setting would let the next call start during the run

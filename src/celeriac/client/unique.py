@@ -17,7 +17,7 @@ from contextlib import suppress
 from typing import Any
 
 from celeriac.client.protocols import AppLike, TaskLike
-from celeriac.core.limits import argument_key, digest_of
+from celeriac.core.keys import argument_key, digest_of
 from celeriac.model.errors import BackendError, BackendUnavailable, ImproperlyConfigured, OperationalError
 from celeriac.model.ids import random_id
 from celeriac.model.introspection import signature_of
@@ -27,6 +27,7 @@ from celeriac.model.ports import AtomicKvStore, BrokerAdmin
 from celeriac.model.shield import shield
 from celeriac.model.states import PENDING, RETRY
 from celeriac.runtime.backoff import Backoff
+from celeriac.settings.serializers import key_secret
 
 log = logging.getLogger("celeriac.client")
 
@@ -51,19 +52,21 @@ def call_key(
 ) -> str | None:
     """Return the key that equal calls of `task` share, or None if the arguments cannot be compared.
 
-    `option` is ``unique_for`` or ``debounce``, and `by` has the arguments to compare, or is None for all.
+    `option` is ``unique_for`` or ``debounce``, and `by` has the arguments to compare, or is None for all. Those are
+    compared exactly, because a call with "7" may do something other than one with 7.
     """
     kind = option.partition("_")[0]
+    secret = key_secret(task.app.conf)
     try:
         if by is not None:
-            return f"{kind}:{task.name}:{argument_key(by, args, kwargs)}"
+            return f"{kind}:{task.name}:{argument_key(by, args, kwargs, secret)}"
         arguments: object = (args, kwargs)
         # Arguments that do not fit the signature are compared as they were passed.
         with suppress(TypeError):
             bound = signature_of(task.run).bind(*args, **kwargs)
             bound.apply_defaults()
             arguments = bound.arguments
-        return f"{kind}:{task.name}:{digest_of(arguments)}"
+        return f"{kind}:{task.name}:{digest_of(arguments, secret)}"
     except Exception as exc:  # noqa: BLE001 - reading an object's state runs its code
         text = "Task %s is sent despite %s: its arguments cannot be compared (%r); name others in %s_by"
         log.warning(text, task.name, option, exc, kind, extra={"action": f"{kind}_not_compared"})

@@ -8,13 +8,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from datetime import date, datetime, timezone
-from decimal import Decimal
-from enum import Enum
 from functools import lru_cache
 from typing import Any
 
-from celeriac.core.limits import argument_key, argument_values, digest_of
+from celeriac.core.keys import argument_key, argument_values, check_has_text, digest_of, key_of
 from celeriac.model.policy import LaneRule, TaskPolicy
 
 LANE_HEADER = "celeriac_lane"
@@ -26,8 +23,6 @@ LIMIT = "limit:"
 _LABEL_CHARS_MAX = 40
 _NOT_IN_LABEL = re.compile(r"[^\w.,-]", re.ASCII)
 _SOURCE_CHARS = 16
-_EXPONENT_MAX = 1000
-"""A number is written out in full, so its exponent must be bounded. That of every float is smaller."""
 
 
 def lane_of(policy: TaskPolicy, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
@@ -40,20 +35,22 @@ def lane_of(policy: TaskPolicy, args: Sequence[Any], kwargs: Mapping[str, Any]) 
     if policy.lane is not None:
         return rule_lane(policy.lane, args, kwargs)
     if policy.limits is not None and policy.limits.by:
-        return limit_lane(policy.name, argument_key(policy.limits.by, args, kwargs))
+        return limit_lane(policy.name, argument_key(policy.limits.by, args, kwargs, policy.limits.secret))
     return ""
 
 
 def rule_lane(rule: LaneRule, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
     """Return the lane of a call under `fair_by` or `ordered_by`. Raises as `keyed_lane` does."""
     values = argument_values(rule.by, args, kwargs)
-    return keyed_lane(ORDER if rule.is_ordered else FAIR, dict(zip(rule.names, values, strict=True)))
+    return keyed_lane(ORDER if rule.is_ordered else FAIR, dict(zip(rule.names, values, strict=True)), rule.secret)
 
 
-def keyed_lane(kind: str, key: Mapping[str, Any]) -> str:
+def keyed_lane(kind: str, key: Mapping[str, Any], secret: bytes) -> str:
     """Return the `FAIR` or `ORDER` lane for these parameter names and values. Raises TypeError for an invalid value."""
     names = tuple(sorted(key))
-    return _prefix(kind, names) + digest_of([(name, _as_text(name, key[name])) for name in names])
+    for name in names:
+        check_has_text(name, key[name])
+    return _prefix(kind, names) + key_of([(name, key[name]) for name in names], secret).digest
 
 
 def is_lane_of(rule: LaneRule, lane: str) -> bool:
@@ -74,30 +71,3 @@ def lane_within(limit: str, source: str) -> str:
 @lru_cache(maxsize=1024)
 def _prefix(kind: str, names: tuple[str, ...]) -> str:
     return f"{kind}{_NOT_IN_LABEL.sub('_', ','.join(sorted(names)))[-_LABEL_CHARS_MAX:]}:"
-
-
-def _as_text(name: str, value: Any) -> object:
-    """Return a key in the form that every serializer and language preserves, so that 7 and "7" share a lane."""
-    if isinstance(value, Enum):
-        return _as_text(name, value.value)
-    if value is None or isinstance(value, str):
-        return value
-    if isinstance(value, (list, tuple)):
-        return [_as_text(name, item) for item in value]
-    if isinstance(value, Decimal) and abs(value.adjusted()) > _EXPONENT_MAX:
-        raise TypeError(f"{name} has an exponent beyond {_EXPONENT_MAX}, which a key cannot have; pass it as text")
-    if isinstance(value, (int, float, Decimal)):
-        text = format(Decimal(repr(float(value)) if isinstance(value, float) else value), "f")
-        return text.rstrip("0").rstrip(".") if "." in text else text
-    if isinstance(value, datetime) and value.tzinfo is not None:
-        return value.astimezone(timezone.utc).isoformat()
-    if isinstance(value, date):
-        return value.isoformat()
-    if any(kind.__module__ == "uuid" for kind in type(value).__mro__):  # without the cost of importing that
-        return str(value)
-    if isinstance(value, bytes):
-        return value.decode("utf-8", "surrogateescape")
-    raise TypeError(
-        f"{name} is a {type(value).__name__}, which cannot be the key of a fair share or an order; "
-        "use text, a number, a UUID, a date or a tuple of these"
-    )

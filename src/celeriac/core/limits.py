@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import json
-from collections import OrderedDict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable
 from math import inf
-from types import FunctionType
 from typing import Any
 
 from celeriac.core.durations import UNITS_S
@@ -17,9 +14,6 @@ LIMIT_KEY_HEADER = "celeriac_limit_key"
 """The header in which a sender passes the key of `limit_by`, for workers that cannot decode the body."""
 RESERVE_AHEAD_S = 1.0
 """How far ahead a worker may reserve starts under a global rate limit."""
-
-_KEY_CHARS = 32
-_PICKLE_PROTOCOL = 4
 
 
 def rate_interval_s(rate: object) -> float:
@@ -65,72 +59,6 @@ def key_arguments(function: Callable[..., Any], names: object) -> tuple[KeyArgum
         default = None if one is None or one.default is one.empty else one.default
         found.append(KeyArgument(name, positional.index(name) if name in positional else None, default))
     return tuple(found)
-
-
-def argument_key(arguments: Sequence[KeyArgument], args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
-    """Return a key that is equal for calls in which these arguments are equal, however they are passed."""
-    return digest_of(argument_values(arguments, args, kwargs))
-
-
-def argument_values(arguments: Sequence[KeyArgument], args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Any]:
-    """Return the values of these arguments in a call, whether they are passed by position, by name or by default."""
-    return [
-        args[one.position]
-        if one.position is not None and one.position < len(args)
-        else kwargs.get(one.name, one.default)
-        for one in arguments
-    ]
-
-
-def digest_of(value: object) -> str:
-    """Return a hash of a value that is the same in every process and does not depend on the order of mappings and sets.
-
-    Raises:
-        Exception: The value contains itself, or an object whose state cannot be read.
-    """
-    from hashlib import sha256  # few programs need it
-
-    return sha256(_canonical(value).encode("utf-8", "surrogatepass")).hexdigest()[:_KEY_CHARS]
-
-
-def _canonical(value: Any) -> str:
-    if value is None or isinstance(value, (str, int, float)):
-        return json.dumps(value)
-    if isinstance(value, bytes):
-        return f"b'{value.hex()}'"
-    if isinstance(value, (Mapping, list, tuple, set, frozenset)):
-        is_plain = type(value).__module__ in {"builtins", "collections"}
-        return _items_of(value) + ("" if is_plain else _canonical([type(value), getattr(value, "__dict__", None)]))
-    state = value.__qualname__ if isinstance(value, (type, FunctionType)) else _state_of(value)
-    if not isinstance(state, str):
-        return f"({_canonical(state)})"
-    if isinstance(value, FunctionType) and "<" in state:
-        raise TypeError(f"the name of {value!r} does not identify it")
-    return f"@{getattr(value, '__module__', '')}.{state}"
-
-
-def _items_of(value: Any) -> str:
-    if isinstance(value, (list, tuple)):
-        return "[" + ",".join(map(_canonical, value)) + "]"
-    if not isinstance(value, Mapping):
-        return "<" + ",".join(sorted(map(_canonical, value))) + ">"
-    is_ordered = isinstance(value, OrderedDict)
-    # A subclass's `items` may leave out values, as that of Django's QueryDict does.
-    pairs = dict.items(value) if isinstance(value, dict) and not is_ordered else value.items()
-    items = [f"{_canonical(key)}:{_canonical(item)}" for key, item in pairs]
-    return "{" + ",".join(items if is_ordered else sorted(items)) + "}"
-
-
-def _state_of(value: Any) -> object:
-    """Return all that makes up an object, or its global name. Its repr may hide fields, or show its address."""
-    kind = type(value)
-    if hasattr(kind, "__pydantic_fields_set__"):  # without the record of which fields were passed
-        fields = {name: getattr(value, name) for name in kind.model_fields}
-        return [kind, fields, value.__pydantic_extra__, value.__pydantic_private__]
-    reduced = value.__reduce_ex__(_PICKLE_PROTOCOL)
-    if isinstance(reduced, str):
-        return reduced
-    return [list(part) if isinstance(part, Iterator) else part for part in reduced]
 
 
 def reserve_starts(last_at: float | None, now: float, interval_s: float, count: int) -> tuple[list[float], float]:

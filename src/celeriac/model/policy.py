@@ -45,6 +45,8 @@ class TaskLimits(Struct, frozen=True):
     """The maximum number of simultaneous runs on all workers, or 0 for no limit."""
     by: tuple[KeyArgument, ...] = ()
     """The limits apply separately to each combination of values of these arguments."""
+    secret: bytes = b""
+    """What the digests of these values are keyed with."""
 
     @property
     def needs_store(self) -> bool:
@@ -57,6 +59,8 @@ class LaneRule(Struct, frozen=True):
 
     by: tuple[KeyArgument, ...]
     is_ordered: bool
+    secret: bytes = b""
+    """What the digests in the names of lanes are keyed with."""
 
     @property
     def names(self) -> tuple[str, ...]:

@@ -14,6 +14,7 @@ from celeriac.wire.serialization.serializers import serializer_named
 
 RESULT_SERIALIZER_HOOKS: list[Callable[[Settings, str], str]] = []
 """Each may name a serializer that wraps the given one. The ``celery`` package does if ``Backend.encode`` is replaced."""
+_DIGEST_KEY_CHARS_MIN = 32
 
 
 def _make_key_ring(conf: Settings) -> EncryptedSerializer:
@@ -31,6 +32,37 @@ def _make_key_ring(conf: Settings) -> EncryptedSerializer:
 def key_ring_names(conf: Settings) -> frozenset[str]:
     """Return what an accept list needs in order to decrypt with the app's keys. Raises ImproperlyConfigured."""
     return frozenset({conf.derived(_make_key_ring).ring} - {""})
+
+
+def key_secret(conf: Settings) -> bytes:
+    """Return what the digests of keys are keyed with (`core/keys.py`), which is empty without encryption.
+
+    Raises:
+        ImproperlyConfigured: The secret would change with a rotation of `encryption_keys`, or a setting is invalid.
+    """
+    return conf.derived(_make_key_secret)
+
+
+def _make_key_secret(conf: Settings) -> bytes:
+    key = conf["encryption_digest_key"]
+    if not key:
+        if not key_ring_names(conf):
+            return b""
+        key, *others = conf["encryption_keys"]
+        if others:
+            raise ImproperlyConfigured(
+                "setting encryption_digest_key: it is needed with several encryption_keys, so that lanes, limits and "
+                "unique calls outlast the rotation; set it to the key that was used alone until now, and keep it"
+            )
+    if not isinstance(key, (str, bytes)) or len(key) < _DIGEST_KEY_CHARS_MIN:
+        raise ImproperlyConfigured(
+            f"setting encryption_digest_key: expected a secret of at least {_DIGEST_KEY_CHARS_MIN} characters, "
+            "such as a key for encryption_keys"
+        )
+    from hashlib import blake2b  # few programs encrypt
+
+    # Hashed, so that the policy of a task holds nothing that decrypts.
+    return blake2b(key.encode() if isinstance(key, str) else key, digest_size=32, person=b"celeriac digests").digest()
 
 
 def accepted_content(conf: Settings) -> frozenset[str]:

@@ -18,7 +18,7 @@ from celeriac.exceptions import ImproperlyConfigured, NoEffectWarning, TaskRevok
 from celeriac.model.message import LANE_CHARS_MAX
 from celeriac.testing import Sandbox, start_worker
 
-SEVEN = keyed_lane(ORDER, {"account": 7})
+SEVEN = keyed_lane(ORDER, {"account": 7}, b"")
 
 
 class Plan(enum.Enum):
@@ -55,7 +55,7 @@ def sent(sandbox, task):
 def test_the_names_of_lanes_do_not_change():
     assert SEVEN == "order:account:18882da127b3a667f6ad0d3171a66feb"
     assert limit_lane("shop.export", "") == "limit:shop.export:e8d36afbc00cd8fb34c377f0da60b01f"
-    for lane in (keyed_lane(ORDER, {"größe " * 50: 1}), limit_lane("ü " * 200, "k")):
+    for lane in (keyed_lane(ORDER, {"größe " * 50: 1}, b""), limit_lane("ü " * 200, "k")):
         assert lane.isascii()
         assert " " not in lane
         assert len(lane) + 17 <= LANE_CHARS_MAX
@@ -65,7 +65,7 @@ def test_a_key_has_one_lane_in_whatever_form_it_is_sent():
     one, noon = uuid.uuid4(), datetime(2026, 1, 1, 12, tzinfo=timezone.utc)
     forms = [(7, "7", 7.0, Decimal("7.00"), b"7"), (70, 70.0), (one, str(one)), (Plan.GOLD, "gold"), ((1, 2), [1, "2"])]
     forms += [(None,), ("",), (noon, datetime.fromisoformat("2026-01-01T13:00+01:00"))]
-    lanes = [{keyed_lane(ORDER, {"account": value}) for value in values} for values in forms]
+    lanes = [{keyed_lane(ORDER, {"account": value}, b"") for value in values} for values in forms]
     assert [len(each) for each in lanes] == [1] * len(forms)
     assert len(set.union(*lanes)) == len(forms)
 
@@ -266,7 +266,7 @@ def test_the_worker_moves_the_messages_of_other_senders_into_the_lane(app, stran
     with start_worker(app, perform_ping_check=False):
         for result in results:
             result.get(30)
-    assert sorted(lanes) == sorted([(SEVEN, None)] * 3 + [(keyed_lane(ORDER, {"account": None}), None)])
+    assert sorted(lanes) == sorted([(SEVEN, None)] * 3 + [(keyed_lane(ORDER, {"account": None}, b""), None)])
     assert "its order_key is not that of ordered_by" in caplog.text
     assert "cannot read its key, so all such messages share one lane; send it with order_key={'account'" in caplog.text
 
@@ -331,4 +331,4 @@ def test_a_retry_that_will_not_run_does_not_hold_up_its_lane(app, sandbox, end):
 @pytest.mark.parametrize("text", ["1e1001", "1e-1001"])
 def test_a_key_with_a_huge_exponent_is_not_written_out(text):
     with pytest.raises(TypeError, match="exponent"):
-        keyed_lane(ORDER, {"account": Decimal(text)})
+        keyed_lane(ORDER, {"account": Decimal(text)}, b"")

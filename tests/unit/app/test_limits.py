@@ -19,7 +19,7 @@ import pytest
 from django.utils.datastructures import MultiValueDict
 
 from celeriac import Celeriac, group
-from celeriac.core.limits import digest_of
+from celeriac.core.keys import digest_of
 from celeriac.exceptions import ImproperlyConfigured, OperationalError
 from celeriac.model.message import Ack, Settlement
 from celeriac.testing import Sandbox

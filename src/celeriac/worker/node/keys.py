@@ -8,8 +8,9 @@ from collections.abc import Collection
 from contextlib import suppress
 
 from celeriac.core.engine.limiter import LimitState
+from celeriac.core.keys import argument_key
 from celeriac.core.lanes import LANE_HEADER, ORDER, is_lane_of, rule_lane
-from celeriac.core.limits import LIMIT_KEY_HEADER, argument_key
+from celeriac.core.limits import LIMIT_KEY_HEADER
 from celeriac.model.blobs import BLOB
 from celeriac.model.facts import BrokerFacts
 from celeriac.model.message import LANE_CHARS_MAX, Message
@@ -49,7 +50,7 @@ class MessageKeys:
         if message.content_type != BLOB:
             with suppress(Exception):
                 fields = decode_request(message, self._accept)
-                return argument_key(limits.by, fields.args, fields.kwargs)
+                return argument_key(limits.by, fields.args, fields.kwargs, limits.secret)
         with suppress(Exception):
             return str(json.loads(message.headers)[LIMIT_KEY_HEADER])[:_KEY_CHARS_MAX].encode("ascii").decode()
         text = (

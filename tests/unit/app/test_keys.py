@@ -1,0 +1,52 @@
+"""Every option that takes a key compares and stores it in the same way."""
+
+import pytest
+
+from celeriac import Celeriac, uuid
+from celeriac.client.unique import call_key
+from celeriac.core.keys import key_of
+from celeriac.core.lanes import lane_of
+from celeriac.exceptions import ImproperlyConfigured
+
+fernet = pytest.importorskip("cryptography.fernet")
+OLD = fernet.Fernet.generate_key()
+NEW = fernet.Fernet.generate_key()
+OPTIONS = [
+    {"fair_by": "tenant"},
+    {"ordered_by": "tenant"},
+    {"limit_by": "tenant", "max_concurrency": 1},
+    {"unique_by": "tenant", "unique_for": 60},
+    {"debounce_by": "tenant", "debounce": 60},
+]
+
+
+def export(tenant):
+    return tenant
+
+
+def stored_name(options, value, **settings):
+    with Celeriac(uuid(), set_as_current=False, **settings) as app:
+        task = app.task(name="export", **options)(export)
+        rule = task.policy.unique or task.policy.debounce
+        return call_key("unique_for", rule.by, task, (value,), {}) if rule else lane_of(task.policy, (value,), {})
+
+
+@pytest.mark.parametrize("options", OPTIONS)
+def test_a_number_and_its_text_are_one_key(options):
+    assert stored_name(options, 7) == stored_name(options, "7") != stored_name(options, 8)
+
+
+def test_a_key_has_a_text_and_objects_are_compared_by_their_fields():
+    assert [key_of(value, b"").text for value in (7.0, "acme", ("acme", 7))] == ["7", "acme", '["acme","7"]']
+    assert key_of({"a": 1, "b": 2}, b"") == key_of({"b": 2, "a": 1}, b"") != key_of({"a": 1}, b"")
+
+
+@pytest.mark.parametrize("options", [*OPTIONS, {"unique_for": 60}])
+def test_digests_are_keyed_and_outlast_a_rotation(options):
+    before = stored_name(options, 7, encryption_keys=[OLD])
+    assert before not in {stored_name(options, 7), stored_name(options, 7, encryption_keys=[NEW])}
+    for keys in ([OLD, NEW], [NEW, OLD], [NEW], None):
+        assert stored_name(options, 7, encryption_keys=keys, encryption_digest_key=OLD.decode()) == before
+    for settings in ({"encryption_keys": [OLD, NEW]}, {"encryption_digest_key": "short"}):
+        with pytest.raises(ImproperlyConfigured, match="encryption_digest_key"):
+            stored_name(options, 7, **settings)
