@@ -37,6 +37,8 @@ LEVELS: Mapping[str, int] = {
     "CRITICAL": logging.CRITICAL,
     "FATAL": logging.CRITICAL,
 }
+ROOT_LOGGER_HOOKS: list[Callable[..., bool]] = []
+"""Each gets the root logger and the arguments of `after_setup_logger`, and returns whether it has configured the logger."""
 
 
 class LogOptions(Struct, frozen=True):
@@ -360,11 +362,14 @@ def _name_process_in_records() -> None:
 def _setup_root_logger(options: LogOptions, level: int) -> None:
     root = logging.getLogger()
     is_kept = not options.hijack_root and _has_handler(root)
-    _replace_handlers(root, root.handlers[:] if is_kept else [make_handler(options, is_task=False)], level)
+    arguments = _signal_arguments(options, options.format or FORMAT)
+    _replace_handlers(root, root.handlers[:] if is_kept else [], root.level)
+    if not any(hook(root, **arguments) for hook in ROOT_LOGGER_HOOKS):
+        _replace_handlers(root, root.handlers[:] or [make_handler(options, is_task=False)], level)
     if options.hijack_root:  # or each of the worker's lines would be written twice
         for logger in _lineage(logging.getLogger(PACKAGE_LOGGER)):
             _replace_handlers(logger, [], logger.level)
-    after_setup_logger.send(None, logger=root, **_signal_arguments(options, options.format or FORMAT))
+    after_setup_logger.send(None, logger=root, **arguments)
 
 
 def setup_task_logger(options: LogOptions) -> None:

@@ -36,7 +36,7 @@ ONLY_IN_SUBCLASSES = {
     "celeriac.pools.custom:BasePool": "apply_async on_apply on_close on_start on_stop start stop",
     "celery.app.amqp:AMQP": "Router as_task_v2 create_task_message send_task_message",
     "celery.app.amqp:Router": "route",
-    "celery.app.log:Logging": "setup setup_handlers setup_logging_subsystem setup_task_loggers",
+    "celery.app.log:Logging": "_configure_logger setup setup_handlers setup_logging_subsystem setup_task_loggers",
 }
 """Methods that are called only if the app selects a subclass, so replacing them in the class itself has no effect."""
 

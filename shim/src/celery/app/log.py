@@ -8,8 +8,10 @@ from typing import Any
 from celeriac import signals
 from celeriac.app import log
 from celeriac.app.base import Celeriac
+from celeriac.logs.setup import ROOT_LOGGER_HOOKS
 from celeriac.utils.log import ColorFormatter, TaskFormatter
 from celery._attributes import derived
+from celery._overrides.origin import has_foreign
 
 __all__ = ["ColorFormatter", "Logging", "TaskFormatter"]
 
@@ -50,6 +52,22 @@ class Logging(log.Logging):
             logger.handlers[0].formatter.datefmt = datefmt
         return logger
 
+    def _configure_logger(
+        self,
+        logger: logging.Logger | None,
+        logfile: str | None,
+        loglevel: int | None,
+        format: str | None,  # noqa: A002 - Celery's name
+        colorize: bool | None,
+        **options: Any,
+    ) -> None:
+        """Give the root logger its handler and level. An override that does nothing leaves both to the program."""
+        if logger is None:
+            return
+        self.setup_handlers(logger, logfile, format, colorize, **options)
+        if loglevel:
+            logger.setLevel(loglevel)
+
     def get_default_logger(self, name: str = "celery", **_: Any) -> logging.Logger:
         """Return the logger with that name."""
         return logging.getLogger(name)
@@ -64,18 +82,24 @@ def _known(options: dict[str, Any], other: str) -> dict[str, Any]:
 
 
 def call_overrides(app: Celeriac) -> None:
-    """Make a worker of `app` call the ``setup`` methods of a subclass of `Logging`."""
+    """Make a worker of `app` call the methods of a subclass of `Logging` that set up loggers."""
 
-    def replace_handlers(signal: Any, logger: logging.Logger, **given: Any) -> None:
+    def configure_root(logger: logging.Logger, **given: Any) -> bool:
+        if not has_foreign(type(app.log), ["_configure_logger", "setup_handlers"]):
+            return False
+        arguments = [given[name] for name in ("logfile", "loglevel", "format", "colorize")]
+        app.log._configure_logger(logger, *arguments, formatter=ColorFormatter)  # noqa: SLF001 - Celery's name
+        return True
+
+    def replace_task_handlers(logger: logging.Logger, **given: Any) -> None:
         if type(app.log).setup_handlers is not Logging.setup_handlers:
             logger.handlers = []
-            formatter = TaskFormatter if signal is signals.after_setup_task_logger else ColorFormatter
-            app.log.setup_handlers(logger, given["logfile"], given["format"], given["colorize"], formatter=formatter)
+            app.log.setup_handlers(logger, given["logfile"], given["format"], given["colorize"], formatter=TaskFormatter)
 
     def set_up(instance: Any, **_: Any) -> None:
         if instance.app is app:
             app.log.setup(instance.config.loglevel, instance.config.logfile)
 
-    signals.after_setup_logger.connect(replace_handlers, weak=False)
-    signals.after_setup_task_logger.connect(replace_handlers, weak=False)
+    ROOT_LOGGER_HOOKS.append(configure_root)
+    signals.after_setup_task_logger.connect(replace_task_handlers, weak=False)
     signals.celeryd_after_setup.connect(set_up, weak=False)
