@@ -256,8 +256,14 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         if resolved.own_send_task:
             if resolved.models is not None:
                 resolved.models.plain(args, kwargs, options.get("serializer") or resolved.serializer.name)  # raises
-            return self.app.send_task(self.name, args, kwargs, **options)
-        return publish_call(self.app, resolved, args, kwargs, options, self)
+            result = self.app.send_task(self.name, args, kwargs, **options)
+        else:
+            result = publish_call(self.app, resolved, args, kwargs, options, self)
+        if type(self).AsyncResult is _DEFAULT_ASYNC_RESULT:
+            return result
+        own_result = self.AsyncResult(result.id)
+        own_result.ignored = result.ignored
+        return own_result
 
     @typed_as(aapply_async_signature)
     async def aapply_async(
@@ -402,7 +408,10 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
     # Results
 
     def AsyncResult(self, task_id: str, **kwargs: Any) -> Result[R]:  # noqa: N802 - Celery's public name
-        """Return the `AsyncResult` for a call of this task with the given id."""
+        """Return the `AsyncResult` for a call of this task with the given id.
+
+        If a subclass overrides this method, `delay` and `apply_async` return what it returns.
+        """
         return Result(task_id, app=self.app, task_name=self.name, **kwargs)
 
     @property
@@ -955,6 +964,9 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
 
     def __repr__(self) -> str:
         return f"<@task: {self.name} of {self.app.main or 'celeriac'}>"
+
+
+_DEFAULT_ASYNC_RESULT = TaskBase.AsyncResult
 
 
 class Task(TaskBase[P, R, R]):

@@ -15,7 +15,7 @@ from pathlib import Path
 
 NEVER_CALLED = {
     "celeriac.app.base:Celeriac": "connection_or_acquire producer_or_acquire",
-    "celeriac.app.task:Task": "AsyncResult _get_exec_options signature_from_request",
+    "celeriac.app.task:Task": "_get_exec_options signature_from_request",
     "celeriac.canvas.primitives:chain": "unchain_tasks",
     "celeriac.result.backend:ResultStore": """chord_error_from_stack ensure_chords_allowed fail_from_current_stack
         get_many iter_native process_cleanup wait_for wait_for_pending""",
