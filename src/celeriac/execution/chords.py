@@ -54,6 +54,9 @@ have a later ETA. A chord that has succeeded is always removed.
 _UNAVAILABLE_S_MAX = 300.0
 """How long a finished run waits for the result store before its message is requeued and run again."""
 
+UnpackEntry = Callable[[HeaderEntry], Any]
+UNPACK_HOOKS: list[Callable[[], UnpackEntry | None]] = []
+"""Each may return a function that turns a header task's outcome, even a failure, into its value for the chord's body."""
 
 _DEFERRED_BYTES_MAX = 64 * 1024
 """The size of the deferred results that a child keeps in memory."""
@@ -345,6 +348,8 @@ def header_outcome(
         entry = encode_part(task_id, states.FAILURE, reported, env.serializer)
     entry = sign_part(position.group_id, entry)
     is_failure = state != states.SUCCESS
+    if is_failure and _unpacker(env) is not None:
+        keep_s = 0.0  # the body may run in spite of the failure, and a retry of the task must not run it again
     expires_s = env.results.expires_s
     part = HeaderResult(position.group_id, position.task_id, position.index, entry, expires_s, is_failure, keep_s)
     return HeaderOutcome(position, part)
@@ -360,7 +365,17 @@ def _decode_results(workflow: ChordWorkflow, group_id: str, completed: Completed
     kept = workflow.env.header_values or {}
     parts = (decode_part(verify_part(group_id, entry), formats) for entry in completed.entries)
     entries = [HeaderEntry(task_id, state, kept.get(task_id, value)) for task_id, state, value in parts]
+    unpack = _unpacker(workflow.env)
+    if unpack is not None:
+        entries = [HeaderEntry(entry.task_id, states.SUCCESS, unpack(entry)) for entry in entries]
     return results_of(entries, decode_saved_group(completed.saved, formats) if completed.saved else None)
+
+
+def _unpacker(env: WorkflowEnv) -> UnpackEntry | None:
+    """Return the function of the first hook that has one. Hooks do not apply to eager runs, which use no result store."""
+    if env.counter is not None:
+        return None
+    return next(filter(None, (hook() for hook in UNPACK_HOOKS)), None)
 
 
 def chord_life_s(expires_s: float | None) -> float | None:

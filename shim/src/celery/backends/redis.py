@@ -8,9 +8,15 @@ from typing import Any
 
 from celeriac.adapters.base.records import record_of
 from celeriac.app.base import Celeriac
+from celeriac.core.workflow.chords import HeaderEntry, results_of
+from celeriac.execution.chords import UNPACK_HOOKS, UnpackEntry
+from celeriac.model.states import EXCEPTION_STATES
 from celeriac.result.backend import STORE_CLASSES, ResultStore
 from celeriac.result.outcomes import as_dict
 from celeriac.settings.adapters import backend_url, result_formats
+from celery._overrides.origin import has_foreign
+from celery._overrides.results import celery_class
+from celery._state import get_current_app
 from celery.backends.base import KeyValueStoreBackend
 
 __all__ = ["RedisBackend"]
@@ -103,6 +109,13 @@ class RedisBackend(KeyValueStoreBackend):
         """Delete a key after `value` seconds."""
         return self.client.expire(key, value)
 
+    def _unpack_chord_result(self, tup: Any, decode: Callable[[Any], Any], *_states: Any, **_named_states: Any) -> Any:
+        """Return the value of a header task for the chord's body. Raises ChordError if the task did not succeed."""
+        _, task_id, state, value = decode(tup)
+        if state in EXCEPTION_STATES:
+            value = self.exception_to_python(value)
+        return results_of([HeaderEntry(task_id, state, value)])[0]
+
 
 class BuiltInRedisBackend(RedisBackend):
     """The class of ``app.backend`` for a Redis URL. Celeriac's adapter handles results; `client` opens on first use."""
@@ -131,4 +144,22 @@ class BuiltInRedisBackend(RedisBackend):
         return sentinel.master_for(options["master_name"])
 
 
+def _replaced_unpacking() -> UnpackEntry | None:
+    """Return a function that calls `_unpack_chord_result`, if a program has replaced it for the current app's backend."""
+    app = get_current_app()
+    backend = app.result_consumer.user_backend()
+    cls = celery_class(app.conf) if backend is None else type(backend)
+    if cls is None or not issubclass(cls, RedisBackend) or not has_foreign(cls, ["_unpack_chord_result"]):
+        return None
+    instance = backend or BuiltInRedisBackend(app)
+
+    def unpack(entry: HeaderEntry) -> Any:
+        value = instance.prepare_exception(entry.value) if isinstance(entry.value, BaseException) else entry.value
+        # The row has been decoded already, so `decode` only copies it.
+        return instance._unpack_chord_result([1, entry.task_id, entry.state, value], list)  # noqa: SLF001
+
+    return unpack
+
+
 STORE_CLASSES["redis"] = BuiltInRedisBackend
+UNPACK_HOOKS.append(_replaced_unpacking)
