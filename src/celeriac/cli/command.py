@@ -12,6 +12,7 @@ from msgspec import Struct
 
 from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.invocation import Invocation, import_app
+from celeriac.settings.pools import UnknownPool
 from celeriac.cli.user_options import load_options, loaded_options, take_values
 from celeriac.model.errors import CeleriacError
 
@@ -40,6 +41,11 @@ class DeferredRun(Struct, frozen=True):
     run: Callable[[], int]
 
 
+def _names_app(ctx: click.Context) -> bool:
+    invocation = ctx.obj
+    return isinstance(invocation, Invocation) and bool(invocation.app_path or invocation.app is not None)
+
+
 class GlobalOptionHint(click.Command):
     """A command that takes the app's own options, and explains a global option that follows the command name."""
 
@@ -55,9 +61,7 @@ class GlobalOptionHint(click.Command):
 
     def _load_user_options(self, ctx: click.Context) -> bool:
         """Import the app, if one is named, and return whether that has added options to this command."""
-        invocation = ctx.obj
-        is_named = isinstance(invocation, Invocation) and (invocation.app_path or invocation.app is not None)
-        return bool(is_named) and load_options(ctx, lambda: import_app(invocation))
+        return _names_app(ctx) and load_options(ctx, lambda: import_app(ctx.obj))
 
     def _parse(self, ctx: click.Context, args: list[str]) -> list[str]:
         try:
@@ -66,6 +70,10 @@ class GlobalOptionHint(click.Command):
             # The app is imported this early only if it has to be: a command may need to prepare the process first.
             if not self._load_user_options(ctx):
                 raise
+        except click.BadParameter as error:
+            if not isinstance(error.__cause__, UnknownPool) or not _names_app(ctx):
+                raise
+            self._load_user_options(ctx)  # the app may add the pool's name
         rest = super().parse_args(ctx, args)
         take_values(ctx)
         return rest

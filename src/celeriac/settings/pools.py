@@ -38,6 +38,8 @@ _ALIASES = {
     "celery.concurrency.thread:TaskPool": "threads",
     "celery.concurrency.solo:TaskPool": "solo",
 }
+POOL_ALIASES: dict[str, str] = {}
+"""The class paths of further pool names. It is ``celery.concurrency.ALIASES`` in the compatibility package."""
 _POOL_CHOICES = (
     "prefork (a process per slot), threads, asyncio (coroutines on one loop), gevent, eventlet, "
     "solo (one process, one task at a time), or the path of a class (package.module:Class)"
@@ -46,6 +48,10 @@ _CUSTOM_VARIABLE = "CELERY_CUSTOM_WORKER_POOL"
 _EVENTLET_CLASS = "celeriac.pools.custom:EventletPool"
 _SLOTS_MAX = 20_000
 """The most slots in one child process: twice what one event loop can serve, with a slot table below 8 MB."""
+
+
+class UnknownPool(ImproperlyConfigured):
+    """No pool has this name, although an app that has not been imported yet may add it."""
 
 
 def check_task_pool(name: Any) -> None:
@@ -69,7 +75,8 @@ def parse_pool_names(text: str) -> tuple[str, ...]:
     return names
 
 
-def _parse_pool_name(given: str) -> str:
+def _parse_pool_name(name: str) -> str:
+    given = POOL_ALIASES.get(name) or name
     # Celery accepts a dot or a colon before the class name.
     path = f"{given[: -len('.TaskPool')]}:TaskPool" if given.endswith(".TaskPool") else given
     key = path if ":" in path else path.lower()
@@ -81,9 +88,9 @@ def _parse_pool_name(given: str) -> str:
         return os.environ[_CUSTOM_VARIABLE]
     if ":" in given or "." in given:
         return given  # a class, which can be imported only after the app
-    meant = nearest(key, [name for name in _ALIASES if ":" not in name])
+    meant = nearest(key, [known for known in (*_ALIASES, *POOL_ALIASES) if ":" not in known])
     hint = f" Did you mean {meant}?" if meant else ""
-    raise ImproperlyConfigured(f"unknown pool {given!r}.{hint} Available pools: {_POOL_CHOICES}")
+    raise UnknownPool(f"unknown pool {given!r}.{hint} Available pools: {_POOL_CHOICES}")
 
 
 def parse_autoscale(value: str | int | Sequence[int]) -> tuple[int, int]:

@@ -14,6 +14,7 @@ from celeriac.app.task import TaskBase
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.pools.custom import BasePool
 from celeriac.result.backend import STORE_CLASSES, ResultStore
+from celeriac.settings.pools import POOL_ALIASES
 from celeriac.settings.serializers import result_serializer_name
 from celeriac.worker.config import WorkerConfig
 from celeriac.worker.request import Request
@@ -74,7 +75,8 @@ def find_overrides(app: Celeriac, pools: Iterable[Any]) -> list[Override]:
 
 
 def _pool_classes(pools: Iterable[Any]) -> Iterator[type]:
-    for pool in pools:
+    for given in pools:
+        pool = POOL_ALIASES.get(given, given)
         with suppress(ImportError, AttributeError, ValueError):  # a built-in pool, or a path that the worker reports
             cls = pkgutil.resolve_name(pool) if isinstance(pool, str) and {":", "."} & {*pool} else pool
             if isinstance(cls, type):

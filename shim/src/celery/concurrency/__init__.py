@@ -6,7 +6,11 @@ import os
 import pkgutil
 from typing import Any
 
-ALIASES = {
+from celeriac.settings.pools import POOL_ALIASES
+
+ALIASES = POOL_ALIASES
+"""The class paths by pool name. A name that a program adds is valid for ``-P`` and `worker_pool`."""
+ALIASES |= {
     "prefork": "celery.concurrency.prefork:TaskPool",
     "processes": "celery.concurrency.prefork:TaskPool",
     "threads": "celery.concurrency.thread:TaskPool",
