@@ -52,6 +52,19 @@ def test_replaced_methods_a_serializer_a_short_node_name_and_a_log_filter_take_e
     assert any(line.startswith("celery.worker ") for line in lines)
 
 
+def test_overrides_for_the_root_logger_results_chords_and_pool_names_take_effect(project, redis_url):
+    lab = project("hooked")
+    lab.environment |= {"CELERY_BROKER_URL": redis_url, "CELERY_RESULT_BACKEND": redis_url}
+    assert lab.run_with_worker("lab", "python", "client.py", options=("-P", "noting")).splitlines() == [
+        "Receipt [50, 0, ['lab.describe']]",
+        "Receipt True Receipt",
+        "[7, \"KeyError('gone')\"]",
+        "ChordError True",
+    ]
+    refused = run(lab.folder, PYTHON, "-m", "celery", "-A", "lab", "worker", "-P", "notin", code=2)
+    assert "Did you mean noting?" in refused.stderr
+
+
 SHOP = """
 import functools
 import logging

@@ -12,9 +12,9 @@ from msgspec import Struct
 
 from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.invocation import Invocation, import_app
-from celeriac.settings.pools import UnknownPool
 from celeriac.cli.user_options import load_options, loaded_options, take_values
 from celeriac.model.errors import CeleriacError
+from celeriac.settings.pools import UnknownPool
 
 DID_YOU_MEAN_CUTOFF = 0.6
 """Minimum similarity for suggesting a name (1 means identical)."""

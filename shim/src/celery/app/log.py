@@ -94,7 +94,9 @@ def call_overrides(app: Celeriac) -> None:
     def replace_task_handlers(logger: logging.Logger, **given: Any) -> None:
         if type(app.log).setup_handlers is not Logging.setup_handlers:
             logger.handlers = []
-            app.log.setup_handlers(logger, given["logfile"], given["format"], given["colorize"], formatter=TaskFormatter)
+            app.log.setup_handlers(
+                logger, given["logfile"], given["format"], given["colorize"], formatter=TaskFormatter
+            )
 
     def set_up(instance: Any, **_: Any) -> None:
         if instance.app is app:
