@@ -37,21 +37,47 @@ def require_program(name: str, package: str) -> None:
         unavailable(f"{name} is missing (on Debian and Ubuntu: apt-get install {package})")
 
 
-def install_python(name: str, *requirements: str) -> Path:
+def fetch_python(version: str) -> str:
+    """Return an interpreter of this version, such as "3.12", from conda-forge."""
+    if shutil.which("micromamba") is None:
+        unavailable(f"micromamba is missing, which would fetch Python {version}")
+    folder = ENVIRONMENTS / f"python-{version}"
+    create = ["micromamba", "create", "--yes", "--quiet", "--channel", "conda-forge", f"python={version}"]
+    _install(folder, [*create, "--prefix", str(folder / "conda")])
+    return str(folder / "conda" / "bin" / "python")
+
+
+def install_python(name: str, *requirements: str, interpreter: str = sys.executable) -> Path:
     """Return the interpreter of an environment with this checkout and these arguments of ``pip install``."""
     folder = ENVIRONMENTS / name
     python = folder / "bin" / "python"
     pip = [sys.executable, "-m", "pip", "--python", str(python), "install", "--no-compile"]
     if shutil.which("uv"):  # many times faster
         pip = ["uv", "pip", "install", "--python", str(python)]
-    create = [sys.executable, "-m", "venv", "--without-pip", str(folder)]
+    create = [interpreter, "-m", "venv", "--without-pip", str(folder)]
     _install(folder, create, [*pip, "--quiet", "-e", str(ROOT), *requirements])
     return python
 
 
-def install_with_shim(name: str, *requirements: str) -> Path:
+def install_with_shim(name: str, *requirements: str, interpreter: str = sys.executable) -> Path:
     """Return what `install_python` does, with the compatibility package installed as ``celery``."""
-    return install_python(name, "-e", f"{ROOT / 'shim'}[redis]", *requirements)
+    return install_python(name, "-e", f"{ROOT / 'shim'}[redis]", *requirements, interpreter=interpreter)
+
+
+def install_on(library: str, name: str, *requirements: str, interpreter: str = sys.executable) -> Path:
+    """Return the interpreter of an application on "shim", or on "celery" as the control."""
+    install = install_with_shim if library == "shim" else install_python
+    return install(f"{name}-{library}", *requirements, interpreter=interpreter)
+
+
+def script(python: Path | str, name: str) -> str:
+    """Return the path of a command that a package has installed beside this interpreter."""
+    return str(Path(python).with_name(name))
+
+
+def path_with(python: Path) -> str:
+    """Return a value of ``PATH`` for an application that starts the commands of its environment by name."""
+    return f"{python.parent}{os.pathsep}{os.environ['PATH']}"
 
 
 def download_source(requirement: str) -> Path:
