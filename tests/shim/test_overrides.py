@@ -60,6 +60,7 @@ def test_overrides_for_the_root_logger_results_chords_and_pool_names_take_effect
         "Receipt True Receipt",
         "[7, \"KeyError('gone')\"]",
         "ChordError True",
+        "runs of the body: 1",
     ]
     refused = run(lab.folder, PYTHON, "-m", "celery", "-A", "lab", "worker", "-P", "notin", code=2)
     assert "Did you mean noting?" in refused.stderr

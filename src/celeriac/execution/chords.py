@@ -349,7 +349,7 @@ def header_outcome(
     entry = sign_part(position.group_id, entry)
     is_failure = state != states.SUCCESS
     if is_failure and _unpacker(env) is not None:
-        keep_s = 0.0  # the body may run in spite of the failure, and a retry of the task must not run it again
+        keep_s = 0.0  # the body may run in spite of the failure, so the chord is not kept to be resumed
     expires_s = env.results.expires_s
     part = HeaderResult(position.group_id, position.task_id, position.index, entry, expires_s, is_failure, keep_s)
     return HeaderOutcome(position, part)

@@ -46,6 +46,7 @@ def unpack(self, tup, decode):
 
 RedisBackend._unpack_chord_result = unpack
 app = Celery("lab", log=KeepsRoot, task_cls=WithReceipt)
+app.conf.task_keep_failures = True
 
 
 @app.task
@@ -62,3 +63,17 @@ def pick(values, key):
 @app.task
 def keep(values):
     return values
+
+
+@app.task
+def fail_once():
+    if "failed" not in applied:
+        applied.append("failed")
+        raise KeyError("once")
+
+
+@app.task
+def count_body_runs(values=None):
+    if values is not None:
+        applied.append("body")
+    return applied.count("body")
