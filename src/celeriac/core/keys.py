@@ -14,7 +14,6 @@ from decimal import Decimal
 from enum import Enum
 from types import FunctionType
 from typing import Any
-from uuid import UUID
 
 from msgspec import Struct
 
@@ -104,6 +103,8 @@ def _as_text(value: Any) -> object:
     """Return a value in the form that every serializer and language preserves, or unchanged if it has none."""
     if isinstance(value, Enum):
         return _as_text(value.value)
+    if value is None or isinstance(value, str):
+        return value
     if isinstance(value, (list, tuple)):
         return [_as_text(item) for item in value]
     if isinstance(value, Decimal) and abs(value.adjusted()) > _EXPONENT_MAX:
@@ -115,7 +116,7 @@ def _as_text(value: Any) -> object:
         return value.astimezone(timezone.utc).isoformat()
     if isinstance(value, date):
         return value.isoformat()
-    if isinstance(value, UUID):
+    if any(kind.__module__ == "uuid" for kind in type(value).__mro__):  # without the cost of importing that
         return str(value)
     if isinstance(value, bytes):
         return value.decode("utf-8", "surrogateescape")
