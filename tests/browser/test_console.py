@@ -21,7 +21,7 @@ expect.set_options(timeout=WAIT_S * 1000)
 
 pytestmark = pytest.mark.proof
 
-PAGES = ("overview", "tasks", "workflows", "queues", "workers", "schedules", "failures", "dead")
+PAGES = ("overview", "tasks", "workflows", "durable", "queues", "workers", "schedules", "failures", "dead")
 MARKUP = "<b id=planted>bold</b>"
 
 
@@ -172,7 +172,7 @@ def test_task_data_is_shown_as_text(page, shop):
         f"task?id={MARKUP}",
         f"queue?queue={MARKUP}",
         f'tasks?text="{MARKUP}"',
-        *(set(PAGES) - {"workers"}),
+        *(set(PAGES) - {"workers", "durable"}),
     ):
         page.goto(f"#/{address}")
         page.reload()

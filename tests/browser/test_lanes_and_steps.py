@@ -64,8 +64,16 @@ def off_loop(drain, app: Celeriac) -> None:
 def test_a_suspended_task_shows_its_steps_and_is_notified(shop, page, drain):
     result = shop.tasks["shop.fulfil"].delay(7)
     off_loop(drain, shop)
-    page.goto(f"#/task?id={result.id}")
+    page.goto("#/durable")
+    expect(page.locator("tbody tr")).to_contain_text(["event approval"])
+    look(page, "durable")
+    page.get_by_label("Awaited event or step").fill("payment")
+    page.keyboard.press("Enter")
+    expect(page.get_by_text("No unfinished durable task matches")).to_be_visible()
+    page.go_back()
+    page.get_by_role("link", name="shop.fulfil").click()
     expect(page.locator("tr", has_text="charge")).to_contain_text("Done")
+    expect(page.locator("tr", has_text="charge")).to_contain_text("'7'")
     expect(page.locator("tr", has_text="approval")).to_contain_text("Waiting")
     look(page, "steps")
 
@@ -75,12 +83,41 @@ def test_a_suspended_task_shows_its_steps_and_is_notified(shop, page, drain):
     page.keyboard.press("Enter")
     expect(page.get_by_text("The value is not valid JSON")).to_be_visible()
     page.get_by_label("Value, as JSON").fill('{"by": "ann"}')
-    page.keyboard.press("Enter")
-    expect(page.get_by_text("Events that it has not read yet: approval")).to_be_visible()
+    # Two submissions at once, as after a double click that the disabled button did not stop.
+    page.locator("dialog form").evaluate(
+        "form => [1, 2].map(() => form.dispatchEvent(new SubmitEvent('submit', { submitter: form.querySelector('button:last-child'), cancelable: true })))"
+    )
+    expect(page.locator("table", has_text="Unread event").locator("tbody tr")).to_contain_text(["{'by': 'ann'}"])
+    page.wait_for_load_state("networkidle")
+    assert len(shop.operations.tasks.journal(result.id).events) == 1
     off_loop(drain, shop)
     assert result.get(timeout=WAIT_S) == {"by": "ann"}
+    expect(page.get_by_text("Unread event")).to_have_count(0)
     expect(page.locator("tr", has_text="approval")).to_contain_text("Done")
     expect(page.get_by_role("button", name="Notify")).to_have_count(0)
+
+
+def test_a_failed_task_is_retried_from_a_step(shop, page, drain):
+    prices = []
+
+    @shop.task(name="shop.invoice", durable=True, shared=False)
+    def invoice():
+        durable.step("customer", str, "ann")
+        price = durable.step("price", lambda: prices[0] if prices else 0)
+        return durable.step("share", divmod, 10, price)
+
+    result = invoice.delay()
+    off_loop(drain, shop)
+    prices.append(5)
+    page.goto(f"#/task?id={result.id}")
+    expect(page.locator("tr", has_text="share")).to_contain_text("Failed")
+    look(page, "failed steps")
+    page.locator("tr", has_text="price").get_by_role("button", name="Retry from here").click()
+    expect(page.get_by_role("dialog")).to_contain_text("run again: 'price', 'share'")
+    page.get_by_role("dialog").get_by_role("button", name="Retry").click()
+    expect(page.get_by_text("Retried 1 task.")).to_be_visible()
+    off_loop(drain, shop)
+    assert result.get(timeout=WAIT_S) == [2, 0]
 
 
 def test_a_call_links_to_its_task(shop, page, drain):

@@ -188,6 +188,11 @@ class Journal(Struct, frozen=True, omit_defaults=True):
         """Whether the body will never run again. After a failure it may."""
         return self.end == SUCCESS or (self.end == REVOKED and bool(self.revocation))
 
+    @property
+    def is_unfinished(self) -> bool:
+        """Whether the task has begun and not ended."""
+        return self.owner is not None and not self.end
+
 
 class Claimant(Struct, frozen=True, kw_only=True):
     """A message that asks to run. The sender's message has neither a copy id nor a ticket."""
@@ -342,6 +347,11 @@ def key_of(name: str, occurrence: int) -> str:
     return name if occurrence == 1 else f"{name}#{occurrence}"
 
 
+def name_of(key: str) -> str:
+    """Return the name in the key of an entry."""
+    return _OCCURRENCE.sub("", key)
+
+
 def check_name(name: object) -> None:
     """Raise ValueError unless `name` is a valid name of a step or an event."""
     if not isinstance(name, str) or not 0 < len(name) <= NAME_CHARS_MAX or not name.isprintable():
@@ -376,6 +386,12 @@ def without_steps(journal: Journal, steps: Mapping[str, RecordedStep], forgotten
     """Forget these of a failed task's `steps`, which include those in pages, and every step that has not ended."""
     kept = {key: step for key, step in steps.items() if key not in forgotten}
     return replace(journal, steps=kept, pages=(), pages_at=0.0, open_steps={}, wait=None)
+
+
+def called_task_ids(journal: Journal) -> list[str]:
+    """Return the tasks of the calls that have not ended."""
+    running = (begun for begun in journal.open_steps.values() if begun.raised is None and not begun.is_reopened)
+    return [task_id for begun in running if begun.sent for member in begun.sent.task_ids for task_id in member]
 
 
 def with_call_ended(journal: Journal, key: str, call_id: str) -> Journal | None:

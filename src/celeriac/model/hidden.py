@@ -62,6 +62,10 @@ class HiddenArguments(Struct, frozen=True):
         shown = [MASK if self._has_position(index) else self._in_value(arg, depth) for index, arg in enumerate(args)]
         return shown if isinstance(args, list) else tuple(shown), self._in_value(kwargs, depth + 1)
 
+    def in_value(self, value: Any) -> Any:
+        """Return a copy of any value with `MASK` for what its hidden keys hold."""
+        return self._in_value(value, _DEPTH_MAX)
+
     def in_reprs(self, args: str, kwargs: str) -> tuple[str, str]:
         """Return the `repr` of a call's arguments with `MASK` for what is hidden. They may be cut off, or already masked."""
         if self.is_all:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import cached_property
 
-from celeriac.client.journal_views import JournalEntry, JournalView
+from celeriac.client.journal_views import JournalEntry, JournalEvent, JournalView
 from celeriac.client.protocols import AppLike
 from celeriac.control.worker_registry import WorkerRecord
 from celeriac.model.errors import InvalidArgument, NotFound
@@ -20,6 +20,7 @@ from celeriac.operations.activity import ActivityOperations, ActivityPoint, Acti
 from celeriac.operations.bulk import BulkAction, BulkReport
 from celeriac.operations.connections import Connections
 from celeriac.operations.dead_letters import DeadLetterOperations
+from celeriac.operations.durable import DurableOperations, DurablePage, DurableTask, DurableWait
 from celeriac.operations.failures import FailureList, FailureOperations, FailureSummary
 from celeriac.operations.health import HealthOperations, HealthWarning
 from celeriac.operations.letters import DeadLetterFilter, DeadTask, FailureFilter
@@ -53,6 +54,9 @@ __all__ = [
     "DeadLetterFilter",
     "DeadTask",
     "Depth",
+    "DurablePage",
+    "DurableTask",
+    "DurableWait",
     "FailedStep",
     "FailureFilter",
     "FailureGroup",
@@ -62,6 +66,7 @@ __all__ = [
     "HealthWarning",
     "InvalidArgument",
     "JournalEntry",
+    "JournalEvent",
     "JournalView",
     "LogLine",
     "NotFound",
@@ -108,8 +113,6 @@ class Operations:
     def __init__(self, app: AppLike, make_broker: Callable[[], Broker], *, allow_pickle: bool = True) -> None:
         connections = Connections(app, make_broker, allow_pickle=allow_pickle)
         self._connections = connections
-        self.queues = QueueOperations(connections)
-        """Queues and the tasks that wait in them."""
         self.results = ResultOperations(connections)
         """The stored states of tasks and groups."""
         self.workers = WorkerOperations(connections)
@@ -118,6 +121,10 @@ class Operations:
         """Chains, groups and chords."""
         self.tasks = TaskOperations(connections, self.workflows)
         """Single tasks, wherever they are."""
+        self.queues = QueueOperations(connections)
+        """Queues and the tasks that wait in them."""
+        self.durable = DurableOperations(connections, self.tasks, self.workers)
+        """The durable tasks that have not finished, and the retry of a failed one from a step."""
         self.failures = FailureOperations(connections, self.tasks)
         """The tasks that have failed and can be retried."""
         self.dead_letters = DeadLetterOperations(connections, self.tasks)

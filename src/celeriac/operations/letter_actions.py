@@ -224,11 +224,15 @@ class RetryLetters(LetterAction):
             letters = find_letters(self._connections, _ids_of(letters))
             newer = {letter.message.id for letter in letters if letter.buried_at > until_at}
             letters = [letter for letter in letters if letter.message.id not in newer]
+            self._before_requeue(letters)
             # Requeuing comes last: what is interrupted before it is still kept, and the next attempt repeats it.
             warnings.update(_warnings(letters, prepare_resume(self._connections, letters, renew), chords))
             self._mark_as_started(letters)
             renew()
             return self._connections.admin().revive(_ids_of(letters), until_at=until_at)
+
+    def _before_requeue(self, letters: Sequence[DeadLetter]) -> None:
+        """Change the tasks that are about to be requeued, while no other process can retry them."""
 
     def _mark_as_started(self, letters: Sequence[DeadLetter]) -> None:
         """Make runs of periodic tasks wait for a run that they would overlap, instead of being skipped."""

@@ -198,7 +198,7 @@ class TaskOperations:
 
     def _about_called(self, broker: Broker, task_id: str) -> str:
         """Return a clause about the tasks that a durable task waits for, or an empty string."""
-        journal = self.journal(task_id)
+        journal = find_journal(self._connections.app, task_id)
         ids = journal.wait.task_ids if journal and journal.wait else ()
         if not ids:
             return ""
@@ -267,7 +267,7 @@ class TaskOperations:
 
     def journal(self, task_id: str) -> JournalView | None:
         """Return the steps, the wait and the unread events of a durable task, or None if it has no readable journal."""
-        return find_journal(self._connections.app, task_id)
+        return find_journal(self._connections.app, task_id, with_texts=True)
 
     def notify(self, task_id: str, name: str, value: object = None, *, key: str | None = None) -> bool:
         """Send an event to a durable task, as `AsyncResult.notify` does, but refuse an id that is probably wrong.
@@ -277,10 +277,12 @@ class TaskOperations:
 
         Raises:
             NotFound: Nothing is known about the task.
-            InvalidArgument: The task is not durable, the name is invalid, or the task has too many unread events.
+            InvalidArgument: The task is not durable, the name or the key is invalid, or the task has too many unread events.
         """
         app = self._connections.app
-        if self.journal(task_id) is None:
+        if key is not None and not key:
+            raise InvalidArgument("key", "it is empty; leave it out to send the event in any case")
+        if find_journal(app, task_id) is None:
             found = self.describe(task_id)
             if found.why.kind == "finished":
                 return False

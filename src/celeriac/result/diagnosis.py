@@ -388,7 +388,7 @@ class Explainer:
             return self._describe_claimed(depth.queue, message)
         if found.state == "delayed" and COPY_BYTES in message.properties:
             journal = self._journal(message.id)
-            if journal is not None and not journal.is_owned_by(message):
+            if journal is not None and not (journal.is_owned_by(message) or journal.is_retried_by(message)):
                 return Reason("suspended", _describe_wait(journal))
         if later_id := self._superseded_by(message):
             return Reason("superseded", f"was superseded by the later call {later_id} (debounce), and will not run")

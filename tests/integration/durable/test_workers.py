@@ -122,6 +122,22 @@ def test_monitors_get_no_outcome_event_while_a_task_is_suspended(cluster):
     assert sorted(kinds) == ["received", "started", "started", "succeeded"]
 
 
+def test_the_list_has_the_running_tasks_that_have_never_waited(cluster, tmp_path):
+    jobs, start = cluster
+    start()
+    running = jobs.gated.delay("gated")
+    eventually(lambda: lines(tmp_path / "gated") == ["first", "gate"], WAIT_S)
+    waiting = jobs.limited.delay("limited")
+    waits_at(jobs, waiting, "go")
+
+    def listed(**filters):
+        return [(each.id, each.state) for each in jobs.app.operations.durable.list(**filters).tasks]
+
+    eventually(lambda: listed() == [(running.id, "running"), (waiting.id, "waiting")], WAIT_S)
+    eventually(lambda: listed(task=jobs.gated.name) == [(running.id, "running")], WAIT_S)
+    assert listed(awaits="go") == [(waiting.id, "waiting")]
+
+
 def test_waiting_holds_no_permit_and_counts_against_no_time_limit(cluster, tmp_path):
     jobs, start = cluster
     start()

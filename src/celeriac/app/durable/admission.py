@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import hashlib
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
-from itertools import chain
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -196,13 +195,7 @@ def _clean_up(stored: StoredJournal, fields: RequestFields) -> None:
     remove_from_index(stored)
     if stored.journal.end == states.REVOKED:
         is_terminated = stored.journal.revocation == "terminate"
-        revoke_children(stored.app, fields, [*_called_task_ids(stored.journal)], terminate=is_terminated)
-
-
-def _called_task_ids(journal: Journal) -> Iterator[str]:
-    for begun in journal.open_steps.values():
-        if begun.sent is not None and begun.raised is None and not begun.is_reopened:
-            yield from chain(*begun.sent.task_ids)
+        revoke_children(stored.app, fields, rules.called_task_ids(stored.journal), terminate=is_terminated)
 
 
 def _settle_duplicate(stored: StoredJournal, claim: _Claim, fields: RequestFields) -> JobResult | Duplicate:

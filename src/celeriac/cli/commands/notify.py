@@ -18,10 +18,10 @@ _EPILOG = """
 \b
 Examples:
   celeriac -A proj notify ID approval '{"by": "ann"}'
-  celeriac -A proj notify ID paid
+  celeriac -A proj notify ID paid --key payment-4711    safe to repeat
 
 \b
-Exit code: 0 the task has the event; 1 it is unknown or over, or an event or the timeout of that name was first.
+Exit code: 0 the task has the event; 1 it is unknown or over, or an event with this name and key was sent before.
 """
 
 
@@ -29,23 +29,29 @@ Exit code: 0 the task has the event; 1 it is unknown or over, or an event or the
 @click.argument("task_id", metavar="ID")
 @click.argument("name")
 @click.argument("value", metavar="[JSON]", required=False, type=JsonType(object, '\'"yes"\' or \'{"by": "ann"}\''))
+@click.option("--key", metavar="KEY", help="Do not send the event if one with this name and key was sent before.")
 @click.option("--json", "wants_json", is_flag=True, help="Print a JSON object.")
 @click.pass_obj
-def notify(invocation: Invocation, /, task_id: str, name: str, value: Any, wants_json: bool) -> int:
-    """Send the event NAME to the durable task ID, which receives the value from wait_for."""
+def notify(invocation: Invocation, /, task_id: str, name: str, value: Any, key: str | None, wants_json: bool) -> int:
+    """Send the event NAME to the durable task ID, which receives the value from wait_for.
+
+    The task keeps each event until a wait reads it, so without --key a second command sends a second event.
+    """
     with closing(load_app(invocation)) as app, cwd_in_path():
         load_tasks(app)  # to know which are durable
         before = app.operations.tasks.journal(task_id)
-        is_accepted = app.operations.tasks.notify(task_id, name, value)
+        is_accepted = app.operations.tasks.notify(task_id, name, value, key=key)
     if wants_json:
         click.echo(as_data.dump({"id": task_id, "name": name, "accepted": is_accepted}))
     elif is_accepted:
         click.echo(f"Sent the event {name!r}.")
+    elif key is None:
+        click.echo("Not sent: the task is over.")
     else:
-        click.echo(f"Not sent: the task is over, or an event or a timeout named {name!r} was first.")
+        click.echo(f"Not sent: the event {name!r} with the key {key!r} was sent before, or the task is over.")
     wait = before and before.wait
-    if is_accepted and wait and wait.kind == "wait_for" and wait.name != name:
-        notice(invocation, f"The task keeps it for later. It now waits for {wait.name!r}.")
+    if is_accepted and wait and wait.events and name not in wait.events:
+        notice(invocation, f"The task keeps it for later. It now waits for {' or '.join(map(repr, wait.events))}.")
     elif is_accepted and wait and wait.kind == "sleep":
         notice(invocation, f"The task keeps it for later. An event does not end its sleep {wait.name!r}.")
     return 0 if is_accepted else EXIT_FAILED

@@ -9,6 +9,7 @@ import click
 from celeriac.cli.admin import open_operations
 from celeriac.cli.bulk import BulkWords, bulk_options, run_bulk
 from celeriac.cli.command import CliCommand
+from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.failure_options import selected_failures, selection_options
 from celeriac.cli.invocation import Invocation, load_app, notice
 
@@ -18,6 +19,7 @@ Examples:
   celeriac -A proj retry ID ID
   celeriac -A proj retry --task proj.charge --error KeyError --since 2h --dry-run
   celeriac -A proj retry --match 'timeout tenant=acme' --yes
+  celeriac -A proj retry ID --from charge    a durable task, from this step on
 
 A task keeps its id, and its workflow resumes. After an interruption, run the same command again for the rest.
 """
@@ -25,15 +27,25 @@ A task keeps its id, and its workflow resumes. After an interruption, run the sa
 
 @click.command(cls=CliCommand, epilog=_EPILOG)
 @selection_options
+@click.option(
+    "--from",
+    "from_step",
+    metavar="STEP",
+    help="Make a durable task forget this step and the later ones. NAME#2 is the second use of a name.",
+)
 @bulk_options
 @click.pass_obj
 def retry(invocation: Invocation, /, **params: Any) -> int:
     """Run failed tasks and dead letters again. Use - to read ids from standard input."""
     selection = selected_failures(params)
+    words = BulkWords("Retry", "Retried", "task")
     operations = open_operations(load_app(invocation))
+    if params["from_step"] is not None:
+        if not isinstance(selection, list) or len(selection) != 1:
+            raise CommandError("--from needs exactly one id.", "Pass the id of a failed durable task.", EXIT_USAGE)
+        return run_bulk(operations.durable.retrying(selection[0], from_step=params["from_step"]), words, params)
     if not (params["ids"] or operations.servers.keeps_failures()):
         notice(
             invocation, f"The {operations.servers.broker_facts().name} broker keeps only dead letters, not failures."
         )
-    words = BulkWords("Retry", "Retried", "task")
     return run_bulk(operations.failures.retrying(selection), words, params, must_confirm=not params["ids"])

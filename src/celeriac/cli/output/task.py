@@ -17,10 +17,16 @@ from celeriac.logs.format import on_one_line
 from celeriac.model.shell import quote
 
 if TYPE_CHECKING:
-    from celeriac.operations import CurrentRun, JournalView, LogLine, TaskAttempt, TaskDetails, TaskStack
+    from celeriac.operations import CurrentRun, JournalEntry, JournalView, LogLine, TaskAttempt, TaskDetails, TaskStack
 
 _CALLED_MAX = 3
-_STEP_OUTCOMES = {"value": "done", "error": "raised", "timeout": "timed out"}
+_STEP_OUTCOMES = {
+    "value": "done",
+    "error": "raised",
+    "timeout": "timed out",
+    "cancelled": "cancelled",
+    "abandoned": "abandoned",
+}
 
 
 def echo_lines(lines: Iterable[str]) -> None:
@@ -99,15 +105,39 @@ def task_lines(task: TaskDetails) -> Iterator[str]:
 def _journal_lines(journal: JournalView) -> Iterator[str]:
     yield "\nSteps:" if journal.steps else "\nNo step has been recorded."
     for step in journal.steps:
-        if step.ended_at is not None:
-            state = f"{_STEP_OUTCOMES[step.outcome or 'value']} after {step.ended_at - step.started_at:,.3f} s"
-        else:
-            state = "not finished" + (f", until {_date_time(step.until_at)}" if step.until_at else "")
-        yield f"  {_date_time(step.started_at)}  {step.kind:8}  {step.name}: {state}"
+        yield f"  {_date_time(step.started_at)}  {step.kind:8}  {step.name}: {_step_state(step)}"
+        if step.text is not None:
+            yield f"    {_text_label(step)}: {on_one_line(step.text)}"
         if ids := step.task_ids:
             yield f"    Tasks: {', '.join(ids[:_CALLED_MAX])}{', ...' if ids[_CALLED_MAX:] else ''}"
     if journal.events:
-        yield f"Unread events: {', '.join(journal.events)}"
+        yield "Unread events:"
+    for event in journal.events:
+        yield f"  {_date_time(event.at)}  {event.name}: {on_one_line(event.text or '')}"
+        if event.refusal:
+            yield f"    Passed over: {on_one_line(event.refusal)}"
+
+
+def _step_state(step: JournalEntry) -> str:
+    if step.ended_at is not None:
+        return f"{_STEP_OUTCOMES[step.outcome or 'value']} after {step.ended_at - step.started_at:,.3f} s"
+    if step.has_failed:
+        return "failed"
+    if step.outcome is not None:
+        retried = f" after retry {step.retries}" if step.retries else ""
+        return f"{_STEP_OUTCOMES[step.outcome]}{retried}, not yet recorded for good"
+    if step.retry:
+        return f"waits for retry {step.retry}, until {_date_time(step.until_at)}"
+    state = f"not finished, in retry {step.retries}" if step.retries else "not finished"
+    return state if step.until_at is None else f"{state}, until {_date_time(step.until_at)}"
+
+
+def _text_label(step: JournalEntry) -> str:
+    if step.outcome == "error":
+        return "Error"
+    if step.outcome is None:
+        return "Cursor"
+    return f"Event {step.events[0]}" if step.events else "Value"
 
 
 def running_lines(run: CurrentRun, sent_at: float | None = None, lines_max: int | None = None) -> Iterator[str]:

@@ -94,9 +94,9 @@ def revoke(cluster: Cluster, id: Name, terminate: bool = False) -> dict[str, boo
 
 
 @action("task/notify")
-def notify(cluster: Cluster, id: Name, name: Name, value: Any = None) -> dict[str, bool]:
-    """Send an event to a durable task."""
-    return {"accepted": cluster.operations.tasks.notify(id, name, value)}
+def notify(cluster: Cluster, id: Name, name: Name, value: Any = None, key: Name | None = None) -> dict[str, bool]:
+    """Send an event to a durable task. A repeated `key` is not accepted."""
+    return {"accepted": cluster.operations.tasks.notify(id, name, value, key=key)}
 
 
 def _kept_ids(cluster: Cluster, ids: list[str]) -> list[str]:

@@ -9,6 +9,7 @@ import { get } from "./api.js";
 import { h, update } from "./dom.js";
 import { compact, sentence, sum } from "./format.js";
 import dead from "./pages/dead.js";
+import durable from "./pages/durable.js";
 import failures from "./pages/failures.js";
 import overview from "./pages/overview.js";
 import { queue, queues } from "./pages/queues.js";
@@ -19,8 +20,8 @@ import workers from "./pages/workers.js";
 import workflows from "./pages/workflows.js";
 import { badge, card, empty, go, icon, searchBox, url } from "./widgets.js";
 
-const PAGES = new Map(Object.entries({ overview, tasks, task, workflows, queues, queue, workers, schedules, failures, dead }));
-const SECTIONS = { overview: "Overview", tasks: "Tasks", workflows: "Workflows", queues: "Queues", workers: "Workers", schedules: "Schedules", failures: "Failures", dead: "Dead letters" };
+const PAGES = new Map(Object.entries({ overview, tasks, task, workflows, durable, queues, queue, workers, schedules, failures, dead }));
+const SECTIONS = { overview: "Overview", tasks: "Tasks", workflows: "Workflows", durable: "Durable", queues: "Queues", workers: "Workers", schedules: "Schedules", failures: "Failures", dead: "Dead letters" };
 const REFRESH_MS = 2000;
 
 const byId = (id) => document.getElementById(id);

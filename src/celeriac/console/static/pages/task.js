@@ -192,7 +192,7 @@ export default {
         facts(task),
       ]),
       reason(task),
-      h("div", { hidden: !task.journal }, task.journal && timeline(page, task.id, task.journal)),
+      h("div", { hidden: !task.journal }, task.journal && timeline(page, task)),
       currentRun(page, task),
       h("div", { hidden: !failed.length }, failed.length > 0 && failedSteps(page, failed)),
       h("div", { hidden: !(flow?.total > 1) }, flow?.total > 1 && workflow(flow, task.id)),

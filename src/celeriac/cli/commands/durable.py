@@ -1,0 +1,81 @@
+"""List the durable tasks that have not finished."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from contextlib import closing
+from typing import Any
+
+import click
+import msgspec
+
+from celeriac.cli.command import CliCommand
+from celeriac.cli.find_app import cwd_in_path
+from celeriac.cli.invocation import Invocation, load_app
+from celeriac.cli.output import as_data
+from celeriac.cli.output.text import one_line
+from celeriac.operations import DurableTask
+
+_EPILOG = """
+\b
+Examples:
+  celeriac -A proj durable
+  celeriac -A proj durable --task proj.fulfil --awaits approved
+  celeriac -A proj durable -n 0 --json
+
+`celeriac task ID` shows the steps of a task, and `celeriac notify` sends it an event.
+"""
+
+
+@click.command(cls=CliCommand, epilog=_EPILOG)
+@click.option("--task", metavar="NAME", help="Only this task.")
+@click.option("--awaits", metavar="NAME", help="Only those that wait for this event, or in this step.")
+@click.option(
+    "-n",
+    "--limit",
+    metavar="N",
+    type=click.IntRange(min=0),
+    default=50,
+    show_default=True,
+    help="Maximum number; 0 for all.",
+)
+@click.option("--cursor", metavar="CURSOR", help="Continue after an earlier page.")
+@click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
+@click.pass_obj
+def durable(invocation: Invocation, /, limit: int, wants_json: bool, **params: Any) -> int:
+    """List the unfinished durable tasks and what they wait for, the oldest first."""
+    with closing(load_app(invocation)) as app, cwd_in_path():
+        page = app.operations.durable.list(limit=limit or None, **params)
+    if wants_json:
+        click.echo(as_data.dump(msgspec.to_builtins(page)))
+        return 0
+    if page.tasks:
+        _show_tasks(invocation, page.tasks)
+    elif page.cursor is None:
+        click.echo("No unfinished durable task matches." if any(params.values()) else "No unfinished durable tasks.")
+    if page.cursor is not None:
+        click.echo(f"For the next page, add: --cursor {page.cursor}", err=True)
+    return 0
+
+
+def _show_tasks(invocation: Invocation, tasks: Sequence[DurableTask]) -> None:
+    from rich.text import Text
+
+    from celeriac.cli.output.tables import format_duration, make_display, table
+
+    now = time.time()
+    rows = table(
+        ("id", False), ("task", False), ("state", False), ("waits for", False), ("since", True), ("until", True)
+    )
+    for each in tasks:
+        wait = each.wait
+        rows.add_row(
+            Text(one_line(each.id), no_wrap=True),
+            Text(one_line(each.task)),
+            f"{each.state}, revoked" if each.is_revoked else each.state,
+            Text("-" if wait is None else one_line(wait.text)),
+            "-" if wait is None else f"{format_duration(max(0, now - wait.since_at))} ago",
+            "-" if wait is None or wait.until_at is None else f"in {format_duration(max(0, wait.until_at - now))}",
+        )
+    make_display(invocation, now).console.print(rows)
