@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 from celeriac._state import get_current_app
 from celeriac.client.control import make_control_channel
 from celeriac.client.hidden import hide_in_answer
-from celeriac.client.unique import purge_queue
 from celeriac.control.client import NO_REPLY_TTL_S, ControlChannel, ControlReplies, request_replies, send_request
 from celeriac.control.messages import Reply, Request
 
@@ -315,7 +314,7 @@ class Control:
         return self.broadcast("shutdown", destination=destination, **options)
 
     def purge(self, connection: Any = None) -> int:
-        """Delete all waiting messages from the app's queues.
+        """Delete all waiting messages from the app's queues, as `app.operations.queues.purge` does.
 
         Returns:
             The number of deleted messages.
@@ -323,10 +322,7 @@ class Control:
         Raises:
             NotImplementedError: The broker does not support purging.
         """
-        admin = self.app.producer.broker().admin
-        if admin is None:
-            raise NotImplementedError("this broker does not support purging")
-        return sum(purge_queue(self.app, admin, queue) for queue in self.app.worker_config().queues)
+        return sum(self.app.operations.queues.purge(queue) for queue in self.app.worker_config().queues)
 
     discard_all = purge
 

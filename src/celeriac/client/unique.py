@@ -151,16 +151,14 @@ def _still_counts(app: AppLike, store: AtomicKvStore, task_id: str) -> bool:
     return record is not None and record.state not in {PENDING, RETRY}
 
 
-def purge_queue(app: AppLike, broker: BrokerAdmin, queue: str) -> int:
-    """Delete the waiting messages of a queue and return their number. Calls that equal theirs are sent again."""
+def record_purge(app: AppLike, broker: BrokerAdmin, queue: str) -> None:
+    """Let the calls be sent again that equal those of a queue which has just been emptied."""
 
     def record(store: AtomicKvStore) -> None:
         survivors = [one.message.id for one in broker.peek(queue, _SURVIVORS_MAX, "claimed")]
         store.set(_PURGE_KEY + queue, json.dumps([random_id(), *survivors]).encode(), _PURGE_KEEP_S)
 
-    count = broker.purge(queue)
     _update(app, record)
-    return count
 
 
 def forget_calls(app: AppLike, task_ids: Sequence[str]) -> None:

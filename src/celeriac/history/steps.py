@@ -11,6 +11,7 @@ from celeriac.history.workflows import WorkflowPlace
 from celeriac.model.call import RequestFields
 from celeriac.model.canvas import Chain, Chord, Group, Leaf, Node, is_empty, parts_of
 from celeriac.model.derived_ids import block_of, in_same_block, is_derived, position_of
+from celeriac.model.durable import Caller, caller_of
 from celeriac.model.errors import DecodeError
 from celeriac.model.message import Head, Message
 from celeriac.model.plans import PlanStore
@@ -33,7 +34,25 @@ def following_steps(request: RequestFields, plans: PlanStore | None, accept: Col
         DecodeError: A signature is invalid.
         BackendUnavailable: A stored workflow cannot be read.
     """
+    return _walk_from(request, plans, accept).steps
 
+
+class Successors(NamedTuple):
+    """What depends on a request."""
+
+    steps: list[WorkflowStep]
+    callers: list[Caller]
+    """The durable tasks that wait for it or for one of those steps."""
+
+
+def successors_of(request: RequestFields, plans: PlanStore | None, accept: Collection[str]) -> Successors:
+    """Like `following_steps`, with the durable tasks that have called the workflow."""
+    walk = _walk_from(request, plans, accept)
+    own = caller_of({"headers": request.headers})  # the request may itself be the report to a caller
+    return Successors(walk.steps, walk.callers if own is None else [own, *walk.callers])
+
+
+def _walk_from(request: RequestFields, plans: PlanStore | None, accept: Collection[str]) -> _Walk:
     def expand(signature: Mapping[str, Any]) -> Sequence[Any]:
         if cursor_of(signature) is None:
             return [signature]
@@ -45,7 +64,7 @@ def following_steps(request: RequestFields, plans: PlanStore | None, accept: Col
     walk.follow(list(reversed(request.chain or ())), (request.id,))
     if request.chord is not None:
         walk.follow([request.chord], (request.group or request.id,))
-    return walk.steps
+    return walk
 
 
 def place_of(head: Head, request: RequestFields | None, sent: Sequence[Message] = ()) -> WorkflowPlace | None:
@@ -182,6 +201,7 @@ class _Walk:
     def __init__(self, expand: Callable[[Any], Sequence[Any]]) -> None:
         self._expand = expand
         self.steps: list[WorkflowStep] = []
+        self.callers: list[Caller] = []
 
     def follow(self, signatures: Sequence[Any], after: tuple[str, ...]) -> tuple[str, ...]:
         """Collect signatures that run in sequence, and return the ids of the last tasks."""
@@ -198,6 +218,8 @@ class _Walk:
             if not isinstance(task_id, str):
                 return after
             self.steps.append(WorkflowStep(task_id, node.task, after))
+            if (caller := caller_of(node.options)) is not None:
+                self.callers.append(caller)
             for link in node.links:
                 self._visit(link, (task_id,))
             # The last step of a chain in a chord header carries the chord's body.

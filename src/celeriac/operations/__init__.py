@@ -121,7 +121,7 @@ class Operations:
         """Chains, groups and chords."""
         self.tasks = TaskOperations(connections, self.workflows)
         """Single tasks, wherever they are."""
-        self.queues = QueueOperations(connections)
+        self.queues = QueueOperations(connections, self.tasks)
         """Queues and the tasks that wait in them."""
         self.durable = DurableOperations(connections, self.tasks, self.workers)
         """The durable tasks that have not finished, and the retry of a failed one from a step."""

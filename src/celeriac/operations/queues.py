@@ -11,7 +11,7 @@ from typing import Literal, get_args
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac.client.unique import purge_queue
+from celeriac.client.unique import record_purge
 from celeriac.control.queue_age import front_times, sent_at
 from celeriac.model.errors import BrokerRejected, CeleriacError, InvalidArgument, NotFound
 from celeriac.model.ids import one_or_many
@@ -20,9 +20,11 @@ from celeriac.model.ports.backlog import ScanStep
 from celeriac.model.states import REVOKED
 from celeriac.operations.bulk import STEP_SIZE, BulkAction
 from celeriac.operations.connections import Connections
+from celeriac.operations.durable_messages import may_have_waiting_tasks, without_spent_timers
 from celeriac.operations.messages import TaskMessage, describe_message, head_of, listing_limit
 from celeriac.operations.queue_counts import RateMeter, Rates
-from celeriac.operations.waiting import DELETING_QUEUE, Delete, Flatten, Matcher, Move, RunNow, WaitingFilter
+from celeriac.operations.tasks import TaskOperations
+from celeriac.operations.waiting import DELETING_QUEUE, Delete, Flatten, Matcher, Move, Purge, RunNow, WaitingFilter
 from celeriac.runtime.batches import batched
 from celeriac.settings.adapters import make_entities
 
@@ -30,6 +32,8 @@ READ_WHOLE_MAX = 10_000
 """The longest queue that a search or a count reads to its end without being asked to."""
 _EXAMINED_MAX = 2000
 """How many tasks of a longer queue one page of a search examines."""
+_SPENT_PASSED_MAX = 10_000
+"""How many spent timers `peek` reads past."""
 _SAMPLE_SIZE = 1000
 _INTERVAL_MAX_S = 60
 _LANES_MAX = 1000
@@ -116,10 +120,14 @@ class QueueOperations:
     """Queues and the tasks that wait in them.
 
     The actions accept any name, so a queue can be paused before it is first used. `get` shows whether a name is known.
+
+    A durable task leaves a spent timer behind when a wait ends early. `list`, `get`, `stats` and `lanes` count messages,
+    and so include those. `peek`, `search`, `count` and the reports of actions leave them out.
     """
 
-    def __init__(self, connections: Connections) -> None:
+    def __init__(self, connections: Connections, tasks: TaskOperations) -> None:
         self._connections = connections
+        self._tasks = tasks
         self._meter = RateMeter(connections.depths)
 
     def list(
@@ -172,8 +180,15 @@ class QueueOperations:
         """
         if state is not None and state not in get_args(MessageState):
             raise InvalidArgument("state", f"expected one of {', '.join(get_args(MessageState))}, not {state!r}")
-        views = self._connections.admin().peek(queue, listing_limit(limit), state)
-        return _mark_revoked(self._connections, [_describe(self._connections, view) for view in views])
+        wanted = listing_limit(limit)
+        size = wanted
+        size_max = wanted + _SPENT_PASSED_MAX
+        while True:
+            read = self._connections.admin().peek(queue, size, state)
+            views = without_spent_timers(self._connections.app, read)[:wanted]
+            if len(views) == wanted or len(read) < size or size == size_max:
+                return _mark_revoked(self._connections, [_describe(self._connections, view) for view in views])
+            size = min(size * 4, size_max)
 
     def lanes(self, queue: str, *, limit: int = 10) -> Sequence[QueueLane]:
         """List the longest lanes of a queue, the longest first. Tasks without a lane are left out.
@@ -340,8 +355,9 @@ class QueueOperations:
         examined = 0
         for views, size in parts:
             examined += len(views)
+            live = without_spent_timers(self._connections.app, views) if is_sample else views
             for call in (
-                describe_message(self._connections.app, view.message) for view in views if matches(view.message)
+                describe_message(self._connections.app, view.message) for view in live if matches(view.message)
             ):
                 key = matches.words.arguments(call.task, call.args, call.kwargs).get(by) if by else call.task
                 counts[key] = counts.get(key, 0) + size / len(views)
@@ -359,9 +375,10 @@ class QueueOperations:
         returned: set[str] = set()  # a task that a limit delays again can come up twice
         while True:
             step = backlog.scan(queue, state, cursor, size)
-            views = [view for view in step.messages if not (view.attempt and view.message.id in returned)]
+            live = without_spent_timers(self._connections.app, step.messages)
+            views = [view for view in live if not (view.attempt and view.message.id in returned)]
             returned.update(view.message.id for view in views if view.attempt)
-            yield ScanStep(views, step.cursor, step.passed)
+            yield ScanStep(views, step.cursor, step.passed + len(step.messages) - len(live))
             if (cursor := step.cursor) is None:
                 return
             size = STEP_SIZE if step.messages or step.passed else size
@@ -398,11 +415,13 @@ class QueueOperations:
         """Return the action that deletes waiting tasks of a queue, given by ids or by a filter.
 
         They and the later steps of their workflows get the state REVOKED. A unique task can be sent again at once.
+        A durable task ends without its clean-up, and the tasks that it has called are revoked. A durable task that has
+        called a deleted task gets `TaskRevokedError`.
 
         Raises:
             InvalidArgument: The filter is invalid.
         """
-        return Delete(self._connections, queue, selection)
+        return Delete(self._connections, self._tasks, queue, selection)
 
     def running_now(self, queue: str, selection: str | Sequence[str] | WaitingFilter) -> BulkAction:
         """Return the action that makes delayed tasks of a queue ready, given by ids or by a filter.
@@ -433,9 +452,16 @@ class QueueOperations:
     def purge(self, queue: str) -> int:
         """Delete the ready and delayed tasks of a queue, and return their number. Dead letters and claimed tasks stay.
 
-        A deleted unique task can be sent again at once.
+        A deleted unique task can be sent again at once. If the broker `can_search`, durable tasks and their calls end as
+        with `deleting`. For that, each message is read while any durable task is waiting, which takes longer.
         """
-        count = purge_queue(self._connections.app, self._connections.admin(), queue)
+        app = self._connections.app
+        admin = self._connections.admin()
+        if self.can_search() and queue != DELETING_QUEUE and may_have_waiting_tasks(app):
+            count = Purge(self._connections, self._tasks, queue).run().count
+        else:
+            count = admin.purge(queue)
+        record_purge(app, admin, queue)
         self._connections.depths.forget()
         return count
 

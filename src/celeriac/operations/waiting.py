@@ -14,8 +14,10 @@ from msgspec.structs import replace
 
 from celeriac.client.blobs import make_blobs
 from celeriac.client.unique import forget_calls, move_calls
-from celeriac.history.steps import following_steps
+from celeriac.core.durable import called_task_ids
+from celeriac.history.steps import Successors, successors_of
 from celeriac.model.blobs import BLOB
+from celeriac.model.durable import NOTIFY_TASK
 from celeriac.model.errors import ContentDisallowed, DecodeError, InvalidArgument, SecurityError, TaskRevokedError
 from celeriac.model.ids import created_at
 from celeriac.model.message import Message, WaitingState
@@ -31,7 +33,17 @@ from celeriac.operations.bulk import (
     encode_cursor,
 )
 from celeriac.operations.connections import Connections
+from celeriac.operations.durable_messages import (
+    DurableMessages,
+    end_task,
+    fail_call,
+    is_continuation,
+    is_durable,
+    stop_task,
+    without_spent_timers,
+)
 from celeriac.operations.messages import describe_message, head_of
+from celeriac.operations.tasks import TaskOperations
 from celeriac.result.backend import make_record_head
 from celeriac.wire.protocol2 import decode_request, without_eta
 from celeriac.wire.records import encode_failure
@@ -44,6 +56,8 @@ _PASSES_MAX = 4
 """A worker that delays a task may put it into a part of the queue that was already visited, so an action looks again."""
 _REMEMBERED_MAX = 20_000
 _IN_WORKFLOW = "the rest of the workflow is revoked too, and its error callbacks do not run."
+_BEGUN = "a durable task that has begun ends REVOKED without its clean-up. To let it clean up, revoke it instead."
+_CALLED = "the durable task that has called it gets TaskRevokedError."
 _UNORDERED = "a worker without lanes will not keep its order."
 _LEFT_OVER = "left by a deletion that was interrupted, and completed by this one."
 _PICKLED = "not deleted, because the console does not unpickle a task to find its workflow. Use the command line."
@@ -182,15 +196,24 @@ class _WaitingAction(BulkAction):
         decide = partial(self._decide, scan)
         if scan.dry_run:
             step = self._backlog.scan(self._queue, state, cursor, STEP_SIZE)
-            selected: Sequence[ScannedMessage] = [view for view in step.messages if decide(view) != "keep"]
+            selected = self._counted([view for view in step.messages if decide(view) != "keep"])
         else:
             step = self._backlog.change(self._queue, state, cursor, STEP_SIZE, Change(decide, self.makes_ready))
-            selected = step.messages
-            if selected:
-                self._finish([view.message for view in selected])
+            selected = self._counted(step.messages)
+            if step.messages:
+                self._finish([view.message for view in step.messages])
                 scan.changed += selected
         scan.count_tasks([view.message.id for view in selected])
+        scan.warnings.update(text for view in selected for text in self._warnings_about(view.message))
         return step.cursor
+
+    def _counted(self, views: Sequence[ScannedMessage]) -> Sequence[ScannedMessage]:
+        """Return the selected messages that stand for tasks. A spent timer is changed with them, but is none."""
+        return without_spent_timers(self._connections.app, views)
+
+    def _warnings_about(self, message: Message) -> Iterator[str]:
+        """Yield the warnings about a task that is changed."""
+        yield from ()
 
     def _decide(self, scan: _Scan, view: ScannedMessage) -> Message | Literal["keep", "delete"]:
         """Return what becomes of any message in the queue."""
@@ -291,8 +314,11 @@ class Move(_WaitingAction):
         if message.ordered and not self._can_keep_order:
             warnings[_ORDERED] += 1
             return "keep"
-        warnings.update(filter(None, [self._warning]))
         return replace(message, queue=self._to, exchange="", routing_key="")
+
+    def _warnings_about(self, message: Message) -> Iterator[str]:
+        if self._warning:
+            yield self._warning
 
     def _finish(self, messages: Sequence[Message]) -> None:
         move_calls(self._connections.app, [message.id for message in messages], self._to)
@@ -312,11 +338,19 @@ class Delete(_WaitingAction):
     """Deletes tasks, and stores REVOKED for them and for the steps that would have followed.
 
     The tasks pass through `DELETING_QUEUE`, so that none is gone before its state is stored, and none runs after that.
+    A durable task is revoked with the tasks that it has called, and the call of a deleted task fails.
     """
 
-    def __init__(self, connections: Connections, queue: str, selection: str | Sequence[str] | WaitingFilter) -> None:
+    def __init__(
+        self,
+        connections: Connections,
+        tasks: TaskOperations,
+        queue: str,
+        selection: str | Sequence[str] | WaitingFilter,
+    ) -> None:
         super().__init__(connections, queue, selection)
-        self._following: dict[str, list[str]] = {}
+        self._tasks = tasks
+        self._following: dict[tuple[str, bytes], Successors] = {}
         self._moved: set[str] = set()
 
     def step(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
@@ -329,30 +363,42 @@ class Delete(_WaitingAction):
         # It holds up its lane. Without it, workers would start the tasks behind it before they are deleted.
         return view.message.ordered and view.state == "delayed" and (self._ids is None or len(self._ids) > 1)
 
-    def _rewrite(self, message: Message, warnings: Counter[str]) -> Message | Literal["keep"]:
+    def _rewrite(self, message: Message, warnings: Counter[str]) -> Message | Literal["keep", "delete"]:
         if self._queue == DELETING_QUEUE:  # `_resume` empties it
             return "keep"
         if not self._read_links(message):
             warnings[_PICKLED] += 1
             return "keep"
-        warnings.update([_IN_WORKFLOW] if self._following[message.id] else ())
         return replace(message, queue=DELETING_QUEUE, exchange="", routing_key="")
+
+    def _warnings_about(self, message: Message) -> Iterator[str]:
+        following = self._following_of(message)
+        if any(step.name != NOTIFY_TASK for step in following.steps):
+            yield _IN_WORKFLOW
+        if following.callers:
+            yield _CALLED
+        if is_continuation(message):
+            yield _BEGUN
+
+    def _following_of(self, message: Message) -> Successors:
+        return self._following[_links_key(message)]
 
     def _read_links(self, message: Message) -> bool:
         """Note the steps that follow a task. Return False if they may not be read here."""
         app = self._connections.app
         formats = self._connections.message_formats()
-        self._following[message.id] = []
+        key = _links_key(message)
+        self._following[key] = Successors([], [])
         try:
-            if head_of(message).linked:
+            if head_of(message).linked or message.task == NOTIFY_TASK:
                 whole = (
                     app.conf.derived(make_blobs).restore_message(message) if message.content_type == BLOB else message
                 )
-                steps = following_steps(decode_request(whole, formats), app.result_consumer.plans, formats)
-                self._following[message.id] = [step.id for step in steps]
+                request = decode_request(whole, formats)
+                self._following[key] = successors_of(request, app.result_consumer.plans, formats)
         except ContentDisallowed:
             if not formats.issuperset(app.conf["accept_content"]):
-                del self._following[message.id]
+                del self._following[key]
                 return False
         except (DecodeError, SecurityError):
             pass  # no worker could follow its links either
@@ -369,7 +415,7 @@ class Delete(_WaitingAction):
         while True:
             step = self._backlog.scan(DELETING_QUEUE, None, cursor, STEP_SIZE)
             found = [view.message for view in step.messages]
-            found = [each for each in found if each.id in self._following or self._read_links(each)]
+            found = [each for each in found if _links_key(each) in self._following or self._read_links(each)]
             done += (each.id for each in found)
             if found and not dry_run and self._remove(found, cursor):
                 continue  # others have taken their places
@@ -378,19 +424,35 @@ class Delete(_WaitingAction):
 
     def _remove(self, messages: Sequence[Message], cursor: str | None) -> int:
         """Store the states of tasks that follow `cursor` in `DELETING_QUEUE`. Remove them, and return their number."""
-        self._store_states(messages)
-        ids = {message.id for message in messages}
-        change = Change(lambda view: "delete" if view.message.id in ids else "keep")
+        self._end_tasks(messages)
+        keys = set(map(_links_key, messages))
+        change = Change(lambda view: "delete" if _links_key(view.message) in keys else "keep")
         return len(self._backlog.change(DELETING_QUEUE, None, cursor, STEP_SIZE, change).messages)
 
-    def _store_states(self, messages: Sequence[Message]) -> None:
+    def _end_tasks(self, messages: Sequence[Message]) -> None:
+        """End the tasks of deleted messages. Journals end last: their messages are then spent, and are skipped here."""
+        app = self._connections.app
+        durable = DurableMessages(app, messages)
+        live = [message for message in messages if not durable.is_spent(message)]
+        journals = durable.carried()
+        for stored in journals:
+            stop_task(stored)
+        self._store_states([message for message in live if not durable.is_duplicate(message)], live)
+        for caller in {caller for message in live for caller in self._following_of(message).callers}:
+            fail_call(app, caller)
+        self._tasks.revoke([task_id for stored in journals for task_id in called_task_ids(stored.journal)])
+        for stored in journals:
+            end_task(stored)
+
+    def _store_states(self, messages: Sequence[Message], followed: Sequence[Message]) -> None:
+        """Store REVOKED for the tasks of `messages`, and for the steps after those of `followed`."""
         app = self._connections.app
         results = self._connections.results()
         forget_calls(app, [message.id for message in messages])
         if not results.keeps_results():
             return
         causes = {message.id: message for message in messages if not head_of(message).ignore_result}
-        causes |= {each: message for message in messages for each in self._following[message.id]}
+        causes |= {step.id: message for message in followed for step in self._following_of(message).steps}
         records = []
         now = time.time()
         for (task_id, message), old in zip(causes.items(), self._connections.records([*causes]), strict=True):
@@ -400,3 +462,26 @@ class Delete(_WaitingAction):
                 record = encode_failure(make_record_head(app, task_id, None), error, None, now, REVOKED)
                 records.append(replace(record, reply_to=message.reply_to))
         results.backend().write(records)
+
+
+class Purge(Delete):
+    """Deletes all messages of a queue. It stores no state, except that it ends durable tasks and their calls."""
+
+    def __init__(self, connections: Connections, tasks: TaskOperations, queue: str) -> None:
+        super().__init__(connections, tasks, queue, WaitingFilter())
+
+    def _counted(self, views: Sequence[ScannedMessage]) -> Sequence[ScannedMessage]:
+        return views
+
+    def _warnings_about(self, message: Message) -> Iterator[str]:
+        yield from ()
+
+    def _rewrite(self, message: Message, warnings: Counter[str]) -> Message | Literal["keep", "delete"]:
+        if is_durable(message) or (self._read_links(message) and self._following_of(message).callers):
+            return super()._rewrite(message, warnings)
+        return "delete"
+
+
+def _links_key(message: Message) -> tuple[str, bytes]:
+    """Tell apart the messages of one id. Each call of a durable task may have another workflow and another caller."""
+    return message.id, message.body if is_durable(message) else b""

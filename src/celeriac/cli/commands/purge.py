@@ -20,7 +20,8 @@ Examples:
   celeriac -A proj purge -f         skip the confirmation
   celeriac -A proj purge -Q mail
 
-Running tasks and dead letters are not deleted (see `celeriac failures delete`).
+Running tasks and dead letters are not deleted (see `celeriac failures delete`). A durable task that waits ends without
+its clean-up.
 """
 
 

@@ -17,7 +17,6 @@ import msgspec
 from msgspec import Struct
 
 from celeriac.cli.failure import EXIT_SOFTWARE, EXIT_UNAVAILABLE, CommandError, to_command_error
-from celeriac.client.unique import purge_queue
 from celeriac.model.errors import BackendUnavailable, BrokerUnavailable, CeleriacError, LoginRefused
 from celeriac.model.facts import Durability
 from celeriac.model.ports import Broker
@@ -163,8 +162,8 @@ def _probe_in_process(app: Celeriac, purge: Sequence[str] | None) -> ProbeResult
 def _purge(app: Celeriac, broker: Broker, queues: Sequence[str]) -> int:
     if broker.admin is None:
         raise CommandError("This broker does not support purging.", "Start the worker without --purge.")
-    with closing(app.state_store):
-        return sum(purge_queue(app, broker.admin, queue) for queue in queues)
+    with closing(app):
+        return sum(app.operations.queues.purge(queue) for queue in queues)
 
 
 def _lacks_scheduler(app: Celeriac) -> bool:
