@@ -1,4 +1,4 @@
-"""What an operator sees of a durable task, and sending it an event."""
+"""What an operator sees of durable tasks, and the actions on them."""
 
 from __future__ import annotations
 
@@ -7,13 +7,19 @@ import logging
 from collections.abc import Iterator
 
 import pytest
+from cryptography.fernet import Fernet
 
-from celeriac import Celeriac, durable
+from celeriac import Celeriac, chord, durable, group
 from celeriac.cli import main
+from celeriac.client.journal_index import add_to_index, scan_index
+from celeriac.client.journals import find_stored
 from celeriac.console import console_app
+from celeriac.exceptions import TaskRevokedError
 from celeriac.exceptions import TimeoutError as ResultTimeout
-from celeriac.operations import InvalidArgument, NotFound
+from celeriac.operations import InvalidArgument, NotFound, WaitingFilter
+from celeriac.operations import durable as durable_operations
 from celeriac.result import diagnosis
+from celeriac.testing import Sandbox
 from support.console import WAIT_S, serving
 from support.deploy import url_of
 from support.memory_app import drain, plain_environment
@@ -55,18 +61,20 @@ def test_the_steps_are_shown_and_the_event_is_sent_once(app, drain, capsys, capl
     if way == "python":
         found = app.operations.tasks.describe(result.id)
         state, why, steps = found.state, found.why.sentence, [step.name for step in found.journal.steps]
-        accepted = [app.operations.tasks.notify(result.id, "approval", value) for _ in range(2)]
+        accepted = [app.operations.tasks.notify(result.id, "approval", value, key="click") for _ in range(2)]
     elif way == "command":
         assert main(["task", result.id], app=app) == 0
         assert "wait_for  approval: not finished, until" in capsys.readouterr().out
         assert main(["task", result.id, "--json"], app=app) == 0
         found = json.loads(capsys.readouterr().out)
         state, why, steps = found["state"], found["reason"], [step["name"] for step in found["journal"]["steps"]]
-        accepted = [main(["notify", result.id, "approval", json.dumps(value)], app=app) == 0 for _ in range(2)]
+        accepted = [
+            main(["notify", result.id, "approval", json.dumps(value), "--key", "click"], app=app) == 0 for _ in range(2)
+        ]
     else:
         with serving(console_app(app)) as client:
             found = client.get(f"/api/task?id={result.id}").json()
-            body = {"id": result.id, "name": "approval", "value": value}
+            body = {"id": result.id, "name": "approval", "value": value, "key": "click"}
             accepted = [client.post("/api/task/notify", json=body).json()["accepted"] for _ in range(2)]
         state, why, steps = found["state"], found["why"]["text"], [step["name"] for step in found["journal"]["steps"]]
         assert "task/notify" in caplog.text
@@ -133,7 +141,434 @@ def test_an_event_for_the_wrong_task_is_refused(app, capsys):
         notify(app.tasks["plain"].delay().id, "approval")
     with pytest.raises(InvalidArgument, match="name"):
         notify(waiting.id, "")
+    with pytest.raises(InvalidArgument, match=r"^key"):
+        notify(waiting.id, "approval", key="")
     assert main(["notify", waiting.id, "approval", "ann"], app=app) == 2
     assert "invalid JSON" in capsys.readouterr().err
     assert app.operations.tasks.journal("typo") is app.operations.tasks.journal(waiting.id) is None
     assert notify(waiting.id, "approval")  # before it has started
+
+
+@on_sqlite
+def test_the_command_sends_another_event_unless_it_has_a_key(app, drain, capsys):
+    result = app.tasks["fulfil"].delay()
+    drain(app)
+    assert [main(["notify", result.id, "paid"], app=app) for _ in range(2)] == [0, 0]
+    assert "It now waits for 'approval'" in capsys.readouterr().err
+    assert [event.name for event in app.operations.tasks.journal(result.id).events] == ["paid", "paid"]
+
+
+# ---------------------------------------------------------------- the list
+
+
+def add_expense(app):
+    @app.task(name="expense", durable=True, shared=False)
+    def expense():
+        durable.wait_for("manager")
+        durable.wait_for_any({"finance": object, "rejected": object})
+
+    return expense
+
+
+def listed(app, **filters):
+    return [(each.id, each.wait and each.wait.text) for each in app.operations.durable.list(**filters).tasks]
+
+
+def start(app, drain, task, *args, events=(), **options):
+    """Start a task, and let it wait for each of the events before it gets that."""
+    result = task.apply_async(args, **options)
+    drain(app)
+    for name in events:
+        result.notify(name)
+        drain(app)
+    return result
+
+
+def test_each_unfinished_task_is_listed_once_with_its_wait(app, drain, capsys):
+    expense = add_expense(app)
+    start(app, drain, expense, events=["manager", "finance"], task_id="done")
+    start(app, drain, expense, events=["manager"], task_id="second")
+    start(app, drain, expense, task_id="first")
+    for then in ("sleep", "call", "retry", "fail"):
+        start(app, drain, app.tasks["fulfil"], then, events=["approval"], task_id=then)
+    start(app, drain, expense, task_id="woken").notify("manager")
+    assert listed(app) == [
+        ("second", "event finance or rejected"),
+        ("first", "event manager"),
+        ("sleep", "sleep cooling off"),
+        ("call", "call labels"),
+        ("retry", "retry of the task"),
+        ("woken", None),
+    ]
+    assert [task_id for task_id, _ in listed(app, task="expense")] == ["second", "first", "woken"]
+    assert listed(app, awaits="rejected") == [("second", "event finance or rejected")]
+    assert listed(app, task="fulfil", awaits="labels") == [("call", "call labels")]
+
+    assert main(["durable", "--awaits", "manager"], app=app) == 0
+    _, row = capsys.readouterr().out.splitlines()
+    assert row.split()[:5] == ["first", "expense", "waiting", "event", "manager"]
+    assert main(["durable", "--task", "expense", "--json"], app=app) == 0
+    printed = json.loads(capsys.readouterr().out)
+    assert [each["state"] for each in printed["tasks"]] == ["waiting", "waiting", "ready"]
+    assert printed["tasks"][0]["started_at"] < printed["tasks"][0]["wait"]["since_at"]
+    with serving(console_app(app)) as client:
+        (found,) = client.get("/api/durable?awaits=finance").json()["tasks"]
+    assert (found["id"], found["waits_for"]) == ("second", "event finance or rejected")
+
+
+@on_sqlite
+def test_the_pages_of_the_list_have_each_task_once(app, drain, monkeypatch):
+    monkeypatch.setattr(durable_operations, "STEP_SIZE", 2)
+    monkeypatch.setattr(durable_operations, "_EXAMINED_MAX", 3)
+    ids = [start(app, drain, app.tasks["fulfil"]).id for _ in range(5)]
+    twin = start(app, drain, add_expense(app), task_id=ids[0])
+
+    def pages(**filters):
+        found = [app.operations.durable.list(limit=2, **filters)]
+        while found[-1].cursor:
+            found.append(app.operations.durable.list(limit=2, cursor=found[-1].cursor, **filters))
+        return [[each.id for each in page.tasks] for page in found]
+
+    assert pages() == [ids[:2], ids[2:4], [ids[4], twin.id]]
+    assert pages(task="expense") == [[], [twin.id]]
+    for field, value in [("cursor", "nonsense"), ("awaits", " "), ("limit", 0)]:
+        with pytest.raises(InvalidArgument, match=f"^{field}"):
+            app.operations.durable.list(**{field: value})
+
+
+@on_sqlite
+def test_the_list_prunes_tasks_that_have_ended_or_expired(app, drain):
+    ended = start(app, drain, app.tasks["fulfil"], events=["approval"])
+    add_to_index(find_stored(app, ended.id))
+    expired = start(app, drain, app.tasks["fulfil"])
+    app.state_store.open("a test").delete_many([f"durable:{expired.id}"])
+    waiting = start(app, drain, app.tasks["fulfil"])
+    assert len(scan_index(app)) == 3
+    assert listed(app) == [(waiting.id, "event approval")]
+    assert [entry.task_id for entry in scan_index(app)] == [waiting.id]
+
+
+def test_a_state_store_without_sorted_keys_is_named(capsys, tmp_path):
+    with Celeriac(broker="memory://") as app:
+        app.conf.state_backend = f"file://{tmp_path}"
+        with pytest.raises(NotImplementedError, match="state store has no sorted keys; set state_backend"):
+            app.operations.durable.list()
+        assert main(["durable"], app=app) != 0
+        assert "no sorted keys" in capsys.readouterr().err
+
+
+# ---------------------------------------------------------------- queues
+
+
+def test_spent_timers_are_not_listed_or_counted_as_tasks(app, drain):
+    expense = add_expense(app)
+    done = start(app, drain, expense, events=["manager", "finance"])
+    ids = [start(app, drain, expense, events=["manager"]).id, start(app, drain, expense).id]
+    queues = app.operations.queues
+    assert queues.get("celery").delayed == 5
+    assert [each.message.id for each in queues.search("celery").tasks] == ids
+    assert [each.message.id for each in queues.peek("celery", limit=1)] == ids[:1]
+    assert queues.count("celery").counts == {"expense": 2}
+    assert queues.deleting("celery", WaitingFilter()).preview().count == 2
+    assert queues.moving("celery", WaitingFilter(), to="other").run().count == 2
+    assert queues.deleting("other", done.id).run().count == 0
+    assert (done.state, queues.get("other").delayed) == ("SUCCESS", 3)
+
+
+@on_sqlite
+def test_deleting_a_spent_timer_leaves_its_task_alone(app, drain):
+    result = start(app, drain, add_expense(app))
+    result.notify("manager")
+    app.operations.queues.moving("celery", WaitingFilter(state="delayed"), to="old").run()
+    drain(app)
+    app.operations.queues.deleting("old", WaitingFilter()).run()
+    assert (app.operations.queues.get("celery").delayed, result.state) == (1, "PENDING")
+    assert listed(app) == [(result.id, "event finance or rejected")]
+
+
+@on_sqlite
+def test_deleting_a_second_call_leaves_its_task_alone(app, drain):
+    result = start(app, drain, app.tasks["fulfil"], task_id="order")
+    app.tasks["fulfil"].apply_async(task_id="order")
+    assert app.operations.queues.deleting("celery", WaitingFilter(state="ready")).run().count == 1
+    assert result.state == "PENDING"
+    result.notify("approval", "yes")
+    drain(app)
+    assert result.get(timeout=WAIT_S) == "yes"
+
+
+@on_sqlite
+def test_a_purge_by_remote_control_ends_a_waiting_task(app, drain):
+    result = start(app, drain, app.tasks["fulfil"])
+    assert app.control.purge() == 1
+    assert (result.state, listed(app)) == ("REVOKED", [])
+
+
+def remove_all(app, way, queue):
+    if way == "purge":
+        return app.operations.queues.purge(queue)
+    return app.operations.queues.deleting(queue, WaitingFilter()).run().count
+
+
+@pytest.mark.parametrize("way", ["delete", "purge"])
+def test_a_task_whose_timer_is_deleted_is_revoked_with_its_call(app, drain, way):
+    waiting = start(app, drain, app.tasks["fulfil"])
+    calling = start(app, drain, app.tasks["fulfil"], "call", events=["approval"])
+    (child,) = app.operations.tasks.journal(calling.id).wait.task_ids
+    plain = app.tasks["plain"].delay()
+    preview = app.operations.queues.deleting("celery", WaitingFilter()).preview()
+    assert [count for text, count in preview.warnings.items() if "without its clean-up" in text] == [2]
+    assert remove_all(app, way, "celery") == (4 if way == "purge" else 3)  # a purge counts the spent timer
+    assert not waiting.notify("approval")
+    assert drain(app) == []
+    assert [waiting.state, calling.state, app.AsyncResult(child).state] == ["REVOKED"] * 3
+    assert plain.state == ("PENDING" if way == "purge" else "REVOKED")
+    assert (scan_index(app), app.operations.queues.get("celery").delayed) == ([], 0)
+
+
+@pytest.mark.parametrize("way", ["delete", "purge"])
+@pytest.mark.parametrize("called", ["task", "ignored", "chain", "chord", "group", "durable", "report"])
+@on_sqlite
+def test_a_call_fails_when_its_task_is_deleted(app, drain, way, called):
+    there = app.signature("plain", queue="other")
+    here = app.signature("plain")
+    workflows = {
+        "task": there,
+        "ignored": there.clone(ignore_result=True),
+        "chain": there | here,
+        "chord": chord([there, here], here),
+        "group": group(there, here),
+        "durable": app.signature("fulfil", queue="other"),
+        "report": there,
+    }
+
+    @app.task(name="caller", durable=True, shared=False)
+    def caller():
+        outcome = durable.call("work", workflows[called], propagate=False)
+        return repr(outcome[0] if called == "group" else outcome)
+
+    result = start(app, drain, caller)
+    if called in {"durable", "report"}:
+        drain(app, "other")
+    if called == "report":
+        app.operations.queues.moving("celery", WaitingFilter(state="ready"), to="other").run()
+    assert remove_all(app, way, "other") == 1
+    drain(app)
+    assert result.get(timeout=WAIT_S) == repr(TaskRevokedError("deleted from its queue"))
+
+
+# ---------------------------------------------------------------- values
+
+
+def declined():
+    raise KeyError("card 4242")
+
+
+def add_payment(app, **options):
+    @app.task(name="payment", durable=True, shared=False, **options)
+    def payment(password=""):
+        durable.step("quote", dict, card=4242)
+        durable.step("long", str, "x" * 10_000)
+        try:
+            durable.step("charge", declined)
+        except KeyError:
+            durable.wait_for("amount", int)
+
+    return payment
+
+
+@on_sqlite
+def test_values_errors_and_refused_events_are_shown_also_after_a_success(app, drain, capsys):
+    result = start(app, drain, add_payment(app))
+    result.notify("amount", "many")
+    drain(app)
+    assert main(["task", result.id], app=app) == 0
+    assert "amount: 'many'\n    Passed over: " in capsys.readouterr().out
+    result.notify("amount", 12)
+    drain(app)
+    assert main(["task", result.id], app=app) == 0
+    printed = capsys.readouterr().out
+    for text in ("SUCCESS", "Value: {'card': 4242}", "Error: KeyError('card 4242')", "Event amount: 12"):
+        assert text in printed
+    assert 400 < len(app.operations.tasks.journal(result.id).steps[1].text) < 600
+
+
+@on_sqlite
+@pytest.mark.parametrize(
+    ("settings", "options", "shown"),
+    [
+        ({"task_hidden_arguments": ["password"]}, {}, "<hidden>"),
+        (
+            {"encryption_keys": [Fernet.generate_key()], "accept_content": ["json", "encrypted"]},
+            {"serializer": "encrypted"},
+            "<encrypted>",
+        ),
+        (
+            {"result_serializer": "pickle", "accept_content": ["json", "pickle"]},
+            {},
+            "<not decoded: application/x-python-serialize>",
+        ),
+    ],
+)
+def test_hidden_encrypted_and_pickled_values_are_not_shown(app, drain, settings, options, shown):
+    app.conf.update(settings)
+    result = start(app, drain, add_payment(app, **options))
+    result.notify("later" if "result_serializer" in settings else "amount", "4242 4242")  # pickle refuses no value
+    drain(app)
+    journal = app.operations.tasks.journal(result.id)
+    assert [step.text for step in journal.steps] == [shown, shown, shown, None]
+    assert [event.text for event in journal.events] == [shown]
+    assert "4242 4242" not in repr(journal)
+
+
+@on_sqlite
+def test_a_task_without_a_hidden_parameter_hides_only_the_named_steps_events_and_keys(app, drain):
+    app.conf.task_hidden_arguments = ["card", "long", "*_code"]
+    result = start(app, drain, add_payment(app))
+    result.notify("sms_code", 1234)
+    journal = app.operations.tasks.journal(result.id)
+    assert [step.text for step in journal.steps] == ["{'card': '********'}", "<hidden>", "KeyError('card 4242')", None]
+    assert [event.text for event in journal.events] == ["<hidden>"]
+
+
+@on_sqlite
+def test_retries_cancellations_and_provisional_errors_are_shown(app, drain, capsys):
+    printed = []
+
+    def show(task_id):
+        assert main(["task", task_id], app=app) == 0
+        printed.append(capsys.readouterr().out)
+
+    @app.task(name="ship", durable=True, shared=False)
+    def ship():
+        durable.step(durable.Step("send", autoretry_for=(KeyError,), default_retry_delay=3600), declined)
+
+    @app.task(name="look", bind=True, durable=True, shared=False)
+    def look(self):
+        try:
+            durable.step("charge", declined)
+        except KeyError:
+            printed.append(app.operations.tasks.journal(self.request.id).steps[0])
+            raise
+
+    shipping = start(app, drain, ship)
+    show(shipping.id)
+    assert "send: waits for retry 1, until" in printed[-1]
+    assert listed(app, awaits="send") == [(shipping.id, "retry of send")]
+
+    looking = start(app, drain, look)
+    assert (printed[-1].outcome, printed[-1].ended_at, printed[-1].text) == ("error", None, "KeyError('card 4242')")
+    show(looking.id)
+    assert "charge: failed" in printed[-1]
+
+
+def test_a_cancelled_wait_is_shown():
+    with Celeriac(broker="memory://") as app, Sandbox(app) as sandbox:
+        result = add_expense(app).delay()
+        sandbox.drain()
+        result.revoke()
+        sandbox.drain()
+        assert [step.outcome for step in app.operations.tasks.journal(result.id).steps] == ["cancelled"]
+
+
+# ---------------------------------------------------------------- retrying from a step
+
+
+def add_order(app, ran):
+    """Add a task that fails once at its end. Its first steps are in a page of the journal."""
+
+    def work(name, key):
+        ran.append((name, key))
+        if name == "ship" and len(ran) == 4:
+            raise KeyError("address")
+        return name * 1000
+
+    @app.task(name="order", durable=True, shared=False)
+    def order():
+        for name in ("charge", "label", "label"):
+            durable.step(name, work, name, durable.key(name))
+        durable.wait_for("approval")
+        durable.step("ship", work, "ship", durable.key("ship"))
+
+    return order
+
+
+@pytest.mark.parametrize("way", ["python", "command", "console"])
+def test_a_retry_from_a_step_repeats_it_and_the_later_ones_with_the_same_keys(app, drain, capsys, way):
+    ran = []
+    result = start(app, drain, add_order(app, ran), events=["approval"])
+    assert find_stored(app, result.id).journal.pages
+    before = app.operations.tasks.journal(result.id)
+    if way == "python":
+        action = app.operations.durable.retrying(result.id, from_step="label#2")
+        warnings = "\n".join(action.preview().warnings)
+        assert app.operations.tasks.journal(result.id) == before
+        assert action.run().count == 1
+    elif way == "command":
+        assert main(["retry", result.id, "--from", "label#2", "--dry-run"], app=app) == 0
+        warnings = capsys.readouterr().err
+        assert main(["retry", result.id, "--from", "label#2"], app=app) != 0  # nobody can confirm it
+        assert app.operations.tasks.journal(result.id) == before
+        assert main(["retry", result.id, "--from", "label#2", "--yes"], app=app) == 0
+    else:
+        body = {"id": result.id, "from_step": "label#2"}
+        with serving(console_app(app)) as client:
+            preview = client.post("/api/durable/retry", json={**body, "step": {"dry_run": True}}).json()
+            assert app.operations.tasks.journal(result.id) == before
+            done = client.post("/api/durable/retry", json={**body, "step": {"cursor": preview["start"]}}).json()
+        warnings = "\n".join(preview["warnings"])
+        assert done["count"] == 1
+    assert "run again: 'label#2', 'approval', 'ship'" in warnings
+    assert "must be sent again, with new keys: 'approval'" in warnings
+    drain(app)
+    assert listed(app) == [(result.id, "event approval")]
+    result.notify("approval")
+    drain(app)
+    assert app.AsyncResult(result.id).state == "SUCCESS"
+    assert ran[4:] == ran[2:4]
+
+
+@on_sqlite
+def test_a_retry_from_a_call_sends_its_task_anew_and_leaves_the_failed_one(app, drain):
+    ids = []
+
+    @app.task(name="child", bind=True, shared=False)
+    def child(self):
+        ids.append(self.request.id)
+        assert len(ids) > 1
+
+    parent = app.task(name="parent", durable=True, shared=False)(lambda: durable.call("work", child.s()))
+    result = start(app, drain, parent)
+    assert app.operations.durable.retry(result.id, from_step="work").count == 1
+    drain(app)
+    assert app.AsyncResult(result.id).state == "SUCCESS"
+    assert len(set(ids)) == len(ids) == 2
+
+
+@on_sqlite
+def test_a_retry_from_a_step_forgets_nothing_after_somebody_else_has_retried(app, drain):
+    result = start(app, drain, app.tasks["fulfil"], "fail", events=["approval"])
+    action = app.operations.durable.retrying(result.id, from_step="charge")
+    preview = action.preview()
+    app.operations.failures.retry(result.id)
+    assert action.run(preview).count == 0  # it is in its queue
+    drain(app)
+    assert action.run(preview).skipped == {result.id: "it has failed since this action began"}
+    assert [step.name for step in app.operations.tasks.journal(result.id).steps] == ["charge", "approval"]
+
+
+@on_sqlite
+def test_a_retry_from_a_step_says_why_it_is_refused(app, drain, capsys):
+    failed = start(app, drain, app.tasks["fulfil"], "fail", events=["approval"])
+    plain = start(app, drain, app.task(name="declined", shared=False)(declined))
+    for task_id, step, text in [
+        (failed.id, "charge#2", "has no step 'charge#2'; its steps are 'charge', 'approval'"),
+        (start(app, drain, app.tasks["fulfil"]).id, "charge", "has not failed: it has not ended"),
+        (start(app, drain, app.tasks["fulfil"], events=["approval"]).id, "charge", "has not failed: it has succeeded"),
+        (plain.id, "charge", "declined is not a durable task"),
+        ("typo", "charge", "is not known"),
+    ]:
+        with pytest.raises(InvalidArgument, match=text):
+            app.operations.durable.retry(task_id, from_step=step)
+    assert main(["retry", "--all", "--from", "charge"], app=app) == 2
+    assert "exactly one id" in capsys.readouterr().err
