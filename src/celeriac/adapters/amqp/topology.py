@@ -65,6 +65,8 @@ class _DeclarationCache:
         """Queues bound to the delay exchange, with the monotonic time until which the binding is trusted."""
         self.consumed: set[str] = set()
         self.exchanges: set[str] = set()
+        self.receivers: dict[tuple[str, str], KnownQueue | None] = {}
+        """The results of `AmqpTopology._declare_receivers`, by its arguments."""
         self.has_delays = False
 
 
@@ -116,7 +118,7 @@ class AmqpTopology(Topology):
             route = self._to_exchange(message) if message.exchange else ready[message.queue]
             queue = route.queue
             if queue is not None:
-                if message.eta_at is not None and message.eta_at - now >= _DELAY_S_MIN:
+                if not message.exchange and message.eta_at is not None and message.eta_at - now >= _DELAY_S_MIN:
                     try:
                         route = self.delay_route(queue.name, message.eta_at - now)
                     except DelaysRefused:
@@ -197,6 +199,7 @@ class AmqpTopology(Topology):
             cache.delayed.clear()
             cache.consumed.clear()
             cache.exchanges.clear()
+            cache.receivers.clear()
             cache.has_delays = False
 
     # internals
@@ -274,7 +277,42 @@ class AmqpTopology(Topology):
                 if entity is not None:
                     self._declarer.declare_each(exchange_declarations(entity))
                 self._writable_cache().exchanges.add(message.exchange)
-        return Route(message.exchange, message.routing_key)
+        # A call that names no queue has its routing key in `queue`.
+        target = (message.exchange, message.queue if self.entities.knows(message.queue) else "")
+        receivers = self._current_cache().receivers
+        try:
+            known = receivers[target]
+        except KeyError:
+            known = self._declare_receivers(*target)
+            with self._lock:
+                self._writable_cache().receivers[target] = known
+        return Route(message.exchange, message.routing_key, known)
+
+    def _declare_receivers(self, exchange: str, queue: str) -> KnownQueue | None:
+        """Declare what a message to `exchange` needs, and return `queue` if it is bound to that exchange.
+
+        Otherwise any of the app's queues on the exchange may be meant, so all are declared. `queue` may be empty.
+        """
+        bound = {each.name: each for _, _, each in self.entities.bound_to(exchange)}
+        if queue:
+            named = self.entities.queue(queue)
+            self._declare_receiver(named)
+            if named.name in bound:
+                return self.known(named.name)
+        for each in bound.values():
+            self._declare_receiver(each)
+        return None
+
+    def _declare_receiver(self, queue: Queue) -> None:
+        """Declare and bind a queue before a publish to its exchange, unless it belongs to a single consumer."""
+        if queue.is_broadcast or queue.exclusive:
+            return
+        try:
+            self._declare_queues([queue.name])
+        except (ChannelRefused, StoreMisconfigured) as exc:
+            # A sender may have permissions on nothing but the exchange.
+            if not is_not_permitted(exc):
+                raise
 
     def _warn_of_priority(self, queue: KnownQueue) -> None:
         if queue.name in self._warned:
