@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 import struct
 import threading
+import time
 from collections.abc import Callable
 from contextlib import suppress
 
@@ -12,6 +13,7 @@ _METHOD = 1
 _PUBLISH = struct.pack(">HH", 60, 40)
 _CONSUME = struct.pack(">HH", 60, 20)
 _DECLARE = struct.pack(">HH", 50, 10)
+_DECLARE_OK = struct.pack(">HH", 50, 11)
 _NEED_A_MAJORITY = (struct.pack(">HH", 60, 80), struct.pack(">HH", 60, 60))
 _HEAD = struct.Struct(">BHI")
 
@@ -24,6 +26,10 @@ class NodeRelay:
         """No confirms and no deliveries arrive."""
         self.is_electing = False
         """A channel that publishes, consumes or declares a queue now stops for good."""
+        self.endless_queue: bytes | None = None
+        """A channel that declares a queue with this in its name stops for good."""
+        self.declaration_s = 0.0
+        """How much longer the declaration of each queue takes."""
         self.accepted = 0
         self._server_port = server_port
         self._listener = socket.create_server(("127.0.0.1", 0))
@@ -52,14 +58,21 @@ class NodeRelay:
         stopped: set[int] = set()
 
         def passes(channel: int, method: bytes) -> bool:
-            if self.is_electing and method in (_PUBLISH, _CONSUME, _DECLARE):
+            if self.is_electing and method.startswith((_PUBLISH, _CONSUME, _DECLARE)):
+                stopped.add(channel)
+            if self.endless_queue and method.startswith(_DECLARE) and self.endless_queue in method:
                 stopped.add(channel)
             return channel not in stopped
 
         _forward(client, server, passes, preamble_bytes=8)
 
     def _replies(self, server: socket.socket, client: socket.socket) -> None:
-        _forward(server, client, lambda _, method: not (self.is_in_minority and method in _NEED_A_MAJORITY))
+        def passes(_channel: int, method: bytes) -> bool:
+            if method.startswith(_DECLARE_OK):
+                time.sleep(self.declaration_s)
+            return not (self.is_in_minority and method.startswith(_NEED_A_MAJORITY))
+
+        _forward(server, client, passes)
 
 
 def _forward(
@@ -73,7 +86,7 @@ def _forward(
             kind, channel, size = _HEAD.unpack(head)
             rest = frames.read(size + 1)
             if kind == _METHOD:
-                withheld[channel] = not passes(channel, rest[:4])
+                withheld[channel] = not passes(channel, rest)
             if not withheld.get(channel):
                 sink.sendall(head + rest)
     with suppress(OSError):

@@ -242,6 +242,7 @@ class Declarer:
         killed in that second, it restarts with an empty, leaderless queue. Creating another quorum queue writes that
         record at once, so this creates and deletes a scratch queue.
         """
+        persisted_at = time.monotonic() + _PERSIST_DELAY_S
         # Use few distinct names, because the server keeps each one in memory until it stops.
         scratch = f"celeriac.scratch.{secrets.token_hex(2)}"
         channel = self._opened()
@@ -250,6 +251,11 @@ class Declarer:
             channel.calls([made, (methods.queue_delete(channel.number, scratch), replies.QUEUE_DELETE_OK)])
         except (ChannelRefused, StoreMisconfigured):
             time.sleep(_PERSIST_DELAY_S)
+        except StoreUnavailable:
+            if not self._connection.can_publish:
+                raise
+            # The server has written the record by itself while it was too slow for the scratch queue.
+            time.sleep(max(0.0, persisted_at - time.monotonic()))
 
     def flush_if_new(self, quorums: Sequence[str]) -> None:
         """Call `flush` unless all these queues are in use. The server does not report whether a declaration created a

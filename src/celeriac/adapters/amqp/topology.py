@@ -20,7 +20,7 @@ from celeriac.adapters.amqp.declare import (
     queue_declarations,
     queue_names,
 )
-from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected
+from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.model.entities import Entities, Exchange, Queue
 from celeriac.model.errors import CeleriacWarning
 from celeriac.model.message import Message
@@ -33,6 +33,9 @@ _NO_DELAYS = (
     "delayed tasks of queue %s wait in a worker instead of on the server, because the RabbitMQ user lacks permission "
     "for the queues and exchanges celery_delayed_*: %s"
 )
+_SLOW_DELAYS = "delayed tasks go directly to their queues for a minute, and workers move them to the delay queues: %s"
+_SLOW_S = 60.0
+"""How long sends do without the delay queues after their declaration has timed out."""
 _DELAY_S_MIN = 1.0
 """Shorter delays are left to the worker, because the server counts whole seconds."""
 _BOUND_S = 60.0
@@ -84,6 +87,8 @@ class AmqpTopology(Topology):
         self._warned: set[str] = set()
         self._undelayed_until: dict[str, float] = {}
         """Per queue that the user may not bind to the delay queues, the monotonic time of the next attempt."""
+        self._slow_until = 0.0
+        """The monotonic time until which no send waits for the declaration of the delay queues."""
         self._reset_state()
         _topologies.add(self)
 
@@ -105,8 +110,9 @@ class AmqpTopology(Topology):
     def routes(self, messages: Sequence[Message], now: float, *, must_delay: bool = False) -> list[Route]:
         """Return each message's route, declaring whatever it needs.
 
-        Messages with an ETA go through the delay queues. If the user may not use these, they go directly to their queue
-        and wait in a worker, or with `must_delay`, `DelaysRefused` is raised.
+        Messages with an ETA go through the delay queues. If the user may not use these, or the server is slow to create
+        them, they go directly to their queue, where a worker delays them. With `must_delay`, `DelaysRefused` or
+        StoreUnavailable is raised instead.
         """
         ready = self._current_cache().routes
         missing = {m.queue for m in messages if not m.exchange and m.queue not in ready}
@@ -118,12 +124,9 @@ class AmqpTopology(Topology):
             route = self._to_exchange(message) if message.exchange else ready[message.queue]
             queue = route.queue
             if queue is not None:
-                if not message.exchange and message.eta_at is not None and message.eta_at - now >= _DELAY_S_MIN:
-                    try:
-                        route = self.delay_route(queue.name, message.eta_at - now)
-                    except DelaysRefused:
-                        if must_delay:
-                            raise
+                delay_s = 0.0 if message.eta_at is None or message.exchange else message.eta_at - now
+                if delay_s >= _DELAY_S_MIN and (must_delay or self._try_binding_to_delays(queue)):
+                    route = self.delay_route(queue.name, delay_s)
                 if message.priority and message.priority != "normal" and not queue.max_priority:
                     self._warn_of_priority(queue)
             found.append(route)
@@ -142,7 +145,7 @@ class AmqpTopology(Topology):
         route = cache.routes.get(queue) or self._declare_queues([queue]).routes[queue]
         known = route.queue
         assert known is not None, queue
-        if time.monotonic() >= self._current_cache().delayed.get(known.name, 0.0):
+        if not self._is_bound_to_delays(known):
             with self._lock:
                 self._bind_to_delays_if_permitted(known)
         return Route(delays.entry_exchange(delay_s), delays.delay_key(known.name, delay_s), known)
@@ -235,6 +238,31 @@ class AmqpTopology(Topology):
             cache = _DeclarationCache(self._connection.epoch)
             self._cache = cache
         return cache
+
+    def _is_bound_to_delays(self, known: KnownQueue) -> bool:
+        return time.monotonic() < self._current_cache().delayed.get(known.name, 0.0)
+
+    def _try_binding_to_delays(self, known: KnownQueue) -> bool:
+        """Return whether the delay queues lead to a queue, after at most one timeout.
+
+        A busy server, or a cluster with a silent node, needs much longer for 28 quorum queues. It goes on with them.
+        """
+        if self._is_bound_to_delays(known):
+            return True
+        if time.monotonic() < self._slow_until:
+            return False
+        try:
+            with self._lock.briefly():
+                self._bind_to_delays_if_permitted(known)
+        except DelaysRefused:
+            return False
+        except StoreUnavailable as exc:
+            if not self._connection.can_publish:
+                raise
+            self._slow_until = time.monotonic() + _SLOW_S
+            log.info(_SLOW_DELAYS, exc, extra={"action": "amqp_slow_delays"})
+            return False
+        return True
 
     def _bind_to_delays_if_permitted(self, known: KnownQueue) -> None:
         if time.monotonic() >= self._undelayed_until.get(known.name, 0.0):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
@@ -11,6 +12,7 @@ import pytest
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.adapters.amqp.client.declaring import DeclarationLock
 from celeriac.adapters.base.errors import StoreUnavailable
+from celeriac.model.entities import Entities
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.message import Message
 from support.servers.rabbit import Rabbit, Vhost
@@ -56,10 +58,58 @@ def test_a_channel_that_stalls_during_an_election_is_replaced(
 
 
 def test_a_thread_gives_up_waiting_for_the_declarations_of_another(rabbit_vhost: Vhost, open_broker: Opener) -> None:
-    lock = DeclarationLock(open_broker(rabbit_vhost.url(), timeout_s=SHORT_S).publish_connection)
+    lock = DeclarationLock(open_broker(rabbit_vhost.url(), timeout_s=0.05).publish_connection)
 
     with lock, ThreadPoolExecutor(1) as threads, pytest.raises(StoreUnavailable, match="waiting for other threads"):
         threads.submit(lock.__enter__).result()
+
+
+def test_threads_do_not_wait_in_turn_for_a_declaration_that_times_out(
+    rabbit_vhost: Vhost, node: NodeRelay, open_broker: Opener
+) -> None:
+    client = open_broker(rabbit_vhost.url(port=node.port), timeout_s=2 * SHORT_S)
+    eventually(lambda: sends(client))
+    node.endless_queue = b"new"
+
+    with ThreadPoolExecutor(3) as threads:
+        calls = [threads.submit(client.publish, [Message("a", "t", "new", b"{}", b"[]")]) for _ in range(3)]
+
+    assert sum("another thread failed" in str(call.exception()) for call in calls) == 2
+
+
+def test_a_slow_server_gets_more_than_one_timeout_for_the_declarations_of_all_threads(
+    rabbit_vhost: Vhost, node: NodeRelay, open_broker: Opener
+) -> None:
+    client = open_broker(rabbit_vhost.url(port=node.port), timeout_s=2 * SHORT_S)
+    eventually(lambda: sends(client))
+    node.declaration_s = SHORT_S / 2
+    messages = [Message("a", "t", f"new-{number}", b"{}", b"[]") for number in range(5)]
+
+    with ThreadPoolExecutor(2) as threads:
+        list(threads.map(client.publish, [messages] * 2))
+
+    assert [len(rabbit_vhost.look(message.queue)) for message in messages] == [2] * 5
+
+
+def test_a_delayed_task_goes_to_its_queue_if_the_delay_queues_are_not_created_in_time(
+    rabbit_vhost: Vhost, node: NodeRelay, open_broker: Opener
+) -> None:
+    client = open_broker(rabbit_vhost.url(port=node.port), timeout_s=2 * SHORT_S)
+    eventually(lambda: sends(client))
+    node.endless_queue = b"celery_delayed_"
+
+    client.publish([Message("later", "t", "q", b"{}", b"[]", eta_at=time.time() + 3600)])
+
+    assert rabbit_vhost.look("q")[-1].properties["correlation_id"] == "later"
+
+
+def test_a_send_does_not_need_the_scratch_queue(rabbit_vhost: Vhost, node: NodeRelay, open_broker: Opener) -> None:
+    rabbit_vhost.declare("q", x_queue_type="quorum")
+    url = rabbit_vhost.url(port=node.port)
+    client = open_broker(url, timeout_s=2 * SHORT_S, entities=Entities(missing_kind="quorum"))
+    node.endless_queue = b"celeriac.scratch."
+
+    assert sends(client)
 
 
 def test_a_publisher_with_one_url_reconnects_if_no_channel_confirms(

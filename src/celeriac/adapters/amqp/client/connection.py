@@ -141,6 +141,11 @@ class AmqpConnection:
         """Whether a resource alarm blocks publishing on this connection."""
         return bool(self.blocked_by)
 
+    @property
+    def can_publish(self) -> bool:
+        """Whether the connection is open and not blocked. After a timeout, this means that only the request was slow."""
+        return self.is_open and not self.is_blocked
+
     # ---------------------------------------------------------------- reading
 
     def wait(self, awaited: PendingReply, deadline: float, leads: bool = True) -> bool:

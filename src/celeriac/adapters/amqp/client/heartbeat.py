@@ -129,11 +129,6 @@ class AdaptiveTimeout:
             self._reply_factor = 1
         return max(self._reply_timeout_s, min(_REPLY_MAX_S, self._reply_timeout_s * self._reply_factor))
 
-    def declaration_timeout_s(self, now: float) -> float:
-        """Return the timeout for a series of declarations: that of one reply where a caller relies on a fixed limit."""
-        factor = BATCH_TIMEOUT_FACTOR if self.grows else 1
-        return factor * self.reply_timeout_s(now)
-
     def record_timeout(self, now: float) -> None:
         """Double the reply timeout, if `grows`, after a live server missed it."""
         if self.grows:

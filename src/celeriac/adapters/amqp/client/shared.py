@@ -47,7 +47,7 @@ class _Caller(threading.local):
     """The state of the calling thread."""
 
     deadline = float("inf")
-    """The monotonic time after which it waits for no reply. Set by `DeclarationLock`."""
+    """The monotonic time after which it waits for no reply. Set by `DeclarationLock.briefly`."""
 
 
 class SharedAmqpConnection(AmqpConnection):
