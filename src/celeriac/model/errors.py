@@ -113,6 +113,8 @@ class BrokerUnavailable(OperationalError):
 
     Publishing again might run those tasks twice, so the caller decides. Celeriac never does it automatically.
     """
+    is_queue_full = False
+    """True if the broker works, and only a queue has no room for the messages at present."""
 
 
 class BrokerRejected(OperationalError):

@@ -15,6 +15,7 @@ from celeriac.logs import tasks
 from celeriac.model.errors import (
     BackendRejected,
     BrokerRejected,
+    BrokerUnavailable,
     ImproperlyConfigured,
     OperationalError,
 )
@@ -75,7 +76,7 @@ class Commit(Struct, frozen=True, gc=False):
     error: Exception | None = None
     """The error that prevented their commit."""
     is_unavailable: bool = False
-    """True if the store was unavailable, and False if it rejected the settlements."""
+    """True if the store was unavailable, and False if it rejected the settlements or a queue is full."""
 
 
 class _Refusal(Struct, frozen=True, gc=False):
@@ -130,8 +131,9 @@ class Committer:
     def commit(self, settlements: Sequence[Settlement], claim: Claim | None) -> Commit:
         """Commit the settlements, then delete the keys that they no longer need, and failures that no longer fit.
 
-        A settlement that the store rejects even without its payload is returned in `Commit.left`. One of
-        `UNAVAILABLE_ERRORS` is raised if the store is unavailable, possibly after part of the batch was written.
+        A settlement that the store rejects even without its payload is returned in `Commit.left`, as is one with a
+        follow-up for a full queue. One of `UNAVAILABLE_ERRORS` is raised if the store is unavailable, possibly after
+        part of the batch was written.
         """
         try:
             if self._one_step:
@@ -142,6 +144,10 @@ class Committer:
             if len(settlements) == 1 and claim is None:
                 return self._commit_rejected(settlements[0], exc)
             return self._one_by_one(settlements, claim)
+        except BrokerUnavailable as exc:
+            if not exc.is_queue_full or not any(map(self._unpublished, settlements)):
+                raise
+            return self._commit_around_full_queues(settlements, claim, exc)
         if settled.stale:
             log_dropped([one for one in settlements if one.receipt in settled.stale], tasks.LEASE_LOST)
         to_clean_up = [one for one in settlements if one.obsolete_keys or type(one.verdict) is Bury]
@@ -149,6 +155,40 @@ class Committer:
             self._delete_obsolete_keys(to_clean_up, settled)
             self._trim_failures(to_clean_up)
         return Commit(settled)
+
+    def full_queues(self, settlements: Sequence[Settlement]) -> set[str]:
+        """Return the queues that have yet to accept follow-ups of settlements in `Commit.left`."""
+        return {message.queue for one in settlements for message in self._unpublished(one)}
+
+    def _commit_around_full_queues(
+        self, settlements: Sequence[Settlement], claim: Claim | None, error: BrokerUnavailable
+    ) -> Commit:
+        """Commit the settlements that need no full queue, and leave the others for a retry.
+
+        It is not an outage: the node must go on taking messages, as it may be the one that has to make room.
+        """
+        full: set[str] = set()
+        waiting: list[Settlement] = []
+        ready: list[Settlement] = []
+        for one in settlements:
+            queues = self.full_queues([one])
+            is_waiting = bool(queues) and queues <= full
+            if not is_waiting:
+                try:
+                    self._publish_follow_ups([one])
+                except BrokerRejected:
+                    pass  # `commit` deals with it
+                except BrokerUnavailable as exc:
+                    if not exc.is_queue_full:
+                        raise
+                    error = exc
+                    full |= self.full_queues([one])
+                    is_waiting = True
+            (waiting if is_waiting else ready).append(one)
+        done = self.commit(ready, claim)
+        if not waiting:
+            return done
+        return replace(done, left=(*waiting, *done.left), error=done.error or error)
 
     def _trim_failures(self, settlements: Sequence[Settlement]) -> None:
         if self._trimmer is not None and any(type(one.verdict) is Bury and one.verdict.failed for one in settlements):

@@ -81,6 +81,8 @@ _LAST_COMMIT_S = 4.0  # less than the main process waits beyond the grace period
 _LAST_COMMIT_PAUSE_S = 0.05
 _REJECTED_RETRY_S = 1.0
 """Seconds between retries of settlements that the store rejects while accepting others."""
+_WAITING_MAX = 1000
+"""With this many settlements waiting for room in full queues, the node takes only messages that make room there."""
 _TAKE_BYTES = 1 << 20
 """The intended size of the bodies in one take. Larger takes block the server and the node, and overflow CPU caches."""
 _SMALL_BODY_BYTES = 1024
@@ -128,7 +130,7 @@ class BrokerConsumer:
         # Committing.
         self._pending: list[Settlement] = []
         self._rejected: Sequence[Settlement] = ()
-        """Settlements that the store rejects. Their messages stay leased."""
+        """Settlements that the store rejects, or whose follow-ups wait for room in a queue. Their messages stay leased."""
         self._rejected_retry_at = inf
         self._logged_rejection = ""
         self._confirm: set[Receipt] = set()
@@ -137,7 +139,9 @@ class BrokerConsumer:
         """Receipts of jobs that wait in their slots for `record_pending_starts`."""
 
         # Claiming.
+        self._all_queues = queues
         self._queues = queues
+        """Those of `_all_queues` that are claimed from at present."""
         self._state = QueueState.BUSY
         self._open_request = 0
         """The number of messages in the engine's unanswered request, or 0 if there is none."""
@@ -178,7 +182,9 @@ class BrokerConsumer:
 
     def status(self) -> ConsumerStatus:
         """Return what the consumer is doing. This may be called from any thread."""
-        return ConsumerStatus(self._queues, self._open_request > 0, self._delivered_at, is_connected=not self._retry_at)
+        return ConsumerStatus(
+            self._all_queues, self._open_request > 0, self._delivered_at, is_connected=not self._retry_at
+        )
 
     # ---------------------------------------------------------------- what the node asks for
 
@@ -193,6 +199,10 @@ class BrokerConsumer:
 
     def take_from(self, queues: tuple[str, ...]) -> None:
         """Replace the queues to consume from, which may be empty. Messages already taken stay with the node."""
+        self._all_queues = queues
+        self._switch_queues(self._usable_queues())
+
+    def _switch_queues(self, queues: tuple[str, ...]) -> None:
         self._stop_listening()
         self._queues = queues
         self.take_again()
@@ -277,6 +287,10 @@ class BrokerConsumer:
                 self._commit_and_claim(claim, now, events)
         except UNAVAILABLE_ERRORS as exc:
             self._back_off(now, exc)
+        if self._rejected or self._queues is not self._all_queues:
+            usable = self._usable_queues()
+            if usable != self._queues:
+                self._switch_queues(usable)
         self._schedule()
         return events
 
@@ -356,6 +370,13 @@ class BrokerConsumer:
         self._rejected_retry_at = inf
 
     # ---------------------------------------------------------------- claiming
+
+    def _usable_queues(self) -> tuple[str, ...]:
+        """Return the queues to claim from, so that the node does not collect outcomes without limit."""
+        if len(self._rejected) < _WAITING_MAX:
+            return self._all_queues
+        full = self._committer.full_queues(self._rejected)
+        return tuple(queue for queue in self._all_queues if queue in full) if full else self._all_queues
 
     def _next_claim(self) -> Claim | None:
         """Return what this step claims, or None if it has no reason to."""

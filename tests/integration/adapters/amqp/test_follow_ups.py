@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import selectors
 from collections import Counter
 
 import pytest
@@ -9,9 +10,11 @@ import pytest
 from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.redis.backend import RedisBackend
 from celeriac.adapters.sqlite.backend import SqliteBackend
+from celeriac.model.clock import SystemClock
 from celeriac.model.entities import Entities, Exchange, Queue
 from celeriac.model.errors import BackendUnavailable, BrokerUnavailable
 from celeriac.model.message import Ack, Message, Settlement
+from celeriac.worker.node import consumer
 from celeriac.worker.node.committer import Committer
 from support.waiting import eventually
 
@@ -26,6 +29,14 @@ def message(name, queue, **fields):
 
 def committer_of(broker):
     return Committer(broker, None, lambda action, text, **_: None)
+
+
+def left_for_full_queue(committer, settlements):
+    """Commit, and return the one settlement that has to wait."""
+    commit = committer.commit(settlements, None)
+    assert (len(commit.left), commit.is_unavailable) == (1, False)
+    assert "full" in str(commit.error)
+    return commit.left
 
 
 def take(broker, queue, is_enough):
@@ -138,9 +149,8 @@ def test_a_full_queue_does_not_make_other_parents_publish_again(rabbit_vhost, st
     broker.publish([message("filler", "full")])
     settlements, committer = finish_parents(broker, more=[message("late", "full")]), committer_of(broker)
     for _ in range(2):
-        with pytest.raises(BrokerUnavailable, match="full"):
-            committer.commit(settlements, None)
-    assert len(broker.held("q")) == PARENTS
+        settlements = left_for_full_queue(committer, settlements)
+        assert [each.message.id for each in broker.held("q")] == ["2"]
     rabbit_vhost.take("full")
     committer.commit(settlements, None)
     assert not broker.held("q")
@@ -156,8 +166,7 @@ def test_more_follow_ups_than_a_queue_holds_each_arrive_once(rabbit_vhost, state
     members = [message(f"member-{number}", "full") for number in range(5)]
     settlements, committer, arrived = finish_parents(broker, more=members), committer_of(broker), []
     for _ in range(2):
-        with pytest.raises(BrokerUnavailable, match="full"):
-            committer.commit(settlements, None)
+        settlements = left_for_full_queue(committer, settlements)
         arrived += rabbit_vhost.take("full")
     committer.commit(settlements, None)
     arrived += rabbit_vhost.take("full")
@@ -170,8 +179,7 @@ def test_follow_ups_with_the_same_id_all_run_after_a_full_queue_has_refused_one(
     broker, other = (open_broker(rabbit_vhost.url(), state=state) for _ in range(2))
     broker.publish([message("filler", "full")])
     settlements, committer = finish_parents(broker, more=[message("twin", "full")] * 2), committer_of(broker)
-    with pytest.raises(BrokerUnavailable, match="full"):
-        committer.commit(settlements, None)
+    settlements = left_for_full_queue(committer, settlements)
     take(other, "full", lambda ids: ids == ["filler", "twin"])
     committer.commit(settlements, None)
     take(other, "full", lambda ids: ids == ["twin"])
@@ -228,3 +236,28 @@ def test_nothing_is_published_until_the_state_store_has_the_batch(rabbit_vhost, 
     assert not stored(rabbit_vhost)
     committer.commit(settlements, None)
     assert runs(broker) == Counter(CHILDREN)
+
+
+def test_a_node_with_too_many_waiting_follow_ups_takes_only_from_the_full_queue(rabbit_vhost, open_broker, monkeypatch):
+    monkeypatch.setattr(consumer, "_WAITING_MAX", 1)
+    rabbit_vhost.declare("full", x_max_length=1, x_overflow="reject-publish")
+    broker = open_broker(rabbit_vhost.url())
+    broker.publish([message("filler", "full")])
+    settlements = finish_parents(broker, more=[message("late", "full")])
+    broker.publish([message("other", "q")])
+    arrived = []
+
+    def step_until(name):
+        node.want(10)
+        for event in node.step():
+            arrived.extend(each.message.id for each in event.deliveries)
+        return name in arrived
+
+    with selectors.DefaultSelector() as selector:
+        node = consumer.BrokerConsumer(broker, committer_of(broker), ("q", "full"), selector, SystemClock(), print)
+        node.settle(settlements, ())
+        node.step()
+        assert (node.pending, node._queues) == (1, ("full",))
+        eventually(lambda: step_until("other"), WAIT_S)
+        node.close()
+    assert arrived[0] == "filler"

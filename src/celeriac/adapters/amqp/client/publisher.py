@@ -62,6 +62,7 @@ class Unroutable(ChannelRefused):
 class Nacked(StoreUnavailable):
     """The messages at the positions `nacked` were refused by their queues."""
 
+    is_queue_full = True
     nacked: Sequence[int] = ()
     unsent: Sequence[int] = ()
     """The positions of those, and of the messages that were routed to no queue. The rest of the call was stored."""
