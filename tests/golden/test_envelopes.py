@@ -75,7 +75,9 @@ def test_an_encoded_envelope_matches_the_one_that_celery_wrote(name, queue, raw)
         assert ours["properties"].pop("celeriac_task") == message.task, "headers of protocol 1 do not say it"
     assert list(ours) == list(told)
     told["properties"]["delivery_tag"] = "a-1"
-    told["properties"]["delivery_info"] = {"exchange": "", "routing_key": queue}
+    info = told["properties"]["delivery_info"]
+    routing_key = info["routing_key"] if info["exchange"] else queue
+    told["properties"]["delivery_info"] = {"exchange": info["exchange"] or "", "routing_key": routing_key}
     told["properties"]["priority"] = min(told["properties"]["priority"], 9)
     if told["properties"]["body_encoding"] != "base64":
         told["body"] = base64.b64encode(told["body"].encode()).decode()

@@ -242,7 +242,8 @@ def republish(producer: Connection, message: QueuedMessage, exchange: Any = None
     if isinstance(priority, int) and broker.facts.name != message.broker_name:
         # Redis and RabbitMQ report 0 for a message without a priority.
         priority = min(priority, _PRIORITY_MAX) or None
-    broker.publish([replace(original, queue=key, exchange=exchange, routing_key=exchange and key, priority=priority)])
+    moved = replace(original, queue=key, exchange=exchange, routing_key=exchange and key, routing=None)
+    broker.publish([replace(moved, priority=priority)])
 
 
 def migrate_task(

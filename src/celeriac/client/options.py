@@ -408,6 +408,7 @@ def _resolve_send_defaults(app: AppLike, name: str, task: TaskLike | None) -> Se
         queue=address.queue,
         exchange=address.exchange,
         routing_key=address.routing_key,
+        routing=address.routing,
         is_transient=address.is_transient,
         own=own,
         inherit_priority=bool(conf["task_inherit_parent_priority"]),

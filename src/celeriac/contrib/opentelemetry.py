@@ -9,6 +9,7 @@ from opentelemetry import context, propagate, trace  # pyright: ignore[reportMis
 
 from celeriac import __version__, signals, states
 from celeriac.app.task import Task
+from celeriac.model.context import queue_of_request
 from celeriac.wire.exceptions import shown_error
 
 __all__ = ["instrument"]
@@ -58,7 +59,7 @@ def _start_run(task: Task[Any, Any], **_: Any) -> None:
     request = task.request
     headers = {name: value for name, value in (request.headers or {}).items() if isinstance(value, str)}
     parent = propagate.extract(headers, context.get_current() if request.is_eager else None)
-    queue = (request.delivery_info or {}).get("routing_key")
+    queue = queue_of_request(request)
     span = _start_span("process", task.name, request.id, queue, context=parent, kind=trace.SpanKind.CONSUMER)
     span.set_attribute("celeriac.task.retries", request.retries)
     _runs.set((*_runs.get(), (span, context.attach(trace.set_span_in_context(span, parent)))))

@@ -247,3 +247,10 @@ def _decode(data: bytes, accept: Collection[str], bytes_max: int | None = REQUES
 def _as_text(value: Any) -> str:
     """Return the repr of a value that JSON cannot represent, such as a class, a function or a path."""
     return value if isinstance(value, str) else repr(value)
+
+
+def queue_of_task(task: Mapping[str, Any]) -> str | None:
+    """Return the queue of a task in a reply to ``inspect``. Celery's workers report only the routing key."""
+    info = task.get("delivery_info") or {}
+    queue = info.get("queue") or info.get("routing_key")
+    return None if queue is None else str(queue)

@@ -30,7 +30,7 @@ from celeriac.model.context import Context
 from celeriac.model.errors import CeleriacWarning
 from celeriac.model.introspection import signature_of
 from celeriac.model.iso import parse_iso
-from celeriac.model.message import strip_broker_headers
+from celeriac.model.message import Routing, strip_broker_headers
 from celeriac.model.run import Runnable
 
 _NONE: Mapping[str, Any] = {}
@@ -66,6 +66,8 @@ class SendDefaults(Struct, frozen=True, dict=True):
     origin: str = ""
     reply_to: str = ""
     body_bytes_max: int | None = None
+    routing: Routing | None = None
+    """The `Destination.routing` of a call without options."""
     exchange: str = ""
     """The exchange of a call without options. If empty, the call goes directly to `queue`."""
     routing_key: str = ""
@@ -80,7 +82,7 @@ class SendDefaults(Struct, frozen=True, dict=True):
         for name, value in self.options.items():
             if name in _FIELD_OF:
                 fields[_FIELD_OF[name]] = _CONVERTED[name](value) if name in _CONVERTED else value
-        address = Destination(self.queue, self.exchange, self.routing_key, self.is_transient)
+        address = Destination(self.queue, self.exchange, self.routing_key, self.is_transient, self.routing)
         return Call(**fields, **_delivery_fields(self.options, address))
 
     @cached_property
@@ -196,6 +198,7 @@ def _delivery_fields(chosen: Mapping[str, Any], address: Destination) -> dict[st
         "queue": address.queue,
         "exchange": address.exchange,
         "routing_key": address.routing_key,
+        "routing": address.routing,
         "priority": chosen.get("priority"),
         "properties": {**properties, "delivery_mode": TRANSIENT} if address.is_transient else properties,
         "stamped_headers": None if stamped is None else list(stamped),
@@ -297,7 +300,7 @@ def prepare_retry(
     call = prepare(defaults, args, kwargs, options, parent=None, now=now, new_id=lambda: fields.id)
     if keeps_queue:
         # Send it only to the original queue, because an exchange could route it to other queues too.
-        call = structs.replace(call, queue=fields.queue, exchange="", routing_key="")
+        call = structs.replace(call, queue=fields.queue, exchange="", routing_key="", routing=fields.routing)
     return structs.replace(
         call,
         id=fields.id,

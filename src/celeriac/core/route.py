@@ -11,6 +11,7 @@ from celeriac.core.options import TRANSIENT, delivery_mode_of, require_text
 from celeriac.model.entities import Entities, Exchange, Queue, exchange_of
 from celeriac.model.entities import queue_of as as_queue
 from celeriac.model.errors import ImproperlyConfigured, QueueNotFound
+from celeriac.model.message import Routing
 from celeriac.model.run import Runnable
 
 RouterFunction = Callable[..., Any]
@@ -40,6 +41,8 @@ class Destination(NamedTuple):
     routing_key: str = ""
     is_transient: bool = False
     """Whether the message may be lost when the broker restarts."""
+    routing: Routing | None = None
+    """The exchange and the routing key that have selected `queue`, on a broker without exchanges."""
 
 
 class Router:
@@ -121,6 +124,12 @@ class Router:
             if self._has_exchanges and found.name:
                 return self._to_exchange(found, queue, key, options)
             self._require_direct(found)
+            if found.name and key:
+                return self._without_exchange(queue, key, options)._replace(routing=Routing(found.name, str(key)))
+        return self._without_exchange(queue, key, options)
+
+    def _without_exchange(self, queue: Any, key: Any, options: Mapping[str, Any]) -> Destination:
+        """Return the destination of a call that names no exchange, or one that the broker does not have."""
         if queue is not None:
             return self._to_queue(self._known(queue), key, options)
         if key:
@@ -128,7 +137,7 @@ class Router:
             default = self._entities.default_exchange
             if self._has_exchanges and name is None and default.type != "direct":
                 return self._to_exchange(default, None, key, options)
-            if name is not None or exchange:
+            if name is not None or options.get("exchange"):
                 return self._to_queue(self._known(name or str(key)), None, options)
             # As in Celery, a routing key that matches no queue and has no exchange goes to the default queue.
         return self._to_queue(self._known(self.default_queue, is_named=False), None, options)
@@ -160,23 +169,24 @@ class Router:
         is_transient = self._transient(exchange, options)
         if exchange.type == "direct" or not exchange.name:
             return Destination(queue.name, is_transient=is_transient)
+        bound = next((each[1] for each in queue.all_bindings), "")
+        routing_key = str(key or queue.routing_key or bound)
         if not self._has_exchanges:
             if exchange.type == "fanout":
                 self._require_direct(exchange)
-            return Destination(queue.name, is_transient=is_transient)
-        bound = next((each[1] for each in queue.all_bindings), "")
-        return Destination(
-            queue.alias or queue.name, exchange.name, str(key or queue.routing_key or bound), is_transient
-        )
+            return Destination(queue.name, is_transient=is_transient, routing=Routing(exchange.name, routing_key))
+        return Destination(queue.alias or queue.name, exchange.name, routing_key, is_transient)
 
     def _to_exchange(self, exchange: Exchange, queue: Any, key: Any, options: Mapping[str, Any]) -> Destination:
         is_transient = self._transient(exchange, options)
         named = None if queue is None else self._known(queue)
+        has_key = bool(key)
         key = str(key or (named.routing_key if named is not None else self._entities.default_routing_key))
-        if exchange.type == "direct":
-            bound = self._entities.bound(exchange.name, key)
-            if bound is not None:
-                return Destination(bound.name, is_transient=is_transient)
+        bound = self._entities.bound(exchange.name, key) if exchange.type == "direct" else None
+        if bound is not None and not has_key:
+            # As in Celery, a direct exchange is used only together with a routing key.
+            return Destination(bound.name, is_transient=is_transient)
+        named = named or bound
         label = key if named is None else named.name
         return Destination(label or exchange.name, exchange.name, key, is_transient)
 

@@ -12,7 +12,7 @@ from typing import Any, Union
 from msgspec import Struct
 
 from celeriac.model.canvas import Node
-from celeriac.model.message import Priority
+from celeriac.model.message import Priority, Routing
 
 Signature = Mapping[str, Any]
 """A signature in its wire form: ``task, args, kwargs, options, subtask_type, immutable``."""
@@ -72,6 +72,8 @@ class Call(Struct, frozen=True, gc=False, kw_only=True):
     lane: str = ""
     ordered: bool = False
     """See `Message.lane` and `Message.ordered`."""
+    routing: Routing | None = None
+    """See `Message.routing`."""
 
 
 class RequestFields(Struct, frozen=True, gc=False):
@@ -118,6 +120,8 @@ class RequestFields(Struct, frozen=True, gc=False):
     """The version of the message protocol: 1 or 2."""
     lane: str = ""
     """The lane that the broker has delivered the message from."""
+    routing: Routing | None = None
+    """The exchange and the routing key that the sender used, or None if it named only the queue."""
 
     @property
     def is_linked(self) -> bool:

@@ -266,6 +266,14 @@ def _time_limits(source: _Source) -> tuple[float | None, float | None]:
     )
 
 
+def queue_of_request(context: Context) -> str | None:
+    """Return the queue that a request came from. The routing key names it only if the sender used no exchange."""
+    source: _Source | None = context.__dict__.get("_source")
+    if source is not None and source.fields.routing is not None:
+        return source.fields.queue
+    return (context.delivery_info or {}).get("routing_key")
+
+
 def time_limits_of(context: Context) -> tuple[float | None, float | None]:
     """Return the `soft_time_limit` and the `time_limit` of a message's context, faster than its attributes do."""
     return _time_limits(context.__dict__["_source"])
@@ -278,9 +286,10 @@ def environment_of(context: Context) -> RunEnvironment:
 
 
 def _delivery_info(source: _Source) -> dict[str, Any]:
+    exchange, routing_key = source.fields.routing or ("", source.fields.queue)
     return {
-        "exchange": "",
-        "routing_key": source.fields.queue,
+        "exchange": exchange,
+        "routing_key": routing_key,
         "priority": source.fields.priority,
         "redelivered": source.redelivered,
     }

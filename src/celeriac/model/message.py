@@ -44,6 +44,13 @@ def strip_broker_headers(headers: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
+class Routing(NamedTuple):
+    """The exchange and the routing key that a message was sent with."""
+
+    exchange: str
+    routing_key: str
+
+
 class Message(Struct, frozen=True, gc=False, array_like=True):
     """An encoded task message, as a broker stores and delivers it.
 
@@ -81,6 +88,18 @@ class Message(Struct, frozen=True, gc=False, array_like=True):
     ordered: bool = False
     """Whether the lane delivers one message at a time. It is the same for all messages of a lane, and they have no
     priority."""
+    routing: Routing | None = None
+    """What has selected `queue`, or None if the sender named only the queue. A broker keeps it but does not route by it.
+
+    A message that was published to an `exchange` is delivered with this instead, so that a copy goes to one queue only.
+    """
+
+
+def routing_of(message: Message) -> Routing:
+    """Return the exchange and the routing key of a message as `delivery_info` shows them."""
+    if message.exchange:
+        return Routing(message.exchange, message.routing_key)
+    return message.routing or Routing("", message.queue)
 
 
 class Receipt(NamedTuple):

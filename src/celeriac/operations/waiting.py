@@ -314,7 +314,7 @@ class Move(_WaitingAction):
         if message.ordered and not self._can_keep_order:
             warnings[_ORDERED] += 1
             return "keep"
-        return replace(message, queue=self._to, exchange="", routing_key="")
+        return replace(message, queue=self._to, exchange="", routing_key="", routing=None)
 
     def _warnings_about(self, message: Message) -> Iterator[str]:
         if self._warning:

@@ -9,6 +9,7 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
+from celeriac.control.messages import queue_of_task
 from celeriac.control.worker_registry import LOST_S, WorkerRecord, WorkerRegistry
 from celeriac.model.errors import ImproperlyConfigured, InvalidArgument, NotFound
 from celeriac.model.progress import Progress
@@ -203,7 +204,7 @@ def _active_task(worker: str, task: dict[str, Any]) -> ActiveTask:
         id=text("id"),
         name=text("name"),
         worker=worker,
-        queue=(task.get("delivery_info") or {}).get("routing_key"),
+        queue=queue_of_task(task),
         args=text("args"),
         kwargs=text("kwargs"),
         started_at=task.get("time_start"),

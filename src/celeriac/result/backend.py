@@ -15,7 +15,7 @@ from celeriac.adapters.table import backend_row
 from celeriac.client.encrypted_calls import is_encrypted_run
 from celeriac.client.protocols import AppLike
 from celeriac.model import states
-from celeriac.model.context import Context, get_current_run
+from celeriac.model.context import Context, get_current_run, queue_of_request
 from celeriac.model.errors import DecodeError, NoEffectWarning, TaskRevokedError
 from celeriac.model.hidden import hides_all
 from celeriac.model.message import Record
@@ -100,7 +100,7 @@ def make_record_head(app: AppLike, task_id: str, request: Any) -> RecordHead:
         request = _context_like(request)
     extended = None
     if request is not None and conf["result_extended"]:
-        queue = (request.delivery_info or {}).get("routing_key")
+        queue = queue_of_request(request)
         extended = ExtendedFields(
             name=str(request.task),
             args=request.args or (),

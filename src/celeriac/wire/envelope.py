@@ -27,7 +27,7 @@ from msgspec.structs import replace
 
 from celeriac.model.errors import BrokerRejected, DecodeError
 from celeriac.model.history import Cause, after
-from celeriac.model.message import LANE_CHARS_MAX, Message, Priority
+from celeriac.model.message import LANE_CHARS_MAX, Message, Priority, Routing, routing_of
 from celeriac.wire.envelope_parts import (
     COUNT_MAX,
     RESERVED,
@@ -151,7 +151,7 @@ def encode_envelope(message: Message, *, tag: str, reply_to: str = "") -> bytes:
         own = _celeriac_properties(message, headers)
         if properties:
             first, routing, properties = _merge_properties(first, routing, properties)
-    if message.exchange:
+    if message.exchange or message.routing:
         routing = routing.replace(_direct_route(message.queue), _exchange_route(message), 1)
     if eta is not None and not math.isfinite(eta):
         raise BrokerRejected(f"eta_at is {eta!r}, which is not a valid time")
@@ -209,8 +209,9 @@ def _direct_route(queue: str) -> bytes:
 
 def _exchange_route(message: Message) -> bytes:
     """Encode the delivery info of a message published to an exchange."""
-    exchange = _text("exchange", message.exchange)
-    key = _text("routing_key", message.routing_key)
+    routing = routing_of(message)
+    exchange = _text("exchange", routing.exchange)
+    key = _text("routing_key", routing.routing_key)
     return b'"exchange": %b, "routing_key": %b' % (exchange, key)
 
 
@@ -347,6 +348,7 @@ def decode_envelope(raw: bytes, queue: str) -> Envelope:
         priority=number if 0 < number <= PRIORITY_MAX else None,
         eta_at=eta_at,
         reply_to=sent.reply_to,
+        routing=Routing(info.exchange, info.routing_key) if info.exchange else None,
     )
     if strict.lane is not None:
         message = _in_lane(message, raw)
@@ -446,6 +448,7 @@ def _envelope(parts: EnvelopeFields, raw: bytes, queue: str) -> Envelope:
         eta_at=eta_at,
         reply_to=parts.reply_to,
         properties=parts.properties,
+        routing=Routing(parts.exchange, parts.routing_key) if parts.exchange else None,
     )
     return Envelope(
         message=message if mark is None else _in_lane(message, raw),

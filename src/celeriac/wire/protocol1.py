@@ -68,6 +68,7 @@ def encode_call(call: Call, serializer: Serializer | None = None) -> Message:
         routing_key=call.routing_key,
         lane=call.lane,
         ordered=call.ordered,
+        routing=call.routing,
     )
 
 
@@ -173,6 +174,7 @@ def decode_request(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -
         properties=decode_mapping("properties", message.properties),
         protocol=1,
         lane=message.lane,
+        routing=message.routing,
     )
 
 

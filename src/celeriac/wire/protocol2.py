@@ -101,8 +101,8 @@ def encode_call(call: Call, serializer: Serializer | None = None, protocol: int 
     headers = _encode_headers(call, compression)
     eta = call.eta
     return Message(
-        id=call.id,
-        task=call.task,
+        call.id,  # positional, because more than 15 keywords make a call several times as slow
+        call.task,
         queue=call.queue,
         headers=headers,
         body=body,
@@ -116,6 +116,7 @@ def encode_call(call: Call, serializer: Serializer | None = None, protocol: int 
         routing_key=call.routing_key,
         lane=call.lane,
         ordered=call.ordered,
+        routing=call.routing,
     )
 
 
@@ -446,6 +447,7 @@ def _request(
         fields.lang or "",
         2,
         message.lane,
+        message.routing,
     )
 
 

@@ -163,7 +163,11 @@ def test_a_call_goes_straight_to_a_queue_on_a_direct_exchange():
     assert sent(app, queue="beta") == ("b", "", "")
     assert sent(app, routing_key="key-of-a") == ("a", "", "")
     assert sent(app, routing_key="key-of-none") == ("celery", "", "")
-    assert sent(app, exchange="main", routing_key="key-of-a") == ("a", "", "")
+
+
+def test_a_call_that_names_a_direct_exchange_and_a_key_is_published_there():
+    app = make_app(task_queues=[Queue("a", Exchange("main"), routing_key="key-of-a")])
+    assert sent(app, exchange="main", routing_key="key-of-a") == ("a", "main", "key-of-a")
 
 
 def test_a_call_to_a_queue_on_another_exchange_is_published_there():

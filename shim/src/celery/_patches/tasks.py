@@ -13,7 +13,7 @@ from celeriac._state import get_current_app
 from celeriac.app.base import Celeriac
 from celeriac.client.options import FROM_SETTINGS
 from celeriac.model.canvas import as_signatures
-from celeriac.model.context import Context
+from celeriac.model.context import Context, queue_of_request
 from celeriac.model.message import strip_broker_headers
 from celery._attributes import derived, extends
 from celery._state import RequestStack
@@ -141,7 +141,7 @@ class _Task:
         request = self.request if request is None else request
         delivery = request.delivery_info or {}
         options = request.as_execution_options()
-        options.update(queue=queue or delivery.get("routing_key"), priority=delivery.get("priority"), origin=None)
+        options.update(queue=queue or queue_of_request(request), priority=delivery.get("priority"), origin=None)
         given = {name: value for name, value in options.items() if value is not None}
         args, kwargs = request.args if args is None else args, request.kwargs if kwargs is None else kwargs
         return self.signature(args, kwargs, {**given, **extra})

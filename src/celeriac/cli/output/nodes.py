@@ -9,6 +9,7 @@ from typing import Any
 from rich.text import Text
 
 from celeriac.cli.output.tables import Display, count, format_duration, shorten, table
+from celeriac.control.messages import queue_of_task
 
 _CALL_MAX = 80
 """Maximum length of displayed arguments; ``--json`` shows them in full."""
@@ -57,7 +58,7 @@ def show_tasks(display: Display, tasks: Iterable[Mapping[str, Any]], running: bo
             Text(format_duration(display.now - started_at) if started_at else "-"),
             Text(str(task.get("worker_pid") or "-")),
         ]
-        queue = str((task.get("delivery_info") or {}).get("routing_key", ""))
+        queue = queue_of_task(task) or ""
         cells = [Text(str(task["hostname"])), Text(str(task["id"]), no_wrap=True), _call(task), Text(shorten(queue))]
         rows.add_row(*cells, *(age if running else ()))
     display.console.print(rows)
@@ -73,7 +74,7 @@ def show_scheduled(display: Display, entries: Iterable[Mapping[str, Any]]) -> No
     for entry in entries:
         task = entry["request"]
         due_s = datetime.fromisoformat(str(entry["eta"])).timestamp() - display.now
-        queue = str((task.get("delivery_info") or {}).get("routing_key", ""))
+        queue = queue_of_task(task) or ""
         when = f"in {format_duration(due_s)}" if due_s > 0 else "now"
         rows.add_row(Text(when), Text(str(task["id"]), no_wrap=True), _call(task), Text(shorten(queue)))
     display.console.print(rows)

@@ -16,7 +16,7 @@ from msgspec import Struct
 from celeriac.core.engine.events import Now
 from celeriac.core.engine.state import EngineState, InFlightJob
 from celeriac.model.entities import Exchange, Queue
-from celeriac.model.message import Delivery, Head, Message, PeekedMessage, history_of
+from celeriac.model.message import Delivery, Head, Message, PeekedMessage, history_of, routing_of
 from celeriac.model.policy import EnginePolicy
 from celeriac.model.urls import parse_url
 
@@ -125,12 +125,14 @@ def _described(head: Head, message: Message, node: str) -> dict[str, Any]:
 
 def _delivery_info(message: Message, redelivered: bool) -> dict[str, Any]:
     priority = message.priority
-    return {
-        "exchange": "",
-        "routing_key": message.queue,
+    routing = routing_of(message)
+    info = {
+        "exchange": routing.exchange,
+        "routing_key": routing.routing_key,
         "priority": priority if isinstance(priority, int) else _PRIORITIES.get(priority, 0),
         "redelivered": redelivered,
     }
+    return info if message.routing is None else {**info, "queue": message.queue}
 
 
 def scheduled_info(waiting: PeekedMessage, head: Head, node: str) -> dict[str, Any]:

@@ -18,7 +18,7 @@ from typing import Any
 from celeriac.logs.errors import log_server_error
 from celeriac.model.entities import queue_of
 from celeriac.model.errors import CeleriacError, DecodeError
-from celeriac.model.message import Ack, Bury, Delivery, Message, Receipt, Release, Settlement, Verdict
+from celeriac.model.message import Ack, Bury, Delivery, Message, Receipt, Release, Settlement, Verdict, routing_of
 from celeriac.model.ports import Broker
 from celeriac.runtime.throttle import LogOnce
 from celeriac.wire.headers import decode_mapping
@@ -64,8 +64,7 @@ class ReceivedMessage:
         self.content_encoding = message.content_encoding
         self.delivery_tag = delivery.receipt.key
         self.delivery_info: Mapping[str, Any] = {
-            "exchange": message.exchange,
-            "routing_key": message.routing_key or message.queue,
+            **routing_of(message)._asdict(),
             "priority": message.priority,
             "redelivered": delivery.redelivered,
         }
