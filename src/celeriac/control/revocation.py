@@ -25,7 +25,13 @@ def can_revoke_waiting(broker: Broker) -> bool:
 
     Otherwise the REVOKED result is written only when a node takes the task.
     """
-    return broker.facts.cancels and broker.facts.admin_sees_all
+    finds_delayed = broker.admin is not None and broker.admin.finds_delayed
+    return broker.facts.cancels and (broker.facts.admin_sees_all or finds_delayed)
+
+
+def depths_for_revoking(admin: BrokerAdmin) -> Sequence[Depth]:
+    """Return the depths that `free_lanes` and `unclaimed_unfinished_ids` need: none if tasks are found by their ids."""
+    return () if admin.finds_delayed else admin.depth()
 
 
 def free_lanes(broker: Broker, depths: Sequence[Depth], ids: Sequence[str]) -> None:
@@ -58,7 +64,7 @@ def unclaimed_unfinished_ids(
     task can no longer start because it is cancelled. A result is written before its claim is released, so the claims
     must be read before the records, and `depths` after the cancellation.
     """
-    wanted = set(ids)
+    wanted = set(admin.find_delayed(ids) if admin.finds_delayed else ids)
     for depth in depths:
         if not depth.claimed:
             continue

@@ -20,7 +20,7 @@ from celeriac.client.journal_views import JournalView, find_journal
 from celeriac.client.journals import revoke_durable_tasks
 from celeriac.control.client import NO_REPLY_TTL_S, request_replies, send_request
 from celeriac.control.messages import Request
-from celeriac.control.revocation import can_revoke_waiting, free_lanes, unclaimed_unfinished_ids
+from celeriac.control.revocation import can_revoke_waiting, depths_for_revoking, free_lanes, unclaimed_unfinished_ids
 from celeriac.history import TaskRun
 from celeriac.history.runs import CAUSE_TEXTS
 from celeriac.model.errors import CeleriacError, InvalidArgument, NotFound, TaskRevokedError
@@ -390,7 +390,7 @@ class TaskOperations:
             for start in range(0, len(ids), _IDS_PER_REQUEST):
                 send(Request("revoke", {"task_id": ids[start : start + _IDS_PER_REQUEST], **options}))
         if can_revoke_waiting(broker):
-            depths = broker.admin.depth()
+            depths = depths_for_revoking(broker.admin)
             free_lanes(broker, depths, ids)
             self._write_revoked(broker.admin, depths, [task_id for task_id in ids if task_id not in begun])
 

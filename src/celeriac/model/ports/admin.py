@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
+from typing import ClassVar
 
 from celeriac.model.message import DeadLetter, Depth, MessageState, PeekedMessage
 
 
 class BrokerAdmin(ABC):
     """The part `Broker.admin`: queue administration, used by tools."""
+
+    finds_delayed: ClassVar[bool] = False
+    """Whether a broker without ``facts.admin_sees_all`` can tell by their ids which tasks are delayed."""
 
     @abstractmethod
     def depth(self, queues: Sequence[str] = ()) -> Sequence[Depth]:
@@ -104,6 +108,10 @@ class BrokerAdmin(ABC):
             ids: The task ids.
             keep_s: Seconds to keep the mark after the message has left the store, or from now if there is no message.
         """
+
+    def find_delayed(self, ids: Sequence[str]) -> Sequence[str]:
+        """Return those of `ids` whose messages are certainly not due yet. Empty without `finds_delayed`."""
+        return ()
 
     def count_consumers(self, queue: str) -> int | None:
         """Return the number of consumers, 0 for a queue that does not exist, or None if the server cannot count them."""

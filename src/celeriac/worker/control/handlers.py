@@ -14,7 +14,7 @@ from msgspec import Struct, to_builtins
 from msgspec.structs import replace
 
 from celeriac.control.commands import BadArguments
-from celeriac.control.revocation import can_revoke_waiting, free_lanes, unclaimed_unfinished_ids
+from celeriac.control.revocation import can_revoke_waiting, depths_for_revoking, free_lanes, unclaimed_unfinished_ids
 from celeriac.core.engine.effects import FinalState
 from celeriac.core.engine.events import RateLimitChanged, TasksCancelled, TimeLimitsChanged
 from celeriac.core.limits import rate_interval_s
@@ -459,7 +459,7 @@ class CommandHandlers:
         if not can_revoke_waiting(self._broker):
             return
         backend = self._backend
-        depths = admin.depth()
+        depths = depths_for_revoking(admin)
         free_lanes(self._broker, depths, ids)
         if backend is None:
             return
