@@ -29,6 +29,7 @@ from celeriac.adapters.amqp.dead_letters import (
     StoredDeadLetter,
     dead_queue,
 )
+from celeriac.adapters.amqp.delayed_ids import DelayedIds
 from celeriac.adapters.amqp.topology import AmqpTopology
 from celeriac.adapters.base.state import BrokerState
 from celeriac.model.message import DeadLetter, Depth, MessageState, PeekedMessage
@@ -54,6 +55,7 @@ class BrokerComponents(Protocol):
     consume_topology: AmqpTopology
     publish_topology: AmqpTopology
     state: BrokerState
+    delayed_ids: DelayedIds
     wakeups: AmqpWakeups
     dead_keep_s: float
 
@@ -85,6 +87,8 @@ _NEVER_SCANNED = _ParkedScan(0, frozenset(), 0.0, 0.0)
 
 class AmqpAdmin(BrokerAdmin):
     """The administration of queues and dead letters. Thread-safe."""
+
+    finds_delayed = True
 
     def __init__(self, broker: BrokerComponents) -> None:
         self._broker = broker
@@ -166,6 +170,10 @@ class AmqpAdmin(BrokerAdmin):
         for dead_queue_name in self._dead_letter_queues(None if server_name is None else [server_name]):
             self._browser.visit(dead_queue_name, collect)
         return [letter for _, _, letter in sorted(newest, reverse=True)]
+
+    def find_delayed(self, ids: Sequence[str]) -> Sequence[str]:
+        """Return those of `ids` that the state store knows not to be due."""
+        return self._broker.delayed_ids.find(ids)
 
     def count_consumers(self, queue: str) -> int:
         """Return the number of consumers of a queue, 0 if it does not exist."""

@@ -27,6 +27,7 @@ from celeriac.adapters.amqp.consumer.hold_queues import HoldQueues
 from celeriac.adapters.amqp.consumer.node import NodeConsumer
 from celeriac.adapters.amqp.consumer.pull import PullConsumer
 from celeriac.adapters.amqp.consumer.push import PushConsumer
+from celeriac.adapters.amqp.consumer.rejections import Rejections, exchange_of_policy
 from celeriac.adapters.amqp.consumer.relay import HoldRelay
 from celeriac.adapters.amqp.consumer.republish import Republisher
 from celeriac.adapters.amqp.consumer.settle import AmqpSettler
@@ -34,6 +35,7 @@ from celeriac.adapters.amqp.consumer.unacked import UnackedDelivery, UnackedTabl
 from celeriac.adapters.amqp.consumer.wakeups import AmqpWakeups
 from celeriac.adapters.amqp.dead_letters import DeadLetterQueues
 from celeriac.adapters.amqp.dedupe import Deduplicator
+from celeriac.adapters.amqp.delayed_ids import DelayedIds
 from celeriac.adapters.amqp.delays import DueTimes
 from celeriac.adapters.amqp.topology import AmqpTopology
 from celeriac.adapters.base.errors import STORE_ERRORS
@@ -78,6 +80,7 @@ class AmqpBroker(Broker):
         options: The connection options of `AmqpAddress`, and:
 
             - ``amqp_relay_s``, ``amqp_relay_running_s``, ``amqp_hold_ttl_s``: the timing of hold queues, in seconds.
+            - ``amqp_dead_letter_exchange``, ``amqp_dead_letter_routing_key``: what a policy sets for the queues.
             - ``queue_type`` ("classic" or "quorum"), ``queue_max_priority``: for queues that the app does not declare.
             - ``entities``: the app's queues and exchanges.
             - ``state``: a `StateBackend` for cancellations, pauses and deduplication.
@@ -112,6 +115,7 @@ class AmqpBroker(Broker):
         self.state = BrokerState(self._store)
         self._dead = DeadLetterQueues(self.publish_connection, self.publish_topology)
         self._due_times = DueTimes()
+        self.delayed_ids = DelayedIds(self._store)
         self._known: dict[str, None] = {}
         self._is_open = False
         self.topology = self.consume_topology
@@ -146,12 +150,16 @@ class AmqpBroker(Broker):
         dispatcher = DeliveryDispatcher(table, secrets.token_hex(6))
         dispatcher.must_claim = self._store is not None
         deduplicator = Deduplicator(self._store)
-        copies = Republisher(self.publisher, self.publish_topology, deduplicator, self._dead, self.dead_keep_s)
+        copies = Republisher(
+            self.publisher, self.publish_topology, deduplicator, self._dead, self.dead_keep_s, self.delayed_ids
+        )
         self._table = table
         self._dispatcher = dispatcher
         self._deduplicator = deduplicator
         self._copies = copies
-        self._settler = AmqpSettler(table, dispatcher, copies)
+        self._settler = AmqpSettler(
+            table, dispatcher, copies, Rejections(self.publisher, exchange_of_policy(self._options))
+        )
         self._push = PushConsumer(self.consume_connection, table, dispatcher, self.consume_topology)
         self._pull = PullConsumer(self.consume_connection, table, dispatcher, self.consume_topology)
         ttl_s = float(self._options.get("amqp_hold_ttl_s") or _HOLD_TTL_S)
@@ -274,6 +282,7 @@ class AmqpBroker(Broker):
             self._note_published(published)
 
     def _note_published(self, messages: Sequence[Message]) -> None:
+        self.delayed_ids.add(messages)
         for message in messages:
             if message.queue not in self._known:
                 self._known[message.queue] = None
@@ -399,6 +408,10 @@ class AmqpBroker(Broker):
                 inbound.sync(timeout_s)
 
     # ---------------------------------------------------------------- Crash counting and maintenance
+
+    def report_slots(self, slots: int) -> None:
+        """Record the size of the worker, for the consumers whose window cannot grow."""
+        self._push.slots = slots
 
     def report_running(self, keys: Sequence[int]) -> None:
         """Record the running deliveries, so that each counts a crash if this process dies."""

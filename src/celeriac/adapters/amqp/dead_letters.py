@@ -24,6 +24,7 @@ from celeriac.adapters.amqp.codec.properties import decode_properties, encode_pr
 from celeriac.adapters.amqp.declare import REFUSED_S, DeclareQueue, Declarer
 from celeriac.adapters.amqp.dedupe import unclaimed_copy
 from celeriac.adapters.amqp.header_limit import CONTENT_HEAD
+from celeriac.adapters.amqp.messages.deaths import TRANSIT_PREFIXES
 from celeriac.adapters.amqp.messages.headers import DEATHS
 from celeriac.adapters.amqp.messages.marks import DeliveryMarks
 from celeriac.adapters.amqp.messages.tasks import copy_properties, decode_message, encode_message
@@ -31,7 +32,7 @@ from celeriac.adapters.amqp.topology import AmqpTopology
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected
 from celeriac.model.entities import NAME_BYTES_MAX
 from celeriac.model.errors import DecodeError, EncodeError
-from celeriac.model.message import DeadLetter, Message
+from celeriac.model.message import DeadLetter, Message, Routing
 
 PARKED = "celeriac.parked"
 """The queue in which messages from all queues wait for a worker that knows their task."""
@@ -43,8 +44,6 @@ _HEADER_BYTES_MAX = 126_000
 """A content header must fit one frame, which is 131,072 bytes by default."""
 _KEEP_MS_MAX = (1 << 32) - 1
 """The server's maximum time to live, about 49 days. A dead letter with a longer retention never expires."""
-_TRANSIT_PREFIXES = ("celery_delayed_", "celeriac.")
-"""Name prefixes of queues that messages only pass through."""
 
 _REASON = "x-celeriac-reason"
 _BURIED_AT = "x-celeriac-buried-at"
@@ -97,7 +96,14 @@ def dead_queue(queue: str) -> str:
 # ------------------------------------------------------------------------------------------------------ making copies
 
 
-def dead_copy(queue: str, header: bytes, body: bytes, death_info: DeadLetterInfo, keep_s: float | None) -> Outgoing:
+def dead_copy(
+    queue: str,
+    header: bytes,
+    body: bytes,
+    death_info: DeadLetterInfo,
+    keep_s: float | None,
+    routing: Routing | None = None,
+) -> Outgoing:
     """Build the dead-letter copy of a message from `queue`, to be kept for `keep_s` seconds (None: forever).
 
     Never raises for a malformed message: unreadable properties are rebuilt from the parts that could be decoded.
@@ -113,7 +119,7 @@ def dead_copy(queue: str, header: bytes, body: bytes, death_info: DeadLetterInfo
         _QUEUE: queue,
     }
     try:
-        properties = copy_properties(header, marks, headers)
+        properties = copy_properties(header, marks, headers, routing=routing)
     except (EncodeError, DecodeError):
         known, _ = encode_message(arrival.message, marks)
         properties = copy_properties(CONTENT_HEAD + known, marks, headers)
@@ -191,7 +197,7 @@ def _last_death(table: Mapping[str, Any]) -> Mapping[str, Any]:
 
 def _death_queue(table: Mapping[str, Any]) -> str:
     queue = _text(_last_death(table).get("queue"))
-    return "" if queue.startswith(_TRANSIT_PREFIXES) else queue
+    return "" if queue.startswith(TRANSIT_PREFIXES) else queue
 
 
 def _death_reason(table: Mapping[str, Any]) -> str:

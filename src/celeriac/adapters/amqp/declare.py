@@ -187,6 +187,14 @@ REFUSED_S = 60.0
 """How long an optional queue that the user may not declare is done without, before it is declared again."""
 
 
+class DeadLetterExchange(NamedTuple):
+    """Where the server sends the messages that a queue's consumers reject."""
+
+    name: str
+    routing_key: str | None = None
+    """None if a message keeps its own."""
+
+
 class KnownQueue(NamedTuple):
     """The actual properties of a queue on the server, regardless of which client declared it."""
 
@@ -199,6 +207,10 @@ class KnownQueue(NamedTuple):
     """Whether the server deletes the queue and its messages when, or soon after, it has no consumer."""
     consumer_arguments: Mapping[str, Any] = {}
     """The arguments for basic.consume on this queue."""
+    is_single_active: bool = False
+    """Whether the server delivers to one consumer only, and turns to another when that one is cancelled."""
+    dead_letter_exchange: DeadLetterExchange | None = None
+    """The one in the queue's arguments. AMQP does not show one that a policy sets."""
 
 
 class Declarer:
@@ -275,7 +287,7 @@ class Declarer:
     @property
     def has_quorum_priorities(self) -> bool:
         """Whether the quorum queues of this server have priorities."""
-        return _version(self._connection.server) >= _QUORUM_PRIORITIES_VERSION
+        return server_version(self._connection.server) >= _QUORUM_PRIORITIES_VERSION
 
     def counts(self, names: Sequence[str]) -> list[replies.DeclareOk]:
         """Return the message and consumer counts of each queue. Raises a store error, also for a missing queue."""
@@ -345,7 +357,7 @@ class Declarer:
         untyped = [
             declaration for declaration in found if _TYPE not in declaration.arguments and not declaration.passive
         ]
-        if not untyped or _version(self._connection.server) < _DEFAULT_TYPE_VERSION:
+        if not untyped or server_version(self._connection.server) < _DEFAULT_TYPE_VERSION:
             return list(found)
         asked = [declaration._replace(arguments={**declaration.arguments, _TYPE: "classic"}) for declaration in untyped]
         try:
@@ -448,7 +460,14 @@ def _as_known(entity: Queue, found: DeclareQueue) -> KnownQueue:
         limit if isinstance(limit, int) else 0,
         found.exclusive or found.auto_delete or entity.is_broadcast or _expires_soon(found.arguments),
         entity.consumer_arguments or {},
+        is_single_active=bool(found.arguments.get("x-single-active-consumer")),
+        dead_letter_exchange=_dead_letter_exchange(found.arguments),
     )
+
+
+def _dead_letter_exchange(arguments: Mapping[str, Any]) -> DeadLetterExchange | None:
+    name = arguments.get("x-dead-letter-exchange")
+    return None if name is None else DeadLetterExchange(name, arguments.get("x-dead-letter-routing-key"))
 
 
 def _expires_soon(arguments: Mapping[str, object]) -> bool:
@@ -457,6 +476,7 @@ def _expires_soon(arguments: Mapping[str, object]) -> bool:
     return isinstance(unused_ms, int) and unused_ms < _BUSY_MS_MAX
 
 
-def _version(server: Mapping[str, Any]) -> tuple[int, ...]:
+def server_version(server: Mapping[str, Any]) -> tuple[int, ...]:
+    """Return the major and the minor version in the properties of a server."""
     words = str(server.get("version", "")).split(".")
     return tuple(int(word) for word in words[:2] if word.isdigit())

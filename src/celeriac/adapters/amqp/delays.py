@@ -37,6 +37,12 @@ def delay_key(queue: str, delay_s: float) -> str:
     return ".".join(f"{seconds:0{LEVELS}b}") + "." + _key_suffix(queue)
 
 
+def key_before_delay(routing_key: str, queue: str) -> str | None:
+    """Return the key with which a Celery client has sent a delayed message, or None if it was addressed to `queue`."""
+    key = routing_key[_PREFIX_BYTES:]
+    return None if key == _key_suffix(queue) else key
+
+
 def entry_exchange(delay_s: float) -> str:
     """Return the exchange to publish to: that of the first level at which the message waits.
 

@@ -169,6 +169,9 @@ class Broker(StoreAdapter):
             BrokerUnavailable: The broker cannot be reached.
         """
 
+    def report_slots(self, slots: int) -> None:
+        """Record how many tasks this lease owner can run at once. A node calls this once, before it takes messages."""
+
     def register_owner(self, slot_table_bytes: int) -> SlotTableFile | None:
         """Register this process as a lease owner whose death other processes detect at once.
 

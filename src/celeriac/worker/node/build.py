@@ -145,6 +145,7 @@ def _make_context(
     scaled = replace(policy, reserve_s=policy.reserve_s * scale, hand_back_s=policy.hand_back_s * scale)
     state = new_state(scaled, host.policies)
     configure_limits(state.limits, facts, config.results.accept)
+    broker.report_slots(sum(each.target * each.policy.slots for each in state.pools.values()))
     return NodeContext(config, tasks, broker, backend, pool, state, SystemClock())
 
 

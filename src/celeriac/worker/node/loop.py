@@ -504,7 +504,8 @@ class Node:
         """Return the verdict for a failed task on a broker that keeps no failures."""
         policy = None if head is None else self._state.tasks.get(head.task)
         if policy is not None and policy.is_durable:
-            return replace(failure, failed=False)  # a dead letter, because it has to be resumed where it has failed
+            # A dead letter of our own, because it has to be resumed where it has failed.
+            return replace(failure, failed=False, by_task=False)
         return Ack()
 
     def _confirmed(self, committed: Committed) -> ev.Confirmed:

@@ -12,6 +12,7 @@ import pytest
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Outgoing
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
+from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.codec.fields import encode_table
 from celeriac.adapters.amqp.codec.frames import FRAME_MAX_DEFAULT
 from celeriac.adapters.amqp.codec.properties import Properties, encode_properties
@@ -61,6 +62,13 @@ def busy_with_a_backlog(opened: Opened) -> tuple[AmqpBroker, Delivery]:
     (got,) = taken(node)
     eventually(lambda: node._table.backlogs, 15)
     return node, got
+
+
+def add_busy_consumer(broker: AmqpBroker) -> None:
+    """Hold the next message in a consumer that takes no more. The only consumer of a quorum queue keeps its surplus."""
+    channel = broker.publish_connection.open_channel()
+    channel.call(methods.basic_qos(channel.number, 1), replies.BASIC_QOS_OK)
+    channel.call(methods.basic_consume(channel.number, "q", "busy"), replies.BASIC_CONSUME_OK)
 
 
 def found_before_the_end(node: AmqpBroker, name: str) -> Delivery:
@@ -126,6 +134,8 @@ def test_only_the_started_suspect_counts_a_crash_when_its_node_dies(opened: Open
 
 def test_a_released_suspect_still_needs_a_start_record(opened: Opened) -> None:
     first, second = opened(), opened()
+    send(second, ["held"])
+    add_busy_consumer(second)
     send(first, "a")
     taken(first)
     die(first)
@@ -148,6 +158,7 @@ def test_released_surplus_messages_stay_on_the_node_only_while_the_queue_has_a_b
 
 def test_a_node_that_stays_busy_returns_its_surplus_messages_despite_a_backlog(opened: Opened) -> None:
     node, got = busy_with_a_backlog(opened)
+    add_busy_consumer(opened())
     node.settle([Settlement(each.receipt, Release()) for each in taken(node, 5)])
     eventually(lambda: list(node._table.held) == [got.receipt.key], 15)
 

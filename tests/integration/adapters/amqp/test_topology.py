@@ -15,7 +15,7 @@ from celeriac import Binding, Broadcast, Exchange, Queue
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Outgoing
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.client.url import AmqpAddress
-from celeriac.adapters.amqp.declare import KnownQueue
+from celeriac.adapters.amqp.declare import DeadLetterExchange, KnownQueue
 from celeriac.adapters.amqp.delays import DELAY_S_MAX, DELIVERY, delay_key
 from celeriac.adapters.amqp.messages.tasks import encode_message
 from celeriac.adapters.amqp.topology import AmqpTopology, Route
@@ -135,9 +135,12 @@ def test_messages_for_many_queues_are_ready_in_one_step(connect: Callable[..., C
         ({"x_queue_type": "quorum"}, KnownQueue("q", "quorum")),
         (
             {"x_message_ttl": 60_000, "x_max_length": 5, "x_dead_letter_exchange": "dlx", "x_max_priority": 3},
-            KnownQueue("q", "classic", 3),
+            KnownQueue("q", "classic", 3, dead_letter_exchange=DeadLetterExchange("dlx")),
         ),
-        ({"x_single_active_consumer": True, "x_overflow": "reject-publish"}, KnownQueue("q", "classic")),
+        (
+            {"x_single_active_consumer": True, "x_overflow": "reject-publish"},
+            KnownQueue("q", "classic", is_single_active=True),
+        ),
         ({"durable": False, "auto_delete": True}, KnownQueue("q", "classic", needs_consumer=True)),
         # Its workers may all be busy for so long; and for this long none is.
         ({"x_expires": 600_000}, KnownQueue("q", "classic", needs_consumer=True)),

@@ -233,13 +233,15 @@ def test_headers_of_other_clients_with_every_type_are_read():
 # ----------------------------------------------------------------------------------------------------------- reading
 
 
-def test_death_and_delivery_count_headers_are_separated_from_task_headers():
-    deaths = [{"queue": "hold", "reason": "expired", "count": 2, "exchange": ""}, "odd", {"queue": 5}]
+@pytest.mark.parametrize(("queue", "is_shown"), [("celeriac.hold.w.q", False), ("wait", True)])
+def test_a_task_sees_no_header_of_the_server_but_the_deaths_in_the_owners_queues(queue, is_shown):
+    deaths = [{"queue": queue, "reason": "expired", "count": 2, "exchange": ""}, "odd", {"queue": 5}]
     counts = {"x-delivery-count": 4, "x-acquired-count": 5}  # as a quorum queue of RabbitMQ 4.3.5 redelivers
-    arrival = foreign({"task": "t", "id": "i", "x-death": deaths, "x-first-death-queue": "hold", **counts})
-    assert arrival.deaths == (DeathRecord("hold", "expired", 2), DeathRecord("5", "", 0))
+    arrival = foreign({"task": "t", "id": "i", "x-death": deaths, "x-first-death-queue": queue, **counts})
+    assert arrival.deaths == (DeathRecord(queue, "expired", 2), DeathRecord("5", "", 0))
     assert arrival.delivery_count == 4
-    assert json.loads(arrival.message.headers) == {"task": "t", "id": "i"}
+    shown = {"x-death": deaths[:1]} if is_shown else {}
+    assert json.loads(arrival.message.headers) == {"task": "t", "id": "i", **shown}
 
 
 def test_a_message_of_protocol_1_is_named_by_its_body_and_ours_by_itself():

@@ -43,6 +43,7 @@ _OPTION_NAMES = """
     queue_max_priority global_keyprefix
     lease_s connect_timeout_s timeout_s durability result_expires_s dead_expires_s result_backend heartbeat_s
     amqp_relay_s amqp_relay_running_s amqp_hold_ttl_s state entities result_persistent result_exchange result_exchange_type
+    amqp_dead_letter_exchange amqp_dead_letter_routing_key
     control_queue_ttl control_queue_expires control_queue_durable control_queue_exclusive
     event_queue_ttl event_queue_expires event_queue_durable event_queue_exclusive event_queue_prefix base_dir
 """

@@ -24,6 +24,8 @@ from heapq import heappop, heappush
 from itertools import takewhile
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from celeriac.adapters.amqp.client.channel import ChannelEnded
 from celeriac.adapters.amqp.client.errors import AmqpError
 from celeriac.adapters.amqp.codec.errors import ProtocolError
@@ -35,12 +37,19 @@ from celeriac.adapters.amqp.codec.replies import (
     ConsumeOk,
     read_method,
 )
-from celeriac.adapters.amqp.consumer.unacked import AmqpConsumer, InboundChannel, UnackedDelivery, UnackedTable
-from celeriac.adapters.amqp.delays import PREFIX
+from celeriac.adapters.amqp.consumer.unacked import (
+    AmqpConsumer,
+    InboundChannel,
+    QueueFeed,
+    UnackedDelivery,
+    UnackedTable,
+)
+from celeriac.adapters.amqp.delays import PREFIX, key_before_delay
 from celeriac.adapters.amqp.messages.marks import NO_MARKS, DeliveryMarks
 from celeriac.adapters.amqp.messages.tasks import DecodedDelivery, decode_message
 from celeriac.model.entities import NAME_BYTES_MAX
 from celeriac.model.history import CAUSES, Cause, after
+from celeriac.model.message import Message, Routing
 
 HOLD_PREFIX = "celeriac.hold."
 FRONT_PREFIX = "celeriac.front."
@@ -247,7 +256,7 @@ class DeliveryDispatcher:
         held = UnackedDelivery(
             key=self.table.new_key(),
             attempt=1,
-            message=arrival.message,
+            message=_with_routing(arrival.message, delivery, consumer.feed) if delivery.exchange else arrival.message,
             marks=arrival.marks,
             header=delivery.header,
             inbound=inbound,
@@ -390,11 +399,21 @@ class DeliveryDispatcher:
             ready = self.table.ready.get(queue)
             if not ready or queue in paused:
                 continue
-            for _ in range(min(limit - len(taken), len(ready))):
+            available = self._count_in_turn(ready) if ready[0].consumer.feed.is_single_active else len(ready)
+            for _ in range(min(limit - len(taken), available)):
                 held = ready.popleft()
                 held.is_handed_out = True
                 taken.append(held)
         return taken
+
+    def _count_in_turn(self, ready: deque[UnackedDelivery]) -> int:
+        """Return how many ready deliveries of a queue have arrived before the first that still waits for its claim."""
+        queue = ready[0].message.queue
+        unclaimed = [held.key for held in self.table.held.values() if held.needs_claim and held.message.queue == queue]
+        if not unclaimed:
+            return len(ready)
+        first = min(unclaimed)
+        return sum(1 for _ in takewhile(lambda held: held.key < first, ready))
 
     def _dispatch_due(self, wall: float) -> None:
         """Dispatch the kept deliveries that are due at the Unix time `wall`."""
@@ -475,6 +494,16 @@ def _update_consumer(inbound: InboundChannel, reply: object) -> None:
     elif consumer.feed.consumer is consumer:
         consumer.feed.consumer = None
         consumer.feed.was_cancelled = True
+
+
+def _with_routing(message: Message, delivery: Deliver | GetOk, feed: QueueFeed) -> Message:
+    """Return a message that has come through an exchange, with the routing that its sender has used."""
+    if not delivery.exchange.startswith(PREFIX):
+        return replace(message, routing=Routing(delivery.exchange, delivery.routing_key))
+    key = key_before_delay(delivery.routing_key, feed.task_queue)
+    if key is None or message.routing is not None:
+        return message
+    return replace(message, routing=Routing(feed.exchange, key))
 
 
 def _needs_claim(held: UnackedDelivery, disposition: Disposition, owner: str | None) -> bool:

@@ -63,7 +63,8 @@ class FrontQueues:
         now = time.monotonic()
         with self._declaring:
             until, pause_s = self._backoff.get(task_queue, (0.0, _REDECLARE_S / 2))
-            if feed.needs_consumer or not self._dispatcher.is_node or now < until:
+            # A standby must not fetch the tasks of a queue that has a single active consumer.
+            if feed.needs_consumer or feed.is_single_active or not self._dispatcher.is_node or now < until:
                 return False
             if now < self._declared_until.get(task_queue, 0.0):
                 return True
@@ -148,6 +149,7 @@ class FrontQueues:
         feed.task_queue = task_feed.task_queue
         feed.source = front_queue_name(task_feed.task_queue)
         feed.kind = "quorum"
+        feed.dead_letter_exchange = task_feed.dead_letter_exchange
         try:
             answers = inbound.channel.calls(
                 [(methods.basic_get(inbound.channel.number, feed.source), replies.BASIC_GET_OK)] * count

@@ -95,6 +95,7 @@ class HoldQueues:
             feed = QueueFeed(task_feed.queue, task_feed.ready)
             feed.task_queue = task_queue
             feed.kind = task_feed.kind
+            feed.dead_letter_exchange = task_feed.dead_letter_exchange
             feed.is_hold = True
             feed.source = hold_queue_name(self._dispatcher.instance, task_queue)
         try:

@@ -101,6 +101,8 @@ _BUSY_S = 0.25
 
 _OWNER_CHECK_S = 0.25
 """How often to check whether a missing previous owner has reconnected."""
+_IN_TURN_RELAYS = 30
+"""A single active consumer relays reserved deliveries this many times later: by default, a third of consumer_timeout."""
 _WAIT_STEP_S = 1.0
 _UNRECORDED_S = 5.0
 """How long suspects run without a start record after a copy failed. Each attempt may stall the node for seconds."""
@@ -369,10 +371,16 @@ class NodeConsumer:
         old = self._relay.old(time.monotonic() - self.relay_s)
         running = [held for held in old if held.is_running or held.key in self._running]
         waiting = [held for held in old if not (held.is_running or held.key in self._running)]
+        waiting = [held for held in waiting if not self._keeps_place(held)]
         if running:
             self._relay.move(running, is_running=True)
         if waiting:
             self._relay.move(waiting, is_running=False)
+
+    def _keeps_place(self, held: UnackedDelivery) -> bool:
+        """Return whether an old delivery stays in its queue, where a standby would find it in its turn."""
+        is_reserved = held.consumer.feed.is_single_active and not held.is_handed_out
+        return is_reserved and time.monotonic() < held.received_at + _IN_TURN_RELAYS * self.relay_s
 
     def _apply_pauses(self) -> None:
         """Cancel the consumers of paused queues and release their deliveries; restart those of resumed queues."""

@@ -9,11 +9,18 @@ from __future__ import annotations
 WINDOW_MAX = 65_535
 """The largest prefetch count. The field has two bytes, and 0 means unlimited."""
 _UNTAKEN_MAX = 512
+_FIXED_PER_SLOT = 4
+"""Celery's default prefetch."""
 
 
 def first_window(demand: int, consumers: int) -> int:
     """Return a new consumer's window: its share of the demand. Earlier deliveries do not count against it."""
     return _bounded(-(-max(1, demand) // max(1, consumers)))
+
+
+def fixed_window(slots: int, has_priorities: bool) -> int:
+    """Return the window of a consumer that is never replaced, in a worker that runs `slots` tasks at once."""
+    return _bounded(slots if has_priorities else slots * _FIXED_PER_SLOT)
 
 
 def grown_window(window: int, unacked: int, held: int, demand: int, is_quick: bool) -> int | None:

@@ -89,10 +89,7 @@ class PullConsumer:
                 feed = self._feeds.setdefault(queue, QueueFeed(queue, self._table.ready.setdefault(queue, deque())))
         if feed.epoch != self._connection.epoch or self._connection.epoch == 0:
             known = self._topology.declare_for_consuming(queue)
-            feed.task_queue = known.name
-            feed.source = known.name
-            feed.kind = known.kind
-            feed.arguments = known.consumer_arguments
+            feed.describe(known, self._topology.entities.queue(queue).main_exchange.name)
             feed.epoch = self._connection.epoch
         return feed
 

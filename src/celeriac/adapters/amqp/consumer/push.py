@@ -4,13 +4,17 @@ Each queue has its own channel, so a refused consumer, which closes its channel,
 Deliveries stay unacknowledged until they are settled, so the windows limit how much a node holds at once. Deliveries
 that are not taken for a while are requeued, after their consumers are cancelled so that the server does not push them
 again. While the queue has a backlog no other node is idle, and they stay for a few seconds: requeueing costs a copy on
-a quorum queue and creates a suspect on a classic one.
+a quorum queue and creates a suspect on a classic one. The copy goes to the end, so the deliveries of a quorum queue also
+stay while it has no other consumer.
+
+The consumer of a queue with a single active consumer is neither cancelled nor replaced, as a standby would take over.
 """
 
 from __future__ import annotations
 
 import itertools
 import logging
+import threading
 import time
 from collections import deque
 from collections.abc import Sequence
@@ -20,7 +24,7 @@ from celeriac.adapters.amqp.client.errors import ChannelRefused
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.consumer.dispatch import DeliveryDispatcher
-from celeriac.adapters.amqp.consumer.prefetch import first_window, grown_window, may_subscribe
+from celeriac.adapters.amqp.consumer.prefetch import first_window, fixed_window, grown_window, may_subscribe
 from celeriac.adapters.amqp.consumer.unacked import (
     AmqpConsumer,
     InboundChannel,
@@ -29,6 +33,7 @@ from celeriac.adapters.amqp.consumer.unacked import (
     UnackedTable,
     acknowledge,
 )
+from celeriac.adapters.amqp.declare import Declarer
 from celeriac.adapters.amqp.topology import AmqpTopology
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreUnavailable
 
@@ -40,6 +45,9 @@ _SHORT_TASK_RATIO = 4
 """Tasks count as short if one in this many of a window's deliveries was settled within `_QUICK_S`."""
 _KEPT_S = 3.0
 """How long a surplus delivery may wait for a free slot while its queue has a backlog."""
+_COUNTS = 3
+_RECOUNT_S = 0.01
+"""How often, and how far apart, other consumers must be counted before deliveries give up their place for them."""
 _CONSUMERS_MAX = 200
 _CONSUMER_KEPT_S = 60.0
 """How long after its start a cancelled consumer is remembered, for deliveries still in flight."""
@@ -66,6 +74,8 @@ class PushConsumer:
         self.feeds: dict[str, QueueFeed] = {}
         self.paused: frozenset[str] = frozenset()
         """Queues from which nothing is taken at present."""
+        self.slots = 1
+        """How many tasks the node can run at once."""
         self.front_inbound: InboundChannel | None = None
         """The channel on which front queues are polled."""
         self._table = table
@@ -73,6 +83,8 @@ class PushConsumer:
         self._topology = topology
         self._numbers = itertools.count(1)
         self._rotation = 0
+        self._declarer = Declarer(connection)
+        self._counting = threading.Lock()
 
     # ---------------------------------------------------------------- taking
 
@@ -165,7 +177,7 @@ class PushConsumer:
                 if now >= feed.retry_at and self._has_capacity(feed, is_quick=False):
                     feed.is_changing = True
                     plan.append((feed, first_window(demand, len(queues))))
-            elif consumer.unacked >= consumer.window and not feed.ready:
+            elif consumer.unacked >= consumer.window and not feed.ready and not feed.is_single_active:
                 is_quick = now - consumer.began_at < _QUICK_S
                 # A node that scans past a full pool fills windows just as quickly, but completes nothing.
                 has_short_tasks = (self._table.settled - consumer.settled_before) * _SHORT_TASK_RATIO >= consumer.window
@@ -192,7 +204,8 @@ class PushConsumer:
         for feed, window in plan:
             try:
                 self._ensure_declared(feed)
-                self._start_consumer(feed, window)
+                fixed = fixed_window(self.slots, feed.has_priorities)
+                self._start_consumer(feed, fixed if feed.is_single_active else window)
             except (ChannelRefused, StoreMisconfigured) as exc:
                 error = exc
                 feed.retry_at = time.monotonic() + _RETRY_S
@@ -223,12 +236,7 @@ class PushConsumer:
             feed.epoch = -1
         if feed.epoch != self.connection.epoch:
             known = self._topology.declare_for_consuming(feed.queue)
-            feed.task_queue = known.name
-            feed.source = known.name
-            feed.kind = known.kind
-            feed.has_priorities = known.max_priority > 0
-            feed.arguments = known.consumer_arguments
-            feed.needs_consumer = known.needs_consumer
+            feed.describe(known, self._topology.entities.queue(feed.queue).main_exchange.name)
             feed.epoch = self.connection.epoch
 
     def discard_stalled_channels(self) -> None:
@@ -306,7 +314,7 @@ class PushConsumer:
 
         Args:
             queues: The queues to drain, or None for all that have or may receive surplus.
-            keep_recent: Keep recent deliveries of queues with a backlog.
+            keep_recent: Keep recent deliveries of queues with a backlog, and those that would lose their place in vain.
         """
         with self._table.lock:
             self.process_incoming()
@@ -326,10 +334,37 @@ class PushConsumer:
         for inbound, consumer in over:
             if inbound is not None and inbound.channel.is_open:
                 inbound.channel.send(methods.basic_cancel(inbound.channel.number, consumer.tag, nowait=True))
+        if keep_recent:
+            feeds = [feed for feed in feeds if feed.kind != "quorum" or self._is_shared(feed)]
         with self._table.lock:
             self.process_incoming()
             surplus = [held for feed in feeds for held in self._take_unwanted(feed, keep_recent)]
         return sorted(surplus, key=lambda held: held.sort_key)
+
+    def _is_shared(self, feed: QueueFeed) -> bool:
+        """Return whether another process could take the surplus of a quorum queue. Raises StoreUnavailable."""
+        inbound = feed.inbound
+        if inbound is None or not (feed.ready or self._dispatcher.isolated):
+            return False
+        # An acknowledgement or a cancellation that is under way makes one of our consumers look like another's.
+        for _ in range(_COUNTS):
+            own = self._count_own_consumers(inbound)
+            try:
+                inbound.sync()
+                with self._counting:
+                    total = self._declarer.counts([feed.task_queue])[0].consumers
+            except ChannelRefused:  # the queue was deleted
+                return True
+            if total <= max(own, self._count_own_consumers(inbound)):
+                return False
+            time.sleep(_RECOUNT_S)
+        return True
+
+    def _count_own_consumers(self, inbound: InboundChannel) -> int:
+        """Count the consumers on a channel as a quorum queue does: a cancelled one lasts while it has deliveries."""
+        with self._table.lock:
+            self.process_incoming()
+            return sum(1 for each in inbound.consumers.values() if each.unacked or each.feed.consumer is each)
 
     def _take_unwanted(self, feed: QueueFeed, keep_recent: bool) -> list[UnackedDelivery]:
         isolated = self._dispatcher.isolated
@@ -380,6 +415,7 @@ def _may_have_surplus(feed: QueueFeed) -> bool:
     consumer = feed.consumer
     return (
         not feed.needs_consumer
+        and not feed.is_single_active
         and not feed.is_changing
         and (bool(feed.ready) or (consumer is not None and consumer.unacked < consumer.window))
     )

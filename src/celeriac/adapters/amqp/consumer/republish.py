@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from enum import Enum
 from itertools import repeat
 
 from msgspec import Struct
@@ -18,6 +19,7 @@ from celeriac.adapters.amqp.consumer.dispatch import EARLY_S, front_queue_name
 from celeriac.adapters.amqp.consumer.unacked import UnackedDelivery
 from celeriac.adapters.amqp.dead_letters import DeadLetterInfo, DeadLetterQueues, dead_copy
 from celeriac.adapters.amqp.dedupe import Deduplicator, Parent, follow_copies
+from celeriac.adapters.amqp.delayed_ids import DelayedIds
 from celeriac.adapters.amqp.header_limit import fit_headers
 from celeriac.adapters.amqp.messages.marks import DeliveryMarks
 from celeriac.adapters.amqp.messages.tasks import amqp_priority, copy_properties, encode_message
@@ -51,6 +53,16 @@ class CopyRequest(Struct, frozen=True):
     """Whether the copy is made only to let the server hold a message that is not due yet."""
 
 
+class CopyResult(Enum):
+    """What came of a `CopyRequest`."""
+
+    STORED = 1
+    SUPERSEDED = 2
+    """No copy was made, because another copy of the message takes precedence."""
+    REFUSED = 3
+    """The task queue is full."""
+
+
 class Republisher:
     """A publisher of new messages and copies. Thread-safe; its methods block on the server."""
 
@@ -61,12 +73,14 @@ class Republisher:
         deduplicator: Deduplicator,
         dead: DeadLetterQueues,
         dead_keep_s: float,
+        delayed_ids: DelayedIds,
     ) -> None:
         self._publisher = publisher
         self._topology = topology
         self._deduplicator = deduplicator
         self._dead = dead
         self._dead_keep_s = dead_keep_s
+        self._delayed_ids = delayed_ids
 
     def publish(self, messages: Sequence[Message], marks: Sequence[DeliveryMarks | None] = ()) -> None:
         """Publish new messages, each with its `marks` if given.
@@ -154,14 +168,22 @@ class Republisher:
                 second.maybe_sent = second.maybe_sent or len(unsent) < len(items)
                 raise
 
-    def move(self, moves: Sequence[CopyRequest]) -> list[str | None]:
-        """Publish copies and return their copy ids. Raises StoreUnavailable, BrokerRejected.
-
-        None stands for a copy that was not made because another copy of the message takes precedence.
-        """
+    def move(self, moves: Sequence[CopyRequest]) -> list[CopyResult]:
+        """Publish copies and return what came of each. Raises StoreUnavailable, BrokerRejected."""
         names = self.copy_ids(moves)
-        self.send(moves, names)
-        return names
+        results = [CopyResult.SUPERSEDED if name is None else CopyResult.STORED for name in names]
+        try:
+            self.send(moves, names)
+        except Nacked as exc:
+            sent = [at for at, name in enumerate(names) if name is not None]
+            refused = [sent[at] for at in exc.unsent]
+            if any(moves[at].death_info is not None or moves[at].only_delays for at in refused):
+                raise
+            for at in refused:
+                results[at] = CopyResult.REFUSED
+        # The sender of an early message may be Celery, which records nothing.
+        self._delayed_ids.add([move.held.message for move in moves if move.only_delays])
+        return results
 
     def copy_ids(self, moves: Sequence[CopyRequest]) -> list[str | None]:
         """Return the id of each copy, or None for a copy that must not be made. Raises StoreUnavailable."""
@@ -198,7 +220,7 @@ class Republisher:
         message = held.message
         task_queue = held.consumer.feed.task_queue
         if move.death_info is not None:
-            return dead_copy(task_queue, held.header, message.body, move.death_info, self._dead_keep_s)
+            return dead_copy(task_queue, held.header, message.body, move.death_info, self._dead_keep_s, message.routing)
         history = after(held.history, move.cause)
         marks = DeliveryMarks(
             attempts=held.attempt,
@@ -219,7 +241,7 @@ class Republisher:
             delayed = replace(_addressed_to_task_queue(held), eta_at=eta_at)
             (route,) = self._topology.routes((delayed,), now, must_delay=move.only_delays)
         try:
-            properties = copy_properties(held.header, marks, eta_at=until)
+            properties = copy_properties(held.header, marks, eta_at=until, routing=message.routing)
         except (EncodeError, DecodeError):
             # The original properties are unusable, so encode them from the decoded message.
             properties, _ = encode_message(replace(message, eta_at=eta_at), marks)

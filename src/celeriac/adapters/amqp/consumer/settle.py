@@ -3,18 +3,22 @@
 The server requeues a message of a classic queue at its old position. A quorum queue counts such returns, and RabbitMQ 4
 drops a message after twenty of them, so there a copy is published to the end instead. A copy is also used whenever
 something must be recorded: an interrupted run, a delay, or a dead letter. The copy of an interrupted task bypasses a
-backlog (`celeriac.adapters.amqp.consumer.front_queues`).
+backlog (`celeriac.adapters.amqp.consumer.front_queues`). A message that its task has rejected is rejected on the server
+too (`celeriac.adapters.amqp.consumer.rejections`).
 """
 
 from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 
+from msgspec.structs import replace
+
 from celeriac.adapters.amqp.consumer.dispatch import DeliveryDispatcher, Disposition
-from celeriac.adapters.amqp.consumer.republish import CopyRequest, Republisher
+from celeriac.adapters.amqp.consumer.rejections import Rejections
+from celeriac.adapters.amqp.consumer.republish import CopyRequest, CopyResult, Republisher
 from celeriac.adapters.amqp.consumer.unacked import (
     UnackedDelivery,
     UnackedTable,
@@ -34,7 +38,10 @@ log = logging.getLogger("celeriac.amqp")
 class AmqpSettler:
     """The component that applies verdicts to deliveries. Thread-safe."""
 
-    def __init__(self, table: UnackedTable, dispatcher: DeliveryDispatcher, copies: Republisher) -> None:
+    def __init__(
+        self, table: UnackedTable, dispatcher: DeliveryDispatcher, copies: Republisher, rejections: Rejections
+    ) -> None:
+        self._rejections = rejections
         self._table = table
         self._dispatcher = dispatcher
         self._copies = copies
@@ -168,32 +175,65 @@ class AmqpSettler:
             self._acknowledge(acked)
 
     def _copy_or_requeue(self, others: Sequence[tuple[UnackedDelivery, Verdict]]) -> list[UnackedDelivery]:
-        """Publish the copies that the verdicts need and requeue the rest. Return the deliveries to acknowledge."""
+        """Publish the copies that the verdicts need, and requeue or reject. Return the deliveries to acknowledge."""
         back: list[UnackedDelivery] = []
+        done: list[UnackedDelivery] = []
         moves: list[CopyRequest] = []
+        rejected = {held for held, verdict in others if isinstance(verdict, Bury) and verdict.by_task}
         for held, verdict in others:
-            feed = held.consumer.feed
-            is_unchanged = verdict is not _LATER and verdict == _UNSTARTED and not held.needs_copy
-            # After a crash, a requeued message would be taken for one that was started yet again.
-            if is_unchanged and feed.kind == "classic" and not feed.is_hold and not held.crashes:
+            if held in rejected:
+                self._rejections.forward(held)
+            if held in rejected and not self._rejections.needs_dead_letter(held):
+                done.append(held)
+            elif _is_unchanged(held, verdict) and _keeps_place(held):
                 back.append(held)
             else:
-                moves.append(_copy_request(held, verdict, has_backlog=feed.task_queue in self._table.backlogs))
-        if moves:
-            names = self._copies.move(moves)
-            # Where another copy takes precedence, requeue this one: it is redelivered in case the other is not held.
-            back += [move.held for move, name in zip(moves, names, strict=True) if name is None]
-            moves = [move for move, name in zip(moves, names, strict=True) if name is not None]
-        if back:
-            with self._table.lock:
-                for held in back:
-                    if not held.is_suspect:
-                        self._table.note_returned(held)
-            for inbound, tags in tags_by_channel((held.inbound, held.tag) for held in back).items():
-                # A closed channel has already requeued its deliveries.
-                with suppress(*STORE_ERRORS):
-                    inbound.requeue(tags)
-        return [move.held for move in moves]
+                has_backlog = held.consumer.feed.task_queue in self._table.backlogs
+                moves.append(_copy_request(held, verdict, has_backlog=has_backlog))
+        verdicts = dict(others)
+        for move, result in zip(moves, self._copies.move(moves) if moves else (), strict=True):
+            if result is CopyResult.STORED:
+                done.append(move.held)
+            elif result is CopyResult.REFUSED and not _is_unchanged(move.held, verdicts[move.held]):
+                self._keep_refused(move)
+            else:
+                # A superseded message is redelivered in case the other copy is not held.
+                back.append(move.held)
+        self._requeue(back)
+        to_reject = {held for held in done if held in rejected and held.is_in_task_queue}
+        self._reject(to_reject)
+        return [held for held in done if held not in to_reject]
+
+    def _keep_refused(self, move: CopyRequest) -> None:
+        """Keep a delivery in the process, with all that its copy would have recorded, because its queue is full."""
+        held = move.held
+        with self._table.lock:
+            self._table.restore(held)
+            held.is_handed_out = False
+            held.is_start_recorded = False
+            held.needs_copy = True
+            held.crashes = move.crashes
+            held.history = after(held.history, move.cause)
+            held.attempt += 1
+            held.redelivered = True
+            held.message = replace(held.message, eta_at=time.time() + move.after_s)
+            self._dispatcher.keep(held)
+
+    def _requeue(self, back: Sequence[UnackedDelivery]) -> None:
+        with self._table.lock:
+            for held in back:
+                if not held.is_suspect:
+                    self._table.note_returned(held)
+        for inbound, tags in tags_by_channel((held.inbound, held.tag) for held in back).items():
+            # A closed channel has already requeued its deliveries.
+            with suppress(*STORE_ERRORS):
+                inbound.requeue(tags)
+
+    def _reject(self, rejected: Collection[UnackedDelivery]) -> None:
+        for inbound, tags in tags_by_channel((held.inbound, held.tag) for held in rejected).items():
+            # The server delivers the messages of a closed channel again.
+            with suppress(*STORE_ERRORS):
+                inbound.reject(tags)
 
     def _acknowledge(self, done: Sequence[UnackedDelivery]) -> None:
         with self._table.lock:
@@ -210,6 +250,18 @@ _LATER = Release()
 def _is_plain_release(verdict: Verdict) -> bool:
     """Return whether the verdict allows immediate redelivery without counting a crash."""
     return isinstance(verdict, Release) and not verdict.crashed and verdict.after_s <= 0
+
+
+def _is_unchanged(held: UnackedDelivery, verdict: Verdict) -> bool:
+    """Return whether a delivery goes back with nothing to record."""
+    # After a crash, a requeued message would be taken for one that was started yet again.
+    return verdict is not _LATER and verdict == _UNSTARTED and not held.needs_copy and not held.crashes
+
+
+def _keeps_place(held: UnackedDelivery) -> bool:
+    """Return whether the server requeues an unchanged delivery, instead of a copy going to the end."""
+    feed = held.consumer.feed
+    return not feed.is_hold and (feed.kind == "classic" or feed.is_single_active)
 
 
 def _count_start(held: UnackedDelivery, verdict: Verdict) -> None:

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from celeriac.adapters.amqp.client.channel import AmqpChannel, ChannelEvent
 from celeriac.adapters.amqp.codec import methods
+from celeriac.adapters.amqp.declare import DeadLetterExchange, KnownQueue
 from celeriac.adapters.amqp.messages.headers import normalize_header_order
 from celeriac.adapters.amqp.messages.marks import DeliveryMarks
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
@@ -88,11 +89,14 @@ class QueueFeed:
     __slots__ = (
         "arguments",
         "consumer",
+        "dead_letter_exchange",
         "epoch",
+        "exchange",
         "has_priorities",
         "inbound",
         "is_changing",
         "is_hold",
+        "is_single_active",
         "kind",
         "needs_consumer",
         "queue",
@@ -123,6 +127,11 @@ class QueueFeed:
         """The epoch of the connection on which the queue is known to exist."""
         self.kind = "classic"
         self.has_priorities = False
+        self.exchange = ""
+        """The exchange that the app binds the task queue to."""
+        self.dead_letter_exchange: DeadLetterExchange | None = None
+        self.is_single_active = False
+        """Whether cancelling the consumer would hand the queue to a standby."""
         self.ready = ready
         """Deliveries that have not been taken yet. Shared by all feeds of a task queue."""
         self.unacked = 0
@@ -137,6 +146,18 @@ class QueueFeed:
         """The monotonic time at which to retry after a refusal."""
         self.was_cancelled = False
         """Whether the server cancelled the consumer, because the queue was deleted or its node is down."""
+
+    def describe(self, known: KnownQueue, exchange: str) -> None:
+        """Take over the properties of the task queue, which the app binds to `exchange`."""
+        self.task_queue = known.name
+        self.source = known.name
+        self.kind = known.kind
+        self.has_priorities = known.max_priority > 0
+        self.arguments = known.consumer_arguments
+        self.needs_consumer = known.needs_consumer
+        self.is_single_active = known.is_single_active
+        self.dead_letter_exchange = known.dead_letter_exchange
+        self.exchange = exchange
 
 
 class AmqpConsumer:
@@ -216,12 +237,19 @@ class InboundChannel:
 
     def requeue(self, tags: Sequence[int]) -> None:
         """Return deliveries to their original position in the queue. Raises as `acknowledge`."""
+        self._nack(tags, requeue=True)
+
+    def reject(self, tags: Sequence[int]) -> None:
+        """Remove deliveries, for the queue's dead-letter exchange if it has one. Raises as `acknowledge`."""
+        self._nack(tags, requeue=False)
+
+    def _nack(self, tags: Sequence[int], *, requeue: bool) -> None:
         with self.lock:
             top, alone = self.tags.done(list(tags))
             number = self.channel.number
             if top:
-                self._unsent.append(methods.basic_nack(number, top, multiple=True))
-            self._unsent += [methods.basic_nack(number, tag) for tag in alone]
+                self._unsent.append(methods.basic_nack(number, top, multiple=True, requeue=requeue))
+            self._unsent += [methods.basic_nack(number, tag, requeue=requeue) for tag in alone]
             self._send()
 
 
@@ -288,6 +316,8 @@ class UnackedDelivery(Struct, gc=False, eq=False):
     """Earlier starts of its task (see `celeriac.model.history`)."""
     needs_copy: bool = False
     """Whether the task was started here without an outcome. Only a copy can carry that back to the server."""
+    is_forwarded: bool = False
+    """Whether a copy has reached the dead-letter exchange of its queue."""
     lineage: str | None = None
     """The token from which the copy ids of follow-ups derive; None until they are first published."""
 
@@ -295,6 +325,12 @@ class UnackedDelivery(Struct, gc=False, eq=False):
     def identity(self) -> tuple[Message, str]:
         """The key for detecting duplicates. It includes the queue, as an exchange may route a message to several."""
         return replace(self.message, queue=self.consumer.feed.task_queue), self.marks.copy
+
+    @property
+    def is_in_task_queue(self) -> bool:
+        """Whether the currently held copy has come from the task queue, and not from a hold or front queue."""
+        feed = self.consumer.feed
+        return feed.source == feed.task_queue
 
     @property
     def sort_key(self) -> tuple[bool, bool, bool, int]:

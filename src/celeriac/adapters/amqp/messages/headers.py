@@ -40,13 +40,18 @@ def json_to_table_entries(headers: bytes) -> bytes:
     """
     if not headers:
         return b""
+    return encode_table(json_to_table(headers))[_LENGTH_BYTES:]
+
+
+def json_to_table(headers: bytes) -> dict[str, Any]:
+    """Reverse `table_to_json`. Raises as `json_to_table_entries`."""
     fields = _parse_json(headers)
-    if TYPE_MARK in headers:
-        try:
-            fields = {name: _to_table_value(value) for name, value in fields.items()}
-        except RecursionError:
-            raise EncodeError("headers are nested too deeply") from None
-    return encode_table(fields)[_LENGTH_BYTES:]
+    if TYPE_MARK not in headers:
+        return fields
+    try:
+        return {name: _to_table_value(value) for name, value in fields.items()}
+    except RecursionError:
+        raise EncodeError("headers are nested too deeply") from None
 
 
 def _parse_json(headers: bytes) -> dict[str, Any]:

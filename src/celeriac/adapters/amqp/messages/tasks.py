@@ -18,12 +18,19 @@ from msgspec import UNSET, Meta, Struct, UnsetType, structs
 from celeriac.adapters.amqp.codec.errors import ProtocolError
 from celeriac.adapters.amqp.codec.fields import SHORT_BYTES_MAX, encode_table
 from celeriac.adapters.amqp.codec.properties import Properties, decode_properties, encode_properties
+from celeriac.adapters.amqp.messages.deaths import REJECTED, Death, add_deaths, deaths_in
 from celeriac.adapters.amqp.messages.fast_decode import decode_message_fast
 from celeriac.adapters.amqp.messages.fast_encode import encode_properties_fast
-from celeriac.adapters.amqp.messages.headers import DEATHS, DELIVERY_COUNT, json_to_table_entries, table_to_json
+from celeriac.adapters.amqp.messages.headers import (
+    DEATHS,
+    DELIVERY_COUNT,
+    json_to_table,
+    json_to_table_entries,
+    table_to_json,
+)
 from celeriac.adapters.amqp.messages.marks import EXTRA_HEADER, NO_MARKS, DeliveryMarks, format_app_id, parse_app_id
 from celeriac.model.errors import BrokerRejected, DecodeError, EncodeError
-from celeriac.model.message import PRIORITY_MAX, Message, Priority, strip_broker_headers
+from celeriac.model.message import PRIORITY_MAX, Message, Priority, Routing, strip_broker_headers
 from celeriac.wire.envelope_parts import EnvelopeFields, identity_from_body, identity_from_headers
 from celeriac.wire.headers import UNREADABLE, decode_mapping, parse_header_timestamp
 
@@ -66,6 +73,10 @@ class _Extra(Struct, frozen=True, gc=False, omit_defaults=True):
     """Overrides the ETA in the headers. None means that the message is due now."""
     properties: str | None = None
     """The caller's properties as JSON, if AMQP cannot hold them or they were overwritten."""
+    routing: Routing | None = None
+    """The sender's exchange and routing key, in a retry or a copy that was published directly to its queue."""
+    deaths: str | None = None
+    """The header `x-death` of the original, as a JSON object with that one member."""
 
 
 _decode_extra = msgspec.json.Decoder(_Extra).decode
@@ -118,7 +129,7 @@ def encode_message(
     if priority is None:
         priority = 0 if given is None else amqp_priority(given, _DEFAULT_MAX_PRIORITY)
     try:
-        if not message.properties and (given is None or given == priority != 0):
+        if not message.properties and message.routing is None and (given is None or given == priority != 0):
             quick = encode_properties_fast(message, marks, delivery_mode, priority)
             if quick is not None:
                 return quick, message.body
@@ -196,6 +207,7 @@ def _encode_extra(message: Message, sent: Properties, app_id: str) -> bytes | No
         priority=priority if priority is not None and priority != number else None,
         eta=message.eta_at if message.eta_at != due else UNSET,
         properties=message.properties.decode() if message.properties != text else None,
+        routing=message.routing,
     )
     return None if extra == _NO_EXTRA else _encode(extra)
 
@@ -246,7 +258,24 @@ def _decode_message_slow(header: bytes, body: bytes, queue: str) -> DecodedDeliv
     if message is None:
         reason = "message has no id: header 'id' is missing and so is the correlation id"
         message = _unreadable_message(header, body, queue, reason)
-    return DecodedDelivery(message, marks, parse_deaths(table), _count(table.get(DELIVERY_COUNT)))
+    delivery_count = _count(table.get(DELIVERY_COUNT))
+    if any(death.get("reason") == REJECTED for death in deaths_in(table)):
+        # The marks describe the way of the message up to its rejection, which has ended that.
+        return DecodedDelivery(message, NO_MARKS, (), delivery_count)
+    return DecodedDelivery(message, marks, parse_deaths(table), delivery_count)
+
+
+def _all_deaths(table: Mapping[str, Any], extra: _Extra) -> list[Death]:
+    """Return the entries of `x-death` that a task sees: those of this copy, and those of the earlier ones."""
+    deaths = deaths_in(table)
+    if extra.deaths is None:
+        return deaths
+    try:
+        earlier = deaths_in(json_to_table(extra.deaths.encode()))
+    except (DecodeError, EncodeError, UnicodeError):
+        return deaths
+    # `rejected_properties` may have written the same entries to both places.
+    return add_deaths([death for death in deaths if death not in earlier], earlier)
 
 
 def _parse_extra(table: Mapping[str, Any]) -> _Extra:
@@ -261,7 +290,8 @@ def _build_message(
     sent: Properties, table: Mapping[str, Any], body: bytes, queue: str, extra: _Extra, app_id: str
 ) -> Message | None:
     task_headers = strip_broker_headers(table)
-    headers = table_to_json(task_headers)
+    deaths = _all_deaths(table, extra)
+    headers = table_to_json({**task_headers, DEATHS: deaths} if deaths else task_headers)
     task = _text(task_headers.get("task"))
     task_id = _text(task_headers.get("id"))
     eta_at = _parse_eta(_eta_text(task_headers.get("eta")))
@@ -294,6 +324,7 @@ def _build_message(
         eta_at=eta_at if extra.eta is UNSET else extra.eta,
         reply_to=sent.reply_to,
         properties=properties,
+        routing=extra.routing,
     )
 
 
@@ -375,11 +406,15 @@ def _unreadable_message(header: bytes, body: bytes, queue: str, reason: str) -> 
 
 
 def copy_properties(
-    header: bytes, marks: DeliveryMarks, more: Mapping[str, Any] | None = None, eta_at: float | None = None
+    header: bytes,
+    marks: DeliveryMarks,
+    more: Mapping[str, Any] | None = None,
+    eta_at: float | None = None,
+    routing: Routing | None = None,
 ) -> bytes:
     """Encode the properties for a copy that replaces the message with this content header.
 
-    The copy drops what would do harm: `x-death`, whose meaning goes into the marks; `expiration`; and `user_id`,
+    The copy drops what would do harm: `x-death`, which goes into the marks and `x-celeriac`; `expiration`; and `user_id`,
     which the broker would check against the publishing user. An undecodable header table is dropped too.
 
     Args:
@@ -387,6 +422,7 @@ def copy_properties(
         marks: The marks of the copy.
         more: Headers to add.
         eta_at: POSIX time at which the copy is due, overriding its headers.
+        routing: The exchange and the routing key with which the original has arrived.
 
     Raises:
         EncodeError: `more` cannot be represented in a table.
@@ -404,7 +440,11 @@ def copy_properties(
         text = _properties_text(sent, _text(table.get("id")) or sent.correlation_id, sent.app_id)
         extra = _encode(_Extra(properties=text.decode())).decode()
     if eta_at is not None:
-        extra = _encode(structs.replace(_parse_extra({EXTRA_HEADER: extra}), eta=eta_at)).decode()
+        extra = _change_extra(extra, eta=eta_at)
+    if routing is not None:
+        extra = _change_extra(extra, routing=routing)
+    if deaths_in(table):
+        extra = _change_extra(extra, deaths=_deaths_text(_all_deaths(table, _parse_extra({EXTRA_HEADER: extra}))))
     task_headers = strip_broker_headers(table)
     headers = sent.headers
     if len(task_headers) != len(table) or more or extra is not None:
@@ -412,3 +452,35 @@ def copy_properties(
         headers = encode_table({**task_headers, **own, **(more or {})})
     app_id = format_app_id(marks, extra is not None)
     return encode_properties(structs.replace(sent, headers=headers, app_id=app_id, expiration="", user_id=""))
+
+
+def rejected_properties(header: bytes, death: Death, *, server_counts_on: bool) -> bytes:
+    """Encode the properties that the server would give a message when it dead-letters it. Raises as `copy_properties`.
+
+    Args:
+        header: The payload of the content header of a copy that `copy_properties` has made.
+        death: The new entry of `x-death`.
+        server_counts_on: Whether the server continues the counts in an `x-death` that a publisher has set.
+    """
+    _, sent = decode_properties(header)
+    table = sent.table()
+    extra = _parse_extra(table)
+    deaths = add_deaths([death], _all_deaths(table, extra))
+    extra = structs.replace(extra, routing=None, deaths=None if server_counts_on else _deaths_text(deaths))
+    headers = {
+        **strip_broker_headers(table),
+        EXTRA_HEADER: _encode(extra).decode(),
+        DEATHS: deaths,
+        **{f"x-first-death-{name}": deaths[-1].get(name, "") for name in ("exchange", "queue", "reason")},
+    }
+    app_id = format_app_id(NO_MARKS, extra=True)
+    return encode_properties(structs.replace(sent, headers=encode_table(headers), app_id=app_id))
+
+
+def _change_extra(text: object, **changes: Any) -> str:
+    """Return the value of `x-celeriac` with some fields replaced. `text` is its present value, if any."""
+    return _encode(structs.replace(_parse_extra({EXTRA_HEADER: text}), **changes)).decode()
+
+
+def _deaths_text(deaths: Sequence[Death]) -> str:
+    return table_to_json({DEATHS: list(deaths)}).decode()

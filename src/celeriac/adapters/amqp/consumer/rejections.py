@@ -1,0 +1,109 @@
+"""Rejected messages, for the dead-letter exchange that the owner of a queue has set up.
+
+The server forwards a message that is rejected in its task queue, whether an argument or a policy names the exchange. It
+cannot do that for one that was moved to a hold or front queue, so the node publishes that one as the server would.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from datetime import datetime, timezone
+from typing import Any
+
+from celeriac.adapters.amqp.client.errors import ChannelRefused
+from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Nacked, Outgoing
+from celeriac.adapters.amqp.consumer.unacked import UnackedDelivery
+from celeriac.adapters.amqp.dead_letters import dead_queue
+from celeriac.adapters.amqp.declare import DeadLetterExchange, server_version
+from celeriac.adapters.amqp.messages.deaths import REJECTED, deaths_in, was_rejected
+from celeriac.adapters.amqp.messages.headers import json_to_table
+from celeriac.adapters.amqp.messages.tasks import rejected_properties
+from celeriac.adapters.base.errors import StoreMisconfigured
+from celeriac.model.errors import DecodeError, EncodeError
+from celeriac.model.message import Routing
+
+log = logging.getLogger("celeriac.amqp")
+
+_OWN_COUNTS_VERSION = (4, 0)
+"""The first RabbitMQ version that ignores an `x-death` from a publisher."""
+_NOT_FORWARDED = "rejected message %s of queue %s has not reached the dead-letter exchange %r, and is a dead letter: %s"
+
+
+def exchange_of_policy(options: Mapping[str, Any]) -> DeadLetterExchange | None:
+    """Return the dead-letter exchange that the transport options name. Raises StoreMisconfigured."""
+    name = options.get("amqp_dead_letter_exchange")
+    routing_key = options.get("amqp_dead_letter_routing_key")
+    if name is None and routing_key is None:
+        return None
+    if not isinstance(name, str) or not isinstance(routing_key, (str, type(None))):
+        raise StoreMisconfigured(
+            f"amqp_dead_letter_exchange={name!r}, amqp_dead_letter_routing_key={routing_key!r}: give the name of the "
+            "exchange in the queues' policy, and its routing key if it has one"
+        )
+    return DeadLetterExchange(name, routing_key)
+
+
+class Rejections:
+    """The forwarding of messages that their tasks have rejected. Thread-safe.
+
+    Args:
+        publisher: Publishes the messages that the server cannot forward.
+        of_policy: The exchange of the queues whose arguments name none.
+    """
+
+    def __init__(self, publisher: AmqpPublisher, of_policy: DeadLetterExchange | None) -> None:
+        self._publisher = publisher
+        self._of_policy = of_policy
+
+    def needs_dead_letter(self, held: UnackedDelivery) -> bool:
+        """Return whether a rejected message is also stored as a dead letter. Call it after `forward`.
+
+        The server drops what its exchange cannot route, so the first rejection is stored. A message that returns from
+        the exchange proves the route, and a retry loop must not leave a dead letter in every round.
+        """
+        if not (held.is_in_task_queue or held.is_forwarded):
+            return True
+        queue = held.consumer.feed.task_queue
+        if self._exchange(held) == DeadLetterExchange("", dead_queue(queue)):
+            return False
+        try:
+            return not was_rejected(deaths_in(json_to_table(held.message.headers)), queue)
+        except (DecodeError, EncodeError):
+            return True
+
+    def forward(self, held: UnackedDelivery) -> None:
+        """Publish a rejected message to its dead-letter exchange, unless the server will. Raises StoreUnavailable."""
+        exchange = self._exchange(held)
+        if exchange is None or held.is_in_task_queue or held.is_forwarded:
+            return
+        connection = self._publisher.connection
+        connection.open()
+        server_counts_on = server_version(connection.server) < _OWN_COUNTS_VERSION
+        try:
+            self._publisher.publish([_rejected_copy(held, exchange, server_counts_on=server_counts_on)])
+        except (ChannelRefused, Nacked, StoreMisconfigured, DecodeError, EncodeError) as exc:
+            queue = held.consumer.feed.task_queue
+            extra = {"action": "amqp_not_dead_lettered", "queue": queue}
+            log.warning(_NOT_FORWARDED, held.message.id, queue, exchange.name, exc, extra=extra)
+        else:
+            held.is_forwarded = True
+
+    def _exchange(self, held: UnackedDelivery) -> DeadLetterExchange | None:
+        return held.consumer.feed.dead_letter_exchange or self._of_policy
+
+
+def _rejected_copy(held: UnackedDelivery, exchange: DeadLetterExchange, *, server_counts_on: bool) -> Outgoing:
+    queue = held.consumer.feed.task_queue
+    routing = held.message.routing or Routing("", queue)
+    death = {
+        "count": 1,
+        "reason": REJECTED,
+        "queue": queue,
+        "time": datetime.now(timezone.utc).replace(microsecond=0),
+        "exchange": routing.exchange,
+        "routing-keys": [routing.routing_key],
+    }
+    properties = rejected_properties(held.header, death, server_counts_on=server_counts_on)
+    routing_key = routing.routing_key if exchange.routing_key is None else exchange.routing_key
+    return Outgoing(exchange.name, routing_key, properties, held.message.body)
