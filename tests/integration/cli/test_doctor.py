@@ -181,3 +181,30 @@ def test_before_the_switch_an_app_of_celery_is_checked_as_it_is_or_on_the_compat
     findings = doctor(tmp_path, "-A shop doctor --json", PYTHONPATH=f"{ROOT / 'shim/src'}:{packages}")
     assert_marked_lines(tmp_path, findings)
     assert not messages(findings, "name")
+
+
+@pytest.mark.parametrize("broker", ["amqp://localhost", "redis://localhost"])
+def test_queue_arguments_that_work_differently_are_reported_on_rabbitmq(tmp_path, broker):
+    text = f"""
+        from celeriac import Celeriac, Exchange, Queue
+
+        app = Celeriac(broker="{broker}", backend="rpc://")
+        app.conf.task_queues = [
+            Queue("plain", Exchange("shop", "topic"), "order.#", queue_arguments={{"x-overflow": "drop-head"}}),
+            Queue("audit", Exchange("shop", "topic"), "#"),
+            Queue("orders", message_ttl=5, queue_arguments={{"x-delivery-limit": 3, "x-dead-letter-exchange": "x"}}),
+            Queue("books", queue_arguments={{"x-single-active-consumer": True, "x-overflow": "reject-publish"}}),
+        ]
+    """
+    write(tmp_path, shop=text)
+    found = messages(doctor(tmp_path, "-A shop doctor --no-servers --json"), "queue").splitlines()
+    expected = {
+        "warning: the queue orders has x-delivery-limit",
+        "note: the queue orders has x-dead-letter-exchange",
+        "note: the queue orders has x-message-ttl",
+        "note: the queue books has x-overflow",
+        "note: the exchange shop may copy a task to several queues",
+        "note: a revoked task with a countdown shows as REVOKED only when it is due",
+        "note: the queue books has x-single-active-consumer",
+    }
+    assert {": ".join(line.split(": ")[:2]) for line in found} == (expected if broker.startswith("amqp") else set())

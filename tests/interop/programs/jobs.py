@@ -1,6 +1,7 @@
 """The tasks of both sides: defined once, on an app of either package, since their names for things are the same."""
 
 import importlib
+import json
 import os
 import time
 from pathlib import Path
@@ -202,6 +203,23 @@ def _failing(app, errors):
         return object()
 
 
+def _on_topologies(app, errors):
+    @app.task(name="jobs.step", bind=True, ignore_result=True, acks_late=True, acks_on_failure_or_timeout=False)
+    def step(self, number, nap_s, ending):
+        request = self.request
+        deaths = (request.headers or {}).get("x-death", ())
+        rejections = sum(death["count"] for death in deaths if death["reason"] == "rejected")
+        info = request.delivery_info
+        start = [number, rejections, info["exchange"], info["routing_key"], request.hostname]
+        note(f"{SIDE}.starts", json.dumps(start))
+        time.sleep(nap_s)
+        if ending == "fail":
+            raise ValueError(number)
+        if ending == "reject" or (ending == "reject twice" and rejections < 2):
+            raise errors.Reject("not now", requeue=False)
+        note(f"{SIDE}.ends", number)
+
+
 def _errbacks(app):
     @app.task(name="jobs.failed_id")
     def failed_id(failed):
@@ -217,4 +235,5 @@ def define(app, errors):
     _plain(app)
     _of_the_request(app)
     _failing(app, errors)
+    _on_topologies(app, errors)
     _errbacks(app)

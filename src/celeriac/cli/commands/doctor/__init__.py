@@ -102,6 +102,7 @@ def _as_data(one: Finding) -> dict[str, Any]:
 def _check(invocation: Invocation, source: Source, no_servers: bool, timeout_s: float) -> Iterator[Finding]:
     from celeriac.cli.commands.doctor.app_checks import Loaded, check_servers, check_settings
     from celeriac.cli.commands.doctor.loaded_checks import check_loaded
+    from celeriac.cli.commands.doctor.topology_checks import check_topology
 
     # The app comes first, because importing the compatibility package makes the process tolerate mistakes.
     loaded = Loaded(invocation)
@@ -110,6 +111,8 @@ def _check(invocation: Invocation, source: Source, no_servers: bool, timeout_s: 
         with cwd_in_path():
             examined += check_loaded(loaded.app, loaded.tasks, source, has_shim="celery._refused" in sys.modules)
     found = [*source.findings, *_check_names(source, loaded), *check_settings(loaded, source)]
+    if loaded.app is not None:
+        found += check_topology(loaded.app, source)
     yield from found
     yield from examined
     later = [loaded.failure] if loaded.failure else []

@@ -1,0 +1,93 @@
+"""The check of ``celeriac doctor`` for RabbitMQ queues and exchanges that work differently than with Celery."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
+
+from celeriac.app.base import Celeriac
+from celeriac.cli.commands.doctor.source_checks import Finding, Level, Source
+from celeriac.model.entities import Entities
+from celeriac.model.errors import CeleriacError
+from celeriac.settings.adapters import backend_url, broker_url, make_entities, make_state
+
+_RABBITMQ_SCHEMES = frozenset({"amqp", "amqps", "pyamqp", "librabbitmq"})
+
+
+class _Difference(NamedTuple):
+    """What the owner of a queue with an argument should know."""
+
+    argument: str
+    level: Level
+    text: str
+    values: tuple[str, ...] = ()
+    """The values of the argument that it applies to. Empty for all."""
+
+    def applies_to(self, arguments: Mapping[str, Any]) -> bool:
+        return self.argument in arguments and (not self.values or arguments[self.argument] in self.values)
+
+
+_DIFFERENCES = (
+    _Difference(
+        "x-dead-letter-exchange",
+        "note",
+        "a rejected task goes there, and is also kept as a dead letter. Unknown, expired and crashing tasks do not go "
+        "there; see `celeriac queues dead`",
+    ),
+    _Difference(
+        "x-delivery-limit",
+        "warning",
+        "it counts neither Reject(requeue=True) nor the death of a task's process; use retries and task_crash_limit",
+    ),
+    _Difference(
+        "x-message-ttl", "note", "it starts anew when a delayed task is due, and when an interrupted task returns"
+    ),
+    _Difference(
+        "x-overflow",
+        "note",
+        "while it is full, delay() raises, and a task with a follow-up for it stays unfinished until there is room",
+        values=("reject-publish", "reject-publish-dlx"),
+    ),
+    _Difference("x-single-active-consumer", "note", "a task that is delayed or interrupted may lose its place in it"),
+)
+_REVOKED_LATE = (
+    "a revoked task with a countdown shows as REVOKED only when it is due: RabbitMQ cannot list delayed tasks, so "
+    "set state_backend to a Redis or SQL database URL to see it at once"
+)
+
+
+def check_topology(app: Celeriac, source: Source) -> Iterator[Finding]:
+    """Report the differences that apply to the queues in the settings. It does not connect, and sees no policies."""
+    conf = app.conf
+    try:
+        if broker_url(conf).partition("://")[0] not in _RABBITMQ_SCHEMES:
+            return
+        entities = make_entities(conf)
+        is_revoked_late = bool(backend_url(conf)) and make_state(conf) is None
+    except CeleriacError:  # the checks of the settings and the servers report it
+        return
+    place = source.place_of("task_queues")
+    for name in entities.names():
+        arguments = entities.queue(name).arguments
+        for difference in _DIFFERENCES:
+            if difference.applies_to(arguments):
+                text = f"the queue {name} has {difference.argument}: {difference.text}"
+                yield Finding(difference.level, "queue", text, place)
+    for name in _copying_exchanges(entities):
+        text = (
+            f"the exchange {name} may copy a task to several queues: a retry goes only to the queue that it came from"
+        )
+        yield Finding("note", "queue", text, place)
+    if is_revoked_late:
+        yield Finding("note", "queue", _REVOKED_LATE, source.place_of("result_backend"))
+
+
+def _copying_exchanges(entities: Entities) -> list[str]:
+    """Return the names of the exchanges, other than direct ones, to which several queues are bound."""
+    queues: defaultdict[str, set[str]] = defaultdict(set)
+    for name in entities.names():
+        for exchange, _, _ in entities.queue(name).all_bindings:
+            if exchange.type != "direct":
+                queues[exchange.name].add(name)
+    return sorted(exchange for exchange, names in queues.items() if len(names) > 1)
