@@ -12,7 +12,7 @@ import pytest
 
 from interop.stage import OURS, RPC, THEIRS, Client, Stage, eventually
 from interop.worlds import ALONE, World, left, on
-from support.servers.rabbit import Vhost
+from support.servers.rabbit import RabbitError, Vhost
 from support.waiting import SCALE, limit_s
 
 pytestmark = [pytest.mark.delays, on(RPC)]
@@ -169,10 +169,13 @@ def test_etas_on_a_classic_queue_survive_our_killed_worker_and_run_on_celery(
         assert -0.1 < client.play("result", task_id=task_id) - due_at < limit_s(10 * SCALE)
 
 
-def _delayed(stage: Stage) -> int:
+def _delayed(stage: Stage) -> int | None:
     """How many messages lie in the queues that keep dates; seen by looking, since counts come late."""
     vhost = _vhost(stage)
-    return sum(len(vhost.look(name)) for name in vhost.names() if name.startswith("celery_delayed_"))
+    try:
+        return sum(len(vhost.look(name)) for name in vhost.names() if name.startswith("celery_delayed_"))
+    except RabbitError:  # the server lists a quorum queue before it has started it
+        return None
 
 
 @pytest.mark.parametrize("sender", [OURS, THEIRS])
