@@ -113,7 +113,9 @@ class RedisBroker(Broker):
         self._publisher = RedisPublisher(shared, keys, self.topology, self._replicas)
         result_db = address.db if layout is None else layout.db
         scripts = LeaseScripts(keys, broker_db=address.db, result_db=result_db, is_cluster=address.is_cluster)
-        self._claims = RedisClaims(shared, keys, scripts, publisher=self._publisher, lanes=self.lanes, layout=layout)
+        self._claims = RedisClaims(
+            shared, keys, scripts, publisher=self._publisher, lanes=self.lanes, layout=layout, replicas=self._replicas
+        )
         self._leases = RedisLeases(self._claims, maintenance)
         self._listeners = ListenerPool(
             partial(RedisQueueListener, self._claims, shared, keys, blocking_max=parse_blocking_connections(options))

@@ -14,13 +14,14 @@ from msgspec import Raw
 
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.lanes import is_retry_in_lane
-from celeriac.adapters.redis.client.errors import ServerError, check_replies, translate_error
+from celeriac.adapters.redis.client.errors import ServerError, check_replies, connection_error, translate_error
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import Command
 from celeriac.adapters.redis.dead_letters import index_arguments
 from celeriac.adapters.redis.keys import RedisKeys, claim_tag, key_in_tag
 from celeriac.adapters.redis.lanes import RedisLanes, stored_names
 from celeriac.adapters.redis.publish import RedisPublisher
+from celeriac.adapters.redis.replicas import await_replicas
 from celeriac.adapters.redis.results import RecordLayout
 from celeriac.adapters.redis.step import (
     LOST,
@@ -56,7 +57,7 @@ _STEP_ATTEMPTS_MAX = 4
 
 
 class _UnconfirmedStep(NamedTuple):
-    """A step whose reply was lost."""
+    """A step whose reply was lost, or which too few replicas have confirmed."""
 
     owner: RedisLeaseOwner
     number: int
@@ -80,6 +81,7 @@ class RedisClaims:
     Args:
         shared: The connection that runs the steps.
         layout: The result layout on this server, or None if results are stored elsewhere.
+        replicas: How many replicas must have a claim before it is delivered, and a commit before it counts as done.
     """
 
     def __init__(
@@ -91,6 +93,7 @@ class RedisClaims:
         publisher: RedisPublisher,
         lanes: RedisLanes,
         layout: RecordLayout | None,
+        replicas: int,
     ) -> None:
         self._shared = shared
         self._keys = keys
@@ -111,6 +114,7 @@ class RedisClaims:
         self._numbers = 0
         self._slots = 0
         self.scripts = scripts
+        self.replicas = replicas
         self.janitor_id = secrets.token_hex(8)
         """The id that this broker uses when it is the janitor."""
         self.owner = self._new_owner(0.0)
@@ -290,6 +294,8 @@ class RedisClaims:
         command = self.scripts.step_command(owner, batch, demand, slot=0, number=number)
         try:
             reply = self._shared.run((*declare, command), self.step_timeout_s)[-1]
+            if self.replicas and isinstance(reply, list) and (settlements or parse_step_reply(reply).envelopes):
+                self._await_replicas()
         except StoreUnavailable as exc:
             self.error_epoch += 1
             if exc.maybe_done:
@@ -310,11 +316,20 @@ class RedisClaims:
         owner.is_registered = True
         return parse_step_reply(reply)
 
+    def _await_replicas(self) -> None:
+        """Wait for the replicas to confirm the last request. Raises `StoreUnavailable`, with `maybe_done` set."""
+        generation = self._shared.generation
+        await_replicas(self._shared, self.replicas, self.step_timeout_s)
+        if self._shared.generation != generation:  # WAIT knows only the writes of its own connection
+            raise connection_error("the connection to Redis was lost before the replicas had answered", maybe_done=True)
+
     def _resolve(self, unsure: _UnconfirmedStep) -> None:
         """Find out whether an unconfirmed step ran, and return the messages that it claimed to their queues."""
         reply = self.run(self._shared, self.scripts.recover_command(unsure.owner, 0, unsure.number))
         was_done, stale_positions = reply
         if was_done:
+            if self.replicas:
+                self._await_replicas()  # otherwise the next master may have to be asked
             stale = {int(at) - 1 for at in stale_positions.split()}
             for at, receipt in enumerate(unsure.receipts):
                 self._done[receipt] = at in stale

@@ -28,6 +28,7 @@ from celeriac.adapters.redis.client.transport import NOTHING
 from celeriac.adapters.redis.client.url import RedisAddress
 from celeriac.adapters.redis.diagnostics import log
 from celeriac.adapters.redis.keys import RedisKeys
+from celeriac.adapters.redis.replicas import await_replicas
 from celeriac.adapters.redis.step import (
     EMPTY,
     LOST,
@@ -342,11 +343,19 @@ class RedisQueueListener:
             self._claims.error_epoch += 1
             self._drop(waiter)
             return []
-        waiter.is_unconfirmed = False
         if response == LOST:
+            waiter.is_unconfirmed = False
             self._claims.replace_owner(owner)
             return []
         answer = parse_step_reply(response)
+        if self._claims.replicas and answer.envelopes:
+            try:
+                await_replicas(conn, self._claims.replicas, self._claims.step_timeout_s)
+            except STORE_ERRORS:
+                self._claims.error_epoch += 1
+                self._drop(waiter)
+                return []
+        waiter.is_unconfirmed = False
         # If the key is not a list or ACL rules forbid BLMOVE, poll the list like a paused one.
         waiter.is_paused = cannot_wait or (bool(answer.due) and answer.due[0] == POLL_LATER)
         got = self._claims.register_claims(owner, waiter.queues, answer)

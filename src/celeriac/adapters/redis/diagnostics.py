@@ -82,13 +82,14 @@ def build_notices(facts: Mapping[str, str], address: RedisAddress, publish_repli
     is_cluster = facts.get("cluster_enabled") == "1"
     if not publish_replicas and (address.master_name or (is_cluster and replicas)):
         notices.append(
-            "publish_replicas is 0: tasks that the master accepted but has not yet replicated are lost in a failover; "
+            "publish_replicas is 0: tasks that the master accepted but has not yet replicated are lost in a failover, "
+            "and those that it has just handed out run again without a warning; "
             "set publish_replicas to 1 in broker_transport_options"
         )
     if publish_replicas > replicas:
         notices.append(
-            f"publish_replicas is {publish_replicas}, and {replicas} replicas are connected: sending fails until there "
-            "are enough"
+            f"publish_replicas is {publish_replicas}, and {replicas} replicas are connected: tasks are neither sent "
+            "nor started until there are enough"
         )
     if is_cluster:
         notices.append(
