@@ -19,6 +19,7 @@ from celeriac.cli.failure import CommandError, to_command_error
 from celeriac.cli.invocation import Invocation, import_app, load_tasks
 from celeriac.model.errors import CeleriacError, NoEffectWarning
 from celeriac.pools.hosts import Sockets
+from celeriac.runtime.known_servers import map_known_servers
 from celeriac.settings.serializers import key_ring_names
 from celeriac.system.channels import open_socket
 from celeriac.system.processes import ignore_signal, kill_group_with_writer, parent_descriptor, run_and_exit
@@ -61,7 +62,9 @@ def _run() -> int:
     wait_readable([channel.fileno()], _LAUNCH_WAIT_S)
     received = channel.receive()
     assert received is not None
-    message, descriptors = received
+    message, (*descriptors, known_servers_fd) = received
+    map_known_servers(known_servers_fd)
+    os.close(known_servers_fd)
     launch: Launch = pickle.loads(message.launch)
     files = None if launch.child is None else _ChildFiles(*descriptors)
     if files is not None and files.lifeline is not None:

@@ -94,6 +94,7 @@ class StartProcess(_Message, frozen=True):
     """The first message to a spawned process.
 
     That to a child has its data, control and slot table descriptors and, on a system with fork, that of the lifeline.
+    The last descriptor, also for the node, is that of `celeriac.runtime.known_servers`.
     """
 
     launch: bytes

@@ -57,17 +57,21 @@ class Launch(Struct, frozen=True, kw_only=True):
 class ProcessStarter:
     """The supervisor's way to start processes as new interpreters. It may be created before the supervisor is forked.
 
+    Args:
+        known_servers_fd: The descriptor from `celeriac.runtime.known_servers.create_known_servers`.
+
     Raises:
         ImproperlyConfigured: Another process could not import the app.
     """
 
-    def __init__(self, worker: WorkController) -> None:
+    def __init__(self, worker: WorkController, known_servers_fd: int) -> None:
         app_path = worker.config.app_path or _find_path(worker)
         is_own_program = bool(app_path) and not worker.config.app_path
         main_module = _main_module() if is_own_program else {}
         if app_path.startswith("__main__:") and not main_module:
             raise _not_importable()
         self._worker = worker
+        self._known_servers_fd = known_servers_fd
         self._launch = Launch(
             config=worker.config,
             app_path=app_path,
@@ -83,7 +87,7 @@ class ProcessStarter:
         options = _encode_each(pickle.dumps, {**self._worker.options, "": type(self._worker)})
         launch = replace(self._launch, parent_pid=os.getpid(), options=options)
         pid, channel = _start("celeriac-node")
-        channel.send(StartProcess(pickle.dumps(launch)))
+        channel.send(StartProcess(pickle.dumps(launch)), files=[self._known_servers_fd])
         return pid, channel
 
     def start_child(self, position: ChildPosition, table: SlotTableRegion, lifeline_fd: int) -> tuple[int, Sockets]:
@@ -100,6 +104,7 @@ class ProcessStarter:
         child = (position, ShareSlotTable(table.offset, table.size))
         launch = replace(self._launch, parent_pid=os.getpid(), child=child)
         files = [table.fd, lifeline_fd] if CAN_FORK else [table.fd]  # Windows has job objects instead
+        files.append(self._known_servers_fd)
         channel.send(StartProcess(pickle.dumps(launch)), [child_ends.data.fileno(), child_ends.control.fileno()], files)
         return pid, node_ends
 

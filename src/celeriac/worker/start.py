@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from celeriac.logs.setup import setup_logs
 from celeriac.model.run import Runnable
+from celeriac.runtime.known_servers import create_known_servers
 from celeriac.runtime.patching import patch_late, patch_suspended
 from celeriac.runtime.restart import export_to_restart, remember_launch, restart_process
 from celeriac.runtime.signals import worker_process_init
@@ -67,12 +68,13 @@ def run_worker(
     policies = [task.policy for task in tasks.values()]
     config = with_pools_of(config, policies)
     log_pool_warnings(config, policies)
+    known_servers_fd = create_known_servers()
     if _has_store_in_memory(worker, config):
         with beside:
             code = _run_embedded(worker, config, signals)
     elif not CAN_FORK:
         worker.config = config  # the node creates the steps
-        supervisor = Supervisor(worker, tasks, signals, starter=_make_starter(worker))
+        supervisor = Supervisor(worker, tasks, signals, starter=_make_starter(worker, known_servers_fd))
         with beside:
             code = supervisor.run()
     else:
@@ -80,7 +82,7 @@ def run_worker(
         worker.create_steps(config, tasks)
         with patch_suspended(config.green_pool):
             execs = starts_by_exec(config)
-        starter = _make_starter(worker) if execs else None
+        starter = _make_starter(worker, known_servers_fd) if execs else None
         if config.runs_in_main:
             supervise = partial(_supervise, worker, tasks, signals, beside=beside, starter=starter)
             return run_in_main(worker, tasks, signals, supervise, listening)
@@ -93,10 +95,10 @@ def run_worker(
     return code
 
 
-def _make_starter(worker: WorkController) -> ProcessStarter:
+def _make_starter(worker: WorkController, known_servers_fd: int) -> ProcessStarter:
     from celeriac.worker.spawning import ProcessStarter  # imported lazily: most workers fork
 
-    return ProcessStarter(worker)
+    return ProcessStarter(worker, known_servers_fd)
 
 
 def _supervise(

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 RECEIVE_NOW = socket.MSG_DONTWAIT
 _LENGTH_BYTES = 4
-_DESCRIPTORS_MAX = 4
+_DESCRIPTORS_MAX = 5
 
 
 def socket_pair() -> tuple[socket.socket, socket.socket]:

@@ -3,21 +3,25 @@
 from __future__ import annotations
 
 import json
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 
 import pytest
 
+from celeriac import Celeriac
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.redis import bus, listener
 from celeriac.adapters.redis.backend import RedisBackend
 from celeriac.adapters.redis.client import connection
+from celeriac.adapters.redis.client.cluster import key_slot
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.url import RedisAddress
 from celeriac.model.errors import BrokerUnavailable
-from celeriac.model.message import Record
+from celeriac.model.message import Ack, Message, Record, Settlement
 from support.servers.ports import free_port
 from support.servers.redis import HOST, RedisServer, Sentinel
 from support.waiting import SCALE, eventually
+from support.workers import Worker
 
 KEY = "{celeriac}:key"
 CHANNEL = "{celeriac}:celery-task-meta-t"
@@ -96,6 +100,86 @@ def test_a_cluster_is_still_found_when_the_only_node_in_its_url_is_lost(shard, f
 
         eventually(lambda: is_written(shared))
         assert shared.conn.where.endswith(f":{replica.port}")
+
+
+_JOBS = """
+from celeriac import Celeriac
+
+app = Celeriac("jobs")
+
+@app.task(name="send")
+def send():
+    return app.send_task("other", queue="other").state
+"""
+
+
+@pytest.mark.parametrize(
+    "option",
+    [
+        "--pool=prefork",
+        pytest.param("--pool=threads", marks=pytest.mark.proof),
+        pytest.param("-- worker_start=exec", marks=pytest.mark.proof),
+    ],
+)
+def test_a_task_first_connects_to_a_cluster_after_the_only_node_in_the_url_is_lost(shard, tmp_path, request, option):
+    master, replica = shard
+    (tmp_path / "jobs.py").write_text(_JOBS)
+    worker = Worker(tmp_path, "-c", "1", *option.split(), environment={"CELERY_BROKER_URL": master.url(cluster="true")})
+    request.addfinalizer(worker.kill_all)
+    worker.ready()
+
+    master.kill()
+    ask(replica, "CLUSTER", "FAILOVER", "TAKEOVER")
+
+    with closing(Celeriac("client", broker=replica.url(cluster="true"), set_as_current=False)) as app:
+        eventually(lambda: ask(replica, "CLUSTER INFO")["cluster_state"] == "ok")
+        assert app.send_task("send").get(timeout=30 * SCALE) == "PENDING"
+
+
+@pytest.mark.parametrize(("prefix", "slot"), [("{mail}:", 4247), ("{images}:", 9450), ("{billing}:", 12682)])
+def test_a_prefix_in_the_url_selects_the_slot_that_the_guide_names(prefix, slot):
+    url = f"redis://a:6379;redis://b:6379;redis://c:6379/0?cluster=true&publish_replicas=1&global_keyprefix={prefix}"
+    assert key_slot(RedisAddress.parse(url, {}).prefix) == slot
+
+
+def test_with_publish_replicas_a_master_that_is_cut_off_neither_delivers_nor_commits(shard, open_broker):
+    master, replica = shard
+    eventually(lambda: ask(master, "INFO", "replication")["slave0"]["state"] == "online")
+    url = master.url(cluster="true", publish_replicas=1)
+    open_broker(url).publish(
+        [Message(id=name, task="t", queue="q", headers=b"{}", body=b"[]") for name in ("held", "waiting")]
+    )
+    busy = open_broker(url, lease_s=60.0)
+    idle = open_broker(url, lease_s=60.0)
+    (held,) = busy.take(["q"], 1, 0.0)
+    done = [Settlement(held.receipt, Ack())]
+    ask(master, "WAIT", 1, 0)
+
+    # Its successor will know nothing of what the master does from now on.
+    ask(replica, "CONFIG", "SET", "masterauth", "wrong")
+    ask(master, "CLIENT", "KILL", "TYPE", "replica")
+    with pytest.raises(BrokerUnavailable, match="0 of 1 Redis replicas"):
+        idle.take(["q"], 1, 0.0)
+    for _ in range(2):
+        with pytest.raises(BrokerUnavailable, match="0 of 1 Redis replicas"):
+            busy.settle(done)
+
+    ask(replica, "CONFIG", "SET", "masterauth", "")
+    eventually(lambda: ask(master, "INFO", "replication").get("slave0", {}).get("state") == "online")
+    settled = busy.settle(done)
+    assert not settled.stale
+    assert [one.message.id for one in idle.take(["q"], 2, 0.0)] == ["waiting"]
+
+
+def test_with_publish_replicas_a_waiting_consumer_gets_no_claim_that_a_replica_lacks(make_redis, open_broker):
+    server = make_redis()
+    consumer = open_broker(server.url(publish_replicas=1))
+    with ThreadPoolExecutor(1) as thread:
+        taking = thread.submit(consumer.take, ["q"], 1, 30 * SCALE)
+        eventually(lambda: ask(server, "INFO", "clients")["blocked_clients"] == 4)
+        open_broker(server.url()).publish([Message(id="m", task="t", queue="q", headers=b"{}", body=b"[]")])
+        with pytest.raises(BrokerUnavailable, match="0 of 1 Redis replicas"):
+            taking.result()
 
 
 @pytest.mark.usefixtures("frequent_checks")

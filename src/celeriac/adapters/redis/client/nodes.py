@@ -13,6 +13,7 @@ from typing import NamedTuple
 from celeriac.adapters.base.errors import StoreUnavailable, TlsError
 from celeriac.adapters.redis.client.errors import connection_error
 from celeriac.adapters.redis.client.url import RedisAddress, hash_tag
+from celeriac.runtime.known_servers import share_servers, shared_servers
 
 Endpoint = tuple[str, int]
 
@@ -31,13 +32,16 @@ class RedisNode(NamedTuple):
 class KnownNodes:
     """The nodes in a URL, and those that they have named. Thread-safe, because every change is one assignment."""
 
-    def __init__(self, seeds: tuple[Endpoint, ...]) -> None:
-        self.seeds = seeds
+    def __init__(self, address: RedisAddress) -> None:
+        self.seeds = address.endpoints
+        self._server_id = address.server_id
         self._learned: Mapping[Endpoint, str] = {}
         self._failed_at: Mapping[Endpoint, float] = {}
 
     def in_order(self) -> list[Endpoint]:
         """Return all nodes. Those that have failed come last, and the latest failure at the very end."""
+        if not self._learned:
+            self.add(shared_servers(self._server_id))
         failed_at = self._failed_at
         endpoints = dict.fromkeys((*self.seeds, *self._learned))
         return sorted(endpoints, key=lambda endpoint: failed_at.get(endpoint, -inf))
@@ -49,6 +53,7 @@ class KnownNodes:
     def replace(self, ids: Mapping[Endpoint, str]) -> None:
         """Remember these nodes, and forget all others that are not in the URL."""
         self._learned = ids
+        share_servers(self._server_id, ids)
         self._failed_at = {each: at for each, at in self._failed_at.items() if each in ids or each in self.seeds}
 
     def check_identity(self, node: RedisNode) -> None:
@@ -150,7 +155,7 @@ _in_use: dict[tuple[str, str], ServerInUse] = {}
 
 def known_nodes(address: RedisAddress) -> KnownNodes:
     """Return the nodes behind an address, which all connections of this process share. A forked child inherits them."""
-    return _known.setdefault(address.server_id, KnownNodes(address.endpoints))
+    return _known.setdefault(address.server_id, KnownNodes(address))
 
 
 def server_in_use(address: RedisAddress) -> ServerInUse:
