@@ -11,6 +11,9 @@ import pytest
 
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.adapters.amqp.client.declaring import DeclarationLock
+from celeriac.adapters.amqp.client.probe import PROBE_QUEUE
+from celeriac.adapters.amqp.client.url import AmqpAddress
+from celeriac.adapters.amqp.rpc.listener import RpcResultListener
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.model.entities import Entities
 from celeriac.model.errors import BrokerUnavailable
@@ -138,6 +141,31 @@ def test_clients_and_idle_workers_leave_a_node_in_the_minority(
     eventually(lambda: receives(worker), 30)
 
     assert f"{node.port} confirms no messages" in caplog.text
+
+
+def test_a_starting_worker_creates_the_probe_queue(rabbit_vhost: Vhost, node: NodeRelay, open_broker: Opener) -> None:
+    worker = open_broker(f"{rabbit_vhost.url()};{rabbit_vhost.url(port=node.port)}", timeout_s=1000.0)
+
+    worker.wakeups.listen(["q"])
+
+    eventually(lambda: PROBE_QUEUE in rabbit_vhost.names())
+
+
+def test_results_go_to_the_latest_consumer_while_the_server_still_has_an_earlier_one(rabbit_vhost: Vhost) -> None:
+    address = AmqpAddress.parse(rabbit_vhost.url(), {})
+    with closing(RpcResultListener(address, None, {}, print, is_replicated=True)) as listener:
+        for _ in range(2):
+            assert listener.connect(10 * SCALE)
+
+        for _ in range(4):
+            rabbit_vhost.put(listener.queue, b"")
+
+        def count_received() -> int:
+            listener.connection.poll_events()
+            return len(listener._events)
+
+        eventually(lambda: count_received() == 4)
+        assert {event.consumer_tag for _, event in listener._events} == {"results-2"}
 
 
 def test_a_worker_stays_while_no_node_serves(

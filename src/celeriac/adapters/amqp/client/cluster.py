@@ -95,6 +95,10 @@ class ClusterMonitor:
             if self._is_running and not self._receiving_nodes():
                 self._wakeup.set()
 
+    def probe_now(self) -> None:
+        """Probe the nodes that connections receive from without waiting for the interval."""
+        self._wakeup.set()
+
     def suspect(self, endpoint: Endpoint) -> None:
         """Probe a node in the background, because a request to it has timed out."""
         if not self.has_choice:

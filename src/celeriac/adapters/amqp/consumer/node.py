@@ -171,6 +171,8 @@ class NodeConsumer:
         if self._maintenance is None:
             self._maintenance = MaintenanceThread(self._run_round)
             self._maintenance.start()
+            # The first probe creates its queue, which is impossible once a node is cut off.
+            self._connection.cluster.probe_now()
         self.is_listening = True
         self._connection.has_reader = True
         # An error here is raised by the next take().

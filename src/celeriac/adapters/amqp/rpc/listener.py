@@ -433,7 +433,10 @@ class RpcResultListener:
             channel = self._reach(timeout_s)
             # Use a new consumer tag, because the server may still know the previous one on this channel.
             self._consumer_count += 1
-            frames = methods.basic_consume(channel.number, self.queue, f"results-{self._consumer_count}")
+            tag = f"results-{self._consumer_count}"
+            # A consumer on a lost node stays for a minute. With the same priority, it would get every second result.
+            arguments = {"x-priority": self._consumer_count}
+            frames = methods.basic_consume(channel.number, self.queue, tag, arguments=arguments)
             try:
                 channel.call(frames, replies.BASIC_CONSUME_OK, timeout_s)
             except StoreUnavailable as unanswered:
