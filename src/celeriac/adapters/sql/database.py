@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Literal, TypeVar, cast
+from urllib.parse import unquote
 
 import sqlalchemy as sa
 from sqlalchemy import event
@@ -104,7 +105,7 @@ class Database:
         self.url = self._tls.url
         self.store_id = dialects.store_id(self.family, self.url, self.schema)
         self.is_shared = not dialects.is_in_memory(self.family, self.url)
-        self.description = f"the database {self.store_id.partition('#')[0]}"
+        self.description = f"the database {unquote(self.store_id.partition('#')[0])}"
         """Names the database in error messages."""
         self._options = options
         self._timeout_s = parse_seconds_option(options, ("connect_timeout_s",), DEFAULT_CONNECT_TIMEOUT_S)

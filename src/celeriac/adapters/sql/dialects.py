@@ -103,9 +103,8 @@ def is_in_memory(family: str, url: sa.URL) -> bool:
 def store_id(family: str, url: sa.URL, schema: str | None) -> str:
     """Return a text that is equal for URLs that reach the same tables with the same rights. It has no password."""
     where = {name: url.query[name] for name in ("host", "port", "options", "unix_socket") if name in url.query}
-    same = sa.engine.URL.create(
-        family, url.username, None, url.host, url.port or _PORTS.get(family), url.database, where
-    )
+    port = None if "port" in where else url.port or _PORTS.get(family)
+    same = sa.engine.URL.create(family, url.username, None, url.host, port, url.database, where)
     return f"{same}#{schema}" if schema else str(same)
 
 
