@@ -181,7 +181,7 @@ test-versions: $(STAMP) ## the conformance suites on the oldest and newest serve
 .PHONY: test-hosts
 test-hosts: $(STAMP) ## failovers of real clusters on network namespaces; needs root, nftables and micromamba (ONLY=rabbitmq for some)
 	@mkdir -p out
-	CELERIAC_TEST_SCALE=1 $(PYTEST) -m proof --basetemp out/hosts tests/hosts $(if $(ONLY),-k '$(ONLY)')
+	CELERIAC_TEST_SCALE=1 $(PYTEST) -n $(JOBS) --dist worksteal -m proof --basetemp out/hosts tests/hosts $(if $(ONLY),-k '$(ONLY)')
 
 .PHONY: test-ecosystem
 test-ecosystem: $(STAMP) ## other projects' packages with ours, each installed in an environment of its own (ONLY=tryton for some)

@@ -8,18 +8,23 @@ import subprocess
 import sys
 from pathlib import Path
 
+from celeriac.system.files import EXCLUSIVE, lock_file
 from hosts.network import Host, Network, unavailable
 from support.paths import ROOT
 from support.waiting import eventually
 
-_START_S = 45.0
+_START_S = 180.0
 _INSTALL_TIMEOUT_S = 900
 
 
 def install(name: str, package: str) -> Path:
     """Return the folder of a server, which `make test-versions` shares. Install it if necessary."""
     prefix = ROOT / ".venvs" / "versions" / name
-    if not any(prefix.glob(f"conda-meta/{package.replace('=', '-')}.*.json")):
+    prefix.parent.mkdir(parents=True, exist_ok=True)
+    with (prefix.parent / f"{name}.lock").open("w") as lock:
+        lock_file(lock.fileno(), EXCLUSIVE)  # tests may run in parallel
+        if any(prefix.glob(f"conda-meta/{package.replace('=', '-')}.*.json")):
+            return prefix
         if not shutil.which("micromamba"):
             unavailable(f"{name} is installed with micromamba, which is not on the PATH (https://mamba.readthedocs.io)")
         create = ["micromamba", "create", "-q", "-y", "-p", prefix, "--override-channels", "-c", "conda-forge", package]
@@ -164,15 +169,16 @@ class Valkey:
 
 
 class RabbitMq:
-    """A cluster of three nodes with the default settings."""
+    """A cluster of three nodes. A node counts as down after it has been silent for about `net_ticktime_s`."""
 
     url = "amqp://shop:secret@mq1:5672//;amqp://shop:secret@mq2:5672//;amqp://shop:secret@mq3:5672//"
     backend_url = "rpc://"
 
-    def __init__(self, network: Network) -> None:
+    def __init__(self, network: Network, net_ticktime_s: int) -> None:
         prefix = install("rabbitmq-4.2", "rabbitmq-server=4.2")
         self.hosts = [network.add(f"mq{number}") for number in (1, 2, 3)]
         settings = ["default_user = shop", "default_pass = secret", "log.console = true", "log.file = false"]
+        settings.append(f"net_ticktime = {net_ticktime_s}")
         settings.append("cluster_formation.peer_discovery_backend = classic_config")
         settings += [f"cluster_formation.classic_config.nodes.{host.name} = rabbit@{host.name}" for host in self.hosts]
         (network.folder / "rabbitmq.conf").write_text("\n".join(settings) + "\n")

@@ -10,6 +10,7 @@ import socket
 import sys
 import threading
 import time
+from collections import deque
 from pathlib import Path
 
 from celeriac import Celeriac
@@ -18,7 +19,9 @@ from celeriac.exceptions import TimeoutError as ResultTimeout
 
 _SLOW_TASK_S = 0.2
 _SEND_INTERVAL_S = 0.05
-_SENDS_MAX = 10_000
+_SENDS_MAX = 9_000
+
+_newest = deque(maxlen=1)
 
 app = Celeriac("shop", broker=os.environ["SHOP_BROKER"], backend=os.environ["SHOP_BACKEND"])
 if app.conf.broker_url.startswith("amqp"):
@@ -48,9 +51,19 @@ def read_results(results):
         record("finished", result.id, began_at)
 
 
+def read_newest_results():
+    """Wait for the result of the newest task, again and again. An earlier task that is held up does not matter here."""
+    while True:
+        time.sleep(_SEND_INTERVAL_S)
+        began_at = time.monotonic()
+        for result in list(_newest):
+            if has_succeeded(result):
+                record("answered", result.id, began_at)
+
+
 def has_succeeded(result):
     try:
-        result.get(timeout=5)
+        result.get(timeout=1)
     except (ResultTimeout, BackendUnavailable, BrokerUnavailable):
         return False
     return True
@@ -66,12 +79,14 @@ def send(results, countdown_s):
     else:
         record("confirmed", result.id, began_at)
         results.put(result)
+        _newest.append(result)
 
 
 def main(burst, countdown_s):
     """Send `burst` tasks at once, and then about 20 a second until the file `stop` exists."""
     results = queue.SimpleQueue()
     threading.Thread(target=read_results, args=(results,)).start()
+    threading.Thread(target=read_newest_results).start()
     for number in range(_SENDS_MAX):
         if Path("stop").exists():
             break

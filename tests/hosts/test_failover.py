@@ -16,6 +16,12 @@ _CALL_S_MAX = 9.0
 """A call that is retried may take twice `broker_connection_timeout`."""
 
 
+@pytest.fixture(params=[60, 15], ids=["default", "net_ticktime"])
+def rabbitmq(request: pytest.FixtureRequest, network: Network) -> RabbitMq:
+    """A cluster with the default settings, and one with those of the guide."""
+    return RabbitMq(network, net_ticktime_s=request.param)
+
+
 def test_postgresql_goes_on_with_the_promoted_standby(network: Network, workload: Workload):
     servers = Postgres(network)
     workload.start(servers)
@@ -40,7 +46,7 @@ def test_mysql_gives_the_tasks_of_a_vanished_worker_to_another(network: Network,
     workload.fault_began()
     recovery = workload.await_recovery(since=workload.fault_at)
     workload.finish()
-    assert recovery.results_s < 30
+    assert recovery.all_results_s < 30
 
 
 def test_redis_cluster_goes_on_when_the_only_node_in_the_url_dies(network: Network, workload: Workload):
@@ -67,20 +73,21 @@ def test_redis_cluster_is_followed_away_from_a_primary_in_the_minority(network: 
     assert recovery.workers_s < 40
 
 
-def test_rabbitmq_goes_on_when_the_leader_of_the_queue_is_silent(network: Network, workload: Workload):
-    servers = RabbitMq(network)
-    workload.start(servers)
-    servers.leader_of("celery").silence()
+def test_rabbitmq_goes_on_when_the_leader_of_the_queue_is_silent(workload: Workload, rabbitmq: RabbitMq):
+    workload.start(rabbitmq)
+    rabbitmq.leader_of("celery").silence()
     workload.fault_began()
     recovery = workload.await_recovery(since=workload.fault_at)
     workload.finish()
     assert recovery.sending_s < 25
+    assert recovery.results_s < 40
 
 
-def test_rabbitmq_is_followed_away_from_a_node_in_the_minority(network: Network, workload: Workload):
-    servers = RabbitMq(network)
-    workload.start(servers)
-    network.cut(servers.leader_of("celery"), servers.hosts)
+def test_rabbitmq_is_followed_away_from_a_node_in_the_minority(
+    network: Network, workload: Workload, rabbitmq: RabbitMq
+):
+    workload.start(rabbitmq)
+    network.cut(rabbitmq.leader_of("celery"), rabbitmq.hosts)
     workload.fault_began()
     recovery = workload.await_recovery(since=workload.fault_at)
     network.heal()
@@ -89,10 +96,11 @@ def test_rabbitmq_is_followed_away_from_a_node_in_the_minority(network: Network,
     assert recovery.workers_s < 40
 
 
-def test_rabbitmq_calls_keep_their_timeout_while_they_create_quorum_queues(network: Network, workload: Workload):
-    servers = RabbitMq(network)
-    workload.start(servers)
-    servers.hosts[-1].silence()
+def test_rabbitmq_calls_keep_their_timeout_while_they_create_quorum_queues(
+    network: Network, workload: Workload, rabbitmq: RabbitMq
+):
+    workload.start(rabbitmq)
+    rabbitmq.hosts[-1].silence()
     workload.fault_began()
     # It needs a reply queue and, as the first with a countdown, the delay queues.
     newcomer = network.add("newcomer")

@@ -19,7 +19,8 @@ from support.workers import lines
 BACKLOG = 1000
 """So many confirmed tasks have not started when the fault begins."""
 _LAST_TASKS = 100
-_WAIT_S = 60.0
+_WAIT_S = 150.0
+"""Longer than RabbitMQ takes by default to give a silent node up."""
 _LOGGED_REPEAT = re.compile(r"\[([\w-]+)\] (?:is starting again|may have run before) \(attempt ")
 
 
@@ -34,14 +35,16 @@ class Event(NamedTuple):
 
 
 class Recovery(NamedTuple):
-    """Seconds until each part worked again. Tasks run in order, so the last two include working off the backlog."""
+    """Seconds until each part worked again. Tasks run in order, so all but the first include working off the backlog."""
 
     sending_s: float
     """A new task was confirmed."""
     workers_s: float
     """Every worker had started a new task."""
     results_s: float
-    """The client had the result of a new task, and of all earlier ones."""
+    """The client had the result of a new task."""
+    all_results_s: float
+    """It also had the results of all earlier tasks."""
 
 
 class Workload:
@@ -112,15 +115,17 @@ class Workload:
         recovery = Recovery(
             sending_s=self.await_new_task("confirmed", self.client) - since,
             workers_s=max(self.await_new_task("ran", worker) for worker in self.workers) - since,
-            results_s=self.await_new_task("finished", self.client) - since,
+            results_s=self.await_new_task("answered", self.client) - since,
+            all_results_s=self.await_new_task("finished", self.client) - since,
         )
         for name, seconds in recovery._asdict().items():
             self.report(name, round(seconds, 1))
         return recovery
 
     def longest_call_s(self) -> float:
-        """Return how long the slowest call took to be confirmed or to raise."""
-        return max(event.at - event.began_at for event in self.events("confirmed") + self.events("refused"))
+        """Return how long the slowest call that ended after the fault took to be confirmed or to raise."""
+        calls = self.events("confirmed") + self.events("refused")
+        return max(call.at - call.began_at for call in calls if call.at > self.fault_at)
 
     def finish(self) -> None:
         """Send some more tasks, then check that every confirmed task has a result and that every repeat is logged."""
