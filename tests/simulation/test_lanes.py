@@ -3,165 +3,45 @@
 from __future__ import annotations
 
 import random
-from collections import Counter, defaultdict
-from itertools import count, pairwise
+from collections import defaultdict
+from contextlib import ExitStack, closing
+from itertools import pairwise
 from math import inf
 
 import pytest
 
-from celeriac.adapters.memory.backend import MemoryBackend
-from celeriac.adapters.memory.broker import MemoryBroker
-from celeriac.adapters.memory.store import discard_memory_store, get_memory_store
-from celeriac.core.engine import effects as fx
 from celeriac.core.engine import events as ev
-from celeriac.core.engine.step import new_state, start, step
-from celeriac.core.lanes import ORDER, lane_of
-from celeriac.model.call import Call
-from celeriac.model.message import Ack, Settlement
-from celeriac.model.policy import EnginePolicy, KeyArgument, LaneRule, PoolPolicy, TaskLimits, TaskPolicy
-from celeriac.testing.clock import SandboxClock
-from celeriac.wire.protocol2 import decode_head, decode_request, encode_call
-from celeriac.worker.node.keys import configure_limits
-from celeriac.worker.node.permits import PermitStore
-
-URL = "memory://simulated-lanes"
-KEY = (KeyArgument("key", 0),)
-FAIR, ORDERED = LaneRule(KEY, is_ordered=False), LaneRule(KEY, is_ordered=True)
-SLOTS = 8
+from celeriac.model.policy import SharedLimit, TaskLimits, TaskPolicy
+from support.simulated_lanes import FAIR, KEY, ORDERED, SLOTS, Cluster, Node
 
 
-class Node:
-    """An engine with one child of several slots, whose jobs take `run_s`."""
-
-    def __init__(self, cluster, **policy):
-        self.cluster, self.want, self.events, self.queued, self.running = cluster, 0, [], [], {}
-        self.broker = MemoryBroker(URL, {"lease_s": 1e6})
-        self.broker.open()
-        self.permits = PermitStore(cluster.store.kv, 1e6, cluster.clock)
-        pools = (PoolPolicy("threads", 1, SLOTS, kills=False),)
-        self.state = new_state(EnginePolicy(pools=pools, **policy), cluster.tasks)
-        configure_limits(self.state.limits, self.broker.facts, ["json"])
-        self.carry_out(start(self.state, cluster.now()))
-
-    def turn(self):
-        """Do what is due, and return whether there was anything."""
-        cluster, t = self.cluster, self.cluster.clock.monotonic()
-        for seq in [seq for seq, (ends_at, _) in self.running.items() if ends_at <= t + 1e-9]:
-            cluster.log.append((t, "-", *self.running.pop(seq)[1]))
-            self.events.append(ev.JobFinished(self.child, seq, "SUCCESS", Ack(), cluster.run_s, ()))
-        while self.queued and len(self.running) < SLOTS:
-            job = self.queued.pop(0)
-            call = (job.arrival.head.task, *decode_request(job.arrival.delivery.message).args)
-            self.running[job.seq] = (t + cluster.run_s, call)
-            cluster.log.append((t, "+", *call))
-            self.events.append(ev.JobStarted(self.child, job.seq, t))
-        if (self.state.wake_at or inf) <= t + 1e-9:
-            self.events.append(ev.Tick())
-        if not self.events and self.want and (taken := self.broker.take(["q"], self.want, 0)):
-            self.want, cluster.deliveries = 0, cluster.deliveries + len(taken)
-            cluster.claims += 1
-            self.events.append(ev.Delivered(tuple(ev.Arrival(one, decode_head(one.message)) for one in taken)))
-        events, self.events = self.events, []
-        if events:
-            self.carry_out(step(self.state, events, cluster.now()))
-        return bool(events)
-
-    def carry_out(self, effects):
-        for effect in effects:
-            if isinstance(effect, fx.SpawnChild):
-                self.child = effect.child
-                self.events.append(ev.ChildReady(effect.child, SLOTS))
-            elif isinstance(effect, fx.RunJobs):
-                self.queued += effect.jobs
-            elif isinstance(effect, fx.RecallJobs):
-                back = tuple(job.seq for job in self.queued if job.seq in effect.seqs)
-                self.queued = [job for job in self.queued if job.seq not in back]
-                self.events.append(ev.JobsReturned(self.child, back))
-            elif isinstance(effect, fx.Settle):
-                self.broker.settle([Settlement(one.receipt, one.verdict, (), one.follow_ups) for one in effect.items])
-            elif isinstance(effect, fx.RequestMessages):
-                self.want = effect.limit
-            elif isinstance(effect, fx.SkipLanes):
-                self.broker.lanes.skip_lanes(effect.names)
-            elif isinstance(effect, fx.RequestPermits):
-                self.events.append(self.permits.request(effect))
-            elif isinstance(effect, fx.ReleasePermits):
-                self.permits.release(effect)
-                self.permits.flush()
-
-    def kill(self):
-        self.cluster.log += [(self.cluster.clock.monotonic(), "killed", *call) for _, call in self.running.values()]
-        self.cluster.nodes.remove(self)
-        self.permits.close()
-        self.broker.end_lease()
-
-
-class Cluster:
-    def __init__(self, task, nodes, run_s, **policy):
-        self.clock, self.run_s, self.log, self.deliveries, self.ids = SandboxClock(), run_s, [], 0, count()
-        self.claims = 0
-        self.tasks = {task.name: task, "free": TaskPolicy("free"), "fair": TaskPolicy("fair", lane=FAIR)}
-        get_memory_store(URL.partition("//")[2], self.clock)
-        self.store, self.broker = MemoryBackend(URL, {}), MemoryBroker(URL, {})
-        self.store.open()
-        self.broker.open()
-        self.nodes = [Node(self, **policy) for _ in range(nodes)]
-
-    def now(self):
-        return ev.Now(self.clock.monotonic(), self.clock.wall())
-
-    def send(self, keys, task="t", knows_lanes=True):
-        for key in keys:
-            args = (key, next(self.ids))
-            lane = lane_of(self.tasks[task], args, {}) if knows_lanes else ""
-            call = Call(id=str(args[1]), task=task, queue="q", args=args, lane=lane, ordered=lane.startswith(ORDER))
-            self.broker.publish([encode_call(call)])
-
-    def run(self, for_s):
-        until = self.clock.monotonic() + for_s
-        while True:
-            turns = count()
-            while sum(node.turn() for node in self.nodes):
-                assert next(turns) < 50_000, "the nodes never come to rest"
-            due_at = self.broker.wakeups.next_due_at(["q"]) or 0
-            times = [until, *(node.state.wake_at or inf for node in self.nodes)]
-            times += [ends_at for node in self.nodes for ends_at, _ in node.running.values()]
-            times += [self.clock.monotonic() + due_at - self.clock.wall()] if due_at > self.clock.wall() else []
-            if self.clock.monotonic() >= until - 1e-9:
-                return
-            self.clock.move_to(max(min(times), self.clock.monotonic() + 0.001))
-
-    def starts(self, key=None, task="t"):
-        """Return the times and numbers of the calls that have started."""
-        return [(t, n) for t, what, name, of, n in self.log if (what, name) == ("+", task) and key in (None, of)]
-
-    def most_at_once(self):
-        running, most = Counter(), 0
-        for _, what, task, key, _ in self.log:
-            running[task, key] += 1 if what == "+" else -1
-            most = max(most, running[task, key])
-        return most
+def shared(by=(), **amounts):
+    """Return the limits of the task `t`, with one that holds for all nodes."""
+    return TaskLimits(by=by, shared=(SharedLimit("t", by=by, **amounts),))
 
 
 @pytest.fixture
 def make():
-    yield lambda limits=None, lane=None, nodes=1, run_s=0.01, acks_late=None, **policy: Cluster(
-        TaskPolicy("t", limits=limits, lane=lane, acks_late=acks_late), nodes, run_s, **policy
-    )
-    discard_memory_store(URL.partition("//")[2])
+    with ExitStack() as stack:
+
+        def make_cluster(limits=None, lane=None, nodes=1, run_s=0.01, acks_late=None, **policy):
+            task = TaskPolicy("t", limits=limits, lane=lane, acks_late=acks_late)
+            return stack.enter_context(closing(Cluster([task], nodes, run_s, **policy)))
+
+        yield make_cluster
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
 @pytest.mark.parametrize(
     ("limits", "run_s", "for_s", "starts_per_key"),
     [
-        (TaskLimits(concurrency_max=1, by=KEY), 0.05, 10, 200),
-        (TaskLimits(concurrency_max=4, by=KEY), 0.2, 10, 200),
-        (TaskLimits(concurrency_max=1, by=KEY), 6.0, 240, 40),
+        (shared(concurrency_max=1, by=KEY), 0.05, 10, 200),
+        (shared(concurrency_max=4, by=KEY), 0.2, 10, 200),
+        (shared(concurrency_max=1, by=KEY), 6.0, 240, 40),
         (TaskLimits(0.1, by=KEY), 0.01, 20, 200),
         (TaskLimits(60.0, by=KEY), 0.01, 6000, 100),
-        (TaskLimits(0.1, is_global=True, by=KEY), 0.01, 30, 300),
-        (TaskLimits(5.0, is_global=True, by=KEY), 0.01, 500, 100),
+        (shared(interval_s=0.1, by=KEY), 0.01, 30, 300),
+        (shared(interval_s=5.0, by=KEY), 0.01, 500, 100),
     ],
 )
 def test_a_limited_backlog_stays_in_the_store_and_another_key_starts_at_once(
@@ -170,10 +50,10 @@ def test_a_limited_backlog_stays_in_the_store_and_another_key_starts_at_once(
     cluster = make(limits, nodes=nodes, run_s=run_s)
     cluster.send("ab" * 1000)
     cluster.run(for_s - 0.005)
-    expected = starts_per_key * (1 if limits.needs_store else nodes)
+    expected = starts_per_key * (1 if limits.shared else nodes)
     assert [len(cluster.starts(key)) for key in "ab"] == pytest.approx([expected] * 2, rel=0.1)
     assert cluster.deliveries < 2 * len(cluster.starts())
-    assert cluster.most_at_once() <= (limits.concurrency_max or inf)
+    assert cluster.most_at_once() <= min((limit.concurrency_max or inf for limit in limits.shared), default=inf)
 
     cluster.send("c")
     cluster.run(min(run_s, 0.2))
@@ -181,7 +61,7 @@ def test_a_limited_backlog_stays_in_the_store_and_another_key_starts_at_once(
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
-@pytest.mark.parametrize("limits", [TaskLimits(concurrency_max=1, by=KEY), TaskLimits(60.0, by=KEY)])
+@pytest.mark.parametrize("limits", [shared(concurrency_max=1, by=KEY), TaskLimits(60.0, by=KEY)])
 @pytest.mark.parametrize("keys", [300, pytest.param(10_000, marks=pytest.mark.proof)])
 def test_many_keys_cost_fewer_than_two_deliveries_per_start(make, nodes, limits, keys):
     cluster = make(limits, nodes=nodes, run_s=0.001)
@@ -192,7 +72,7 @@ def test_many_keys_cost_fewer_than_two_deliveries_per_start(make, nodes, limits,
     assert not any(node.state.limits.skipped for node in cluster.nodes)
 
 
-@pytest.mark.parametrize("limits", [TaskLimits(0.5), TaskLimits(0.02), TaskLimits(concurrency_max=1)])
+@pytest.mark.parametrize("limits", [TaskLimits(0.5), TaskLimits(0.02), shared(concurrency_max=1)])
 def test_a_limit_without_a_key_moves_each_message_once_and_keeps_their_order(make, limits):
     cluster = make(limits)
     cluster.send("a" * 200)
@@ -229,7 +109,7 @@ def test_a_raised_rate_reaches_a_skipped_lane_at_once(make):
     assert len(cluster.starts()) == 20
 
 
-@pytest.mark.parametrize("limits", [TaskLimits(0.5), TaskLimits(concurrency_max=1)])
+@pytest.mark.parametrize("limits", [TaskLimits(0.5), shared(concurrency_max=1)])
 def test_tenants_take_turns_under_a_shared_limit_which_holds_up_none_of_their_other_tasks(make, limits):
     cluster = make(limits, FAIR, run_s=0.5)
     cluster.send("a" * 500)
@@ -245,7 +125,7 @@ def test_tenants_take_turns_under_a_shared_limit_which_holds_up_none_of_their_ot
 @pytest.mark.parametrize("seed", range(12))
 def test_an_order_survives_limits_prefetch_and_killed_nodes(make, seed):
     chance = random.Random(seed)
-    limits = (None, TaskLimits(0.2), TaskLimits(concurrency_max=3))[seed % 3]
+    limits = (None, TaskLimits(0.2), shared(concurrency_max=3))[seed % 3]
     policy = {"prefetch_multiplier": (None, 4)[seed % 2], "crash_limit": 1000}
     cluster = make(limits, ORDERED, nodes=3, run_s=chance.choice((0.01, 0.3)), **policy)
     for _ in range(20):
@@ -271,7 +151,7 @@ def test_an_ordered_message_is_not_acknowledged_early(make):
     assert [t for t, _ in cluster.starts()] == [0.0, 1.0]
 
 
-@pytest.mark.parametrize("limits", [TaskLimits(0.5, by=KEY), TaskLimits(concurrency_max=1, by=KEY)])
+@pytest.mark.parametrize("limits", [TaskLimits(0.5, by=KEY), shared(concurrency_max=1, by=KEY)])
 def test_small_claims_for_a_limit_do_not_slow_other_tasks(make, limits):
     cluster = make(limits)
     cluster.send("a" * 1000)
@@ -287,7 +167,7 @@ def test_small_claims_for_a_limit_do_not_slow_other_tasks(make, limits):
     assert cluster.claims < 140
 
 
-@pytest.mark.parametrize(("limits", "run_s"), [(TaskLimits(0.1), 8.0), (TaskLimits(concurrency_max=1), 40.0)])
+@pytest.mark.parametrize(("limits", "run_s"), [(TaskLimits(0.1), 8.0), (shared(concurrency_max=1), 40.0)])
 def test_jobs_that_are_held_for_too_long_stay_ahead_of_the_backlog(make, limits, run_s):
     cluster = make(limits, run_s=run_s)
     for size in (1, 1, 60):
@@ -320,7 +200,7 @@ def test_a_worker_that_is_slower_than_the_rate_keeps_the_order(make):
 
 @pytest.mark.parametrize("run_s", [0.7, 3.0, 7.0])
 def test_a_busy_worker_does_not_waste_the_turns_of_a_global_rate(make, run_s):
-    cluster = make(TaskLimits(20.0, is_global=True, by=KEY), run_s=run_s)
+    cluster = make(shared(interval_s=20.0, by=KEY), run_s=run_s)
     cluster.send("a" * 20)
     cluster.send(["many"] * int(SLOTS * 210 / run_s), "free")
     cluster.run(200)

@@ -36,6 +36,7 @@ FAST_PATHS = tuple(
         "integration/worker/test_guarantees_deaths.py",
         "integration/worker/test_guarantees_store.py",
         "integration/worker/test_limits.py",
+        "integration/worker/test_named_limits.py",
         "integration/worker/test_order.py",
         "integration/worker/test_repeats.py",
         "integration/worker/test_shutdown.py",

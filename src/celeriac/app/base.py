@@ -62,7 +62,7 @@ from celeriac.canvas.factories import signature
 from celeriac.canvas.signature import Signature
 from celeriac.client.blobs import make_blobs, make_body_offloader
 from celeriac.client.blocking import LoopAwareBatchBlock, blocking_detector
-from celeriac.client.options import resolve_options_by_name
+from celeriac.client.options import check_shared_limits, resolve_options_by_name
 from celeriac.client.producer import MessageProducer
 from celeriac.client.resolved import ResolvedOptions
 from celeriac.client.results import ResultConsumer
@@ -461,6 +461,7 @@ class Celeriac(MissingAttributeHints):
 
     def _register(self, task: T, schedule: Any) -> T:
         task.bind(self)
+        check_shared_limits(task, self._tasks.values())
         self._tasks.register(cast("BaseTask[Any, Any]", task))
         if schedule is not None:
             fields = schedule if isinstance(schedule, Mapping) else {"schedule": schedule}

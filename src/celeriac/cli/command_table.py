@@ -13,7 +13,7 @@ from celeriac.cli.extensions import installed_commands, load_command
 
 _HELP_ORDER = (
     "worker", "beat", "schedule", "call", "result", "task", "why", "history", "workflows", "durable", "gateway", "status", "inspect", "control", "events",
-    "console", "queues", "purge", "migrate", "schema", "serve", "list", "multi", "chaos", "logtool", "shell",
+    "console", "queues", "limits", "purge", "migrate", "schema", "serve", "list", "multi", "chaos", "logtool", "shell",
     "graph", "report", "doctor", "upgrade",
 )  # fmt: skip
 """The order of the commands in ``--help``. Those that are not named here follow alphabetically."""

@@ -10,9 +10,8 @@ from typing import Any
 from msgspec.structs import replace
 
 from celeriac.client.protocols import AppLike
-from celeriac.core.keys import argument_key
 from celeriac.core.lanes import FAIR, LANE_HEADER, ORDER, keyed_lane, lane_of, limit_lane
-from celeriac.core.limits import LIMIT_KEY_HEADER
+from celeriac.core.limits import LIMIT_KEYS_HEADER, joint_digest, limit_keys
 from celeriac.core.options import check_lane_options, require_lanes
 from celeriac.model.call import Call
 from celeriac.model.policy import TaskPolicy
@@ -38,8 +37,9 @@ def with_lane(app: AppLike, policy: TaskPolicy, call: Call, options: Mapping[str
     """
     check_lane_options(policy, options)
     option = next((name for name in ("order_key", "fair_key") if options.get(name) is not None), None)
+    call = _with_limit_lane(policy, call)
     if option is None and policy.lane is None:
-        return _with_limit_lane(policy, call)
+        return call
     try:
         own = "" if policy.lane is None else lane_of(policy, call.args, call.kwargs)
         lane = own if option is None else _lane_of_key(policy, option, options[option], key_secret(app.conf))
@@ -56,11 +56,11 @@ def with_lane(app: AppLike, policy: TaskPolicy, call: Call, options: Mapping[str
 
 def with_retry_lane(policy: TaskPolicy, call: Call, lane: str) -> Call:
     """Return the retry of a message from `lane`. An ordered one stays there, whatever its arguments are now."""
+    call = _with_limit_lane(policy, call)
     if not lane.startswith(ORDER):
         if policy.lane is not None:
             lane = lane_of(policy, call.args, call.kwargs)
         elif not lane.startswith(FAIR):
-            call = _with_limit_lane(policy, call)
             lane = call.lane or lane
     elif call.eta is not None and call.expires is not None and call.eta - call.expires > _CLOCK_SKEW:
         call = replace(call, eta=call.expires + _CLOCK_SKEW)  # it will not run, and must not hold up its lane
@@ -76,10 +76,13 @@ def _lane_of_key(policy: TaskPolicy, option: str, key: object, secret: bytes) ->
 
 
 def _with_limit_lane(policy: TaskPolicy, call: Call) -> Call:
-    if policy.limits is not None and policy.limits.by:
+    """Return a call with the keys of its limits, and in their lane. A fair or ordered lane replaces that."""
+    if policy.limits is not None and policy.limits.key_groups:
         with suppress(Exception):  # the worker then reads the arguments, or warns that it cannot
-            key = argument_key(policy.limits.by, call.args, call.kwargs, policy.limits.secret)
-            return _in_lane(replace(call, headers={**call.headers, LIMIT_KEY_HEADER: key}), limit_lane(call.task, key))
+            keys = limit_keys(policy.limits, call.args, call.kwargs)
+            digests = {label: key.digest for label, key in keys.items()}
+            call = replace(call, headers={**call.headers, LIMIT_KEYS_HEADER: digests})
+            return _in_lane(call, limit_lane(call.task, joint_digest(keys)))
     return call
 
 

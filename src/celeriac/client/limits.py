@@ -7,11 +7,14 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, TypeVar
 
+from msgspec.structs import replace
+
 from celeriac.core.durations import seconds_of
-from celeriac.core.limits import key_arguments, rate_interval_s
-from celeriac.model.policy import Debounce, LaneRule, TaskLimits, Uniqueness
+from celeriac.core.limits import Limit, check_concurrency, key_arguments, rate_interval_s, rate_text, with_task_rate
+from celeriac.model.hidden import HiddenArguments
+from celeriac.model.policy import Debounce, KeyArgument, LaneRule, SharedLimit, TaskLimits, Uniqueness
 from celeriac.settings import Settings
-from celeriac.settings.serializers import key_secret
+from celeriac.settings.serializers import hidden_by_settings, key_secret
 
 T = TypeVar("T")
 
@@ -19,11 +22,12 @@ _DEBOUNCE_MAX_FACTOR = 10
 
 
 def make_limits(
-    option: Callable[[str], Any], function: Callable[..., Any], conf: Settings | None = None
+    task: str, option: Callable[[str], Any], function: Callable[..., Any], conf: Settings | None = None
 ) -> TaskLimits | None:
     """Return the limits of a task, or None if it has none.
 
     Args:
+        task: The task's name, which is also that of its own cluster-wide limit.
         option: Returns the value of a task option, or None.
         function: The task's body.
         conf: The settings. Without them, only the task's own options count.
@@ -31,21 +35,65 @@ def make_limits(
     Raises:
         ValueError: An option is invalid. The message names it.
     """
-    interval_s = _parsed(option, "rate_limit", rate_interval_s)
-    if conf is not None and conf["worker_disable_rate_limits"]:
-        interval_s = 0.0
-    elif conf is not None and option("rate_limit") is None:
-        interval_s = rate_interval_s(conf["task_default_rate_limit"])
     scope = option("rate_scope")
-    concurrency = option("max_concurrency")
     if scope not in (None, "worker", "global"):
         raise ValueError(f"rate_scope: {scope!r} is not a scope; use 'worker' or 'global'")
-    if concurrency is not None and (type(concurrency) is not int or concurrency < 1):
-        raise ValueError(f"max_concurrency: {concurrency!r} is not a whole number from 1; use None for no limit")
+    concurrency = option("max_concurrency")
+    check_concurrency(concurrency)
     by = _parsed(option, "limit_by", partial(key_arguments, function))
-    secret = key_secret(conf) if by and conf is not None else b""
-    limits = TaskLimits(interval_s, scope == "global", concurrency or 0, by, secret)
-    return None if limits == TaskLimits() else limits
+    shared = _parsed(option, "limits", partial(_named_limits, task, function))
+    if concurrency:
+        shared.append(SharedLimit(task, concurrency_max=concurrency, by=by))
+    limits = TaskLimits(by=by, shared=tuple(shared), is_global=scope == "global")
+    limits = with_task_rate(limits, task, _task_rate(option, conf))
+    if limits == TaskLimits():
+        return None
+    if conf is None or not limits.key_groups:
+        return limits
+    hidden = hidden_by_settings(conf, function, option("serializer"))
+    secret = key_secret(conf)
+    shared = [replace(limit, hides_key=bool(secret) or _is_hidden(limit.by, hidden)) for limit in limits.shared]
+    return replace(limits, shared=tuple(shared), secret=secret)
+
+
+def _task_rate(option: Callable[[str], Any], conf: Settings | None) -> object:
+    _parsed(option, "rate_limit", rate_interval_s)
+    if conf is None:
+        return option("rate_limit")
+    if conf["worker_disable_rate_limits"]:
+        return None
+    return conf["task_default_rate_limit"] if option("rate_limit") is None else option("rate_limit")
+
+
+def _named_limits(task: str, function: Callable[..., Any], value: object) -> list[SharedLimit]:
+    """Resolve the option `limits`. A value without any `Limit` is an attribute that the task has for another purpose."""
+    if not has_limit(value):
+        return []
+    shared: list[SharedLimit] = []
+    for limit in value if isinstance(value, (list, tuple, set, frozenset)) else (value,):
+        if not isinstance(limit, Limit):
+            raise ValueError(f"{limit!r} is not a Limit; pass the objects, as in limits=[provider]")  # noqa: TRY004
+        if limit.name == task:
+            raise ValueError(f"{task!r} is the name of the task's own limit; give the Limit another name")
+        if any(limit.name == known.name for known in shared):
+            raise ValueError(f"the limit {limit.name!r} is given twice")
+        try:
+            by = key_arguments(function, limit.by)
+        except ValueError as exc:
+            raise ValueError(f"the limit {limit.name!r} applies by {limit.by!r}, but {exc}") from None
+        interval_s = rate_interval_s(limit.rate)
+        shared.append(SharedLimit(limit.name, interval_s, limit.max_concurrency or 0, by, rate=rate_text(limit.rate)))
+    return shared
+
+
+def has_limit(value: object) -> bool:
+    """Return whether a value is a `Limit`, or a collection with one."""
+    items = value if isinstance(value, (list, tuple, set, frozenset)) else (value,)
+    return any(isinstance(item, Limit) for item in items)
+
+
+def _is_hidden(by: tuple[KeyArgument, ...], hidden: HiddenArguments | None) -> bool:
+    return hidden is not None and (hidden.is_all or any(hidden.has_name(one.name) for one in by))
 
 
 def make_lane_rule(

@@ -7,21 +7,22 @@ from __future__ import annotations
 
 import inspect
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
 from typing import Any, ClassVar, Literal
 
 from msgspec import structs
 
-from celeriac.client.limits import make_debounce, make_lane_rule, make_limits, make_uniqueness
+from celeriac.client.limits import has_limit, make_debounce, make_lane_rule, make_limits, make_uniqueness
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.client.resolved import ResolvedOptions
 from celeriac.client.retry_policy import NO_RETRIES, PublishRetries, publish_retries
+from celeriac.core.limits import Limit, check_same_definitions
 from celeriac.core.options import check_options, drop_conflicting
 from celeriac.core.prepare import SendDefaults
 from celeriac.model.errors import MaxRetriesExceededError, NoEffectWarning, OperationalError
-from celeriac.model.policy import BATCH_POOL, GREEN_POOLS, Batching, TaskPolicy
+from celeriac.model.policy import BATCH_POOL, GREEN_POOLS, Batching, TaskLimits, TaskPolicy
 from celeriac.runtime.patching import is_patched
 from celeriac.settings.pools import check_task_pool
 from celeriac.settings.serializers import app_serializer, hidden_by_settings
@@ -87,6 +88,8 @@ class TaskOptions:
     """The maximum number of runs at once, on all workers together."""
     limit_by: str | Sequence[str] | None = None
     """Parameters of the task. `rate_limit` and `max_concurrency` apply separately to each value of them."""
+    limits: Sequence[Limit] | None = None
+    """Named limits, which other tasks may share. A run starts when all of them allow it."""
     fair_by: str | Sequence[str] | None = None
     """Parameters of the task. The calls with different values of them take turns, however many each has waiting."""
     ordered_by: str | Sequence[str] | None = None
@@ -271,7 +274,7 @@ def check_task(task: TaskLike) -> None:
         check_options({name: explicit_option(task, name) for name in _TASK_CALL_OPTIONS})
         if task.pool is not None:
             check_task_pool(task.pool)
-        make_limits(partial(explicit_option, task), task.run)
+        _check_limits(task)
         make_uniqueness(partial(explicit_option, task), task.run)
         make_lane_rule(partial(explicit_option, task), task.run)
         make_debounce(partial(explicit_option, task), task.run)
@@ -282,6 +285,31 @@ def check_task(task: TaskLike) -> None:
     for name, why in _WITHOUT_EFFECT.items():
         if explicit_option(task, name):
             warnings.warn(f"task {task.name}: option {name} has no effect {why}", NoEffectWarning, stacklevel=5)
+
+
+def _check_limits(task: TaskLike) -> None:
+    _own_limits(task)
+    attributes = vars(type(task))
+    if "__wrapped__" not in attributes:  # only the decorator's options are known to be meant as options
+        return
+    for name, value in attributes.items():
+        if name == "limits" and value and not has_limit(value):
+            raise ValueError(f"limits={value!r} has no Limit; write limits=[Limit('name', rate='10/m')]")
+        if name != "limits" and has_limit(value):
+            raise ValueError(f"a Limit has no effect as {name}; pass it as limits=[...]")
+
+
+def _own_limits(task: TaskLike) -> TaskLimits | None:
+    return make_limits(task.name, partial(explicit_option, task), task.run)
+
+
+def check_shared_limits(task: TaskLike, registered: Iterable[TaskLike]) -> None:
+    """Raise ValueError if a new task defines a limit differently from one of the registered tasks."""
+    if has_limit(explicit_option(task, "limits")):
+        others = [
+            other for other in registered if other.name != task.name and has_limit(explicit_option(other, "limits"))
+        ]
+        check_same_definitions((one.name, _own_limits(one)) for one in (*others, task))
 
 
 def _check_durable(task: TaskLike) -> None:
@@ -479,7 +507,7 @@ def make_task_policy(task: TaskLike, app: AppLike) -> TaskPolicy:
         pool=task.pool or _default_pool(task) if batch is None else BATCH_POOL + task.name,
         batch=batch,
         send_events=bool(task.send_events),
-        limits=make_limits(partial(explicit_option, task), task.run, conf),
+        limits=make_limits(task.name, partial(explicit_option, task), task.run, conf),
         unique=make_uniqueness(partial(explicit_option, task), task.run),
         debounce=make_debounce(partial(explicit_option, task), task.run),
         hidden=hidden_by_settings(conf, task.run, explicit_option(task, "serializer")),

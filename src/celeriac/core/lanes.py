@@ -11,7 +11,8 @@ from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import Any
 
-from celeriac.core.keys import argument_key, argument_values, check_has_text, digest_of, key_of
+from celeriac.core.keys import argument_values, check_has_text, digest_of, key_of
+from celeriac.core.limits import joint_digest, limit_keys
 from celeriac.model.policy import LaneRule, TaskPolicy
 
 LANE_HEADER = "celeriac_lane"
@@ -30,12 +31,12 @@ def lane_of(policy: TaskPolicy, args: Sequence[Any], kwargs: Mapping[str, Any]) 
 
     Raises:
         TypeError: The argument of `fair_by` or `ordered_by` cannot be a key.
-        Exception: The argument of `limit_by` cannot be compared.
+        Exception: The key of a limit cannot be compared.
     """
     if policy.lane is not None:
         return rule_lane(policy.lane, args, kwargs)
-    if policy.limits is not None and policy.limits.by:
-        return limit_lane(policy.name, argument_key(policy.limits.by, args, kwargs, policy.limits.secret))
+    if policy.limits is not None and policy.limits.key_groups:
+        return limit_lane(policy.name, joint_digest(limit_keys(policy.limits, args, kwargs)))
     return ""
 
 
@@ -59,7 +60,7 @@ def is_lane_of(rule: LaneRule, lane: str) -> bool:
 
 
 def limit_lane(task: str, key: str) -> str:
-    """Return the lane of a task's limit. `key` is the `argument_key` under `limit_by`, or ""."""
+    """Return the lane of a task's limit. `key` is the `joint_digest` of a call's keys."""
     return _prefix(LIMIT, (task,)) + digest_of([task, key])
 
 

@@ -1,19 +1,139 @@
-"""Task limits: validation of their options, keys taken from arguments, and the arithmetic of cluster-wide limits."""
+"""Task limits: their definitions, and the keys that they take from arguments."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import KW_ONLY, dataclass
 from math import inf
 from typing import Any
 
-from celeriac.core.durations import UNITS_S
-from celeriac.model.introspection import signature_of
-from celeriac.model.policy import KeyArgument
+from msgspec.structs import replace
 
-LIMIT_KEY_HEADER = "celeriac_limit_key"
-"""The header in which a sender passes the key of `limit_by`, for workers that cannot decode the body."""
-RESERVE_AHEAD_S = 1.0
-"""How far ahead a worker may reserve starts under a global rate limit."""
+from celeriac.core.durations import UNITS_S
+from celeriac.core.keys import Key, argument_values, key_of
+from celeriac.model.introspection import signature_of
+from celeriac.model.policy import KeyArgument, SharedLimit, TaskLimits, key_label
+
+LIMIT_KEYS_HEADER = "celeriac_limit_keys"
+"""The header in which a sender passes the digests of `LimitKeys`, for workers that cannot decode the body."""
+NO_KEY = Key(text="", digest="")
+"""The key of a limit without `by`, and of a message whose arguments cannot be read."""
+
+LimitKeys = Mapping[str, Key]
+"""The keys of one call under its task's limits, by `key_label`."""
+
+_NAME_CHARS_MAX = 100
+
+
+@dataclass(frozen=True)
+class Limit:
+    """A limit that holds for all workers, and for all tasks that have it in their option `limits`.
+
+    Args:
+        name: Up to 100 printable characters. Limits with the same name are one limit, also in other processes.
+        rate: The most starts: a number per second, or text such as ``"500/m"``. Starts are spread evenly.
+        max_concurrency: The most runs at once.
+        by: The name of a parameter, or a tuple of names. The limit then holds separately for each value.
+
+    Raises:
+        ValueError: An argument is invalid, or neither `rate` nor `max_concurrency` is given.
+    """
+
+    name: str
+    _: KW_ONLY
+    rate: str | float | None = None
+    max_concurrency: int | None = None
+    by: str | Sequence[str] | None = None
+
+    def __post_init__(self) -> None:
+        name: object = self.name
+        if not (isinstance(name, str) and name.strip() and name.isprintable() and len(name) <= _NAME_CHARS_MAX):
+            raise ValueError(
+                f"Limit: the name {name!r:.120} is not text of 1 to {_NAME_CHARS_MAX} printable characters"
+            )
+        if self.rate is None and self.max_concurrency is None:
+            raise ValueError(f"limit {name!r} limits nothing; give it a rate, a max_concurrency or both")
+        try:
+            if self.rate is not None:
+                check_rate(self.rate)
+            check_concurrency(self.max_concurrency)
+            parameter_names(self.by)
+        except ValueError as exc:
+            raise ValueError(f"limit {name!r}: {exc}") from None
+
+
+def check_rate(rate: object) -> None:
+    """Raise ValueError unless this is a rate above 0. It is not clear whether 0 would allow all starts or none."""
+    if not rate_interval_s(rate):
+        raise ValueError(f"rate: {rate!r} is not above 0; use a rate such as 10/m")
+
+
+def check_concurrency(concurrency: object) -> None:
+    """Raise ValueError unless this is None or a valid `max_concurrency`."""
+    if concurrency is not None and (type(concurrency) is not int or concurrency < 1):
+        raise ValueError(f"max_concurrency: {concurrency!r} is not a whole number from 1; use None for no limit")
+
+
+def rate_text(rate: object) -> str:
+    """Return a valid rate with its unit, or "" if it is no limit."""
+    if not rate_interval_s(rate):
+        return ""
+    text = str(rate).replace(" ", "")
+    return text if "/" in text else f"{text}/s"
+
+
+def with_task_rate(limits: TaskLimits, task: str, rate: object) -> TaskLimits:
+    """Return a task's limits with another `rate_limit`. Raises ValueError if that is not a rate."""
+    interval_s = rate_interval_s(rate)
+    if not limits.is_global:
+        return replace(limits, interval_s=interval_s)
+    own = next(
+        (limit for limit in limits.shared if limit.name == task), SharedLimit(task, by=limits.by, hides_key=True)
+    )
+    own = replace(own, interval_s=interval_s, rate=rate_text(rate))
+    others = tuple(limit for limit in limits.shared if limit.name != task)
+    return replace(limits, shared=(*others, own) if own.interval_s or own.concurrency_max else others)
+
+
+def check_same_definitions(limits_of_tasks: Iterable[tuple[str, TaskLimits | None]]) -> None:
+    """Raise ValueError if two tasks, given as their names and limits, define one limit differently."""
+    first: dict[str, tuple[str, SharedLimit]] = {}
+    for task, limits in limits_of_tasks:
+        for limit in () if limits is None else limits.shared:
+            first_task, known = first.setdefault(limit.name, (task, limit))
+            if _definition(known) != _definition(limit):
+                raise ValueError(
+                    f"task {task}: the limit {limit.name!r} is {_describe(limit)} here, but "
+                    f"{_describe(known)} in task {first_task}; define it once and import it, or use two names"
+                )
+
+
+def _definition(limit: SharedLimit) -> tuple[float, int, str]:
+    return round(limit.interval_s, 9), limit.concurrency_max, key_label(limit.by)
+
+
+def _describe(limit: SharedLimit) -> str:
+    return describe_amounts(limit) + (f" for each {key_label(limit.by)}" if limit.by else "")
+
+
+def describe_amounts(limit: SharedLimit) -> str:
+    """Return text such as ``500/m, 20 at a time``."""
+    concurrency = f"{limit.concurrency_max} at a time" if limit.concurrency_max else ""
+    return ", ".join(filter(None, (limit.rate, concurrency))) or "unlimited"
+
+
+def limit_keys(limits: TaskLimits, args: Sequence[Any], kwargs: Mapping[str, Any]) -> LimitKeys:
+    """Return the keys of a call. Raises as `key_of` does."""
+    keys: dict[str, Key] = {}
+    for group in limits.key_groups:
+        values = argument_values(group, args, kwargs)
+        keys[key_label(group)] = key_of(values[0] if len(values) == 1 else values, limits.secret)
+    return keys
+
+
+def joint_digest(keys: LimitKeys) -> str:
+    """Return text that is equal for calls with equal keys under all their limits."""
+    return "".join(keys[label].digest for label in sorted(keys))
 
 
 def rate_interval_s(rate: object) -> float:
@@ -35,17 +155,23 @@ def rate_interval_s(rate: object) -> float:
     return unit_s / starts if starts else 0.0
 
 
+def parameter_names(names: object) -> tuple[str, ...]:
+    """Return one name, a sequence of names, or None as a tuple. Raises ValueError for anything else."""
+    if names is None:
+        return ()
+    wanted = (names,) if isinstance(names, str) else names
+    if not isinstance(wanted, (list, tuple)) or not all(isinstance(name, str) for name in wanted):
+        raise ValueError(f"{names!r} is not the name of a parameter or a tuple of such names")
+    return tuple(wanted)
+
+
 def key_arguments(function: Callable[..., Any], names: object) -> tuple[KeyArgument, ...]:
     """Locate arguments in the calls of `function`. `names` is one parameter name, a sequence of them, or None.
 
     Raises:
         ValueError: `names` has another type, or the function has no such parameter.
     """
-    if names is None:
-        return ()
-    wanted = (names,) if isinstance(names, str) else names
-    if not isinstance(wanted, (list, tuple)) or not all(isinstance(name, str) for name in wanted):
-        raise ValueError(f"{names!r} is not the name of a parameter or a tuple of such names")
+    wanted = parameter_names(names)
     if not wanted:
         return ()
     parameters = signature_of(function).parameters.values()
@@ -59,22 +185,3 @@ def key_arguments(function: Callable[..., Any], names: object) -> tuple[KeyArgum
         default = None if one is None or one.default is one.empty else one.default
         found.append(KeyArgument(name, positional.index(name) if name in positional else None, default))
     return tuple(found)
-
-
-def reserve_starts(last_at: float | None, now: float, interval_s: float, count: int) -> tuple[list[float], float]:
-    """Plan up to `count` starts under a global rate limit. All times are POSIX seconds.
-
-    Args:
-        last_at: The latest start that any worker has reserved, or None.
-        now: The current time.
-        interval_s: The minimum time between two starts.
-        count: The number of starts wanted.
-
-    Returns:
-        The reserved start times, and the time from which it is worth asking again.
-    """
-    first_at = now if last_at is None else max(now, last_at + interval_s)
-    starts = [at for index in range(count) if (at := first_at + index * interval_s) <= now + RESERVE_AHEAD_S]
-    if len(starts) == count:
-        return starts, now
-    return starts, first_at + len(starts) * interval_s - RESERVE_AHEAD_S / 2

@@ -103,6 +103,7 @@ TASK_OPTIONS: frozenset[str] = frozenset(
         "immediate",
         "lazy",
         "limit_by",
+        "limits",
         "mandatory",
         "max_concurrency",
         "max_retries",
@@ -146,6 +147,9 @@ _NEW_OPTIONS = frozenset(
     {"debounce", "debounce_by", "debounce_max", "limit_by", "max_concurrency", "rate_scope", "unique_by", "unique_for"}
 )
 """Task options that Celery lacks. Only one edit counts as a typo of them, because add-ons use names like `unique_on`."""
+
+_COMMON_WORDS = frozenset({"limit"})
+"""Names that resemble an option, but are more likely an attribute of the user's own."""
 
 _GUESSES = (
     (r"fair(ness|ly)?(_(by|on|per|for|keys?|shares?))?", ("fair_by", "fair_key")),
@@ -334,7 +338,7 @@ def nearest(name: str, known: Iterable[str]) -> str | None:
 
 @lru_cache(maxsize=1024)  # programs repeat the same names; bounded because names can be arbitrary
 def _nearest_of(name: str, known: frozenset[str]) -> str | None:
-    return nearest(name, known)
+    return None if name in _COMMON_WORDS else nearest(name, known)
 
 
 @lru_cache(maxsize=1024)

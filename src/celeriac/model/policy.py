@@ -34,24 +34,47 @@ class KeyArgument(Struct, frozen=True):
     default: Any = None
 
 
+class SharedLimit(Struct, frozen=True):
+    """A limit that holds for all workers together, as it applies to one task."""
+
+    name: str
+    """The name of its `Limit`, or that of the task for the task's own `max_concurrency` and global `rate_limit`."""
+    interval_s: float = 0.0
+    """The minimum time between two starts, or 0 for no rate limit."""
+    concurrency_max: int = 0
+    """The maximum number of simultaneous runs, or 0 for no limit."""
+    by: tuple[KeyArgument, ...] = ()
+    """It applies separately to each combination of values of these arguments."""
+    rate: str = ""
+    """`interval_s` as it was written, such as ``500/m``."""
+    hides_key: bool = False
+    """Whether the values of `by` must not be stored or shown."""
+
+
 class TaskLimits(Struct, frozen=True):
     """How often a task may start, and how many of its runs may overlap."""
 
     interval_s: float = 0.0
-    """The minimum time between two starts, or 0 for no rate limit."""
-    is_global: bool = False
-    """Whether the rate limit holds for all workers together instead of each worker."""
-    concurrency_max: int = 0
-    """The maximum number of simultaneous runs on all workers, or 0 for no limit."""
+    """The minimum time between two starts on one worker, or 0 for no such limit."""
     by: tuple[KeyArgument, ...] = ()
-    """The limits apply separately to each combination of values of these arguments."""
+    """The task's `limit_by`, for `interval_s` and for its own limit in `shared`."""
+    shared: tuple[SharedLimit, ...] = ()
+    """The limits from each of which a start needs a permit."""
+    is_global: bool = False
+    """Whether the task's `rate_limit` is in `shared` instead of `interval_s`."""
     secret: bytes = b""
-    """What the digests of these values are keyed with."""
+    """What the digests of keys are keyed with."""
 
     @property
-    def needs_store(self) -> bool:
-        """Whether each start needs a permit from the state store."""
-        return self.concurrency_max > 0 or (self.is_global and self.interval_s > 0)
+    def key_groups(self) -> tuple[tuple[KeyArgument, ...], ...]:
+        """The distinct groups of arguments that the limits apply by."""
+        groups = (self.by, *(limit.by for limit in self.shared))
+        return tuple({key_label(group): group for group in groups if group}.values())
+
+
+def key_label(arguments: tuple[KeyArgument, ...]) -> str:
+    """Return the names of a key's parameters, as in ``customer,region``."""
+    return ",".join(one.name for one in arguments)
 
 
 class LaneRule(Struct, frozen=True):

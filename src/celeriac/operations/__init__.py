@@ -24,6 +24,7 @@ from celeriac.operations.durable import DurableOperations, DurablePage, DurableT
 from celeriac.operations.failures import FailureList, FailureOperations, FailureSummary
 from celeriac.operations.health import HealthOperations, HealthWarning
 from celeriac.operations.letters import DeadLetterFilter, DeadTask, FailureFilter
+from celeriac.operations.limits import LimitOperations, LimitStatus, LimitUse
 from celeriac.operations.messages import TaskMessage
 from celeriac.operations.queues import (
     QueueBinding,
@@ -68,6 +69,8 @@ __all__ = [
     "JournalEntry",
     "JournalEvent",
     "JournalView",
+    "LimitStatus",
+    "LimitUse",
     "LogLine",
     "NotFound",
     "Operations",
@@ -129,6 +132,8 @@ class Operations:
         """The tasks that have failed and can be retried."""
         self.dead_letters = DeadLetterOperations(connections, self.tasks)
         """The tasks that workers have given up or do not know."""
+        self.limits = LimitOperations(connections)
+        """The limits that hold for all workers together."""
         self.activity = ActivityOperations(connections)
         """The number of runs and of waiting tasks over time."""
         self.health = HealthOperations(connections, self.queues, self.workers)

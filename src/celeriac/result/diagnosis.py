@@ -461,14 +461,14 @@ class Explainer:
         return Reason("reserved", "is reserved by a worker, and starts when a slot is free")
 
     def _limit_of(self, message: Message) -> str:
-        """Name the limits that this app declares for the task of a message, or return an empty string."""
+        """Name the limits that hold up a message, of those that this app declares for its task, or return ""."""
         task = self._app.tasks.get(message.task)
         limits = None if task is None else task.policy.limits
         if limits is None:
             return ""
-        rate = f"its rate limit (one start in {round(limits.interval_s, 3):g} s)" if limits.interval_s else ""
-        concurrency = f"its concurrency limit ({limits.concurrency_max} at a time)" if limits.concurrency_max else ""
-        return " or ".join(filter(None, (rate, concurrency)))
+        from celeriac.result.limit_reasons import describe_holding_limits  # few programs need it
+
+        return describe_holding_limits(self._app, message, limits, data_formats(self._app))
 
     def _node_running(self, ids: Collection[str]) -> tuple[str, bool]:
         """Return the node that runs one of the tasks or an empty string, and whether all workers were asked."""

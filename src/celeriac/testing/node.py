@@ -198,6 +198,8 @@ class SandboxNode:
         due_at = self._state.wake_at
         if due_at is not None and due_at <= self._clock.monotonic():
             events += [*self._started_events(), ev.Tick()]
+        if not events and self._permits.is_watching and (changed := self._permits.read_changes()):
+            events = [changed]
         if not events and self._demand:
             events = self._claim()
         if events:
@@ -390,6 +392,7 @@ class SandboxNode:
                 self._broker.lanes.skip_lanes(effect.names)
             elif isinstance(effect, fx.RequestPermits):
                 self._events.append(self._permits.request(effect))
+                self._permits.flush()
             elif isinstance(effect, fx.ReleasePermits):
                 self._permits.release(effect)
                 self._permits.flush()

@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 
 from celeriac import Celeriac
 from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.memory.store import discard_memory_store, get_memory_store
-from celeriac.core.engine.effects import ReleasePermits, RequestPermits
+from celeriac.core.engine.effects import BucketRequest, ReleasePermits, RequestPermits
+from celeriac.core.limits import NO_KEY
+from celeriac.model.policy import SharedLimit
 from celeriac.testing.clock import SandboxClock
 from celeriac.worker.node.keys import MessageKeys
 from celeriac.worker.node.permits import PermitStore
 
 LEASE_S = 6.0
+THREE = SharedLimit("t", concurrency_max=3)
 
 
 @pytest.fixture
@@ -30,8 +36,12 @@ def nodes(clock):
     discard_memory_store("permits")
 
 
+def starts(node, count, *limits):
+    return node.request(RequestPermits("line", count, tuple(BucketRequest(limit, NO_KEY) for limit in limits))).starts
+
+
 def granted(node, count):
-    return len(node.request(RequestPermits("t:", count, 0.0, 3)).starts)
+    return len(starts(node, count, THREE))
 
 
 def test_nodes_share_the_permits_of_a_concurrency_limit(nodes):
@@ -85,21 +95,68 @@ def test_after_an_outage_every_node_has_one_more_lease_to_keep_its_permits(nodes
         live.flush()
 
 
-def test_ten_nodes_together_reserve_starts_at_the_global_rate(nodes, clock):
-    starts = []
-    for _ in range(100):
+def test_ten_nodes_together_start_at_the_global_rate_and_take_turns(nodes, clock):
+    times = []
+    counts = Counter()
+    for _ in range(520):
         for node in nodes:
-            starts += node.request(RequestPermits("t:", 5, 0.02, 0)).starts
-        clock.move_to(clock.monotonic() + 0.1)
-    assert len([at for at in starts if at < starts[0] + 9.99]) == 500
+            new = starts(node, 5, SharedLimit("t", interval_s=0.02))
+            times += new
+            counts[node] += len(new)
+        clock.move_to(clock.monotonic() + 0.02)
+    assert len([at for at in times if at < times[0] + 9.99]) == 500
+    assert min(counts.values()) >= 45
 
 
-def test_a_concurrency_permit_is_not_kept_when_the_rate_refuses_the_start(nodes):
-    request = RequestPermits("t:", 1, 60.0, 3)
-    assert nodes[0].request(request).starts
-    assert not nodes[1].request(request).starts
-    nodes[1].flush()
+@pytest.mark.parametrize(
+    "limits",
+    [
+        [THREE, SharedLimit("slow", interval_s=60.0)],
+        [SharedLimit("one", concurrency_max=1), THREE],
+    ],
+)
+def test_no_place_is_kept_when_a_start_is_refused(nodes, limits):
+    assert starts(nodes[0], 1, *limits)
+    assert not starts(nodes[1], 1, *limits)
     assert granted(nodes[2], 3) == 2
+
+
+def test_no_place_is_kept_when_the_rate_of_the_same_limit_refuses_the_start(nodes, clock):
+    limit = SharedLimit("t", interval_s=1.0, concurrency_max=2)
+    assert starts(nodes[0], 1, limit)
+    assert not starts(nodes[1], 1, limit)
+    clock.move_to(clock.monotonic() + 2)
+    assert starts(nodes[2], 1, limit)
+
+
+def test_a_node_that_waited_under_a_lower_rate_holds_up_no_other(nodes, clock):
+    hourly = SharedLimit("t", interval_s=3600.0)
+    assert starts(nodes[0], 1, hourly)
+    assert not starts(nodes[1], 1, hourly)
+    clock.move_to(clock.monotonic() + 2)
+    assert starts(nodes[2], 1, SharedLimit("t", interval_s=1.0))
+
+
+def test_no_turn_of_a_rate_is_used_when_another_limit_refuses_the_start(nodes):
+    slow = SharedLimit("slow", interval_s=60.0)
+    assert granted(nodes[0], 3) == 3
+    assert not starts(nodes[1], 1, slow, THREE)
+    assert starts(nodes[2], 1, slow)
+
+
+def test_threads_that_race_for_two_limits_get_both_or_neither(nodes):
+    wide = SharedLimit("wide", concurrency_max=40)
+    narrow = [SharedLimit(f"narrow {number}", concurrency_max=7) for number in range(3)]
+
+    def take_all(node):
+        count = sum(len(starts(node, 1, *order)) for limit in narrow * 8 for order in ((wide, limit), (limit, wide)))
+        while node.flush() == 0.0:
+            pass
+        return count
+
+    with ThreadPoolExecutor(9) as threads:
+        assert sum(threads.map(take_all, nodes[1:])) == 21
+    assert len(starts(nodes[0], 40, wide)) == 19
 
 
 @pytest.mark.parametrize("serializer", ["json", "pickle"])
@@ -110,9 +167,10 @@ def test_the_key_depends_only_on_the_named_arguments_however_they_are_passed(ser
     def mail(text, user="ann"): ...
 
     calls = (lambda: mail.delay("a"), lambda: mail.delay("b", "ann"), lambda: mail.delay(user="ann", text="c"))
-    key = MessageKeys(["json", "pickle"]).limit_key
+    key = MessageKeys(["json", "pickle"]).limit_keys
     keys = [
         key(*app.producer.collect_messages(call), mail.policy.limits)
         for call in (*calls, lambda: mail.delay("a", "bo"))
     ]
-    assert keys[0] == keys[1] == keys[2] != keys[3]
+    digests = [found["user"].digest for found in keys]
+    assert digests[0] == digests[1] == digests[2] != digests[3]

@@ -11,6 +11,7 @@ import { compact, sentence, sum } from "./format.js";
 import dead from "./pages/dead.js";
 import durable from "./pages/durable.js";
 import failures from "./pages/failures.js";
+import limits from "./pages/limits.js";
 import overview from "./pages/overview.js";
 import { queue, queues } from "./pages/queues.js";
 import schedules from "./pages/schedules.js";
@@ -20,8 +21,8 @@ import workers from "./pages/workers.js";
 import workflows from "./pages/workflows.js";
 import { badge, card, empty, go, icon, searchBox, url } from "./widgets.js";
 
-const PAGES = new Map(Object.entries({ overview, tasks, task, workflows, durable, queues, queue, workers, schedules, failures, dead }));
-const SECTIONS = { overview: "Overview", tasks: "Tasks", workflows: "Workflows", durable: "Durable", queues: "Queues", workers: "Workers", schedules: "Schedules", failures: "Failures", dead: "Dead letters" };
+const PAGES = new Map(Object.entries({ overview, tasks, task, workflows, durable, queues, queue, workers, schedules, limits, failures, dead }));
+const SECTIONS = { overview: "Overview", tasks: "Tasks", workflows: "Workflows", durable: "Durable", queues: "Queues", workers: "Workers", schedules: "Schedules", limits: "Limits", failures: "Failures", dead: "Dead letters" };
 const REFRESH_MS = 2000;
 
 const byId = (id) => document.getElementById(id);

@@ -2,6 +2,9 @@
 
 On a broker with lanes, the others wait in a lane, which the node leaves out of its claims while it holds enough. On
 any other broker they are deferred: they return with a delay, and keep their ticket in case they come back to this node.
+
+Thousands of limiters may wait for one bucket, as the customers of one provider do. Only a few of them hold jobs. The
+others are *suspended*, and get their lanes back in turn.
 """
 
 from __future__ import annotations
@@ -10,12 +13,13 @@ import heapq
 from bisect import insort
 from collections import Counter
 from collections.abc import Sequence
+from itertools import islice
 from math import inf
 from operator import attrgetter
 
 from celeriac.core.engine.effects import SettleItem, SkipLanes
 from celeriac.core.engine.events import Delivered, Now
-from celeriac.core.engine.limiter import Deferral, Limiter, Reopening
+from celeriac.core.engine.limiter import Bucket, Deferral, Limiter, Reopening, limiter_name
 from celeriac.core.engine.settle import hand_back, move_to_lane
 from celeriac.core.engine.state import EPSILON_S, EngineState, InFlightJob, StepOutput
 from celeriac.core.lanes import LIMIT, lane_within
@@ -31,6 +35,13 @@ _HELD_MAX = 1024
 _SWEEP_S = 2.0
 """The interval at which unused limiters, and the tickets of messages that did not come back, are removed."""
 
+_CROWD_MIN = 2
+_CROWD_MAX = 16
+"""Bounds on the number of limiters that should hold jobs for one scarce bucket. Twice as many are admitted."""
+_CROWD_MAX_WITHOUT_LANES = 64
+_RESUME_S = 0.02
+"""The time that resumed limiters get to claim a message, before more are resumed. Their lanes may be empty."""
+
 _REFILL_S = 0.5
 """With less work than this held, a message is held out of turn, because the ones before it may have run elsewhere."""
 _DEFER_MIN_S = 0.05
@@ -38,6 +49,8 @@ _LONG_WAIT_S = 30.0
 """Messages with a longer wait return less often, because each return costs a round trip through the broker."""
 _RECHECK_S = 10.0
 """A deferred message returns within this time, so that it notices new workers and changed limits."""
+_RECHECK_UNKNOWN_S = 1.0
+"""The same until the state store has answered, because an override may allow much more than the code does."""
 _RECHECKS_PER_S = 50.0
 """In a long line, a message is deferred for its position divided by this, which bounds the load on the broker."""
 _DEFERRED_MAX = 100_000
@@ -55,7 +68,7 @@ def admit(state: EngineState, jobs: Sequence[InFlightJob], now: Now, out: StepOu
     limits.is_active = True
     counts = Counter(job.limiter for job in state.limited)
     for job in jobs:
-        limiter = _limiter_of(state, job)
+        limiter = _limiter_of(state, job, t)
         job.limiter = limiter
         if limits.has_lanes:
             is_held = _admit_with_lanes(state, job, limiter, counts, t, out)
@@ -68,16 +81,17 @@ def admit(state: EngineState, jobs: Sequence[InFlightJob], now: Now, out: StepOu
             counts[limiter] += 1
 
 
-def _limiter_of(state: EngineState, job: InFlightJob) -> Limiter:
+def _limiter_of(state: EngineState, job: InFlightJob, t: float) -> Limiter:
     task = job.task.name
     limits = job.task.limits
     assert limits is not None, "only the job of a limited task has a limiter"
-    key = state.limits.key_of(job.arrival.delivery.message, limits) if limits.by else ""
-    limiter = state.limits.limiters.get(f"{task}:{key}")
+    keys = state.limits.keys_of(job.arrival.delivery.message, limits) if limits.key_groups else {}
+    limiter = state.limits.limiters.get(limiter_name(task, keys))
     if limiter is None:
-        limiter = Limiter(task, key, limits)
+        limiter = Limiter(task, keys, t)
         state.limits.limiters[limiter.name] = limiter
-    limiter.limits = limits
+    if limiter.limits is not limits:
+        state.limits.set_limits(limiter, limits)
     return limiter
 
 
@@ -95,6 +109,7 @@ def _sweep(state: EngineState, t: float) -> None:
         if not is_used and limiter.closed_until <= t - (_SWEEP_S if limiter.lanes else 0.0):
             del state.limits.limiters[name]
             state.limits.refilling.discard(limiter)
+    state.limits.buckets = {bucket.id: bucket for each in state.limits.limiters.values() for bucket in each.buckets}
 
 
 # With lanes.
@@ -173,8 +188,26 @@ def _held_max(state: EngineState, limiter: Limiter, held: int, t: float) -> int:
     pace_s = limiter.pace_s(t)
     if closed_s > _HOLD_S or (len(state.limited) >= _HELD_MAX and closed_s + held):
         return 0
+    if not held and _overcrowded_bucket(state, limiter) is not None:
+        return 0
+    if _bucket_with_suspended(state, limiter) is not None:
+        return 1
     starts = 1 + (_HOLD_S - closed_s) / pace_s if pace_s else inf
-    return int(min(starts, limiter.limits.concurrency_max or inf, _HELD_PER_LIMIT_MAX))
+    return int(min(starts, limiter.concurrency_max, _HELD_PER_LIMIT_MAX))
+
+
+def _crowd_wanted(bucket: Bucket) -> int:
+    interval_s = bucket.limit.interval_s
+    return int(max(_CROWD_MIN, min(_CROWD_MAX, _HOLD_S / interval_s if interval_s else inf)))
+
+
+def _overcrowded_bucket(state: EngineState, limiter: Limiter) -> Bucket | None:
+    crowds = state.limits.crowds
+    return next((bucket for bucket in limiter.buckets if crowds[bucket] >= 2 * _crowd_wanted(bucket)), None)
+
+
+def _bucket_with_suspended(state: EngineState, limiter: Limiter) -> Bucket | None:
+    return next((bucket for bucket in limiter.buckets if bucket in state.limits.suspended), None)
 
 
 def note_claim(state: EngineState, event: Delivered) -> None:
@@ -204,10 +237,12 @@ def update_lanes(state: EngineState, now: Now, out: StepOutput) -> None:
             limiter.reopen_at = inf
             changed.add(limiter)
     for limiter in changed:
-        if limiter.lanes or limiter.is_skipped:
-            _skip_or_reopen(state, limiter, counts[limiter], t)
-        else:
+        if not (limiter.lanes or limiter.is_skipped):
             limits.refilling.discard(limiter)
+        elif counts[limiter] or not _suspend_if_crowded(state, limiter):
+            _skip_or_reopen(state, limiter, counts[limiter], t)
+    if limits.suspended:
+        _resume_next(state, counts, t)
     if limits.has_new_skips:
         limits.has_new_skips = False
         out.effects.append(SkipLanes(frozenset(limits.skipped)))
@@ -221,6 +256,46 @@ def update_lanes(state: EngineState, now: Now, out: StepOutput) -> None:
         limits.claim_max = min(limits.claim_max, max(1, room) * len(limits.refilling) + max(0, limits.passed))
 
 
+def _suspend_if_crowded(state: EngineState, limiter: Limiter) -> bool:
+    """Suspend a limiter that holds no job, if enough others wait for one of its buckets. Return whether it was."""
+    bucket = _bucket_with_suspended(state, limiter) or _overcrowded_bucket(state, limiter)
+    if bucket is not None:
+        state.limits.suspended.setdefault(bucket, {})[limiter] = None
+        _skip(state, limiter)
+    return bucket is not None
+
+
+def _resume_next(state: EngineState, counts: Counter[Limiter], t: float) -> None:
+    """Resume the oldest suspended limiters of each bucket that is about to allow starts, and has room in its crowd."""
+    limits = state.limits
+    is_due = t + EPSILON_S >= limits.resume_at
+    for bucket, waiting in list(limits.suspended.items()):
+        room = _crowd_wanted(bucket) - limits.crowds[bucket]
+        if room <= 0:
+            continue
+        if bucket.ask_at - _HOLD_S > t + EPSILON_S:
+            limits.wake_at = min(limits.wake_at, bucket.ask_at - _HOLD_S)
+            continue
+        if is_due:
+            limits.resume_at = t + _RESUME_S
+            resumed = list(islice(waiting, room))
+            if len(resumed) == len(waiting):
+                del limits.suspended[bucket]
+            for limiter in resumed:
+                del waiting[limiter]
+                _skip_or_reopen(state, limiter, counts[limiter], t)
+        limits.wake_at = min(limits.wake_at, limits.resume_at)
+
+
+def _skip(state: EngineState, limiter: Limiter) -> None:
+    limits = state.limits
+    if not limiter.is_skipped:
+        limits.refilling.discard(limiter)
+        limits.skipped |= limiter.lanes
+        limiter.is_skipped = True
+        limits.has_new_skips = True
+
+
 def _skip_or_reopen(state: EngineState, limiter: Limiter, held: int, t: float) -> None:
     limits = state.limits
     held_max = _held_max(state, limiter, held, t)
@@ -232,11 +307,7 @@ def _skip_or_reopen(state: EngineState, limiter: Limiter, held: int, t: float) -
             limits.passed = 0
         limits.refilling.add(limiter)
         return
-    if not limiter.is_skipped:
-        limits.refilling.discard(limiter)
-        limits.skipped |= limiter.lanes
-        limiter.is_skipped = True
-        limits.has_new_skips = True
+    _skip(state, limiter)
     until = limiter.closed_until
     at = until - _HOLD_S if until - _HOLD_S > t + EPSILON_S else until
     if not held and at < limiter.reopen_at:
@@ -259,6 +330,8 @@ def _admit_or_defer(
         job.ticket = known.ticket
         position = min(position, max(0, job.ticket - limiter.front))
     closed_s = max(0.0, limiter.closed_until - t)
+    if not held and any(state.limits.crowds[bucket] >= _CROWD_MAX_WITHOUT_LANES for bucket in limiter.buckets):
+        closed_s = max(closed_s, 2 * _HOLD_S, len(state.limits.limiters) / _RECHECKS_PER_S)
     pace_s = limiter.pace_s(t)
     turn_s = closed_s + position * pace_s
     line_s = closed_s + held * pace_s
@@ -270,7 +343,8 @@ def _admit_or_defer(
     wait_s = max(turn_s, line_s)
     is_rare = wait_s > _LONG_WAIT_S or not state.limits.defers_cheaply
     early_s = wait_s / 2 if is_rare else min(wait_s / 2, max(1.0, wait_s / 5))
-    delay_s = max(_DEFER_MIN_S, min(early_s, max(_RECHECK_S, position / _RECHECKS_PER_S)))
+    recheck_s = _RECHECK_S if all(bucket.is_known for bucket in limiter.buckets) else _RECHECK_UNKNOWN_S
+    delay_s = max(_DEFER_MIN_S, min(early_s, max(recheck_s, position / _RECHECKS_PER_S)))
     keep_ticket(limiter, job, t + delay_s)
     out.items.append(SettleItem(job.receipt, Release(delay_s)))
     return False

@@ -7,8 +7,9 @@ from typing import Any, Literal, Union
 from msgspec import Struct
 
 from celeriac.core.engine.events import Arrival
+from celeriac.core.keys import Key
 from celeriac.model.message import Head, Message, Receipt, Record, Verdict
-from celeriac.model.policy import InterruptKind
+from celeriac.model.policy import InterruptKind, SharedLimit
 
 
 class FinalState(Struct, frozen=True, gc=False):
@@ -78,22 +79,33 @@ class SkipLanes(Struct, frozen=True, gc=False):
     names: frozenset[str]
 
 
-class RequestPermits(Struct, frozen=True, gc=False):
-    """Ask the state store for permits to start `count` jobs under the limit `name`. `PermitsAnswered` follows.
+class BucketRequest(Struct, frozen=True, gc=False):
+    """One of the buckets (`core/buckets.py`) that a start needs."""
 
-    `interval_s` is the global rate limit and `concurrency_max` the concurrency limit; 0 means none.
+    limit: SharedLimit
+    """As this node's code defines it."""
+    key: Key
+    waited_s: float = 0.0
+    """For how long it has refused this node."""
+
+
+class RequestPermits(Struct, frozen=True, gc=False):
+    """Ask the state store for permits to start `count` jobs of a limiter, from all its buckets or from none.
+
+    `PermitsAnswered` follows.
     """
 
-    name: str
+    limiter: str
     count: int
-    interval_s: float
-    concurrency_max: int
+    buckets: tuple[BucketRequest, ...]
+    held_s: float = 0.0
+    """For how long the first of the jobs has waited in the node."""
 
 
 class ReleasePermits(Struct, frozen=True, gc=False):
-    """Give permits of a concurrency limit back to the state store."""
+    """Give places of a bucket's concurrency limit back to the state store."""
 
-    name: str
+    bucket: str
     count: int
 
 

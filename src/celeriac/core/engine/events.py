@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from math import inf
 from typing import Union
 
 from msgspec import Struct
 
 from celeriac.model.message import Delivery, Head, Message, Receipt, Record, Verdict
+from celeriac.model.policy import SharedLimit
 
 
 class Now(Struct, frozen=True, gc=False):
@@ -138,20 +140,40 @@ class TimeLimitsChanged(Struct, frozen=True, gc=False):
 
 
 class RateLimitChanged(Struct, frozen=True, gc=False):
-    """The minimum time between two starts of a task changed. 0 removes its rate limit."""
+    """The `rate_limit` of a task changed to this valid rate. 0 removes it."""
 
     task: str
-    interval_s: float
+    rate: str | float
+
+
+class BucketAnswer(Struct, frozen=True, gc=False):
+    """The state of one bucket after a request. Times are POSIX seconds."""
+
+    id: str
+    limit: SharedLimit
+    """With the overrides."""
+    has_refused: bool = False
+    """Whether it allowed no start."""
+    retry_at: float | None = None
+    """When to ask again, or None if it allows further starts now."""
+    due_at: float = -inf
+    """When to ask again if a place is released before `retry_at`."""
 
 
 class PermitsAnswered(Struct, frozen=True, gc=False):
-    """The answer to `RequestPermits`. Times are POSIX seconds."""
+    """The answer to `RequestPermits`."""
 
-    name: str
+    limiter: str
+    buckets: tuple[BucketAnswer, ...]
     starts: tuple[float, ...] = ()
-    """One start time for each permit that was granted."""
-    retry_at: float | None = None
-    """When to ask for the remaining permits, or None if that is not known."""
+    """One start time, in POSIX seconds, for each permit that was granted."""
+
+
+class OverridesChanged(Struct, frozen=True, gc=False):
+    """An operator has changed cluster-wide limits."""
+
+    buckets: frozenset[str] | None
+    """The ids of the buckets, in which an empty digest stands for all keys. None if they are not known."""
 
 
 class ResizeRequested(Struct, frozen=True, gc=False):
@@ -193,6 +215,7 @@ Event = Union[
     TimeLimitsChanged,
     RateLimitChanged,
     PermitsAnswered,
+    OverridesChanged,
     ResizeRequested,
     StopRequested,
     Tick,

@@ -1,14 +1,22 @@
-"""The state that a node keeps for each limited task, or for each key of a task with `limit_by`."""
+"""The state that a node keeps for limited tasks.
+
+A `Limiter` is the line of one task's jobs with equal keys. It has a `Bucket` for each cluster-wide limit of the task,
+which the limiters of other tasks and keys may share.
+"""
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from math import inf
 from typing import NamedTuple
 
+from celeriac.core.buckets import bucket_id
+from celeriac.core.keys import Key
 from celeriac.core.lanes import limit_lane
+from celeriac.core.limits import NO_KEY, LimitKeys, joint_digest
 from celeriac.model.message import Message
-from celeriac.model.policy import LaneRule, TaskLimits
+from celeriac.model.policy import LaneRule, SharedLimit, TaskLimits, key_label
 
 
 class Deferral(NamedTuple):
@@ -25,34 +33,89 @@ class Reopening(NamedTuple):
     limiter: str
 
 
-class Limiter:
-    """The pace and the waiting line of the jobs that share one limit. Times are monotonic."""
+class Bucket:
+    """What the last answer of the state store said of a bucket (`core/buckets.py`). Times are monotonic."""
 
     __slots__ = (
         "ask_at",
         "asked",
+        "due_at",
+        "has_released",
+        "id",
+        "is_known",
+        "is_scarce",
+        "key",
+        "limit",
+        "refused_since",
+        "used_up_at",
+    )
+
+    def __init__(self, limit: SharedLimit, key: Key) -> None:
+        self.id = bucket_id(limit.name, key.digest)
+        self.key = key
+        self.limit = limit
+        """With the overrides, if `is_known`."""
+        self.is_known = False
+        self.used_up_at = -inf
+        """When it last allowed no further start."""
+        self.is_scarce = False
+        """Whether that was at, or shortly before, its last answer. Its limiters then ask one at a time."""
+        self.ask_at = -inf
+        """The earliest time for the next request."""
+        self.due_at = -inf
+        """The same if this node releases a place."""
+        self.refused_since = inf
+        self.asked = 0
+        """The number of outstanding requests."""
+        self.has_released = False
+        """Whether this node has released a place since its last request."""
+
+    def reopen(self) -> None:
+        """Forget when to ask, because the limit has changed."""
+        self.is_known = False
+        self.ask_at = -inf
+        self.due_at = -inf
+        self.refused_since = inf
+
+    def pace_s(self, t: float) -> float:
+        """Return the least time to expect between two starts on this node."""
+        return max(self.limit.interval_s, (t - self.refused_since) / max(1, self.limit.concurrency_max))
+
+
+class Limiter:
+    """The pace and the waiting line of one task's jobs with equal keys. Times are monotonic."""
+
+    __slots__ = (
+        "asked",
+        "buckets",
         "deferred",
         "front",
+        "is_blocked",
         "is_contended",
         "is_skipped",
         "keeps_slots_until",
+        "keys",
         "lane",
         "lanes",
         "limits",
         "name",
         "observed_s",
-        "refused_since",
         "reopen_at",
+        "served_at",
         "started_at",
         "task",
         "tickets",
     )
 
-    def __init__(self, task: str, key: str, limits: TaskLimits) -> None:
-        self.name = f"{task}:{key}"
-        """The task name and the key. It is the same on every node."""
+    def __init__(self, task: str, keys: LimitKeys, t: float) -> None:
+        self.name = limiter_name(task, keys)
         self.task = task
-        self.limits = limits
+        self.keys = keys
+        self.limits = TaskLimits()
+        self.buckets: tuple[Bucket, ...] = ()
+        """One for each of `limits.shared`. `LimitState.set_limits` sets both."""
+        self.served_at = t
+        """When it last got a permit. Of the limiters that share a bucket, the one that has waited longest asks first."""
         self.started_at = -inf
         """When the last job started."""
         self.tickets = 0
@@ -65,15 +128,13 @@ class Limiter:
         """The moving average of how long the first job in line has waited for a permit and a slot."""
         self.asked = 0
         """The number of permits in the outstanding request, or 0."""
-        self.ask_at = -inf
-        """The earliest time for the next request for permits."""
-        self.refused_since = inf
-        """Since when the state store has granted no permit."""
+        self.is_blocked = False
+        """Whether it has not asked because a bucket is known to allow no start."""
         self.is_contended = False
-        """Whether the last request had to wait. The node then asks without keeping a slot free for the answer."""
+        """Whether the last request was refused. The node then asks without keeping a slot free for the answer."""
         self.keeps_slots_until = -inf
         """Until when slots are kept free for the outstanding request."""
-        self.lane = limit_lane(task, key)
+        self.lane = limit_lane(task, joint_digest(keys))
         self.lanes: set[str] = set()
         """The lanes in which this node has left messages that it could not hold, until they prove to be empty."""
         self.is_skipped = False
@@ -89,51 +150,77 @@ class Limiter:
     @property
     def closed_until(self) -> float:
         """The earliest time at which a job can start or its permit can be requested."""
-        return max(self.next_at, self.ask_at)
+        return max([self.next_at, *(bucket.ask_at for bucket in self.buckets)])
 
     @property
     def next_at(self) -> float:
         """The earliest start that the rate limit of this worker allows."""
-        return -inf if self.limits.is_global else self.started_at + self.limits.interval_s
+        return self.started_at + self.limits.interval_s
 
     def pace_s(self, t: float) -> float:
         """Return the expected time between two starts on this node."""
-        limits = self.limits
-        if not limits.needs_store:
-            return limits.interval_s
-        return max(limits.interval_s, self.observed_s, (t - self.refused_since) / max(1, limits.concurrency_max))
+        if not self.buckets:
+            return self.limits.interval_s
+        return max(self.limits.interval_s, self.observed_s, *(bucket.pace_s(t) for bucket in self.buckets))
+
+    def awaited_bucket(self, t: float) -> Bucket | None:
+        """Return the scarce bucket that opens last. Of several open ones, one without a key is shared by more limiters."""
+        scarce = [bucket for bucket in self.buckets if bucket.is_scarce]
+        return max(scarce, key=lambda bucket: (max(t, bucket.ask_at), not bucket.key.digest), default=None)
+
+    @property
+    def concurrency_max(self) -> float:
+        """The lowest concurrency limit of its buckets, which may be infinite."""
+        return min((bucket.limit.concurrency_max or inf for bucket in self.buckets), default=inf)
+
+    @property
+    def shared_interval_s(self) -> float:
+        """The longest time that one of its buckets requires between two starts."""
+        return max((bucket.limit.interval_s for bucket in self.buckets), default=0.0)
+
+
+def limiter_name(task: str, keys: LimitKeys) -> str:
+    """Return the name of a limiter, which is the same on every node."""
+    return f"{task}:{joint_digest(keys)}"
 
 
 class LimitState:
     """The limiters, permits and skipped lanes of one node."""
 
     __slots__ = (
+        "buckets",
         "changed",
         "claim_max",
+        "crowds",
         "defers_cheaply",
         "has_lanes",
         "has_new_skips",
         "is_active",
-        "key_of",
+        "keys_of",
         "lane_of",
         "limiters",
         "passed",
         "permits",
         "refilling",
         "reopenings",
+        "resume_at",
         "skipped",
+        "suspended",
         "sweep_at",
         "wake_at",
     )
 
     def __init__(self, claim_max: int) -> None:
         self.limiters: dict[str, Limiter] = {}
-        self.key_of: Callable[[Message, TaskLimits], str] = lambda _message, _limits: ""
-        """Returns the key of a message under `limit_by`. The node sets it, because the engine decodes nothing."""
+        self.buckets: dict[str, Bucket] = {}
+        self.crowds: Counter[Bucket] = Counter()
+        """For each scarce bucket, the number of limiters that hold jobs which wait for it."""
+        self.keys_of: Callable[[Message, TaskLimits], LimitKeys] = lambda _message, _limits: {}
+        """Returns the keys of a message under its limits. The node sets it, because the engine decodes nothing."""
         self.lane_of: Callable[[Message, LaneRule], str] = lambda message, _rule: message.lane
         """Returns the lane of a message under `ordered_by`. The node sets it, too."""
-        self.permits: dict[int, Limiter] = {}
-        """The jobs that hold a permit of a concurrency limit, by sequence number."""
+        self.permits: dict[int, tuple[Bucket, ...]] = {}
+        """The buckets in which a job holds a place, by its sequence number."""
         self.defers_cheaply = True
         """False if the broker must publish a copy to delay a message. Deferred messages then return less often."""
         self.is_active = False
@@ -156,3 +243,13 @@ class LimitState:
         """The limiters whose held jobs may have changed since their lanes were last skipped or reopened."""
         self.reopenings: list[Reopening] = []
         """A heap, with the earliest reopening first."""
+        self.suspended: dict[Bucket, dict[Limiter, None]] = {}
+        """The limiters that hold no job and stay skipped until fewer others wait for a bucket, the oldest first."""
+        self.resume_at = -inf
+        """The earliest time for reopening more of them, unless a permit is granted."""
+
+    def set_limits(self, limiter: Limiter, limits: TaskLimits) -> None:
+        """Give a limiter its task's limits, and their buckets."""
+        buckets = [Bucket(limit, limiter.keys.get(key_label(limit.by), NO_KEY)) for limit in limits.shared]
+        limiter.limits = limits
+        limiter.buckets = tuple(self.buckets.setdefault(bucket.id, bucket) for bucket in buckets)

@@ -4,25 +4,28 @@ A limited job waits in `EngineState.limited` and takes no part of the prefetch, 
 only to an idle slot, which makes the limit hold at the start of the task. `celeriac.core.engine.admission` decides which
 jobs are held.
 
-A job under a cluster-wide limit also needs a permit from the state store (`RequestPermits`).
+A job under cluster-wide limits also needs a permit from the state store (`RequestPermits`), which covers all of them.
 """
 
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Sequence
 from math import inf
+from operator import attrgetter
 
 from msgspec.structs import replace
 
+from celeriac.core.buckets import bucket_id
 from celeriac.core.engine.admission import HOLD_MAX_S, admit, keep_ticket, update_lanes
 from celeriac.core.engine.dispatch import dispatch_to_idle
-from celeriac.core.engine.effects import ReleasePermits, RequestPermits
-from celeriac.core.engine.events import Now, PermitsAnswered, RateLimitChanged
-from celeriac.core.engine.limiter import Limiter
+from celeriac.core.engine.effects import BucketRequest, ReleasePermits, RequestPermits
+from celeriac.core.engine.events import BucketAnswer, Now, OverridesChanged, PermitsAnswered, RateLimitChanged
+from celeriac.core.engine.limiter import Bucket, Limiter
 from celeriac.core.engine.pool_size import start_dormant_pool
 from celeriac.core.engine.settle import hand_back
 from celeriac.core.engine.state import ALONE_WAIT_S, EPSILON_S, EngineState, InFlightJob, PoolState, StepOutput
-from celeriac.core.limits import RESERVE_AHEAD_S
+from celeriac.core.limits import NO_KEY, with_task_rate
 from celeriac.model.policy import TaskLimits
 
 _REFUSED_HOLD_MAX_S = 30.0
@@ -34,13 +37,12 @@ _PERMIT_VALID_S = 0.25
 _PERMITS_AHEAD_S = 0.1
 """Under a global rate limit, a node requests the starts of this much time at once."""
 _RARE_S = 2.0
-"""Global starts that are this far apart are requested only when they are due and a slot is kept for them. One that is
-reserved ahead may find no slot, which costs all nodes a whole interval."""
+"""Global starts that are this far apart are always requested with a slot that is kept for them. One that finds no slot
+costs all nodes a whole interval."""
 _ANSWER_WAIT_S = 0.1
 """How long slots are kept free for an answer of the state store."""
-_POLL_MIN_S = 0.02
-_POLL_MAX_S = 1.0
-"""Bounds on the pause between requests for a permit while other nodes hold all of them."""
+_SCARCE_S = 2.0
+"""A bucket that was used up this recently will be again, although several places may have come free at once."""
 _OBSERVED_WEIGHT = 0.2
 
 
@@ -54,10 +56,18 @@ def apply_limits(state: EngineState, now: Now, out: StepOutput) -> None:
     if state.limits.permits:
         _release_finished(state, out)
     kept_slots: Counter[PoolState] = Counter()
-    for limiter, jobs in without_permit.items():
+    state.limits.crowds.clear()
+    for limiter in sorted(without_permit, key=attrgetter("served_at")):
+        jobs = without_permit[limiter]
         pool = state.pool_of(jobs[0].task)
         wanted = _permits_wanted(limiter, len(jobs), unused_permits[limiter])
-        kept_slots[pool] += _request_permits(state, limiter, pool, wanted, kept_slots[pool], now, out)
+        if wanted > 0 and not limiter.asked and _is_open(state, limiter, now.monotonic):
+            _request_permits(state, jobs[0], limiter, wanted, kept_slots[pool], now, out)
+        if now.monotonic + EPSILON_S < limiter.keeps_slots_until:
+            state.limits.wake_at = min(state.limits.wake_at, limiter.keeps_slots_until)
+            kept_slots[pool] += min(limiter.asked, max(0, _idle_slots(pool) - kept_slots[pool]))
+        if bucket := limiter.awaited_bucket(now.monotonic):
+            state.limits.crowds[bucket] += 1
     for pool, count in kept_slots.items():
         pool.limited_ready += count
         pool.is_reserved = count > 0 and len(pool.backlog) > _idle_slots(pool) - count
@@ -83,11 +93,11 @@ def _advance_line(
         assert limiter is not None, "a limited job must have a limiter"
         if _hand_back_if_due(state, job, limiter, overdue, now, out):
             continue
-        if job.permit_at is not None and now.monotonic >= job.permit_at + _PERMIT_VALID_S:
+        if job.permit_at is not None and now.monotonic + EPSILON_S >= job.permit_at + _PERMIT_VALID_S:
             job.permit_at = None
             limiter.is_contended = False
             _release_permit(state, job.seq, out)
-        if job.permit_at is None and limiter.limits.needs_store:
+        if job.permit_at is None and limiter.buckets:
             without_permit.setdefault(limiter, []).append(job)
         elif _try_start(state, job, limiter, now, out):
             continue
@@ -112,12 +122,12 @@ def _hand_back_if_due(
     expires_at = job.head.expires_at
     # An expired message is recorded as such on its next delivery, and so does not use a turn.
     is_expired = expires_at is not None and expires_at <= now.wall and not job.task.is_durable
-    is_overdue = limiter in overdue or (job.release_at <= t and not _holds_longer(state, job, limiter, t))
+    is_overdue = limiter in overdue or (job.release_at <= t + EPSILON_S and not _holds_longer(state, job, limiter, t))
     if not (state.stopping or is_expired or is_overdue):
         return False
     if not state.limits.has_lanes:
         keep_ticket(limiter, job, t)
-    elif is_overdue and not limiter.limits.needs_store:
+    elif is_overdue and not limiter.buckets:
         overdue.add(limiter)  # a later job that stayed would overtake this one
     hand_back(out, job)
     return True
@@ -125,7 +135,8 @@ def _hand_back_if_due(
 
 def _holds_longer(state: EngineState, job: InFlightJob, limiter: Limiter, t: float) -> bool:
     """Extend the hold of an overdue job that waits for a permit, because it would come straight back from its lane."""
-    if not (state.limits.has_lanes and limiter.is_contended and t < job.held_at + _REFUSED_HOLD_MAX_S):
+    is_refused = limiter.is_contended or limiter.is_blocked
+    if not (state.limits.has_lanes and is_refused and t < job.held_at + _REFUSED_HOLD_MAX_S):
         return False
     job.release_at = t + HOLD_MAX_S
     return True
@@ -167,71 +178,87 @@ def _idle_slots(pool: PoolState) -> int:
 
 def _permits_wanted(limiter: Limiter, waiting: int, unused: int) -> int:
     """Return how many permits to request for `waiting` jobs, while `unused` jobs have a permit and have not started."""
-    limits = limiter.limits
-    if not limits.interval_s:
-        return min(waiting, limits.concurrency_max - unused)
-    ahead = int(_PERMITS_AHEAD_S / limits.interval_s) if limits.is_global and not limits.concurrency_max else 0
-    return min(waiting, max(1, ahead) - unused)
+    most = limiter.concurrency_max
+    if limiter.limits.interval_s:
+        most = 1
+    elif limiter.shared_interval_s:
+        most = min(most, max(1, int(_PERMITS_AHEAD_S / limiter.shared_interval_s)))
+    return int(min(waiting, most - unused))
 
 
-def _is_rare(limits: TaskLimits) -> bool:
-    return limits.is_global and limits.interval_s >= _RARE_S
+def _is_open(state: EngineState, limiter: Limiter, t: float) -> bool:
+    """Return whether a limiter may ask for permits now. If it may at a known time, wake the node then."""
+    at = limiter.closed_until
+    if at > t + EPSILON_S:
+        state.limits.wake_at = min(state.limits.wake_at, at)
+    limiter.is_blocked = any(
+        bucket.ask_at > t + EPSILON_S or (bucket.is_scarce and bucket.asked) for bucket in limiter.buckets
+    )
+    return at <= t + EPSILON_S and not limiter.is_blocked
 
 
 def _request_permits(
-    state: EngineState, limiter: Limiter, pool: PoolState, wanted: int, taken: int, now: Now, out: StepOutput
-) -> int:
-    """Request permits if that is due. Return how many idle slots to keep for the answer; `taken` are already kept."""
+    state: EngineState, first: InFlightJob, limiter: Limiter, wanted: int, taken: int, now: Now, out: StepOutput
+) -> None:
+    """Request permits for the jobs from `first` on, or wait for a slot. `taken` idle slots are kept for others."""
     t = now.monotonic
-    limits = limiter.limits
-    at = limiter.closed_until
-    if limiter.asked or wanted <= 0:
-        pass
-    elif at > t + EPSILON_S:
-        state.limits.wake_at = min(state.limits.wake_at, at)
-    else:
-        idle = _idle_slots(pool) - taken
-        if limiter.is_contended and not _is_rare(limits):
-            limiter.asked = min(wanted, max(1, idle)) if limits.concurrency_max else wanted
-        elif idle > 0:
-            limiter.asked = min(wanted, idle)
-            limiter.keeps_slots_until = t + _ANSWER_WAIT_S
-        else:
+    pool = state.pool_of(first.task)
+    idle = _idle_slots(pool) - taken
+    if not limiter.is_contended or limiter.shared_interval_s >= _RARE_S:
+        if idle <= 0:
             limiter.is_contended = False
             _await_slot(state, pool, wanted, now, out)
-            return 0
-        interval_s = limits.interval_s if limits.is_global else 0.0
-        out.effects.append(RequestPermits(limiter.name, limiter.asked, interval_s, limits.concurrency_max))
-    if t >= limiter.keeps_slots_until:
-        return 0
-    state.limits.wake_at = min(state.limits.wake_at, limiter.keeps_slots_until)
-    return limiter.asked
+            return
+        limiter.keeps_slots_until = t + _ANSWER_WAIT_S
+    # A place that waits for a slot is lost to other nodes. The turns of a rate come one by one, and may share a slot.
+    limiter.asked = wanted if limiter.concurrency_max == inf else min(wanted, max(1, idle))
+    requests: list[BucketRequest] = []
+    for limit, bucket in zip(limiter.limits.shared, limiter.buckets, strict=True):
+        bucket.asked += 1
+        bucket.has_released = False
+        requests.append(BucketRequest(limit, bucket.key, waited_s=max(0.0, t - bucket.refused_since)))
+    out.effects.append(RequestPermits(limiter.name, limiter.asked, tuple(requests), held_s=t - first.held_at))
 
 
 def on_permits(state: EngineState, event: PermitsAnswered, now: Now, out: StepOutput) -> None:
-    """Give the granted permits to the first jobs in line, and decide when to ask again."""
+    """Give the granted permits to the first jobs in line, and note when each bucket may be asked again."""
     t = now.monotonic
-    limiter = state.limits.limiters[event.name]
-    starts = [max(t, t + at - now.wall) for at in event.starts]
-    is_short = len(starts) < limiter.asked
+    limiter = state.limits.limiters[event.limiter]
     limiter.asked = 0
     limiter.keeps_slots_until = -inf
-    limiter.is_contended = is_short or starts[-1] > t
-    limiter.refused_since = inf if starts else min(limiter.refused_since, t)
-    if is_short:
-        poll_s = min(_POLL_MAX_S, max(_POLL_MIN_S, (t - limiter.refused_since) / 4))
-        limiter.ask_at = t + (poll_s if event.retry_at is None else max(_POLL_MIN_S, event.retry_at - now.wall))
-        if event.retry_at is not None and _is_rare(limiter.limits):
-            due_at = event.retry_at + RESERVE_AHEAD_S / 2  # `reserve_starts` names a time that is this much early
-            limiter.ask_at = t + max(_POLL_MIN_S, due_at - now.wall)
+    limiter.is_contended = not event.starts
+    counted: list[Bucket] = []
+    for answer in event.buckets:
+        bucket = state.limits.buckets.get(answer.id) or Bucket(answer.limit, NO_KEY)  # the task may have lost it since
+        _note_answer(bucket, answer, now)
+        if answer.limit.concurrency_max:
+            counted.append(bucket)
+    if not event.starts:
+        return
+    limiter.served_at = t
+    state.limits.resume_at = -inf
     jobs = [job for job in state.limited if job.limiter is limiter and job.permit_at is None]
-    for job, at in zip(jobs, starts, strict=False):
-        job.permit_at = at
-        job.release_at = max(job.release_at, at + _PERMIT_VALID_S)
-        if limiter.limits.concurrency_max:
-            state.limits.permits[job.seq] = limiter
-    if limiter.limits.concurrency_max and len(starts) > len(jobs):
-        out.effects.append(ReleasePermits(limiter.name, len(starts) - len(jobs)))
+    for job, at in zip(jobs, event.starts, strict=False):
+        job.permit_at = max(t, t + at - now.wall)
+        job.release_at = max(job.release_at, job.permit_at + _PERMIT_VALID_S)
+        if counted:
+            state.limits.permits[job.seq] = tuple(counted)
+    if len(event.starts) > len(jobs):
+        _release_places(counted, len(event.starts) - len(jobs), out)
+
+
+def _note_answer(bucket: Bucket, answer: BucketAnswer, now: Now) -> None:
+    t = now.monotonic
+    bucket.asked = max(0, bucket.asked - 1)
+    bucket.limit = answer.limit
+    bucket.is_known = True
+    bucket.refused_since = min(bucket.refused_since, t) if answer.has_refused else inf
+    bucket.due_at = t + answer.due_at - now.wall
+    bucket.ask_at = -inf
+    if answer.retry_at is not None:
+        bucket.used_up_at = t
+        bucket.ask_at = bucket.due_at if bucket.has_released else t + answer.retry_at - now.wall
+    bucket.is_scarce = t < bucket.used_up_at + _SCARCE_S
 
 
 def _release_finished(state: EngineState, out: StepOutput) -> None:
@@ -246,10 +273,31 @@ def _release_finished(state: EngineState, out: StepOutput) -> None:
 
 
 def _release_permit(state: EngineState, seq: int, out: StepOutput) -> None:
-    limiter = state.limits.permits.pop(seq, None)
-    if limiter is not None:
-        limiter.ask_at = -inf
-        out.effects.append(ReleasePermits(limiter.name, 1))
+    _release_places(state.limits.permits.pop(seq, ()), count=1, out=out)
+
+
+def _release_places(buckets: Sequence[Bucket], count: int, out: StepOutput) -> None:
+    for bucket in buckets:
+        bucket.ask_at = min(bucket.ask_at, bucket.due_at)
+        bucket.has_released = True
+        out.effects.append(ReleasePermits(bucket.id, count))
+
+
+def on_overrides(state: EngineState, event: OverridesChanged, _now: Now, _out: StepOutput) -> None:
+    """Let the jobs that wait for a changed limit ask again, also those in skipped lanes."""
+    changed = event.buckets
+    for limiter in state.limits.limiters.values():
+        ids = {name for bucket in limiter.buckets for name in (bucket.id, bucket_id(bucket.limit.name, ""))}
+        if changed is None or not ids.isdisjoint(changed):
+            _reconsider(state, limiter)
+
+
+def _reconsider(state: EngineState, limiter: Limiter) -> None:
+    limiter.observed_s = 0.0
+    for bucket in limiter.buckets:
+        bucket.reopen()
+    if limiter.lanes:
+        state.limits.changed.add(limiter)
 
 
 def on_rate_limit(state: EngineState, event: RateLimitChanged, now: Now, out: StepOutput) -> None:
@@ -257,17 +305,13 @@ def on_rate_limit(state: EngineState, event: RateLimitChanged, now: Now, out: St
     known = state.tasks.get(event.task)
     if known is None:
         return
-    limits = replace(known.limits or TaskLimits(), interval_s=event.interval_s)
+    limits = with_task_rate(known.limits or TaskLimits(), event.task, event.rate)
     policy = replace(known, limits=None if limits == TaskLimits() else limits)
     state.tasks = {**state.tasks, event.task: policy}
     for limiter in state.limits.limiters.values():
         if limiter.task == event.task:
-            limiter.limits = limits
-            limiter.ask_at = -inf
-            limiter.observed_s = 0.0
-            limiter.refused_since = inf
-            if limiter.lanes:
-                state.limits.changed.add(limiter)
+            state.limits.set_limits(limiter, limits)
+            _reconsider(state, limiter)
     backlog = state.pool_of(policy).backlog
     waiting = [job for job in backlog if job.task.name == event.task and not job.is_failure_path]
     if policy.limits is not None and waiting:

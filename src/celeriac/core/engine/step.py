@@ -32,6 +32,7 @@ from celeriac.core.engine.events import (
     LeaseLost,
     Now,
     OutcomeRefused,
+    OverridesChanged,
     PermitsAnswered,
     RateLimitChanged,
     ResizeRequested,
@@ -40,7 +41,7 @@ from celeriac.core.engine.events import (
     Tick,
     TimeLimitsChanged,
 )
-from celeriac.core.engine.limits import apply_limits, on_permits, on_rate_limit
+from celeriac.core.engine.limits import apply_limits, on_overrides, on_permits, on_rate_limit
 from celeriac.core.engine.pool_size import dispatch_suspects, on_resize, start_dormant_pool
 from celeriac.core.engine.prefetch import check_overruns, update_prefetch
 from celeriac.core.engine.running import (
@@ -80,6 +81,7 @@ _HANDLERS: dict[type[Event], Callable[[EngineState, Any, Now, StepOutput], None]
     TimeLimitsChanged: on_limits,
     RateLimitChanged: on_rate_limit,
     PermitsAnswered: on_permits,
+    OverridesChanged: on_overrides,
     ResizeRequested: on_resize,
     StopRequested: on_stop,
     Tick: _nothing,

@@ -335,7 +335,7 @@ class CommandHandlers:
         if self._worker_app.conf.table(with_defaults=True).get("worker_disable_rate_limits"):
             return {"error": _CANNOT + "worker_disable_rate_limits is set"}
         self._tasks[name].rate_limit = rate or 0  # `registered` shows it
-        self._post(RateLimitChanged(name, interval_s))
+        self._post(RateLimitChanged(name, rate or 0))
         return {"ok": "new rate limit set successfully" if interval_s else "rate limit disabled successfully"}
 
     def _resize(self, direction: str, n: float) -> dict[str, str]:

@@ -1,4 +1,4 @@
-"""The keys that a node reads from the arguments of a message: those of `limit_by` and `ordered_by`."""
+"""The keys that a node reads from the arguments of a message: those of limits and `ordered_by`."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ import logging
 from collections.abc import Collection
 from contextlib import suppress
 
+from celeriac.control.limit_table import keys_of_message
 from celeriac.core.engine.limiter import LimitState
-from celeriac.core.keys import argument_key
 from celeriac.core.lanes import LANE_HEADER, ORDER, is_lane_of, rule_lane
-from celeriac.core.limits import LIMIT_KEY_HEADER
+from celeriac.core.limits import LimitKeys
 from celeriac.model.blobs import BLOB
 from celeriac.model.facts import BrokerFacts
 from celeriac.model.message import LANE_CHARS_MAX, Message
@@ -20,13 +20,11 @@ from celeriac.wire.serialization.serializers import RUNS_CODE
 
 log = logging.getLogger("celeriac.worker")
 
-_KEY_CHARS_MAX = 64
-
 
 def configure_limits(limits: LimitState, facts: BrokerFacts, accept: Collection[str]) -> None:
     """Tell the engine what the broker can do for limits, and how to read the keys of a message."""
     keys = MessageKeys(accept)
-    limits.key_of = keys.limit_key
+    limits.keys_of = keys.limit_keys
     limits.lane_of = keys.ordered_lane
     limits.defers_cheaply = facts.atomic_commit or facts.atomic_follow_ups
     limits.has_lanes = facts.lanes == "ordered"
@@ -45,20 +43,16 @@ class MessageKeys:
         self._accept = frozenset(accept) - RUNS_CODE
         self._warned: set[tuple[str, str]] = set()
 
-    def limit_key(self, message: Message, limits: TaskLimits) -> str:
-        """Return the key of a message under `limit_by`."""
-        if message.content_type != BLOB:
-            with suppress(Exception):
-                fields = decode_request(message, self._accept)
-                return argument_key(limits.by, fields.args, fields.kwargs, limits.secret)
-        with suppress(Exception):
-            return str(json.loads(message.headers)[LIMIT_KEY_HEADER])[:_KEY_CHARS_MAX].encode("ascii").decode()
-        text = (
-            "limit_by cannot read its arguments, so all such messages share one limit; "
-            "send it through the task object, or use JSON"
-        )
-        self._warn(message, "limit_key_unknown", text)
-        return ""
+    def limit_keys(self, message: Message, limits: TaskLimits) -> LimitKeys:
+        """Return the keys of a message under its limits."""
+        keys = keys_of_message(message, limits, self._accept)
+        if keys is None:
+            text = (
+                "its limits cannot read its arguments, so all such messages share one key; "
+                "send it through the task object, or use JSON"
+            )
+            self._warn(message, "limit_key_unknown", text)
+        return keys or {}
 
     def ordered_lane(self, message: Message, rule: LaneRule) -> str:
         """Return the lane of a message under `ordered_by`, which it was not sent to."""

@@ -1,26 +1,32 @@
-"""Cluster-wide limits, kept in the state store.
+"""A node's permits for cluster-wide limits.
 
-A global rate limit is one key that holds the latest reserved start time. A concurrency limit is one key that holds the
-number of permits of each node. Both are changed with compare-and-set. Each node also renews a key of its own, and its
-permits count only while that key exists, so those of a killed node come back when its lease ends.
+`core/buckets.py` decides what a bucket allows, and `control/limit_table.py` stores it. A node's places count only while
+it renews its lease, so those of a killed node come back when that ends.
 """
 
 from __future__ import annotations
 
-import json
 import queue
 import threading
-from collections.abc import Callable, Mapping
+from collections import Counter, defaultdict
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from math import inf
 from typing import Any
 
-from celeriac.core.engine.effects import ReleasePermits, RequestPermits
-from celeriac.core.engine.events import PermitsAnswered
-from celeriac.core.limits import RESERVE_AHEAD_S, reserve_starts
+from msgspec.structs import replace
+
+from celeriac.control.limit_table import RECENT_KEYS_MAX, LimitTable, StoredBucket, shown_key
+from celeriac.core import buckets as rules
+from celeriac.core.buckets import Asker, BucketRecord, bucket_id
+from celeriac.core.engine.effects import BucketRequest, ReleasePermits, RequestPermits
+from celeriac.core.engine.events import BucketAnswer, OverridesChanged, PermitsAnswered
+from celeriac.core.limits import check_same_definitions
 from celeriac.logs.errors import log_server_error
+from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.ids import new_id
-from celeriac.model.policy import TaskLimits
+from celeriac.model.policy import TaskLimits, TaskPolicy
 from celeriac.model.ports import AtomicKvStore, Clock, StateBackend
 from celeriac.model.run import Runnable
 from celeriac.runtime.throttle import LogOnce
@@ -28,8 +34,14 @@ from celeriac.worker.config import WorkerApp
 
 _SWAPS_MAX = 16
 """Attempts at a compare-and-set. If all lose to other nodes, the request is refused and the engine asks again."""
-_COUNTS_KEEP_S = 30 * 86400.0
-"""The lifetime of unchanged permit counts, so that those of a killed node are removed eventually."""
+_AHEAD_MIN_S = 0.02
+_AHEAD_MAX_S = 1.0
+"""Bounds on `Asker.ahead_s`, which grows with the time that a request takes."""
+_CATCH_UP_S = 0.05
+_WATCH_S = 1.0
+"""How often a node looks for changed overrides while it waits for a distant turn."""
+_ANNOUNCE_S = 1.0
+"""How often at most it writes which keys it has used."""
 _RENEWALS_PER_LEASE = 3
 _RETRY_S = 0.5
 _JOIN_S = 5.0
@@ -39,102 +51,169 @@ class PermitStore:
     """One node's access to the cluster-wide limits. Not thread-safe; methods raise the errors of `AtomicKvStore`."""
 
     def __init__(self, kv: AtomicKvStore, lease_s: float, clock: Clock) -> None:
-        self._kv = kv
+        self._table = LimitTable(kv)
         self._lease_s = lease_s
         self._clock = clock
         self._node = new_id()
-        self._held: dict[str, int] = {}
-        """The number of permits that this node holds, by limit."""
+        self._held: Counter[str] = Counter()
+        """The number of places that this node holds, by bucket."""
         self._unwritten: set[str] = set()
-        """The limits for which the store may have another count than `_held`."""
+        """The buckets for which the store may have another count than `_held`."""
         self._renew_at = -inf
         self._grace_until = -inf
         self._asked_at = -inf
         self._was_slow = False
+        self._latency_s = 0.0
+        """The time that the last request took."""
+        self._changes_seen: int | None = None
+        self._watch_until = -inf
+        """The monotonic time until which the engine may wait for a bucket without asking for it."""
+        self._used_keys: defaultdict[str, dict[str, str]] = defaultdict(dict)
+        """By limit, the texts of the keys that were requested since the last announcement, by digest."""
+        self._announce_at = -inf
 
     def note_outage(self, at: float) -> None:
         """Record the monotonic time of a failed request. Nobody could renew then, so all nodes get one more lease."""
         self._grace_until = max(self._grace_until, at + self._lease_s)
 
     def request(self, request: RequestPermits) -> PermitsAnswered:
-        """Grant as many of the requested permits as the limits allow."""
-        name = request.name
-        count = request.count
-        if request.concurrency_max:
+        """Grant as many of the requested permits as all its buckets allow."""
+        if self._changes_seen is None:
+            self._changes_seen = self._table.changes().count
+        self._note_keys(request.buckets)
+        # Other nodes are most likely to change a bucket without a key, and a conflict in the first costs no undo.
+        wanted = sorted(request.buckets, key=lambda bucket: bool(bucket.key.digest))
+        for _ in range(_SWAPS_MAX):
             self._asked_at = self._clock.monotonic()
+            answer = self._try_request(request, wanted)
+            if answer is not None:
+                self._latency_s = self._clock.monotonic() - self._asked_at
+                closed_s = max(bucket.retry_at or -inf for bucket in answer.buckets) - self._clock.wall()
+                self._watch_until = max(self._watch_until, self._clock.monotonic() + closed_s - _WATCH_S)
+                return answer
+        return refusal(request, self._clock.wall() + rules.POLL_MIN_S)
+
+    def _try_request(self, request: RequestPermits, wanted: Sequence[BucketRequest]) -> PermitsAnswered | None:
+        """Return the answer, or None if another node has changed a bucket meanwhile."""
+        stored = self._table.read_buckets([(one.limit, one.key.digest) for one in wanted])
+        if any(bucket.limit.concurrency_max for bucket in stored):
             self._renew()
-            count = self._write_count(name, count, request.concurrency_max)
-            if not count:
-                return PermitsAnswered(name)
-        if not request.interval_s:
-            return PermitsAnswered(name, (self._clock.wall(),) * count)
-        answer = PermitsAnswered(name)
-        try:
-            answer = self._reserve(name, count, request.interval_s)
-        finally:
-            if request.concurrency_max:
-                self.release(ReleasePermits(name, count - len(answer.starts)))
-        return answer
+        limits = [bucket.limit for bucket in stored]
+        before = [self._current_record(bucket, request.count) for bucket in stored]
+        asker = Asker(
+            node=self._node,
+            line=request.limiter,
+            now=self._clock.wall(),
+            ahead_s=min(_AHEAD_MAX_S, _AHEAD_MIN_S + 2 * self._latency_s),
+            catch_up_s=min(_CATCH_UP_S, request.held_s),
+        )
+        decision = rules.decide(limits, before, asker, request.count, [one.waited_s for one in wanted])
+        if not self._write_all(stored, before, decision.records):
+            return None
+        answers: list[BucketAnswer] = []
+        for bucket, asked, record, has_refused in zip(stored, wanted, decision.records, decision.refusals, strict=True):
+            if bucket.limit.concurrency_max and decision.starts:
+                self._held[bucket.id] += len(decision.starts)
+            self._unwritten.discard(bucket.id)
+            answer = BucketAnswer(
+                bucket.id, bucket.limit, has_refused, due_at=rules.due_at(bucket.limit, record, asker)
+            )
+            if not rules.allowed(bucket.limit, record, asker):
+                waited_s = asked.waited_s if has_refused else 0.0
+                answer = replace(answer, retry_at=rules.retry_at(bucket.limit, record, asker, waited_s))
+            answers.append(answer)
+        return PermitsAnswered(request.limiter, tuple(answers), decision.starts)
+
+    def _current_record(self, bucket: StoredBucket, wanted: int) -> BucketRecord:
+        """Return a record with this node's places as they are now and, if places are short, without dead nodes."""
+        record = rules.with_places(bucket.record, self._node, self._held[bucket.id])
+        others = record.running.keys() - {self._node}
+        if others and rules.free_places(bucket.limit, record) < wanted + len(record.waiters):
+            dead = others - self._table.live_nodes(others)
+            for node in dead if self._leases_may_end() else ():
+                record = rules.with_places(record, node, 0)
+        return record
+
+    def _write_all(
+        self, stored: Sequence[StoredBucket], before: Sequence[BucketRecord], after: Sequence[BucketRecord]
+    ) -> bool:
+        """Write the records of all buckets, or of none, and return whether they were written.
+
+        If undoing a write fails too, a turn of the rate is lost. Places are not, because `flush` corrects the count.
+        """
+        undo: list[tuple[StoredBucket, BucketRecord]] = []
+        for bucket, old, new in zip(stored, before, after, strict=True):
+            self._unwritten.add(bucket.id)
+            written = self._table.write_bucket(bucket, new)
+            if written is None:
+                for each, record in undo:
+                    self._table.write_bucket(each, record)
+                return False
+            undo.append((written, old))
+        return True
 
     def release(self, release: ReleasePermits) -> None:
-        """Give permits back. The store learns of it with the next `request` for that limit, or with `flush`."""
-        if release.count:
-            self._held[release.name] -= release.count
-            self._unwritten.add(release.name)
+        """Give places back. The store learns of it with the next `request` for that bucket, or with `flush`."""
+        self._held[release.bucket] -= release.count
+        if not self._held[release.bucket]:
+            del self._held[release.bucket]
+        self._unwritten.add(release.bucket)
 
     def flush(self) -> float | None:
-        """Renew the lease if that is due and write the changed counts. Return the seconds until the next call, if any."""
+        """Renew the lease if that is due and write what has changed. Return the seconds until the next call, if any."""
         if self._held:
             self._renew()
         for name in tuple(self._unwritten):
-            self._write_count(name)
-        if self._unwritten:
-            return 0.0
-        return max(0.0, self._renew_at - self._clock.monotonic()) if self._held else None
+            # The count is absolute, so a write with an unknown outcome can be repeated.
+            if self._table.change_bucket(name, partial(rules.with_places, node=self._node, count=self._held[name])):
+                self._unwritten.discard(name)
+        now = self._clock.monotonic()
+        if self._used_keys and now >= self._announce_at:
+            self._announce_at = now + _ANNOUNCE_S
+            for name in tuple(self._used_keys):
+                self._table.add_recent_keys(name, self._used_keys.pop(name))
+        at = min(
+            now if self._unwritten else inf,
+            self._renew_at if self._held else inf,
+            self._announce_at if self._used_keys else inf,
+            now + _WATCH_S if self.is_watching else inf,
+        )
+        return None if at == inf else max(0.0, at - now)
+
+    @property
+    def is_watching(self) -> bool:
+        """Whether the engine needs `read_changes` to notice a changed override in good time."""
+        return self._clock.monotonic() < self._watch_until
+
+    def read_changes(self) -> OverridesChanged | None:
+        """Return the overrides that have changed since the last call or the first request, if any have."""
+        changes = self._table.changes()
+        missed = changes.count - (self._changes_seen or 0)
+        self._changes_seen = changes.count
+        if not missed:
+            return None
+        if not 0 < missed <= len(changes.latest):
+            return OverridesChanged(None)
+        return OverridesChanged(frozenset(bucket_id(name, digest) for name, digest in changes.latest[-missed:]))
 
     def close(self) -> None:
-        """Give back all permits."""
+        """Give back all places."""
         if self._renew_at > -inf:
-            self._kv.delete_many([_lease_key(self._node)])
+            self._table.end_lease(self._node)
+
+    def _note_keys(self, buckets: Sequence[BucketRequest]) -> None:
+        for bucket in buckets:
+            if bucket.key.digest and len(self._used_keys[bucket.limit.name]) < RECENT_KEYS_MAX:
+                self._used_keys[bucket.limit.name][bucket.key.digest] = shown_key(bucket.limit, bucket.key)
 
     def _renew(self) -> None:
         now = self._clock.monotonic()
         if now < self._renew_at:
             return
-        key = _lease_key(self._node)
-        if not self._kv.compare_and_set(key, b"1", b"1", self._lease_s):
+        if not self._table.renew_lease(self._node, self._lease_s):
             # The lease has ended or the store has lost its data, so other nodes may have removed this node's counts.
             self._unwritten.update(self._held)
-            self._kv.add_if_absent(key, b"1", self._lease_s)
         self._renew_at = now + self._lease_s / _RENEWALS_PER_LEASE
-
-    def _write_count(self, name: str, wanted: int = 0, limit: int = 0) -> int:
-        """Store this node's count plus up to `wanted` new permits within `limit`. Return the number of new ones.
-
-        The count is absolute, so a write with an unknown outcome can be repeated.
-        """
-        key = f"limit:running:{name}"
-        held = self._held.get(name, 0)
-        self._unwritten.add(name)
-        for _ in range(_SWAPS_MAX):
-            (old,) = self._kv.get_many([key])
-            counts: dict[str, int] = {} if old is None else json.loads(old)
-            counts.pop(self._node, None)
-            if wanted and counts and sum(counts.values()) + held + wanted > limit:
-                leases = self._kv.get_many([_lease_key(node) for node in counts])
-                if self._leases_may_end():
-                    counts = {node: counts[node] for node, lease in zip(counts, leases, strict=True) if lease}
-            granted = max(0, min(wanted, limit - held - sum(counts.values())))
-            if held + granted:
-                counts[self._node] = held + granted
-            new = json.dumps(counts, sort_keys=True).encode() if counts else None
-            if new == old or self._kv.compare_and_set(key, old, new, None if new is None else _COUNTS_KEEP_S):
-                self._unwritten.discard(name)
-                self._held[name] = held + granted
-                if not self._held[name]:
-                    del self._held[name]
-                return granted
-        return 0
 
     def _leases_may_end(self) -> bool:
         """Return whether a missing lease means that its node is gone. A slow request counts as an outage."""
@@ -145,20 +224,14 @@ class PermitStore:
         self._was_slow = is_slow
         return now >= self._grace_until
 
-    def _reserve(self, name: str, count: int, interval_s: float) -> PermitsAnswered:
-        key = f"limit:rate:{name}"
-        for _ in range(_SWAPS_MAX):
-            (old,) = self._kv.get_many([key])
-            last_at = None if old is None else float(old)
-            starts, retry_at = reserve_starts(last_at, self._clock.wall(), interval_s, count)
-            keep_s = interval_s + 2 * RESERVE_AHEAD_S
-            if not starts or self._kv.compare_and_set(key, old, repr(starts[-1]).encode(), keep_s):
-                return PermitsAnswered(name, tuple(starts), retry_at)
-        return PermitsAnswered(name)
 
-
-def _lease_key(node: str) -> str:
-    return f"limit:node:{node}"
+def refusal(request: RequestPermits, retry_at: float) -> PermitsAnswered:
+    """Return the answer to a request that could not be decided. `retry_at` is in POSIX seconds."""
+    answers = [
+        BucketAnswer(bucket_id(one.limit.name, one.key.digest), one.limit, has_refused=True, retry_at=retry_at)
+        for one in request.buckets
+    ]
+    return PermitsAnswered(request.limiter, tuple(answers))
 
 
 class PermitService:
@@ -181,6 +254,7 @@ class PermitService:
         self._thread: threading.Thread | None = None
         self._store: StateBackend | None = None
         self._permits: PermitStore | None = None
+        self._watched_at = -inf
         self.outage_at = -inf
         """The monotonic time at which the store or the broker, which is usually the same server, last failed."""
 
@@ -209,6 +283,7 @@ class PermitService:
             if self._permits is not None and (self._effects.empty() or wait_s is None or wait_s <= 0):
                 try:
                     wait_s = self._permits.flush()
+                    self._watch_overrides(self._permits)
                 except Exception as exc:  # noqa: BLE001 - without this thread, limited tasks would wait forever
                     self._note_failure(exc)
                     wait_s = _RETRY_S
@@ -220,6 +295,13 @@ class PermitService:
                 self._permits.close()
         if self._store is not None:
             self._store.close()
+
+    def _watch_overrides(self, permits: PermitStore) -> None:
+        now = self._clock.monotonic()
+        if permits.is_watching and now >= self._watched_at + _WATCH_S / 2:
+            self._watched_at = now
+            if changed := permits.read_changes():
+                self._post(changed)
 
     def _carry_out(self, effect: RequestPermits | ReleasePermits) -> None:
         if isinstance(effect, ReleasePermits):
@@ -236,7 +318,7 @@ class PermitService:
             self._report.clear("limits_unavailable")
         except Exception as exc:  # noqa: BLE001 - without this thread, limited tasks would wait forever
             self._note_failure(exc)
-            answer = PermitsAnswered(effect.name, (), self._clock.wall() + _RETRY_S)
+            answer = refusal(effect, self._clock.wall() + _RETRY_S)
         self._post(answer)
 
     def _note_failure(self, exc: Exception) -> None:
@@ -245,12 +327,26 @@ class PermitService:
 
 
 def require_state_store(app: WorkerApp, tasks: Mapping[str, Runnable]) -> None:
-    """Raise ImproperlyConfigured if a task has a cluster-wide limit and there is no state store. Does not connect."""
+    """Raise ImproperlyConfigured if a task needs a state store and there is none, or limits conflict. Does not connect."""
+    try:
+        check_same_definitions((name, task.policy.limits) for name, task in tasks.items())  # with their annotations
+    except ValueError as exc:
+        raise ImproperlyConfigured(str(exc)) from None
     for name, task in tasks.items():
-        policy = task.policy
-        limits = policy.limits or TaskLimits()
-        used = {"rate_scope": limits.is_global, "max_concurrency": limits.concurrency_max, "unique_for": policy.unique}
-        for option, value in {**used, "debounce": policy.debounce, "durable": policy.is_durable}.items():
-            if value:
-                app.make_state_store(f"option {option} of task {name}")
-                return
+        if option := _option_with_state(task.policy):
+            app.make_state_store(f"option {option} of task {name}")
+            return
+
+
+def _option_with_state(policy: TaskPolicy) -> str:
+    """Return an option of a task that needs the state store, or ""."""
+    limits = policy.limits or TaskLimits()
+    used = {
+        "rate_scope": limits.is_global,
+        "limits": any(limit.name != policy.name for limit in limits.shared),
+        "max_concurrency": limits.shared,
+        "unique_for": policy.unique,
+        "debounce": policy.debounce,
+        "durable": policy.is_durable,
+    }
+    return next((option for option, value in used.items() if value), "")

@@ -7,8 +7,16 @@ from itertools import count, pairwise
 
 import pytest
 
-from celeriac.core.engine.effects import ExitNode, ReleasePermits, RequestPermits, RetireChild, SpawnChild
+from celeriac.core.engine.effects import (
+    BucketRequest,
+    ExitNode,
+    ReleasePermits,
+    RequestPermits,
+    RetireChild,
+    SpawnChild,
+)
 from celeriac.core.engine.events import (
+    BucketAnswer,
     ChildDied,
     Confirmed,
     Delivered,
@@ -18,9 +26,13 @@ from celeriac.core.engine.events import (
     StopRequested,
     TasksCancelled,
 )
+from celeriac.core.keys import key_of
+from celeriac.core.limits import NO_KEY
 from celeriac.model.message import Release
-from celeriac.model.policy import KeyArgument, PoolPolicy, TaskLimits, TaskPolicy
+from celeriac.model.policy import KeyArgument, PoolPolicy, SharedLimit, TaskLimits, TaskPolicy
 
+GLOBAL = SharedLimit("global", interval_s=0.5)
+TWO = SharedLimit("two", concurrency_max=2)
 LIMITED = (
     TaskPolicy("2/s", limits=TaskLimits(0.5)),
     TaskPolicy("50/s", limits=TaskLimits(0.02)),
@@ -28,8 +40,8 @@ LIMITED = (
     TaskPolicy("once", acks_late=False, limits=TaskLimits(0.5)),
     TaskPolicy("async", pool="asyncio", limits=TaskLimits(0.5)),
     TaskPolicy("keyed", limits=TaskLimits(0.5, by=(KeyArgument("user"),))),
-    TaskPolicy("global", limits=TaskLimits(0.5, is_global=True)),
-    TaskPolicy("two", limits=TaskLimits(concurrency_max=2)),
+    TaskPolicy("global", limits=TaskLimits(shared=(GLOBAL,), is_global=True)),
+    TaskPolicy("two", limits=TaskLimits(shared=(TWO,))),
 )
 
 
@@ -42,6 +54,10 @@ def make(driver):
         return node
 
     return make_node
+
+
+def granted(limit, start_at):
+    return PermitsAnswered(f"{limit.name}:", (BucketAnswer(f"{limit.name}:", limit),), (start_at,))
 
 
 class Queue:
@@ -130,7 +146,7 @@ def test_a_due_job_is_not_starved_by_prefetched_jobs(make):
 def test_a_changed_rate_applies_to_the_waiting_tasks(make):
     queue = Queue(make(), ["1/m"] * 20)
     queue.run(1)
-    queue.node.step(RateLimitChanged("1/m", 0.1))
+    queue.node.step(RateLimitChanged("1/m", "10/s"))
     queue.run(13)
     assert len(queue.starts) == 20
     assert min(b[0] - a[0] for a, b in pairwise(queue.starts)) >= 0.0999
@@ -147,7 +163,7 @@ def test_a_rate_limit_can_be_added_and_removed(make):
 
 def test_each_key_has_its_own_limit(make):
     node = make(children=4)
-    node.state.limits.key_of = lambda message, _: "odd" if message.id in {"id1", "id3"} else "even"
+    node.state.limits.keys_of = lambda message, _: {"user": key_of(message.id in {"id1", "id3"}, b"")}
     assert [job.arrival.head.id for job in node.deliver(*["keyed"] * 4)] == ["id1", "id2"]
 
 
@@ -198,8 +214,8 @@ def test_held_jobs_are_handed_back_at_shutdown(make):
 def test_a_global_limit_starts_a_job_at_its_reserved_time(make):
     node = make()
     assert not node.deliver("global")
-    assert node.of(RequestPermits) == [RequestPermits("global:", 1, 0.5, 0)]
-    node.step(PermitsAnswered("global:", (node.now().wall + 0.4,)))
+    assert node.of(RequestPermits) == [RequestPermits("global:", 1, (BucketRequest(GLOBAL, NO_KEY),))]
+    node.step(granted(GLOBAL, node.now().wall + 0.4))
     assert node.deliver("late")  # the slot is not kept meanwhile
     node.finished(node.jobs()[0])
     node.tick(0.39)
@@ -211,7 +227,7 @@ def test_a_global_limit_starts_a_job_at_its_reserved_time(make):
 def test_a_reserved_time_that_passes_without_a_slot_is_not_used_later(make):
     node = make()
     node.deliver("global")
-    node.step(PermitsAnswered("global:", (node.now().wall + 0.4,)))
+    node.step(granted(GLOBAL, node.now().wall + 0.4))
     (slow,) = node.deliver("late")
     node.tick(2)
     node.finished(slow)
@@ -232,7 +248,7 @@ def test_a_permit_is_released_however_its_job_ends(make, end):
     node.deliver("two")
     if end == "revoked":
         node.step(TasksCancelled(("id1",)))
-    node.step(PermitsAnswered("two:", (node.now().wall,)))
+    node.step(granted(TWO, node.now().wall))
     if end == "finished":
         node.finished(*node.jobs())
     elif end == "crashed":
@@ -243,7 +259,7 @@ def test_a_permit_is_released_however_its_job_ends(make, end):
 def test_a_refused_permit_is_requested_again(make):
     node = make()
     node.deliver("two")
-    node.step(PermitsAnswered("two:"))
+    node.step(PermitsAnswered("two:", (BucketAnswer("two:", TWO, True, retry_at=node.now().wall + 0.02),)))
     assert not node.of(RequestPermits)
     node.tick(0.02)
     assert node.of(RequestPermits)
@@ -251,7 +267,7 @@ def test_a_refused_permit_is_requested_again(make):
 
 def test_limiters_of_keys_that_are_no_longer_used_are_forgotten(make):
     node = make()
-    node.state.limits.key_of = lambda message, _: message.id
+    node.state.limits.keys_of = lambda message, _: {"user": key_of(message.id, b"")}
     for _ in range(100):
         node.finished(*node.deliver("keyed"))
         node.tick(1)

@@ -1,0 +1,153 @@
+"""Show and change the limits that hold for all workers."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
+from typing import TYPE_CHECKING, Any
+
+import click
+from msgspec import to_builtins
+
+from celeriac.cli.command import CliCommand, CliGroup
+from celeriac.cli.find_app import cwd_in_path
+from celeriac.cli.invocation import Invocation, load_app, load_tasks, notice
+from celeriac.cli.output import as_data
+
+if TYPE_CHECKING:
+    from celeriac.operations.limits import LimitOperations, LimitStatus, LimitUse
+
+_EPILOG = """
+\b
+Examples:
+  celeriac -A proj limits
+  celeriac -A proj limits show 'per customer'                  with its keys
+  celeriac -A proj limits set provider --max-concurrency 10
+  celeriac -A proj limits set 'per customer' --rate 600/m --key acme
+  celeriac -A proj limits reset 'per customer' --key acme
+
+A change lasts until it is reset, and also applies to the tasks that wait.
+"""
+_DIGEST_CHARS = 8
+
+_key_option = click.option(
+    "--key",
+    "values",
+    multiple=True,
+    metavar="VALUE",
+    help="Only this key. Repeat it if the limit has several parameters.",
+)
+_json_option = click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
+
+
+@contextmanager
+def _limits(invocation: Invocation) -> Iterator[LimitOperations]:
+    with closing(load_app(invocation)) as app, cwd_in_path():
+        load_tasks(app)
+        yield app.operations.limits
+
+
+def _key(values: Sequence[str]) -> object:
+    return tuple(values) if len(values) > 1 else next(iter(values), None)
+
+
+def _concurrency(text: str) -> int | str:
+    return int(text) if text.isdecimal() else text
+
+
+@click.group(cls=CliGroup, invoke_without_command=True, epilog=_EPILOG, subcommand_metavar="[COMMAND] ...")
+@_json_option
+@click.pass_context
+def limits(ctx: click.Context, /, wants_json: bool) -> None:
+    """Show and change the limits that hold for all workers."""
+    if ctx.invoked_subcommand is None:
+        ctx.invoke(list_limits, wants_json=wants_json)
+
+
+@limits.command("list", cls=CliCommand)
+@_json_option
+@click.pass_obj
+def list_limits(invocation: Invocation, /, wants_json: bool) -> None:
+    """List the limits with their use."""
+    with _limits(invocation) as operations:
+        statuses = operations.list()
+    if wants_json:
+        click.echo(as_data.dump(to_builtins(statuses)))
+    elif statuses:
+        _show(invocation, [(status, status.use) for status in statuses])
+    else:
+        click.echo("The app's tasks have no cluster-wide limits.")
+
+
+@limits.command(cls=CliCommand)
+@click.argument("name")
+@_key_option
+@_json_option
+@click.pass_obj
+def show(invocation: Invocation, /, name: str, values: Sequence[str], wants_json: bool) -> None:
+    """Show a limit with its tasks, and the keys that are in use or changed."""
+    with _limits(invocation) as operations:
+        status = operations.get(name)
+        uses = [operations.use(name, _key(values))] if values else [status.use, *status.keys]
+    if wants_json:
+        click.echo(as_data.dump(to_builtins(uses[0] if values else status)))
+    else:
+        _show(invocation, [(status, use) for use in uses])
+        click.echo(f"Tasks: {', '.join(status.tasks)}")
+
+
+@limits.command("set", cls=CliCommand)
+@click.argument("name")
+@click.option("--rate", metavar="RATE", help="Starts, such as 10/s or 600/m, or unlimited.")
+@click.option("--max-concurrency", type=_concurrency, metavar="N", help="Runs at once, or unlimited.")
+@_key_option
+@click.pass_obj
+def set_limit(invocation: Invocation, /, name: str, values: Sequence[str], **amounts: Any) -> None:
+    """Change what a limit allows, for one key or for all."""
+    with _limits(invocation) as operations:
+        operations.set(name, key=_key(values), **amounts)
+        _show(invocation, [(operations.get(name), operations.use(name, _key(values)))])
+
+
+@limits.command(cls=CliCommand)
+@click.argument("name")
+@_key_option
+@click.pass_obj
+def reset(invocation: Invocation, /, name: str, values: Sequence[str]) -> None:
+    """Undo a change of one key, or the change of all keys."""
+    with _limits(invocation) as operations:
+        if not operations.reset(name, key=_key(values)):
+            notice(invocation, "There was no such change.")
+        status = operations.get(name)
+        _show(invocation, [(status, operations.use(name, _key(values)))])
+    if not values and any(key.is_overridden for key in status.keys):
+        notice(invocation, "Single keys keep their own changes. Reset each with --key.")
+
+
+def _key_text(status: LimitStatus, use: LimitUse) -> str:
+    if use.digest:
+        return use.key or f"(hidden: {use.digest[:_DIGEST_CHARS]})"
+    return f"each {', '.join(status.by)}" if status.by else ""
+
+
+def _show(invocation: Invocation, uses: Sequence[tuple[LimitStatus, LimitUse]]) -> None:
+    from rich.text import Text
+
+    from celeriac.cli.output.tables import count, make_display, table
+
+    rows = table(
+        ("limit", False), ("key", False), ("rate", True), ("last minute", True), ("at once", True), ("running", True), ("", False)
+    )  # fmt: skip
+    for status, use in uses:
+        notes = [note for note, applies in (("used up", use.is_used_up), ("changed", use.is_overridden)) if applies]
+        rows.add_row(
+            Text(status.name),
+            Text(_key_text(status, use)),
+            use.rate or count(0),
+            count(use.starts_last_minute),
+            count(use.max_concurrency or 0),
+            count(use.running or 0),
+            Text(", ".join(notes), style="yellow"),
+        )
+    make_display(invocation, time.time()).console.print(rows)

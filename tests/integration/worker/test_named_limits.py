@@ -1,0 +1,86 @@
+"""Named limits through real workers: sharing, kills, changes and explanations."""
+
+from __future__ import annotations
+
+import runpy
+import shutil
+from itertools import accumulate
+from types import SimpleNamespace
+
+import pytest
+
+from celeriac.console import console_app
+from celeriac.result import diagnosis
+from support.console import serving
+from support.deploy import url_of
+from support.paths import APPS
+from support.waiting import SCALE, eventually
+from support.workers import Worker, lines
+
+WAIT_S = 30 * SCALE
+
+
+@pytest.fixture(params=["sqlite", "redis", "postgres"])
+def cluster(tmp_path, monkeypatch, request):
+    """The module `provider_jobs`, and a function that starts a worker for it."""
+    monkeypatch.setenv("CELERY_BROKER_URL", url_of(request, request.param, tmp_path))
+    monkeypatch.setattr(diagnosis, "REPLY_TIMEOUT_S", WAIT_S)
+    path = shutil.copy(APPS / "provider_jobs.py", tmp_path)
+    jobs = SimpleNamespace(**runpy.run_path(path, run_name="provider_jobs"))
+    workers = []
+
+    def start():
+        options = ("-c", "3", "-n", f"w{len(workers)}", "--", f"worker_lease_s={1.5 * SCALE}")
+        workers.append(Worker(tmp_path, *options, app="provider_jobs"))
+        return workers[-1].ready()
+
+    yield jobs, start
+    for worker in workers:
+        worker.kill_all()
+    jobs.app.close()
+
+
+def most_at_once(notes):
+    return max(accumulate(1 if note.startswith("+") else -1 for note in notes))
+
+
+def test_limits_are_shared_explained_changed_and_outlast_a_kill(cluster, tmp_path):
+    jobs, start = cluster
+    operations = jobs.app.operations
+    runs = tmp_path / "runs"
+
+    def why(result):
+        return operations.tasks.why(result.id).text
+
+    first = start()
+    acme = [jobs.translate.delay("acme") for _ in range(4)]
+    acme[0].get(WAIT_S)
+    eventually(lambda: "held back by the limit 'per customer' for customer 'acme' (1/h);" in why(acme[-1]))
+
+    # The waiting customer holds no place of the provider, and another task can take them all.
+    summaries = [jobs.summarize.delay("open") for _ in range(3)]
+    eventually(lambda: len(lines(runs)) == 4)
+    globex = jobs.translate.delay("globex")
+    eventually(lambda: "held back by the limit 'provider' (200/s, 2 at a time);" in why(globex))
+    use = operations.limits.use("provider")
+    assert (use.running, use.is_used_up) == (2, True)
+    assert [key.key for key in operations.limits.get("per customer").keys] == ["acme"]
+
+    first.kill_all()
+    runs.unlink()
+    start()
+    start()
+    eventually(lambda: lines(runs))
+    (tmp_path / "open").touch()
+    for result in (*summaries, globex):
+        result.get(WAIT_S)
+    assert not any(result.ready() for result in acme[1:])
+
+    with serving(console_app(jobs.app)) as client:
+        change = {"name": "per customer", "rate": "100/s", "key": "acme"}
+        assert client.post("/api/limits/set", json=change).status_code == 200
+        assert [result.get(WAIT_S) for result in acme] == ["acme"] * 4
+        customers, _ = client.get("/api/limits").json()["limits"]
+        assert (customers["keys"][0]["key"], customers["keys"][0]["rate"]) == ("acme", "100/s")
+    assert most_at_once(lines(runs)) <= 2
+    eventually(lambda: operations.limits.use("provider").running == 0)

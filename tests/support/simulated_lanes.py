@@ -1,0 +1,159 @@
+"""A cluster of engines, on the memory broker and a virtual clock."""
+
+from __future__ import annotations
+
+from collections import Counter
+from itertools import count
+from math import inf
+
+from celeriac.adapters.memory.backend import MemoryBackend
+from celeriac.adapters.memory.broker import MemoryBroker
+from celeriac.adapters.memory.store import discard_memory_store, get_memory_store
+from celeriac.core.engine import effects as fx
+from celeriac.core.engine import events as ev
+from celeriac.core.engine.step import new_state, start, step
+from celeriac.core.lanes import ORDER, lane_of
+from celeriac.model.call import Call
+from celeriac.model.message import Ack, Settlement
+from celeriac.model.policy import EnginePolicy, KeyArgument, LaneRule, PoolPolicy, TaskPolicy
+from celeriac.testing.clock import SandboxClock
+from celeriac.wire.protocol2 import decode_head, decode_request, encode_call
+from celeriac.worker.node.keys import configure_limits
+from celeriac.worker.node.permits import PermitStore
+
+URL = "memory://simulated-lanes"
+KEY = (KeyArgument("key", 0),)
+FAIR, ORDERED = LaneRule(KEY, is_ordered=False), LaneRule(KEY, is_ordered=True)
+SLOTS = 8
+
+
+class Node:
+    """An engine with one child of several slots, whose jobs take `run_s`."""
+
+    def __init__(self, cluster, queue="q", lease_s=1e6, **policy):
+        self.queue = queue
+        self.flush_at = inf
+        self.cluster, self.want, self.events, self.queued, self.running = cluster, 0, [], [], {}
+        self.broker = MemoryBroker(URL, {"lease_s": 1e6})
+        self.broker.open()
+        self.permits = PermitStore(cluster.store.kv, lease_s, cluster.clock)
+        pools = (PoolPolicy("threads", 1, SLOTS, kills=False),)
+        self.state = new_state(EnginePolicy(pools=pools, **policy), cluster.tasks)
+        configure_limits(self.state.limits, self.broker.facts, ["json"])
+        self.state.limits.has_lanes = cluster.has_lanes
+        self.carry_out(start(self.state, cluster.now()))
+
+    def turn(self):
+        """Do what is due, and return whether there was anything."""
+        cluster, t = self.cluster, self.cluster.clock.monotonic()
+        for seq in [seq for seq, (ends_at, _) in self.running.items() if ends_at <= t + 1e-9]:
+            cluster.log.append((t, "-", *self.running.pop(seq)[1]))
+            self.events.append(ev.JobFinished(self.child, seq, "SUCCESS", Ack(), cluster.run_s, ()))
+        while self.queued and len(self.running) < SLOTS:
+            job = self.queued.pop(0)
+            call = (job.arrival.head.task, *decode_request(job.arrival.delivery.message).args)
+            self.running[job.seq] = (t + cluster.run_s, call)
+            cluster.log.append((t, "+", *call))
+            self.events.append(ev.JobStarted(self.child, job.seq, t))
+        if (self.state.wake_at or inf) <= t + 1e-9:
+            self.events.append(ev.Tick())
+        if self.flush_at <= t + 1e-9:
+            self.flush()
+            if self.permits.is_watching and (changed := self.permits.read_changes()):
+                self.events.append(changed)
+        if not self.events and self.want and (taken := self.broker.take([self.queue], self.want, 0)):
+            self.want, cluster.deliveries = 0, cluster.deliveries + len(taken)
+            cluster.claims += 1
+            self.events.append(ev.Delivered(tuple(ev.Arrival(one, decode_head(one.message)) for one in taken)))
+        events, self.events = self.events, []
+        if events:
+            self.carry_out(step(self.state, events, cluster.now()))
+        return bool(events)
+
+    def carry_out(self, effects):
+        for effect in effects:
+            if isinstance(effect, fx.SpawnChild):
+                self.child = effect.child
+                self.events.append(ev.ChildReady(effect.child, SLOTS))
+            elif isinstance(effect, fx.RunJobs):
+                self.queued += effect.jobs
+            elif isinstance(effect, fx.RecallJobs):
+                back = tuple(job.seq for job in self.queued if job.seq in effect.seqs)
+                self.queued = [job for job in self.queued if job.seq not in back]
+                self.events.append(ev.JobsReturned(self.child, back))
+            elif isinstance(effect, fx.Settle):
+                self.broker.settle([Settlement(one.receipt, one.verdict, (), one.follow_ups) for one in effect.items])
+            elif isinstance(effect, fx.RequestMessages):
+                self.want = effect.limit
+            elif isinstance(effect, fx.SkipLanes):
+                self.broker.lanes.skip_lanes(effect.names)
+            elif isinstance(effect, fx.RequestPermits):
+                self.cluster.requests += 1
+                self.events.append(self.permits.request(effect))
+                self.flush()
+            elif isinstance(effect, fx.ReleasePermits):
+                self.permits.release(effect)
+                self.flush()
+
+    def flush(self):
+        wait_s = self.permits.flush()
+        self.flush_at = inf if wait_s is None else self.cluster.clock.monotonic() + wait_s
+
+    def kill(self, keeps_places=False):
+        self.cluster.log += [(self.cluster.clock.monotonic(), "killed", *call) for _, call in self.running.values()]
+        self.cluster.nodes.remove(self)
+        if not keeps_places:
+            self.permits.close()
+        self.broker.end_lease()
+
+
+class Cluster:
+    def __init__(self, tasks, nodes, run_s, has_lanes=True, **policy):
+        self.has_lanes = has_lanes
+        self.clock, self.run_s, self.log, self.deliveries, self.ids = SandboxClock(), run_s, [], 0, count()
+        self.claims = 0
+        self.requests = 0
+        self.tasks = {task.name: task for task in (*tasks, TaskPolicy("free"), TaskPolicy("fair", lane=FAIR))}
+        get_memory_store(URL.partition("//")[2], self.clock)
+        self.store, self.broker = MemoryBackend(URL, {}), MemoryBroker(URL, {})
+        self.store.open()
+        self.broker.open()
+        self.nodes = [Node(self, **policy) for _ in range(nodes)]
+
+    def now(self):
+        return ev.Now(self.clock.monotonic(), self.clock.wall())
+
+    def send(self, keys, task="t", knows_lanes=True, queue="q"):
+        for key in keys:
+            args = (key, next(self.ids))
+            lane = lane_of(self.tasks[task], args, {}) if knows_lanes and self.has_lanes else ""
+            call = Call(id=str(args[1]), task=task, queue=queue, args=args, lane=lane, ordered=lane.startswith(ORDER))
+            self.broker.publish([encode_call(call)])
+
+    def run(self, for_s):
+        until = self.clock.monotonic() + for_s
+        while True:
+            turns = count()
+            while sum(node.turn() for node in self.nodes):
+                assert next(turns) < 50_000, "the nodes never come to rest"
+            due_at = self.broker.wakeups.next_due_at(["q", "other"]) or 0
+            times = [until, *(min(node.state.wake_at or inf, node.flush_at) for node in self.nodes)]
+            times += [ends_at for node in self.nodes for ends_at, _ in node.running.values()]
+            times += [self.clock.monotonic() + due_at - self.clock.wall()] if due_at > self.clock.wall() else []
+            if self.clock.monotonic() >= until - 1e-9:
+                return
+            self.clock.move_to(max(min(times), self.clock.monotonic() + 0.001))
+
+    def starts(self, key=None, task="t"):
+        """Return the times and numbers of the calls that have started."""
+        return [(t, n) for t, what, name, of, n in self.log if (what, name) == ("+", task) and key in (None, of)]
+
+    def most_at_once(self):
+        running, most = Counter(), 0
+        for _, what, task, key, _ in self.log:
+            running[task, key] += 1 if what == "+" else -1
+            most = max(most, running[task, key])
+        return most
+
+    def close(self):
+        discard_memory_store(URL.partition("//")[2])
