@@ -35,10 +35,10 @@ def key_ring_names(conf: Settings) -> frozenset[str]:
 
 
 def key_secret(conf: Settings) -> bytes:
-    """Return what the digests of keys are keyed with (`core/keys.py`), which is empty without encryption.
+    """Return what the digests of keys are keyed with (`core/keys.py`), which is empty without `encryption_digest_key`.
 
     Raises:
-        ImproperlyConfigured: The secret would change with a rotation of `encryption_keys`, or a setting is invalid.
+        ImproperlyConfigured: The setting is invalid.
     """
     return conf.derived(_make_key_secret)
 
@@ -46,14 +46,7 @@ def key_secret(conf: Settings) -> bytes:
 def _make_key_secret(conf: Settings) -> bytes:
     key = conf["encryption_digest_key"]
     if not key:
-        if not key_ring_names(conf):
-            return b""
-        key, *others = conf["encryption_keys"]
-        if others:
-            raise ImproperlyConfigured(
-                "setting encryption_digest_key: it is needed with several encryption_keys, so that lanes, limits and "
-                "unique calls outlast the rotation; set it to the key that was used alone until now, and keep it"
-            )
+        return b""
     if not isinstance(key, (str, bytes)) or len(key) < _DIGEST_KEY_CHARS_MIN:
         raise ImproperlyConfigured(
             f"setting encryption_digest_key: expected a secret of at least {_DIGEST_KEY_CHARS_MIN} characters, "
@@ -61,7 +54,7 @@ def _make_key_secret(conf: Settings) -> bytes:
         )
     from hashlib import blake2b  # few programs encrypt
 
-    # Hashed, so that the policy of a task holds nothing that decrypts.
+    # Hashed, because it may also be a key that decrypts, which the policy of a task must not hold.
     return blake2b(key.encode() if isinstance(key, str) else key, digest_size=32, person=b"celeriac digests").digest()
 
 

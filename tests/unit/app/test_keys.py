@@ -43,10 +43,11 @@ def test_a_key_has_a_text_and_objects_are_compared_by_their_fields():
 
 @pytest.mark.parametrize("options", [*OPTIONS, {"unique_for": 60}])
 def test_digests_are_keyed_and_outlast_a_rotation(options):
-    before = stored_name(options, 7, encryption_keys=[OLD])
-    assert before not in {stored_name(options, 7), stored_name(options, 7, encryption_keys=[NEW])}
+    secret = "s" * 32
+    before = stored_name(options, 7, encryption_keys=[OLD], encryption_digest_key=secret)
+    assert before not in {stored_name(options, 7), stored_name(options, 7, encryption_digest_key="t" * 32)}
     for keys in ([OLD, NEW], [NEW, OLD], [NEW], None):
-        assert stored_name(options, 7, encryption_keys=keys, encryption_digest_key=OLD.decode()) == before
-    for settings in ({"encryption_keys": [OLD, NEW]}, {"encryption_digest_key": "short"}):
-        with pytest.raises(ImproperlyConfigured, match="encryption_digest_key"):
-            stored_name(options, 7, **settings)
+        assert stored_name(options, 7, encryption_keys=keys, encryption_digest_key=secret) == before
+        assert stored_name(options, 7, encryption_keys=keys) == stored_name(options, 7)
+    with pytest.raises(ImproperlyConfigured, match="encryption_digest_key"):
+        stored_name(options, 7, encryption_digest_key="short")
