@@ -11,6 +11,7 @@ import click
 import msgspec
 
 from celeriac.cli.command import CliCommand
+from celeriac.cli.failure import EXIT_CONFIG, CommandError
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app
 from celeriac.cli.output import as_data
@@ -46,7 +47,10 @@ Examples:
 def durable(invocation: Invocation, /, limit: int, wants_json: bool, **params: Any) -> int:
     """List the unfinished durable tasks and what they wait for, the oldest first."""
     with closing(load_app(invocation)) as app, cwd_in_path():
-        page = app.operations.durable.list(limit=limit or None, **params)
+        try:
+            page = app.operations.durable.list(limit=limit or None, **params)
+        except NotImplementedError as exc:
+            raise CommandError(str(exc), exit_code=EXIT_CONFIG) from exc
     if wants_json:
         click.echo(as_data.dump(msgspec.to_builtins(page)))
         return 0
