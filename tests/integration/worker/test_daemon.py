@@ -53,7 +53,7 @@ def test_a_detached_worker_holds_its_pid_file_until_it_stops(folder: Path, clien
     pidfile = folder / "w1.pid"
     with subprocess.Popen(["true"]) as ended:
         pidfile.write_text(f"{ended.pid}\n")
-    options = ("worker", "-c1", "-nw1", "-D", "--pidfile=%n.pid", "--umask=027", "-linfo", "-f%n%I.log")
+    options = ("worker", "-c1", "-nw1@%h", "-D", "--pidfile=%n.pid", "--umask=027", "-linfo", "-f%n%I.log")
     assert celeriac(folder, *options).returncode == 0
     pid = int(pidfile.read_text())
     assert os.getsid(pid) == pid
