@@ -70,7 +70,7 @@ from celeriac.client.state import StateConnection
 from celeriac.core.route import Router
 from celeriac.model.blobs import BLOB
 from celeriac.model.clock import AppClock, SystemClock
-from celeriac.model.errors import AlwaysEagerIgnored, CeleriacWarning, ImproperlyConfigured
+from celeriac.model.errors import AlwaysEagerIgnored, BrokerMisconfigured, CeleriacWarning, ImproperlyConfigured
 from celeriac.model.ids import as_text
 from celeriac.model.logical_clock import LogicalClock
 from celeriac.model.message import Record
@@ -89,6 +89,7 @@ from celeriac.runtime.signals import import_modules
 from celeriac.security import enable_signing
 from celeriac.settings import Settings
 from celeriac.settings.adapters import (
+    DEFAULT_URL,
     backend_url,
     broker_url,
     implicit_transactions,
@@ -97,6 +98,7 @@ from celeriac.settings.adapters import (
     make_state_store,
     result_formats,
 )
+from celeriac.settings.default_store import Doubt, doubt_default_store, uses_default_store
 from celeriac.settings.sources import read_source, resolve
 from celeriac.system.fork import after_fork_each
 from celeriac.wire.arguments import with_pydantic_validation
@@ -120,6 +122,8 @@ T = TypeVar("T", bound="TaskBase[Any, Any, Any]")
 _UNSUPPORTED_ARGUMENTS = frozenset({"amqp", "events", "log", "control", "loader", "fixups", "tasks"})
 """Arguments of Celery's app that replace components which Celeriac does not have."""
 
+_NOT_GIVEN: Any = object()
+
 _ALTERNATIVES = {
     "amqp": "use the settings task_queues and task_routes",
     "subclass_with_self": "subclass the class directly, for example celeriac.AsyncResult, and pass app= to it",
@@ -132,7 +136,7 @@ class Celeriac(MissingAttributeHints):
 
     Args:
         main: The name that replaces ``__main__`` in generated task names.
-        broker: The broker URL. Defaults to ``sqlite:///celeriac.db``.
+        broker: The broker URL. Defaults to ``sqlite:///celeriac.db``. So does None, but with a warning.
         backend: The result backend URL, or ``"disabled"`` to store no results. Defaults to the broker's URL if the
             broker can store results.
         include: Modules that a worker imports at startup.
@@ -156,6 +160,8 @@ class Celeriac(MissingAttributeHints):
     """
 
     instead: ClassVar[Mapping[str, str]] = _ALTERNATIVES
+    is_fallback = False
+    """Whether this app was created for a program that has created none."""
     integration: Integration | None = None
     """The web framework in whose context tasks run. The modules of `celeriac.contrib` set it."""
 
@@ -163,7 +169,7 @@ class Celeriac(MissingAttributeHints):
         self,
         main: str | None = None,
         *,
-        broker: str | None = None,
+        broker: str | None = _NOT_GIVEN,
         backend: str | type | None = None,
         include: Sequence[str] | None = None,
         config_source: Any = None,
@@ -184,7 +190,10 @@ class Celeriac(MissingAttributeHints):
         self.finalized = False
         self.namespace = namespace
         self._config_source = config_source
-        given = {"broker_url": broker, "result_backend": backend, "include": include}
+        self._is_broker_none = broker is None  # it must not hide a URL in the configuration source
+        self._has_doubted_store = False
+        self._resolved_source: object = None
+        given = {"broker_url": None if broker is _NOT_GIVEN else broker, "result_backend": backend, "include": include}
         given = {name: value for name, value in given.items() if value is not None}
         if not hasattr(type(self), "on_configure"):  # a subclass may define a method instead
             self.on_configure = Signal(name="app.on_configure")
@@ -283,6 +292,7 @@ class Celeriac(MissingAttributeHints):
             return {}
         try:
             source = resolve(self._config_source)
+            self._resolved_source = source
         except ImportError:
             if silent:
                 return {}
@@ -805,7 +815,28 @@ class Celeriac(MissingAttributeHints):
         """Return a new, unopened broker for `url` or the current settings."""
         return make_broker(self.conf, for_writing, url)
 
+    def doubt_default_store(self) -> Doubt | None:
+        """Return why this app probably uses the default SQLite file by mistake, or None."""
+        len(self.conf)  # reads the configuration
+        doubt = doubt_default_store(self.conf, self._resolved_source, is_fallback=self.is_fallback)
+        if doubt is None and self._is_broker_none and uses_default_store(self.conf):
+            return Doubt("the app was created with broker=None, perhaps from a missing environment variable")
+        return doubt
+
+    def _check_default_store(self) -> None:
+        """Raise BrokerMisconfigured, or warn once, if tasks are about to go to a file that probably nobody reads."""
+        doubt = None if self._has_doubted_store else self.doubt_default_store()
+        if doubt is not None and doubt.is_certain:
+            raise BrokerMisconfigured(doubt.text)
+        if doubt is not None:
+            self._has_doubted_store = True
+            text = f"tasks go to the file {self.conf.resolve_path('celeriac.db')}: {doubt.text}"
+            warnings.warn(
+                f"{text}. If the file is intended, set broker_url to {DEFAULT_URL}", CeleriacWarning, stacklevel=2
+            )
+
     def _make_open_broker(self) -> Broker:
+        self._check_default_store()
         self.producer.on_sent = None
         self.producer.offload_bodies = make_body_offloader(self.conf)
         self.producer.on_sending = self.result_consumer.before_sends()
@@ -1002,6 +1033,7 @@ def _default_app() -> Celeriac:
     app = Celeriac("default", config_source=named, set_as_current=False)
     if not named:
         app.conf.reload(read_default_module)
+    app.is_fallback = True
     return app
 
 

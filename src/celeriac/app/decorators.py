@@ -5,7 +5,9 @@
 
 from __future__ import annotations
 
+import importlib
 import inspect
+import sys
 import warnings
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from datetime import timedelta
@@ -147,6 +149,8 @@ def shared_task(*args: Any, **options: Any) -> Any:
     if len(args) > 1 or (args and not callable(args[0])):
         raise TypeError("@shared_task takes keyword arguments only, as in @shared_task(name='add')")
     check_task_options(options)
+    if "django.core.checks" in sys.modules:
+        importlib.import_module("celeriac.app.django_checks")  # the project may never import its app
 
     def decorate(function: Callable[..., Any]) -> Any:
         def make(app: Celeriac) -> Task[Any, Any]:

@@ -7,15 +7,15 @@ from typing import Any, NoReturn
 
 from msgspec.structs import replace
 
-from celeriac.client.hidden import with_hidden
+from celeriac.client.hidden import shown_reprs, with_hidden
 from celeriac.client.lanes import with_retry_lane
 from celeriac.client.protocols import TaskLike
 from celeriac.client.signals import before_publish, has_publish_receivers
 from celeriac.core.prepare import prepare_retry
 from celeriac.model.call import RequestFields
-from celeriac.model.context import amend_fields, get_current_run
+from celeriac.model.context import Context, amend_fields, get_current_run
 from celeriac.model.errors import EncodeError, Reject, Retry
-from celeriac.model.hidden import ALL_HIDDEN, hides_all
+from celeriac.model.hidden import ALL_HIDDEN, HiddenArguments, hides_all
 from celeriac.wire.saferepr import saferepr
 from celeriac.wire.serialization.serializers import by_content_type
 
@@ -78,6 +78,18 @@ def _redacted_reprs(
     if kwargs is not None and fields.kwargsrepr and fields.kwargsrepr != saferepr(fields.kwargs):
         reprs["kwargsrepr"] = "{...}"
     return reprs
+
+
+def shown_arguments(request: Context, hidden: HiddenArguments | None) -> tuple[str, str] | None:
+    """Return the texts of a request's arguments if its sender or the settings hide any, and otherwise None."""
+    args = request.args or ()
+    kwargs = request.kwargs or {}
+    has_own_args = request.argsrepr and request.argsrepr not in (saferepr(tuple(args)), saferepr(list(args)))
+    has_own_kwargs = request.kwargsrepr and request.kwargsrepr != saferepr(kwargs)
+    if not (has_own_args or has_own_kwargs):
+        return None if hidden is None else shown_reprs(hidden, args, kwargs)
+    reprs = (request.argsrepr or saferepr(tuple(args)), request.kwargsrepr or saferepr(kwargs))
+    return reprs if hidden is None else hidden.in_reprs(*reprs)
 
 
 def retry_in_batch(task: Any, retry: Callable[..., object], exc: BaseException | None, *, throw: bool) -> Retry:

@@ -19,7 +19,7 @@ from uuid import UUID
 from celeriac._state import task_named
 from celeriac.app.call_options import aapply_async_signature, apply_async_signature, typed_as
 from celeriac.app.custom_call import CustomCall, warn_of_awaited_wrapper
-from celeriac.app.retry import collect_retry, raise_original, retry_in_batch
+from celeriac.app.retry import collect_retry, raise_original, retry_in_batch, shown_arguments
 from celeriac.app.sending import publish_call
 from celeriac.canvas.errbacks import takes_errors
 from celeriac.canvas.signature import Signature
@@ -27,7 +27,6 @@ from celeriac.canvas.workflow_form import make_plan_builder
 from celeriac.client.blobs import make_blobs
 from celeriac.client.blocking import blocking_detector, run_in_thread, warn_if_send_blocks
 from celeriac.client.calls import can_roll_back, make_follow_ups
-from celeriac.client.hidden import shown_reprs
 from celeriac.client.options import (
     FROM_SETTINGS,
     HOOKS,
@@ -471,8 +470,6 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             return retry_in_batch(self, retry, current if exc is None else exc, throw=throw)
         if max_retries is not None:
             request.update(_max_retries=max_retries)
-        hidden = self.policy.hidden
-        shown = shown_reprs(hidden, request.args or (), request.kwargs or {}) if hidden else None
         retries_max = self.max_retries if max_retries is None else max_retries
         attempt = Attempt(
             name=self.name,
@@ -482,7 +479,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             task_args=request.args,
             task_kwargs=request.kwargs,
             current=current,
-            reprs=shown,
+            reprs=shown_arguments(request, self.policy.hidden),
         )
         decision = decide_retry(attempt, exc, countdown_s=countdown, eta=eta, default_delay_s=self.default_retry_delay)
         if isinstance(decision, GiveUp):

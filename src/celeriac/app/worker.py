@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import socket
 import sys
@@ -12,6 +13,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from msgspec.structs import replace
 
+from celeriac.app.review import review_app
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.node_names import full_node_name
 from celeriac.runtime.signals import celeryd_after_setup, celeryd_init, worker_init
@@ -29,6 +31,8 @@ if TYPE_CHECKING:
 _USUAL_OPTIONS = ("concurrency", "pool", "queues", "exclude_queues", "loglevel", "logfile", "prefetch_multiplier")
 """Keys that the `options` of `celeryd_init` always has."""
 _UNGUARDED = 'The processes of the worker import this program again. Start the worker under: if __name__ == "__main__":'
+log = logging.getLogger("celeriac.worker")
+
 _EXIT_CONFIG = 78
 
 
@@ -141,6 +145,8 @@ class AppWorker(WorkController):
         celeryd_after_setup.send(self.hostname, instance=self, conf=self.app.conf)
         if not any(cls.__module__ == "celery.app.base" for cls in type(self.app).__mro__):
             warn_of_unconnected_agents()
+        for remark in review_app(self.app, self.app.tasks):
+            log.warning("%s", remark.text, extra={"action": "likely_mistake"})
         queues = self.app.queue_selection.apply(self.config.queues)
         if not queues:
             raise ImproperlyConfigured("app.queue_selection leaves the worker no queue to consume from")

@@ -71,6 +71,7 @@ def worker_config(
         soft_time_limit_s=_first(soft_time_limit, conf.seconds("task_soft_time_limit")) or None,
         prefetch_multiplier=_first(prefetch_multiplier, conf["worker_prefetch_multiplier"]),
         task_unknown=conf["task_unknown"],
+        records_describe_call=bool(conf["result_extended"]),
         crash_limit=conf["task_crash_limit"],
         starts_slowly=not CAN_FORK,
     )

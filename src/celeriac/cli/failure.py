@@ -106,6 +106,8 @@ def to_command_error(error: CeleriacError) -> CommandError:
                 cause, _, command = str(error).rpartition("; run: ")
                 if cause:
                     return CommandError(" ".join(cause.split()), f"To install it, run: {command}", exit_code)
+            if "manage.py migrate" in text:  # the message has the next step
+                return CommandError(text, exit_code=exit_code)
             is_either = kind is BrokerMisconfigured and isinstance(error, BackendMisconfigured)
             return CommandError(text, _EITHER_URL if is_either else hint, exit_code)
     return CommandError(f"{type(error).__name__}: {text}")

@@ -92,6 +92,7 @@ def _default_app(invocation: Invocation) -> Celeriac:
     from celeriac._state import get_current_app
 
     app: Celeriac = get_current_app()
+    app.is_fallback = False  # the notice below replaces the warning of a sender
     app.conf.pin_directory()
     _read_settings(app)
     # A program may have made its own app current before it runs the command line.

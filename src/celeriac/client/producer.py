@@ -20,7 +20,7 @@ from celeriac.client.opening import OpenAttempts
 from celeriac.client.retry_policy import NO_RETRIES, RETRY_CUTOFF_FRACTION, PublishRetries
 from celeriac.model.blobs import PublishTarget
 from celeriac.model.context import TASK_SCOPED
-from celeriac.model.errors import BrokerRejected
+from celeriac.model.errors import BrokerRejected, BrokerUnavailable
 from celeriac.model.facts import BrokerFacts
 from celeriac.model.message import Message
 from celeriac.model.ports import Broker, ImplicitTransactions
@@ -530,6 +530,8 @@ class MessageProducer:
                 error = exc
             else:
                 return
+        if isinstance(error, BrokerUnavailable):  # its text has the cause, and the frames of the adapter add nothing
+            raise error.with_traceback(None) from None
         raise error
 
 

@@ -82,6 +82,10 @@ class Router:
         self.is_static = all(isinstance(router, _Table) for router in self._routers)
         """Whether routes depend only on the task name."""
 
+    def exact_names(self) -> list[str]:
+        """Return the task names that the routing tables give in full, and not as patterns."""
+        return [name for router in self._routers if isinstance(router, _Table) for name in router.exact]
+
     def route(
         self,
         name: str,
@@ -216,7 +220,7 @@ class _Table:
     """A routing table that matches exact task names first and then patterns in order."""
 
     def __init__(self, pairs: Iterable[tuple[Any, Any]]) -> None:
-        self._exact: dict[str, Any] = {}
+        self.exact: dict[str, Any] = {}
         self._patterns: list[tuple[re.Pattern[str], Any]] = []
         for name, answer in pairs:
             if isinstance(name, re.Pattern):
@@ -224,12 +228,12 @@ class _Table:
             elif "*" in name or "?" in name:
                 self._patterns.append((re.compile(translate(name)), answer))
             else:
-                self._exact.setdefault(name, answer)
+                self.exact.setdefault(name, answer)
 
     def look_up(self, name: str) -> Any:
         """Return the route for this task name, or None."""
-        if name in self._exact:
-            return self._exact[name]
+        if name in self.exact:
+            return self.exact[name]
         return next((answer for pattern, answer in self._patterns if pattern.match(name)), None)
 
 

@@ -127,6 +127,9 @@ class BrokerRejected(OperationalError):
 class BrokerMisconfigured(ImproperlyConfigured):
     """The broker cannot work as configured."""
 
+    is_queue_denied = False
+    """True if the user lacks the rights on one of the queues or keys of a request, and may have them on others."""
+
 
 class BackendError(CeleriacError):
     """Base class of result backend errors."""

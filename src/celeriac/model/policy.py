@@ -230,6 +230,8 @@ class EnginePolicy(Struct, frozen=True, gc=False):
     """Messages per slot, which are never handed back. None adapts the prefetch, and 0 uses `depth_max`."""
     task_unknown: str = "park"
     """The handling of unregistered tasks: `park`, or `fail` to record NotRegistered as Celery does."""
+    records_describe_call: bool = False
+    """Whether a result has its task's name and arguments, which only a child can decode, even if the task never ran."""
     crash_limit: int = 3
     """The number of crashes after which a message becomes a dead letter."""
     crash_delays_s: tuple[float, ...] = (0.0, 1.0)

@@ -271,11 +271,16 @@ def pydantic_validators(
 ) -> dict[str, Converter]:
     """Return the converters of a task with ``pydantic=True``, by parameter name. See `with_pydantic_validation`."""
     context = {**(options.get("pydantic_context") or {}), **extra_context}
+    pydantic = import_pydantic()
+    is_strict = options.get("pydantic_strict", False)
     validators: dict[str, Converter] = {}
     for name, annotation in hints.items():
-        if (cls := _only_model(annotation, import_pydantic().BaseModel)) is not None:
-            make = partial(cls.model_validate, strict=options.get("pydantic_strict", False), context=context)
+        if (cls := _only_model(annotation, pydantic.BaseModel)) is not None:
+            make = partial(cls.model_validate, strict=is_strict, context=context)
             validators[name] = make if annotation is cls else _or_none(make)
+        elif any(issubclass(model, pydantic.BaseModel) for model in models_in(annotation)):
+            adapter = pydantic.TypeAdapter(annotation, config={"arbitrary_types_allowed": True})
+            validators[name] = partial(adapter.validate_python, strict=is_strict, context=context)
     return validators
 
 

@@ -53,6 +53,10 @@ class Ready(_Message, frozen=True):
     """A notice from the node that it is connected and consuming."""
 
 
+class ExitChosen(_Message, frozen=True):
+    """A notice from the node that user code has chosen its exit code, which therefore has no other meaning."""
+
+
 class ShuttingDown(_Message, frozen=True):
     """A notice from the node, with the arguments of `worker_shutting_down`. It is passed on to the main process."""
 
@@ -165,7 +169,7 @@ class WorkerEnded(_Message, frozen=True):
     """If the worker starts again, the variables to add to its environment."""
 
 
-FromNode = Union[SpawnRequest, SignalChild, ShareSlotTable, Ready, ShuttingDown]
+FromNode = Union[SpawnRequest, SignalChild, ShareSlotTable, Ready, ExitChosen, ShuttingDown]
 ToNode = Union[ChildSpawned, ChildExited, SignalReceived, NodeCall]
 FromMain = Union[MainExited, ForwardedSignal, PoolEnded, NodeCall]
 ToMain = Union[ServePool, ShuttingDown, QuitMain, WorkerEnded]
@@ -271,6 +275,10 @@ class SupervisorSpawner:
     def ready(self) -> None:
         """Report that this node is ready to consume."""
         self._send(Ready())
+
+    def exit_chosen(self) -> None:
+        """Report that user code has chosen the code with which this node is about to exit."""
+        self._send(ExitChosen())
 
     def shutting_down(self, sig: str, how: str, exitcode: int) -> None:
         """Have the main process send `worker_shutting_down`."""

@@ -57,6 +57,7 @@ from celeriac.worker.config import WorkerConfig
 from celeriac.worker.ipc import (
     ChildExited,
     ChildSpawned,
+    ExitChosen,
     FromNode,
     ProcessChannel,
     ShareSlotTable,
@@ -152,6 +153,7 @@ class Supervisor:
         self._node_ready = False
         self._backoff = Backoff(_RESPAWN_FIRST_S, _RESPAWN_MAX_S)
         self._announced = False
+        self._is_exit_chosen = False
         self._adopts_orphans = adopts_orphans()
         self._lifeline, self._lifeline_writer = os.pipe()
         """A pipe whose writing end only this process holds, so that it closes when this process dies."""
@@ -334,6 +336,8 @@ class Supervisor:
         elif isinstance(message, ShuttingDown):
             if self.main is not None:
                 self.main.on_shutting_down(message)
+        elif isinstance(message, ExitChosen):
+            self._is_exit_chosen = True
         elif isinstance(message, ShareSlotTable):
             self._replace_slot_table(SlotTableRegion(descriptors[0], message.offset, message.size))
         else:
@@ -385,10 +389,12 @@ class Supervisor:
         self._node_pid = 0
         # Do this first: children must not keep running without their node.
         self._kill_children()
-        self._disconnect()
         code = exit_code(status)
+        if code in _GIVEN_UP and self._stops:
+            self._read_exit_chosen()
+        self._disconnect()
         # During a shutdown, user code may have chosen the code.
-        is_deliberate = code in _DELIBERATE_EXITS or (self._stops > 0 and code not in _GIVEN_UP)
+        is_deliberate = code in _DELIBERATE_EXITS or self._is_exit_chosen or (self._stops > 0 and code not in _GIVEN_UP)
         if code >= 0 and (is_deliberate or not self._announced):
             self._node_exit = code
         elif self._stops and not self._node_ready:
@@ -403,6 +409,15 @@ class Supervisor:
                 exit_status(status),
                 extra={"action": "node_died"},
             )
+
+    def _read_exit_chosen(self) -> None:
+        """Look for `ExitChosen` among the unread messages of a node that has exited. Its requests are void."""
+        with contextlib.suppress(EOFError):
+            while self._channel is not None and (received := self._channel.receive()) is not None:
+                message, descriptors = received
+                self._is_exit_chosen |= isinstance(message, ExitChosen)
+                for fd in descriptors:
+                    os.close(fd)
 
     def _kill_children(self) -> None:
         if self.main is not None:

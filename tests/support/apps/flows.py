@@ -12,7 +12,9 @@ from typing import Any
 from celeriac import Celeriac, Task
 from celeriac.canvas import chain, group
 
-app = Celeriac("flows", broker=os.environ.get("FLOWS_STORE"), backend=os.environ.get("FLOWS_RESULTS"))
+app = Celeriac(
+    "flows", broker=os.environ.get("FLOWS_STORE", "sqlite:///celeriac.db"), backend=os.environ.get("FLOWS_RESULTS")
+)
 app.conf.workflow_form = os.environ.get("FLOWS_FORM")
 
 LIMIT_S = 0.5 * float(os.environ.get("CELERIAC_TEST_SCALE", "1"))

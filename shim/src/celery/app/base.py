@@ -389,4 +389,6 @@ class Celery(celeriac.Celeriac):
 
 def default_app() -> Celery:
     """Create the app of a program that creates none. It reads ``CELERY_CONFIG_MODULE`` or ``celeryconfig``."""
-    return Celery("default", os.environ.get("CELERY_LOADER") or "default", set_as_current=False)
+    app = Celery("default", os.environ.get("CELERY_LOADER") or "default", set_as_current=False)
+    app.is_fallback = True
+    return app

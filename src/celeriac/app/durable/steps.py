@@ -23,6 +23,17 @@ from celeriac.wire.step_values import converters_of
 _CURSOR_EACH_S = 1.0
 
 
+def _require_function(name: str, given: object) -> None:
+    if callable(given):
+        return
+    if inspect.iscoroutine(given):
+        given.close()  # or Python would warn that it was never awaited
+    raise TypeError(
+        f"the step {name!r} was given a {type(given).__name__} instead of a function, which was probably called outside "
+        f"the step; pass the function and its arguments, as in step({name!r}, charge, order)"
+    )
+
+
 class _Work(DurableCall):
     """A call that runs a function of the user, with retries."""
 
@@ -40,6 +51,7 @@ class _Work(DurableCall):
         self._function = function
         self._args = args
         self._kwargs = kwargs
+        _require_function(name, function)
         self._converters = converters_of(function)
         self._has_attempted = False
         if options:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from django.apps import AppConfig
 
+from celeriac.app import django_checks  # noqa: F401 - it registers itself
+
 
 class CeleriacConfig(AppConfig):  # type: ignore[misc]
     """Gives the app the label ``celeriac``."""

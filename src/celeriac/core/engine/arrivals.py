@@ -146,7 +146,7 @@ def _end(
     out: StepOutput,
 ) -> None:
     """Give a message a final state without running it."""
-    if head.linked or (task is not None and task.ends_in_child):
+    if head.linked or (task is not None and (task.ends_in_child or state.policy.records_describe_call)):
         job = InFlightJob(state.take_seq(), arrival, head, task or TaskPolicy(head.task))
         schedule_failure_path(state, out, now, job, ACK, final, again=True)
     else:

@@ -14,6 +14,7 @@ from celeriac.core.engine.effects import FinalState
 from celeriac.logs import tasks
 from celeriac.model.errors import (
     BackendRejected,
+    BrokerMisconfigured,
     BrokerRejected,
     BrokerUnavailable,
     ImproperlyConfigured,
@@ -98,6 +99,11 @@ def _not_stored(exc: OperationalError) -> FinalState:
     return FinalState(FAILURE, "BackendRejected", (f"its outcome cannot be stored: {exc}",))
 
 
+def _is_refusal(error: Exception) -> bool:
+    """Return whether a message cannot be sent although the broker works."""
+    return isinstance(error, BrokerRejected) or (isinstance(error, BrokerMisconfigured) and error.is_queue_denied)
+
+
 class Committer:
     """The writer of settlements to the broker and the result backend.
 
@@ -143,6 +149,12 @@ class Committer:
         except (BrokerRejected, BackendRejected) as exc:
             if len(settlements) == 1 and claim is None:
                 return self._commit_rejected(settlements[0], exc)
+            return self._one_by_one(settlements, claim)
+        except BrokerMisconfigured as exc:
+            if not exc.is_queue_denied or not any(one.follow_ups for one in settlements):
+                raise
+            if len(settlements) == 1 and claim is None:
+                return self._commit_rejected(settlements[0], BrokerRejected(str(exc)))
             return self._one_by_one(settlements, claim)
         except BrokerUnavailable as exc:
             if not exc.is_queue_full or not any(map(self._unpublished, settlements)):
@@ -349,12 +361,12 @@ class Committer:
                     self._broker.publish_follow_ups([(settlement.receipt, [message])])
                 else:
                     self._broker.publish([message])
-            except BrokerRejected as exc:
+            except UNAVAILABLE_ERRORS as exc:
+                if not _is_refusal(exc):
+                    self._published[id(settlement)] = settlement, [*refused, *messages[at:]]
+                    raise
                 refused.append(message)
                 reason = f"the next task {message.task} cannot be sent: {exc}"
-            except UNAVAILABLE_ERRORS:
-                self._published[id(settlement)] = settlement, [*refused, *messages[at:]]
-                raise
         if not refused:
             return None
         return _Refusal(FinalState(FAILURE, "BrokerRejected", (reason,), unsent=tuple(refused)), needs_child=True)

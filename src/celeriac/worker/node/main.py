@@ -73,7 +73,10 @@ def node_main(worker: WorkController, tasks: Mapping[str, Runnable], fd: int, pa
             return EXIT_UNAVAILABLE
         spawner.ready()
         code = node.run()
-    return code if worker.hub.exit_code is None else worker.hub.exit_code
+    if worker.hub.exit_code is None:
+        return code
+    spawner.exit_chosen()
+    return worker.hub.exit_code
 
 
 def _make_pool(config: WorkerConfig, spawner: SupervisorSpawner, broker: Broker) -> HostedPool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 from celeriac.adapters.base.errors import StoreLoginRefused, StoreMisconfigured, StoreRejected, StoreUnavailable
@@ -73,12 +74,20 @@ _BY_TEXT: tuple[tuple[str, type[Exception], str], ...] = (
     ("invalid bulk length", StoreRejected, "the value is too large for it (proto-max-bulk-len)"),
     ("invalid multibulk length", StoreRejected, "the command is too large for it"),
 )
+_KEY_DENIED = re.compile(r"(no permissions to|can't) access .*\bkeys?\b", re.IGNORECASE)
 
 
 def translate_error(
     error: ServerError, where: str = "the Redis server"
 ) -> StoreUnavailable | StoreRejected | StoreMisconfigured:
     """Return the store exception for an error reply. Unknown errors count as permanent (`StoreRejected`)."""
+    made = _classify(error, where)
+    if isinstance(made, StoreMisconfigured):
+        made.is_queue_denied = _KEY_DENIED.search(error.text) is not None
+    return made
+
+
+def _classify(error: ServerError, where: str) -> StoreUnavailable | StoreRejected | StoreMisconfigured:
     if error.code in _UNAVAILABLE:
         return StoreUnavailable(_format_error(where, _UNAVAILABLE[error.code], error))
     if error.code in _MISCONFIGURED:

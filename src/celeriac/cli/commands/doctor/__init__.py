@@ -101,6 +101,7 @@ def _as_data(one: Finding) -> dict[str, Any]:
 
 def _check(invocation: Invocation, source: Source, no_servers: bool, timeout_s: float) -> Iterator[Finding]:
     from celeriac.cli.commands.doctor.app_checks import Loaded, check_servers, check_settings
+    from celeriac.cli.commands.doctor.definition_checks import check_definitions, check_sender
     from celeriac.cli.commands.doctor.loaded_checks import check_loaded
     from celeriac.cli.commands.doctor.topology_checks import check_topology
 
@@ -110,6 +111,8 @@ def _check(invocation: Invocation, source: Source, no_servers: bool, timeout_s: 
     if loaded.app is not None and not (loaded.failure or loaded.is_celery):
         with cwd_in_path():
             examined += check_loaded(loaded.app, loaded.tasks, source, has_shim="celery._refused" in sys.modules)
+            examined += check_definitions(loaded.app, loaded.tasks, source)
+            examined += check_sender(loaded.app, source)
     found = [*source.findings, *_check_names(source, loaded), *check_settings(loaded, source)]
     if loaded.app is not None:
         found += check_topology(loaded.app, source)

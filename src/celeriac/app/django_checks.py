@@ -1,0 +1,26 @@
+"""The Django system check that finds a project whose web process lacks its app. Importing this module registers it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from django.core import checks
+
+from celeriac._state import get_current_app, has_current_app
+from celeriac.settings.default_store import MISSING_IMPORT, django_broker_setting
+
+
+def check_broker(**_: Any) -> list[Any]:
+    """Return a message if tasks would go to the default file although the project seems to name a broker."""
+    if has_current_app():
+        doubt = get_current_app().doubt_default_store()
+        text = None if doubt is None or not django_broker_setting() else doubt.text
+    else:
+        name = django_broker_setting()
+        text = None if name is None else MISSING_IMPORT.format(name=name)
+    if text is None:
+        return []
+    return [checks.Warning("Tasks would not reach the project's broker.", hint=text, id="celeriac.W001")]
+
+
+checks.register(check_broker)

@@ -1,0 +1,58 @@
+"""Definitions that are valid, but probably not what their author meant. A starting worker and ``doctor`` report them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple, Protocol
+
+from celeriac.client.protocols import AppLike
+from celeriac.core.options import nearest
+from celeriac.schedules import crontab
+from celeriac.settings.default_store import Doubt
+
+_MINUTES = 60
+
+
+class Remark(NamedTuple):
+    """A likely mistake with its fix, and the task or the setting that has it."""
+
+    text: str
+    task: str = ""
+    setting: str = ""
+
+
+class _ReviewedApp(AppLike, Protocol):
+    def doubt_default_store(self) -> Doubt | None: ...
+
+
+def review_app(app: _ReviewedApp, tasks: Mapping[str, Any]) -> Iterator[Remark]:
+    """Yield the likely mistakes of an app whose tasks have been imported."""
+    doubt = app.doubt_default_store()
+    if doubt is not None:
+        yield Remark(f"the broker is the default file celeriac.db: {doubt.text}", setting="broker_url")
+    for name, task in tasks.items():
+        yield from (Remark(f"task {name}: {text}", task=name) for text in _review_task(app, task))
+    for name in app.router().exact_names():
+        if name not in tasks and (meant := _similar_task(name, tasks)):
+            text = f"task_routes has a route for {name!r}, which is not a task of this app; did you mean {meant!r}?"
+            yield Remark(text, setting="task_routes")
+    for name, entry in (app.conf["beat_schedule"] or {}).items():
+        schedule = entry.get("schedule") if isinstance(entry, Mapping) else None
+        if isinstance(schedule, crontab) and len(schedule.minute) == _MINUTES and len(schedule.hour) == 1:
+            text = f"the periodic task {name!r} runs every minute of its hour; for one run, give the crontab minute=0"
+            yield Remark(text, setting="beat_schedule")
+
+
+def _review_task(app: AppLike, task: Any) -> Iterator[str]:
+    soft_s = task.soft_time_limit or app.conf.seconds("task_soft_time_limit")
+    hard_s = task.time_limit or app.conf.seconds("task_time_limit")
+    if soft_s and hard_s and soft_s > hard_s and (task.soft_time_limit or task.time_limit):
+        yield f"soft_time_limit ({soft_s:g} s) is above time_limit ({hard_s:g} s), so it is never raised; lower it"
+    if task.retry_backoff and not task.autoretry_for and not task.durable and "retry_backoff" in vars(type(task)):
+        yield "retry_backoff has no effect without autoretry_for; add that, or pass a countdown to retry()"
+
+
+def _similar_task(name: str, tasks: Mapping[str, Any]) -> str | None:
+    """Return the task that a route probably means. Any other name may be that of a task in another program."""
+    short_name = name.rpartition(".")[2]
+    return nearest(name, tasks) or next((each for each in tasks if each.rpartition(".")[2] == short_name), None)

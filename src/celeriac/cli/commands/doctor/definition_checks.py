@@ -1,0 +1,67 @@
+"""The checks of ``celeriac doctor`` for likely mistakes in tasks, routes and schedules, and for a sender without the app."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from celeriac.app.base import Celeriac
+from celeriac.app.review import review_app
+from celeriac.cli.commands.doctor.app_checks import place_of_task
+from celeriac.cli.commands.doctor.source_checks import Finding, Source
+from celeriac.model.errors import CeleriacError
+from celeriac.model.urls import mask_url
+from celeriac.settings.adapters import broker_url
+
+_SENDER_S = 60.0
+_MARK = "broker of the sender: "
+_SENDER = f"""
+import django
+django.setup()
+from django.conf import settings
+for name in ("ROOT_URLCONF", "WSGI_APPLICATION"):
+    if path := getattr(settings, name, None):
+        __import__(path if name == "ROOT_URLCONF" else path.rpartition(".")[0])
+from celeriac._state import get_current_app
+from celeriac.model.urls import mask_url
+from celeriac.settings.adapters import broker_url
+print("\\n{_MARK}" + mask_url(broker_url(get_current_app().conf, for_writing=True)))
+"""
+"""Starts as the site's web process does, and prints where that would send tasks."""
+
+
+def check_definitions(app: Celeriac, tasks: Mapping[str, Any], source: Source) -> Iterator[Finding]:
+    """Yield what a starting worker would warn of."""
+    try:
+        remarks = list(review_app(app, tasks))
+    except CeleriacError:  # a wrong setting, which its own check reports
+        return
+    for remark in remarks:
+        place = place_of_task(tasks[remark.task]) if remark.task else source.place_of(remark.setting)
+        yield Finding("warning", "setting", remark.text, place)
+
+
+def check_sender(app: Celeriac, source: Source) -> Iterator[Finding]:
+    """Compare the broker of a Django site's web process with that of the app, which the worker uses."""
+    if not os.environ.get("DJANGO_SETTINGS_MODULE"):
+        return
+    expected = ""
+    try:
+        expected = mask_url(broker_url(app.conf, for_writing=True))
+        done = subprocess.run(
+            [sys.executable, "-c", _SENDER], capture_output=True, text=True, timeout=_SENDER_S, check=False
+        )
+        found = done.stdout.partition(_MARK)[2].partition("\n")[0]
+    except (CeleriacError, subprocess.TimeoutExpired):
+        found = ""
+    if not found:
+        yield Finding("note", "app", "the broker of the site's web process was not checked: the site did not start")
+    elif found != expected:
+        text = (
+            f"the site's web process sends tasks to {found}, but workers read {expected}. Import the app in the "
+            "project's __init__.py: `from .celery import app as celery_app`"
+        )
+        yield Finding("error", "app", text, source.place_of("broker_url"))

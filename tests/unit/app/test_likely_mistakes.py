@@ -1,0 +1,147 @@
+"""Ordinary mistakes in the definition of an app get a message that names the fix, and what is right gets none."""
+
+from __future__ import annotations
+
+import warnings
+
+import pydantic
+import pytest
+
+from celeriac import Celeriac, durable
+from celeriac.app.review import review_app
+from celeriac.exceptions import CeleriacWarning, OperationalError
+from celeriac.schedules import crontab
+from celeriac.testing import Sandbox
+from support.memory_app import plain_environment
+
+__all__ = ["plain_environment"]
+
+URL = "redis://127.0.0.1:1"
+
+
+@pytest.fixture
+def app(tmp_path):
+    with Celeriac("shop", broker=f"memory://{tmp_path.name}", set_as_current=False) as made:
+        yield made
+
+
+def echo(value=None):
+    return value
+
+
+@pytest.mark.parametrize(
+    ("arguments", "variables", "cause"),
+    [
+        ({"broker": None}, {}, "broker=None"),
+        ({"broker": ""}, {}, "was given as ''"),
+        ({"config_source": {"broker_url": None}}, {}, "was given as None"),
+        ({"config_source": {"CELERIAC_BROKER_URL": URL}, "namespace": "CELERY"}, {}, "CELERIAC_BROKER_URL is not read"),
+        ({"config_source": {"BROKER_URL": URL}, "namespace": "CELERY"}, {}, "setting BROKER_URL is not read"),
+        ({"config_source": {"CELERY_BROKER": URL}, "namespace": "CELERY"}, {}, "CELERY_BROKER is not read"),
+        ({"config_source": {"CELERY_BROKER_URL": URL}}, {}, "namespace='CELERY'"),
+        ({}, {"CELERY_BROKER_URL": ""}, "CELERY_BROKER_URL is empty"),
+        ({}, {"BROKER_URL": URL}, "variable BROKER_URL is not read"),
+        ({}, {}, None),
+        ({}, {"KAFKA_BROKER_URL": "kafka://host", "BROKER": "Smith"}, None),
+        ({"broker": "sqlite:///celeriac.db"}, {"BROKER_URL": URL}, None),
+    ],
+)
+def test_a_sender_warns_once_if_the_default_file_looks_like_a_slip(tmp_path, monkeypatch, arguments, variables, cause):
+    monkeypatch.chdir(tmp_path)
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    with Celeriac(set_as_current=False, **arguments) as app, warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        for _ in range(2):
+            app.send_task("echo")
+            app.producer.close()
+        texts = [str(each.message) for each in caught if each.category is CeleriacWarning]
+        assert [cause in text and "celeriac.db" in text for text in texts] == ([True] if cause else [])
+        assert len(list(review_app(app, app.tasks))) == len(texts)
+
+
+def test_a_broker_of_none_leaves_the_configured_one():
+    with Celeriac(broker=None, config_source={"broker_url": URL}, set_as_current=False) as app:
+        assert (app.conf.broker_url, app.doubt_default_store()) == (URL, None)
+
+
+def entry(**fields):
+    return {"beat_schedule": {"report": {"task": "shop.echo", "schedule": crontab(**fields)}}}
+
+
+@pytest.mark.parametrize(
+    ("options", "settings", "remark"),
+    [
+        ({"retry_backoff": True}, {}, "retry_backoff has no effect without autoretry_for"),
+        ({"retry_backoff": True, "autoretry_for": (OSError,)}, {}, None),
+        ({"soft_time_limit": 20}, {"task_time_limit": 10}, "soft_time_limit (20 s) is above time_limit (10 s)"),
+        ({"soft_time_limit": 5, "time_limit": 10}, {}, None),
+        ({}, {"task_routes": {"shop.tasks.echo": "q"}}, "did you mean 'shop.echo'"),
+        ({}, {"task_routes": {"shop.ecoh": "q"}}, "did you mean 'shop.echo'"),
+        ({}, {"task_routes": {"shop.echo": "q", "billing.charge": "b", "mail.*": "m"}}, None),
+        ({}, entry(hour=3), "runs every minute of its hour"),
+        ({}, entry(hour=3, minute=0), None),
+        ({}, entry(hour="9-17"), None),
+    ],
+)
+def test_a_review_finds_definitions_that_do_not_do_what_they_seem_to(app, options, settings, remark):
+    app.conf.update(settings)
+    task = app.task(name="shop.echo", **options)(echo)
+    assert [remark in each.text for each in review_app(app, {task.name: task})] == ([True] if remark else [])
+
+
+def test_a_call_that_does_not_fit_names_a_likely_mistake_with_bind(app):
+    with pytest.raises(TypeError, match="gets `self` only with bind=True"):
+        app.task(name="a")(lambda self, order: None).delay(1)
+    with pytest.raises(TypeError, match=r"first parameter \(order\) gets the task"):
+        app.task(name="b", bind=True)(lambda order: None).delay(1)
+
+
+def test_a_step_that_is_given_a_value_says_so(app):
+    task = app.task(name="a", durable=True)(lambda: durable.step("charge", echo(5)))
+    with Sandbox(app), pytest.raises(TypeError, match="probably called outside the step"):
+        task.delay().get()
+
+
+def test_a_send_to_a_broker_that_is_down_has_one_cause():
+    with Celeriac(broker=URL, set_as_current=False) as app, pytest.raises(OperationalError, match="reached") as raised:
+        app.send_task("echo")
+    assert raised.value.__cause__ is None
+    assert raised.value.__suppress_context__
+
+
+def test_the_error_of_the_last_retry_shows_no_argument_that_the_call_hides(app):
+    @app.task(bind=True, max_retries=1)
+    def charge(self, order, card):
+        raise self.retry(countdown=1)
+
+    with Sandbox(app):
+        error = charge.apply_async((7,), {"card": "4111"}, kwargsrepr="{'card': '***'}").get(propagate=False)
+    assert "args:(7,) kwargs:{'card': '***'}" in str(error)
+
+
+class Item(pydantic.BaseModel):
+    price: int
+
+
+def test_the_pydantic_option_delivers_models_in_containers(app):
+    @app.task(pydantic=True)
+    def total(items: list[Item], by_name: dict[str, Item] | None = None):
+        return sum(item.price for item in (*items, *(by_name or {}).values()))
+
+    with Sandbox(app):
+        assert total.delay([Item(price=3)], {"a": Item(price=4)}).get() == 7
+        refused = total.delay([{"price": "much"}])
+        refused.get(propagate=False)
+        assert "0.price" in refused.traceback
+
+
+def test_a_task_that_never_runs_keeps_its_name_and_arguments(app):
+    app.conf.result_extended = True
+    task = app.task(name="echo")(echo)
+    with Sandbox(app) as sandbox:
+        results = [task.apply_async((7,), countdown=2, expires=1), task.apply_async((8,), countdown=3)]
+        results[1].revoke()
+        sandbox.advance(5)
+        found = [app.AsyncResult(result.id) for result in results]
+        assert [(one.state, one.name, list(one.args)) for one in found] == [("REVOKED", "echo", [n]) for n in (7, 8)]
