@@ -824,3 +824,14 @@ def test_eager_mode_and_plain_calls_do_not_wait(app, did):
     assert (values, did) == ([[1, True, [2]]] * 4, [None, None, "a", "a"])
     with pytest.raises(RuntimeError, match="Sandbox"):
         app.task(durable=True, name="waits")(lambda: durable.wait_for("go")).apply().get()
+
+
+def test_astep_records_the_value_of_a_plain_function(app, sandbox, did):
+    @app.task(durable=True)
+    async def pay():
+        receipt = await durable.astep("charge", did, "charge", 7)
+        await durable.asleep("pause", 1)
+        return receipt
+
+    assert pay.delay().get() == 7
+    assert did == ["charge"]

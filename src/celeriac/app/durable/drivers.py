@@ -99,7 +99,13 @@ class _OnLoop:
 
     async def perform(self, task: Any, work: Callable[[], Any]) -> Any:
         integration = task.app.integration
-        return await (work() if integration is None else integration.arun(task.request, work))
+
+        async def finish() -> Any:
+            # A plain function has had its effect when it returns. An error here would make a retry repeat it.
+            value = work()
+            return await value if inspect.isawaitable(value) else value
+
+        return await (finish() if integration is None else integration.arun(task.request, finish))
 
     def iterate(self, items: Any) -> Any:
         return aiter(items)
