@@ -73,7 +73,9 @@ def _send_as_message(stored: StoredJournal, recipient: Recipient, event: Event) 
         return False
     app = stored.app
     encoded = base64.b64encode(msgspec.msgpack.encode((recipient, event))).decode("ascii")
-    options = {"queue": stored.journal.queue or recipient.queue or _queue_of(app, recipient.task)}
+    options: dict[str, Any] = {"queue": stored.journal.queue or recipient.queue or _queue_of(app, recipient.task)}
+    if app.producer.facts().lanes == "ordered":  # or two children could add a task's events in either order
+        options["order_key"] = {"durable_task": recipient.task_id}
     call = make_call(app, resolve_options_by_name(app, NOTIFY_TASK), (), {"event": encoded}, options, None)
     app.producer.send(call.message, call.retries, call.on_published)
     return True

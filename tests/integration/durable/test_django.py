@@ -46,7 +46,18 @@ def inside():
 """
 
 EVENTS = f"""
-with start_worker(app, perform_ping_check=False):
+@app.task(durable=True)
+def collect():
+    return [durable.wait_for("vote") for _ in range(30)]
+
+with start_worker(app, concurrency=4, pool="threads", perform_ping_check=False):
+    votes = collect.delay()
+    with transaction.atomic():
+        for number in range(30):
+            votes.notify("vote", number, key=str(number))
+            votes.notify("vote", "repeated", key=str(number))
+    assert votes.get({30 * SCALE}) == list(range(30))
+
     result = approved.delay()
     with transaction.atomic():
         assert result.notify("approval", "rolled back")

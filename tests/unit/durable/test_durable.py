@@ -826,6 +826,19 @@ def test_eager_mode_and_plain_calls_do_not_wait(app, did):
         app.task(durable=True, name="waits")(lambda: durable.wait_for("go")).apply().get()
 
 
+def test_astep_records_a_sent_task_without_waiting_for_it(app, sandbox, did):
+    mail = app.task(name="mail")(lambda: did("mail"))
+
+    @app.task(durable=True)
+    async def pay():
+        sent = await durable.astep("mail", mail.delay)
+        await durable.asleep("pause", 1)
+        return sent.id
+
+    assert app.AsyncResult(pay.delay().get()).successful()
+    assert did == ["mail"]
+
+
 def test_astep_records_the_value_of_a_plain_function(app, sandbox, did):
     @app.task(durable=True)
     async def pay():

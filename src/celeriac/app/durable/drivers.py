@@ -14,6 +14,7 @@ from concurrent.futures import Future, wait
 from typing import Any, Protocol, TypeVar
 
 from celeriac.client.blocking import run_in_thread
+from celeriac.result.base import ResultBase
 
 T = TypeVar("T")
 
@@ -103,7 +104,8 @@ class _OnLoop:
         async def finish() -> Any:
             # A plain function has had its effect when it returns. An error here would make a retry repeat it.
             value = work()
-            return await value if inspect.isawaitable(value) else value
+            is_pending = inspect.isawaitable(value) and not isinstance(value, ResultBase)  # as from `delay`
+            return await value if is_pending else value
 
         return await (finish() if integration is None else integration.arun(task.request, finish))
 
