@@ -52,7 +52,8 @@ def make_limits(
         return limits
     hidden = hidden_by_settings(conf, function, option("serializer"))
     secret = key_secret(conf)
-    shared = [replace(limit, hides_key=bool(secret) or _is_hidden(limit.by, hidden)) for limit in limits.shared]
+    hides_all = bool(secret or conf["encryption_keys"])  # with keys, any call may be encrypted
+    shared = [replace(limit, hides_key=hides_all or _is_hidden(limit.by, hidden)) for limit in limits.shared]
     return replace(limits, shared=tuple(shared), secret=secret)
 
 

@@ -15,11 +15,6 @@ from celeriac.testing import Sandbox
 from celeriac.worker.node.permits import require_state_store
 
 PROVIDER = Limit("provider", rate="6/m", max_concurrency=20)
-ENCRYPTED = {
-    "encryption_keys": [Fernet.generate_key()],
-    "task_serializer": "encrypted",
-    "accept_content": ["encrypted"],
-}
 PER_CUSTOMER = Limit("per customer", rate="1/m", by="customer")
 
 
@@ -191,7 +186,11 @@ def test_a_wrong_change_is_refused(app, name, values, error, message):
 
 @pytest.mark.parametrize(
     "settings",
-    [{"task_hidden_arguments": ["customer"]}, {"encryption_digest_key": "s" * 32}, ENCRYPTED],
+    [
+        {"task_hidden_arguments": ["customer"]},
+        {"encryption_digest_key": "s" * 32},
+        {"encryption_keys": [Fernet.generate_key()]},
+    ],
     ids=["hidden", "keyed", "encrypted"],
 )
 def test_a_hidden_key_is_neither_stored_nor_shown(app, settings):
