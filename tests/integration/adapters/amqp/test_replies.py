@@ -242,6 +242,18 @@ def test_a_waiter_detects_a_silent_connection_and_reconnects(
     assert [record.id for record in call.result(WAIT_S)] == ["a"]
 
 
+def test_a_result_sent_over_a_connection_that_stays_silent_is_redelivered(
+    rabbit_vhost: Vhost, writer: RpcBackend, proxy: FaultyProxy
+) -> None:
+    url = f"{rabbit_vhost.url(port=proxy.port)};{rabbit_vhost.url()}"
+    with closing(made("rpc://", broker={"url": url, "options": {**PATIENT, "heartbeat": 1}})) as backend:
+        call = waiting(backend, "a")
+        eventually(lambda: backend._store.mailbox.listener._consumes)
+        proxy.stall()
+        writer.write([success("a", backend.waits.address)])
+        assert [record.id for record in call.result(WAIT_S)] == ["a"]
+
+
 def test_a_waiter_declares_its_deleted_reply_queue_again(
     backend: RpcBackend, writer: RpcBackend, rabbit_vhost: Vhost
 ) -> None:

@@ -204,8 +204,8 @@ class RpcResultListener:
         self.queue = random_id()
         """The queue's name, which task messages carry as `reply_to`."""
         self.cache = ReplyCache(wanted, expires_s)
-        # No heartbeats: nothing services the connection between waits, and a fence checks more than a heartbeat does.
-        self.connection = SharedAmqpConnection(address, "celeriac-results", 0.0)
+        # Only missed heartbeats make the server redeliver the results that it sent over a connection that went silent.
+        self.connection = SharedAmqpConnection(address, "celeriac-results")
         self._declarer = Declarer(self.connection)
         self._on_record = on_record
         self._is_replicated = is_replicated
