@@ -254,6 +254,23 @@ def test_a_result_sent_over_a_connection_that_stays_silent_is_redelivered(
         assert [record.id for record in call.result(WAIT_S)] == ["a"]
 
 
+def test_results_stay_on_the_server_while_no_caller_waits(backend: RpcBackend, writer: RpcBackend) -> None:
+    backend.waits.declare_reply_queue()
+    assert backend.read(["never"]) == [None]
+    names = [f"id-{number}" for number in range(2 * rpc_listener._PREFETCH)]
+    writer.write([success(name, backend.waits.address) for name in names])
+    listener = backend._store.mailbox.listener
+
+    def received() -> int:
+        listener.connection.poll_events()
+        return len(listener._events)
+
+    eventually(lambda: received() >= rpc_listener._PREFETCH - 1)
+    listener.connection.open_channel().close()
+    assert received() <= rpc_listener._PREFETCH
+    assert all(backend.read(names))
+
+
 def test_a_waiter_declares_its_deleted_reply_queue_again(
     backend: RpcBackend, writer: RpcBackend, rabbit_vhost: Vhost
 ) -> None:

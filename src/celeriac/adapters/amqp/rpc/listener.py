@@ -165,6 +165,8 @@ _OUTAGE_S_MAX = 60.0
 """After an outage this long, waiting callers get the error."""
 _UNACKED_MAX = 256
 """The most messages that may be redelivered after a connection loss."""
+_PREFETCH = 4 * _UNACKED_MAX
+"""The most messages that pile up outside the cache while no caller waits. The others stay on the server."""
 _WRITE_S = 1.0
 _CLOSE_S = 1.0
 
@@ -438,6 +440,7 @@ class RpcResultListener:
             arguments = {"x-priority": self._consumer_count}
             frames = methods.basic_consume(channel.number, self.queue, tag, arguments=arguments)
             try:
+                channel.call(methods.basic_qos(channel.number, _PREFETCH), replies.BASIC_QOS_OK, timeout_s)
                 channel.call(frames, replies.BASIC_CONSUME_OK, timeout_s)
             except StoreUnavailable as unanswered:
                 # The channel may be waiting for a leader that has gone silent, and a new one finds its successor.
