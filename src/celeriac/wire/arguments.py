@@ -234,6 +234,9 @@ def with_pydantic_validation(
     validators = pydantic_validators(hints, options, extra_context)
     result = _only_model(wanted, pydantic.BaseModel)
 
+    for each in validators.keys() & signature.parameters.keys():
+        validators[each] = _for_parameter(signature.parameters[each], validators[each])
+
     def validate(args: Sequence[Any], kwargs: Mapping[str, Any]) -> inspect.BoundArguments:
         bound = signature.bind(*args, **kwargs)
         for each, make in validators.items():
@@ -279,9 +282,27 @@ def pydantic_validators(
             make = partial(cls.model_validate, strict=is_strict, context=context)
             validators[name] = make if annotation is cls else _or_none(make)
         elif any(issubclass(model, pydantic.BaseModel) for model in models_in(annotation)):
-            adapter = pydantic.TypeAdapter(annotation, config={"arbitrary_types_allowed": True})
-            validators[name] = partial(adapter.validate_python, strict=is_strict, context=context)
+            validators[name] = partial(_type_adapter(annotation).validate_python, strict=is_strict, context=context)
+        elif (convert := make_converter(annotation)) is not None:
+            validators[name] = convert
     return validators
+
+
+def _type_adapter(annotation: Any) -> Any:
+    pydantic = import_pydantic()
+    try:
+        return pydantic.TypeAdapter(annotation, config={"arbitrary_types_allowed": True})
+    except pydantic.PydanticUserError:  # a model in `Annotated` has its own configuration
+        return pydantic.TypeAdapter(annotation)
+
+
+def _for_parameter(parameter: inspect.Parameter, make: Converter) -> Converter:
+    """Return the converter of a parameter's bound value, given that of its annotation."""
+    if parameter.kind is parameter.VAR_POSITIONAL:
+        return lambda values: tuple(map(make, values))
+    if parameter.kind is parameter.VAR_KEYWORD:
+        return lambda values: {name: make(value) for name, value in values.items()}
+    return _or_none(make) if parameter.default is None else make
 
 
 def _only_model(annotation: Any, base: type) -> Any:
