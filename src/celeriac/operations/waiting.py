@@ -17,6 +17,7 @@ from celeriac.client.unique import forget_calls, move_calls
 from celeriac.core.durable import called_task_ids
 from celeriac.history.steps import Successors, successors_of
 from celeriac.model.blobs import BLOB
+from celeriac.model.context import Context
 from celeriac.model.durable import NOTIFY_TASK
 from celeriac.model.errors import ContentDisallowed, DecodeError, InvalidArgument, SecurityError, TaskRevokedError
 from celeriac.model.ids import created_at
@@ -444,6 +445,23 @@ class Delete(_WaitingAction):
         for stored in journals:
             end_task(stored)
 
+    def _request_of(self, message: Message) -> Context | None:
+        """Return what `result_extended` stores of a call, or None without that setting."""
+        if not self._connections.app.conf["result_extended"]:
+            return None
+        try:
+            call = decode_request(message, self._connections.message_formats())
+        except (DecodeError, SecurityError):  # its arguments are in the blob store, or may not be read here
+            return Context(task=message.task)
+        return Context(
+            task=call.task,
+            args=call.args,
+            kwargs=call.kwargs,
+            retries=call.retries,
+            argsrepr=call.argsrepr,  # these two tell whether the record has to be encrypted
+            kwargsrepr=call.kwargsrepr,
+        )
+
     def _store_states(self, messages: Sequence[Message], followed: Sequence[Message]) -> None:
         """Store REVOKED for the tasks of `messages`, and for the steps after those of `followed`."""
         app = self._connections.app
@@ -459,7 +477,8 @@ class Delete(_WaitingAction):
             if old is None or old.state not in READY_STATES:
                 origin = f"queue {self._queue!r}" if message.id in self._moved else "its queue"
                 error = TaskRevokedError(f"deleted from {origin}")
-                record = encode_failure(make_record_head(app, task_id, None), error, None, now, REVOKED)
+                request = self._request_of(message) if task_id == message.id else None
+                record = encode_failure(make_record_head(app, task_id, request), error, None, now, REVOKED)
                 records.append(replace(record, reply_to=message.reply_to))
         results.backend().write(records)
 

@@ -132,7 +132,7 @@ def revoke(state: EngineState, out: StepOutput, now: Now, job: InFlightJob) -> N
     """Mark a job as revoked that was cancelled before it started."""
     if job.task.is_durable:  # it may have to clean up, and comes back as cancelled
         hand_back(out, job)
-    elif job.head.linked or job.task.ends_in_child:
+    elif job.head.linked or job.task.ends_in_child or state.policy.records_describe_call:
         schedule_failure_path(state, out, now, job, ACK, REVOKED_FINAL, again=True)
     else:
         settle_final(out, job, ACK, REVOKED_FINAL)
