@@ -246,7 +246,9 @@ class EmbeddedWorker:
     def run(self) -> int:
         """Run the worker on the calling thread until it is stopped, and return its exit code."""
         with self._resources:
-            return self._node.run()
+            code = self._node.run()
+        chosen = self.controller.hub.exit_code
+        return code if chosen is None else chosen
 
     def _run(self) -> None:
         try:
