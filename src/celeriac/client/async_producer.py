@@ -60,6 +60,8 @@ class _PendingSend:
             self.retry += 1
             self.will_retry = self.due_at - self.began_at <= retries.timeout_s * RETRY_CUTOFF_FRACTION
         self.error = None if self.will_retry else copy_error(error)
+        if isinstance(self.error, BrokerUnavailable):  # its text has the cause
+            self.error.__cause__ = None
 
 
 class _LoopBuffer:
