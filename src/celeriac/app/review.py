@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from celeriac.client.protocols import AppLike
@@ -10,7 +10,7 @@ from celeriac.core.options import nearest
 from celeriac.schedules import crontab
 from celeriac.settings.default_store import Doubt
 
-_MINUTES = 60
+_HOURS = 24
 
 
 class Remark(NamedTuple):
@@ -30,17 +30,31 @@ def review_app(app: _ReviewedApp, tasks: Mapping[str, Any]) -> Iterator[Remark]:
     doubt = app.doubt_default_store()
     if doubt is not None:
         yield Remark(f"the broker is the default file celeriac.db: {doubt.text}", setting="broker_url")
+    soft_s = app.conf.seconds("task_soft_time_limit")
+    hard_s = app.conf.seconds("task_time_limit")
+    if soft_s and hard_s and soft_s > hard_s:
+        text = f"task_soft_time_limit ({soft_s:g} s) is above task_time_limit ({hard_s:g} s); lower it"
+        yield Remark(text, setting="task_soft_time_limit")
     for name, task in tasks.items():
         yield from (Remark(f"task {name}: {text}", task=name) for text in _review_task(app, task))
-    for name in app.router().exact_names():
-        if name not in tasks and (meant := _similar_task(name, tasks)):
+    routed = app.router().exact_names()
+    unrouted = sorted(tasks.keys() - routed)
+    for name in routed:
+        if name not in tasks and (meant := _similar_task(name, unrouted)):
             text = f"task_routes has a route for {name!r}, which is not a task of this app; did you mean {meant!r}?"
             yield Remark(text, setting="task_routes")
     for name, entry in (app.conf["beat_schedule"] or {}).items():
         schedule = entry.get("schedule") if isinstance(entry, Mapping) else None
-        if isinstance(schedule, crontab) and len(schedule.minute) == _MINUTES and len(schedule.hour) == 1:
-            text = f"the periodic task {name!r} runs every minute of its hour; for one run, give the crontab minute=0"
+        if isinstance(schedule, crontab) and _lacks_minute(schedule):
+            fix = 'for one run, give the crontab minute=0, and for all, minute="0-59"'
+            text = f"the periodic task {name!r} runs every minute of its hour; {fix}"
             yield Remark(text, setting="beat_schedule")
+
+
+def _lacks_minute(schedule: crontab) -> bool:
+    """Return whether the minute is left out for single hours. With a range of hours, every minute may be meant."""
+    has_range = any((hour + 1) % _HOURS in schedule.hour for hour in schedule.hour)
+    return schedule.to_string().startswith("* ") and not has_range
 
 
 def _review_task(app: AppLike, task: Any) -> Iterator[str]:
@@ -52,7 +66,7 @@ def _review_task(app: AppLike, task: Any) -> Iterator[str]:
         yield "retry_backoff has no effect without autoretry_for; add that, or pass a countdown to retry()"
 
 
-def _similar_task(name: str, tasks: Mapping[str, Any]) -> str | None:
+def _similar_task(name: str, tasks: Sequence[str]) -> str | None:
     """Return the task that a route probably means. Any other name may be that of a task in another program."""
     short_name = name.rpartition(".")[2]
     return nearest(name, tasks) or next((each for each in tasks if each.rpartition(".")[2] == short_name), None)

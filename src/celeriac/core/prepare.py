@@ -369,13 +369,22 @@ class ArgumentCheck:
         except TypeError as exc:
             is_option = not CALL_OPTIONS.isdisjoint(kwargs.keys() - signature.parameters.keys())
             hint = "; options of the call are for apply_async()" if is_option else ""
-            raise TypeError(f"{self._name}{signature}: {exc}{hint or self._bind_hint()}") from None
+            raise TypeError(f"{self._name}{signature}: {exc}{hint or self._bind_hint(args, kwargs)}") from None
 
-    def _bind_hint(self) -> str:
-        """Return a hint if the function's first parameter does not fit the option `bind`."""
-        first = next(iter(signature_of(self._function).parameters), "")
-        if not self._skip and first == "self":
-            return "; a task gets `self` only with bind=True"
-        if self._skip and first not in {"self", "task", "this", "_", "_self", "_task", "cls", "args"}:
+    def _bind_hint(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+        """Return a hint if the call would fit with the opposite value of the option `bind`."""
+        signature = signature_of(self._function)
+        first = next(iter(signature.parameters), "")
+        if self._skip and first not in {"self", "task"} and _fits(signature, args, kwargs):
             return f"; with bind=True the first parameter ({first or 'there is none'}) gets the task, so add `self`"
+        if not self._skip and first == "self" and _fits(signature, (None, *args), kwargs):
+            return "; a task gets `self` only with bind=True"
         return ""
+
+
+def _fits(signature: inspect.Signature, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
+    try:
+        signature.bind(*args, **kwargs)
+    except TypeError:
+        return False
+    return True
