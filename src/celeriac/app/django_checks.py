@@ -13,8 +13,9 @@ from celeriac.settings.default_store import MISSING_IMPORT, django_broker_settin
 def check_broker(**_: Any) -> list[Any]:
     """Return a message if tasks would go to the default file although the project seems to name a broker."""
     if has_current_app():
-        doubt = get_current_app().doubt_default_store()
-        text = None if doubt is None or not django_broker_setting() else doubt.text
+        app = get_current_app()
+        doubt = app.doubt_default_store()
+        text = None if doubt is None or (app.is_fallback and not doubt.is_certain) else doubt.text
     else:
         name = django_broker_setting()
         text = None if name is None else MISSING_IMPORT.format(name=name)
