@@ -56,6 +56,46 @@ def test_a_django_site_that_does_not_import_its_app_is_told_so(tmp_path, imports
     assert not list(tmp_path.glob("*.db"))
 
 
+def test_the_system_check_reports_an_empty_broker_url(tmp_path):
+    (tmp_path / "mysite").mkdir()
+    settings = 'INSTALLED_APPS = ["celeriac.contrib.django"]\nCELERY_BROKER_URL = None'
+    write(tmp_path / "mysite", __init__="from .celery import app", settings=settings, celery=APP)
+    command = [sys.executable, "-m", "django", "check", "--settings", "mysite.settings"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=WAIT_S, check=False)
+    assert "was given as None" in done.stderr
+
+
+RESERVING = """
+import os, time
+from celeriac import Celeriac
+
+app = Celeriac("jobs", result_extended=True)
+
+@app.task(name="hold")
+def hold(number):
+    while not os.path.exists("go"):
+        time.sleep(0.02)
+"""
+
+
+def test_a_task_that_is_revoked_while_a_worker_reserves_it_keeps_its_name_and_arguments(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    write(tmp_path, jobs=RESERVING)
+    with runpy.run_path("jobs.py")["app"] as app:
+        app.send_task("hold", (1,))
+        result = app.AsyncResult(app.send_task("hold", (2,)).id)
+        worker = Worker(tmp_path, "-c", "1", "--prefetch-multiplier", "2", app="jobs")
+        try:
+            worker.ready()
+            eventually(lambda: result.id in str(app.control.inspect(limit=1).reserved()))
+            app.control.revoke(result.id, reply=True, limit=1, timeout=WAIT_S)
+            (tmp_path / "go").touch()
+            eventually(result.ready)
+            assert (result.state, result.name, list(result.args or ())) == ("REVOKED", "hold", [2])
+        finally:
+            worker.kill_all()
+
+
 WATCHDOG = """
 from celeriac import Celeriac, bootsteps
 from celeriac.exceptions import WorkerShutdown
@@ -78,10 +118,13 @@ app.steps["worker"].add(Watchdog)
 """
 
 
-@pytest.mark.parametrize(("code", "pool"), [(70, "prefork"), (78, "prefork"), (70, "threads")])
+@pytest.mark.parametrize(("code", "pool"), [(70, "prefork"), (78, "prefork"), (70, "threads"), (70, "solo")])
 def test_a_worker_warns_of_likely_mistakes_and_exits_with_any_code_that_a_step_chooses(tmp_path, code, pool):
     write(tmp_path, jobs=WATCHDOG)
-    worker = Worker(tmp_path, "-c", "1", "-P", pool, app="jobs", environment={"CODE": str(code)})
+    environment = {"CODE": str(code)}
+    if pool == "solo":
+        environment["CELERY_BROKER_URL"] = "memory://"  # the whole worker is then one process
+    worker = Worker(tmp_path, "-c", "1", "-P", pool, app="jobs", environment=environment)
     try:
         worker.ready()
         (tmp_path / "gone").touch()

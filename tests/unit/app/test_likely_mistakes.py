@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
+import base64
+import dataclasses
+import traceback
 import warnings
+from typing import Annotated
 
 import pydantic
 import pytest
@@ -82,6 +87,12 @@ def entry(**fields):
         ({}, entry(hour=3), "runs every minute of its hour"),
         ({}, entry(hour=3, minute=0), None),
         ({}, entry(hour="9-17"), None),
+        ({}, entry(hour="*/3"), "runs every minute of its hour"),
+        ({}, entry(hour="22-2"), None),
+        ({}, entry(hour=3, minute="0-59"), None),
+        ({}, entry(), None),
+        ({}, {"task_soft_time_limit": 20, "task_time_limit": 10}, "task_soft_time_limit (20 s) is above"),
+        ({}, {"task_routes": {"shop.echo": "q", "billing.echo": "b"}}, None),
     ],
 )
 def test_a_review_finds_definitions_that_do_not_do_what_they_seem_to(app, options, settings, remark):
@@ -95,6 +106,8 @@ def test_a_call_that_does_not_fit_names_a_likely_mistake_with_bind(app):
         app.task(name="a")(lambda self, order: None).delay(1)
     with pytest.raises(TypeError, match=r"first parameter \(order\) gets the task"):
         app.task(name="b", bind=True)(lambda order: None).delay(1)
+    with pytest.raises(TypeError, match=r"argument: 'order'$"):
+        app.task(name="c", bind=True)(lambda job, order: None).delay()
 
 
 def test_a_step_that_is_given_a_value_says_so(app):
@@ -108,6 +121,12 @@ def test_a_send_to_a_broker_that_is_down_has_one_cause():
         app.send_task("echo")
     assert raised.value.__cause__ is None
     assert raised.value.__suppress_context__
+
+
+def test_an_asynchronous_send_to_a_broker_that_is_down_has_one_cause():
+    with Celeriac(broker=URL, set_as_current=False) as app, pytest.raises(OperationalError, match="reached") as raised:
+        asyncio.run(app.asend_task("echo", retry=False))
+    assert "".join(traceback.format_exception(raised.value)).count("Traceback") == 1
 
 
 def test_the_error_of_the_last_retry_shows_no_argument_that_the_call_hides(app):
@@ -134,6 +153,40 @@ def test_the_pydantic_option_delivers_models_in_containers(app):
         refused = total.delay([{"price": "much"}])
         refused.get(propagate=False)
         assert "0.price" in refused.traceback
+
+
+@dataclasses.dataclass
+class Parcel:
+    grams: int
+
+
+def test_the_pydantic_option_delivers_every_model_that_arrives_without_it(app):
+    @app.task(pydantic=True)
+    def show(one: Annotated[Item, "text"], parcel: Parcel, *more: Item, rest: list[Item] = None, **named: Item):  # noqa: RUF013
+        return repr((one, parcel, more, rest, named))
+
+    item = Item(price=3)
+    with Sandbox(app):
+        shown = show.delay(item, Parcel(5), item, rest=None, last=item).get()
+    assert shown == repr((item, Parcel(5), (item,), None, {"last": item}))
+
+
+def test_a_deleted_task_keeps_its_name_and_arguments(app):
+    app.conf.result_extended = True
+    sent = app.task(name="echo")(echo).delay(7)
+    app.operations.queues.deleting("celery", [sent.id]).run()
+    found = app.AsyncResult(sent.id)
+    assert (found.state, found.name, list(found.args or ())) == ("REVOKED", "echo", [7])
+
+
+def test_the_arguments_of_a_deleted_task_stay_encrypted(app):
+    app.conf.update(result_extended=True, encryption_keys=[base64.urlsafe_b64encode(b"k" * 32).decode()])
+    app.conf.accept_content = ["json", "encrypted"]
+    sent = app.task(name="echo", serializer="encrypted")(echo).delay("card number")
+    app.operations.queues.deleting("celery", [sent.id]).run()
+    (record,) = app.result_consumer.backend().read([sent.id])
+    assert b"card number" not in record.payload
+    assert list(app.AsyncResult(sent.id).args) == ["card number"]
 
 
 def test_a_task_that_never_runs_keeps_its_name_and_arguments(app):
