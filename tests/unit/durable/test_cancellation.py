@@ -2,7 +2,9 @@
 
 import asyncio
 import contextvars
+import queue
 import sys
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -266,3 +268,26 @@ def test_a_task_that_has_begun_does_not_expire(app, sandbox, did):
     late = task.apply_async(countdown=20, expires=10)
     sandbox.advance(600)
     assert (begun.state, late.state, did) == ("SUCCESS", "REVOKED", ["charge", "ship", "ship", "retried"])
+
+
+def test_a_thread_that_is_slower_than_the_others_of_its_pool_is_cancelled_too(app, sandbox, did):
+    threads = queue.SimpleQueue()
+
+    def quick():
+        threads.put(threading.current_thread())
+        durable.step("quick", did, "quick")
+
+    def slow():
+        threads.get(timeout=30).join(30)
+        durable.step("slow", did, "slow")
+
+    @app.task(durable=True, bind=True)
+    def task(self):
+        durable.step("revoke", app.AsyncResult(self.request.id).revoke)
+        with ThreadPoolExecutor(2) as pool:
+            futures = [pool.submit(contextvars.copy_context().run, branch) for branch in (slow, quick)]
+        did([type(future.exception()).__name__ for future in futures])
+
+    task.delay()
+    sandbox.advance(1)
+    assert did == [["Cancelled", "Cancelled"]]

@@ -159,6 +159,14 @@ class Branches:
             return use.ended < branch.began
         return other.has_ended_before(branch.began)
 
+    def surely_precedes(self, use: Use, branch: Branch) -> bool:
+        """Like `precedes`, but a thread that has ended does not count: the others of its pool may merely be slower."""
+        other = use.branch
+        is_related = other is branch or other.descends_from(branch) or branch.descends_from(other)
+        if is_related or not isinstance(other.caller, threading.Thread):
+            return self.precedes(use, branch)
+        return use.ended is not None and use.ended < self._body_called < branch.began
+
     # Exceptions
 
     def is_handling_error(self, branch: Branch) -> bool:

@@ -202,7 +202,7 @@ class DurableCall(ABC):
         branch = self._use.branch
         if not journal.revocation or run.branches.is_handling_error(branch):
             return False
-        return not any(run.branches.precedes(use, branch) for use in run.cancelled)
+        return not any(run.branches.surely_precedes(use, branch) for use in run.cancelled)
 
     def _ended(self, outcome: StepOutcome, payload: Payload | None = None, **more: Any) -> RecordedStep:
         """Return the record of this call, as the latest of the run."""
