@@ -12,6 +12,9 @@ from arch.source import Import, Module, imports, modules, names, package_of
 CLIENT_SIDE = ("utils", "settings", "_state", "security", "client", "result", "canvas", "schedules", "beat")
 """The sibling of `worker`: neither side imports the other. Each of these packages may import those before it."""
 
+TABLES = ("celeriac.adapters.table", "celeriac.adapters.option_table")
+"""They describe the adapters without loading one."""
+
 LAYERS = (
     {"system"},
     {"model"},
@@ -197,7 +200,9 @@ def _adapter_of(name: str) -> str | None:
     """Return the technology that a module belongs to, or None if it is not part of an adapter."""
     parts = name.split(".")
     is_adapter = (
-        parts[:2] == ["celeriac", "adapters"] and len(parts) > 2 and parts[2] not in {"base", "registry", "table"}
+        parts[:2] == ["celeriac", "adapters"]
+        and len(parts) > 2
+        and parts[2] not in {"base", "option_table", "registry", "table"}
     )
     return parts[2] if is_adapter else None
 
@@ -255,7 +260,7 @@ def test_only_the_registry_and_test_support_load_adapters():
         if module.package not in {"adapters", "testing", "chaos", "contrib"}
         and not module.name.startswith("celeriac.backends.")
         for found in imports(module)
-        if package_of(found.target) == "adapters" and found.target not in {REGISTRY, "celeriac.adapters.table"}
+        if package_of(found.target) == "adapters" and found.target not in {REGISTRY, *TABLES}
     ]
     assert not wrong
 
@@ -334,6 +339,8 @@ def test_nothing_but_the_declared_dependencies_is_imported():
         for found in imports(module):
             package = found.target.split(".")[0]
             if package in known or package == "celeriac":
+                continue
+            if package == "typing_extensions" and found.for_types_only:  # type checkers bring it along
                 continue
             if package in CLI_DEPENDENCIES and module.package == "cli":
                 continue

@@ -7,8 +7,9 @@ from types import FunctionType, MethodType
 from typing import Any
 
 from celeriac.client.protocols import TaskLike
-from celeriac.core.options import TASK_OPTIONS, check_name
+from celeriac.core.options import TASK_OPTIONS, advice_on_name, check_spelling
 from celeriac.model.errors import ImproperlyConfigured
+from celeriac.model.tolerance import warn_no_effect
 from celeriac.settings.sources import resolve
 
 ALL_TASKS = "*"
@@ -32,8 +33,16 @@ def annotate(task: TaskLike, annotations: Any) -> None:
                 plain = name[len(DECORATOR_PREFIX) :]
                 _set_attribute(task, plain, _decorated(task, plain, value))
             else:
-                check_name(name, TASK_OPTIONS, "task option in task_annotations")
+                _check_name(task, name)
                 _set_attribute(task, name, MethodType(value, task) if isinstance(value, FunctionType) else value)
+
+
+def _check_name(task: TaskLike, name: str) -> None:
+    """Refuse a misspelled option, and warn of a guessed one. A name that the task's class declares is its own."""
+    if not hasattr(type(task), name):
+        check_spelling(name, TASK_OPTIONS, "task option in task_annotations")
+        if advice := advice_on_name(name, TASK_OPTIONS):
+            warn_no_effect(f"task option in task_annotations {name!r} has no effect: {advice}")
 
 
 def _set_attribute(task: TaskLike, name: str, value: Any) -> None:

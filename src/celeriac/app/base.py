@@ -13,11 +13,11 @@ import os
 import sys
 import warnings
 from collections import defaultdict
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import datetime, timedelta, timezone, tzinfo
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, ClassVar, Literal, ParamSpec, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, ClassVar, ParamSpec, TypeVar, cast
 from uuid import UUID
 from weakref import WeakSet
 
@@ -37,10 +37,9 @@ from celeriac.app.batches import batch_decorator
 from celeriac.app.connection import Connection, ConnectionPool
 from celeriac.app.decorators import (
     BatchTaskDecorator,
-    BoundTaskDecorator,
-    TaskDecorator,
-    check_task_options,
+    batch_task_factory,
     task_class,
+    task_factory,
     warn_if_duplicate,
 )
 from celeriac.app.integration import Integration
@@ -56,8 +55,9 @@ from celeriac.app.queue_selection import QueueSelection
 from celeriac.app.registry import TaskRegistry
 from celeriac.app.report import bugreport
 from celeriac.app.sending import publish_call
-from celeriac.app.task import CoroutineTask, TaskBase
 from celeriac.app.task import Task as BaseTask
+from celeriac.app.task import TaskBase
+from celeriac.app.task_options import check_task_options, task_options_signature, warn_of_task_options
 from celeriac.canvas.factories import signature
 from celeriac.canvas.signature import Signature
 from celeriac.client.blobs import make_blobs, make_body_offloader
@@ -69,6 +69,7 @@ from celeriac.client.results import ResultConsumer
 from celeriac.client.state import StateConnection
 from celeriac.core.route import Router
 from celeriac.model.blobs import BLOB
+from celeriac.model.call_options import CallOptions
 from celeriac.model.clock import AppClock, SystemClock
 from celeriac.model.errors import AlwaysEagerIgnored, BrokerMisconfigured, CeleriacWarning, ImproperlyConfigured
 from celeriac.model.ids import as_text
@@ -105,6 +106,8 @@ from celeriac.wire.arguments import with_pydantic_validation
 from celeriac.wire.records import ResultMeta, decode_record
 
 if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
     from celeriac.app.control import Control
     from celeriac.app.events import Events
     from celeriac.app.log import Logging
@@ -378,18 +381,7 @@ class Celeriac(MissingAttributeHints):
         assert isinstance(cls, type)
         return cls
 
-    @overload
-    def task(self, fun: Callable[P, Coroutine[Any, Any, R]], /) -> CoroutineTask[P, R]: ...  # type: ignore[overload-overlap]
-    @overload
-    def task(self, fun: Callable[P, R], /) -> BaseTask[P, R]: ...
-    @overload
-    def task(
-        self, *, bind: Literal[True], name: str | None = None, base: Any = None, **options: Any
-    ) -> BoundTaskDecorator: ...
-    @overload
-    def task(
-        self, *, bind: Literal[False] = False, name: str | None = None, base: Any = None, **options: Any
-    ) -> TaskDecorator: ...
+    @task_factory(task_options_signature)
     def task(self, *args: Any, **options: Any) -> Any:
         """Turn a function into a task: ``@app.task`` or ``@app.task(option=...)``.
 
@@ -414,6 +406,7 @@ class Celeriac(MissingAttributeHints):
             return self._task_from_function(args[0], **options)
         return lambda function: self._task_from_function(function, **options)
 
+    @batch_task_factory(task_options_signature)
     def batch_task(self, *, size: int, wait: float | timedelta, **options: Any) -> BatchTaskDecorator:
         """Turn a function that processes a list of items into a task that is called with one item.
 
@@ -441,6 +434,7 @@ class Celeriac(MissingAttributeHints):
         if name in self._tasks:
             warn_if_duplicate(self._tasks[name], function)
             return self._tasks[name]
+        warn_of_task_options(name, base or self.Task, function, options)
         if options.get("pydantic"):
             context = {"celery_app": self, "celery_task_name": name}
             function = with_pydantic_validation(function, options, context, lambda: self.conf["task_hidden_arguments"])
@@ -460,12 +454,13 @@ class Celeriac(MissingAttributeHints):
             UnknownOption: An option name is misspelled.
         """
         instance = task() if isinstance(task, type) else task
-        check_task_options(options)
+        check_task_options({"base": type(instance), **options})
         for option, value in options.items():
             setattr(instance, option, value)
         if not getattr(instance, "name", None):
             cls = type(instance)
             instance.name = self.gen_task_name(cls.__name__, cls.__module__)
+        warn_of_task_options(instance.name, type(instance), instance.run, options)
         self._register(instance, options.get("schedule"))
         return instance
 
@@ -634,7 +629,7 @@ class Celeriac(MissingAttributeHints):
         name: str,
         args: Sequence[Any] | None = None,
         kwargs: Mapping[str, Any] | None = None,
-        **options: Any,
+        **options: Unpack[CallOptions],
     ) -> Result[Any]:
         """Send a task by name, without needing its code. The arguments are not checked against a signature.
 
@@ -650,19 +645,19 @@ class Celeriac(MissingAttributeHints):
         Raises:
             BrokerUnavailable: The broker cannot be reached. See `Task.apply_async` for the other errors.
         """
-        return self._send_by_name(name, args, kwargs, options)
+        return self._send_by_name(name, args, kwargs, {**options})
 
     async def asend_task(
         self,
         name: str,
         args: Sequence[Any] | None = None,
         kwargs: Mapping[str, Any] | None = None,
-        **options: Any,
+        **options: Unpack[CallOptions],
     ) -> Result[Any]:
         """Send a task by name without blocking the event loop. See `send_task`."""
         if resolve_options_by_name(self, name).policy.compares_calls:
-            return await self.producer.run_sync(lambda: self._send_by_name(name, args, kwargs, options))
-        return await self.producer.sending(lambda: self._send_by_name(name, args, kwargs, options))
+            return await self.producer.run_sync(lambda: self._send_by_name(name, args, kwargs, {**options}))
+        return await self.producer.sending(lambda: self._send_by_name(name, args, kwargs, {**options}))
 
     def _send_by_name(
         self, name: str, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None, options: dict[str, Any]

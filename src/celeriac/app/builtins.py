@@ -31,11 +31,11 @@ def add_built_in_tasks(app: Celeriac) -> None:
     """Register the built-in tasks with an app."""
     for name, body in _BODIES.items():
         app.task(name=f"celery.{name}", bind=True, typing=False)(body)
-    options = {"max_retries": None, "ignore_result": True, "store_errors_even_if_ignored": True}
+    options: dict[str, Any] = {"max_retries": None, "ignore_result": True, "store_errors_even_if_ignored": True}
     app.task(name="celery.chord_unlock", bind=True, typing=False, **options)(_chord_unlock)
     options = {"max_retries": None, "ignore_result": True, "acks_late": True, "reject_on_worker_lost": True}
-    retries = {"autoretry_for": (BackendUnavailable, BrokerUnavailable), "retry_backoff": True, "retry_backoff_max": 30}
-    app.task(name=NOTIFY_TASK, bind=True, typing=False, keep_failures=True, **options, **retries)(_notify)
+    options.update(autoretry_for=(BackendUnavailable, BrokerUnavailable), retry_backoff=True, retry_backoff_max=30)
+    app.task(name=NOTIFY_TASK, bind=True, typing=False, keep_failures=True, **options)(_notify)
 
 
 def _accumulate(_self: Task[Any, Any], *args: Any, index: int | None = None) -> Any:

@@ -6,14 +6,14 @@ At run time any option name is accepted, and `celeriac.core.options` validates i
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Mapping, Sequence
-from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 from uuid import UUID
 
-from celeriac.model.entities import Exchange, Queue
-from celeriac.model.message import Priority
+from celeriac.model.call_options import ApplyOptions
 
 if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
     from celeriac.app.task import TaskBase
     from celeriac.result import AsyncResult
 
@@ -41,35 +41,7 @@ def apply_async_signature(
     link: Any = None,
     link_error: Any = None,
     shadow: str | None = None,
-    *,
-    countdown: float | None = None,
-    eta: datetime | None = None,
-    expires: float | datetime | timedelta | None = None,
-    priority: Priority = None,
-    queue: str | Queue | None = None,
-    exchange: str | Exchange | None = None,
-    exchange_type: str | None = None,
-    routing_key: str | None = None,
-    delivery_mode: int | str | None = None,
-    serializer: str | None = None,
-    compression: str | None = None,
-    headers: Mapping[str, Any] | None = None,
-    ignore_result: bool | None = None,
-    time_limit: float | None = None,
-    soft_time_limit: float | None = None,
-    retry: bool | None = None,
-    retry_policy: Mapping[str, Any] | None = None,
-    transaction: object = None,
-    fair_key: object = None,
-    order_key: object = None,
-    argsrepr: str | None = None,
-    kwargsrepr: str | None = None,
-    reply_to: str | None = None,
-    root_id: str | None = None,
-    parent_id: str | None = None,
-    group_id: str | None = None,
-    add_to_parent: bool = True,
-    **properties: Any,
+    **options: Unpack[ApplyOptions],
 ) -> AsyncResult[R]:
     """Declare the signature of `Task.apply_async`."""
     raise NotImplementedError
@@ -84,35 +56,22 @@ def aapply_async_signature(
     link: Any = None,
     link_error: Any = None,
     shadow: str | None = None,
-    *,
-    countdown: float | None = None,
-    eta: datetime | None = None,
-    expires: float | datetime | timedelta | None = None,
-    priority: Priority = None,
-    queue: str | Queue | None = None,
-    exchange: str | Exchange | None = None,
-    exchange_type: str | None = None,
-    routing_key: str | None = None,
-    delivery_mode: int | str | None = None,
-    serializer: str | None = None,
-    compression: str | None = None,
-    headers: Mapping[str, Any] | None = None,
-    ignore_result: bool | None = None,
-    time_limit: float | None = None,
-    soft_time_limit: float | None = None,
-    retry: bool | None = None,
-    retry_policy: Mapping[str, Any] | None = None,
-    transaction: object = None,
-    fair_key: object = None,
-    order_key: object = None,
-    argsrepr: str | None = None,
-    kwargsrepr: str | None = None,
-    reply_to: str | None = None,
-    root_id: str | None = None,
-    parent_id: str | None = None,
-    group_id: str | None = None,
-    add_to_parent: bool = True,
-    **properties: Any,
+    **options: Unpack[ApplyOptions],
 ) -> Coroutine[Any, Any, AsyncResult[R]]:
     """Declare the signature of `Task.aapply_async`."""
+    raise NotImplementedError
+
+
+def on_commit_signature(
+    self: TaskBase[Any, Any, Any],
+    args: Sequence[Any] | None = None,
+    kwargs: Mapping[str, Any] | None = None,
+    task_id: str | UUID | None = None,
+    producer: Any = None,
+    link: Any = None,
+    link_error: Any = None,
+    shadow: str | None = None,
+    **options: Unpack[ApplyOptions],
+) -> None:
+    """Declare the signature of `Task.apply_async_on_commit`."""
     raise NotImplementedError

@@ -9,19 +9,20 @@ import importlib
 import inspect
 import sys
 import warnings
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Protocol, TypeVar, overload
 
 from celeriac._state import Proxy, get_current_app, register_app_callback
 from celeriac.app.batches import batch_decorator
 from celeriac.app.task import CoroutineTask, Task
-from celeriac.core.options import TASK_OPTIONS, check_name
-from celeriac.model.errors import DuplicateTaskNameWarning, NoEffectWarning
+from celeriac.app.task_options import check_task_options, task_options_signature
+from celeriac.model.errors import DuplicateTaskNameWarning
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
 
+Options = ParamSpec("Options")
 P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
@@ -72,13 +73,41 @@ class BatchTaskDecorator(Protocol):
         ...
 
 
-def check_task_options(names: Iterable[str]) -> None:
-    """Raise UnknownOption for a name that looks like a misspelled task option."""
-    for name in names:
-        check_name(name, TASK_OPTIONS, "task option")
-        if name == "backend":
-            message = "task option backend has no effect: an app has one result_backend for all its tasks"
-            warnings.warn(message, NoEffectWarning, stacklevel=3)
+class TaskFactory(Protocol[Options]):
+    """The type of `Celeriac.task` and `shared_task`, which take a function or `Options`."""
+
+    @overload
+    def __call__(self, fun: Callable[P, Coroutine[Any, Any, R]], /) -> CoroutineTask[P, R]: ...  # type: ignore[overload-overlap]
+    @overload
+    def __call__(self, fun: Callable[P, R], /) -> Task[P, R]: ...
+    @overload
+    def __call__(self, bind: Literal[True], *args: Options.args, **options: Options.kwargs) -> BoundTaskDecorator: ...
+    @overload
+    def __call__(
+        self, bind: Literal[False] = False, *args: Options.args, **options: Options.kwargs
+    ) -> TaskDecorator: ...
+
+
+class BatchTaskFactory(Protocol[Options]):
+    """The type of `Celeriac.batch_task` and `shared_batch_task`, which take `Options`."""
+
+    def __call__(
+        self, size: int, wait: float | timedelta, *args: Options.args, **options: Options.kwargs
+    ) -> BatchTaskDecorator:
+        """Return the decorator."""
+        ...
+
+
+def task_factory(options: Callable[Options, None]) -> Callable[[Callable[..., Any]], TaskFactory[Options]]:
+    """Return a decorator that gives a function the static type `TaskFactory` without changing it."""
+    del options  # only its type is needed
+    return lambda function: function
+
+
+def batch_task_factory(options: Callable[Options, None]) -> Callable[[Callable[..., Any]], BatchTaskFactory[Options]]:
+    """Return a decorator that gives a function the static type `BatchTaskFactory` without changing it."""
+    del options  # only its type is needed
+    return lambda function: function
 
 
 def warn_if_duplicate(task: Task[Any, Any], function: Callable[..., Any]) -> None:
@@ -121,18 +150,7 @@ def task_class(
     return type(short_name, (base,), attributes)
 
 
-@overload
-def shared_task(fun: Callable[P, Coroutine[Any, Any, R]], /) -> CoroutineTask[P, R]: ...  # type: ignore[overload-overlap]
-@overload
-def shared_task(fun: Callable[P, R], /) -> Task[P, R]: ...
-@overload
-def shared_task(
-    *, bind: Literal[True], name: str | None = None, base: Any = None, **options: Any
-) -> BoundTaskDecorator: ...
-@overload
-def shared_task(
-    *, bind: Literal[False] = False, name: str | None = None, base: Any = None, **options: Any
-) -> TaskDecorator: ...
+@task_factory(task_options_signature)
 def shared_task(*args: Any, **options: Any) -> Any:
     """Turn a function into a task of every present and future app.
 
@@ -163,6 +181,7 @@ def shared_task(*args: Any, **options: Any) -> Any:
     return decorate(args[0]) if args else decorate
 
 
+@batch_task_factory(task_options_signature)
 def shared_batch_task(*, size: int, wait: float | timedelta, **options: Any) -> BatchTaskDecorator:
     """Turn a function into a batch task of every present and future app. See `Celeriac.batch_task`."""
     decorator: BatchTaskDecorator = batch_decorator(shared_task, size, wait, options)

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, ParamSpec, TypeVar, cas
 from uuid import UUID
 
 from celeriac._state import task_named
-from celeriac.app.call_options import aapply_async_signature, apply_async_signature, typed_as
+from celeriac.app.call_options import aapply_async_signature, apply_async_signature, on_commit_signature, typed_as
 from celeriac.app.custom_call import CustomCall, warn_of_awaited_wrapper
 from celeriac.app.retry import collect_retry, raise_original, retry_in_batch, shown_arguments
 from celeriac.app.sending import publish_call
@@ -51,6 +51,7 @@ from celeriac.core.retry import (
 from celeriac.model.atomic import AtomicCall
 from celeriac.model.blobs import BodyOffloader
 from celeriac.model.call import RequestFields
+from celeriac.model.call_options import RetryOptions
 from celeriac.model.canvas import Leaf
 from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.context import (
@@ -81,6 +82,7 @@ from celeriac.wire.arguments import TaskModels, may_name_models
 
 if TYPE_CHECKING:
     from sqlalchemy import Connection
+    from typing_extensions import Unpack
 
     from celeriac.app.base import Celeriac
     from celeriac.canvas.maps import chunks, xmap, xstarmap
@@ -289,6 +291,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         self.check_call_arguments(args, kwargs)
         self._on_commit(lambda: self.delay(*args, **kwargs))
 
+    @typed_as(on_commit_signature)
     def apply_async_on_commit(self, *args: Any, **options: Any) -> None:
         """Call `apply_async` when the current transaction commits, or now if there is none.
 
@@ -434,7 +437,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         eta: datetime | None = None,
         countdown: float | None = None,
         max_retries: int | None = None,
-        **options: Any,
+        **options: Unpack[RetryOptions],
     ) -> Retry:
         """Run this task again later with the same id.
 

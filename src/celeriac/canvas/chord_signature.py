@@ -14,8 +14,12 @@ from celeriac.canvas.signature import Signature
 from celeriac.canvas.streaming import HeaderSource, stream_chord
 from celeriac.client.producer import current_batch
 from celeriac.client.protocols import AppLike, TaskLike
+from celeriac.model.call_options import CallOptions
 from celeriac.model.canvas import NODES, Chain, Chord, Group, Node, apply_partial, is_empty
 from celeriac.result import AsyncResult
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
 
 R = TypeVar("R")
 R2 = TypeVar("R2")
@@ -122,7 +126,7 @@ class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
         args: Sequence[Any] | None = None,
         kwargs: Mapping[str, Any] | None = None,
         route_name: str | None = None,
-        **options: Any,
+        **options: Unpack[CallOptions],
     ) -> AsyncResult[R]:
         """Send the chord.
 

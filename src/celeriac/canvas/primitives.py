@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import count
 from math import inf
-from typing import Any, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
 
 from msgspec.structs import replace
 
@@ -16,8 +16,12 @@ from celeriac.canvas.sending import aapply_node, apply_node, send_node
 from celeriac.canvas.signature import Signature
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.core.workflow.build import new_chain
+from celeriac.model.call_options import CallOptions
 from celeriac.model.canvas import Chain, Group, Node, apply_partial
 from celeriac.result import AsyncResult, GroupResult
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
 
 R = TypeVar("R")
 R2 = TypeVar("R2")
@@ -146,7 +150,7 @@ class group(Signature[list[R]], node=Group):  # noqa: N801 - Celery's public nam
         args: Sequence[Any] | None = None,
         kwargs: Mapping[str, Any] | None = None,
         route_name: str | None = None,
-        **options: Any,
+        **options: Unpack[CallOptions],
     ) -> GroupResult[R]:
         """Send all members in one batch. If this raises, nothing was sent.
 
@@ -170,7 +174,7 @@ class group(Signature[list[R]], node=Group):  # noqa: N801 - Celery's public nam
         return await self.aapply_async(args, kwargs)
 
     async def aapply_async(  # type: ignore[override]
-        self, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
+        self, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Unpack[CallOptions]
     ) -> GroupResult[R]:
         """Send the group like `apply_async`, without blocking the event loop."""
         return cast("GroupResult[R]", await aapply_node(self.node, self.app, args or (), kwargs or {}, options))

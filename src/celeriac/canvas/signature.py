@@ -20,6 +20,7 @@ from celeriac.canvas.sending import aapply_node, apply_node, send_node
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.core.workflow.build import concatenate
 from celeriac.core.workflow.start import NewId, freeze
+from celeriac.model.call_options import CallOptions
 from celeriac.model.canvas import (
     Leaf,
     Node,
@@ -36,6 +37,8 @@ from celeriac.result import AsyncResult
 from celeriac.wire.signatures import KEYS
 
 if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
     from celeriac.app.base import Celeriac
     from celeriac.app.task import Task
     from celeriac.canvas.primitives import chain
@@ -221,7 +224,7 @@ class Signature(NodeMapping, Generic[R_co]):
         args: Sequence[Any] | None = None,
         kwargs: Mapping[str, Any] | None = None,
         route_name: str | None = None,
-        **options: Any,
+        **options: Unpack[CallOptions],
     ) -> AsyncResult[R_co]:
         """Send the signature.
 
@@ -243,7 +246,7 @@ class Signature(NodeMapping, Generic[R_co]):
         return await self.aapply_async(args, kwargs)
 
     async def aapply_async(
-        self, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
+        self, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Unpack[CallOptions]
     ) -> AsyncResult[R_co]:
         """Send the signature like `apply_async`, without blocking the event loop."""
         return cast("AsyncResult[R_co]", await aapply_node(self.node, self.app, args or (), kwargs or {}, options))
@@ -325,7 +328,7 @@ class Signature(NodeMapping, Generic[R_co]):
 
     # changing in place
 
-    def set(self: S, immutable: bool | None = None, **options: Any) -> S:
+    def set(self: S, immutable: bool | None = None, **options: Unpack[CallOptions]) -> S:
         """Set call options in place.
 
         Args:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from celeriac.client.blocking import LoopAwareBatchBlock
 from celeriac.client.producer import MessageProducer
@@ -11,6 +11,7 @@ from celeriac.client.resolved import ResolvedOptions
 from celeriac.client.results import ResultConsumer
 from celeriac.client.state import StateConnection
 from celeriac.core.route import Router
+from celeriac.model.call_options import CallOptions
 from celeriac.model.clock import AppClock
 from celeriac.model.context import Context, Run
 from celeriac.model.durable import DurableControl
@@ -22,6 +23,9 @@ from celeriac.model.run import Runnable
 from celeriac.settings import Settings
 from celeriac.wire.arguments import TaskModels
 from celeriac.wire.records import ResultMeta
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
 
 
 class TaskLike(Runnable, Protocol):
@@ -112,7 +116,9 @@ class AppLike(Protocol):
         """Return the router for the current settings."""
         ...
 
-    def send_task(self, name: str, args: Sequence[Any], kwargs: Mapping[str, Any], **options: Any) -> ResultHandle:
+    def send_task(
+        self, name: str, args: Sequence[Any], kwargs: Mapping[str, Any], **options: Unpack[CallOptions]
+    ) -> ResultHandle:
         """Send a task by name and return its `AsyncResult`."""
         ...
 

@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-import re
 import warnings
 from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime, timedelta
 from functools import lru_cache
 from typing import Any
 
+from celeriac.core.guesses import meanings_of
 from celeriac.model.canvas import NODES, as_signatures
 from celeriac.model.errors import BrokerMisconfigured, NoEffectWarning, UnknownOption
 from celeriac.model.facts import BrokerFacts
 from celeriac.model.iso import parse_iso
 from celeriac.model.message import PRIORITY_MAX
 from celeriac.model.policy import TaskPolicy
-from celeriac.model.tolerance import refuse_or_warn
+from celeriac.model.tolerance import refuse_or_warn, warn_no_effect
 
 CALL_OPTIONS: frozenset[str] = frozenset(
     {
@@ -125,6 +125,7 @@ TASK_OPTIONS: frozenset[str] = frozenset(
         "retry_jitter",
         "retry_kwargs",
         "routing_key",
+        "schedule",
         "send_error_emails",
         "send_events",
         "serializer",
@@ -144,27 +145,43 @@ TASK_OPTIONS: frozenset[str] = frozenset(
 """The options of the task decorator. Any other name becomes an attribute of the task."""
 
 _NEW_OPTIONS = frozenset(
-    {"debounce", "debounce_by", "debounce_max", "limit_by", "max_concurrency", "rate_scope", "unique_by", "unique_for"}
+    {
+        "debounce",
+        "debounce_by",
+        "debounce_max",
+        "limit_by",
+        "max_concurrency",
+        "rate_scope",
+        "schedule",
+        "unique_by",
+        "unique_for",
+    }
 )
 """Task options that Celery lacks. Only one edit counts as a typo of them, because add-ons use names like `unique_on`."""
 
-_COMMON_WORDS = frozenset({"limit"})
+_COMMON_WORDS = frozenset({"limit", "scheduler"})
 """Names that resemble an option, but are more likely an attribute of the user's own."""
 
-_GUESSES = (
-    (r"fair(ness|ly)?(_(by|on|per|for|keys?|shares?))?", ("fair_by", "fair_key")),
-    (r"order(ed|ing)?_(by|on|per|for|keys?)|ordered|fifo(_by|_key)?", ("ordered_by", "order_key")),
-    (r"limit(ed)?_(by|on|per|keys?)", ("limit_by",)),
-    (r"debounced?_(by|on|per|keys?)", ("debounce_by",)),
-    (r"debounced?_(max\w*|limit|timeout)|max_debounce", ("debounce_max",)),
-    (r"debounced?(_(for|s|secs|seconds|delay|wait|time|period|window|interval))?", ("debounce",)),
-    (r"is_atomic|atomically|exactly_once", ("atomic",)),
-    (r"durab(le|ility)|is_durable", ("durable",)),
-)
-"""Names that people guess for an option, and the task or call options that they mean.
+_OF_CALLS_ONLY = frozenset({"countdown", "eta", "link", "link_error", "retry_policy", "task_id"})
+"""Call options that get a warning on a task. Others, such as `headers`, are likely names for an attribute."""
 
-They cause only a warning, because an application may have given such a name a meaning of its own.
-"""
+_OF_TASKS_ONLY = frozenset(name for name in TASK_OPTIONS - CALL_OPTIONS if "_" in name) | {
+    "atomic",
+    "debounce",
+    "durable",
+    "limits",
+}
+"""Task options that get a warning in a call. Single words, such as `name`, are likely names for a property."""
+
+CALL_OPTIONS_WITHOUT_EFFECT: Mapping[str, str] = {
+    "timeout": "to limit the run, use time_limit; broker_connection_timeout limits the wait for the broker",
+    "confirm_timeout": "on RabbitMQ, set confirm_timeout in broker_transport_options",
+    "expiration": "use expires, which also revokes the result",
+    "immediate": "a message waits in its queue until a worker is free; to limit the wait, use expires",
+    "declare": "the queue of a call is always declared; list further queues in task_queues",
+    "router": "add the router to task_routes",
+}
+"""Call options of Celery that are accepted with a warning, and what to do instead."""
 
 
 _COUNTDOWN_S_MIN = -(2**31)
@@ -187,8 +204,8 @@ def merge_options(base: Mapping[str, Any], options: Mapping[str, Any]) -> dict[s
     if not ADDRESS.isdisjoint(options):
         drop_conflicting(chosen, options)
     for name, value in options.items():
-        if name not in CALL_OPTIONS and name not in stamped:
-            check_name(name, CALL_OPTIONS, "call option")
+        if name not in _KNOWN and name not in stamped:
+            _check_property_name(name)
         if name == "queue" and value == "":
             refuse_or_warn(TypeError("queue: '' is not a queue; give its name"), "it is ignored")
         elif value is not None:
@@ -263,13 +280,45 @@ def require_lanes(facts: BrokerFacts, task: str, *, is_ordered: bool) -> None:
         warnings.warn(text, NoEffectWarning, stacklevel=2)
 
 
-def check_name(name: str, known: frozenset[str], what: str) -> None:
-    """Raise `UnknownOption` if `name` is close enough to one in `known` to be a typo, or warn if it is a guess at one."""
-    if name not in known:
-        if (meant := _guessed(name, known)) is not None:
-            warnings.warn(f"{what} {name!r} has no effect: did you mean {meant!r}?", NoEffectWarning, stacklevel=4)
-        elif (meant := _nearest_of(name, known)) is not None:
-            refuse_or_warn(UnknownOption(f"unknown {what} {name!r}: did you mean {meant!r}?"), "it has no effect")
+def check_spelling(name: str, known: frozenset[str], what: str) -> None:
+    """Raise `UnknownOption` if `name` is close enough to one in `known` to be a typo, and is not a guess at one."""
+    if name not in known and not advice_on_name(name, known) and (meant := _nearest_of(name, known)) is not None:
+        refuse_or_warn(UnknownOption(f"unknown {what} {name!r}: did you mean {meant!r}?"), "it has no effect")
+
+
+@lru_cache(maxsize=1024)
+def advice_on_name(name: str, known: frozenset[str]) -> str:
+    """Return what to write instead of a guessed or misplaced option, or "" for any other name.
+
+    Args:
+        name: The name of an option.
+        known: `TASK_OPTIONS` or `CALL_OPTIONS`, according to where it was given.
+    """
+    if name in known:
+        return ""
+    meanings = meanings_of(name) or (name,)
+    for meant in meanings:
+        if meant in known:
+            return f"did you mean {meant!r}?"
+    meant = meanings[0]
+    if meant in _OF_CALLS_ONLY:
+        return f"{meant} is an option of a call, as in apply_async({meant}=...)"
+    if meant in _OF_TASKS_ONLY:
+        return f"{meant} is an option of the task, as in @app.task({meant}=...)"
+    return ""
+
+
+def advice_on_call_option(name: str) -> str:
+    """Return what to do instead of a call option without effect, or an empty string for any other name."""
+    return CALL_OPTIONS_WITHOUT_EFFECT.get(name) or advice_on_name(name, _KNOWN)
+
+
+def _check_property_name(name: str) -> None:
+    """Check a name that is not a call option, and therefore becomes a property of the message."""
+    if advice := advice_on_name(name, CALL_OPTIONS):
+        warn_no_effect(f"call option {name!r} has no effect: {advice}")
+    else:
+        check_spelling(name, CALL_OPTIONS, "call option")
 
 
 def properties_of(chosen: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -339,12 +388,6 @@ def nearest(name: str, known: Iterable[str]) -> str | None:
 @lru_cache(maxsize=1024)  # programs repeat the same names; bounded because names can be arbitrary
 def _nearest_of(name: str, known: frozenset[str]) -> str | None:
     return None if name in _COMMON_WORDS else nearest(name, known)
-
-
-@lru_cache(maxsize=1024)
-def _guessed(name: str, known: frozenset[str]) -> str | None:
-    meanings = next((meanings for pattern, meanings in _GUESSES if re.fullmatch(pattern, name)), ())
-    return next((meant for meant in meanings if meant in known), None)
 
 
 def _edits_allowed(length: int) -> int:
@@ -488,7 +531,13 @@ def _check_stamped(name: str, value: Any) -> None:
         raise TypeError(f"{name}={value!r} is not a list of names")
 
 
+def _warn_of_no_effect(name: str, value: Any) -> None:
+    if value:
+        warn_no_effect(f"call option {name!r} has no effect: {CALL_OPTIONS_WITHOUT_EFFECT[name]}")
+
+
 CHECKS: Mapping[str, Callable[[str, Any], None]] = {
+    **dict.fromkeys(CALL_OPTIONS_WITHOUT_EFFECT, _warn_of_no_effect),
     "countdown": _check_countdown,
     "eta": _check_eta,
     "expires": _check_expires,

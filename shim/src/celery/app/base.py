@@ -23,8 +23,8 @@ from msgspec.structs import replace
 import celeriac
 from celeriac._state import Forwarded
 from celeriac.adapters.table import backend_row
-from celeriac.app.decorators import check_task_options
 from celeriac.app.task import TaskBase
+from celeriac.app.task_options import check_task_options
 from celeriac.settings.adapters import backend_url, make_backend
 from celeriac.settings.sources import read_source, resolve
 from celeriac.system.machine import SYSTEM_NAME

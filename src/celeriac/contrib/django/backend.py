@@ -60,7 +60,7 @@ class CeleriacBackend(_backends.BaseTaskBackend):  # type: ignore[misc,name-defi
         super().validate_task(task)
         if task.module_path not in _registered:
             _registered[task.module_path] = task
-            options = {"typing": False, "ignore_result": False, "store_eager_result": True}
+            options: dict[str, Any] = {"typing": False, "ignore_result": False, "store_eager_result": True}
             shared_task(name=task.module_path, bind=True, **options, **_routing(task))(_body(task))
 
     def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:

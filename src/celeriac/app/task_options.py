@@ -1,0 +1,127 @@
+"""The options of the task decorators: their types for editors and type checkers, and the checks of their names."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from datetime import datetime, timedelta
+from typing import Any, Literal
+
+from celeriac.core.guesses import meanings_of
+from celeriac.core.limits import Limit
+from celeriac.core.options import TASK_OPTIONS, advice_on_name, check_spelling
+from celeriac.model.entities import Exchange, Queue
+from celeriac.model.message import Priority
+from celeriac.model.tolerance import warn_no_effect
+
+_Errors = type[BaseException] | Sequence[type[BaseException]]
+_Parameters = str | Sequence[str] | None
+_Duration = float | timedelta | None
+
+_WITHOUT_EFFECT = {
+    "backend": "an app has one result_backend for all its tasks",
+    "immediate": "a message waits in its queue until a worker is free; to limit the wait, use expires",
+}
+
+
+def task_options_signature(
+    *,
+    name: str | None = None,
+    base: Any = None,
+    schedule: Any = None,
+    max_retries: int | None = 3,
+    default_retry_delay: float = 180,
+    autoretry_for: _Errors = (),
+    dont_autoretry_for: _Errors = (),
+    retry_kwargs: Mapping[str, Any] | None = None,
+    retry_backoff: bool | float = False,
+    retry_backoff_max: float = 600,
+    retry_jitter: bool = True,
+    throws: _Errors = (),
+    time_limit: float | None = None,
+    soft_time_limit: float | None = None,
+    expires: float | datetime | timedelta | None = None,
+    queue: str | Queue | None = None,
+    exchange: str | Exchange | None = None,
+    routing_key: str | None = None,
+    priority: Priority = None,
+    delivery_mode: int | str | None = None,
+    serializer: str | None = None,
+    compression: str | None = None,
+    pool: str | None = None,
+    rate_limit: str | float | None = None,
+    rate_scope: Literal["worker", "global"] = "worker",
+    max_concurrency: int | None = None,
+    limit_by: _Parameters = None,
+    limits: Sequence[Limit] | None = None,
+    fair_by: _Parameters = None,
+    ordered_by: _Parameters = None,
+    unique_for: _Duration = None,
+    unique_by: _Parameters = None,
+    debounce: _Duration = None,
+    debounce_by: _Parameters = None,
+    debounce_max: _Duration = None,
+    durable: bool = False,
+    atomic: bool = False,
+    acks_late: bool | None = None,
+    acks_on_failure: bool | None = None,
+    acks_on_timeout: bool | None = None,
+    acks_on_failure_or_timeout: bool | None = None,
+    reject_on_worker_lost: bool | None = None,
+    keep_failures: bool | None = None,
+    ignore_result: bool | None = None,
+    track_started: bool | None = None,
+    store_eager_result: bool | None = None,
+    store_errors_even_if_ignored: bool | None = None,
+    resultrepr_maxsize: int = 1024,
+    trail: bool = True,
+    send_events: bool = True,
+    send_error_emails: bool = True,
+    typing: bool | None = None,
+    pydantic: bool = False,
+    pydantic_strict: bool = False,
+    pydantic_context: Mapping[str, Any] | None = None,
+    pydantic_dump_kwargs: Mapping[str, Any] | None = None,
+    **attributes: Any,
+) -> None:
+    """Declare the options that all task decorators take. `TaskOptions` describes them.
+
+    This is not a TypedDict, because that could not admit the application's own attributes.
+    """
+    raise NotImplementedError
+
+
+def check_task_options(options: Mapping[str, Any]) -> None:
+    """Raise UnknownOption for a name that looks like a misspelled task option, unless the class `base` declares it."""
+    base = options.get("base")
+    for name in options:
+        if not (isinstance(base, type) and hasattr(base, name)):
+            check_spelling(name, TASK_OPTIONS, "task option")
+
+
+def warn_of_task_options(task_name: str, base: type, body: Callable[..., Any], options: Mapping[str, Any]) -> None:
+    """Warn of each option that has no effect on a new task."""
+    for name, advice in find_ineffective_task_options(base, body, options):
+        warn_no_effect(f"task {task_name}: option {name!r} has no effect: {advice}")
+
+
+def find_ineffective_task_options(
+    base: type, body: Callable[..., Any], options: Mapping[str, Any]
+) -> Iterator[tuple[str, str]]:
+    """Yield the name and the advice for each option without effect on a task with this base class and body.
+
+    A name is the application's own if the class declares it, if the body reads it as an attribute, or if the option that
+    it resembles is given too.
+    """
+    code = getattr(inspect.unwrap(body), "__code__", None)
+    read = () if code is None else code.co_names
+
+    for name, value in options.items():
+        if name in _WITHOUT_EFFECT and value:
+            yield name, _WITHOUT_EFFECT[name]
+        advice = advice_on_name(name, TASK_OPTIONS)
+        hides_method = callable(getattr(base, name, None)) and not callable(value)  # as retry=5 does
+        has_meant_option = any(meant != name and meant in options for meant in meanings_of(name))
+        is_own = name in read or hasattr(base, name) or has_meant_option
+        if advice and (hides_method or not is_own):
+            yield name, advice

@@ -1,0 +1,113 @@
+"""The inventory of Celery's and kombu's options, and ways to see that an option changes something."""
+
+from __future__ import annotations
+
+import ast
+import re
+import warnings
+from collections.abc import Callable, Iterator, Mapping
+from functools import cache
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from msgspec import Struct, structs
+
+from celeriac.adapters.table import Adapter
+from celeriac.exceptions import NoEffectWarning
+from celeriac.settings import Settings
+from support.paths import ROOT
+
+INVENTORY = ROOT / "tests/unit/inventory/celery_options.txt"
+_ADAPTERS = ROOT / "src/celeriac/adapters"
+_BASES = {
+    r"\((Simple|Document|Connection)Broker\)": ("base/simple_broker.py", "base/broker.py"),
+    r"KeyValueBackend\)": ("base/key_value.py",),
+}
+"""A pattern of a class statement, and the modules of those base classes that read options."""
+
+
+class Entry(NamedTuple):
+    """One line of the inventory."""
+
+    kind: str
+    scope: str
+    name: str
+
+
+def entries(*kinds: str) -> list[Entry]:
+    lines = (Entry(*line.split()) for line in INVENTORY.read_text().splitlines() if not line.startswith("#"))
+    found = [entry for entry in lines if entry.kind in kinds]
+    assert found
+    return found
+
+
+def warnings_of(action: Callable[[], object]) -> list[str]:
+    """Return the texts of the NoEffectWarnings that `action` issues, including repeated ones."""
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always", NoEffectWarning)
+        action()
+    return [str(each.message) for each in caught]
+
+
+def state_of(value: Any, raw_key: str = "") -> dict[str, str]:
+    """Return the plain values in an object and in all that it refers to, by their paths.
+
+    The settings, and a mapping of options (with `raw_key` or ``base_dir``), are left out: to keep is not to apply.
+    """
+    return dict(_leaves(value, "", raw_key, {}))
+
+
+def _leaves(value: Any, path: str, raw_key: str, seen: dict[int, object]) -> Iterator[tuple[str, str]]:
+    if isinstance(value, Settings) or (isinstance(value, Mapping) and (raw_key in value or "base_dir" in value)):
+        return
+    parts = _parts(value)
+    if parts is None:
+        yield path, re.sub(r"0x[0-9a-f]+", "", repr(value))
+    elif id(value) not in seen:
+        seen[id(value)] = value
+        for name, part in parts.items():
+            yield from _leaves(part, f"{path}.{name}", raw_key, seen)
+
+
+def _parts(value: Any) -> Mapping[Any, Any] | None:
+    if isinstance(value, Struct):
+        return structs.asdict(value)
+    if isinstance(value, Mapping):
+        return value
+    if isinstance(value, (list, tuple)):
+        return dict(enumerate(value))
+    if type(value).__module__.startswith("celeriac."):
+        slots = (name for cls in type(value).__mro__ for name in getattr(cls, "__slots__", ()))
+        return {**{name: getattr(value, name, None) for name in slots}, **getattr(value, "__dict__", {})}
+    return None
+
+
+def differences(without: Callable[[], dict[str, str]], changed: Callable[[], dict[str, str]]) -> list[str]:
+    """Return the paths at which two states differ, except those that vary by themselves, such as ids and times."""
+    before = without()
+    other = changed()
+    after = without()
+    return sorted(path for path in {*before, *other} if before.get(path) == after.get(path) != other.get(path))
+
+
+def named_by_source(row: Adapter) -> frozenset[str]:
+    """Return the string literals in an adapter's code, for an option that only its server or driver would show."""
+    module = row.path.partition(":")[0].split(".")[0]
+    return _literals(module)
+
+
+@cache
+def _literals(module: str) -> frozenset[str]:
+    files = sorted((_ADAPTERS / module).rglob("*.py")) or [_ADAPTERS / f"{module}.py"]
+    text = "".join(file.read_text() for file in files)
+    files += [_ADAPTERS / base for pattern, bases in _BASES.items() if re.search(pattern, text) for base in bases]
+    nodes = (node for file in files for node in ast.walk(ast.parse(file.read_text())))
+    return frozenset(node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str))
+
+
+def source_of_test(node_id: str) -> str:
+    """Return the code of the test ``path::name`` with its decorators. Raises if there is no such test."""
+    path, _, name = node_id.partition("::")
+    text = Path(ROOT, "tests", path).read_text()
+    (function,) = (node for node in ast.parse(text).body if getattr(node, "name", "") == name)
+    return ast.unparse(function)
