@@ -17,7 +17,7 @@ from celeriac.model.node_names import full_node_name
 from celeriac.model.policy import EnginePolicy
 from celeriac.model.run import ResultPolicy
 from celeriac.settings import Settings
-from celeriac.settings.adapters import backend_url, broker_url, failure_limits, worker_lease_s
+from celeriac.settings.adapters import backend_url, broker_url, failure_limits, find_ineffective_options, worker_lease_s
 from celeriac.settings.logs import log_options
 from celeriac.settings.pools import PoolSelection, import_subclass
 from celeriac.settings.serializers import accepted_content, app_serializer, hidden_by_settings, result_serializer_name
@@ -101,6 +101,7 @@ def worker_config(
     unknown = others.keys() - set(WorkerConfig.__struct_fields__)
     if unknown:
         raise TypeError(f"worker_config() has no option {min(unknown)!r}")
+    conf.warn_once(find_ineffective_options(conf))  # before the worker forks, or else each process would warn
     return WorkerConfig(**{**fields, **others})
 
 

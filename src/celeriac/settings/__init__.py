@@ -4,22 +4,15 @@ from __future__ import annotations
 
 import os
 import threading
-import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
 from datetime import timedelta
 from typing import Any, TypeVar
 
-from celeriac.model.errors import ImproperlyConfigured, NoEffectWarning
-from celeriac.settings.defaults import OLD_NAMES, SETTINGS
+from celeriac.model.errors import ImproperlyConfigured
+from celeriac.model.tolerance import warn_no_effect
+from celeriac.settings.defaults import ENVIRONMENT, OLD_NAMES, SETTINGS
+from celeriac.settings.near_misses import describe_ineffective, find_near_misses
 from celeriac.settings.validate import censor, check_name, checked_value
-
-_ENVIRONMENT = {
-    "broker_url": ("CELERY_BROKER_URL", "CELERIAC_BROKER_URL"),
-    "broker_read_url": ("CELERY_BROKER_READ_URL", "CELERIAC_BROKER_READ_URL"),
-    "broker_write_url": ("CELERY_BROKER_WRITE_URL", "CELERIAC_BROKER_WRITE_URL"),
-    "result_backend": ("CELERY_RESULT_BACKEND", "CELERIAC_RESULT_BACKEND"),
-}
-"""Environment variables that override all other configuration, as in Celery."""
 
 _LOAD_S_MAX = 30.0
 """The longest wait for another thread to load the configuration. Threads that import each other's modules would
@@ -65,6 +58,7 @@ class Settings(MutableMapping[str, Any]):
         own["changes"] = {}
         own["version"] = 0
         own["_derived"] = {}
+        own["_reported"] = set()
         self.pin_directory()
         self.update(changes)
 
@@ -82,7 +76,7 @@ class Settings(MutableMapping[str, Any]):
 
     def __getitem__(self, key: str) -> Any:
         name = OLD_NAMES.get(key, key)
-        for variable in _ENVIRONMENT.get(name, ()):
+        for variable in ENVIRONMENT.get(name, ()):
             value = os.environ.get(variable)
             if value:
                 return value
@@ -208,6 +202,8 @@ class Settings(MutableMapping[str, Any]):
         """
         self._added.append(defaults if callable(defaults) else lambda: defaults)
         self._touch()
+        if self.is_loaded and not callable(defaults):
+            self._report(defaults)
 
     def reload(self, load: Callable[[], Mapping[str, Any]]) -> None:
         """Discard the loaded configuration and later changes, and use `load` as the new configuration source.
@@ -241,6 +237,13 @@ class Settings(MutableMapping[str, Any]):
         """Return the settings as text, one per line. The arguments are those of `table`."""
         return "\n".join(f"{name}: {value!r}" for name, value in sorted(self.table(with_defaults, censored).items()))
 
+    def warn_once(self, findings: Iterable[tuple[str, str]]) -> None:
+        """Issue one NoEffectWarning for those pairs of a name and advice that have not been reported before."""
+        new = [finding for finding in dict.fromkeys(findings) if finding not in self._reported]
+        self._reported.update(new)
+        if new:
+            warn_no_effect(describe_ineffective(new))
+
     # internals
 
     def _configured(self) -> Mapping[str, Any]:
@@ -268,7 +271,7 @@ class Settings(MutableMapping[str, Any]):
                     own["_is_loading"] = False
                 own["_source"] = source
                 self._touch()
-                self._report(self.without_defaults())
+                self._report({**self._added_defaults(), **self.without_defaults()})
                 if own["_on_loaded"] is not None:
                     own["_on_loaded"]()
         finally:
@@ -287,11 +290,11 @@ class Settings(MutableMapping[str, Any]):
         self.__dict__["version"] += 1
 
     def _report(self, names: Iterable[str]) -> None:
+        names = sorted(names)
         # A setting at its default asks for nothing, as when a program copies all settings of another app.
-        changed = (name for name in sorted(names) if _no_effect_reason(name) and self[name] != SETTINGS[name].default)
-        lines = "; ".join(f"{name}: {_no_effect_reason(name)}" for name in changed)
-        if lines:
-            warnings.warn(f"settings without effect here: {lines}", NoEffectWarning, stacklevel=4)
+        changed = (name for name in names if _no_effect_reason(name) and self[name] != SETTINGS[name].default)
+        findings = [(name, _no_effect_reason(name)) for name in changed]
+        self.warn_once([*findings, *find_near_misses(names, self.without_defaults())])
 
 
 def _no_effect_reason(name: str) -> str:

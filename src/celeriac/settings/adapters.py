@@ -16,7 +16,9 @@ from celeriac.model.ports import Backend, Broker, ImplicitTransactions, StateBac
 from celeriac.model.tls import find_tls_options
 from celeriac.model.urls import parse_url
 from celeriac.settings import Settings
+from celeriac.settings.near_misses import find_in_environment
 from celeriac.settings.serializers import key_ring_names, result_serializer_name
+from celeriac.settings.transport_options import find_for_backend, find_for_broker, find_for_store
 from celeriac.wire.result_formats import ResultFormats
 from celeriac.wire.serialization.registry import find_serializer
 
@@ -111,6 +113,7 @@ def _is_rpc_in_broker(conf: Settings) -> bool:
 
 def make_broker(conf: Settings, for_writing: bool = False, url: str | None = None) -> Broker:
     """Return a new, unopened broker for `url` or the configured URL. Raises BrokerMisconfigured."""
+    is_configured = url is None
     url = broker_url(conf, for_writing) if url is None else _SQLALCHEMY_SQLITE.sub("sqlite:", url)
     for name in (conf["broker_transport"], url.partition("://")[0].partition("+")[0]):
         if name is not None and (not isinstance(name, str) or _CLASS_PATH.fullmatch(name)):
@@ -130,7 +133,10 @@ def make_broker(conf: Settings, for_writing: bool = False, url: str | None = Non
         options["entities"] = lambda: conf.derived(make_entities)
     if row.needs_state:
         options["state"] = make_state(conf)
-    return open_broker_class(url, options)
+    broker = open_broker_class(url, options)
+    if is_configured:
+        conf.warn_once(_ineffective_for_broker(conf))
+    return broker
 
 
 def implicit_transactions(conf: Settings) -> ImplicitTransactions | None:
@@ -149,7 +155,34 @@ def make_backend(conf: Settings, cls: type | None = None, **overrides: Any) -> B
     url = backend_url(conf)
     options = {**_backend_options(conf), **overrides}
     aliases = (conf["override_backends"] or {}) if cls is None else {parse_url(url).scheme: cls}
-    return open_backend_class(url, options, aliases, conf.owner)
+    backend = open_backend_class(url, options, aliases, conf.owner)
+    if cls is None:
+        conf.warn_once(_ineffective_for_backend(conf))
+    return backend
+
+
+def find_ineffective_options(conf: Settings) -> list[tuple[str, str]]:
+    """Return the transport options, URL parameters and environment variables without effect, each with advice.
+
+    They are reported when a connection is first made, because settings may be assigned in any order until then.
+    """
+    return list(dict.fromkeys((*_ineffective_for_broker(conf), *_ineffective_for_backend(conf))))
+
+
+def _ineffective_for_broker(conf: Settings) -> Iterator[tuple[str, str]]:
+    for url in (broker_url(conf), broker_url(conf, for_writing=True)):
+        yield from find_for_broker(conf, url, keeps_results=url == backend_url(conf))
+    for setting in ("state_backend", "task_blob_store"):
+        if conf[setting] not in (broker_url(conf), backend_url(conf)):
+            yield from find_for_store(setting, conf[setting])
+    yield from find_in_environment(os.environ, conf.without_defaults())
+
+
+def _ineffective_for_backend(conf: Settings) -> Iterator[tuple[str, str]]:
+    url = backend_url(conf)
+    # A class of the application's own may read any option.
+    if str(url).partition(":")[0] not in (conf["override_backends"] or ()):
+        yield from find_for_backend(conf, url, is_brokers=url == broker_url(conf))
 
 
 def make_store(conf: Settings, url: Any) -> Backend | None:

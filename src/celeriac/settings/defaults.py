@@ -345,3 +345,11 @@ SETTINGS: dict[str, Setting] = {row.name: row for row in _ROWS}
 
 OLD_NAMES: dict[str, str] = {row.old: row.name for row in _ROWS if row.old} | {"CELERY_ENABLE_UTC": "enable_utc"}
 """Old uppercase name to canonical name."""
+
+ENVIRONMENT = {
+    "broker_url": ("CELERY_BROKER_URL", "CELERIAC_BROKER_URL"),
+    "broker_read_url": ("CELERY_BROKER_READ_URL", "CELERIAC_BROKER_READ_URL"),
+    "broker_write_url": ("CELERY_BROKER_WRITE_URL", "CELERIAC_BROKER_WRITE_URL"),
+    "result_backend": ("CELERY_RESULT_BACKEND", "CELERIAC_RESULT_BACKEND"),
+}
+"""Environment variables that override all other configuration, as in Celery."""

@@ -9,7 +9,9 @@ from types import ModuleType
 from typing import Any
 
 from celeriac.model.errors import ImproperlyConfigured
+from celeriac.model.tolerance import warn_no_effect
 from celeriac.settings.defaults import OLD_NAMES, SETTINGS
+from celeriac.settings.near_misses import describe_ineffective, find_outside_namespace
 from celeriac.settings.validate import check_name, checked_value
 
 
@@ -51,6 +53,10 @@ def read_source(source: Any, namespace: str | None = None) -> dict[str, Any]:
         if name not in SETTINGS:
             check_name(name)
         settings[name] = checked_value(name, value)
+    if namespace:
+        names = source if isinstance(source, Mapping) else dir(source)
+        if unread := list(find_outside_namespace(names, namespace.rstrip("_") + "_", settings)):
+            warn_no_effect(describe_ineffective(unread))
     if settings.get("timezone") is None:
         zone = getattr(source, "TIME_ZONE", None)  # from Django's settings
         if isinstance(zone, str):

@@ -16,6 +16,8 @@ from msgspec import Struct
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.base.options import parse_seconds_option, reject_misspelled_options
 from celeriac.adapters.base.tls import OPTION_NAMES, TlsOptions, parse_tls_options
+from celeriac.adapters.option_table import BROKER_OPTIONS, known_names
+from celeriac.adapters.table import broker_row
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.urls import Url, mask_url, parse_urls
 
@@ -36,18 +38,7 @@ SCHEMES = frozenset({"amqp", "pyamqp", "librabbitmq", "rpc"}) | _TLS_SCHEMES
 MECHANISMS = ("PLAIN", "AMQPLAIN", "EXTERNAL")
 """The supported SASL mechanisms."""
 
-_OPTION_NAMES = """
-    heartbeat login_method confirm_publish client_properties connect_timeout read_timeout write_timeout socket_settings
-    max_retries interval_start interval_step interval_max errback confirm_timeout failover_strategy
-    channel_max frame_max virtual_host hostname host port username userid password insist
-    queue_max_priority global_keyprefix
-    lease_s connect_timeout_s timeout_s durability result_expires_s dead_expires_s result_backend heartbeat_s
-    amqp_relay_s amqp_relay_running_s amqp_hold_ttl_s state entities result_persistent result_exchange result_exchange_type
-    amqp_dead_letter_exchange amqp_dead_letter_routing_key
-    control_queue_ttl control_queue_expires control_queue_durable control_queue_exclusive
-    event_queue_ttl event_queue_expires event_queue_durable event_queue_exclusive event_queue_prefix base_dir
-"""
-OPTIONS = frozenset(_OPTION_NAMES.split()) | OPTION_NAMES
+OPTIONS = known_names(BROKER_OPTIONS["amqp"]) | {*broker_row("amqp").settings, "result_persistent"} | OPTION_NAMES
 """All known transport options, Celery's and Celeriac's. A misspelling of one of them is an error."""
 
 FailoverStrategy = Callable[[list[Any]], Iterable[Any]]

@@ -23,6 +23,7 @@ from celeriac.adapters.base.options import (
     reject_misspelled_options,
 )
 from celeriac.adapters.base.tls import OPTION_NAMES, TlsOptions, parse_tls_options
+from celeriac.adapters.option_table import BACKEND_OPTIONS, BROKER_OPTIONS, known_names
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.urls import Url, mask_url, parse_urls
 
@@ -37,17 +38,7 @@ _SOCKET_SCHEMES = frozenset({"redis+socket", "unix", "socket"})
 SCHEMES = frozenset({"redis", "valkey", "sentinel"}) | _TLS_SCHEMES | _SOCKET_SCHEMES
 """The supported URL schemes."""
 
-_OPTION_NAMES = """
-    global_keyprefix visibility_timeout priority_steps sep queue_order_strategy fanout_prefix fanout_patterns
-    unacked_key unacked_index_key unacked_mutex_key unacked_mutex_expire unacked_restore_limit ack_emulation
-    max_connections health_check_interval retry_on_timeout retry_policy socket_timeout socket_connect_timeout
-    socket_keepalive socket_keepalive_options master_name sentinel_kwargs min_other_sentinels
-    credential_provider client_name result_chord_ordered sentinel_fanout_compat additional_connection_errors
-    polling_interval db virtual_host default_db host port username password protocol
-    decode_responses cluster publish_replicas lease_s connect_timeout_s timeout_s durability result_expires_s
-    dead_expires_s result_backend result_formats entities base_dir blocking_connections
-"""
-OPTIONS = frozenset(_OPTION_NAMES.split()) | OPTION_NAMES
+OPTIONS = known_names(BROKER_OPTIONS["redis"], BACKEND_OPTIONS["redis"]) | OPTION_NAMES
 """All known transport options, Celery's and Celeriac's. A misspelling of one of them is an error."""
 
 
