@@ -90,6 +90,31 @@ def test_habits_are_found_without_importing_the_project_and_similar_code_is_left
     ]
 
 
+def test_options_without_effect_are_found_in_the_loaded_app(tmp_path):
+    write(
+        tmp_path,
+        shop="""
+        from celeriac import Celeriac
+
+        app = Celeriac(broker="redis://", task_failure_limits=5)
+        app.conf.broker_transport_options = {"queue_order_strategy": "priority"}
+
+        @app.task(timeout=5, team="billing")
+        def pay():
+            pay.apply_async(max_retries=3)
+        """,
+    )
+    findings = doctor(tmp_path, "-A shop doctor --no-servers --json")
+    warned = [one["message"] for one in findings if one["level"] == "warning"]
+    starts = (
+        "task_failure_limits is not a setting",
+        "queue_order_strategy in broker_transport_options has no effect",
+        "task shop.pay: timeout has no effect: did you mean 'time_limit'?",
+        "max_retries has no effect",
+    )
+    assert sorted(next((start for start in starts if one.startswith(start)), one) for one in warned) == sorted(starts)
+
+
 def test_settings_are_located_in_the_module_that_the_app_uses(tmp_path):
     shop = "from celeriac import Celeriac\nprint('starting')\napp = Celeriac(config_source='live')"
     write(tmp_path, shop=shop, live=SETTINGS, staging="\nbroker_pool_limit = 4")

@@ -29,6 +29,7 @@ from celeriac.model.errors import BackendUnavailable, BrokerRejected, BrokerUnav
 from celeriac.model.urls import mask_url
 from celeriac.settings.adapters import backend_url, broker_url, is_same_server
 from celeriac.settings.defaults import SETTINGS
+from celeriac.settings.near_misses import find_near_misses
 from celeriac.settings.upgrade import DIFFERENCES, review
 
 if TYPE_CHECKING:
@@ -108,8 +109,9 @@ def check_settings(loaded: Loaded, source: Source) -> Iterator[Finding]:
             yield from _review({name: one.value for name, one in literal.items()}, places.get)
         return
     yield from _review(loaded.settings, source.place_of)
-    for name in loaded.settings.keys() - SETTINGS.keys() - {one.name for one in written}:
-        yield from _misspelled(name, source.place_of(name))
+    reported = {one.name for one in written if nearest(one.name, SETTINGS)}
+    for name, advice in find_near_misses(sorted(loaded.settings.keys() - reported), loaded.settings):
+        yield Finding("warning", "setting", f"{name} is {advice}", source.place_of(name))
     if loaded.app is not None:
         yield from _differing_defaults(loaded.app.conf, loaded.settings)
 

@@ -14,7 +14,7 @@ from typing import Any, Literal
 
 from msgspec import Struct
 
-from celeriac.core.options import CALL_OPTIONS, TASK_OPTIONS, nearest
+from celeriac.core.options import CALL_OPTIONS, TASK_OPTIONS, advice_on_call_option, nearest
 from celeriac.settings.defaults import OLD_NAMES, SETTINGS
 
 Level = Literal["error", "warning", "note"]
@@ -231,6 +231,8 @@ class _Reader(ast.NodeVisitor):
             value = given[keyword.arg]
             if name not in known and (meant := nearest(name, known)):
                 self._report_pattern(keyword, f"{name} is not an option; did you mean {meant}?")
+            elif known is CALL_OPTIONS and value is not None and (advice := advice_on_call_option(name)):
+                self._report_pattern(keyword, f"{name} has no effect: {advice}")
             elif name == "queue" and value == "":
                 self._report_pattern(keyword, "queue='' is not a queue; write queue=None")
             elif name == "queue" and isinstance(value, str) and self._is_own and known is CALL_OPTIONS:
