@@ -5,16 +5,18 @@ from __future__ import annotations
 import difflib
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import Any
+from typing import Any, TypeVar
 
 import click
 from msgspec import Struct
 
 from celeriac.cli.failure import EXIT_USAGE, CommandError
-from celeriac.cli.invocation import Invocation, import_app
+from celeriac.cli.invocation import Invocation, import_app, notice
 from celeriac.cli.user_options import load_options, loaded_options, take_values
 from celeriac.model.errors import CeleriacError
 from celeriac.settings.pools import UnknownPool
+
+_Command = TypeVar("_Command", bound=Callable[..., Any])
 
 DID_YOU_MEAN_CUTOFF = 0.6
 """Minimum similarity for suggesting a name (1 means identical)."""
@@ -122,6 +124,16 @@ class CliGroup(GlobalOptionHint, click.Group):
         """Return the subcommand, or raise `CommandError` with the closest name."""
         check_command(args[0], self.commands)
         return super().resolve_command(ctx, args)
+
+
+def ignored_option(*names: str, why: str, is_flag: bool = True) -> Callable[[_Command], _Command]:
+    """Return a decorator that adds a hidden option of Celery's, which only prints `why` it has no effect."""
+
+    def report(ctx: click.Context, _param: click.Parameter, value: object) -> None:
+        if value and not ctx.resilient_parsing:
+            notice(ctx.find_object(Invocation) or Invocation(), f"{names[0]} has no effect: {why}.")
+
+    return click.option(*names, is_flag=is_flag, hidden=True, expose_value=False, callback=report)
 
 
 def without_none(options: dict[str, Any]) -> dict[str, Any]:

@@ -22,6 +22,8 @@ class Invocation(Struct, frozen=True):
     app_source: str = "-A"
     config: str = ""
     """The name of a settings module."""
+    loader: str = ""
+    """The loader class that ``--loader`` names."""
     quiet: bool = False
     color: bool | None = None
     """False to disable colour; None to use it on a terminal."""
@@ -34,6 +36,8 @@ class Invocation(Struct, frozen=True):
 def load_app(invocation: Invocation) -> Celeriac:
     """Return the app as `import_app` does, after passing it the values of its own command-line options."""
     app = import_app(invocation)
+    if invocation.loader and not hasattr(app, "loader_cls"):  # only the compatibility package's apps have loaders
+        notice(invocation, "--loader has no effect: use --config, or config_from_object in the app.")
     apply_user_options(app)
     return app
 

@@ -181,6 +181,7 @@ def program(ctx: click.Context, /, **params: Any) -> None:
     ctx.obj = Invocation(
         app_path=params["app"] or "",
         config=params["config"] or "",
+        loader=params["loader"] or "",
         app_source=_source(ctx),
         quiet=params["quiet"],
         color=color,

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from celeriac.cli.admin import open_operations
-from celeriac.cli.command import CliCommand
+from celeriac.cli.command import CliCommand, ignored_option
 from celeriac.cli.failure import EXIT_CONFIG, CommandError
 from celeriac.cli.invocation import Invocation, load_app, suggest_command
 from celeriac.cli.output.outcome import (
@@ -49,7 +49,7 @@ Exit code: 0 success, 1 the task failed, 75 there is no result (yet), 130 stoppe
 
 @click.command(cls=CliCommand, epilog=_EPILOG)
 @click.argument("task_id", metavar="ID")
-@click.option("-t", "--task", hidden=True, help="Name of the task; not needed.")
+@ignored_option("--task", "-t", is_flag=False, why="the id alone identifies a result")
 @click.option("--traceback", is_flag=True, help="Print the traceback if the task failed.")
 @click.option(
     "--wait", "wait_s", type=click.FloatRange(min=0), metavar="SECONDS", help="Wait this long for the result."

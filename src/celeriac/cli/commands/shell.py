@@ -12,7 +12,7 @@ import click
 
 import celeriac
 from celeriac import canvas
-from celeriac.cli.command import CliCommand
+from celeriac.cli.command import CliCommand, ignored_option
 from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.invocation import Invocation, load_app
 
@@ -41,6 +41,8 @@ _PACKAGES = {"ipython": "IPython", "bpython": "bpython"}
 @click.option("-I", "--ipython", "kind", flag_value="ipython", help="Use IPython.")
 @click.option("-B", "--bpython", "kind", flag_value="bpython", help="Use bpython.")
 @click.option("-T", "--without-tasks", is_flag=True, help="Do not preload the tasks.")
+@ignored_option("--eventlet", why="the shell is not patched; call eventlet.monkey_patch() in it")
+@ignored_option("--gevent", why="the shell is not patched; call gevent.monkey.patch_all() in it")
 @click.pass_obj
 def shell(invocation: Invocation, /, kind: str | None, without_tasks: bool) -> int:
     """Start a Python shell with the app and its tasks loaded. Uses IPython or bpython if installed."""

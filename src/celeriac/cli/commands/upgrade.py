@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from celeriac.cli.command import CliCommand, CliGroup
+from celeriac.cli.command import CliCommand, CliGroup, ignored_option
 from celeriac.cli.failure import EXIT_FAILED, EXIT_SOFTWARE, EXIT_USAGE, CommandError
 from celeriac.cli.invocation import Invocation, load_app
 from celeriac.cli.output.as_data import dump
@@ -66,6 +66,9 @@ def upgrade() -> None:
     help="Read only names that begin with NAME_, as in config_from_object. [default: detected; '' for none]",
 )
 @click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
+@ignored_option("--django", why="Django's namespace is detected, or given with --namespace")
+@ignored_option("--compat", why="the file is only checked, and old names keep working")
+@ignored_option("--no-backup", why="the file is only checked, never modified")
 @click.pass_obj
 def settings(invocation: Invocation, /, source: str | None, namespace: str | None, wants_json: bool) -> int:
     """Check the Celery settings in SOURCE: a file, a module, or a class or dict in one. Nothing is modified."""

@@ -19,7 +19,7 @@ from msgspec import structs
 
 from celeriac import __version__
 from celeriac.cli import params as cli_params
-from celeriac.cli.command import CliCommand, DeferredRun, without_none
+from celeriac.cli.command import CliCommand, DeferredRun, ignored_option, without_none
 from celeriac.cli.commands.worker.autoreload import surviving_bad_code
 from celeriac.cli.commands.worker.probe import Probe
 from celeriac.cli.daemon import daemon_options, daemonize, release_terminal
@@ -62,29 +62,8 @@ On SIGTERM or Ctrl-C, the worker lets running tasks finish (see --grace) and req
 rest. Repeat the signal to stop sooner. SIGHUP restarts it. No task is lost, even after kill -9.
 """
 
-_IGNORED_OPTIONS = {
-    "without_gossip": ("--without-gossip", "gossip is off unless --gossip is given"),
-    "without_mingle": ("--without-mingle", "mingle is off unless --mingle is given"),
-    "optimization": ("-O", "tasks always go to a free process"),
-    "disable_prefetch": ("--disable-prefetch", "tasks waiting behind a long task move to a free process automatically"),
-}
-"""Celery options that are accepted but have no effect, with the reason shown to the user."""
-
-
 _COUNT = cli_params.OrEmpty(click.IntRange(min=0))
 _SECONDS = cli_params.OrEmpty(click.FloatRange(min=0))
-
-
-def _celery_options(command: Any) -> Any:
-    """Add the hidden Celery options that are ignored."""
-    for names, is_flag in (
-        (("--without-gossip",), True),
-        (("--without-mingle",), True),
-        (("-O", "--optimization"), False),
-        (("--disable-prefetch",), True),
-    ):
-        command = click.option(*names, is_flag=is_flag, hidden=True, default=None)(command)
-    return command
 
 
 @click.command(cls=CliCommand, epilog=_EPILOG)
@@ -163,14 +142,16 @@ def _celery_options(command: Any) -> Any:
 @click.option("--purge", "--discard", is_flag=True, help="Delete all waiting messages before starting.")
 @click.option("-S", "--statedb", metavar="FILE", help="Keep revoked ids here, if the broker does not.")
 @daemon_options
-@_celery_options
+@ignored_option("--without-gossip", why="gossip is off unless --gossip is given")
+@ignored_option("--without-mingle", why="mingle is off unless --mingle is given")
+@ignored_option("-O", "--optimization", is_flag=False, why="tasks always go to a free process")
+@ignored_option("--disable-prefetch", why="tasks waiting behind a long task move to a free process automatically")
 @click.argument("settings", nargs=-1, type=click.UNPROCESSED, metavar="[-- SETTING=VALUE ...]")
 @click.pass_obj
 def worker(invocation: Invocation, /, **params: Any) -> DeferredRun:
     """Start a worker that runs tasks from the queues."""
     # This handler applies until the worker installs its own.
     set_handler(Signals.SIGTERM, _exit_during_startup)
-    _check_celery_options(invocation, params)
     block(Signals.SIGHUP)  # until the worker can restart
     extra = read_settings(params["settings"])
     maybe_patch_concurrency(["--pool", params["pool"] or ""])  # the pool may come from the environment
@@ -202,12 +183,6 @@ def _exit_during_startup(_signum: int, _frame: FrameType | None) -> None:
     """
     remove_pidfiles()
     os._exit(0)
-
-
-def _check_celery_options(invocation: Invocation, params: dict[str, Any]) -> None:
-    for param, (option, why) in _IGNORED_OPTIONS.items():
-        if params[param]:
-            notice(invocation, f"{option} has no effect: {why}.")
 
 
 def ineffective_options(
