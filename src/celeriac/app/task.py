@@ -27,6 +27,7 @@ from celeriac.canvas.workflow_form import make_plan_builder
 from celeriac.client.blobs import make_blobs
 from celeriac.client.blocking import blocking_detector, run_in_thread, warn_if_send_blocks
 from celeriac.client.calls import can_roll_back, make_follow_ups
+from celeriac.client.debounce import is_repeat_superseded
 from celeriac.client.options import (
     FROM_SETTINGS,
     HOOKS,
@@ -672,6 +673,10 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
     def open_state_store(self, needed_by: str) -> AtomicKvStore:
         """Return the app's state store. Raises ImproperlyConfigured, naming `needed_by`, if there is none."""
         return self.app.state_store.open(needed_by)
+
+    def is_superseded(self, fields: RequestFields) -> bool:
+        """Return whether a debounced call that has run before must give way to a later one. Asks the state store."""
+        return is_repeat_superseded(self, fields.id, fields.args, fields.kwargs)
 
     def open_journal(self, fields: RequestFields, job: DurableJob) -> DurableControl | JobResult | Duplicate | None:
         """Claim the journal of a durable task for the current run, or return how to settle its message instead."""

@@ -6,22 +6,26 @@ cancelled, in whichever order they are entered. So a call is only ever cancelled
 after the call began, and a sender that stops at any step causes at most an extra run.
 
 ``debounce-call:<id>`` holds the id of the call that superseded this one.
+
+A call that is already due is not cancelled, but it must not run again after a later one. ``debounce-last:<key>`` therefore
+outlives the burst with the id of its last call. A sender reads that before it takes its ticket, and after its publish marks
+the call in ``debounce-repeat:<id>``, where a worker looks before a retry or a repeated run.
 """
 
 from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
 from celeriac.client.protocols import AppLike, TaskLike
-from celeriac.client.unique import OWN_IDENTITY
+from celeriac.client.unique import OWN_IDENTITY, call_key
 from celeriac.model.errors import BackendError, ImproperlyConfigured, OperationalError
 from celeriac.model.ids import new_id
 from celeriac.model.policy import Debounce
@@ -34,11 +38,15 @@ log = logging.getLogger("celeriac.client")
 
 _KEEP_S = 3600.0
 """How long cancellations and counters outlast their burst."""
+_LAST_KEEP_S = 86400.0
+"""For how long after a call a later one supersedes its retries."""
 _TRIES_MAX = 100
 """A try fails only because another sender has succeeded."""
 _MARGIN_S = 1.0
 """A burst takes no call this close to its end, which leaves a sender the time to cancel the call before."""
 _CALL_KEY = "debounce-call:"
+_LAST_KEY = "debounce-last:"
+_REPEAT_KEY = "debounce-repeat:"
 _warnings = LogThrottle(1, 60.0)
 
 
@@ -49,6 +57,18 @@ class _Burst(msgspec.Struct, frozen=True):
     ticket: int = 0
     task_id: str = ""
     """The call with the highest ticket so far."""
+
+
+class _Ticket(NamedTuple):
+    burst: _Burst
+    """The record of the burst, with the ticket of this call."""
+    earlier_id: str
+    """The last equal call that was sent before the ticket was taken, or empty."""
+
+
+class _LaterCall(msgspec.Struct, frozen=True):
+    key: str
+    task_id: str
 
 
 def is_debounced(task: TaskLike, debounce: Debounce, options: Mapping[str, Any]) -> bool:
@@ -109,32 +129,38 @@ def send_last(
             broker = require_cancellations(app.producer.broker(), task.name)
             # An id that was sent before may be cancelled, and must then supersede nothing.
             is_new = not own_id or store.add_if_absent(_CALL_KEY + own_id, b"", debounce.max_s + _KEEP_S)
-            if is_new and (own := _take_ticket(store, key, debounce, app.times.wall())):
-                place = store, broker, own
+            if is_new and (ticket := _take_ticket(store, key, debounce, app.times.wall())):
+                place = store, broker, ticket
         except (OperationalError, BackendError) as exc:
             _warn(task, exc)
         if place is None:
             publish(debounce.wait_s)
             return
-        store, broker, own = place
+        store, broker, (own, earlier_id) = place
         own = replace(own, task_id=publish(max(0.0, min(debounce.wait_s, own.ends_at - app.times.wall()))))
         try:
+            loser = ""
             if pair := _enter(store, key, own, min(debounce.wait_s, own.ends_at - app.times.wall())):
                 loser, winner = pair
                 broker.cancel([loser], debounce.wait_s + _KEEP_S)
                 store.set(_CALL_KEY + loser, winner.encode(), debounce.wait_s + _KEEP_S)
                 log.debug("Task %s[%s] is superseded by %s", task.name, loser, winner, extra={"action": "superseded"})
+            if loser != own.task_id:
+                store.set(_LAST_KEY + key, own.task_id.encode(), _LAST_KEEP_S)
+                if earlier_id not in {"", loser, own.task_id}:
+                    later = msgspec.json.encode(_LaterCall(key, own.task_id))
+                    store.set(_REPEAT_KEY + earlier_id, later, _LAST_KEEP_S)
         except (OperationalError, BackendError) as exc:
             _warn(task, exc)
     finally:
         shield.mine.leave()
 
 
-def _take_ticket(store: AtomicKvStore, key: str, debounce: Debounce, now: float) -> _Burst | None:
-    """Join or begin a burst, and return its record with the ticket of this call. None leaves the call out."""
+def _take_ticket(store: AtomicKvStore, key: str, debounce: Debounce, now: float) -> _Ticket | None:
+    """Join or begin a burst. None leaves the call out."""
     margin_s = min(_MARGIN_S, debounce.wait_s / 4)
     for _ in range(_TRIES_MAX):
-        (value,) = store.get_many([key])
+        value, earlier_id = store.get_many([key, _LAST_KEY + key])
         burst = _decode(value)
         # A far later end is from another debounce_max. A slightly later one is from a sender whose clock is ahead.
         if burst is None or not now + margin_s < burst.ends_at <= now + 2 * debounce.max_s:
@@ -142,8 +168,9 @@ def _take_ticket(store: AtomicKvStore, key: str, debounce: Debounce, now: float)
             if not store.compare_and_set(key, value, msgspec.json.encode(burst), debounce.wait_s):
                 continue
         ticket = store.incr(f"debounce-tickets:{burst.name}", 1, debounce.max_s + _KEEP_S)
-        # A ticket is too low only if the store has lost the counter.
-        return _Burst(burst.name, burst.ends_at, ticket) if ticket > burst.ticket else None
+        if ticket <= burst.ticket:  # the store has lost the counter
+            return None
+        return _Ticket(_Burst(burst.name, burst.ends_at, ticket), (earlier_id or b"").decode())
     return None
 
 
@@ -173,9 +200,37 @@ def _warn(task: TaskLike, error: Exception) -> None:
         log.warning(text, task.name, error, extra={"action": "debounce_skipped"})
 
 
-def successor_of(app: AppLike, task_id: str) -> str:
-    """Return the id of the call that has superseded this one, or an empty string if none is known."""
+def is_repeat_superseded(task: TaskLike, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
+    """Return whether a call that has run before must not run again, because an equal call was sent since."""
+    debounce = task.policy.debounce
+    if debounce is None:
+        return False
+    try:
+        later = _later_call(task.app.state_store.open(f"option debounce of task {task.name}"), task_id)
+    except (ImproperlyConfigured, OperationalError, BackendError) as exc:
+        _warn(task, exc)
+        return False
+    # A retry may have arguments that the later call does not stand for.
+    return later is not None and later.key == call_key("debounce", debounce.by, task, args, kwargs)
+
+
+def _later_call(store: AtomicKvStore, task_id: str) -> _LaterCall | None:
+    (value,) = store.get_many([_REPEAT_KEY + task_id])
+    with suppress(msgspec.DecodeError):  # a record in another format supersedes nothing
+        return None if value is None else msgspec.json.decode(value, type=_LaterCall)
+    return None
+
+
+def successor_of(app: AppLike, task_id: str, *, has_run: bool = False) -> str:
+    """Return the id of the call that has superseded this one, or an empty string if none is known.
+
+    With `has_run`, that includes a call that supersedes only its retries.
+    """
     with suppress(ImproperlyConfigured, OperationalError, BackendError):  # the caller only explains
-        (value,) = app.state_store.open("debounced tasks").get_many([_CALL_KEY + task_id])
-        return (value or b"").decode()
+        store = app.state_store.open("debounced tasks")
+        (value,) = store.get_many([_CALL_KEY + task_id])
+        if value:
+            return value.decode()
+        later = _later_call(store, task_id) if has_run else None
+        return "" if later is None else later.task_id
     return ""

@@ -224,6 +224,7 @@ class Runnable(WorkflowTask, Protocol):
     durable: bool
     atomic: bool
     rate_limit: str | float | None
+    debounce: Any
 
     @property
     def own_hooks(self) -> frozenset[str]:
@@ -246,6 +247,10 @@ class Runnable(WorkflowTask, Protocol):
 
     def open_state_store(self, needed_by: str) -> AtomicKvStore:
         """Return the app's state store. Raises ImproperlyConfigured, naming `needed_by`, if there is none."""
+        ...
+
+    def is_superseded(self, fields: RequestFields) -> bool:
+        """Return whether a debounced call that has run before must give way to a later one. Asks the state store."""
         ...
 
     def open_journal(self, fields: RequestFields, job: DurableJob) -> DurableControl | JobResult | Duplicate | None:

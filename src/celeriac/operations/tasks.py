@@ -183,7 +183,7 @@ class TaskOperations:
         if reason.message is not None:
             return reason
         state = state or self._final_state(task_id)  # it may have finished during the search
-        if state == REVOKED and (later := successor_of(self._connections.app, task_id)):
+        if state == REVOKED and (later := successor_of(self._connections.app, task_id, has_run=True)):
             return Reason("finished", f"it is not waiting: it was superseded by the later call {later} (debounce)")
         if state is not None:
             return Reason("finished", f"it is not waiting: it has finished with the state {state}")

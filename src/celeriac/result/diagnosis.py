@@ -404,7 +404,7 @@ class Explainer:
         task = self._app.tasks.get(message.task)
         if task is not None and task.policy.debounce is None:
             return None
-        return successor_of(self._app, message.id)
+        return successor_of(self._app, message.id, has_run=bool(_retry_note(message)))
 
     def _lane_of(self, queue: str, message: Message) -> Lane | None:
         lanes = self._broker.lanes

@@ -161,21 +161,41 @@ def test_a_call_just_before_debounce_max_begins_another_burst(app, sandbox):
     assert runs == [(8, 1), (12.9, 2)]
 
 
-def test_a_call_during_a_run_gives_another_run_and_leaves_its_retry(app, sandbox):
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize(
+    ("later_call", "retried_doc", "expected"),
+    [
+        ("during the run", 7, [1, 2]),
+        ("during the countdown", 7, [1, 2]),
+        ("for another key", 7, [1, 2, 1]),
+        ("during the countdown", 8, [1, 2, 1]),
+        ("none", 7, [1, 1]),
+    ],
+)
+def test_a_later_equal_call_supersedes_a_retry(app, sandbox, is_async, later_call, retried_doc, expected):
     seen = []
 
-    @app.task(bind=True, debounce=5, debounce_by=())
-    def sync(self, revision):
+    def sync(self, doc, revision):
         seen.append(revision)
         if seen == [1]:
-            sync.delay(2)
-            raise self.retry(countdown=1)
+            if later_call == "during the run":
+                self.delay(7, 2)
+            raise self.retry((retried_doc, 1), countdown=60)
 
-    sync.delay(1)
-    sandbox.advance(6)
-    assert seen == [1, 1]
-    sandbox.advance(4)
-    assert seen == [1, 1, 2]
+    async def sync_later(self, doc, revision):
+        sync(self, doc, revision)
+
+    task = app.task(bind=True, debounce=5, debounce_by="doc")(sync_later if is_async else sync)
+    first = task.delay(7, 1)
+    sandbox.advance(30)
+    if later_call in {"during the countdown", "for another key"}:
+        task.delay(9 if later_call == "for another key" else 7, 2)
+    sandbox.advance(60)
+    assert seen == expected
+    if expected[-1] == 2:
+        with pytest.raises(TaskRevokedError, match="superseded by a later call"):
+            first.get()
+        assert "superseded by the later call" in app.operations.tasks.why(first.id).text
 
 
 class OwnSending(Task):

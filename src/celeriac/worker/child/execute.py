@@ -80,6 +80,8 @@ from celeriac.worker.child.ticks import TICK_BYTES, TickGuard
 _UNAVAILABLE_DELAY_S = 5.0
 """The delay before a message is redelivered when the blob store or result store is unavailable."""
 
+_SUPERSEDED = FinalState(states.REVOKED, "TaskRevokedError", ("superseded by a later call",))
+
 _HANDED_OVER = frozenset({states.IGNORED, states.SUSPENDED})
 """The states in which other messages may carry the task on."""
 
@@ -153,8 +155,9 @@ async def perform_async(
     def begin(message: Message) -> OutcomeBuilder | JobResult:
         return _begin(tasks, message, slot, history, final_state=None)
 
-    # Read and write blobs and journals on a thread, so that other tasks on the loop are not blocked.
-    may_block = message.content_type == BLOB or getattr(tasks.get(message.task), "durable", False)
+    # Use the blob store and the state store on a thread, so that other tasks on the loop are not blocked.
+    task = tasks.get(message.task)
+    may_block = message.content_type == BLOB or (task is not None and (task.durable or task.debounce is not None))
     builder = await run_in_thread(begin, message) if may_block else begin(message)
     if isinstance(builder, JobResult):
         return builder
@@ -359,6 +362,8 @@ def _prepare_run(
         if isinstance(known, JobResult):
             return known
         final_state = known
+    if policy.debounce is not None and final_state is None and _is_superseded(builder, history):
+        final_state = _SUPERSEDED
     sends_signals = policy.batch is None or policy.batch.sends_signals
     if sends_signals and any(map(get_receivers, RUN_SIGNALS)):
         builder.signals = RunSignals(builder.run, fields)
@@ -370,6 +375,14 @@ def _prepare_run(
         return _run_failure_path(builder, final_state)
     _report_start(builder, history)
     return builder
+
+
+def _is_superseded(builder: OutcomeBuilder, history: int) -> bool:
+    """Return whether a retry or a repeated run of a debounced call would undo the work of a later call."""
+    policy = builder.policy
+    if policy.is_durable or (policy.is_atomic and history):  # it has to go on from what it has recorded
+        return False
+    return bool(builder.fields.retries or history) and builder.run.task.is_superseded(builder.fields)
 
 
 def _report_start(builder: OutcomeBuilder, history: int) -> None:
