@@ -49,8 +49,8 @@ _CALLED = "not selected, but retried too, because a selected durable task has ca
 _EXPIRED = "not retried, because the sender's `expires` has passed and a worker would discard the task"
 _REVOKED = "not retried, because it was revoked and a worker would discard it; send the task again instead"
 
+_ALL_GROUPS = "*"
 _UNGROUPED = "~"
-"""Sorts after the id of every group."""
 _UNGROUPED_STEPS = 8
 
 _CHORDS_MAX = 10_000
@@ -69,7 +69,7 @@ _Chords = dict[str, tuple[int, int]]
 class _Position(Struct, frozen=True, array_like=True):
     until_at: float
     group: str = ""
-    """The group being read. Groups are read in the order of their ids."""
+    """The id of the only group that can match, or `_ALL_GROUPS`; later `_UNGROUPED`. Empty before the first step."""
     offset: int | None = None
     """The cursor within that group, or the index of the next id."""
     chords: _Chords | None = {}
@@ -83,7 +83,8 @@ class LetterAction(BulkAction):
         self._connections = connections
         self._tasks = tasks
         self._query = LetterQuery(connections, selection) if isinstance(selection, DeadLetterFilter) else None
-        self._ids = [] if isinstance(selection, DeadLetterFilter) else distinct_ids(selection)
+        self._ids = [] if isinstance(selection, DeadLetterFilter) else sorted(distinct_ids(selection))
+        """Sorted, because the ids that Celeriac generates then are in sending order."""
 
     def start(self) -> str:
         """Return the cursor of the first step. It covers every failure that `get` has already raised."""
@@ -118,19 +119,20 @@ class LetterAction(BulkAction):
 
     def _next_matching(self, query: LetterQuery, at: _Position) -> tuple[Sequence[DeadLetter], _Position | None]:
         store = self._connections.broker().failures
-        names = [] if store is None else sorted(group.id for group in query.groups(store) if group.id >= at.group)
-        if store is None or not names:
+        groups = [] if store is None or at.group == _UNGROUPED else query.groups(store)
+        if store is None or not groups:
             return _next_ungrouped(query, at)
+        # Not group by group, because the failures of an ordered lane have to return to it in their order.
+        name = at.group or (groups[0].id if len(groups) == 1 else _ALL_GROUPS)
         page = store.page(
-            names[0],
+            None if name == _ALL_GROUPS else name,
             limit=STEP_SIZE,
-            since_at=query.since_at,
-            until_at=min(at.until_at, query.until_at),
-            cursor=at.offset if names[0] == at.group else None,
+            since_at=max(query.since_at, min(group.first_at for group in groups)),
+            until_at=min(at.until_at, query.until_at, max(group.last_at for group in groups)),
+            cursor=at.offset,
             oldest_first=True,
         )
-        # The name with a space appended is the first text that sorts after it.
-        following = _Position(at.until_at, names[0] if page.cursor is not None else f"{names[0]} ", page.cursor)
+        following = _Position(at.until_at, _UNGROUPED if page.cursor is None else name, page.cursor)
         return [letter for letter in page.letters if query.matches(letter)], following
 
     def _next_named(self, at: _Position) -> tuple[Sequence[DeadLetter], _Position | None, dict[str, str]]:
@@ -221,7 +223,7 @@ class RetryLetters(LetterAction):
     def _retry(self, letters: Sequence[DeadLetter], until_at: float, warnings: Counter[str], chords: _Chords) -> int:
         with _exclusively(self._connections) as renew:
             # Another operator may have retried some of them since they were read, and they may have ended again.
-            letters = find_letters(self._connections, _ids_of(letters))
+            letters = find_letters(self._connections, _ids_of(letters))[::-1]  # the oldest first
             newer = {letter.message.id for letter in letters if letter.buried_at > until_at}
             letters = [letter for letter in letters if letter.message.id not in newer]
             self._before_requeue(letters)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 from collections.abc import Iterator
 from contextlib import closing
@@ -11,8 +12,8 @@ import pytest
 from celeriac import Celeriac
 from celeriac.cli import main
 from celeriac.console import console_app
-from celeriac.model.message import Bury, Release, Settlement
-from celeriac.operations import InvalidArgument, WaitingFilter
+from celeriac.model.message import Ack, Bury, ErrorSummary, Release, Settlement
+from celeriac.operations import FailureFilter, InvalidArgument, WaitingFilter
 from celeriac.operations.bulk import STEP_SIZE
 from support.console import serving
 from support.deploy import url_of
@@ -165,3 +166,21 @@ def test_a_flattened_queue_has_the_same_tasks_and_no_lanes(app):
     assert len(taken) == 605
     for ids in (plain, synced, posts):
         assert [message.id for message in taken if message.id in ids] == ids
+
+
+@pytest.mark.parametrize("by_ids", [False, True])
+def test_the_failures_of_a_key_are_retried_in_sending_order_whatever_their_errors(app, broker, by_ids):
+    ids = send(app, "post", "acme", 3)
+    with app.batch():
+        others = [app.tasks["post"].delay(number).id for number in range(STEP_SIZE)]
+    ids += send(app, "post", "acme", 3)
+    errors = itertools.cycle([ErrorSummary("TimeoutError", ""), ErrorSummary("OSError", ""), ErrorSummary("A", "")])
+    while held := broker.take(["celery"], 1000, 0):
+        broker.settle([Settlement(each.receipt, Bury("", failed=True, error=next(errors))) for each in held])
+    selection = [*reversed(ids[3:]), *others, *ids[:3]] if by_ids else FailureFilter()
+    assert app.operations.failures.retry(selection).count == STEP_SIZE + 6
+    found = []
+    while held := broker.take(["celery"], 1000, 0):
+        found += [each.message.id for each in held if each.message.id in ids]
+        broker.settle([Settlement(each.receipt, Ack()) for each in held])
+    assert found == ids
