@@ -61,6 +61,11 @@ publishing(
     lambda batch: [replace(m, priority=0 if m.priority is None else m.priority) for m in batch],
 )
 publishing(
+    "IgnoresHigh",
+    "test_messages_with_the_priority_high_keep_their_order_ahead_of_a_backlog",
+    lambda batch: [replace(m, priority=None) for m in batch],
+)
+publishing(
     "CutsBodies",
     "test_an_empty_body_and_a_body_of_a_megabyte_arrive_intact",
     lambda batch: [replace(m, body=m.body[:65536]) for m in batch],
@@ -213,7 +218,7 @@ class PublishesWhatIsReleasedAnew(Broker):
         return super().settle(acks, then_take)
 
 
-@caught_by("test_a_message_without_priority_ranks_first")
+@caught_by("test_a_message_without_priority_ranks_first_after_high")
 class HasThoseWithoutPriorityAtNormal(Broker):
     SUITE = MappingProxyType({"unset_priority": "first"})
 

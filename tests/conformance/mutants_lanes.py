@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from celeriac.adapters.sqlite.lane_views import SqliteLanes
 from celeriac.adapters.sqlite.lanes import LaneTurns
+from celeriac.model.history import Cause
 from celeriac.model.message import Ack, Bury, Release, Settlement
 from conformance.mutants import Admin, Broker, caught_by
 
@@ -22,6 +23,14 @@ class TakesNoTurns(Broker):
         self.execute("update ready set rank=cast(rank as int)")
 
 
+@caught_by("test_lanes_keep_their_turns_while_a_consumer_looks_ahead_and_hands_back")
+class GivesBackNoTurn(Broker):
+    def settle(self, settlements, then_take=None):
+        started = Release(cause=Cause.REQUEUED)
+        changed = [replace(each, verdict=started) if each.verdict == Release() else each for each in settlements]
+        return super().settle(changed, then_take)
+
+
 @caught_by(
     "test_delayed_and_revived_messages_wait_in_their_lane",
     "test_skipped_lanes_are_left_to_other_owners_until_the_set_is_replaced",
@@ -29,7 +38,7 @@ class TakesNoTurns(Broker):
 class SkipsNoLane(Broker):
     def __init__(self, url, options):
         super().__init__(url, options)
-        self.lanes = SqliteLanes(self._handle, LaneTurns())
+        self.lanes = SqliteLanes(self._handle, LaneTurns(self._store.main))
 
 
 @caught_by(
@@ -56,6 +65,8 @@ class NeverFreesALane(Broker):
     "test_a_message_that_is_sent_again_with_a_lane_goes_last",
     "test_a_message_with_an_eta_takes_its_place_when_it_is_published",
     "test_deleting_a_dead_letter_does_not_free_its_lane_again",
+    "test_ordered_lanes_go_by_age_among_the_messages_without_a_lane",
+    "test_any_number_of_ordered_lanes_take_one_turn_together",
 )
 class OrdersNoLane(Broker):
     def publish(self, messages):

@@ -53,6 +53,8 @@ _SQL_SETTINGS = (
 _CONSUL_SCHEMES = ("consul", "consul+http", "consul+https")
 _COUCHDB_SCHEMES = ("couchdb", "couchdb+http", "couchdb+https")
 
+_LANE_SETTINGS = ("task_default_priority",)
+
 BROKERS: tuple[Adapter, ...] = (
     Adapter(
         "amqp",
@@ -67,10 +69,10 @@ BROKERS: tuple[Adapter, ...] = (
     ),
     Adapter("consul", _CONSUL_SCHEMES, "consul.broker:ConsulBroker", "consul", needs_state=True),
     Adapter("couchdb", _COUCHDB_SCHEMES, "couchdb.broker:CouchBroker", "couchdb", needs_state=True),
-    Adapter("django", ("django",), "sql.django:DjangoBroker", "django,sqlalchemy", keeps_results=True),
+    Adapter("django", ("django",), "sql.django:DjangoBroker", "django,sqlalchemy", _LANE_SETTINGS, keeps_results=True),
     Adapter("filesystem", ("filesystem",), "filesystem.broker:FileBroker", needs_state=True),
     Adapter("ironmq", ("ironmq",), "ironmq:IronMqBroker", "ironmq", needs_state=True),
-    Adapter("memory", ("memory",), "memory.broker:MemoryBroker", keeps_results=True),
+    Adapter("memory", ("memory",), "memory.broker:MemoryBroker", settings=_LANE_SETTINGS, keeps_results=True),
     Adapter("mongodb", ("mongodb", "mongodb+srv"), "mongodb.broker:MongoBroker", "mongodb", needs_state=True),
     Adapter("pyro", ("pyro",), "remote.pyro:PyroBroker", "pyro", keeps_results=True),
     Adapter("qpid", ("qpid",), "qpid:QpidBroker", "qpid", several_urls=True, needs_state=True),
@@ -79,13 +81,14 @@ BROKERS: tuple[Adapter, ...] = (
         REDIS_SCHEMES,
         "redis.broker:RedisBroker",
         "redis",
+        _LANE_SETTINGS,
         keeps_results=True,
         several_urls=True,
         exchanges=True,
     ),
     Adapter("slmq", ("slmq",), "slmq:SlmqBroker", "slmq", needs_state=True),
-    Adapter("sql", SQL_SCHEMES, "sql.broker:SqlBroker", "sqlalchemy", keeps_results=True),
-    Adapter("sqlite", ("sqlite",), "sqlite.broker:SqliteBroker", keeps_results=True),
+    Adapter("sql", SQL_SCHEMES, "sql.broker:SqlBroker", "sqlalchemy", _LANE_SETTINGS, keeps_results=True),
+    Adapter("sqlite", ("sqlite",), "sqlite.broker:SqliteBroker", settings=_LANE_SETTINGS, keeps_results=True),
     Adapter("sqs", ("sqs",), "sqs:SqsBroker", "sqs", needs_state=True, lease_s=30.0),
     Adapter("stomp", ("stomp", "stomp+ssl"), "stomp:StompBroker", "stomp", several_urls=True, needs_state=True),
     Adapter("zeromq", _ZEROMQ_SCHEMES, "remote.zeromq:ZeromqBroker", "zeromq", keeps_results=True),

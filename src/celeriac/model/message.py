@@ -25,7 +25,7 @@ Priority = Union[int, PriorityName, None]
 """A number from 0 to 9, a name, or None.
 
 On the memory and SQLite brokers, larger numbers go first and None equals ``normal``. On Redis, as in Celery, smaller
-numbers go first and None equals ``high``.
+numbers go first and None equals 0; ``high`` goes before all numbers.
 """
 
 LANE_CHARS_MAX = 100
@@ -160,6 +160,11 @@ class Release(Struct, frozen=True, gc=False, tag="release", array_like=True):
     def interruption(self) -> Cause:
         """What the broker adds to the history of the message; `Cause.NONE` if the task was not started."""
         return self.cause or (Cause.PROCESS_DIED if self.crashed else Cause.NONE)
+
+    @property
+    def keeps_turn(self) -> bool:
+        """Whether the message is handed back unstarted, so that its lane has not had its turn."""
+        return self.after_s <= 0 and not self.interruption
 
 
 class ErrorSummary(Struct, frozen=True, gc=False, array_like=True):

@@ -329,10 +329,12 @@ class Flatten(_WaitingAction):
     """Takes tasks out of their lanes."""
 
     def _rewrite(self, message: Message, warnings: Counter[str]) -> Message | Literal["keep"]:
-        if not message.lane:
+        is_high = message.priority == "high"  # workers keep such messages with the lanes
+        if not (message.lane or is_high):
             return "keep"
         warnings.update([_UNORDERED] if message.ordered else ())
-        return replace(message, lane="", ordered=False, exchange="", routing_key="")
+        priority = 0 if is_high else message.priority
+        return replace(message, lane="", ordered=False, priority=priority, exchange="", routing_key="")
 
 
 class Delete(_WaitingAction):

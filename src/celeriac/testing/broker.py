@@ -10,7 +10,7 @@ from typing import NamedTuple
 from celeriac.adapters.memory.broker import MemoryBroker
 from celeriac.adapters.sqlite.bus import SqliteBus
 from celeriac.adapters.sqlite.store import StoreHandle
-from celeriac.model.message import Claim, Message, Settlement, SettleResult
+from celeriac.model.message import Claim, Message, Priority, Settlement, SettleResult
 
 LEASE_S = 1e12
 """Effectively infinite, so that advancing the clock never expires a lease."""
@@ -40,8 +40,8 @@ class _SandboxBus(SqliteBus):
 class SandboxBroker(MemoryBroker):
     """A memory broker that calls `hooks`, and whose leases and dead letters never expire."""
 
-    def __init__(self, url: str, hooks: BrokerHooks) -> None:
-        super().__init__(url, {"lease_s": LEASE_S, "dead_expires_s": inf})
+    def __init__(self, url: str, hooks: BrokerHooks, default_priority: Priority) -> None:
+        super().__init__(url, {"lease_s": LEASE_S, "dead_expires_s": inf, "task_default_priority": default_priority})
         self._hooks = hooks
         self.bus = _SandboxBus(self._handle, hooks)
 

@@ -123,7 +123,7 @@ class Sandbox:
         app = self.app
 
         def make_broker(*_args: object, **_kwargs: object) -> SandboxBroker:
-            return SandboxBroker(self._url, self._hooks)
+            return SandboxBroker(self._url, self._hooks, app.conf["task_default_priority"])
 
         def make_backend(*_args: object) -> SandboxBackend:
             return SandboxBackend(self._url, self)
@@ -457,7 +457,7 @@ class Sandbox:
 
     def _worker_broker(self) -> SandboxBroker:
         if self._broker is None:
-            self._broker = SandboxBroker(self._url, self._hooks)
+            self._broker = SandboxBroker(self._url, self._hooks, self.app.conf["task_default_priority"])
             self._broker.open()
         return self._broker
 

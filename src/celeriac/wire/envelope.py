@@ -55,6 +55,8 @@ _NUMBER_OF = {"high": 0, "normal": 5, "low": 9}
 _TEMPLATES_MAX = 1000
 """Maximum number of cached envelope templates; a process normally needs few."""
 PRIORITY_MAX = 9
+NO_LANE_TEXT = rb"\/"
+"""Stands for no lane in an entry. It is valid in a JSON string, and `lane_text` never returns it."""
 _DIGEST_CHARS = 24
 _QUOTE = ord('"')
 _TAG = b'"delivery_tag": "'
@@ -64,7 +66,7 @@ _RESTORED = after(0, Cause.REDELIVERED)
 
 _encode = msgspec.json.Encoder().encode
 _is_lane = re.compile(f"[!-~]{{1,{LANE_CHARS_MAX}}}").fullmatch
-_lane_entry = re.compile(rb'\{"celeriac": \[[^]"]*\], "celeriac_lane": "([!-~]+) ([fo])\d [0-9a-fA-F]{16}"').match
+_lane_entry = re.compile(rb'\{"celeriac": \[[^]"]*\], "celeriac_lane": "([!-~]+) ([fo])[\d+] [0-9a-fA-F]{16}"').match
 
 
 class Envelope(NamedTuple):
@@ -380,7 +382,7 @@ def _split_body(raw: bytes) -> tuple[_StrictEnvelope, memoryview | None]:
 def _in_lane(message: Message, raw: bytes) -> Message:
     """Return the message with the lane of its envelope, if that has an entry where the scripts look for it."""
     found = _lane_entry(raw)
-    if found is None:
+    if found is None or found[1] == NO_LANE_TEXT:
         return message
     name, kind = found.group(1, 2)
     return replace(message, lane=lane_name(name), ordered=kind == b"o")

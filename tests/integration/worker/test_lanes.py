@@ -20,8 +20,20 @@ STORES = ["sqlite", "redis", "postgres"]
 MAINLY_REDIS = ["redis", pytest.param("sqlite", marks=proof), pytest.param("postgres", marks=proof)]
 
 
+@pytest.fixture(params=["two pools", pytest.param("one pool", marks=proof)])
+def pools(request, monkeypatch):
+    """Decide whether the app has coroutine tasks, for which its workers have a second pool."""
+    monkeypatch.setenv("LANE_POOLS", request.param)
+
+
+@pytest.fixture(params=[None, "low"])
+def default_priority(request, monkeypatch):
+    if request.param:
+        monkeypatch.setenv("LANE_PRIORITY", request.param)
+
+
 @pytest.fixture
-def cluster(tmp_path, monkeypatch, request):
+def cluster(tmp_path, monkeypatch, request, pools):
     """The tasks of `lane_jobs` on a store, and a function that starts a worker for them."""
     store = request.param
     url = f"sqlite:///{tmp_path}/celeriac.db" if store == "sqlite" else request.getfixturevalue(f"{store}_url")
@@ -125,6 +137,41 @@ def test_a_backlog_delays_no_other_tenant_and_a_deleted_one_leaves_no_delay(clus
     assert lines(tmp_path / "mail").count("flood") < 1000
 
 
+@pytest.mark.parametrize("cluster", STORES, indirect=True)
+def test_urgent_tasks_go_first_and_ordered_ones_by_age_among_the_others(default_priority, cluster, tmp_path):
+    jobs, start = cluster
+    expected = ["urgent", "also urgent"]
+    for n in range(20):
+        jobs.record.delay(f"plain {n}")
+        last = jobs.record.apply_async([f"ordered {n}"], order_key=n % 7)
+        expected += [f"plain {n}", f"ordered {n}"]
+    for text in expected[:2]:
+        jobs.record.apply_async([text], priority="high")
+    start("-c", "1", "--prefetch-multiplier", "1")
+    last.get(WAIT_S)
+    found = lines(tmp_path / "record")
+    assert found[:16] == expected[:16]
+    # A later message of a lane is claimed only after its predecessor has ended.
+    assert [text for text in found if "plain" in text] == expected[2::2]
+    assert found.index("plain 10") < found.index("ordered 10")
+
+
+@pytest.mark.parametrize("cluster", MAINLY_REDIS, indirect=True)
+@pytest.mark.parametrize("pools", ["two pools"], indirect=True)
+def test_tenants_keep_their_turns_while_the_worker_looks_for_coroutines(cluster, tmp_path):
+    jobs, start = cluster
+    with jobs.app.batch():
+        for tenant in ["a", "b"] * 600:
+            jobs.export.delay(tenant, "open")
+    start("-c", "1")
+    small = [jobs.export.delay(tenant) for tenant in "cde"]
+    assert jobs.greet.delay("c").get(WAIT_S) == "c"
+    (tmp_path / "open").touch()
+    for result in small:
+        result.get(WAIT_S)
+    assert set(lines(tmp_path / "export")[:7]) == set("abcde")
+
+
 @pytest.mark.parametrize("cluster", ["sqlite"], indirect=True)
 def test_a_migration_keeps_the_order(cluster, tmp_path, redis_url):
     jobs, _ = cluster
@@ -137,7 +184,7 @@ def test_a_migration_keeps_the_order(cluster, tmp_path, redis_url):
         assert [(one.id, one.ordered) for one in found] == [(each, True) for each in ids]
 
 
-def test_a_worker_refuses_to_start_on_a_broker_that_cannot_keep_an_order(tmp_path):
+def test_a_worker_refuses_to_start_on_a_broker_that_cannot_keep_an_order(tmp_path, pools):
     shutil.copy(APPS / "lane_jobs.py", tmp_path)
     addresses = {"CELERY_BROKER_URL": "amqp://127.0.0.1:1", "CELERY_RESULT_BACKEND": f"sqlite:///{tmp_path}/db"}
     worker = Worker(tmp_path, "-c", "1", app="lane_jobs", environment=addresses)

@@ -1,12 +1,14 @@
 """Tasks with lanes. The addresses come from the environment."""
 
 import asyncio
+import os
 import time
 from pathlib import Path
 
 from celeriac import Celeriac
 
 app = Celeriac("lane_jobs")
+app.conf.task_default_priority = os.environ.get("LANE_PRIORITY")
 
 
 def note(name, text):
@@ -26,11 +28,21 @@ def post(account, n, gate="."):
     note(account, f"-{n}")
 
 
-@app.task(ordered_by="account")
 async def post_later(account, n):
     note(account, f"+{n}")
     await asyncio.sleep(0.002)
     note(account, f"-{n}")
+
+
+async def greet(tenant):
+    return tenant
+
+
+if os.environ["LANE_POOLS"] == "two pools":
+    post_later = app.task(ordered_by="account")(post_later)
+    greet = app.task(greet)
+else:
+    post_later = post
 
 
 @app.task(ordered_by="account", autoretry_for=(OSError,), retry_backoff=1, retry_backoff_max=1, max_retries=None)
@@ -54,8 +66,14 @@ def plain():
 
 
 @app.task(fair_by="tenant")
-def export(tenant):
+def export(tenant, gate="."):
     note("export", tenant)
+    wait_for(gate)
+
+
+@app.task
+def record(text):
+    note("record", text)
 
 
 @app.task(max_concurrency=1, limit_by="tenant")

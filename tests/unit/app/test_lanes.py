@@ -169,7 +169,8 @@ def test_a_program_without_the_task_names_the_parameter(app, stranger):
     app.task(name="post", ordered_by=("account", "amount"))(echo).delay(7, 1)
     stranger.send_task("post", [7, 1], order_key={"amount": 1, "account": 7})
     stranger.send_task("post", [7, 1], fair_key={"amount": 1, "account": 7})
-    own, named, fair = (one.message for one in app.producer.broker().admin.peek("celery", 3, "ready"))
+    waiting = [one.message for one in app.producer.broker().admin.peek("celery", 3, "ready")]
+    own, named, fair = sorted(waiting, key=lambda message: message.id)
     assert own.lane == named.lane != fair.lane
     assert (named.ordered, fair.ordered) == (True, False)
 

@@ -52,6 +52,7 @@ class BrokerCostTests(BrokerTestBase, CostTestBase):
     def test_delayed_messages_and_priorities_cost_no_round_trip_more(self) -> None:
         if self.facts.delays:
             self.publish("warm", eta_at=time.time() + NEVER_S)
+        self.publish("warm-high", priority="high")
         probe = self.probe()
         batch = [self.message(f"m{number}", priority="high" if number % 2 else None) for number in range(_MANY)]
         if self.facts.delays:

@@ -196,6 +196,16 @@ class BrokerDeliveryTests(BrokerTestBase):
         self.publish("normal", priority="normal")
         assert self.order(3) == ["high", "normal", "low"]
 
+    def test_messages_with_the_priority_high_keep_their_order_ahead_of_a_backlog(self) -> None:
+        self.needs(self.facts.priorities >= 3 and self.facts.ordered, "keeps no order of priorities")
+        self.publish("p0", "p1", "p2")
+        (held,) = self.take_all(1, limit=1)
+        self.publish("h0", "h1", priority="high")
+        self.publish("h2", priority="high")
+        self.settle(held.receipt, Release())
+        self.publish("h3", priority="high")
+        assert self.order(4) == ["h0", "h1", "h2", "h3"]
+
     def test_a_message_without_priority_ranks_as_normal(self) -> None:
         self.needs(self.facts.priorities >= 3, "has fewer than three levels of priority")
         self.needs(self.unset_priority == "normal", "ranks messages without a priority differently")
@@ -208,7 +218,7 @@ class BrokerDeliveryTests(BrokerTestBase):
         assert order[3] == "low"
         assert not self.facts.ordered or order == ["high", "none", "normal", "low"]
 
-    def test_a_message_without_priority_ranks_first(self) -> None:
+    def test_a_message_without_priority_ranks_first_after_high(self) -> None:
         self.needs(self.facts.priorities >= 3, "has fewer than three levels of priority")
         self.needs(self.unset_priority == "first", "ranks messages without a priority differently")
         self.publish("normal", priority="normal")
@@ -216,7 +226,7 @@ class BrokerDeliveryTests(BrokerTestBase):
         self.publish("high", priority="high")
         order = self.order(3)
         assert order[2] == "normal"
-        assert not self.facts.ordered or order == ["none", "high", "normal"]
+        assert not self.facts.ordered or order == ["high", "none", "normal"]
 
     def test_a_message_without_priority_ranks_last(self) -> None:
         self.needs(self.facts.priorities >= 3, "has fewer than three levels of priority")

@@ -145,6 +145,33 @@ class BrokerLaneTests(BrokerTestBase):
         got = self.take_all(4)
         assert (ids_of(got), set(_lanes_of(got))) == (_numbered("a", 4), {"a"})
 
+    def test_lanes_keep_their_turns_while_a_consumer_looks_ahead_and_hands_back(self) -> None:
+        self.fair(*(name for lane in "abp" for name in _numbered(lane, 20)), "c0", "c1", "c2")
+        for size in (2, 3, 16):
+            started: list[str] = []
+            for _ in range(4):
+                first, *others = self.take(limit=size)
+                self.broker.settle([Settlement(each.receipt, Release()) for each in others])
+                self.broker.settle([Settlement(each.receipt, Release()) for each in self.take(limit=size)])
+                started.append(first.message.lane)
+            assert sorted(started) == ["", "a", "b", "c"], f"with claims of {size}"
+
+    def test_ordered_lanes_go_by_age_among_the_messages_without_a_lane(self) -> None:
+        for ids in (("p0", "p1", "p2"), ("c0", "a0", "c1", "d0"), ("p3", "p4"), ("b0",), ("p5",)):
+            self.ordered(*ids)
+        expected = ["p0", "p1", "p2", "c0", "a0", "c1", "d0", "p3", "p4", "b0", "p5"]
+        held = self.take(limit=20)
+        assert ids_of(held) == [name for name in expected if name != "c1"]
+        self.broker.settle([Settlement(each.receipt, Release()) for each in held])
+        assert self.order(11) == expected
+
+    def test_any_number_of_ordered_lanes_take_one_turn_together(self) -> None:
+        self.fair(*_numbered("p", 5))
+        self.broker.publish([self.message(name, lane=name, ordered=True) for name in _numbered("o", 200)])
+        self.fair(*_numbered("a", 20))
+        got = self.order(16)
+        assert [name[0] for name in got if name[0] != "a"] == [*"pppppooo"]
+
     def test_delayed_and_revived_messages_wait_in_their_lane(self) -> None:
         self.fair("a0", "a1")
         buried, released = self.only("a0", "a1")

@@ -18,9 +18,14 @@ from celeriac.model.message import Ack, Bury, Delivery, Depth, Message, Receipt,
 
 _NAMES = {"low": 2, "normal": 5, "high": 8}
 """Levels of the named priorities. Only their order matters."""
-_UNSET = {"normal": 5, "first": 8, "last": 0}
+_UNSET = {"normal": 5, "first": 7, "last": 0}
 _TURNS_AHEAD_MAX = 5
 """How often a lane may be served while another one waits. One claim may take this many as its share."""
+
+
+def _turn_of(message: Message) -> str:
+    """Return the name of the turn in which a message is delivered. Ordered lanes have none of their own."""
+    return "" if message.ordered else message.lane
 
 
 @dataclass
@@ -115,9 +120,9 @@ class ReferenceBroker:
             assert self.level(rival) <= self.level(entry), f"{rival.message.id} goes before {name} by priority"
             same_level = self.level(rival) == self.level(entry)
             same_lane = rival.message.lane == entry.message.lane
-            if same_level and not same_lane:
-                rival.passed_over_by.append(entry.message.lane)
-                turns = rival.passed_over_by.count(entry.message.lane)
+            if same_level and _turn_of(rival.message) != _turn_of(entry.message):
+                rival.passed_over_by.append(_turn_of(entry.message))
+                turns = rival.passed_over_by.count(_turn_of(entry.message))
                 assert turns <= _TURNS_AHEAD_MAX, (
                     f"the lane of {name} had {turns} turns while {rival.message.id} waited"
                 )
@@ -208,6 +213,8 @@ class ReferenceBroker:
             entry.just_crashed = verdict.crashed
             entry.crashes += verdict.crashed and self.facts.counts_crashes
             entry.state = "delayed" if verdict.after_s > 0 else "ready"
+            for each in self.entries.values() if verdict.keeps_turn else ():
+                each.passed_over_by.clear()  # its lane goes ahead of them again
 
     def lost(self, receipts: Sequence[Receipt]) -> list[Receipt]:
         """Return the `receipts` that no longer claim a message."""

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from celeriac.model.message import Message
 
+HEADS_COMPARED = 32
+"""How many more ordered lanes than it can take a claim compares by age, in a store that has no index of their ages."""
+
 
 def is_retry_in_lane(settled: Message, follow_up: Message) -> bool:
     """Return whether a follow-up inherits the place of an acknowledged message in its ordered lane."""

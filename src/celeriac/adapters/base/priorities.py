@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 from celeriac.model.errors import BrokerRejected
 from celeriac.model.message import Message, Priority
@@ -25,6 +26,15 @@ def priority_level(priority: Priority) -> int:
     if type(priority) is not int or not 0 <= priority < LEVELS:
         raise BrokerRejected(f"priority={priority!r} is out of range; use {_ALLOWED}")
     return priority
+
+
+def ordered_priority(options: Mapping[str, Any]) -> Priority:
+    """Return the priority at which a consumer with these options serves ordered lanes.
+
+    It is not stored with their messages, because senders with different settings would then split a lane.
+    """
+    priority: Priority = options.get("task_default_priority")
+    return min(int(priority), LEVELS - 1) if isinstance(priority, int) else priority
 
 
 def validate_message(message: Message) -> int:

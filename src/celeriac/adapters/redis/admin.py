@@ -121,7 +121,7 @@ class RedisAdmin(BrokerAdmin):
     def purge(self, queue: str) -> int:
         """Delete the ready and delayed messages of a queue and return their number."""
         keys = self._keys
-        names = [keys.due(queue), *keys.lanes(queue), *keys.lists_of(queue), *keys.turns(queue)]
+        names = [keys.due(queue), *keys.lanes(queue), *keys.lists_of(queue), *keys.turns(queue), keys.high(queue)]
         return int(self._shared.eval(script("purge"), names, [len(keys.steps)]))
 
     def revive(
@@ -204,7 +204,7 @@ class RedisAdmin(BrokerAdmin):
     def _ready(self, queue: str, limit: int) -> list[PeekedMessage]:
         """Return the next `limit` ready messages.
 
-        Within a priority step, delayed messages that are due come first, then the first message of each lane, and then
+        Those with the priority "high" come first. Within any other priority step, delayed messages that are due come first, then the first message of each lane, and then
         the list. The other messages of the lanes come last.
         """
         keys = self._keys
@@ -212,9 +212,12 @@ class RedisAdmin(BrokerAdmin):
         due = list(self._read_due_set(queue, 0, min(limit, self._due_by(queue, now))))
         views: list[PeekedMessage] = []
         firsts: set[bytes] = set()
+        for entry, raw in self._lanes.high(queue, limit):
+            firsts.add(entry)
+            views.append(_view(raw, queue, "ready"))
         for step in keys.steps:
             views += [_view(raw, queue, "ready") for at_step, raw, _ in due if at_step == step]
-            for entry, raw in self._lanes.in_turn(queue, step, limit - len(views)) if len(views) < limit else ():
+            for entry, raw in self._lanes.in_turn(queue, str(step), limit - len(views)) if len(views) < limit else ():
                 firsts.add(entry)
                 views.append(_view(raw, queue, "ready"))
             last = -1

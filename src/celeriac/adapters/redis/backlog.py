@@ -23,8 +23,8 @@ from celeriac.adapters.redis.client.errors import check_replies
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import Argument, Command
-from celeriac.adapters.redis.keys import RedisKeys
-from celeriac.adapters.redis.lanes import RedisLanes, Stored, with_lane
+from celeriac.adapters.redis.keys import HIGH_STEP, RedisKeys
+from celeriac.adapters.redis.lanes import RedisLanes, Stored, has_entry, with_entry
 from celeriac.model.ids import created_at
 from celeriac.model.message import WaitingState
 from celeriac.model.ports.backlog import Backlog, Change, QueueMeasure, ScannedMessage, ScanStep
@@ -177,7 +177,7 @@ class RedisBacklog(Backlog):
                 views = [_view(raw, queue, None, now, "") for raw in self._shared.call("LRANGE", key, -_SLACK, -1)]
             found += [view for view in views if view.state == "ready"][-1:]
         if has_lanes:
-            stored = [each for step in self._keys.steps for each in self._lanes.in_turn(queue, step, 1)]
+            stored = [each for step in self._keys.lane_steps for each in self._lanes.in_turn(queue, step, 1)]
             found += [each.view for each in _lane_entries(queue, stored, now)]
         return found
 
@@ -297,7 +297,7 @@ class RedisBacklog(Backlog):
             old = decode_envelope(entry.raw, queue)
             raw = encode_envelope(replace(new, eta_at=now) if makes_ready else new, tag=secrets.token_hex(16))
             raw = with_counters(raw, old.attempts, old.crashes, old.history)
-            raw = with_lane(raw, new, keys.steps) if new.lane else raw
+            raw = with_entry(raw, new, keys.steps) if has_entry(new) else raw
             step = entry.step if entry.step in keys.steps else keys.steps[0]
             arguments += (entry.stored, raw, new.queue, keys.list_of(new.queue, step), step)
         for target in {new.queue for _, new in chosen if new != "delete"} - {queue}:
@@ -340,9 +340,15 @@ def _view(raw: bytes, queue: str, due_at: float | None, now: float, cursor: str)
 
 def _lane_entries(queue: str, stored: Sequence[Stored], now: float) -> list[_Entry]:
     return [
-        _Entry(entry, raw, int(entry[-18:-17]), _view(raw, queue, None, now, f"lanes,{entry.hex()}"))
+        _Entry(entry, raw, _list_step(entry), _view(raw, queue, None, now, f"lanes,{entry.hex()}"))
         for entry, raw in stored
     ]
+
+
+def _list_step(entry: bytes) -> int:
+    """Return the step of the list to which the message of an entry goes if it leaves its lane."""
+    step = entry[-18:-17].decode()
+    return 0 if step == HIGH_STEP else int(step)
 
 
 def _due_entries(queue: str, reply: Sequence[bytes], now: float) -> list[_Entry]:

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from celeriac.adapters.base.errors import STORE_ERRORS
 from celeriac.adapters.base.options import DEFAULT_DEAD_EXPIRES_S, DEFAULT_LEASE_S
-from celeriac.adapters.base.priorities import rotated
+from celeriac.adapters.base.priorities import ordered_priority, rotated
 from celeriac.adapters.redis.admin import RedisAdmin
 from celeriac.adapters.redis.backlog import RedisBacklog
 from celeriac.adapters.redis.bus import RedisBus
@@ -66,7 +66,8 @@ class RedisBroker(Broker):
     Args:
         url: The broker URL.
         options: Celery's transport options, plus ``lease_s``, ``connect_timeout_s``, ``timeout_s``,
-            ``publish_replicas``, ``blocking_connections``, ``dead_expires_s``, ``result_backend`` (a mapping with the
+            ``publish_replicas``, ``blocking_connections``, ``dead_expires_s``, ``task_default_priority``,
+            ``result_backend`` (a mapping with the
             result backend's ``url`` and ``options``) and ``entities`` (a function that returns the app's queues and
             exchanges).
 
@@ -112,7 +113,13 @@ class RedisBroker(Broker):
         self.lanes = RedisLanes(shared, keys)
         self._publisher = RedisPublisher(shared, keys, self.topology, self._replicas)
         result_db = address.db if layout is None else layout.db
-        scripts = LeaseScripts(keys, broker_db=address.db, result_db=result_db, is_cluster=address.is_cluster)
+        scripts = LeaseScripts(
+            keys,
+            broker_db=address.db,
+            result_db=result_db,
+            is_cluster=address.is_cluster,
+            ordered_priority=ordered_priority(options),
+        )
         self._claims = RedisClaims(
             shared, keys, scripts, publisher=self._publisher, lanes=self.lanes, layout=layout, replicas=self._replicas
         )

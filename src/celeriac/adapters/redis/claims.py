@@ -19,7 +19,7 @@ from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import Command
 from celeriac.adapters.redis.dead_letters import index_arguments
 from celeriac.adapters.redis.keys import RedisKeys, claim_tag, key_in_tag
-from celeriac.adapters.redis.lanes import RedisLanes, stored_names
+from celeriac.adapters.redis.lanes import RedisLanes, has_entry, stored_names
 from celeriac.adapters.redis.publish import RedisPublisher
 from celeriac.adapters.redis.replicas import await_replicas
 from celeriac.adapters.redis.results import RecordLayout
@@ -34,6 +34,7 @@ from celeriac.adapters.redis.step import (
     ClaimDemand,
     DelayVerdict,
     HeldClaim,
+    HighFollowUp,
     Inbox,
     LaneFollowUp,
     LeaseScripts,
@@ -415,6 +416,7 @@ class RedisClaims:
                 crashes=claim.crashes,
                 history=claim.history,
                 place=claim.place,
+                keeps_turn=True,
             )
             batch.verdicts.append(release)
         not_due = dict(self._not_due)  # other threads may add to it
@@ -440,6 +442,7 @@ class RedisClaims:
                 crashes=claim.crashes + verdict.crashed,
                 history=after(claim.history, verdict.interruption),
                 place=claim.place,
+                keeps_turn=verdict.keeps_turn,
             )
         assert isinstance(verdict, Bury)
         return BuryVerdict(
@@ -485,8 +488,10 @@ class RedisClaims:
         for message in messages:
             batch.queues.add(message.queue)
             list_key, envelope = self._publisher.encode(message)
-            if not message.lane:
+            if not has_entry(message):
                 batch.follow_ups += (position, list_key, envelope)
+            elif not message.lane:
+                batch.verdicts.append(HighFollowUp(position, message.queue, envelope=_as_text(envelope)))
             elif ordered is not None and is_retry_in_lane(ordered, message):
                 batch.verdicts.append(OrderedAckVerdict(position, message.queue, retry=_as_text(envelope)))
                 ordered = None

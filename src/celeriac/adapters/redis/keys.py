@@ -15,6 +15,7 @@ broker.
   - ``inbox:<step>:<queue>``: exists for each inbox.
   - ``running``: the keys of the running claims.
   - ``claimed_at``: the time of the last claim.
+  - ``alternations``: how often a message of unknown age was compared with an ordered one.
 
 - ``inbox:<owner>:<step>:<queue>`` (list): messages that a blocked connection has received but not yet claimed.
 - ``due:<queue>`` (zset): ``<16 hex digits> <step> <envelope>`` -> due time. The digits keep ties in order.
@@ -50,6 +51,8 @@ from celeriac.adapters.redis.client.transport import Command
 
 DEFAULT_SEP = "\x06\x16"
 DEFAULT_STEPS = (0, 3, 6, 9)
+HIGH_STEP = "+"
+"""The step of the priority "high" in lanes, which sorts before the digits of the others."""
 BINDINGS_TTL_MS = 3_600_000
 """How long Celery keeps the bindings of an exchange that is no longer declared."""
 _OURS = "celeriac:1:"
@@ -87,6 +90,8 @@ class RedisKeys:
         self.prefix = prefix
         self.sep = sep
         self.steps = tuple(steps)
+        self.lane_steps = (HIGH_STEP, *map(str, steps))
+        """The steps as they stand in the entries of lanes, in delivery order."""
         self.unacked, self.unacked_index, self.unacked_mutex = (prefix + name for name in unacked)
         own_prefix = prefix + _OURS
         self.own_prefix = own_prefix
@@ -171,7 +176,11 @@ class RedisKeys:
 
     def turns(self, queue: str) -> tuple[str, ...]:
         """Return the keys of the turns of a queue's lanes, for all priority steps."""
-        return tuple(f"{self.own_prefix}turns:{step}:{queue}" for step in self.steps)
+        return tuple(f"{self.own_prefix}turns:{step}:{queue}" for step in self.lane_steps)
+
+    def high(self, queue: str) -> str:
+        """Return the key that exists while messages with the priority "high" may be at the front of a queue's list."""
+        return f"{self.own_prefix}high:{queue}"
 
     def even_when_full(self, command: str, key: str, *args: str | bytes | int) -> Command:
         """Return a form of a small write command that a server at ``maxmemory`` accepts."""

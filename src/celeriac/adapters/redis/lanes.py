@@ -10,12 +10,12 @@ from celeriac.adapters.redis.client.errors import check_replies
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import Command
-from celeriac.adapters.redis.keys import RedisKeys
+from celeriac.adapters.redis.keys import HIGH_STEP, RedisKeys
 from celeriac.model.errors import BrokerRejected
-from celeriac.model.message import Message, MessageState, PeekedMessage
+from celeriac.model.message import Message, MessageState, PeekedMessage, Priority
 from celeriac.model.ports.lanes import Lane, Lanes
 from celeriac.runtime.batches import batched
-from celeriac.wire.envelope import decode_envelope, lane_name, lane_text, priority_step, with_lane_entry
+from celeriac.wire.envelope import NO_LANE_TEXT, decode_envelope, lane_name, lane_text, priority_step, with_lane_entry
 
 _CHUNK = 500
 _STATES: dict[bytes, MessageState] = {
@@ -29,10 +29,25 @@ Stored = tuple[bytes, bytes]
 """The entry and the envelope of a ready message."""
 
 
-def with_lane(envelope: bytes, message: Message, steps: Sequence[int]) -> bytes:
-    """Return the envelope of a message that has a lane with its entry. Raises `BrokerRejected`."""
-    kind, step = (b"o", steps[0]) if message.ordered else (b"f", priority_step(message.priority, steps))
-    return with_lane_entry(envelope, b"%b %b%d %016x" % (lane_text(message.lane), kind, step, 0))
+def has_entry(message: Message) -> bool:
+    """Return whether the envelope of a message has an entry. No list comes before the first, so "high" needs one too."""
+    return bool(message.lane) or message.priority == "high"
+
+
+def lane_step(priority: Priority, steps: Sequence[int]) -> str:
+    """Return the step of a priority as it stands in entries. Raises `BrokerRejected`."""
+    return HIGH_STEP if priority == "high" else str(priority_step(priority, steps))
+
+
+def with_entry(envelope: bytes, message: Message, steps: Sequence[int]) -> bytes:
+    """Return the envelope of a message that `has_entry` with that entry. Raises `BrokerRejected`."""
+    if not message.lane:
+        lane = b"%b f%b" % (NO_LANE_TEXT, HIGH_STEP.encode())
+    elif message.ordered:
+        lane = b"%b o%d" % (lane_text(message.lane), steps[0])
+    else:
+        lane = b"%b f%b" % (lane_text(message.lane), lane_step(message.priority, steps).encode())
+    return with_lane_entry(envelope, b"%b %016x" % (lane, 0))
 
 
 def stored_names(names: Iterable[str]) -> list[str]:
@@ -78,12 +93,18 @@ class RedisLanes(Lanes):
         )
         return self._fetch(queue, entries), entries[-1] if entries and len(entries) == limit else None
 
-    def in_turn(self, queue: str, step: int, limit: int) -> list[Stored]:
+    def in_turn(self, queue: str, step: str, limit: int) -> list[Stored]:
         """Return the first message of each of the next `limit` lanes of a priority step."""
-        turns = self._shared.call("ZRANGE", self._keys.turns(queue)[self._keys.steps.index(step)], 0, limit)
+        turns = self._shared.call("ZRANGE", self._keys.turns(queue)[self._keys.lane_steps.index(step)], 0, limit)
         index = self._keys.lanes(queue).entries
-        starts = [b"%b%d" % (turn, step) for turn in turns if turn][:limit]
+        starts = [turn + step.encode() for turn in turns if turn][:limit]
         return self._found(queue, [("ZRANGEBYLEX", index, b"[" + at, b"(%b!" % at, "LIMIT", 0, 1) for at in starts])
+
+    def high(self, queue: str, limit: int) -> list[Stored]:
+        """Return the next messages with the priority "high": those without a lane, and the first of each lane."""
+        start = NO_LANE_TEXT + b" "
+        read = ("ZRANGEBYLEX", self._keys.lanes(queue).entries, b"[" + start, b"(%b~" % start, "LIMIT", 0, limit)
+        return list(dict([*self._found(queue, [read]), *self.in_turn(queue, HIGH_STEP, limit)]).items())
 
     def at_ranks(self, queue: str, ranks: Iterable[int]) -> list[Stored]:
         """Return the ready messages among the entries at these ranks."""

@@ -18,7 +18,7 @@ from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import Command, pack
 from celeriac.adapters.redis.exchanges import RedisExchanges
 from celeriac.adapters.redis.keys import RedisKeys
-from celeriac.adapters.redis.lanes import with_lane
+from celeriac.adapters.redis.lanes import has_entry, with_entry
 from celeriac.model.message import Message
 from celeriac.system.fork import after_fork_each
 from celeriac.wire.envelope import encode_envelope, priority_step
@@ -84,8 +84,7 @@ class RedisPublisher:
             return
         called_at = time.monotonic()
         with self._lock:
-            self._number += 1
-            number = self._number
+            number = self._next_number()
             tag = f"{self._client}-{number:x}"
             timeout_s = self._shared.address.timeout_s
             if self._unanswered_at > called_at:  # the wait behind a thread that got no reply counts
@@ -93,10 +92,10 @@ class RedisPublisher:
                 if timeout_s < _PAUSE_S:
                     raise StoreUnavailable(f"{self._shared.conn.where or 'Redis'} did not answer in time; try again")
             send: Callable[[Sequence[Command], int, float], None] = self._send
-            if len(messages) == 1 and not messages[0].lane:
+            if len(messages) == 1 and not has_entry(messages[0]):
                 pushes: list[Command] = [("LPUSH", *self._encode(messages[0], tag))]
             else:
-                if any(message.lane for message in messages):
+                if any(map(has_entry, messages)):
                     send = self._send_with_lanes
                     pushes = [self._row(each, f"{tag}-{at:x}") for at, each in enumerate(messages)]
                     timeout_s += len(messages) / _SLOWEST_IN_LANES_PER_S
@@ -116,8 +115,7 @@ class RedisPublisher:
     def encode(self, message: Message) -> tuple[str, bytes]:
         """Return a message's list key and envelope. Raises `BrokerRejected`."""
         with self._lock:
-            self._number += 1
-            return self._encode(message, f"{self._client}-{self._number:x}")
+            return self._encode(message, f"{self._client}-{self._next_number():x}")
 
     def declare(self, queues: Collection[str]) -> list[Command]:
         """Return the commands that declare those of `queues` not yet declared on this connection.
@@ -159,13 +157,18 @@ class RedisPublisher:
         self._reply_to = str(uuid.uuid4())
         self._declared = set()
 
+    def _next_number(self) -> int:
+        """Return the number of a batch. It is the time in microseconds, so that a delivery tag tells a message's age."""
+        self._number = max(self._number + 1, time.time_ns() // 1000)
+        return self._number
+
     def _encode(self, message: Message, tag: str) -> tuple[str, bytes]:
         envelope = encode_envelope(message, tag=tag, reply_to=self._reply_to)
         if message.eta_at is not None:
             self.note_due(message.queue, message.eta_at)
         step = priority_step(message.priority, self._keys.steps)
-        if message.lane:
-            envelope = with_lane(envelope, message, self._keys.steps)
+        if has_entry(message):
+            envelope = with_entry(envelope, message, self._keys.steps)
         return self._keys.list_of(message.queue, step), envelope
 
     def _row(self, message: Message, tag: str) -> Command:

@@ -19,7 +19,8 @@ from celeriac.adapters.redis.client.transport import Command
 from celeriac.adapters.redis.dead_letters import IndexArguments
 from celeriac.adapters.redis.diagnostics import log_bad_keys
 from celeriac.adapters.redis.keys import RedisKeys
-from celeriac.model.message import Message
+from celeriac.adapters.redis.lanes import lane_step
+from celeriac.model.message import Message, Priority
 from celeriac.model.states import SUCCESS
 from celeriac.wire.result_formats import ResultFormats
 
@@ -79,6 +80,7 @@ class ReleaseVerdict(StepVerdict, tag="release"):
     crashes: int
     history: int
     place: int
+    keeps_turn: bool
 
 
 class DelayVerdict(StepVerdict, tag="delay"):
@@ -110,6 +112,12 @@ class OrderedAckVerdict(StepVerdict, tag="ack_ordered"):
 
 class LaneFollowUp(StepVerdict, tag="lane_follow_up"):
     """Publish a follow-up that has a lane."""
+
+    envelope: msgspec.Raw
+
+
+class HighFollowUp(StepVerdict, tag="high_follow_up"):
+    """Publish a follow-up that has the priority "high" and no lane."""
 
     envelope: msgspec.Raw
 
@@ -225,13 +233,23 @@ class LeaseScripts:
 
     Args:
         result_db: The database number of the results on the same server.
+        ordered_priority: The priority at which steps serve ordered lanes.
     """
 
-    def __init__(self, keys: RedisKeys, broker_db: int, result_db: int, *, is_cluster: bool = False) -> None:
+    def __init__(
+        self,
+        keys: RedisKeys,
+        broker_db: int,
+        result_db: int,
+        *,
+        is_cluster: bool = False,
+        ordered_priority: Priority = None,
+    ) -> None:
         names = {
             "PREFIX": _quoted(keys.prefix),
             "SEP": _quoted(keys.sep),
             "STEPS": "{" + ", ".join(map(str, keys.steps)) + "}",
+            "ORDERED_STEP": _quoted(lane_step(ordered_priority, keys.steps)),
             "UNACKED": _quoted(keys.unacked),
             "INDEX": _quoted(keys.unacked_index),
             "RESULT_DB": str(result_db),

@@ -11,7 +11,6 @@ from typing import Any
 import sqlalchemy as sa
 
 from celeriac.adapters.base.backlog import Position, decode_position, encode_cursor, spread
-from celeriac.adapters.base.priorities import LEVELS
 from celeriac.adapters.sql.database import BATCH_ROWS, Database, Row, notify
 from celeriac.adapters.sql.deadlines import BULK
 from celeriac.adapters.sql.dialects import NOW
@@ -25,7 +24,7 @@ from celeriac.adapters.sql.messages import (
     notify_queues,
     rows_of,
 )
-from celeriac.adapters.sql.schema import DELAYED, IN_LANE, POSITION, READY, message
+from celeriac.adapters.sql.schema import DELAYED, IN_LANE, ORDERED_PRECEDENCE, POSITION, READY, message
 from celeriac.model.message import WaitingState
 from celeriac.model.ports.backlog import Backlog, Change, QueueMeasure, ScannedMessage, ScanStep
 from celeriac.runtime.batches import batched
@@ -91,7 +90,7 @@ def _scan(conn: sa.Connection, queue: str, state: WaitingState | None, start: Po
     """Return the next messages after `start`: the delayed rows, the ready ones, and then those in lanes."""
     stored, precedence, key = start
     first = _IS_DUE if stored == DELAYED and state == "ready" else in_state(stored)
-    precedence = int(min(max(precedence, 0), LEVELS))
+    precedence = int(min(max(precedence, 0), ORDERED_PRECEDENCE))
     ranges: list[Any] = [first & (m.precedence == precedence) & (key < POSITION), first & (m.precedence > precedence)]
     if state != "delayed":
         ranges += map(in_state, _WAITING[_WAITING.index(stored) + 1 :])
@@ -182,7 +181,7 @@ _FIRST_IDS = sa.select(
     *(
         _IN_QUEUE.where(in_state(state), m.precedence == level).order_by(POSITION).scalar_subquery()
         for state in (READY, IN_LANE)
-        for level in range(LEVELS)
+        for level in range(ORDERED_PRECEDENCE + 1)
     ),
 )
 

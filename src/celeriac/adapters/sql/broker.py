@@ -22,7 +22,7 @@ from celeriac.adapters.base.options import (
     reject_misspelled_options,
 )
 from celeriac.adapters.base.outages import OutageWatch
-from celeriac.adapters.base.priorities import rotated
+from celeriac.adapters.base.priorities import ordered_priority, rotated
 from celeriac.adapters.sql import leases, schema
 from celeriac.adapters.sql.admin import SqlAdmin
 from celeriac.adapters.sql.atomic import end_sessions
@@ -83,7 +83,8 @@ class SqlBroker(Broker):
 
     Args:
         url: A SQLAlchemy URL, optionally after ``sqla+`` or ``sqlalchemy+``.
-        options: ``lease_s``, ``dead_expires_s``, ``create_tables``, and the options of `Database` and `Listener`.
+        options: ``lease_s``, ``dead_expires_s``, ``create_tables``, ``task_default_priority``, and the options of
+            `Database` and `Listener`.
             ``result_backend`` is the ``url`` and ``options`` of the app's SQL result backend, or None if it has none;
             by default they are those of the broker.
     """
@@ -118,7 +119,7 @@ class SqlBroker(Broker):
 
         self._clock = ServerClock(partial(db.read, _read_clock, timeout=self._lease_timeout))
         self._recovery_log = leases.RecoveryLog()
-        self._messages = Messages(db)
+        self._messages = Messages(db, ordered_priority(options))
         self._bounds = self._messages.bounds
         self._lane_claims = self._messages.lanes
         self._listener = Listener(db, lambda: CHANNEL, options)

@@ -9,13 +9,12 @@ from typing import Any
 import sqlalchemy as sa
 
 from celeriac.adapters.base.backlog import spread
-from celeriac.adapters.base.priorities import LEVELS
 from celeriac.adapters.sql.database import BATCH_ROWS, Database
 from celeriac.adapters.sql.deadlines import BULK
 from celeriac.adapters.sql.dialects import NOW
 from celeriac.adapters.sql.lanes import LaneClaims
 from celeriac.adapters.sql.messages import decode_message, in_state, m
-from celeriac.adapters.sql.schema import CLAIMED, DELAYED, IN_LANE, PARKED, UNORDERED, message
+from celeriac.adapters.sql.schema import CLAIMED, DELAYED, IN_LANE, ORDERED_PRECEDENCE, PARKED, UNORDERED, message
 from celeriac.adapters.sql.wakeups import SqlWakeups
 from celeriac.model.message import MessageState, PeekedMessage
 from celeriac.model.ports.lanes import Lane, Lanes
@@ -36,7 +35,7 @@ def _in_lanes(column: Any, state: int, *order: Any) -> sa.Select[Any]:
 _PARTS = [
     _in_lanes(m.id, state, m.lane_rank, m.id).where(m.precedence == level, m.lane == sa.bindparam("name"))
     for state in _WAITING
-    for level in range(LEVELS)
+    for level in range(ORDERED_PRECEDENCE + 1)
 ]
 """The ranges of the index that a lane can be in. A query for several at once would sort them."""
 _FIRST_IDS = sa.select(*(part.limit(1).scalar_subquery() for part in _PARTS))

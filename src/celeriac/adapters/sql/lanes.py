@@ -4,6 +4,9 @@ A ready message with a lane has the state `IN_LANE`, so the statements for other
 of an ordered message sets its ``held_lane``. That column is unique, so of two claims that see different first messages,
 as after a late commit, one fails and is repeated.
 
+Ordered lanes have a precedence of their own. A claim reads the next of them, and gives the oldest of their first messages
+the turn of the messages without a lane, if they are older than those.
+
 A consumer that has had to pass over many blocked or skipped lanes keeps a shortlist of the others for a while, so that
 it does not read them all for each claim.
 """
@@ -16,17 +19,19 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
-from itertools import groupby, islice
+from functools import cached_property, partial
+from itertools import groupby, islice, starmap
 from operator import attrgetter
 from typing import Any, NamedTuple
 
 import sqlalchemy as sa
 
-from celeriac.adapters.base.priorities import LEVELS
+from celeriac.adapters.base.lanes import HEADS_COMPARED
+from celeriac.adapters.base.priorities import LEVELS, priority_level
 from celeriac.adapters.sql.database import BATCH_ROWS, Database, Row
 from celeriac.adapters.sql.dialects import MYSQL, POSTGRESQL
-from celeriac.adapters.sql.schema import DELAYED, IN_LANE, READY, UNORDERED, message, paused_queue
+from celeriac.adapters.sql.schema import DELAYED, IN_LANE, ORDERED_PRECEDENCE, READY, UNORDERED, message, paused_queue
+from celeriac.model.message import Priority
 from celeriac.runtime.batches import batched
 
 m = message.c
@@ -40,18 +45,27 @@ _PAGE_MIN = 4
 _PAGE_MAX = 20_000
 _PAGE_GROWTH = 8
 _UNION_MAX = 200
+_AFTER_ALL = "\x7f"
+"""Sorts after every character in the name of a lane."""
 
-_LEVEL = """(SELECT precedence FROM {{table}} {{by_order}} WHERE state = {state} AND queue = :source AND precedence >= :level
+_LEVEL = """(SELECT precedence FROM {{table}} {{by_order}} WHERE state = {state} AND queue = :source AND precedence {range}
     ORDER BY precedence {order} LIMIT 1) AS {name}"""
+_FROM_LEVEL = f"BETWEEN :level AND {LEVELS - 1}"
 _LEVELS = [
     "SELECT EXISTS (SELECT 1 FROM {paused} WHERE queue = :source) AS is_paused",
     "(SELECT max(id) FROM {table}) AS last_id",
-    _LEVEL.format(name="first_in_lanes", state=IN_LANE, order="ASC"),
-    _LEVEL.format(name="first_plain", state=READY, order="ASC"),
-    _LEVEL.format(name="last_in_lanes", state=IN_LANE, order="DESC"),
-    _LEVEL.format(name="last_plain", state=READY, order="DESC"),
+    _LEVEL.format(name="first_in_lanes", state=IN_LANE, range=_FROM_LEVEL, order="ASC"),
+    _LEVEL.format(name="first_plain", state=READY, range=_FROM_LEVEL, order="ASC"),
+    _LEVEL.format(name="last_in_lanes", state=IN_LANE, range=_FROM_LEVEL, order="DESC"),
+    _LEVEL.format(name="last_plain", state=READY, range=_FROM_LEVEL, order="DESC"),
+    f"""(SELECT id FROM {{table}} {{by_order}} WHERE state = {IN_LANE} AND queue = :source AND precedence {_FROM_LEVEL}
+    ORDER BY precedence DESC, {{position}} DESC LIMIT 1) AS last_id_in_lanes""",
+    _LEVEL.format(name="ordered", state=IN_LANE, range=f">= {ORDERED_PRECEDENCE}", order="ASC"),
 ]
-"""One row with the first and last precedence, from ``level`` on, that has ready messages with and without a lane."""
+"""One row with the first and last precedence, from ``level`` on, that has ready messages with and without a lane.
+
+``last_id_in_lanes`` is the newest in the lanes of ``last_in_lanes``. ``ordered`` is NULL unless an ordered lane has one.
+"""
 # Statistics describe the average lane. A plan that sorts is good for that one, and reads the whole of a long one.
 _PLAN_SETTINGS = {"enable_sort": "off", "enable_seqscan": "off", "jit": "off", "plan_cache_mode": "force_generic_plan"}
 
@@ -95,82 +109,12 @@ ARRAY(
 """
 
 
-class _Turn(NamedTuple):
-    """A lane from which a message can be claimed."""
+class _Head(NamedTuple):
+    """A lane that has a ready message."""
 
     name: str
-    first_id: int | None = None
-    """The one message that an ordered lane offers."""
-
-
-def _share_out(turns: Iterator[_Turn], limit: int, take: Callable[[Mapping[_Turn, int]], Sequence[Any]]) -> list[Any]:
-    """Claim `limit` messages in equal shares from the next lanes. Return the rows, with the lanes interleaved."""
-    taken: dict[str, list[Any]] = {}
-    unfinished: list[_Turn] = []
-    while limit:
-        serving = list(islice(turns, limit))
-        taken |= {turn.name: [] for turn in serving if turn.name not in taken}
-        # The lanes that have had less go first, so that an uneven rest does not favour the same ones again.
-        serving = sorted(unfinished + serving, key=lambda turn: len(taken[turn.name]))
-        if not serving:
-            break
-        shares = _shares(serving, limit)
-        rows = sorted(take(shares), key=lambda row: row.id)
-        for row in rows:
-            taken.setdefault(row.lane or "", []).append(row)
-        counts = Counter(row.lane or "" for row in rows)
-        limit -= len(rows)
-        unfinished = [
-            turn for turn in serving if turn not in shares or (not turn.first_id and counts[turn.name] >= shares[turn])
-        ]
-    numbered = [each for rows in taken.values() for each in enumerate(rows)]
-    return [row for _, row in sorted(numbered, key=lambda each: each[0])]
-
-
-def _shares(turns: Sequence[_Turn], limit: int) -> dict[_Turn, int]:
-    shares = dict.fromkeys(turns[:limit], 1)
-    unordered = [turn for turn in shares if not turn.first_id]
-    each, rest = divmod(limit - len(shares), len(unordered) or 1)
-    return shares | {turn: 1 + each + (number < rest) for number, turn in enumerate(unordered)}
-
-
-_Head = tuple[str, "int | None"]
-"""The name of a lane and its ``first_id`` from `_PAGE`."""
-
-
-class _Walk:
-    """One pass through lanes, which notes what it has seen."""
-
-    def __init__(self, lanes: Iterator[_Head], skipped: frozenset[str]) -> None:
-        self._lanes = lanes
-        self._skipped = skipped
-        self._offering = 0
-        self.passed = 0
-        self.not_held: set[str] = set()
-
-    def _offers(self, name: str, first_id: int | None) -> bool:
-        if first_id != 0:
-            self.not_held.add(name)
-        offers = first_id != 0 and name not in self._skipped
-        self._offering += offers
-        self.passed += not offers
-        return offers
-
-    def turns(self, start: str, has_plain: bool) -> Iterator[_Turn]:
-        """Yield the lanes that offer a message. The messages without a lane have their turn before the first name."""
-        for name, first_id in self._lanes:
-            offers = self._offers(name, first_id)
-            if has_plain and name <= start:
-                has_plain = False
-                yield _Turn("")
-            if offers:
-                yield _Turn(name, first_id)
-        if has_plain:
-            yield _Turn("")
-
-    def finish(self) -> bool:
-        """Read the remaining lanes. Give up and return False once most of them offer a message."""
-        return all(not self._offers(*head) or self._offering <= self.passed for head in self._lanes)
+    first_id: int | None
+    """As in `_PAGE`."""
 
 
 @dataclass
@@ -184,21 +128,140 @@ class _Shortlist:
     """The lanes of later messages have yet to be added."""
 
 
+class _Walk:
+    """One pass through the lanes of a precedence, which notes what it has seen."""
+
+    def __init__(self, lanes: Iterator[_Head], skipped: frozenset[str], start: str) -> None:
+        self._lanes = lanes
+        self._skipped = skipped
+        self._start = start
+        self._offering = 0
+        self.passed = 0
+        self.not_held: set[str] = set()
+
+    def _offers(self, head: _Head) -> bool:
+        if head.first_id != 0:
+            self.not_held.add(head.name)
+        offers = head.first_id != 0 and head.name not in self._skipped
+        self._offering += offers
+        self.passed += not offers
+        return offers
+
+    def offering(self) -> Iterator[_Head]:
+        """Yield the lanes from which a message can be claimed."""
+        return filter(self._offers, self._lanes)
+
+    def turns(self, *, has_nameless: bool) -> Iterator[str]:
+        """Yield the names of those lanes. With `has_nameless`, "" has its turn before the first name."""
+        for head in self.offering():
+            if has_nameless and head.name <= self._start:
+                has_nameless = False
+                yield ""
+            yield head.name
+        if has_nameless:
+            yield ""
+
+    def finish(self) -> bool:
+        """Read the remaining lanes. Give up and return False once most of them offer a message."""
+        return all(not self._offers(head) or self._offering <= self.passed for head in self._lanes)
+
+
+class _NamelessTurn:
+    """The turn that the messages without a lane share with the ordered lanes, the oldest first.
+
+    Args:
+        heads: The ordered lanes to compare. They are read only if this turn comes.
+        read_plain_ids: Returns the ids of the next messages without a lane, or is None if there are none.
+    """
+
+    def __init__(self, heads: Iterator[_Head], read_plain_ids: Callable[[], Iterable[int]] | None) -> None:
+        self._heads = heads
+        self._read_plain_ids = read_plain_ids
+        self.last_compared: str | None = None
+
+    @cached_property
+    def waiting(self) -> list[_Head]:
+        """The messages that have not been chosen yet. Empty without ordered lanes, when there is no choice to make."""
+        heads = list(self._heads)
+        if not heads:
+            return []
+        self.last_compared = heads[-1].name
+        if self._read_plain_ids is not None:
+            heads += [_Head("", key) for key in self._read_plain_ids()]
+        return sorted(heads, key=attrgetter("first_id"))
+
+    def choose(self, share: int) -> Row:
+        """Return the parameters that claim the next `share` messages."""
+        chosen = self.waiting[:share] if share else []
+        if chosen:
+            del self.waiting[:share]
+        first_ids = [head.first_id for head in chosen if head.name]
+        return {"first_ids": first_ids, "plain_share": 0 if self._read_plain_ids is None else share - len(first_ids)}
+
+
+def _turn_of(precedence: int, lane: str | None) -> str:
+    """Return the name of the turn in which a message is claimed."""
+    return "" if lane is None or precedence == ORDERED_PRECEDENCE else lane
+
+
+def _share_out(
+    turns: Iterator[str], limit: int, nameless: _NamelessTurn, take: Callable[[Mapping[str, int]], Sequence[Any]]
+) -> list[Any]:
+    """Claim `limit` messages in equal shares from the next lanes. Return the rows, with the lanes interleaved."""
+    taken: dict[str, list[Any]] = {}
+    unfinished: list[str] = []
+    while limit:
+        serving = list(islice(turns, limit))
+        taken |= {name: [] for name in serving if name not in taken}
+        # The lanes that have had less go first, so that an uneven rest does not favour the same ones again.
+        serving = sorted(unfinished + serving, key=lambda name: len(taken[name]))
+        if not serving:
+            break
+        shares = _shares(serving[:limit], limit)
+        rows = sorted(take(shares), key=attrgetter("id"))
+        counts = Counter[str]()
+        for row in rows:
+            name = _turn_of(row.precedence, row.lane)
+            taken[name].append(row)
+            counts[name] += 1
+        limit -= len(rows)
+        # Another consumer may have locked the oldest ordered messages.
+        unfinished = [
+            name for name in serving if counts[name] >= shares.get(name, 0) or (not name and nameless.waiting)
+        ]
+    numbered = [each for rows in taken.values() for each in enumerate(rows)]
+    return [row for _, row in sorted(numbered, key=lambda each: each[0])]
+
+
+def _shares(names: Sequence[str], limit: int) -> dict[str, int]:
+    each, rest = divmod(limit, len(names))
+    return {name: each + (number < rest) for number, name in enumerate(names)}
+
+
+def _just_before(name: str) -> str:
+    """Return a text after which the turn with this name comes next."""
+    return name[:-1] + chr(ord(name[-1]) - 1) + _AFTER_ALL if name else _AFTER_ALL
+
+
 class LaneClaims:
     """One consumer's turns through the lanes.
 
     Args:
         mark: The statement that claims messages, without a condition.
         delivered: The columns of a delivery.
+        ordered_priority: The priority of ordered lanes.
     """
 
-    def __init__(self, db: Database, mark: sa.Update, delivered: Sequence[Any]) -> None:
+    def __init__(self, db: Database, mark: sa.Update, delivered: Sequence[Any], ordered_priority: Priority) -> None:
         self.queues: set[str] = set()
         """The queues that had ready messages in lanes when they were last read."""
         self.skipped: frozenset[str] = frozenset()
         self._last: dict[tuple[str, int], str] = {}
         """By queue and precedence, the lane that was served last."""
-        self._shortlists: dict[tuple[str, int], _Shortlist | None] = {}
+        self._given_back: set[tuple[str, int]] = set()
+        """The keys of `_last` in which a turn was given back since the last claim."""
+        self._shortlists: dict[tuple[str, int], _Shortlist] = {}
+        self._ordered_level = LEVELS - 1 - priority_level(ordered_priority)
         self._is_postgresql = db.family == POSTGRESQL
         self._names = _names(db)
         settings = [f"set_config('{name}', '{value}', true)" for name, value in _PLAN_SETTINGS.items()]
@@ -213,6 +276,7 @@ class LaneClaims:
             sa.bindparam("names", expanding=not self._is_postgresql)
         )
         self._new = self._text(_NEW)
+        self._plain_ids = self._text(f"{_OF_NO_LANE} LIMIT :limit")
 
         is_first = db.among(m.id, "first_ids")
         # Adding to a column keeps the planner from using an index on it.
@@ -236,48 +300,80 @@ class LaneClaims:
         level = 0
         while level < LEVELS and len(rows) < values["limit"]:
             found = conn.execute(self._levels, values | {"level": level}).one()
-            if found.first_in_lanes is None and level == 0:
+            if level == 0 and found.first_in_lanes is None and found.ordered is None:
                 self.queues.discard(values["source"])
                 return None
-            firsts = [each for each in (found.first_in_lanes, found.first_plain) if each is not None]
-            if found.is_paused or not firsts:
+            levels = {found.first_in_lanes, found.first_plain, found.last_in_lanes, found.last_plain} - {None}
+            if found.ordered is not None and level <= self._ordered_level:
+                levels.add(self._ordered_level)
+            if found.is_paused or not levels:
                 break
-            level = min(firsts)
+            level = min(levels)
             at_level = values | {"level": level, "limit": values["limit"] - len(rows), "last_id": found.last_id or 0}
-            rows += self._claim_at_level(
-                conn, at_level, has_lanes=found.first_in_lanes == level, has_plain=found.first_plain == level
-            )
-            if level >= max(found.last_in_lanes or 0, found.last_plain or 0):
+            rows += self._claim_at_level(conn, at_level, found)
+            if level == max(levels):
                 break
             level += 1
         return rows
 
     def note_freed(self, lanes: Iterable[tuple[str, str]]) -> None:
-        """Make the next claims look at these lanes, each given with its queue."""
+        """Make the next claims look at these ordered lanes, each given with its queue."""
         for queue, name in lanes:
-            for level in range(LEVELS) if self._shortlists else ():
-                if shortlist := self._shortlists.get((queue, level)):
-                    shortlist.names.add(name)
+            if shortlist := self._shortlists.get((queue, ORDERED_PRECEDENCE)):
+                shortlist.names.add(name)
 
-    def _claim_at_level(self, conn: sa.Connection, values: Row, *, has_lanes: bool, has_plain: bool) -> list[Any]:
+    def give_back(self, queue: str, precedence: int, lane: str) -> None:
+        """Let the lane of a message that was not started go next, unless that of an earlier such message does."""
+        if shortlist := self._shortlists.get((queue, precedence)):
+            shortlist.names.update([lane] if lane else ())
+        key = queue, self._ordered_level if precedence == ORDERED_PRECEDENCE else precedence
+        if key not in self._given_back:
+            self._given_back.add(key)
+            self._last[key] = _just_before(_turn_of(precedence, lane))
+
+    def _claim_at_level(self, conn: sa.Connection, values: Row, found: Any) -> list[Any]:
+        """Claim messages of one precedence. `found` is the row of `_LEVELS`."""
+        queue = values["source"]
+        level = values["level"]
+        has_plain = found.first_plain == level
+        has_ordered = found.ordered is not None and level == self._ordered_level
+        of_ordered = values | {"level": ORDERED_PRECEDENCE, "limit": values["limit"] + HEADS_COMPARED}
+        if found.last_in_lanes == level:
+            values = values | {"last_id": found.last_id_in_lanes}
+        walk = self._begin_walk(conn, values, has_lanes=found.first_in_lanes == level)
+        ordered_walk = self._begin_walk(conn, of_ordered, has_lanes=has_ordered)
+        nameless = _NamelessTurn(
+            heads=islice(ordered_walk.offering(), of_ordered["limit"]),
+            read_plain_ids=partial(conn.scalars, self._plain_ids, values) if has_plain else None,
+        )
+        turns = walk.turns(has_nameless=has_plain or has_ordered)
+        rows = _share_out(turns, values["limit"], nameless, partial(self._take, conn, values, nameless))
+        if rows:
+            self._last[queue, level] = _turn_of(rows[-1].precedence, rows[-1].lane)
+            self._given_back.discard((queue, level))
+        if nameless.last_compared is not None:
+            self._last[queue, ORDERED_PRECEDENCE] = nameless.last_compared
+        self._end_walk(walk, values)
+        self._end_walk(ordered_walk, of_ordered)
+        return rows
+
+    def _begin_walk(self, conn: sa.Connection, values: Row, *, has_lanes: bool) -> _Walk:
         key = values["source"], values["level"]
         start = self._last.get(key, "")
-        shortlist = self._shortlists.get(key)
-        if shortlist is not None and time.monotonic() >= shortlist.until:
-            shortlist = None
-            self._shortlists[key] = None
-        if shortlist is not None and has_lanes:
-            lanes = self._listed(conn, values, start, shortlist)
-        else:
-            lanes = self._all(conn, values, start) if has_lanes else iter(())
-        walk = _Walk(lanes, self.skipped)
-        rows = _share_out(walk.turns(start, has_plain), values["limit"], partial(self._take, conn, values))
-        if rows:
-            self._last[key] = rows[-1].lane or ""
-        if shortlist is None and walk.passed > PASSED_MAX and walk.finish():
+        if key in self._shortlists and time.monotonic() >= self._shortlists[key].until:
+            del self._shortlists[key]
+        if not has_lanes:
+            return _Walk(iter(()), self.skipped, start)
+        if key in self._shortlists:
+            return _Walk(self._listed(conn, values, start, self._shortlists[key]), self.skipped, start)
+        return _Walk(self._all(conn, values, start), self.skipped, start)
+
+    def _end_walk(self, walk: _Walk, values: Row) -> None:
+        """Make a shortlist if the walk has passed over many lanes."""
+        key = values["source"], values["level"]
+        if key not in self._shortlists and walk.passed > PASSED_MAX and walk.finish():
             until = time.monotonic() + walk.passed * SHORTLIST_PER_LANE_S
             self._shortlists[key] = _Shortlist(walk.not_held, until, values["last_id"])
-        return rows
 
     def _all(self, conn: sa.Connection, values: Row, start: str) -> Iterator[_Head]:
         """Yield each lane that has a ready message, once around from `start`. The pages grow, so that there are few."""
@@ -291,29 +387,33 @@ class LaneClaims:
                     return
                 after = name
                 has_wrapped = name <= start
-                yield name, first_id
+                yield _Head(name, first_id)
             if len(page) < count:
                 return
             count = min(count * _PAGE_GROWTH, _PAGE_MAX)
 
     def _listed(self, conn: sa.Connection, values: Row, start: str, shortlist: _Shortlist) -> Iterator[_Head]:
         """Yield the lanes of a shortlist and those with new messages. Those that offer nothing leave the list."""
-        for key, name in conn.execute(self._new, values | {"last_id": shortlist.last_id}):
-            shortlist.names.add(name)
-            shortlist.last_id = key
+        if values["last_id"] > shortlist.last_id:
+            for key, name in conn.execute(self._new, values | {"last_id": shortlist.last_id}):
+                shortlist.names.add(name)
+                shortlist.last_id = key
         names = sorted(shortlist.names - self.skipped, key=lambda name: (name <= start, name))
         for some in batched(names, max(values["limit"], _LISTED_MIN)):
             heads = dict(_heads(_read_page(conn, self._named, values | {"after": start, "names": list(some)})))
             shortlist.names.difference_update([name for name in some if heads.get(name, 0) == 0])
-            yield from heads.items()
+            yield from starmap(_Head, heads.items())
 
-    def _take(self, conn: sa.Connection, values: Row, shares: Mapping[_Turn, int]) -> Sequence[Any]:
-        first_ids = [turn.first_id for turn in shares if turn.first_id]
-        named = {turn.name: share for turn, share in shares.items() if turn.name and not turn.first_id}
-        values = values | {"first_ids": first_ids, "plain_share": shares.get(_Turn(""), 0)}
+    def _take(
+        self, conn: sa.Connection, values: Row, nameless: _NamelessTurn, shares: Mapping[str, int]
+    ) -> Sequence[Any]:
+        named = {name: share for name, share in shares.items() if name}
+        values = values | nameless.choose(shares.get("", 0))
+        if not (named or values["first_ids"] or values["plain_share"]):
+            return ()
         if self._is_postgresql:
             return conn.execute(self._claim, values | {"names": list(named), "shares": list(named.values())}).all()
-        ids = list(conn.scalars(self._firsts, values)) if first_ids else []
+        ids = list(conn.scalars(self._firsts, values)) if values["first_ids"] else []
         for some in batched([*named.items(), ("", values["plain_share"])], _UNION_MAX):
             parts = [
                 f"SELECT id FROM ({_OF_LANE.replace('{name}', f':name{at}') if name else _OF_NO_LANE} "
@@ -355,4 +455,4 @@ def _read_page(conn: sa.Connection, statement: sa.TextClause, values: Row) -> li
 def _heads(page: Sequence[Any]) -> Iterator[_Head]:
     """Yield each lane of a page once, as its row of the lowest rank describes it."""
     for name, ranks in groupby(page, attrgetter("lane")):
-        yield name, next(ranks).first_id
+        yield _Head(name, next(ranks).first_id)

@@ -30,6 +30,7 @@ from celeriac.adapters.sql.schema import (
     FAILED,
     IN_LANE,
     ORDERED,
+    ORDERED_PRECEDENCE,
     PARKED,
     POSITION,
     READY,
@@ -41,7 +42,18 @@ from celeriac.adapters.sql.schema import (
 )
 from celeriac.model.errors import BrokerRejected
 from celeriac.model.history import after
-from celeriac.model.message import LANE_CHARS_MAX, Ack, Bury, Claim, Delivery, Message, Receipt, Release, Verdict
+from celeriac.model.message import (
+    LANE_CHARS_MAX,
+    Ack,
+    Bury,
+    Claim,
+    Delivery,
+    Message,
+    Priority,
+    Receipt,
+    Release,
+    Verdict,
+)
 from celeriac.runtime.batches import batched
 
 CHANNEL = "celeriac"
@@ -107,6 +119,8 @@ def _row_of(new: Message, now: float) -> Row:
         row["lane"] = new.lane
         row["lane_rank"] = ORDERED if new.ordered else UNORDERED
         row["held_lane"] = None
+        if new.ordered:
+            row["precedence"] = ORDERED_PRECEDENCE
     if new.eta_at is not None and new.eta_at > now:
         row["state"] = DELAYED
         row["due_at"] = float(new.eta_at)
@@ -213,7 +227,7 @@ def _claim_statement(mark: sa.Update, chosen: Any, delivered: Sequence[Any]) -> 
 class Messages:
     """The statements that differ between databases or that every task passes through."""
 
-    def __init__(self, db: Database) -> None:
+    def __init__(self, db: Database, ordered_priority: Priority = None) -> None:
         self.claims_in_one_statement = db.family == POSTGRESQL
         self.bounds = ScanBounds(db)
         self._insert = BulkInsert(db.family, message, ROW_COLUMNS)
@@ -235,11 +249,12 @@ class Messages:
         """PostgreSQL's claim. `claimed` reads its rows."""
         self.bounded_claim = _claim_statement(mark, self.bounds.next_ready, delivered)
         """The same, with the parameters of `ScanBounds.spans_of`."""
-        self.lanes = LaneClaims(db, mark, delivered)
+        self.lanes = LaneClaims(db, mark, delivered, ordered_priority)
         self._mark = mark.where(db.among(m.id, "ids"))
         self._delivered = sa.select(*delivered).where(db.among(m.id, "ids"))
         mine = (db.among(m.id, "ids"), m.owner == sa.bindparam("owner_id"))
-        self._held = sa.select(m.id, m.attempt, m.queue, m.crashes, m.history).where(*mine).with_for_update()
+        held = sa.select(m.id, m.attempt, m.queue, m.precedence, m.lane, m.crashes, m.history)
+        self._held = held.where(*mine).with_for_update()
         self._delete = message.delete().where(*mine, m.attempt == sa.bindparam("held_attempt"))
 
     def insert(self, conn: sa.Connection, rows: Sequence[Row]) -> None:
@@ -341,6 +356,8 @@ class Messages:
                 acked.append(receipt)
             else:
                 returned.append((row, verdict))
+            if isinstance(verdict, Release) and verdict.keeps_turn:
+                self.lanes.give_back(row.queue, row.precedence, row.lane or "")
         self.acknowledge(conn, owner, acked)
         release_or_bury(conn, returned)
         return were_held

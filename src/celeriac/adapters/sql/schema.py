@@ -14,6 +14,7 @@ import sqlalchemy as sa
 from sqlalchemy.ext.compiler import compiles
 
 from celeriac.adapters.base.errors import StoreMisconfigured
+from celeriac.adapters.base.priorities import LEVELS
 from celeriac.adapters.base.versions import UnreleasedSchema, check_usable, oldest_version
 from celeriac.adapters.sql.database import Database
 from celeriac.adapters.sql.deadlines import BULK, Timeout
@@ -83,6 +84,8 @@ IN_LANE = -1
 """The state of a ready message that has a lane. The claims of other messages then never read past it."""
 RETRY, ORDERED, UNORDERED = range(3)
 """The values of ``celeriac_message.lane_rank``. A retry in an ordered lane precedes the older messages by its rank."""
+ORDERED_PRECEDENCE = LEVELS
+"""The precedence of ordered messages, which no priority has. Each consumer serves it together with one of the others."""
 
 
 class _Position(sa.sql.ColumnElement):  # type: ignore[type-arg] # not generic in SQLAlchemy 1.4

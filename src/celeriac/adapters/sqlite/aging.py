@@ -7,22 +7,13 @@ first: the backlog does not count as starved, because it was being consumed unti
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
 from celeriac.adapters.sqlite.driver import ClockedConnection
-from celeriac.adapters.sqlite.lanes import LaneTurns, priorities
+from celeriac.adapters.sqlite.lanes import ORDERED, LaneHead, LaneTurns, priorities
 
 CHECK_EVERY = 100
 """Number of claimed messages between two checks for a starved one."""
 STARVED_AFTER_S = 60.0
 """Minimum wait before a message counts as starved, so that a short burst of urgent tasks still runs first."""
-
-
-class StarvedMessage(NamedTuple):
-    """The position of a ready message that has waited for too long."""
-
-    rank: float
-    key: int
 
 
 class StarvationGuard:
@@ -42,20 +33,21 @@ class StarvationGuard:
         before, worst = self._taken.get(queue, (0, 0))
         self._taken[queue] = (before + count, max(worst, int(rank)))
 
-    def find_starved(self, conn: ClockedConnection, queue: int, turns: LaneTurns) -> StarvedMessage | None:
+    def find_starved(self, conn: ClockedConnection, queue: int, turns: LaneTurns) -> LaneHead | None:
         """Return a starved message to claim ahead of more urgent ones, or None."""
         count, worst = self._taken.get(queue, (0, 0))
         if count < CHECK_EVERY:
             return None
         del self._taken[queue]
-        oldest: StarvedMessage | None = None
+        oldest: LaneHead | None = None
         # Of each of the ten priorities, only the lane whose turn it is: a check must not visit all lanes.
         for priority in priorities(conn, queue, worst + 1):
-            for rank in turns.next_lanes(conn, queue, priority, 1):
-                turns.end_turn(queue, rank)
-                (key,) = conn.execute("select min(key) from ready where queue=? and rank=?", (queue, rank)).fetchone()
-                if oldest is None or key < oldest.key:
-                    oldest = StarvedMessage(rank, key)
+            if priority == ORDERED and turns.ordered_rank <= worst:
+                continue
+            for head in turns.next_lanes(conn, queue, priority, 1):
+                turns.end_turn(queue, head.rank)
+                if oldest is None or head.key < oldest.key:
+                    oldest = head
         if oldest is None:
             return None
         # A key is the microsecond at which its message was accepted.

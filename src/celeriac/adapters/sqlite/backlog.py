@@ -14,7 +14,7 @@ from celeriac.adapters.base.priorities import LEVELS
 from celeriac.adapters.sqlite import messages as messages_sql
 from celeriac.adapters.sqlite.admin import decode_or_placeholder
 from celeriac.adapters.sqlite.driver import ClockedConnection
-from celeriac.adapters.sqlite.lanes import HAS_LANE, LAST_FRACTION
+from celeriac.adapters.sqlite.lanes import HAS_LANE, LAST_FRACTION, WHOLE_RANKS
 from celeriac.adapters.sqlite.messages import PackedMessage, QueueIds
 from celeriac.adapters.sqlite.schema import StateRow
 from celeriac.adapters.sqlite.store import StoreHandle
@@ -248,7 +248,7 @@ def _sample(conn: ClockedConnection, queue: str, state: WaitingState, size: int,
 def _fronts(conn: ClockedConnection, queue: str) -> list[ScannedMessage]:
     """Return the first message that is due, and the oldest ready one of each priority."""
     found = _read(conn, queue, _DUE_START, 1, until=conn.clock.wall())
-    for priority in range(LEVELS):
+    for priority in WHOLE_RANKS:
         firsts: list[ScannedMessage] = []
         start: Position = (_READY_PART, priority, 0)
         for _ in range(_FRONT_LANES_MAX):

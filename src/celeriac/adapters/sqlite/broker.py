@@ -12,6 +12,7 @@ from typing import Any
 
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
 from celeriac.adapters.base.options import DEFAULT_DEAD_EXPIRES_S, DEFAULT_LEASE_S
+from celeriac.adapters.base.priorities import ordered_priority
 from celeriac.adapters.sqlite.admin import SqliteAdmin
 from celeriac.adapters.sqlite.backlog import SqliteBacklog
 from celeriac.adapters.sqlite.bus import SqliteBus
@@ -19,6 +20,7 @@ from celeriac.adapters.sqlite.channels import POLL_INTERVAL_S, queue_channel, wa
 from celeriac.adapters.sqlite.claims import ClaimedRows, claim, decode_deliveries, has_claimable, next_due_at
 from celeriac.adapters.sqlite.failures import SqliteFailures
 from celeriac.adapters.sqlite.lane_views import SqliteLanes
+from celeriac.adapters.sqlite.lanes import LaneTurns
 from celeriac.adapters.sqlite.leases import UNIT_BYTES, SqliteLeaseOwner
 from celeriac.adapters.sqlite.messages import StaleReceipt, bury_damaged, pack
 from celeriac.adapters.sqlite.settle import SettleTransaction
@@ -38,7 +40,8 @@ class SqliteBroker(Broker):
 
     Args:
         url: A ``sqlite:///`` URL.
-        options: ``lease_s``, ``connect_timeout_s``, ``durability`` (``"process"`` or ``"power"``), ``dead_expires_s``.
+        options: ``lease_s``, ``connect_timeout_s``, ``durability`` (``"process"`` or ``"power"``), ``dead_expires_s``,
+            ``task_default_priority``.
     """
 
     admin: SqliteAdmin
@@ -57,7 +60,8 @@ class SqliteBroker(Broker):
         dead_expires_s = float(options.get("dead_expires_s", DEFAULT_DEAD_EXPIRES_S))
         self._store = self._get_store(url, options)
         self._handle = StoreHandle(self._store, BrokerUnavailable)
-        self._owner = SqliteLeaseOwner(self._store.main.path, lease_s, self._store.oid)
+        turns = LaneTurns(self._store.main, ordered_priority(options))
+        self._owner = SqliteLeaseOwner(self._store.main.path, lease_s, self._store.oid, turns)
         self._store.owners.add(self._owner)
         self._sweeper = self._sweeper_class(self._store, dead_expires_s, lease_s)
         self._rotation = 0

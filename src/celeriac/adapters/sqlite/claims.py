@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from itertools import starmap, zip_longest
+from operator import attrgetter
 from typing import NamedTuple
 
 from msgspec import Struct
@@ -163,12 +164,13 @@ def _claim_from_queue(
         limit -= 1
     if has_lanes:
         owner.turns.is_used = True
+        owner.turns.allow_shortlists(conn)
         rows = _read_in_turns(conn, owner.turns, status.id, limit)
         _move_to_claimed(conn, owner.node, status.id, rows)
     else:
         rows = _claim_front(conn, owner.node, status.id, limit)
     if rows:
-        owner.starvation_guard.record_claim(status.id, len(rows), rows[-1].rank)
+        owner.starvation_guard.record_claim(status.id, len(rows), owner.turns.turn_of(rows[-1].rank))
     return [*first, *rows] if first else rows
 
 
@@ -192,28 +194,55 @@ def _read_lane(conn: ClockedConnection, queue: int, rank: float, *, after_key: i
 
 def _read_in_turns(conn: ClockedConnection, turns: lanes.LaneTurns, queue: int, limit: int) -> list[TakenRow]:
     """Read up to `limit` ready messages: by priority, and within one an equal share of each of the next lanes."""
+    priorities = set(lanes.priorities(conn, queue))
+    ordered_rank = None
+    if lanes.ORDERED in priorities:
+        ordered_rank = turns.ordered_rank
+        priorities = priorities - {lanes.ORDERED} | {ordered_rank}
     found: list[TakenRow] = []
-    for priority in lanes.priorities(conn, queue):
+    for priority in sorted(priorities):
         remaining = limit - len(found)
-        shares = _read_shares(conn, queue, turns.next_lanes(conn, queue, priority, remaining), remaining)
+        ranks = turns.next_turns(conn, queue, priority, remaining, has_ordered=priority == ordered_rank)
+        by_age: dict[float, list[TakenRow]] = {}
+        if ordered_rank in ranks:
+            by_age[priority] = _read_by_age(conn, turns, queue, remaining)
+            if not by_age[priority]:  # all ordered lanes are skipped, so their turn goes to another lane
+                ranks = turns.next_turns(conn, queue, priority, remaining, has_ordered=False)
+        shares = _read_shares(conn, queue, ranks, remaining, by_age)
         interleaved = [row for turn in zip_longest(*shares) for row in turn if row is not None]
         if interleaved:
-            turns.end_turn(queue, interleaved[-1].rank)
+            turns.end_turn(queue, turns.turn_of(interleaved[-1].rank))
             found += interleaved
         if len(found) == limit:
             break
     return found
 
 
-def _read_shares(conn: ClockedConnection, queue: int, ranks: list[float], limit: int) -> Iterable[list[TakenRow]]:
-    """Read up to `limit` messages in equal shares from these lanes. What a short lane leaves goes to the others."""
+def _read_by_age(conn: ClockedConnection, turns: lanes.LaneTurns, queue: int, limit: int) -> list[TakenRow]:
+    """Read the oldest among the first messages of ordered lanes and the messages without a lane of their priority."""
+    rows = _read_lane(conn, queue, turns.ordered_rank, after_key=0, limit=limit)
+    for head in turns.oldest_ordered(conn, queue, limit):
+        rows += _read_lane(conn, queue, head.rank, after_key=0, limit=1)
+    return sorted(rows, key=attrgetter("key"))
+
+
+def _read_shares(
+    conn: ClockedConnection, queue: int, ranks: list[float], limit: int, known: Mapping[float, list[TakenRow]]
+) -> Iterable[list[TakenRow]]:
+    """Read up to `limit` messages in equal shares from these lanes. What a short lane leaves goes to the others.
+
+    `known` has the messages of the lanes that have been read already.
+    """
     shares: dict[float, list[TakenRow]] = {rank: [] for rank in ranks}
     while ranks and limit:
         size = max(1, limit // len(ranks))
         unfinished: list[float] = []
         for rank in ranks[:limit]:
             share = shares[rank]
-            rows = _read_lane(conn, queue, rank, after_key=share[-1].key if share else 0, limit=size)
+            if rank in known:
+                rows = known[rank][len(share) : len(share) + size]
+            else:
+                rows = _read_lane(conn, queue, rank, after_key=share[-1].key if share else 0, limit=size)
             share += rows
             limit -= len(rows)
             if len(rows) == size:

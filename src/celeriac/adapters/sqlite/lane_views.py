@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 
-from celeriac.adapters.base.priorities import LEVELS
 from celeriac.adapters.sqlite.admin import decode_or_placeholder
 from celeriac.adapters.sqlite.driver import ClockedConnection
-from celeriac.adapters.sqlite.lanes import HAS_LANE, LaneTurns, fraction_of
+from celeriac.adapters.sqlite.lanes import HAS_LANE, WHOLE_RANKS, LaneTurns, fraction_of
 from celeriac.adapters.sqlite.store import StoreHandle
 from celeriac.model.message import MessageState, PeekedMessage
 from celeriac.model.ports.lanes import Lane, Lanes
@@ -74,7 +73,7 @@ def _queue_id(conn: ClockedConnection, queue: str) -> int:
 
 
 def _describe(conn: ClockedConnection, queue: int, fraction: float) -> Lane | None:
-    places = [{"queue": queue, "rank": rank + fraction, "most": COUNT_MAX} for rank in range(LEVELS)]
+    places = [{"queue": queue, "rank": rank + fraction, "most": COUNT_MAX} for rank in WHOLE_RANKS]
     counts = [
         conn.execute(f"select count(*) from (select 1 from {source} and rank=:rank limit :most)", place).fetchone()[0]  # noqa: S608
         for source in _WAITING

@@ -4,8 +4,11 @@ The rank of a message in a lane has a fraction, which is a digest of the lane's 
 sorts by priority, lane and position, and every state row carries the lane.
 Two lanes with the same digest (one pair in 2**49) count as one.
 
-Only the first message of an ordered lane has a state row. The others wait in ``ordered``, where a claim never looks,
-and a trigger moves the next one when the first is deleted or buried.
+Ordered lanes have the whole rank `ORDERED`, which no priority has. Only the first message of each has a state row. The
+others wait in ``ordered``, where a claim never looks, and a trigger moves the next one when the first is deleted or buried.
+
+An owner that skips many lanes keeps a shortlist of the others, so that it does not pass them all in each claim. The
+table ``lane_entry`` tells it which lanes have become ready since.
 
 The functions run inside the caller's transaction.
 """
@@ -15,13 +18,27 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable, Iterator
 from contextlib import closing
-from itertools import islice
+from itertools import starmap
+from operator import attrgetter
+from typing import NamedTuple
 
+from celeriac.adapters.base.lanes import HEADS_COMPARED
+from celeriac.adapters.base.priorities import LEVELS, priority_level
+from celeriac.adapters.sqlite.connection import SqliteConnection
 from celeriac.adapters.sqlite.driver import ClockedConnection
 from celeriac.adapters.sqlite.schema import StateRow
+from celeriac.model.message import Priority
 
 _DIGESTS = 2**49  # a float has this many bits left for the fraction of a rank below 16
-LAST_FRACTION = 1 - 1 / _DIGESTS
+_FIRST_FRACTION = 1 / _DIGESTS
+LAST_FRACTION = 1 - _FIRST_FRACTION
+ORDERED = LEVELS
+WHOLE_RANKS = range(ORDERED + 1)
+
+PASSED_MAX = 50
+"""A claim that passes over more skipped lanes than this makes a shortlist."""
+ENTRIES_KEPT = 10_000
+"""An owner that has missed more rows of ``lane_entry`` reads all lanes again."""
 
 HAS_LANE = "typeof(rank)='real'"
 """The condition of the partial indexes on ``ready`` and ``due``."""
@@ -30,12 +47,27 @@ HAS_LANE = "typeof(rank)='real'"
 _FREE_ON_DELETE = """
 create trigger if not exists ordered_deleted after delete on message begin delete from ordered where key=old.key; end
 """
+# It slows down every publish, so a file gets it only when an owner skips many lanes.
+_RECORD_ENTRIES = f"""
+create trigger if not exists lane_entered after insert on ready when typeof(new.rank)='real'
+  and not exists(select 1 from ready where queue=new.queue and rank=new.rank and key<>new.key) begin
+  insert into lane_entry(queue, rank) values(new.queue, new.rank);
+  delete from lane_entry where id<=(select max(id) from lane_entry)-{ENTRIES_KEPT};
+end
+"""  # noqa: S608 - our own constant
 _LANES_BETWEEN = """
 with recursive lane(rank) as (
   select min(rank) from ready where queue=:queue and rank>:low union all
   select (select min(rank) from ready where queue=:queue and rank>lane.rank) from lane where lane.rank<=:high
-) select rank from lane where rank<=:high
+) select rank, (select min(key) from ready where queue=:queue and rank=lane.rank) from lane where rank<=:high
 """
+
+
+class LaneHead(NamedTuple):
+    """The first ready message of a lane, or of the messages without one."""
+
+    rank: float
+    key: int
 
 
 def fraction_of(lane: str) -> float:
@@ -45,46 +77,162 @@ def fraction_of(lane: str) -> float:
 
 
 def priorities(conn: ClockedConnection, queue: int, first: int = 0) -> Iterator[int]:
-    """Yield the whole ranks, from `first` on, that have ready messages."""
+    """Yield the whole ranks, from `first` on, that have ready messages. The last may be `ORDERED`."""
     query = "select min(rank) from ready where queue=? and rank>=?"
     while (rank := conn.execute(query, (queue, first)).fetchone()[0]) is not None:
         yield int(rank)
         first = int(rank) + 1
 
 
+def _head_of(conn: ClockedConnection, queue: int, rank: float) -> LaneHead | None:
+    (key,) = conn.execute("select min(key) from ready where queue=? and rank=?", (queue, rank)).fetchone()
+    return None if key is None else LaneHead(rank, key)
+
+
+def _all_heads(conn: ClockedConnection, queue: int, priority: int, last: float) -> Iterator[LaneHead]:
+    """Yield the lanes of a whole rank that have ready messages, once around from the rank `last`."""
+    start = max(last, priority)
+    for low, high in ((start, priority + LAST_FRACTION), (priority, start)):
+        if low < high:
+            with closing(conn.execute(_LANES_BETWEEN, {"queue": queue, "low": low, "high": high})) as rows:
+                yield from starmap(LaneHead, rows)
+
+
 class LaneTurns:
-    """Where one lease owner is in its rounds through the lanes. A transaction that is retried passes some lanes over."""
+    """Where one lease owner is in its rounds through the lanes. A transaction that is retried passes some lanes over.
 
-    __slots__ = ("_fractions", "_last", "is_used", "skipped")
+    Args:
+        connection: The connection on which the owner claims.
+        ordered_priority: The priority of ordered lanes.
+    """
 
-    def __init__(self) -> None:
+    def __init__(self, connection: SqliteConnection, ordered_priority: Priority = None) -> None:
         self.is_used = False
         """Whether the owner may hold a message of a lane."""
+        self.ordered_rank = LEVELS - 1 - priority_level(ordered_priority)
+        """The rank of the messages without a lane with which ordered lanes share a turn."""
         self.skipped = frozenset[float]()
+        self._connection = connection
         self._fractions: dict[str, float] = {}
         self._last: dict[tuple[int, int], float] = {}
         """By queue and whole rank, the rank that was served last."""
+        self._given_back: set[tuple[int, int]] = set()
+        """The keys of `_last` in which a turn was given back since the last claim."""
+        self._shortlists: dict[tuple[int, int], set[float]] = {}
+        """By queue and whole rank, the ranks of all lanes that are not known to be empty or skipped."""
+        self._last_entry = 0
+        self._generation = -1
+        """The connection's generation in which `_last_entry` and the shortlists hold."""
 
     def skip(self, names: Iterable[str]) -> None:
         """Replace the set of lanes that get no turn."""
+        before = self.skipped
         self._fractions = {name: self._fractions.get(name) or fraction_of(name) for name in names if name}
         self.skipped = frozenset(self._fractions.values())
+        for (_, priority), shortlist in self._shortlists.items():
+            shortlist.update(priority + fraction for fraction in before - self.skipped)
 
-    def next_lanes(self, conn: ClockedConnection, queue: int, priority: int, limit: int) -> list[float]:
-        """Return the ranks of up to `limit` lanes of one priority that can be claimed from, in the order of their turns."""
-        before = priority - 1 + LAST_FRACTION
-        last = self._last.get((queue, priority), before)
-        skipped = self.skipped
-        found: list[float] = []
-        for low, high in ((last, before + 1), (before, last)):
-            if len(found) < limit and low < high:
-                with closing(conn.execute(_LANES_BETWEEN, {"queue": queue, "low": low, "high": high})) as rows:
-                    found += islice((rank for (rank,) in rows if rank % 1 not in skipped), limit - len(found))
-        return found
+    def turn_of(self, rank: float) -> float:
+        """Return the rank in whose turn a message with this rank is claimed."""
+        return self.ordered_rank if rank > ORDERED else rank
+
+    def allow_shortlists(self, conn: ClockedConnection) -> None:
+        """Have the store record the lanes that become ready, if many are skipped. Needs a write transaction."""
+        if len(self.skipped) > PASSED_MAX and self._generation != self._connection.generation:
+            conn.execute(_RECORD_ENTRIES)
+            (self._last_entry,) = conn.execute("select ifnull(max(id), 0) from lane_entry").fetchone()
+            self._shortlists.clear()
+            self._generation = self._connection.generation
+
+    def next_lanes(self, conn: ClockedConnection, queue: int, priority: int, limit: int) -> list[LaneHead]:
+        """Return up to `limit` lanes of one whole rank that can be claimed from, in the order of their turns."""
+        return self._next_lanes(conn, queue, priority, limit, plain=_head_of(conn, queue, priority))
+
+    def next_turns(
+        self, conn: ClockedConnection, queue: int, priority: int, limit: int, *, has_ordered: bool
+    ) -> list[float]:
+        """Return the ranks of `next_lanes`. With `has_ordered`, the whole rank has a turn even if it has no message."""
+        plain = LaneHead(priority, key=0) if has_ordered else _head_of(conn, queue, priority)
+        return [head.rank for head in self._next_lanes(conn, queue, priority, limit, plain)]
+
+    def oldest_ordered(self, conn: ClockedConnection, queue: int, limit: int) -> list[LaneHead]:
+        """Return the `limit` oldest first messages of the next ordered lanes. The next call compares other lanes."""
+        heads = self._next_lanes(conn, queue, ORDERED, limit + HEADS_COMPARED, plain=None)
+        if heads:
+            self.end_turn(queue, heads[-1].rank)
+        return sorted(heads, key=attrgetter("key"))[:limit]
 
     def end_turn(self, queue: int, rank: float) -> None:
         """Record that the lane with this rank was served last."""
         self._last[queue, int(rank)] = rank
+        self._given_back.discard((queue, int(rank)))
+
+    def give_back(self, queue: int, rank: float) -> None:
+        """Let the lane of a message that was not started go next, unless that of an earlier such message does."""
+        turn = self.turn_of(rank)
+        if (queue, int(turn)) not in self._given_back:
+            self._given_back.add((queue, int(turn)))
+            self._last[queue, int(turn)] = turn - _FIRST_FRACTION
+
+    def _next_lanes(
+        self, conn: ClockedConnection, queue: int, priority: int, limit: int, plain: LaneHead | None
+    ) -> list[LaneHead]:
+        last = self._last.get((queue, priority), priority - _FIRST_FRACTION)
+        shortlist = self._current_shortlist(conn, queue, priority)
+        if shortlist is None:
+            heads = self._read_all(conn, queue, priority, last, limit)
+        else:
+            heads = self._read_shortlist(conn, queue, shortlist, last, limit)
+        if plain is not None:
+            heads.append(plain)
+        return sorted(heads, key=lambda head: (head.rank <= last, head.rank))[:limit]
+
+    def _read_all(self, conn: ClockedConnection, queue: int, priority: int, last: float, limit: int) -> list[LaneHead]:
+        """Return at least the next `limit` lanes. If most lanes are skipped, read all and make a shortlist."""
+        may_list = self._generation == self._connection.generation
+        heads: list[LaneHead] = []
+        passed = 0
+        for head in _all_heads(conn, queue, priority, last):
+            if head.rank % 1 in self.skipped:
+                passed += 1
+                continue
+            heads.append(head)
+            is_worth_listing = may_list and passed > max(PASSED_MAX, len(heads))
+            if len(heads) >= limit and not is_worth_listing:
+                return heads
+        if may_list and passed > PASSED_MAX:
+            self._shortlists[queue, priority] = {head.rank for head in heads}
+        return heads
+
+    def _read_shortlist(
+        self, conn: ClockedConnection, queue: int, shortlist: set[float], last: float, limit: int
+    ) -> list[LaneHead]:
+        """Return the next `limit` lanes of a shortlist. Those that offer nothing leave it."""
+        heads: list[LaneHead] = []
+        for rank in sorted(shortlist, key=lambda rank: (rank <= last, rank)):
+            head = None if rank % 1 in self.skipped else _head_of(conn, queue, rank)
+            if head is None:
+                shortlist.remove(rank)
+                continue
+            heads.append(head)
+            if len(heads) == limit:
+                break
+        return heads
+
+    def _current_shortlist(self, conn: ClockedConnection, queue: int, priority: int) -> set[float] | None:
+        """Add the lanes that have become ready to the shortlists, and return one if it is complete and still short."""
+        if self._generation != self._connection.generation:
+            return None
+        query = "select id, queue, rank from lane_entry where id>? order by id"
+        for number, its_queue, rank in conn.execute(query, (self._last_entry,)).fetchall():
+            if number != self._last_entry + 1:
+                self._shortlists.clear()
+            self._last_entry = number
+            if (its_queue, int(rank)) in self._shortlists:
+                self._shortlists[its_queue, int(rank)].add(rank)
+        for key in [key for key, shortlist in self._shortlists.items() if len(shortlist) > len(self.skipped)]:
+            del self._shortlists[key]
+        return self._shortlists.get((queue, priority))
 
 
 def join(conn: ClockedConnection, key: int, row: StateRow, due_at: float | None) -> bool:

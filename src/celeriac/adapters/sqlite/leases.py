@@ -58,11 +58,11 @@ def lock_sweeper(fd: int) -> bool:
 class SqliteLeaseOwner:
     """A broker instance as the owner of claims. Methods that take a connection run inside a write transaction."""
 
-    def __init__(self, path: str, lease_s: float, oid: str) -> None:
+    def __init__(self, path: str, lease_s: float, oid: str, turns: LaneTurns) -> None:
         self.lease_s = lease_s
         self.oid = oid
         self.starvation_guard = StarvationGuard()
-        self.turns = LaneTurns()
+        self.turns = turns
         self.node = 0
         """Id of this owner's row in the `node` table, or 0 before it has one."""
         self.region = -1

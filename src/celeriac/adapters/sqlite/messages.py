@@ -65,8 +65,8 @@ def pack(messages: Iterable[Message]) -> list[PackedMessage]:
         ordered = False
         try:
             if one.lane:
-                rank += lanes.fraction_of(one.lane)
                 ordered = one.ordered
+                rank = (lanes.ORDERED if ordered else rank) + lanes.fraction_of(one.lane)
             packed_messages.append(PackedMessage(one.queue, rank, one.eta_at, _encode(one), ordered))
         except (AttributeError, TypeError, ValueError, OverflowError) as exc:
             raise StoreRejected(
@@ -182,13 +182,13 @@ def any_cancellation(conn: ClockedConnection) -> bool:
     return conn.execute("select 1 from cancellation limit 1").fetchone() is not None
 
 
-def settle_one(conn: ClockedConnection, node: int, receipt: Receipt, verdict: Verdict) -> int | None:
-    """Apply a verdict and return the queue's id, or None if the receipt is no longer held."""
+def settle_one(conn: ClockedConnection, node: int, receipt: Receipt, verdict: Verdict) -> StateRow | None:
+    """Apply a verdict and return the state that the message had, or None if the receipt is no longer held."""
     state = _held(conn, node, receipt)
     if state is None:
         return None
     _apply_verdict(conn, receipt.key, state, verdict)
-    return state.queue
+    return state
 
 
 def retry_in_lane(conn: ClockedConnection, node: int, receipt: Receipt, follow_up: Message) -> bool:

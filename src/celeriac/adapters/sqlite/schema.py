@@ -63,9 +63,10 @@ create trigger dead_removed after delete on dead when old.group_id is not null b
   update failed_queue set count=count-1, size=size-old.size where queue=old.queue and old.failed;
 end;
 
--- Lanes. lanes.py explains these, and adds one more trigger.
+-- Lanes. lanes.py explains these, and adds two more triggers.
 create index ready_in_lane on ready(queue) where typeof(rank)='real';
 create index due_in_lane on due(queue, rank) where typeof(rank)='real';
+create table lane_entry(id integer primary key, queue int not null, rank real not null);
 create table ordered(key integer primary key, queue int not null, rank real not null, is_blocked int not null,
                      attempt int not null, crashes int not null, due_at real, retried_attempt int);
 create index ordered_by_lane on ordered(queue, is_blocked, rank);

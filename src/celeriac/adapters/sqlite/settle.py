@@ -117,13 +117,15 @@ class SettleTransaction:
                 released.add(settlement.follow_ups[place].queue)
                 effective.append(index)
                 continue
-            queue = settle_one(conn, self._owner.node, settlement.receipt, settlement.verdict)
-            if queue is None:
+            state = settle_one(conn, self._owner.node, settlement.receipt, settlement.verdict)
+            if state is None:
                 self.stale.append(settlement.receipt)
                 continue
             effective.append(index)
             if isinstance(settlement.verdict, Release):
-                released.add(queue_name(conn, queue))
+                released.add(queue_name(conn, state.queue))
+                if settlement.verdict.keeps_turn:
+                    self._owner.turns.give_back(state.queue, state.rank)
         self._store_effects(conn, effective, retries)
         self.touched |= released
         if self._request is not None:

@@ -26,9 +26,13 @@ class Lane(NamedTuple):
 class Lanes(ABC):
     """The part `Broker.lanes`, of a broker that keeps each message in its `Message.lane`.
 
-    Within a queue and priority, the lanes that have ready messages take turns, and the messages without a lane count as
-    one lane. A lane that is alone can fill a whole claim. A claim interleaves the lanes that it takes from. Within a
-    lane, messages keep their publishing order, and a released one returns to its place.
+    Within a queue and priority, the lanes that are not ordered take turns. A lane that is alone can fill a whole claim. A
+    claim interleaves the lanes that it takes from. Within a lane, messages keep their publishing order, and a released
+    one returns to its place. With `Release.keeps_turn`, its lane also gets back its turn.
+
+    The messages without a lane and the first ones of all ordered lanes together count as one more lane, in which the
+    oldest goes first. Of many ordered lanes, a claim may compare only some. Ordered lanes have the priority in the
+    consumer's option ``task_default_priority``.
 
     Of an ordered lane, only the first message is ever claimed, by any lease owner. It stays first when it is released,
     when its lease ends, and while it is parked. A follow-up with the id, queue and lane of the settled message (a retry)

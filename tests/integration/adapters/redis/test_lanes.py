@@ -18,6 +18,7 @@ from celeriac.model.entities import Entities
 from celeriac.model.errors import BrokerRejected, BrokerUnavailable
 from celeriac.model.message import Ack, Bury, Claim, Delivery, Message, Release, Settlement, Verdict
 from celeriac.model.ports.backlog import Change
+from celeriac.wire.envelope import decode_envelope, encode_envelope
 from support.waiting import eventually
 
 OWN = "celeriac:1:"
@@ -330,12 +331,31 @@ def test_each_queue_of_an_exchange_has_the_lane_and_a_retry_through_it_stays_fir
     assert (drain(broker), drain(broker, "copy")) == (["a0", "a1"], ["a0", "a1"])
 
 
-def test_the_list_gets_its_turn_beside_a_lane_that_each_step_frees(open_broker, outside):
+@pytest.mark.parametrize("tag", ["e0a2b7f4-8c1d-4f6e-9a3b-5d7c9e1f2a4b", "ab-fffffffffffff"], ids=["celery", "ahead"])
+def test_messages_of_unknown_age_alternate_with_ordered_ones(open_broker, outside, tag):
     broker = open_broker()
-    broker.publish([*ordered("a0", "a1", "a2"), *(message(f"p{number}", "") for number in range(3))])
-    assert outside.llen("q") == 3
-    assert not [raw for raw in outside.lrange("q", 0, -1) if b"lane" in raw]
-    assert drain(broker) == ["a0", "p0", "a1", "p1", "a2", "p2"]
+    broker.publish(ordered("a0", "a1", "a2"))
+    outside.lpush("q", *(encode_envelope(message(f"p{number}", ""), tag=tag) for number in range(3)))
+    assert drain(broker) == ["p0", "a0", "p1", "a1", "p2", "a2"]
+
+
+def test_only_messages_without_a_lane_are_in_the_list_and_urgent_ones_at_its_front(open_broker, outside):
+    broker = open_broker()
+    broker.publish([*ordered("a0"), message("p0", ""), message("h0", "", priority="high")])
+    assert [decode_envelope(raw, "q").message.id for raw in outside.lrange("q", 0, -1)] == ["p0", "h0"]
+
+
+def test_a_long_burst_of_urgent_messages_keeps_its_order_and_shows_as_no_lane(open_broker):
+    broker = open_broker()
+    broker.publish([message("p0", "")])
+    names = [f"h{number}" for number in range(2100)]
+    for some in (names[:50], names[50:]):
+        broker.publish([message(name, "", priority="high") for name in some])
+    (first,) = broker.take(Q, 1, 10.0)
+    assert (first.message.id, first.message.lane, broker.lanes.largest_lanes("q", 5)) == ("h0", "", [])
+    assert ids(broker.admin.peek("q", 3)) == names[1:4]
+    settle(broker, first, follow_ups=(message("next", "", priority="high"),))
+    assert ids(broker.take(Q, 3000, 0.0) + broker.take(Q, 3000, 0.0)) == [*names[1:], "next", "p0"]
 
 
 def test_a_worker_of_several_queues_serves_the_lanes_and_lists_of_all(open_broker):

@@ -72,7 +72,7 @@ def test_an_open_transaction_blocks_no_consumer_and_its_late_commit_causes_no_ov
         broker.transactions.publish_in(conn, [message("a0"), message("b0", ordered=False), message("p0", "", False)])
         broker.publish([message("a1"), message("a2"), message("a3"), message("b1", ordered=False)])
         first = take(broker)
-        assert names(first) == ["a1", "b1"]
+        assert names(first) == ["b1", "a1"]
         (second,) = broker.settle(acks(first), Claim(("q",), 10)).deliveries
     assert sorted(names(take(opened(url)))) == ["b0", "p0"]
     broker.settle([Settlement(second.receipt, Release())])
@@ -131,7 +131,7 @@ def test_a_single_acknowledgement_claims_from_lanes_that_are_new_to_the_consumer
     broker = opened(url)
     broker.publish([message(f"p{number}", "", False) for number in range(5)])
     first = take(broker, 1)
-    broker.publish([message("a0"), message("a1")])
+    broker.publish([message("a0", ordered=False)])
     assert names(broker.settle(acks(first), Claim(("q",), 3)).deliveries) == ["a0", "p1", "p2"]
 
 
@@ -193,12 +193,13 @@ def test_the_cost_of_a_claim_does_not_grow_with_a_backlog_whatever_the_statistic
     assert (largest.name, largest.is_estimate, 20_000 < largest.waiting < 40_000) == ("a", True, True)
 
 
+@pytest.mark.parametrize("ordered", [False, True])
 def test_a_claim_from_many_lanes_takes_three_statements_and_one_from_none_takes_one(
-    postgres_server, opened, monkeypatch
+    postgres_server, opened, monkeypatch, ordered
 ):
     monkeypatch.setattr(bounds, "CHECK_EACH_S", 3600)
     broker = opened(postgres_server.new_schema())
-    broker.publish([message("a", f"lane{number}", number % 2 == 0) for number in range(300)])
+    broker.publish([message("a", f"lane{number}", ordered) for number in range(300)])
     take(broker, 1)
     got, statements, _ = cost_of(broker, lambda: take(broker, 200))
     assert (len({each.message.lane for each in got}), statements) == (200, 3)

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from celeriac.adapters.sqlite import lane_views
+from celeriac.adapters.sqlite import lane_views, lanes
 from celeriac.adapters.sqlite.broker import SqliteBroker
-from celeriac.model.message import Ack, Claim, Message, Settlement
+from celeriac.model.message import Ack, Claim, Message, Release, Settlement
 
 
 @pytest.fixture
@@ -79,3 +79,32 @@ def test_a_waiting_consumer_does_not_pass_over_the_skipped_lanes_again_and_again
     assert steps(broker, lambda: broker.take(["q"], 8, 0.5)) < 2.5 * once
     broker.publish([in_lane("free")])
     assert len(broker.take(["q"], 8, 0.0)) == 1
+
+
+@pytest.mark.parametrize("ordered", [False, True])
+def test_skipped_lanes_cost_a_claim_nothing_and_hide_no_lane_that_becomes_ready(
+    broker: SqliteBroker, tmp_path: Path, ordered: bool
+) -> None:
+    def take(lane: str = "") -> None:
+        broker.publish([in_lane(lane, ordered and bool(lane))])
+        (got,) = broker.take(["q"], 8, 0.0)
+        assert got.message.lane == lane
+        broker.settle([Settlement(got.receipt, Ack())])
+
+    names = frozenset(f"l{number}" for number in range(2000))
+    alone = steps(broker, lambda: take("free"))
+    broker.publish([in_lane(name, ordered) for name in names])
+    broker.lanes.skip_lanes(names)
+    take()
+    assert max(steps(broker, take), steps(broker, lambda: take("free"))) < 2 * alone
+
+    with closing(SqliteBroker(f"sqlite:///{tmp_path}/queue.db", {})) as other:
+        other.open()
+        (held,) = other.take(["q"], 1, 0.0)
+        broker.lanes.skip_lanes(names - {held.message.lane, "l7"})
+        assert {each.message.lane for each in broker.take(["q"], 8, 0.0)} == {"l7"} - {held.message.lane}
+        other.settle([Settlement(held.receipt, Release())])
+        assert [each.message.lane for each in broker.take(["q"], 8, 0.0)] == [held.message.lane]
+        other.publish([in_lane("missed", ordered)])
+        other.publish([Message("m", "t", "other", b"{}", b"[]", lane=f"o{n}") for n in range(lanes.ENTRIES_KEPT + 1)])
+    assert [each.message.lane for each in broker.take(["q"], 8, 0.0)] == ["missed"]

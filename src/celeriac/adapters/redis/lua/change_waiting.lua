@@ -58,6 +58,8 @@ for at = 5, #ARGV, 5 do
         end
       elseif score then
         put_due(own, queue, step, new, score)
+      elseif entry and is_plain_high(entry) then
+        push_high(own, list, queue, (as_last(own, new)))
       elseif entry then
         send_to_lane(own, queue, new, server_time())
       elseif is_bad_key(redis.pcall('LPUSH', list, new), list) then

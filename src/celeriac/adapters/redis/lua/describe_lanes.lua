@@ -20,7 +20,9 @@ else
   local total = redis.call('ZCARD', index)
   while rank < total do
     local name = string.match(redis.call('ZRANGE', index, rank, rank)[1], '^%S*')
-    add(name)
+    if name ~= '\\/' then -- these messages have no lane
+      add(name)
+    end
     local stride = math.ceil((total - rank) / math.max(1, PROBES - #lanes))
     -- Read the first lanes one by one, because a queue often has few.
     rank = math.max(rank + (#lanes < PROBES / 2 and 1 or stride), redis.call('ZLEXCOUNT', index, '-', '(' .. name .. '!'))

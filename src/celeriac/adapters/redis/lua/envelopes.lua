@@ -147,7 +147,7 @@ local function send_to_lane(own, queue, raw, now)
   local entry, _, step = entry_of(raw)
   local at = read_marker(raw)
   if at and at > now then
-    put_due(own, queue, step, raw, at)
+    put_due(own, queue, tonumber(step) or 0, raw, at)
   else
     to_lane(own, queue, raw, entry)
   end
@@ -166,6 +166,33 @@ local function with_place(raw, place)
     return raw
   end
   return string.sub(raw, 1, select(2, place_of(raw))) .. string.format(', "celeriac_place": %.0f}', place)
+end
+
+-- Publish a message with the priority "high" and no lane. It goes to the front of `list`, where Celery's workers see it,
+-- and its place there keeps released messages behind it. `raw` must have its position.
+local function push_high(own, list, queue, raw)
+  call_or_repair('SET', own .. 'high:' .. queue, '')
+  if is_bad_key(redis.pcall('RPUSH', list, with_place(raw, BY_AGE)), list) then
+    send_to_lane(own, queue, raw, server_time())
+  end
+end
+
+-- Move such messages from the list to their lane, which sorts them. Return false if there were too many for one script.
+local function collect_high(own, list, queue, now)
+  if redis.call('EXISTS', own .. 'high:' .. queue) == 0 then
+    return true
+  end
+  for _ = 1, 2000 do
+    local raw = redis.pcall('LINDEX', list, -1)
+    local entry = type(raw) == 'string' and entry_of(raw)
+    if not (entry and is_plain_high(entry)) then
+      redis.call('DEL', own .. 'high:' .. queue)
+      return true
+    end
+    send_to_lane(own, queue, raw, now)
+    redis.call('LREM', list, -1, raw) -- by value; see the note on truncated append-only files in step_claim.lua
+  end
+  return false
 end
 
 local first_place = nil
@@ -218,6 +245,7 @@ local function promote(prefix, own, sep, steps, queue, now, limit)
   elseif tonumber(first_at) > now then
     return 0, tonumber(first_at), first
   end
+  collect_high(own, list_key(prefix, sep, queue, steps[1]), queue, now) -- before others go to the front
   local at_most = string.format('%.6f', now)
   local members = redis.call('ZRANGEBYSCORE', due, '-inf', at_most, 'LIMIT', 0, limit)
   local moved = {}

@@ -1,18 +1,28 @@
 -- Storage of lanes (see docs/adr/0051). The envelope of a lane's message has an entry after its marker:
 --   <lane> <f for fair or o for ordered><step> <position: 16 hex digits, all 0 until it is stored>
+-- The step + comes before those of the lists, and is for the priority "high". Its messages without a lane are in the
+-- lane \/, which no name gives.
 -- Every key begins with `own`: the global prefix and "celeriac:1:".
 --   lanes:<queue>         zset    the entries, all with the score 0, so that each lane is a range in delivery order. An
 --                                 entry of a fair lane is here while it is ready, one of an ordered lane until it ends.
 --   lanes-ready:<queue>   hash    entry -> envelope, for the ready messages
 --   lanes-held:<queue>    hash    entry -> where any other message of an ordered lane is: "claimed <tag>",
 --                                 "parked <number of the letter>" or "delayed <due time> <its digits in the due set>"
---   turns:<step>:<queue>  zset    "<lane> <f or o>" -> a number that grows, for the lanes whose first message is ready;
---                                 '' stands for the list
+--   turns:<step>:<queue>  zset    "<lane> <f or o>" -> its place, for the lanes whose first message is ready; '' stands
+--                                 for the list and the ordered lanes. A place is a number that grows, or negative:
+--                                 below BY_AGE_END for an ordered lane, and above it for a turn that was given back.
+--   high:<queue>          string  exists if the front of the queue's first list may have messages with the step +
 --   queues-with-lanes     set     the queues that may have lanes, for the janitor
---   lanes-sequence        string  the last number issued as a position or turn
+--   lanes-sequence        string  the last number issued as a position or turn: about the time in microseconds
 --   lanes-cursor:<queue>  string  where the next check of the queue's lanes starts
 --@include bad_keys
 --@include clock
+
+-- Added to a time in microseconds, these give the negative places in the turns.
+local BY_AGE = -8e15
+local BY_AGE_END = '-4000000000000000'
+local GIVEN_BACK = -4e15
+local LANE_NUMBERS = 64 -- reserved at a time. A script takes more microseconds, so the counter does not run ahead.
 
 local lane_number = 0
 local lane_numbers_end = 0
@@ -23,12 +33,17 @@ local defers_wakeups = false
 -- Return the entry of an envelope, its lane's member in the turns, its step, and the index of its position; or nil.
 local function entry_of(raw)
   return string.match(
-    raw, '^{"celeriac": %[[^%]"]*%], "celeriac_lane": "(([!-~]+ [fo])(%d) ()%x%x%x%x%x%x%x%x%x%x%x%x%x%x%x%x)"'
+    raw, '^{"celeriac": %[[^%]"]*%], "celeriac_lane": "(([!-~]+ [fo])([%d+]) ()%x%x%x%x%x%x%x%x%x%x%x%x%x%x%x%x)"'
   )
 end
 
 local function is_ordered(entry)
   return string.sub(entry, -19, -19) == 'o'
+end
+
+-- Return whether an entry is that of a message with the priority "high" and no lane.
+local function is_plain_high(entry)
+  return string.sub(entry, 1, 3) == '\\/ '
 end
 
 local function position_in(entry)
@@ -37,13 +52,13 @@ end
 
 local function next_lane_number(own)
   if lane_number == lane_numbers_end then
-    lane_numbers_end = call_or_repair('INCRBY', own .. 'lanes-sequence', 1024)
-    if lane_numbers_end == 1024 then
-      -- The counter may have been lost, so restart it from a number that has not been issued.
-      lane_numbers_end = math.floor(server_time() * 1e6)
-      redis.call('SET', own .. 'lanes-sequence', string.format('%d', lane_numbers_end))
+    lane_numbers_end = call_or_repair('INCRBY', own .. 'lanes-sequence', LANE_NUMBERS)
+    local now_us = math.floor(server_time() * 1e6)
+    if lane_numbers_end < now_us then
+      lane_numbers_end = now_us
+      redis.call('SET', own .. 'lanes-sequence', string.format('%d', now_us))
     end
-    lane_number = lane_numbers_end - 1024
+    lane_number = lane_numbers_end - LANE_NUMBERS
   end
   lane_number = lane_number + 1
   return lane_number
@@ -66,8 +81,10 @@ local function update_turn(own, queue, entry, is_ready)
   local turns = own .. 'turns:' .. step .. ':' .. queue
   local first = is_ready or first_entries(own, queue, turn, step, '1')[1]
   if not first or (is_ordered(entry) and call_or_repair('HEXISTS', own .. 'lanes-ready:' .. queue, first) == 0) then
-    call_or_repair('ZREM', turns, turn)
-  elseif call_or_repair('ZADD', turns, 'NX', string.format('%d', next_lane_number(own)), turn) == 1 then
+    return call_or_repair('ZREM', turns, turn)
+  end
+  local place = is_ordered(entry) and BY_AGE + tonumber(position_in(first), 16) or next_lane_number(own)
+  if call_or_repair('ZADD', turns, 'NX', string.format('%d', place), turn) == 1 then
     if not (woken[queue] or defers_wakeups) then
       wake_for_lanes(own, queue)
     end

@@ -1,7 +1,7 @@
 -- Store a batch of messages, some of which have a lane, and the number of the batch.
 -- KEYS: the prefix of Celeriac's own keys; the publisher's marker.
 -- ARGV: the number; its lifetime in seconds; and for each message: its queue, its list or '' if it has a lane, and its
--- envelope.
+-- envelope. A message with the priority "high" and no lane has both a list and an entry.
 --@include envelopes
 --@include wakeups
 local own = KEYS[1]
@@ -33,11 +33,14 @@ local function write(queue)
 end
 
 local seen = {}
+local high = {}
 for at = 3, #ARGV, 3 do
   local queue = ARGV[at]
   local list = ARGV[at + 1]
   local raw = ARGV[at + 2]
-  if list ~= '' then
+  if list ~= '' and entry_of(raw) then
+    high[#high + 1] = {list = list, queue = queue, raw = (as_last(own, raw))}
+  elseif list ~= '' then
     redis.call('LPUSH', list, raw)
   elseif string.sub(raw, 1, 33) ~= FRESH_MARKER then
     if runs[queue] then
@@ -65,6 +68,9 @@ for at = 3, #ARGV, 3 do
 end
 for queue in pairs(runs) do
   write(queue)
+end
+for at = #high, 1, -1 do
+  push_high(own, high[at].list, high[at].queue, high[at].raw)
 end
 for list in pairs(lists) do
   notify_pollers(own, list)

@@ -1,5 +1,5 @@
 -- Delete the waiting messages of a queue. Returns their number.
--- KEYS: its due set; the entries, ready messages and other messages of its lanes; then its lists and turns.
+-- KEYS: its due set; the entries, ready messages and other messages of its lanes; then its lists and its other keys.
 -- ARGV: the number of lists.
 local due = KEYS[1]
 local entries = KEYS[2]

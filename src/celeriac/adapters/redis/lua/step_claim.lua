@@ -23,11 +23,12 @@ local bytes = 0
 local has_delayed = false -- whether this step has moved a message to a due set
 local is_cut_short = false -- whether it has left ready messages for another reason than its limits
 
--- Usually nothing is paused, cancelled, delayed or in a lane, and one command confirms that.
+-- Usually nothing is paused, cancelled, delayed, urgent or in a lane, and one command confirms that.
 local rare_keys = {OWN .. 'paused', OWN .. 'cancelled'}
 for at = 1, math.min(#queues, CHUNK) do
-  rare_keys[2 * at + 1] = OWN .. 'due:' .. queues[at]
-  rare_keys[2 * at + 2] = OWN .. 'lanes:' .. queues[at]
+  rare_keys[3 * at] = OWN .. 'due:' .. queues[at]
+  rare_keys[3 * at + 1] = OWN .. 'lanes:' .. queues[at]
+  rare_keys[3 * at + 2] = OWN .. 'high:' .. queues[at]
 end
 local is_plain = #queues <= CHUNK and redis.pcall('EXISTS', unpack(rare_keys)) == 0
 local any_paused = false
@@ -89,6 +90,13 @@ local function is_cancelled(raw)
   return until_at
 end
 
+-- Return whether a message from a list has to wait in a lane: it was restored to the list after the visibility timeout,
+-- or has the priority "high" like others that may be older.
+local function belongs_to_lane(queue, raw)
+  local entry = entry_of(raw)
+  return entry and (not is_plain_high(entry) or redis.call('EXISTS', OWN .. 'turns:+:' .. queue) == 1)
+end
+
 -- Claim these envelopes of one queue and step, and move those that are not due yet to the due set. `entries` has the
 -- entry of each that comes from a lane. Return the fields and values for `lanes-held`.
 local function claim(position, step, raws, entries)
@@ -107,8 +115,7 @@ local function claim(position, step, raws, entries)
     if due_at and due_at > now then
       put_due(OWN, queue, step, raw, due_at)
       has_delayed = true
-    elseif is_rare and entry_of(raw) then
-      -- It belongs to a lane, and was restored to the list after the visibility timeout.
+    elseif is_rare and belongs_to_lane(queue, raw) then
       to_lane(OWN, queue, raw, (entry_of(raw)))
       is_cut_short = true
     else
@@ -173,24 +180,35 @@ local function inspect_queues()
   if may_have_lanes and #queues > 1 and #queues <= CHUNK then
     local keys = {}
     for at, queue in ipairs(queues) do
-      keys[at] = OWN .. 'lanes:' .. queue
+      keys[2 * at - 1] = OWN .. 'lanes:' .. queue
+      keys[2 * at] = OWN .. 'high:' .. queue
     end
     may_have_lanes = redis.call('EXISTS', unpack(keys)) > 0
   end
   for position, queue in ipairs(queues) do
     local is_paused = any_paused and redis.call('SISMEMBER', OWN .. 'paused', queue) == 1
-    if not is_paused then
+    local is_unsorted = false
+    local may_have_own = may_have_lanes and redis.call('EXISTS', OWN .. 'lanes:' .. queue, OWN .. 'high:' .. queue) > 0
+    if may_have_own and not is_paused then
+      is_unsorted = not collect_high(OWN, list_key(PREFIX, SEP, queue, STEPS[1]), queue, now)
+    end
+    if is_unsorted then -- its oldest urgent messages are still in the list, and the next step goes on
+      due[#due + 1] = position
+      due[#due + 1] = string.format('%.6f', now)
+      is_due_in_lane = true
+    elseif not is_paused then
       open[#open + 1] = position
     end
-    if not is_paused and not is_plain then
-      local _, next_at, member = promote(PREFIX, OWN, SEP, STEPS, queue, now, limit)
+    if not (is_paused or is_plain or is_unsorted) then
+      local promoted, next_at, member = promote(PREFIX, OWN, SEP, STEPS, queue, now, limit)
+      may_have_own = may_have_own or (promoted > 0 and redis.call('EXISTS', OWN .. 'lanes:' .. queue) == 1)
       if next_at then
         is_due_in_lane = is_due_in_lane or entry_of(string.sub(member, 20, 400))
         due[#due + 1] = position
         due[#due + 1] = string.format('%.6f', next_at)
       end
     end
-    if may_have_lanes and redis.call('EXISTS', OWN .. 'lanes:' .. queue) == 1 then
+    if may_have_own then
       has_lanes = has_lanes or {}
       has_lanes[position] = true
       if is_paused then
@@ -215,13 +233,18 @@ local function claim_queues()
     local reply = redis.pcall('EXISTS', unpack(lists, at, last))
     filled = filled + (type(reply) == 'number' and reply or last - at + 1)
   end
+  for _, position in ipairs(has_lanes and open or {}) do
+    if has_lanes[position] and #envelopes < limit then
+      claim_lanes(position, STEPS[1], '+', nil)
+    end
+  end
   for at, list in ipairs(lists) do
     if (filled == 0 and not has_lanes) or #envelopes >= limit then
       break
     end
     local position = open[(at - 1) % #open + 1]
     local step = STEPS[math.ceil(at / #open)]
-    local took_turns = has_lanes and has_lanes[position] and claim_lanes(position, step, list)
+    local took_turns = has_lanes and has_lanes[position] and claim_lanes(position, step, tostring(step), list)
     if not took_turns and filled > 0 and claim_list(position, step, list) then
       filled = filled - 1
     end
@@ -292,9 +315,9 @@ end
 if defers_wakeups then
   -- Wake other consumers for the lanes that this step has freed and not claimed itself.
   for queue in pairs(woken) do
-    local keys = {}
-    for at, step in ipairs(STEPS) do
-      keys[at] = OWN .. 'turns:' .. step .. ':' .. queue
+    local keys = {OWN .. 'turns:+:' .. queue}
+    for _, step in ipairs(STEPS) do
+      keys[#keys + 1] = OWN .. 'turns:' .. step .. ':' .. queue
     end
     if redis.call('EXISTS', unpack(keys)) > 0 then
       wake_for_lanes(OWN, queue)

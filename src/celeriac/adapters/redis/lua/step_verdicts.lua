@@ -6,6 +6,7 @@ local AHEAD_MAX = 4096
 local AHEAD_BYTES_MAX = 16000000
 
 local released_by_list = {}
+local given_back = {} -- by the key of some turns and a member, the place of its first message that was not started
 
 -- Return the envelope of a verdict's claim, or false if it has none.
 local function claimed_envelope(verdict)
@@ -44,6 +45,18 @@ local function merge_by_place(list, released)
   return is_open
 end
 
+-- Note that the lane of a released message has not had its turn. The verdicts are in the order of their places.
+local function give_back_turn(verdict, raw)
+  local entry, member, step = entry_of(raw)
+  if not entry or is_ordered(entry) then
+    member = ''
+    step = entry and ORDERED_STEP or verdict.step
+  end
+  local turns = OWN .. 'turns:' .. step .. ':' .. verdict.queue
+  given_back[turns] = given_back[turns] or {}
+  given_back[turns][member] = given_back[turns][member] or verdict.place
+end
+
 -- Return a message to the due set or its lane, or collect it in `released_by_list`.
 local function release(verdict, raw)
   local queue = verdict.queue
@@ -51,6 +64,9 @@ local function release(verdict, raw)
   local entry = entry_of(raw)
   local eta = read_marker(raw)
   raw = with_marker(raw, eta, verdict.deliveries, verdict.crashes, verdict.history)
+  if verdict.keeps_turn then
+    give_back_turn(verdict, raw)
+  end
   if verdict.after_s > 0 then
     put_due(OWN, queue, step, raw, now + verdict.after_s)
   elseif entry then
@@ -81,6 +97,10 @@ local function apply_verdict(verdict)
   local kind = verdict.kind
   if kind == 'lane_follow_up' then
     return send_to_lane(OWN, verdict.queue, verdict.envelope, now)
+  elseif kind == 'high_follow_up' then
+    local list = list_key(PREFIX, SEP, verdict.queue, STEPS[1])
+    push_high(OWN, list, verdict.queue, (as_last(OWN, verdict.envelope)))
+    return notify_pollers(OWN, list)
   end
   local raw = claimed_envelope(verdict) or verdict.envelope
   if kind == 'ack_ordered' then
@@ -112,5 +132,12 @@ local function apply_verdicts()
       end
     end
     notify_pollers(OWN, list)
+  end
+  for turns, places in pairs(given_back) do
+    for member, place in pairs(call_or_repair('ZCARD', turns) > 0 and places or {}) do
+      if member == '' or redis.call('ZSCORE', turns, member) then
+        redis.call('ZADD', turns, 'LT', string.format('%d', GIVEN_BACK + place), member)
+      end
+    end
   end
 end
