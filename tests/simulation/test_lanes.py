@@ -12,7 +12,7 @@ import pytest
 
 from celeriac.core.engine import events as ev
 from celeriac.model.policy import SharedLimit, TaskLimits, TaskPolicy
-from support.simulated_lanes import FAIR, KEY, ORDERED, SLOTS, Cluster, Node
+from support.simulated_lanes import FAIR, IDLE_POOL, KEY, ORDERED, SLOTS, Cluster, Node
 
 
 def shared(by=(), **amounts):
@@ -20,13 +20,14 @@ def shared(by=(), **amounts):
     return TaskLimits(by=by, shared=(SharedLimit("t", by=by, **amounts),))
 
 
-@pytest.fixture
-def make():
+@pytest.fixture(params=["one pool", "two pools"])
+def make(request):
+    idle_pools = (IDLE_POOL,) if request.param == "two pools" else ()
     with ExitStack() as stack:
 
         def make_cluster(limits=None, lane=None, nodes=1, run_s=0.01, acks_late=None, **policy):
             task = TaskPolicy("t", limits=limits, lane=lane, acks_late=acks_late)
-            return stack.enter_context(closing(Cluster([task], nodes, run_s, **policy)))
+            return stack.enter_context(closing(Cluster([task], nodes, run_s, idle_pools=idle_pools, **policy)))
 
         yield make_cluster
 
@@ -52,7 +53,8 @@ def test_a_limited_backlog_stays_in_the_store_and_another_key_starts_at_once(
     cluster.run(for_s - 0.005)
     expected = starts_per_key * (1 if limits.shared else nodes)
     assert [len(cluster.starts(key)) for key in "ab"] == pytest.approx([expected] * 2, rel=0.1)
-    assert cluster.deliveries < 2 * len(cluster.starts())
+    first_claims = nodes * sum(pool.slots for pool in cluster.idle_pools)
+    assert cluster.deliveries - first_claims < 2 * len(cluster.starts())
     assert cluster.most_at_once() <= min((limit.concurrency_max or inf for limit in limits.shared), default=inf)
 
     cluster.send("c")
@@ -142,6 +144,22 @@ def test_an_order_survives_limits_prefetch_and_killed_nodes(make, seed):
     assert sum(map(len, ended.values())) == 300
     assert all(numbers == sorted(numbers) for numbers in ended.values())
     assert cluster.most_at_once() == 1
+
+
+def test_tenants_get_equal_shares_of_a_full_pool_and_few_of_their_messages_are_handed_back(make):
+    cluster = make(lane=FAIR, run_s=0.5)
+    cluster.send("abc" * 700)
+    cluster.run(3)
+    cluster.deliveries = 0
+    cluster.log.clear()
+    for key in "defgh":
+        cluster.send(key)
+        cluster.run(0.7)
+        assert cluster.starts(key)
+    cluster.run(20)
+    shares = [len(cluster.starts(key)) for key in "abc"]
+    assert max(shares) - min(shares) <= 2
+    assert cluster.deliveries < 2 * len(cluster.starts())
 
 
 def test_an_ordered_message_is_not_acknowledged_early(make):

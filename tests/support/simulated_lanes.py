@@ -25,6 +25,8 @@ URL = "memory://simulated-lanes"
 KEY = (KeyArgument("key", 0),)
 FAIR, ORDERED = LaneRule(KEY, is_ordered=False), LaneRule(KEY, is_ordered=True)
 SLOTS = 8
+IDLE_POOL = PoolPolicy("asyncio", 1, 100, kills=False, on_demand=True)
+"""The pool that an app has for an `async def` task, although nobody calls it."""
 
 
 class Node:
@@ -37,7 +39,7 @@ class Node:
         self.broker = MemoryBroker(URL, {"lease_s": 1e6})
         self.broker.open()
         self.permits = PermitStore(cluster.store.kv, lease_s, cluster.clock)
-        pools = (PoolPolicy("threads", 1, SLOTS, kills=False),)
+        pools = (PoolPolicy("threads", 1, SLOTS, kills=False), *cluster.idle_pools)
         self.state = new_state(EnginePolicy(pools=pools, **policy), cluster.tasks)
         configure_limits(self.state.limits, self.broker.facts, ["json"])
         self.state.limits.has_lanes = cluster.has_lanes
@@ -55,7 +57,7 @@ class Node:
             self.running[job.seq] = (t + cluster.run_s, call)
             cluster.log.append((t, "+", *call))
             self.events.append(ev.JobStarted(self.child, job.seq, t))
-        if (self.state.wake_at or inf) <= t + 1e-9:
+        if (self.state.wake_at or inf) <= t:
             self.events.append(ev.Tick())
         if self.flush_at <= t + 1e-9:
             self.flush()

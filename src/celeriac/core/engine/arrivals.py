@@ -5,6 +5,7 @@ from __future__ import annotations
 from math import inf
 
 from celeriac.core.engine.admission import admit, note_claim
+from celeriac.core.engine.deferral import learn_lanes
 from celeriac.core.engine.effects import FinalState, LogMessage, SettleItem
 from celeriac.core.engine.events import Arrival, Delivered, Now
 from celeriac.core.engine.settle import ACK, BACK, move_to_lane, revocation_of, schedule_failure_path, settle_arrival
@@ -61,6 +62,8 @@ def on_delivered(state: EngineState, event: Delivered, now: Now, out: StepOutput
     if state.mixed:
         for pool in state.pools.values():
             _learn_once_mixed(state, pool, first_seq)
+        if state.lane_search is not None or (event.arrivals and event.arrivals[-1].delivery.message.lane):
+            learn_lanes(state, event.arrivals)
     elif once_count or state.default_pool.once_share:
         _learn_once(state, state.default_pool, once_count, len(event.arrivals), first_seq)
 

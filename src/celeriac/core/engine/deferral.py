@@ -6,21 +6,30 @@ node can therefore reach as many messages past those of a full pool as it may ho
 
 A budget limits the rate. The node never requests more messages than it could set aside, and starts to search past a
 full pool only when the budget is full. It does not search while the full pools take messages faster than that.
+
+Lanes take turns, so one round through them reaches the first message of each. If the backlog is in lanes that hold only
+the tasks of one pool, a search therefore goes no further.
 """
 
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Sequence
 from math import inf
 
 from celeriac.core.engine.effects import SettleItem
-from celeriac.core.engine.events import Now
+from celeriac.core.engine.events import Arrival, Now
 from celeriac.core.engine.settle import hand_back, settle_without_child
-from celeriac.core.engine.state import START_WAIT_S, EngineState, InFlightJob, PoolState, StepOutput
+from celeriac.core.engine.state import START_WAIT_S, EngineState, InFlightJob, LaneSearch, PoolState, StepOutput
+from celeriac.core.lanes import FAIR
 from celeriac.model.message import Release
 
 _REST_S = 0.2
 """The minimum pause between setting a message aside and the next search, so that other nodes can take it."""
+_LANE_REST_S = 1.0
+"""The same for a search through lanes, which is too small for the budget to space it out."""
+_NEW_LANES = 4
+"""A search through lanes has room for this many more than twice those that the last one has seen."""
 _POSTPONE_MIN_S = 0.05
 """The first part of a postponement has no effect, so a pool that takes few messages never delays a search."""
 _POSTPONE_MAX_S = 0.5
@@ -51,7 +60,7 @@ def limit_request(state: EngineState, now: Now, total: int, least: int, surplus:
         return 0
     budget = refill_budget(state, now) - surplus - sum(len(pool.suspects) for pool in state.pools.values())
     if least:
-        return min(total, least + max(0, int(budget)))
+        return _within_lane_search(state, min(total, least + max(0, int(budget))))
     at = state.rest_at
     if surplus <= 0:
         # Start a new search with the full budget, so that it reaches as far as possible.
@@ -62,7 +71,49 @@ def limit_request(state: EngineState, now: Now, total: int, least: int, surplus:
             state.refill_at = at
         return 0
     # Most messages may be for the full pool, so the capacity of the other pools is not the limit here.
-    return max(0, int(budget))
+    return _within_lane_search(state, max(0, int(budget)))
+
+
+def _within_lane_search(state: EngineState, wanted: int) -> int:
+    """Reduce a request that would only go deeper into the lanes of one pool than that has room for."""
+    search = state.lane_search
+    if search is None:
+        return wanted
+    room = search.pool.capacity  # negative while its messages are set aside
+    if room > 0 and not search.has_found_others:
+        return min(wanted, room)
+    return min(wanted, max(0, room + search.size))
+
+
+def learn_lanes(state: EngineState, arrivals: Sequence[Arrival]) -> None:
+    """Learn from a claim where the backlog is: in the lanes that have delivered more than one message."""
+    seen: set[str] = set()
+    pools: set[PoolState | None] = set()
+    with_backlog: set[PoolState | None] = set()
+    for arrival in arrivals:
+        pool = _only_pool_of_lane(state, arrival)
+        lane = "" if pool is None else arrival.delivery.message.lane
+        if lane in seen:
+            with_backlog.add(pool)
+        seen.add(lane)
+        pools.add(pool)
+    search = state.lane_search
+    size = 2 * len(seen) + _NEW_LANES
+    if with_backlog:
+        pool = with_backlog.pop()
+        search = None if pool is None or with_backlog else LaneSearch(pool, size)
+    if search is not None:
+        search.size = max(search.size, size)
+        search.has_found_others = pools != {search.pool}
+    state.lane_search = search
+
+
+def _only_pool_of_lane(state: EngineState, arrival: Arrival) -> PoolState | None:
+    """Return the pool of a message from a fair lane, unless the tasks of another pool use the same lanes."""
+    task = None if arrival.head is None else state.tasks.get(arrival.head.task)
+    if task is None or task.lane is None or not arrival.delivery.message.lane.startswith(FAIR):
+        return None
+    return None if frozenset(task.lane.names) in state.shared_lanes else state.pool_of(task)
 
 
 def postpone_search(state: EngineState, now: Now, taken: float) -> None:
@@ -70,6 +121,8 @@ def postpone_search(state: EngineState, now: Now, taken: float) -> None:
 
     The queue has advanced by that much, which a search would have needed part of its budget for.
     """
+    if state.lane_search is not None:  # its size does not depend on how far the lanes have advanced
+        return
     saved_s = taken / (state.policy.deferrals_per_s_max / 2)
     state.rest_at = min(max(state.rest_at, now.monotonic - _POSTPONE_MIN_S) + saved_s, now.monotonic + _POSTPONE_MAX_S)
 
@@ -132,7 +185,8 @@ def _release(state: EngineState, job: InFlightJob, now: Now, out: StepOutput, *,
     elif state.mixed:
         # Jobs that lost their capacity also end up here. A negative budget would block searches for a long time.
         state.deferral_budget = max(0.0, refill_budget(state, now) - 1)
-        state.rest_at = max(state.rest_at, now.monotonic + _REST_S)
+        rest_s = _REST_S if state.lane_search is None else _LANE_REST_S
+        state.rest_at = max(state.rest_at, now.monotonic + rest_s)
     if job.is_failure_path:
         settle_without_child(out, job, pause_s)
     elif pause_s and not job.acked:

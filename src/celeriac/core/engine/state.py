@@ -302,6 +302,16 @@ class PendingSpawn(NamedTuple):
     alone: bool = False
 
 
+class LaneSearch(Struct):
+    """What a node with several pools knows while the backlog of its queues is in the fair lanes of one pool."""
+
+    pool: PoolState
+    size: int
+    """How many messages it takes to reach every other lane."""
+    has_found_others: bool = False
+    """Whether the last claim had a message that was not from those lanes."""
+
+
 class EngineState:
     """The complete state of one node's engine."""
 
@@ -321,6 +331,7 @@ class EngineState:
         "exited",
         "is_grace_over",
         "is_overdue",
+        "lane_search",
         "limited",
         "limits",
         "mixed",
@@ -332,6 +343,7 @@ class EngineState:
         "progressed",
         "refill_at",
         "rest_at",
+        "shared_lanes",
         "spawns",
         "stopping",
         "tasks",
@@ -378,6 +390,9 @@ class EngineState:
         self.deferral_budget_at = -inf
         self.rest_at = -inf
         """The earliest time to request messages past those of a full pool."""
+        self.lane_search: LaneSearch | None = None
+        self.shared_lanes = self._lanes_of_several_pools() if self.mixed else frozenset()
+        """The parameters of `fair_by` whose lanes can have messages for more than one pool."""
         self.refill_at = inf
         """When the set-aside budget allows another request, if the node is waiting for that."""
         self.next_seq = 1
@@ -407,6 +422,13 @@ class EngineState:
         """Return the pool that a task requests, or the default pool if there is none with that name."""
         name = task.pool
         return self.default_pool if name is None else self.pools.get(name, self.default_pool)
+
+    def _lanes_of_several_pools(self) -> frozenset[frozenset[str]]:
+        pools: dict[frozenset[str], set[str]] = {}
+        for task in self.tasks.values():
+            if task.lane is not None and not task.lane.is_ordered:
+                pools.setdefault(frozenset(task.lane.names), set()).add(self.pool_of(task).name)
+        return frozenset(names for names, its_pools in pools.items() if len(its_pools) > 1)
 
     def backlog_of(self, job: InFlightJob) -> deque[InFlightJob]:
         """Return the queue in which a job waits for a child."""
