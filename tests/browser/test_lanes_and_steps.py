@@ -38,6 +38,22 @@ def shop(tmp_path) -> Iterator[Celeriac]:
         yield app
 
 
+def test_a_tenant_is_selected_paused_and_resumed(shop, page):
+    for tenant in ("umbrella", "umbrella", "acme"):
+        shop.tasks["shop.export"].delay(tenant)
+    page.goto("#/queue?queue=celery")
+    page.get_by_label("Lane", exact=True).fill("tenant=acme")
+    page.keyboard.press("Enter")
+    page.get_by_role("button", name="Pause lane").click()
+    paused = page.locator("section", has_text="Paused lanes")
+    expect(paused).to_contain_text("tenant=acme")
+    expect(page.get_by_role("button", name="Delete matching")).to_be_visible()
+    look(page, "paused-lane")
+    assert shop.operations.queues.paused_lanes("celery") == ["tenant=acme"]
+    paused.get_by_role("button", name="Resume").click()
+    expect(paused).to_have_count(0)
+
+
 def test_the_task_that_holds_up_a_lane_is_found(shop, page, drain):
     first, *_, last = (shop.tasks["shop.post"].delay(4711) for _ in range(12))
     drain(shop)

@@ -121,3 +121,13 @@ class CountsNoLanes(Admin):
             replace(each, ready=sum(not one.message.lane for one in self.peek(each.queue, 1000, "ready")))
             for each in super().depth(queues)
         ]
+
+
+@caught_by(
+    "test_a_paused_lane_delivers_to_nobody_until_it_is_resumed",
+    "test_a_resumed_lane_is_found_among_many_skipped_ones",
+)
+class ForgetsPausedLanes(Broker):
+    def publish(self, messages):
+        super().publish(messages)
+        self.execute("delete from paused_lane")

@@ -110,7 +110,8 @@ class Node:
 
 
 class Cluster:
-    def __init__(self, tasks, nodes, run_s, has_lanes=True, **policy):
+    def __init__(self, tasks, nodes, run_s, has_lanes=True, idle_pools=(), **policy):
+        self.idle_pools = idle_pools
         self.has_lanes = has_lanes
         self.clock, self.run_s, self.log, self.deliveries, self.ids = SandboxClock(), run_s, [], 0, count()
         self.claims = 0

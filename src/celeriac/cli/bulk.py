@@ -43,6 +43,18 @@ def bulk_options(command: Callable[..., Any]) -> Callable[..., Any]:
     return command
 
 
+LANE_OPTION = click.option(
+    "--lane", metavar="KEY", help="Only the lane of this key, such as tenant=acme, or with this name."
+)
+
+
+def warn_of_unreadable(count: int) -> None:
+    """Say how many tasks a search could not read, if any."""
+    if count:
+        text = "may match, but could not be searched: their arguments are too long, hidden or encrypted."
+        click.echo(f"{click.style('Warning:', fg='yellow')} {counted(count, 'task')} {text}", err=True)
+
+
 def read_selection(params: Mapping[str, Any], wanted: F, options: str) -> list[str] | F:
     """Return the `ids` of a command, where ``-`` stands for those on standard input, or else its filter.
 

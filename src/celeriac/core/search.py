@@ -1,17 +1,19 @@
 """Search words, which select tasks in the same way in the queues, among the failures and in the history.
 
 A search reads only the sender's `argsrepr` and `kwargsrepr`. It never decodes a body, and cannot find a hidden argument.
+It can therefore be unable to tell whether a call matches.
 """
 
 from __future__ import annotations
 
 import ast
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from inspect import Parameter
 from typing import Any
 
 from celeriac.model.errors import InvalidArgument
-from celeriac.model.hidden import HiddenArguments
+from celeriac.model.hidden import MASK, HiddenArguments
 from celeriac.model.introspection import signature_of
 
 _WORD = re.compile(r'(?:([^\W\d]\w*)=)?(?:"([^"]*)"(?!\S)|(\S*))')
@@ -21,6 +23,8 @@ _WRAPPED = re.compile(r"(?:UUID|Decimal)\('([^']*)'\)")
 
 LoadTasks = Callable[[], Mapping[str, Any]]
 """Returns the app's tasks by name, such as `Celeriac.load_tasks`."""
+Knows = Callable[[str, str], "bool | None"]
+"""Returns whether the argument with a name has a value, or None if it does not know."""
 
 
 class Search:
@@ -49,35 +53,79 @@ class Search:
         self._hidden_of = hidden_of
         self._load_tasks = load_tasks
         self._parameters: dict[str, Sequence[str]] = {}
+        self._takes: dict[tuple[str, str], bool] = {}
         self._words: list[str] = []
-        self._values: list[tuple[str, str]] = []
+        self.values: list[tuple[str, str]] = []
+        """The name and the value in each ``name=value``."""
         for word in _WORD.finditer(text or ""):
             key, quoted, plain = word.groups()
             if key and plain == "":
                 raise InvalidArgument(field, f'{key}= has no value; write {key}=VALUE, or {key}="" for an empty text')
             if key:
-                self._values.append((key, _value_of(plain) if quoted is None else quoted))
+                self.values.append((key, _value_of(plain) if quoted is None else quoted))
             elif quoted or plain:
                 self._words.append((quoted or plain).lower())
 
     def __bool__(self) -> bool:
         """Return whether there is a word, so that a task may fail to match."""
-        return bool(self._words or self._values)
+        return bool(self._words or self.values)
 
     def matches(self, task: str, args: str, kwargs: str, *texts: str | None) -> bool:
         """Return whether a call matches. Plain words are also looked for in `texts`, such as its id and its error."""
+        return self.compare(task, args, kwargs, texts) is True
+
+    @property
+    def has_plain_words(self) -> bool:
+        """Whether a word is not of the form ``name=value``."""
+        return bool(self._words)
+
+    def compare(
+        self, task: str, args: str, kwargs: str, texts: Sequence[str | None], knows: Knows | None = None
+    ) -> bool | None:
+        """Return what `matches` does, or None if that depends on arguments that are cut off, hidden or encrypted.
+
+        `knows` is asked about an argument that the call does not show.
+        """
         args, kwargs = self._shown(task, args, kwargs)
+        is_whole = _is_whole(args, kwargs)
+        is_certain = True
         if self._words:
             text = "\n".join((task, args, kwargs, *filter(None, texts))).lower()
-            if not all(word in text for word in self._words):
+            is_certain = all(word in text for word in self._words)
+            if is_whole and not is_certain:
                 return False
-        if not self._values:
-            return True
+        for name, value in self.values:
+            known = None if knows is None else knows(name, value)
+            has_value = self._has_value(task, args, kwargs, name, value, known)
+            if has_value is False:
+                return False
+            is_certain = is_certain and has_value is True
+        return True if is_certain else None
+
+    def _has_value(self, task: str, args: str, kwargs: str, name: str, value: str, known: bool | None) -> bool | None:
         both = args + kwargs
-        if "\\" not in both and not all(value in both for _, value in self._values):
+        is_whole = _is_whole(args, kwargs)
+        if is_whole and not known and "\\" not in both and MASK not in both and value not in both:
             return False  # much faster than parsing
-        given = self.arguments(task, args, kwargs)
-        return all(given.get(key) == value for key, value in self._values)
+        given = self.arguments(task, args, kwargs).get(name)
+        if given is not None and given != MASK:
+            return given == value
+        if known is not None:
+            return known
+        if given == MASK:
+            return None
+        if is_whole:
+            has_unnamed = value in args and task not in self._load_tasks()
+            return None if has_unnamed else False
+        return None if self._may_take(task, name) else False
+
+    def _may_take(self, task: str, name: str) -> bool:
+        """Return False if the app knows that a task has no such parameter."""
+        if (task, name) not in self._takes:
+            parameters = _parameters_of(self._load_tasks().get(task))
+            takes = parameters is None or any(one.name == name or one.kind is one.VAR_KEYWORD for one in parameters)
+            self._takes[task, name] = takes
+        return self._takes[task, name]
 
     def arguments(self, task: str, args: str, kwargs: str) -> dict[str, str]:
         """Return the arguments of a call by name, as ``key=value`` matches them: strings have no quotes.
@@ -96,12 +144,23 @@ class Search:
         return hidden.in_reprs(args, kwargs) if hidden else (args, kwargs)
 
 
-def _positional_names(task: Any) -> Sequence[str]:
+def _is_whole(args: str, kwargs: str) -> bool:
+    """Return whether these are the complete `repr`s of a call's arguments."""
+    is_closed = args.endswith((")", "]")) and (not kwargs or kwargs.endswith("}"))
+    return is_closed and args != "(...)" and kwargs != "{...}"
+
+
+def _parameters_of(task: Any) -> Collection[Parameter] | None:
     try:
-        parameters = signature_of(task.run).parameters.values() if task is not None else ()
+        return None if task is None else signature_of(task.run).parameters.values()
     except (TypeError, ValueError):  # some built-in functions have no signature
-        return ()
-    return [one.name for one in parameters if one.kind in {one.POSITIONAL_ONLY, one.POSITIONAL_OR_KEYWORD}]
+        return None
+
+
+def _positional_names(task: Any) -> Sequence[str]:
+    return [
+        one.name for one in _parameters_of(task) or () if one.kind in {one.POSITIONAL_ONLY, one.POSITIONAL_OR_KEYWORD}
+    ]
 
 
 def _items(text: str) -> Iterator[tuple[str, str]]:

@@ -40,6 +40,8 @@ class FailureSummary(Struct, frozen=True):
     """The ids of the groups that were searched only in part, and may have more matches than were counted."""
     totals: FailureTotals
     """Of all failures, whatever the selection. `dropped` counts those that the limits on count and bytes have deleted."""
+    unreadable: int = 0
+    """How many more tasks may match, but have arguments that are too long, hidden or encrypted."""
 
 
 class FailureList(Struct, frozen=True):
@@ -49,6 +51,8 @@ class FailureList(Struct, frozen=True):
     """Newest first."""
     next_until: float | None
     """The filter's `until` for the next page, or None if this is the last. A page may be short and still have one."""
+    unreadable: int = 0
+    """As in `FailureSummary`, among the failures that were read for this page."""
 
 
 class FailureOperations:
@@ -92,7 +96,9 @@ class FailureOperations:
                 counted = replace(counted, count=counted.count + 1, first_at=letter.buried_at)
             partial += [group.id for _ in islice(letters, 1)]
             found += [counted] if counted.count else []
-        return FailureSummary(sorted(found, key=attrgetter("count", "last_at"), reverse=True), partial, store.totals())
+        return FailureSummary(
+            sorted(found, key=attrgetter("count", "last_at"), reverse=True), partial, store.totals(), query.unreadable
+        )
 
     def list(
         self, selection: FailureFilter = ALL, *, limit: int | None = 50, scanned_max: int | None = SCANNED_MAX
@@ -110,15 +116,15 @@ class FailureOperations:
         await_commits(self._connections)
         is_by_group = (selection.task, selection.error, selection.group) != (None, None, None)
         names = [group.id for group in query.groups(store)] if is_by_group else [None]
-        page_size = PAGE_MAX if query.words and len(names) == 1 else limit + 1
+        page_size = PAGE_MAX if query.calls and len(names) == 1 else limit + 1
         streams = [query.read(store, name, page_size) for name in names]
         found: list[DeadTask] = []
         for index, letter in enumerate(heapq.merge(*streams, key=attrgetter("buried_at"), reverse=True)):
             if len(found) == limit or (scanned_max is not None and index - len(found) > scanned_max):
-                return FailureList(found, letter.buried_at)
+                return FailureList(found, letter.buried_at, query.unreadable)
             if query.matches(letter):
                 found.append(describe_letter(self._connections.app, letter))
-        return FailureList(found, None)
+        return FailureList(found, None, query.unreadable)
 
     def find(self, task_id: str) -> DeadTask | None:
         """Return the failure, dead letter or parked message of a task, or None if it is not kept."""

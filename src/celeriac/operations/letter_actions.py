@@ -28,6 +28,7 @@ from celeriac.operations.bulk import (
     encode_cursor,
 )
 from celeriac.operations.connections import Connections
+from celeriac.operations.lanes import UNREADABLE
 from celeriac.operations.letters import DeadLetterFilter, LetterQuery, find_letters, newest_at
 from celeriac.operations.messages import head_of
 from celeriac.operations.not_kept import why_not_kept
@@ -96,12 +97,18 @@ class LetterAction(BulkAction):
         """Carry out one step."""
         at = decode_cursor(cursor, _Position)
         skipped: dict[str, str] = {}
+        unreadable = 0
         if self._query is not None:
+            self._query.unreadable = 0
             letters, following = self._next_matching(self._query, at)
+            is_read_again = at.group == _UNGROUPED and at.offset is not None
+            unreadable = 0 if is_read_again else self._query.unreadable
         else:
             letters, following, skipped = self._next_named(at)
         chords = dict(at.chords or {})
         report = self._apply(letters, at.until_at, dry_run, chords) if letters else BulkReport()
+        if unreadable:
+            report = replace(report, warnings={**report.warnings, UNREADABLE: unreadable})
         skipped = {} if self._query is not None else {**skipped, **report.skipped}
         is_followed = at.chords is not None and len(chords) <= _CHORDS_MAX
         if following is not None:

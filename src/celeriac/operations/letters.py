@@ -15,7 +15,8 @@ from celeriac.model.failures import PAGE_MAX, FailureGroup
 from celeriac.model.message import DeadLetter, ErrorSummary
 from celeriac.model.ports import FailureStore
 from celeriac.operations.connections import Connections
-from celeriac.operations.messages import LISTED_MAX, TaskMessage, describe_message, head_of
+from celeriac.operations.lanes import CallMatcher
+from celeriac.operations.messages import LISTED_MAX, TaskMessage, describe_message
 
 
 class DeadTask(Struct, frozen=True):
@@ -42,6 +43,8 @@ class DeadLetterFilter(Struct, frozen=True, kw_only=True):
     """The registered name of the task."""
     search: str | None = None
     """Words that must all occur in the id, task name, arguments or error, or ``argument=value``."""
+    lane: str | None = None
+    """A key of `fair_by`, `ordered_by` or `limit_by`, such as ``tenant=acme``, or the name of a lane."""
 
 
 class FailureFilter(DeadLetterFilter, frozen=True, kw_only=True):
@@ -70,10 +73,12 @@ class LetterQuery:
         wanted = (
             selection
             if isinstance(selection, FailureFilter)
-            else FailureFilter(queue=selection.queue, task=selection.task, search=selection.search)
+            else FailureFilter(queue=selection.queue, task=selection.task, search=selection.search, lane=selection.lane)
         )
         self.wanted = wanted
-        self.words = connections.search(wanted.search)
+        self.calls = CallMatcher(connections, wanted.lane, wanted.search)
+        self.unreadable = 0
+        """How often `matches` has returned False only because a letter's arguments cannot be read."""
         self.since_at = 0.0 if wanted.since is None else since_at(wanted.since, time.time())
         self.until_at = math.inf if wanted.until is None else since_at(wanted.until, time.time(), "until")
         if self.until_at < self.since_at:
@@ -89,12 +94,9 @@ class LetterQuery:
         is_other_kind = letter.parked if self._has_failures else letter.failed
         if is_other_kind or not self.since_at <= letter.buried_at <= self.until_at:
             return False
-        if not self.words:
-            return True
-        head = head_of(message)
-        raised = f"{error.exception}: {error.text}"
-        texts = (message.id, head.shadow, letter.reason, raised, error.line)
-        return self.words.matches(message.task, head.argsrepr, head.kwargsrepr, *texts)
+        is_match = self.calls.compare(message, letter.reason, f"{error.exception}: {error.text}", error.line)
+        self.unreadable += is_match is None
+        return is_match is True
 
     def _has_kind(self, task: str, error: ErrorSummary) -> bool:
         return self.wanted.task in {None, task} and self.wanted.error in {None, error.exception}
@@ -114,7 +116,7 @@ class LetterQuery:
     def covers(self, group: FailureGroup) -> bool:
         """Return whether every letter of one of `groups` is known to match."""
         wanted = self.wanted
-        if self.words or wanted.queue or (group.is_mixed and (wanted.task or wanted.error)):
+        if self.calls or wanted.queue or (group.is_mixed and (wanted.task or wanted.error)):
             return False
         return self.since_at <= group.first_at and group.last_at <= self.until_at
 

@@ -16,11 +16,13 @@ from celeriac.control.queue_age import front_times, sent_at
 from celeriac.model.errors import BrokerRejected, CeleriacError, InvalidArgument, NotFound
 from celeriac.model.ids import one_or_many
 from celeriac.model.message import Depth, MessageState, PeekedMessage, WaitingState
+from celeriac.model.ports import Lanes
 from celeriac.model.ports.backlog import ScanStep
 from celeriac.model.states import REVOKED
 from celeriac.operations.bulk import STEP_SIZE, BulkAction
 from celeriac.operations.connections import Connections
 from celeriac.operations.durable_messages import may_have_waiting_tasks, without_spent_timers
+from celeriac.operations.lanes import select_lanes
 from celeriac.operations.messages import TaskMessage, describe_message, head_of, listing_limit
 from celeriac.operations.queue_counts import RateMeter, Rates
 from celeriac.operations.tasks import TaskOperations
@@ -66,6 +68,8 @@ class WaitingPage(Struct, frozen=True):
     """Continues the search, or None if it has reached the end of the queue."""
     examined: int
     """The number of tasks that were read for this page."""
+    unreadable: int = 0
+    """How many of them may match, but have arguments that are too long, hidden or encrypted."""
 
 
 class WaitingCounts(Struct, frozen=True):
@@ -76,6 +80,8 @@ class WaitingCounts(Struct, frozen=True):
     examined: int
     is_sample: bool
     """Whether the counts are estimated from `examined` tasks out of all parts of the queue."""
+    unreadable: int = 0
+    """How many more tasks may match, but have arguments that are too long, hidden or encrypted."""
 
 
 class QueueStats(Struct, frozen=True):
@@ -106,6 +112,8 @@ class QueueLane(Struct, frozen=True):
     """The task that holds up an ordered lane, or the next one of another lane. Its arguments show the key."""
     is_parked: bool
     """Whether `first` waits for a worker that knows its task."""
+    paused_as: str | None = None
+    """If the lane is paused, the entry of `QueueOperations.paused_lanes` that covers it."""
 
 
 class QueueBinding(Struct, frozen=True):
@@ -190,29 +198,52 @@ class QueueOperations:
                 return _mark_revoked(self._connections, [_describe(self._connections, view) for view in views])
             size = min(size * 4, size_max)
 
-    def lanes(self, queue: str, *, limit: int = 10) -> Sequence[QueueLane]:
+    def lanes(self, queue: str, *, limit: int = 10, lane: str | None = None) -> Sequence[QueueLane]:
         """List the longest lanes of a queue, the longest first. Tasks without a lane are left out.
 
+        Args:
+            queue: The name of the queue.
+            limit: The most lanes to list.
+            lane: List only the lanes of this key, as in `WaitingFilter`.
+
         Raises:
-            InvalidArgument: `limit` is not between 1 and 1,000.
+            InvalidArgument: `limit` is not between 1 and 1,000, or `lane` is invalid.
             NotImplementedError: The broker keeps no lanes.
         """
         if not 1 <= limit <= _LANES_MAX:
             raise InvalidArgument("limit", f"expected 1 to {_LANES_MAX:,}, not {limit!r}")
-        broker = self._connections.broker()
-        if broker.lanes is None:
-            raise NotImplementedError(f"lanes cannot be listed on the {broker.facts.name} broker")
+        lanes = self._lanes("listed")
+        if lane is None:
+            found = lanes.largest_lanes(queue, limit)
+        else:
+            selected = (
+                lanes.lane(queue, name) for name in select_lanes(self._connections, lane).names_in(lanes, queue)
+            )
+            found = sorted(filter(None, selected), key=lambda each: -each.waiting)[:limit]
+        paused = lanes.paused_lanes(queue)
         return [
             QueueLane(
-                name=lane.name,
-                waiting=lane.waiting,
-                is_estimate=lane.is_estimate,
-                is_ordered=lane.first is not None and lane.first.message.ordered,
-                first=None if lane.first is None else _describe(self._connections, lane.first),
-                is_parked=lane.is_parked,
+                name=each.name,
+                waiting=each.waiting,
+                is_estimate=each.is_estimate,
+                is_ordered=each.first is not None and each.first.message.ordered,
+                first=None if each.first is None else _describe(self._connections, each.first),
+                is_parked=each.is_parked,
+                paused_as=paused.get(each.name),
             )
-            for lane in broker.lanes.largest_lanes(queue, limit)
+            for each in found
         ]
+
+    def paused_lanes(self, queue: str) -> Sequence[str]:
+        """List what is paused in a queue, each as `resume` takes it. A key that is hidden or encrypted is a lane's name."""
+        lanes = self._connections.broker().lanes
+        return [] if lanes is None else sorted(set(lanes.paused_lanes(queue).values()))
+
+    def _lanes(self, done: str) -> Lanes:
+        broker = self._connections.broker()
+        if broker.lanes is None:
+            raise NotImplementedError(f"lanes cannot be {done} on the {broker.facts.name} broker")
+        return broker.lanes
 
     def stats(
         self, names: str | Sequence[str] = (), *, configured: bool = False, interval_s: float = 1.0
@@ -302,21 +333,28 @@ class QueueOperations:
         wanted = listing_limit(limit)
         tasks = list[WaitingTask]()
         examined = 0
+        unreadable = 0
+
+        def page(next_cursor: str | None) -> WaitingPage:
+            return WaitingPage(_mark_revoked(self._connections, tasks), next_cursor, examined, unreadable)
+
         whole = whole or limit is None
         for step in self._steps(queue, matches.state, cursor, min(wanted + 1, STEP_SIZE)):
             examined += step.passed
             for view in step.messages:
-                if matches(view.message):
+                is_match = matches.compare(view.message)
+                unreadable += is_match is None
+                if is_match:
                     if len(tasks) == wanted:
-                        return WaitingPage(_mark_revoked(self._connections, tasks), cursor, examined)
+                        return page(cursor)
                     tasks.append(_describe(self._connections, view))
                 examined = examined + 1
                 cursor = view.cursor
             if not whole and examined >= _EXAMINED_MAX:
                 if len(tasks) == wanted or sum(self._sizes(queue, None).values()) > READ_WHOLE_MAX:
-                    return WaitingPage(_mark_revoked(self._connections, tasks), step.cursor, examined)
+                    return page(step.cursor)
                 whole = True
-        return WaitingPage(_mark_revoked(self._connections, tasks), None, examined)
+        return page(None)
 
     def count(
         self, queue: str, selection: WaitingFilter | None = None, *, by: str | None = None, whole: bool = False
@@ -353,16 +391,21 @@ class QueueOperations:
             parts = ((step.messages, len(step.messages)) for step in self._steps(queue, matches.state, None, STEP_SIZE))
         counts = dict[str | None, float]()
         examined = 0
+        unreadable = 0.0
         for views, size in parts:
             examined += len(views)
             live = without_spent_timers(self._connections.app, views) if is_sample else views
-            for call in (
-                describe_message(self._connections.app, view.message) for view in live if matches(view.message)
-            ):
+            for view in live:
+                is_match = matches.compare(view.message)
+                if is_match is None:
+                    unreadable += size / len(views)
+                if not is_match:
+                    continue
+                call = describe_message(self._connections.app, view.message)
                 key = matches.words.arguments(call.task, call.args, call.kwargs).get(by) if by else call.task
                 counts[key] = counts.get(key, 0) + size / len(views)
         largest_first = sorted(counts, key=lambda key: (-counts[key], key or ""))
-        return WaitingCounts({key: round(counts[key]) for key in largest_first}, examined, is_sample)
+        return WaitingCounts({key: round(counts[key]) for key in largest_first}, examined, is_sample, round(unreadable))
 
     def _sizes(self, queue: str, state: WaitingState | None) -> dict[WaitingState, int]:
         (depth,) = self.list(queue)
@@ -387,7 +430,7 @@ class QueueOperations:
         """Return the action that moves waiting tasks, given by ids or by a filter, from `queue` to the queue `to`.
 
         A task keeps its id, priority, due time and counts, and its retries stay in the new queue. Ordered tasks are moved
-        only out of a paused queue, or by a single id.
+        only out of a paused queue or lane, or by a single id.
 
         Raises:
             InvalidArgument: The filter is invalid, or no other queue can have the name `to`.
@@ -431,23 +474,36 @@ class QueueOperations:
         """
         return RunNow(self._connections, queue, selection)
 
-    def pause(self, queue: str) -> None:
-        """Stop deliveries from a queue to all workers, also to those that start later. Running tasks continue.
+    def pause(self, queue: str, *, lane: str | None = None) -> None:
+        """Stop deliveries from a queue to all workers, also to those that start later. Claimed tasks still run.
+
+        Args:
+            queue: The name of the queue.
+            lane: Pause only the lanes of this key, as in `WaitingFilter`. They need not have a task yet.
 
         Raises:
             BrokerRejected: The broker cannot pause queues.
+            InvalidArgument: `lane` is invalid.
+            NotImplementedError: `lane` is given, and the broker keeps no lanes.
         """
-        self._connections.admin().pause(queue, True)
-        self._connections.depths.forget()
+        if lane is None:
+            self._connections.admin().pause(queue, True)
+            self._connections.depths.forget()
+            return
+        selection = select_lanes(self._connections, lane)
+        lanes = self._lanes("paused")
+        lanes.pause_lanes(queue, selection.names_in(lanes, queue), selection.label)
 
-    def resume(self, queue: str) -> None:
-        """Resume deliveries from a paused queue.
-
-        Raises:
-            BrokerRejected: The broker cannot pause queues.
-        """
-        self._connections.admin().pause(queue, False)
-        self._connections.depths.forget()
+    def resume(self, queue: str, *, lane: str | None = None) -> None:
+        """Undo `pause`, and raise as that does. Resuming a queue leaves its paused lanes paused."""
+        if lane is None:
+            self._connections.admin().pause(queue, False)
+            self._connections.depths.forget()
+            return
+        selection = select_lanes(self._connections, lane)
+        lanes = self._lanes("resumed")
+        paused = lanes.paused_lanes(queue)
+        lanes.resume_lanes(queue, [name for name in paused if selection.has(name) or paused[name] == selection.label])
 
     def purge(self, queue: str) -> int:
         """Delete the ready and delayed tasks of a queue, and return their number. Dead letters and claimed tasks stay.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from enum import Enum, auto
 from functools import cached_property, partial
 from typing import Literal, get_args
@@ -43,7 +43,8 @@ from celeriac.operations.durable_messages import (
     stop_task,
     without_spent_timers,
 )
-from celeriac.operations.messages import describe_message, head_of
+from celeriac.operations.lanes import UNREADABLE, CallMatcher
+from celeriac.operations.messages import head_of
 from celeriac.operations.tasks import TaskOperations
 from celeriac.result.backend import make_record_head
 from celeriac.wire.protocol2 import decode_request, without_eta
@@ -62,7 +63,9 @@ _CALLED = "the durable task that has called it gets TaskRevokedError."
 _UNORDERED = "a worker without lanes will not keep its order."
 _LEFT_OVER = "left by a deletion that was interrupted, and completed by this one."
 _PICKLED = "not deleted, because the console does not unpickle a task to find its workflow. Use the command line."
-_ORDERED = "not moved, because they are ordered. Pause the queue and let its running tasks end, then move them."
+_ORDERED = (
+    "not moved, because they are ordered. Pause the queue or their lane, let its running tasks end, then move them."
+)
 
 
 class WaitingFilter(Struct, frozen=True, kw_only=True):
@@ -73,6 +76,8 @@ class WaitingFilter(Struct, frozen=True, kw_only=True):
     """The registered name of the task."""
     search: str | None = None
     """Words that must all occur in the id, the name or the arguments. ``tenant=acme`` matches one argument."""
+    lane: str | None = None
+    """A key of `fair_by`, `ordered_by` or `limit_by`, such as ``tenant=acme``, or the name of a lane."""
 
 
 class Matcher:
@@ -82,22 +87,17 @@ class Matcher:
         selection = selection or WaitingFilter()
         if selection.state is not None and selection.state not in get_args(WaitingState):
             raise InvalidArgument("state", f"expected ready or delayed, not {selection.state!r}")
-        for name in ("task", "search"):  # an empty variable in a script must not select everything
+        for name in ("task", "search", "lane"):  # an empty variable in a script must not select everything
             if (text := getattr(selection, name)) is not None and not text.strip():
                 raise InvalidArgument(name, "it is empty; leave it out to select all tasks")
         self.state: WaitingState | None = selection.state
         self._task = selection.task
-        self._app = connections.app
-        self.words = connections.search(selection.search)
+        self._calls = CallMatcher(connections, selection.lane, selection.search)
+        self.words = self._calls.words
 
-    def __call__(self, message: Message) -> bool:
-        """Return whether a message has the task and the words."""
-        if self._task not in {None, message.task}:
-            return False
-        if not self.words:
-            return True
-        call = describe_message(self._app, message)
-        return self.words.matches(call.task, call.args, call.kwargs, call.id, call.name)
+    def compare(self, message: Message) -> bool | None:
+        """Return whether a message has the task, the lane and the words, or None if its arguments cannot be read."""
+        return self._task in {None, message.task} and self._calls.compare(message)
 
 
 class _Position(Struct, frozen=True, array_like=True):
@@ -171,7 +171,11 @@ class _WaitingAction(BulkAction):
         else:
             go_on = self._scan_on(scan)
         if at.passes > 1:
-            del scan.warnings[_PICKLED], scan.warnings[_ORDERED]  # they were counted in the first
+            del (
+                scan.warnings[_PICKLED],
+                scan.warnings[_ORDERED],
+                scan.warnings[UNREADABLE],
+            )  # they were counted in the first
         following = self._next_position(scan, go_on)
         if following is not None:
             return BulkReport(scan.count, cursor=encode_cursor(following), warnings=dict(scan.warnings))
@@ -232,7 +236,12 @@ class _WaitingAction(BulkAction):
         if self._ids is not None:
             return message.id in scan.wanted
         sent_at = view.stored_at or created_at(message.id) or 0
-        return sent_at <= scan.at.until_at and self._matches(message)
+        if sent_at > scan.at.until_at:
+            return False
+        is_match = self._matches.compare(message)
+        if is_match is None:
+            scan.warnings[UNREADABLE] += 1
+        return is_match is True
 
     def _next_position(self, scan: _Scan, go_on: str | _Next) -> _Position | None:
         """Return where the next step begins, if there is one."""
@@ -311,8 +320,13 @@ class Move(_WaitingAction):
         is_single = self._ids is not None and len(self._ids) == 1
         return is_single or any(depth.paused for depth in self._connections.admin().depth([self._queue]))
 
+    @cached_property
+    def _paused_lanes(self) -> Container[str]:
+        lanes = self._connections.broker().lanes
+        return () if lanes is None else lanes.paused_lanes(self._queue)
+
     def _rewrite(self, message: Message, warnings: Counter[str]) -> Message | Literal["keep"]:
-        if message.ordered and not self._can_keep_order:
+        if message.ordered and not (self._can_keep_order or message.lane in self._paused_lanes):
             warnings[_ORDERED] += 1
             return "keep"
         return replace(message, queue=self._to, exchange="", routing_key="", routing=None)

@@ -392,6 +392,8 @@ class Explainer:
                 return Reason("suspended", _describe_wait(journal))
         if later_id := self._superseded_by(message):
             return Reason("superseded", f"was superseded by the later call {later_id} (debounce), and will not run")
+        if label := self._paused_as(depth.queue, message):
+            return Reason("paused", f"is waiting in queue {depth.queue!r}, where the lane {label} is paused")
         lane = self._lane_of(depth.queue, message)
         if lane is not None and message.ordered and lane.first is not None and lane.first.message.id != message.id:
             return self._describe_behind(depth, lane.first, lane.is_parked)
@@ -405,6 +407,10 @@ class Explainer:
         if task is not None and task.policy.debounce is None:
             return None
         return successor_of(self._app, message.id, has_run=bool(_retry_note(message)))
+
+    def _paused_as(self, queue: str, message: Message) -> str | None:
+        lanes = self._broker.lanes
+        return lanes.paused_lanes(queue).get(message.lane) if message.lane and lanes is not None else None
 
     def _lane_of(self, queue: str, message: Message) -> Lane | None:
         lanes = self._broker.lanes

@@ -541,6 +541,37 @@ class BrokerLaneTests(BrokerTestBase):
         self.admin.pause("q", False)
         self.only("a1", "b0")
 
+    def test_a_paused_lane_delivers_to_nobody_until_it_is_resumed(self) -> None:
+        self.ordered("a0", "a1")
+        self.fair("b0", "c0")
+        first, released, _ = self.only("a0", "b0", "c0")
+        self.fair("b1", priority="high")
+        self.lanes.pause_lanes("q", ["a", "b", "d"], "ünïcode label")
+        self.settle(first.receipt)
+        self.settle(released.receipt, Release())
+        self.fair("c1", "d0", "p0")
+        self.fair("b2", queue="other")
+        self.reopen()
+        self.only("c1", "p0")
+        self.only("b2", queue="other")
+        assert self.lanes.paused_lanes("q") == dict.fromkeys("abd", "ünïcode label")
+        call = self.blocked_take(broker=self.open_broker())
+        self.lanes.resume_lanes("q", ["a", "z"])
+        self.assert_woken(call, "a1")
+        self.lanes.resume_lanes("q", ["b", "d"])
+        self.only("b0", "b1", "d0")
+        assert (self.lanes.paused_lanes("q"), self.lanes.paused_lanes("other")) == ({}, {})
+
+    def test_a_resumed_lane_is_found_among_many_skipped_ones(self) -> None:
+        names = _numbered("l", 600)
+        self.lanes.skip_lanes(frozenset(names))
+        self.lanes.pause_lanes("q", ["a"], "")
+        self.broker.publish([self.message(name, lane=name) for name in names])
+        self.fair("a0", "p0")
+        self.only("p0")
+        self.lanes.resume_lanes("q", ["a"])
+        self.only("a0")
+
     def test_deleting_the_first_message_frees_a_lane_and_deleting_another_does_not(self) -> None:
         self.publish_all_states()
         self.ordered("e0", "e1", "e2")

@@ -178,6 +178,10 @@ class RedisKeys:
         """Return the keys of the turns of a queue's lanes, for all priority steps."""
         return tuple(f"{self.own_prefix}turns:{step}:{queue}" for step in self.lane_steps)
 
+    def paused_lanes(self, queue: str) -> str:
+        """Return the key of the hash of a queue's paused lanes."""
+        return f"{self.own_prefix}lanes-paused:{queue}"
+
     def high(self, queue: str) -> str:
         """Return the key that exists while messages with the priority "high" may be at the front of a queue's list."""
         return f"{self.own_prefix}high:{queue}"

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
+from celeriac.adapters.base.lanes import check_lane_names
 from celeriac.adapters.redis.client.errors import check_replies
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
@@ -81,6 +82,26 @@ class RedisLanes(Lanes):
         stored = stored_names([name]) if name else []
         found = self._describe(queue, 1, only=stored[0]) if stored else []
         return found[0] if found else None
+
+    def pause_lanes(self, queue: str, names: Sequence[str], label: str) -> None:
+        """Stop deliveries from these lanes."""
+        check_lane_names(names)
+        self._change_pauses(queue, "pause", names, label)
+
+    def resume_lanes(self, queue: str, names: Sequence[str]) -> None:
+        """Resume deliveries from these lanes."""
+        self._change_pauses(queue, "resume", names, label="")
+
+    def paused_lanes(self, queue: str) -> Mapping[str, str]:
+        """Return the label of each paused lane."""
+        key = self._keys.paused_lanes(queue)
+        names = self._shared.call("HKEYS", key)
+        labels = self._shared.call("HMGET", key, *names) if names else []
+        return {lane_name(name): label.decode() for name, label in zip(names, labels, strict=True) if label is not None}
+
+    def _change_pauses(self, queue: str, action: str, names: Sequence[str], label: str) -> None:
+        arguments = [queue, action, label, "".join(self._keys.lane_steps), *stored_names(names)]
+        self._shared.eval(script("pause_lanes"), [self._keys.own_prefix], arguments)
 
     def _describe(self, queue: str, limit: int, only: str) -> list[Lane]:
         keys = [self._keys.own_prefix, self._keys.unacked]

@@ -300,6 +300,18 @@ class RemoteLanes(RemotePart, Lanes):
         """Return one lane, or None if it is empty."""
         return cast("Lane | None", self._store.call("lane", queue, name))
 
+    def pause_lanes(self, queue: str, names: Sequence[str], label: str) -> None:
+        """Stop deliveries from these lanes."""
+        self._store.call("pause_lanes", queue, names, label)
+
+    def resume_lanes(self, queue: str, names: Sequence[str]) -> None:
+        """Resume deliveries from these lanes."""
+        self._store.call("resume_lanes", queue, names)
+
+    def paused_lanes(self, queue: str) -> Mapping[str, str]:
+        """Return the label of each paused lane."""
+        return dict(self._store.call("paused_lanes", queue))
+
 
 class RemoteBus(RemotePart, Bus):
     """Broadcast through the server."""

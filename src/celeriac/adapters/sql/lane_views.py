@@ -3,18 +3,28 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import sqlalchemy as sa
 
 from celeriac.adapters.base.backlog import spread
+from celeriac.adapters.base.lanes import check_lane_names, is_lane_name
 from celeriac.adapters.sql.database import BATCH_ROWS, Database
 from celeriac.adapters.sql.deadlines import BULK
 from celeriac.adapters.sql.dialects import NOW
 from celeriac.adapters.sql.lanes import LaneClaims
-from celeriac.adapters.sql.messages import decode_message, in_state, m
-from celeriac.adapters.sql.schema import CLAIMED, DELAYED, IN_LANE, ORDERED_PRECEDENCE, PARKED, UNORDERED, message
+from celeriac.adapters.sql.messages import decode_message, in_state, m, notify_queues
+from celeriac.adapters.sql.schema import (
+    CLAIMED,
+    DELAYED,
+    IN_LANE,
+    ORDERED_PRECEDENCE,
+    PARKED,
+    UNORDERED,
+    message,
+    paused_lane,
+)
 from celeriac.adapters.sql.wakeups import SqlWakeups
 from celeriac.model.message import MessageState, PeekedMessage
 from celeriac.model.ports.lanes import Lane, Lanes
@@ -67,6 +77,36 @@ class SqlLanes(Lanes):
     def lane(self, queue: str, name: str) -> Lane | None:
         """Return one lane, or None if it is empty."""
         return self._db.read(_lane, queue, name, timeout=BULK)
+
+    def pause_lanes(self, queue: str, names: Sequence[str], label: str) -> None:
+        """Stop deliveries from these lanes."""
+        check_lane_names(names)
+        self._db.write(_pause, queue, sorted(set(names)), label)
+
+    def resume_lanes(self, queue: str, names: Sequence[str]) -> None:
+        """Resume deliveries from these lanes."""
+        self._db.write(_resume, queue, list(filter(is_lane_name, names)))
+
+    def paused_lanes(self, queue: str) -> Mapping[str, str]:
+        """Return the label of each paused lane."""
+        query = sa.select(paused_lane.c.lane, paused_lane.c.label).where(paused_lane.c.queue == queue)
+        rows = self._db.read(lambda conn: conn.execute(query).all())
+        return {name: bytes(label).decode() for name, label in rows}
+
+
+def _pause(conn: sa.Connection, queue: str, names: Sequence[str], label: str) -> None:
+    _delete_pauses(conn, queue, names)
+    if names:
+        conn.execute(paused_lane.insert(), [{"queue": queue, "lane": name, "label": label.encode()} for name in names])
+
+
+def _resume(conn: sa.Connection, queue: str, names: Sequence[str]) -> None:
+    _delete_pauses(conn, queue, names)
+    notify_queues(conn, [queue])
+
+
+def _delete_pauses(conn: sa.Connection, queue: str, names: Sequence[str]) -> None:
+    conn.execute(paused_lane.delete().where(paused_lane.c.queue == queue, paused_lane.c.lane.in_(names)))
 
 
 def _lane(conn: sa.Connection, queue: str, name: str) -> Lane | None:

@@ -30,7 +30,16 @@ from celeriac.adapters.base.lanes import HEADS_COMPARED
 from celeriac.adapters.base.priorities import LEVELS, priority_level
 from celeriac.adapters.sql.database import BATCH_ROWS, Database, Row
 from celeriac.adapters.sql.dialects import MYSQL, POSTGRESQL
-from celeriac.adapters.sql.schema import DELAYED, IN_LANE, ORDERED_PRECEDENCE, READY, UNORDERED, message, paused_queue
+from celeriac.adapters.sql.schema import (
+    DELAYED,
+    IN_LANE,
+    ORDERED_PRECEDENCE,
+    READY,
+    UNORDERED,
+    message,
+    paused_lane,
+    paused_queue,
+)
 from celeriac.model.message import Priority
 from celeriac.runtime.batches import batched
 
@@ -53,6 +62,7 @@ _LEVEL = """(SELECT precedence FROM {{table}} {{by_order}} WHERE state = {state}
 _FROM_LEVEL = f"BETWEEN :level AND {LEVELS - 1}"
 _LEVELS = [
     "SELECT EXISTS (SELECT 1 FROM {paused} WHERE queue = :source) AS is_paused",
+    "EXISTS (SELECT 1 FROM {paused_lanes} WHERE queue = :source) AS has_paused_lanes",
     "(SELECT max(id) FROM {table}) AS last_id",
     _LEVEL.format(name="first_in_lanes", state=IN_LANE, range=_FROM_LEVEL, order="ASC"),
     _LEVEL.format(name="first_plain", state=READY, range=_FROM_LEVEL, order="ASC"),
@@ -276,6 +286,7 @@ class LaneClaims:
             sa.bindparam("names", expanding=not self._is_postgresql)
         )
         self._new = self._text(_NEW)
+        self._paused = self._text("SELECT lane FROM {paused_lanes} WHERE queue = :source")
         self._plain_ids = self._text(f"{_OF_NO_LANE} LIMIT :limit")
 
         is_first = db.among(m.id, "first_ids")
@@ -340,8 +351,9 @@ class LaneClaims:
         of_ordered = values | {"level": ORDERED_PRECEDENCE, "limit": values["limit"] + HEADS_COMPARED}
         if found.last_in_lanes == level:
             values = values | {"last_id": found.last_id_in_lanes}
-        walk = self._begin_walk(conn, values, has_lanes=found.first_in_lanes == level)
-        ordered_walk = self._begin_walk(conn, of_ordered, has_lanes=has_ordered)
+        closed = self.skipped.union(conn.scalars(self._paused, values)) if found.has_paused_lanes else self.skipped
+        walk = self._begin_walk(conn, values, closed, has_lanes=found.first_in_lanes == level)
+        ordered_walk = self._begin_walk(conn, of_ordered, closed, has_lanes=has_ordered)
         nameless = _NamelessTurn(
             heads=islice(ordered_walk.offering(), of_ordered["limit"]),
             read_plain_ids=partial(conn.scalars, self._plain_ids, values) if has_plain else None,
@@ -357,16 +369,17 @@ class LaneClaims:
         self._end_walk(ordered_walk, of_ordered)
         return rows
 
-    def _begin_walk(self, conn: sa.Connection, values: Row, *, has_lanes: bool) -> _Walk:
+    def _begin_walk(self, conn: sa.Connection, values: Row, closed: frozenset[str], *, has_lanes: bool) -> _Walk:
+        """Begin a pass through the lanes of a precedence. `closed` has those that are skipped or paused."""
         key = values["source"], values["level"]
         start = self._last.get(key, "")
         if key in self._shortlists and time.monotonic() >= self._shortlists[key].until:
             del self._shortlists[key]
         if not has_lanes:
-            return _Walk(iter(()), self.skipped, start)
+            return _Walk(iter(()), closed, start)
         if key in self._shortlists:
-            return _Walk(self._listed(conn, values, start, self._shortlists[key]), self.skipped, start)
-        return _Walk(self._all(conn, values, start), self.skipped, start)
+            return _Walk(self._listed(conn, values, start, self._shortlists[key]), closed, start)
+        return _Walk(self._all(conn, values, start), closed, start)
 
     def _end_walk(self, walk: _Walk, values: Row) -> None:
         """Make a shortlist if the walk has passed over many lanes."""
@@ -435,7 +448,7 @@ def _names(db: Database) -> dict[str, str]:
     preparer = db.url.get_dialect()(paramstyle="named").identifier_preparer  # type: ignore[call-arg]
     names = {
         name: preparer.format_table(sa.table(table.name, schema=db.schema))
-        for name, table in (("table", message), ("paused", paused_queue))
+        for name, table in (("table", message), ("paused", paused_queue), ("paused_lanes", paused_lane))
     }
     for name in ("order", "lane", "held_lane"):
         names[f"by_{name}"] = f"FORCE INDEX (celeriac_message_{name})" if db.family == MYSQL else ""

@@ -6,7 +6,6 @@ moment in which it marks them; after that, the lease protects them.
 
 from __future__ import annotations
 
-import re
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
@@ -17,6 +16,7 @@ from typing import Any
 import msgspec
 import sqlalchemy as sa
 
+from celeriac.adapters.base.lanes import is_lane_name
 from celeriac.adapters.base.priorities import LEVELS, validate_message
 from celeriac.adapters.sql import failures
 from celeriac.adapters.sql.bounds import ScanBounds
@@ -64,7 +64,6 @@ ROW_COLUMNS = ("state", "queue", "precedence", "due_at", "task_id", "task", "dat
 NO_LANE: Row = dict.fromkeys(("lane", "lane_rank", "held_lane"))
 """The further columns that only the row of a message with a lane has."""
 _NAME_CHARS_MAX = 255
-_is_lane_name = re.compile(f"[!-~]{{1,{LANE_CHARS_MAX}}}").fullmatch
 
 _encode = msgspec.msgpack.Encoder().encode
 decode_message = msgspec.msgpack.Decoder(Message).decode
@@ -111,7 +110,7 @@ def _row_of(new: Message, now: float) -> Row:
         "data": data,
     }
     if new.lane:
-        if not _is_lane_name(new.lane):
+        if not is_lane_name(new.lane):
             raise BrokerRejected(
                 f"message {new.id!r}: lane must be at most {LANE_CHARS_MAX} printable ASCII characters without spaces"
             )

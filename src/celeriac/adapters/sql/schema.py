@@ -186,6 +186,14 @@ lease = sa.Table(
 
 paused_queue = sa.Table("celeriac_paused_queue", METADATA, sa.Column("queue", name_type(), primary_key=True))
 
+paused_lane = sa.Table(
+    "celeriac_paused_lane",
+    METADATA,
+    sa.Column("queue", name_type(), primary_key=True),
+    sa.Column("lane", _LANE, primary_key=True),
+    sa.Column("label", BYTES, nullable=False),
+)
+
 cancellation = sa.Table(
     "celeriac_cancellation",
     METADATA,
@@ -261,7 +269,18 @@ RESULTS = Component("results", (kv, chord, chord_part))
 HISTORY = Component("history", (task_history,))
 BROKER = Component(
     "broker",
-    (message, lease, paused_queue, cancellation, subscription, broadcast, dead_letter, dead_letter_count, completion),
+    (
+        message,
+        lease,
+        paused_queue,
+        paused_lane,
+        cancellation,
+        subscription,
+        broadcast,
+        dead_letter,
+        dead_letter_count,
+        completion,
+    ),
 )
 
 

@@ -91,7 +91,7 @@ def has_claimable(conn: ClockedConnection, queues: Sequence[str], turns: lanes.L
             return True
         if not status.has_ready:
             continue
-        if not (status.has_lanes and turns.skipped):
+        if not status.has_lanes:
             return True
         if any(turns.next_lanes(conn, status.id, priority, 1) for priority in lanes.priorities(conn, status.id)):
             return True

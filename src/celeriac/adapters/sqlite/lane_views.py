@@ -1,10 +1,11 @@
-"""The part through which nodes skip the lanes of a SQLite store, and tools describe them."""
+"""The part through which nodes skip the lanes of a SQLite store, and tools describe and pause them."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
+from celeriac.adapters.base.lanes import check_lane_names
 from celeriac.adapters.sqlite.admin import decode_or_placeholder
 from celeriac.adapters.sqlite.driver import ClockedConnection
 from celeriac.adapters.sqlite.lanes import HAS_LANE, WHOLE_RANKS, LaneTurns, fraction_of
@@ -47,6 +48,38 @@ class SqliteLanes(Lanes):
     def lane(self, queue: str, name: str) -> Lane | None:
         """Return one lane, or None if it is empty."""
         return self._handle.connection().read(lambda conn: _describe(conn, _queue_id(conn, queue), fraction_of(name)))
+
+    def pause_lanes(self, queue: str, names: Sequence[str], label: str) -> None:
+        """Stop deliveries from these lanes, creating the queue if necessary."""
+        check_lane_names(names)
+        self._handle.connection().write(_pause, queue, names, label)
+
+    def resume_lanes(self, queue: str, names: Sequence[str]) -> None:
+        """Resume deliveries from these lanes."""
+        self._handle.connection().write(_resume, queue, names)
+        self._handle.store.notify_queue(queue)
+
+    def paused_lanes(self, queue: str) -> Mapping[str, str]:
+        """Return the label of each paused lane."""
+        query = "select name, label from paused_lane where queue=(select id from queue where name=?)"
+        return dict(self._handle.connection().read(lambda conn: conn.execute(query, (queue,)).fetchall()))
+
+
+def _pause(conn: ClockedConnection, queue: str, names: Sequence[str], label: str) -> None:
+    conn.execute("insert or ignore into queue(name) values(?)", (queue,))
+    number = _queue_id(conn, queue)
+    rows = [(number, fraction_of(name), name, label) for name in names]
+    conn.executemany("insert or replace into paused_lane(queue, fraction, name, label) values(?,?,?,?)", rows)
+
+
+def _resume(conn: ClockedConnection, queue: str, names: Sequence[str]) -> None:
+    number = _queue_id(conn, queue)
+    fractions = [fraction_of(name) for name in names]
+    conn.executemany("delete from paused_lane where queue=? and fraction=?", [(number, each) for each in fractions])
+    conn.executemany(  # for the owners that have dropped them from a shortlist
+        "insert into lane_entry(queue, rank) select queue, rank from ready where queue=? and rank=? limit 1",
+        [(number, rank + each) for each in fractions for rank in WHOLE_RANKS],
+    )
 
 
 def _largest_lanes(conn: ClockedConnection, queue: str, limit: int) -> list[Lane]:

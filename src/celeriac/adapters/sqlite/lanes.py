@@ -55,12 +55,15 @@ create trigger if not exists lane_entered after insert on ready when typeof(new.
   delete from lane_entry where id<=(select max(id) from lane_entry)-{ENTRIES_KEPT};
 end
 """  # noqa: S608 - our own constant
-_LANES_BETWEEN = """
+_IS_OPEN = "not exists(select 1 from paused_lane where queue=:queue and fraction={rank}-cast({rank} as int))"
+_HEAD = f"select min(key) from ready where queue=:queue and rank=:rank and {_IS_OPEN.format(rank=':rank')}"  # noqa: S608
+_LANES_BETWEEN = f"""
 with recursive lane(rank) as (
   select min(rank) from ready where queue=:queue and rank>:low union all
   select (select min(rank) from ready where queue=:queue and rank>lane.rank) from lane where lane.rank<=:high
-) select rank, (select min(key) from ready where queue=:queue and rank=lane.rank) from lane where rank<=:high
-"""
+) select rank, (select min(key) from ready where queue=:queue and rank=lane.rank) from lane
+where rank<=:high and {_IS_OPEN.format(rank="lane.rank")}
+"""  # noqa: S608
 
 
 class LaneHead(NamedTuple):
@@ -85,12 +88,12 @@ def priorities(conn: ClockedConnection, queue: int, first: int = 0) -> Iterator[
 
 
 def _head_of(conn: ClockedConnection, queue: int, rank: float) -> LaneHead | None:
-    (key,) = conn.execute("select min(key) from ready where queue=? and rank=?", (queue, rank)).fetchone()
+    (key,) = conn.execute(_HEAD, {"queue": queue, "rank": rank}).fetchone()
     return None if key is None else LaneHead(rank, key)
 
 
 def _all_heads(conn: ClockedConnection, queue: int, priority: int, last: float) -> Iterator[LaneHead]:
-    """Yield the lanes of a whole rank that have ready messages, once around from the rank `last`."""
+    """Yield the lanes of a whole rank that have ready messages and are not paused, once around from the rank `last`."""
     start = max(last, priority)
     for low, high in ((start, priority + LAST_FRACTION), (priority, start)):
         if low < high:
@@ -119,7 +122,7 @@ class LaneTurns:
         self._given_back: set[tuple[int, int]] = set()
         """The keys of `_last` in which a turn was given back since the last claim."""
         self._shortlists: dict[tuple[int, int], set[float]] = {}
-        """By queue and whole rank, the ranks of all lanes that are not known to be empty or skipped."""
+        """By queue and whole rank, the ranks of all lanes that are not known to be empty, paused or skipped."""
         self._last_entry = 0
         self._generation = -1
         """The connection's generation in which `_last_entry` and the shortlists hold."""

@@ -66,6 +66,8 @@ end;
 -- Lanes. lanes.py explains these, and adds two more triggers.
 create index ready_in_lane on ready(queue) where typeof(rank)='real';
 create index due_in_lane on due(queue, rank) where typeof(rank)='real';
+create table paused_lane(queue int not null, fraction real not null, name text not null, label text not null,
+                         primary key(queue, fraction)) without rowid;
 create table lane_entry(id integer primary key, queue int not null, rank real not null);
 create table ordered(key integer primary key, queue int not null, rank real not null, is_blocked int not null,
                      attempt int not null, crashes int not null, due_at real, retried_attempt int);

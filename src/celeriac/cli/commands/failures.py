@@ -9,7 +9,7 @@ import click
 from msgspec.structs import asdict
 
 from celeriac.cli.admin import open_operations
-from celeriac.cli.bulk import BulkWords, bulk_options, run_bulk
+from celeriac.cli.bulk import BulkWords, bulk_options, run_bulk, warn_of_unreadable
 from celeriac.cli.command import CliCommand, CliGroup
 from celeriac.cli.failure import EXIT_UNAVAILABLE, CommandError
 from celeriac.cli.failure_options import filter_options, read_filter, selected_failures, selection_options
@@ -54,6 +54,7 @@ def failures(ctx: click.Context, /, **params: Any) -> int | None:
     invocation: Invocation = ctx.obj
     selection = read_filter(params)
     summary = _open(invocation).failures.groups(selection, scanned_max=None)
+    warn_of_unreadable(summary.unreadable)
     if params["wants_json"]:
         groups = [as_data.failure_group_to_dict(group) for group in summary.groups]
         click.echo(as_data.dump({"groups": groups, "totals": asdict(summary.totals)}))
@@ -83,6 +84,7 @@ def failures(ctx: click.Context, /, **params: Any) -> int | None:
 def list_tasks(invocation: Invocation, /, **params: Any) -> int:
     """List the tasks themselves, newest first."""
     page = _open(invocation).failures.list(read_filter(params), limit=params["limit"] or None, scanned_max=None)
+    warn_of_unreadable(page.unreadable)
     if params["wants_json"]:
         click.echo(as_data.dump([as_data.dead_letter_to_dict(each) for each in page.tasks]))
     elif params["wants_ids"]:

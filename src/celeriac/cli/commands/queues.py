@@ -11,7 +11,7 @@ import click
 
 from celeriac.cli import params as cli_params
 from celeriac.cli.admin import open_operations
-from celeriac.cli.bulk import BulkWords, bulk_options, read_selection, run_bulk
+from celeriac.cli.bulk import LANE_OPTION, BulkWords, bulk_options, read_selection, run_bulk, warn_of_unreadable
 from celeriac.cli.command import CliCommand, CliGroup
 from celeriac.cli.failure import EXIT_UNAVAILABLE, CommandError
 from celeriac.cli.invocation import Invocation, load_app, suggest_command
@@ -34,7 +34,7 @@ Examples:
   celeriac -A proj queues count celery --by tenant
   celeriac -A proj queues lanes celery         show the keys with the most waiting tasks
   celeriac -A proj queues search celery --match tenant=acme
-  celeriac -A proj queues move celery --match tenant=acme --to slow
+  celeriac -A proj queues move celery --lane tenant=acme --to slow
   celeriac -A proj queues delete celery --task proj.mail --dry-run
   celeriac -A proj queues run-now celery ID
   celeriac -A proj queues dead --match Timeout
@@ -42,6 +42,7 @@ Examples:
   celeriac -A proj queues dead --ids -n 0 | celeriac -A proj queues drop -f -
   celeriac -A proj queues pause mail           stop consuming until it is resumed
   celeriac -A proj queues resume mail
+  celeriac -A proj queues pause celery --lane tenant=acme
 
 \b
 ready    waiting for a worker, or in a lane for a limit or its turn
@@ -165,28 +166,36 @@ def peek(invocation: Invocation, /, queue: str, limit: int, wants_json: bool) ->
 @click.option(
     "-n", "--limit", metavar="N", type=click.IntRange(1, 1000), default=10, show_default=True, help="Number to show."
 )
+@LANE_OPTION
 @_AS_JSON
 @click.pass_obj
-def lanes(invocation: Invocation, /, queue: str, limit: int, wants_json: bool) -> int:
+def lanes(invocation: Invocation, /, queue: str, limit: int, lane: str | None, wants_json: bool) -> int:
     """Show the longest lanes of QUEUE: the keys of fair_by, ordered_by and limits with the most waiting tasks."""
     operations = open_operations(load_app(invocation))
     _warn_if_unknown(operations, queue)
-    found = operations.queues.lanes(queue, limit=limit)
+    found = operations.queues.lanes(queue, limit=limit, lane=lane)
     if wants_json:
-        click.echo(as_data.dump([as_data.lane_to_dict(lane) for lane in found]))
+        click.echo(as_data.dump([as_data.lane_to_dict(each) for each in found]))
     elif found:
         from celeriac.cli.output.tables import make_display, show_lanes
 
         show_lanes(make_display(invocation, time.time()), found)
     else:
-        click.echo(f"No task of the queue {queue} waits in a lane.")
+        click.echo(f"No task of the queue {queue} waits in {'a' if lane is None else 'that'} lane.")
+    _show_paused_lanes(operations, queue)
     return 0
+
+
+def _show_paused_lanes(operations: Operations, queue: str) -> None:
+    if paused := operations.queues.paused_lanes(queue):
+        click.echo(f"Paused lanes of {queue}: {', '.join(paused)}", err=True)
 
 
 def _waiting_options(command: Any) -> Any:
     """Add the argument QUEUE and the options of a `WaitingFilter`."""
     for option in (
         click.option("--state", type=click.Choice(["ready", "delayed"]), help="Only tasks in this state."),
+        LANE_OPTION,
         _MATCH,
         click.option("--task", metavar="NAME", help="Only this task."),
         click.argument("queue"),
@@ -196,7 +205,7 @@ def _waiting_options(command: Any) -> Any:
 
 
 def _waiting_filter(params: dict[str, Any]) -> WaitingFilter:
-    return WaitingFilter(state=params["state"], task=params["task"], search=params["search"])
+    return WaitingFilter(state=params["state"], task=params["task"], search=params["search"], lane=params["lane"])
 
 
 def _open_queue(invocation: Invocation, queue: str) -> Operations:
@@ -227,9 +236,14 @@ def search(invocation: Invocation, /, queue: str, limit: int, **params: Any) -> 
     page = _open_queue(invocation, queue).queues.search(
         queue, _waiting_filter(params), limit=limit or None, cursor=params["cursor"], whole=params["whole"]
     )
+    warn_of_unreadable(page.unreadable)
     if params["wants_json"]:
         tasks = [as_data.message_to_dict(one) for one in page.tasks]
-        click.echo(as_data.dump({"tasks": tasks, "cursor": page.cursor, "examined": page.examined}))
+        click.echo(
+            as_data.dump(
+                {"tasks": tasks, "cursor": page.cursor, "examined": page.examined, "unreadable": page.unreadable}
+            )
+        )
         return 0
     from celeriac.cli.output.tables import make_display, show_waiting
 
@@ -253,6 +267,7 @@ def search(invocation: Invocation, /, queue: str, limit: int, **params: Any) -> 
 def count(invocation: Invocation, /, queue: str, by: str | None, limit: int, **params: Any) -> int:
     """Count the ready and delayed tasks in QUEUE by task, or by an argument."""
     found = _open_queue(invocation, queue).queues.count(queue, _waiting_filter(params), by=by, whole=params["whole"])
+    warn_of_unreadable(found.unreadable)
     shown = [*found.counts.items()][: limit or None]
     total = sum(found.counts.values())
     if params["wants_json"]:
@@ -283,7 +298,7 @@ def _waiting_action(command: Any) -> Any:
 
 
 def _waiting_selection(params: dict[str, Any]) -> list[str] | WaitingFilter:
-    return read_selection(params, _waiting_filter(params), "--task, --match, --state")
+    return read_selection(params, _waiting_filter(params), "--task, --match, --lane, --state")
 
 
 @queues.command(cls=CliCommand)
@@ -331,6 +346,7 @@ def run_now(invocation: Invocation, /, queue: str, **params: Any) -> int:
 @click.argument("queue", required=False)
 @click.option("--task", metavar="NAME", help="Show only this task.")
 @_MATCH
+@LANE_OPTION
 @_LIMIT
 @click.option("--ids", "wants_ids", is_flag=True, help="Print only the ids, for `revive -` and `drop -`.")
 @_AS_JSON
@@ -369,6 +385,7 @@ def dead(invocation: Invocation, /, **params: Any) -> int:
 def _selection_options(command: Any) -> Any:
     """Add the options that select dead letters."""
     for option in (
+        LANE_OPTION,
         _MATCH,
         click.option("--task", metavar="NAME", help="Select by task name."),
         click.option("--queue", metavar="QUEUE", help="Select by queue."),
@@ -385,7 +402,7 @@ def _selection_options(command: Any) -> Any:
 @click.pass_obj
 def revive(invocation: Invocation, /, **params: Any) -> int:
     """Retry dead letters and parked messages. Use - to read ids from standard input."""
-    selection = read_selection(params, _filter(params), "--queue, --task, --match")
+    selection = read_selection(params, _filter(params), "--queue, --task, --match, --lane")
     action = open_operations(load_app(invocation)).dead_letters.retrying(selection)
     must_confirm = not params["ids"] and sys.stdin.isatty()  # scripts have always called it without a flag
     return run_bulk(action, BulkWords("Retry", "Retried", "dead letter"), params, must_confirm=must_confirm)
@@ -397,45 +414,55 @@ def revive(invocation: Invocation, /, **params: Any) -> int:
 @click.pass_obj
 def drop(invocation: Invocation, /, **params: Any) -> int:
     """Delete dead letters and parked messages permanently. Use - to read ids from standard input."""
-    selection = read_selection(params, _filter(params), "--queue, --task, --match")
+    selection = read_selection(params, _filter(params), "--queue, --task, --match, --lane")
     action = open_operations(load_app(invocation)).dead_letters.deleting(selection)
     return run_bulk(action, BulkWords("Delete", "Deleted", "dead letter"), params, must_confirm=not params["ids"])
 
 
 def _filter(params: dict[str, Any]) -> DeadLetterFilter:
-    return DeadLetterFilter(queue=params["queue"], task=params["task"], search=params["search"])
+    return DeadLetterFilter(queue=params["queue"], task=params["task"], search=params["search"], lane=params["lane"])
 
 
 @queues.command(cls=CliCommand)
 @click.argument("names", nargs=-1, required=True, metavar="QUEUE...")
+@LANE_OPTION
 @_AS_JSON
 @click.pass_obj
-def pause(invocation: Invocation, /, names: Sequence[str], wants_json: bool) -> int:
-    """Stop all workers consuming from QUEUE until it is resumed. Running tasks continue."""
+def pause(invocation: Invocation, /, names: Sequence[str], lane: str | None, wants_json: bool) -> int:
+    """Stop all workers consuming from QUEUE, or from one of its lanes, until it is resumed. Running tasks continue."""
     operations = open_operations(load_app(invocation))
     for name in names:
         _warn_if_unknown(operations, name)
-        operations.queues.pause(name)
-        click.echo(f"Paused {name}.", err=wants_json)
-    if wants_json:
-        click.echo(as_data.dump([{"queue": name, "paused": True} for name in names]))
+        operations.queues.pause(name, lane=lane)
+        if lane is not None and not operations.queues.lanes(name, lane=lane):
+            click.echo(f"No task of the queue {name} waits in that lane now.", err=True)
+    _report_pause(names, lane, is_paused=True, wants_json=wants_json)
     return 0
 
 
 @queues.command(cls=CliCommand)
 @click.argument("names", nargs=-1, required=True, metavar="QUEUE...")
+@LANE_OPTION
 @_AS_JSON
 @click.pass_obj
-def resume(invocation: Invocation, /, names: Sequence[str], wants_json: bool) -> int:
-    """Let workers consume from QUEUE again."""
+def resume(invocation: Invocation, /, names: Sequence[str], lane: str | None, wants_json: bool) -> int:
+    """Let workers consume from QUEUE, or from one of its lanes, again."""
     operations = open_operations(load_app(invocation))
     for name in names:
         _warn_if_unknown(operations, name)
-        operations.queues.resume(name)
-        click.echo(f"Resumed {name}.", err=wants_json)
-    if wants_json:
-        click.echo(as_data.dump([{"queue": name, "paused": False} for name in names]))
+        operations.queues.resume(name, lane=lane)
+        _show_paused_lanes(operations, name)
+    _report_pause(names, lane, is_paused=False, wants_json=wants_json)
     return 0
+
+
+def _report_pause(names: Sequence[str], lane: str | None, *, is_paused: bool, wants_json: bool) -> None:
+    done = "Paused" if is_paused else "Resumed"
+    for name in names:
+        click.echo(f"{done} {name}." if lane is None else f"{done} the lane {lane} of {name}.", err=wants_json)
+    if wants_json:
+        part = {} if lane is None else {"lane": lane}
+        click.echo(as_data.dump([{"queue": name, **part, "paused": is_paused} for name in names]))
 
 
 def _warn_if_unknown(operations: Operations, queue: str) -> None:

@@ -138,6 +138,8 @@ def show_lanes(display: Display, lanes: Iterable[QueueLane]) -> None:
         cells = [Text(lane.name), Text("~" * lane.is_estimate) + count(lane.waiting)]
         if first := lane.first:
             state = "parked" if lane.is_parked else _state(first, display.now)
+            if lane.paused_as is not None:
+                state += ", paused"
             cells += [Text(_call(first.message)), Text(state), Text(first.message.id, no_wrap=True)]
         rows.add_row(*cells)
     display.console.print(rows)

@@ -22,6 +22,7 @@ class _Match(Struct, frozen=True, forbid_unknown_fields=True):
     group: Name | None = None
     queue: Name | None = None
     search: Name | None = None
+    lane: Name | None = None
     since: Time | None = None
     until: Time | None = None
 
@@ -34,6 +35,7 @@ def failures(
     group: Name | None = None,
     queue: Name | None = None,
     search: Name | None = None,
+    lane: Name | None = None,
     since: Time | None = None,
     until: Time | None = None,
     page_until: Time | None = None,
@@ -41,7 +43,14 @@ def failures(
 ) -> dict[str, Any]:
     """Return the groups that match, and a page of their tasks that begins at `page_until`."""
     operations = cluster.operations.failures
-    fields: dict[str, Any] = {"task": task, "error": error, "group": group, "queue": queue, "search": search}
+    fields: dict[str, Any] = {
+        "task": task,
+        "error": error,
+        "group": group,
+        "queue": queue,
+        "search": search,
+        "lane": lane,
+    }
     summary = operations.groups(FailureFilter(**fields, since=since, until=until))
     page = operations.list(FailureFilter(**fields, since=since, until=page_until or until), limit=limit)
     return {

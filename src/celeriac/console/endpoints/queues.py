@@ -24,6 +24,7 @@ class _Match(Struct, frozen=True, forbid_unknown_fields=True):
     state: WaitingState | None = None
     task: Name | None = None
     search: Name | None = None
+    lane: Name | None = None
 
 
 @query("queues")
@@ -54,6 +55,7 @@ def messages(
     state: MessageState = "ready",
     task: Name | None = None,
     search: Name | None = None,
+    lane: Name | None = None,
     cursor: Name | None = None,
     whole: bool = False,
     limit: Limit = 50,
@@ -63,16 +65,22 @@ def messages(
     operations = cluster.operations.queues
     if not facts.admin_sees_all:  # on RabbitMQ, every refresh of the page would mark the messages as redelivered
         raise NotImplementedError(f"the messages in a queue of the {facts.name} broker cannot be listed")
-    is_plain = not (task or search or cursor)
+    is_plain = not (task or search or lane or cursor)
     if is_plain and (state == "claimed" or not operations.can_search()):
         page = WaitingPage(operations.peek(queue, state=state, limit=limit), None, 0)
     elif state == "claimed":
         raise InvalidArgument("state", "only ready and delayed tasks can be searched")
     else:
-        selection = WaitingFilter(state=state, task=task, search=search)
+        selection = WaitingFilter(state=state, task=task, search=search, lane=lane)
         page = operations.search(queue, selection, limit=limit, cursor=cursor, whole=whole)
     rows = [_waiting_to_dict(each) for each in page.tasks]
-    return {"messages": rows, "cursor": page.cursor, "examined": page.examined, "can_search": operations.can_search()}
+    return {
+        "messages": rows,
+        "cursor": page.cursor,
+        "examined": page.examined,
+        "unreadable": page.unreadable,
+        "can_search": operations.can_search(),
+    }
 
 
 @query("queues/counts")
@@ -82,19 +90,23 @@ def counts(
     state: WaitingState | None = None,
     task: Name | None = None,
     search: Name | None = None,
+    lane: Name | None = None,
     by: Name | None = None,
 ) -> dict[str, Any]:
     """Return the most frequent tasks of a queue, or values of the argument `by`."""
-    found = cluster.operations.queues.count(queue, WaitingFilter(state=state, task=task, search=search), by=by)
+    found = cluster.operations.queues.count(
+        queue, WaitingFilter(state=state, task=task, search=search, lane=lane), by=by
+    )
     rows = [{"value": value, "count": count} for value, count in [*found.counts.items()][:_COUNTS_SHOWN]]
     return {**asdict(found), "counts": rows, "total": sum(found.counts.values()), "values": len(found.counts)}
 
 
 @query("queues/lanes")
 def lanes(cluster: Cluster, queue: Name) -> dict[str, Any]:
-    """Return the longest lanes of a queue."""
+    """Return the longest lanes of a queue, and what is paused in it."""
     found = cluster.operations.queues.lanes(queue)
-    return {"lanes": [{**asdict(lane), "first": lane.first and _waiting_to_dict(lane.first)} for lane in found]}
+    rows = [{**asdict(lane), "first": lane.first and _waiting_to_dict(lane.first)} for lane in found]
+    return {"lanes": rows, "paused": cluster.operations.queues.paused_lanes(queue)}
 
 
 def _waiting_to_dict(task: WaitingTask) -> dict[str, Any]:
@@ -139,17 +151,18 @@ def _selection(ids: tuple[str, ...], match: _Match | None) -> tuple[str, ...] | 
 
 
 @action("queues/pause")
-def pause(cluster: Cluster, queue: Name) -> None:
-    """Stop deliveries from a queue."""
+def pause(cluster: Cluster, queue: Name, lane: Name | None = None) -> None:
+    """Stop deliveries from a queue, or from one of its lanes."""
     cluster.operations.queues.get(queue)  # refuses an unknown queue
-    cluster.operations.queues.pause(queue)
+    cluster.operations.queues.pause(queue, lane=lane)
 
 
 @action("queues/resume")
-def resume(cluster: Cluster, queue: Name) -> None:
-    """Resume deliveries from a queue."""
-    cluster.operations.queues.get(queue)
-    cluster.operations.queues.resume(queue)
+def resume(cluster: Cluster, queue: Name, lane: Name | None = None) -> None:
+    """Resume deliveries from a queue, or from one of its lanes."""
+    if lane is None:  # a queue whose only trace is a paused lane may not be listed
+        cluster.operations.queues.get(queue)
+    cluster.operations.queues.resume(queue, lane=lane)
 
 
 @action("queues/purge")

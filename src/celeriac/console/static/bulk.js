@@ -21,6 +21,10 @@ async function steps({ path, body }, cursor, isDryRun, onStep) {
   return total;
 }
 
+/** The notice about the tasks that a search could not read, or false if there are none. */
+export const unreadableNotice = (tasks) =>
+  tasks > 0 && h("div.notice.warn", `${count(tasks, "task")} may match, but could not be searched: their arguments are too long, hidden or encrypted.`);
+
 const skippedLines = ({ skipped }) =>
   Object.entries(skipped).slice(0, SKIPPED_SHOWN_MAX).map(([id, why]) => h("p", h("span.mono", id), `: ${sentence(why)}`));
 
@@ -39,12 +43,12 @@ async function run(options) {
   try {
     const preview = await steps(options, null, true, (total) => show("Counting…", h("p", `${count(total.count, noun)} so far`), "Cancel"));
     if (!dialog.open) return;
+    const warnings = Object.entries(preview.warnings).map(([text, tasks]) => h("p.warning", h("b", `${count(tasks, "task")}: `), text));
     if (!preview.count) {
-      show(`There is nothing to ${verb.toLowerCase()}`, skippedLines(preview), "Close");
+      show(`There is nothing to ${verb.toLowerCase()}`, [warnings, skippedLines(preview)], "Close");
       return await closed;
     }
     const what = count(preview.count, noun);
-    const warnings = Object.entries(preview.warnings).map(([text, tasks]) => h("p.warning", h("b", `${count(tasks, "task")}: `), text));
     if (!(isHarmless && body.ids?.length === 1 && !warnings.length)) {
       const accepted = new Promise((onclick) => {
         const button = h("button.filled", { onclick, class: !isHarmless && "danger" }, verb);

@@ -107,6 +107,15 @@ export function searchBox(placeholder, value, onSearch) {
   return h("form.search", { onsubmit, role: "search" }, icon("search"), h("input", { type: "search", placeholder, "aria-label": placeholder, value }));
 }
 
+/** A field for the key of a lane. It is no search box, so that a page still has only one. */
+export function laneBox(value, onChange) {
+  const onsubmit = (event) => {
+    event.preventDefault();
+    onChange(event.target.elements[0].value.trim());
+  };
+  return h("form", { onsubmit }, h("input", { placeholder: "Lane, such as tenant=acme", "aria-label": "Lane", value }));
+}
+
 export const meter = (share, tone = "busy") =>
   h("div.meter", { class: tone }, h("div", { style: { width: `${Math.min(100, share * 100)}%` } }));
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from celeriac.model.message import PeekedMessage
@@ -41,7 +41,7 @@ class Lanes(ABC):
     takes its place when it is published.
 
     A message that is moved to another queue keeps its lane, and never overtakes a claimed one there. A message that
-    waits for an earlier one of its lane counts as ready. An empty lane leaves nothing in the store.
+    waits for an earlier one of its lane counts as ready. An empty lane leaves nothing in the store, unless it is paused.
     """
 
     @abstractmethod
@@ -59,3 +59,18 @@ class Lanes(ABC):
     @abstractmethod
     def lane(self, queue: str, name: str) -> Lane | None:
         """Return one lane, or None if it is empty. The cost does not grow with the backlog."""
+
+    @abstractmethod
+    def pause_lanes(self, queue: str, names: Sequence[str], label: str) -> None:
+        """Stop deliveries from these lanes of a queue to all lease owners, also if the lanes are empty now.
+
+        The state is kept in the store with `label`, a text for operators. Raises `BrokerRejected` for an invalid name.
+        """
+
+    @abstractmethod
+    def resume_lanes(self, queue: str, names: Sequence[str]) -> None:
+        """Resume deliveries from those of these lanes that are paused, and wake a consumer."""
+
+    @abstractmethod
+    def paused_lanes(self, queue: str) -> Mapping[str, str]:
+        """Return the label of each paused lane of a queue, by its name."""

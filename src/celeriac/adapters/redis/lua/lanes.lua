@@ -11,6 +11,7 @@
 --   turns:<step>:<queue>  zset    "<lane> <f or o>" -> its place, for the lanes whose first message is ready; '' stands
 --                                 for the list and the ordered lanes. A place is a number that grows, or negative:
 --                                 below BY_AGE_END for an ordered lane, and above it for a turn that was given back.
+--   lanes-paused:<queue>  hash    paused lane -> its label. Such a lane has no turn.
 --   high:<queue>          string  exists if the front of the queue's first list may have messages with the step +
 --   queues-with-lanes     set     the queues that may have lanes, for the janitor
 --   lanes-sequence        string  the last number issued as a position or turn: about the time in microseconds
@@ -81,6 +82,8 @@ local function update_turn(own, queue, entry, is_ready)
   local turns = own .. 'turns:' .. step .. ':' .. queue
   local first = is_ready or first_entries(own, queue, turn, step, '1')[1]
   if not first or (is_ordered(entry) and call_or_repair('HEXISTS', own .. 'lanes-ready:' .. queue, first) == 0) then
+    return call_or_repair('ZREM', turns, turn)
+  elseif call_or_repair('HEXISTS', own .. 'lanes-paused:' .. queue, string.sub(turn, 1, -3)) == 1 then
     return call_or_repair('ZREM', turns, turn)
   end
   local place = is_ordered(entry) and BY_AGE + tonumber(position_in(first), 16) or next_lane_number(own)

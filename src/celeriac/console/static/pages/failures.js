@@ -1,12 +1,13 @@
 import { now } from "../api.js";
+import { unreadableNotice } from "../bulk.js";
 import { h } from "../dom.js";
 import { count, dateTime, number, sentence } from "../format.js";
 import { deleteButton, letterTable, retryButton, selectionButtons } from "../letters.js";
-import { AGES, badge, card, empty, searchBox, select, time, url } from "../widgets.js";
+import { AGES, badge, card, empty, laneBox, searchBox, select, time, url } from "../widgets.js";
 
 /** The filter of the page, as the endpoints take it. */
-function matchOf({ task, error, group, queue, search, age, since, until }) {
-  return { task, error, group, queue, search, since: age ? now() - age : since && Number(since), until: until && Number(until) };
+function matchOf({ task, error, group, queue, search, lane, age, since, until }) {
+  return { task, error, group, queue, search, lane, since: age ? now() - age : since && Number(since), until: until && Number(until) };
 }
 
 function toolbar(page) {
@@ -18,6 +19,7 @@ function toolbar(page) {
   return h(
     "div.toolbar",
     searchBox("Search words, or argument=value", params.search, (search) => filter({ search })),
+    laneBox(params.lane, (lane) => filter({ lane })),
     select("Task", params.task, options("All tasks", info.task_names), (task) => filter({ task })),
     select("Error", params.error, options("All errors", [...errors].sort()), (error) => filter({ error })),
     select("Queue", params.queue, options("All queues", depths.map((depth) => depth.queue)), (queue) => filter({ queue })),
@@ -59,7 +61,7 @@ export default {
       const title = page.info.keeps_failures ? "The failures cannot be listed" : "This page is not available";
       return [page.info.keeps_failures && toolbar(page), card(null, empty(title, sentence(page.errors.failures.message)))];
     }
-    const { groups, partial, totals, tasks, next_until: next, is_on: isOn } = page.data.failures;
+    const { groups, partial, totals, unreadable, tasks, next_until: next, is_on: isOn } = page.data.failures;
     const match = matchOf(page.params);
     const isFiltered = Object.values(match).some(Boolean);
     const suffix = isFiltered ? " all that match" : " all";
@@ -75,6 +77,7 @@ export default {
     return [
       toolbar(page),
       totals.dropped > 0 && h("div.notice.warn", h("b", `Dropped so far for lack of room: ${number(totals.dropped)}. `), "The limits are set by ", h("code", "task_failure_count_max"), " and ", h("code", "task_failure_bytes_max"), "."),
+      unreadableNotice(unreadable),
       partial.length > 0 && h("div.notice.busy", "Only the newest failures of large groups were searched. Retry and Delete search all of them, and show the exact number first."),
       card(
         ["Groups", h("span.faint", size)],

@@ -1,8 +1,8 @@
-import { bulkAction } from "../bulk.js";
+import { bulkAction, unreadableNotice } from "../bulk.js";
 import { chart } from "../charts.js";
 import { h } from "../dom.js";
 import { count, number, sentence, span } from "../format.js";
-import { action, amount, badge, card, empty, meter, searchBox, stateBadge, table, tabs, taskCell, time, url } from "../widgets.js";
+import { action, amount, badge, card, empty, laneBox, meter, searchBox, stateBadge, table, tabs, taskCell, time, url } from "../widgets.js";
 
 const STATES = { ready: "Ready", delayed: "Delayed", claimed: "Claimed" };
 const PERIODS = { "5m": "5 min", "1h": "Hour", "24h": "Day", "7d": "Week" };
@@ -116,10 +116,25 @@ function breakdown(page) {
   return card(`By ${by ?? "task"}`, content, searchBox("Count by an argument", by, (name) => page.change({ by: name })));
 }
 
-function laneState({ first, is_parked: isParked }) {
+function laneState({ first, is_parked: isParked, paused_as: pausedAs }) {
+  if (pausedAs !== null) return badge("Paused", "warn");
   if (isParked) return badge("Parked", "warn");
   if (first?.state === "delayed") return [first.retries ? "Retry " : "Due ", time(first.due_at)];
   return first && STATES[first.state];
+}
+
+function pauseLaneButton(page, lane, isPaused, suffix = "") {
+  const [label, path, done] = isPaused ? ["Resume", "queues/resume", "resumed"] : ["Pause", "queues/pause", "paused"];
+  return action(page, `${label}${suffix}`, { path, body: { queue: page.params.queue, lane }, done: () => `The lane was ${done}.` });
+}
+
+function pausedLanes(page) {
+  const paused = page.data.lanes?.paused ?? [];
+  const columns = [
+    { title: "Lane", cell: (lane) => h("a.mono.clip", { href: page.url({ lane, cursor: null, whole: null }), title: lane }, lane) },
+    { title: "", width: 100, cell: (lane) => pauseLaneButton(page, lane, true) },
+  ];
+  return h("div", { hidden: !paused.length }, paused.length > 0 && card("Paused lanes", table(columns, paused, (lane) => lane)));
 }
 
 function lanes(page) {
@@ -127,18 +142,19 @@ function lanes(page) {
   const columns = [
     { title: "First task", cell: ({ first }) => first && taskCell(first) },
     { title: "Its state", width: 150, cell: laneState },
-    { title: "Lane", width: 300, cell: ({ name }) => h("div.mono.faint.clip", { title: name }, name) },
+    { title: "Lane", width: 300, cell: ({ name }) => h("a.mono.faint.clip", { href: page.url({ lane: name, cursor: null, whole: null }), title: name }, name) },
     { title: "Waiting", class: "number", width: 100, cell: (lane) => `${lane.is_estimate ? "~" : ""}${number(lane.waiting)}` },
+    !page.info.read_only && { title: "", width: 100, cell: ({ name, paused_as: pausedAs }) => pauseLaneButton(page, pausedAs ?? name, pausedAs !== null) },
   ];
-  const note = h("p.note", "Lanes take turns. In an ordered lane, all tasks wait until the first one has ended.");
+  const note = h("p.note", "Fair lanes take turns. In an ordered lane, all tasks wait until the first one has ended.");
   return h("div", { hidden: !rows.length }, rows.length > 0 && card("Largest lanes", [table(columns, rows, (lane) => lane.name), note]));
 }
 
 function bulkActions(page, state) {
   if (page.info.read_only) return null;
-  const { queue, task, search } = page.params;
-  const match = { state, task, search };
-  const which = task || search ? "matching" : "all";
+  const { queue, task, search, lane } = page.params;
+  const match = { state, task, search, lane };
+  const which = task || search || lane ? "matching" : "all";
   const onDone = () => page.change({ cursor: null, whole: null });
   // Read when the button is pressed, because typing does not draw the page.
   const target = () => document.getElementById("target-queue").value.trim();
@@ -159,11 +175,12 @@ function bulkActions(page, state) {
       path: "queues/delete", body: { queue, match }, verb: "Delete", done: "Deleted", onDone,
       consequence: "They will not run, and their state becomes Revoked.",
     }),
+    lane && pauseLaneButton(page, lane, page.data.lanes?.paused.includes(lane), " lane"),
   );
 }
 
 function listing(page, depth, state) {
-  const { messages, cursor, examined, can_search: canSearch } = page.data.messages ?? {};
+  const { messages, cursor, examined, unreadable, can_search: canSearch } = page.data.messages ?? {};
   if (page.errors.messages || !messages) return card(null, empty("The messages cannot be shown", sentence(page.errors.messages.message)));
   const columns = [
     { title: "Task", cell: (message) => [taskCell(message), message.is_revoked && stateBadge("REVOKED")] },
@@ -174,8 +191,9 @@ function listing(page, depth, state) {
     state === "delayed" && canSearch && { title: "", width: 110, cell: ({ id, is_revoked: isRevoked }) => !isRevoked && runNowButton(page, "Run now", depth.queue, { ids: [id] }) },
   ];
   const isPartial = cursor && messages.length < 50;
-  const nothing = isPartial ? "None in this part of the queue" : page.params.task || page.params.search ? "No matching tasks" : "No messages";
+  const nothing = isPartial ? "None in this part of the queue" : page.params.task || page.params.search || page.params.lane ? "No matching tasks" : "No messages";
   return [
+    unreadableNotice(unreadable),
     card(null, messages.length ? table(columns, messages, (message) => message.id) : empty(nothing)),
     h(
       "div.toolbar",
@@ -192,8 +210,8 @@ export const queue = {
   showsErrors: true,
   hasMovingRows: true,
   title: () => "Queue",
-  sources({ params: { queue, state = "ready", task, search, cursor, whole, by, period }, data }) {
-    const filter = state === "claimed" ? {} : { task, search };
+  sources({ params: { queue, state = "ready", task, search, lane, cursor, whole, by, period }, data }) {
+    const filter = state === "claimed" ? {} : { task, search, lane };
     return {
       // A search of the whole queue takes too long to be repeated.
       ...(whole && data.messages ? { queues: ["queues"] } : { messages: ["messages", { queue, state, ...filter, cursor, whole }] }),
@@ -205,7 +223,7 @@ export const queue = {
     };
   },
   render(page) {
-    const { queue: name, state = "ready", task, search } = page.params;
+    const { queue: name, state = "ready", task, search, lane } = page.params;
     const depth = page.depths.find((each) => each.queue === name) ?? { queue: name, ready: 0, delayed: 0, claimed: 0 };
     const first = { cursor: null, whole: null };
     const tab = ([key, label]) => [[label, h("span.faint", shownCount(depth, key))], page.url({ state: key, ...first }), key === state];
@@ -217,12 +235,14 @@ export const queue = {
       ]),
       h("div.columns", depthChart(page), breakdown(page)),
       lanes(page),
+      pausedLanes(page),
       h(
         "div.toolbar",
         tabs(Object.entries(STATES).map(tab)),
         canSearch && searchBox("Search words, or argument=value", search, (words) => page.change({ search: words, ...first })),
+        canSearch && laneBox(lane, (key) => page.change({ lane: key, ...first })),
         canSearch && task && h("a.chip", { href: page.url({ task: null, ...first }), title: "Show all tasks" }, `${task} ×`),
-        depth.failed > 0 && h("a", { href: url("failures", { queue: name }) }, count(depth.failed, "failure")),
+        depth.failed > 0 && h("a", { href: url("failures", { queue: name, lane }) }, count(depth.failed, "failure")),
         h("a.end", { href: url("tasks", { queue: name }) }, "Finished tasks of this queue"),
       ),
       canSearch && bulkActions(page, state),

@@ -1,0 +1,137 @@
+"""The selection of tasks by their lane, and by search words that a lane can answer."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from functools import partial
+
+from celeriac.core.lanes import FAIR, LIMIT, ORDER, is_lane_of, keyed_lane, lane_within, limit_lane
+from celeriac.core.limits import joint_digest, limit_keys
+from celeriac.core.search import Search
+from celeriac.model.errors import InvalidArgument
+from celeriac.model.hidden import HiddenArguments
+from celeriac.model.message import LANE_CHARS_MAX, Message
+from celeriac.model.policy import TaskPolicy
+from celeriac.model.ports import Lanes
+from celeriac.operations.connections import Connections
+from celeriac.operations.messages import head_of
+from celeriac.settings.serializers import key_secret
+
+UNREADABLE = (
+    "not selected, although they may match: their arguments are too long, hidden or encrypted, or the app does not "
+    "know their task."
+)
+"""The warning about the tasks that search words could not be compared with."""
+_SEARCHED_MAX = 1000
+_EXPECTED = "expected a key such as tenant=acme, or the name of a lane as `celeriac queues lanes` shows it"
+
+
+class LaneSelection:
+    """The lanes in which the tasks with one key can wait.
+
+    Args:
+        connections: Gives the app's tasks, whose limits have lanes too.
+        names: The lanes to which such tasks are sent.
+        key: The values of the key's parameters, or nothing if they are not known.
+        label: What was selected, for operators.
+    """
+
+    def __init__(self, connections: Connections, names: Iterable[str], key: Mapping[str, str], label: str) -> None:
+        self.label = label
+        self._names = set(names)
+        self._knows_all_names = True
+        fair_lanes = [name for name in self._names if name.startswith(FAIR)]
+        for task in connections.app.load_tasks().values():
+            self._add_lanes_of_limits(task.policy, key, fair_lanes)
+        self._kinds = {_kind_of(name) for name in self._names}
+        self._endings = tuple(lane_within("", name) for name in fair_lanes)
+
+    def _add_lanes_of_limits(self, policy: TaskPolicy, key: Mapping[str, str], fair_lanes: Iterable[str]) -> None:
+        """Add the lanes in which a task's calls wait for its limits. Workers move those of a fair lane there."""
+        if policy.limits is None:
+            return
+        parameters = {one.name for group in policy.limits.key_groups for one in group}
+        known = {**dict.fromkeys(parameters, ""), **key}
+        own = limit_lane(policy.name, joint_digest(limit_keys(policy.limits, (), known)))
+        if parameters and parameters == key.keys():
+            self._names.add(own)
+        for fair in fair_lanes:
+            if policy.lane is not None and not is_lane_of(policy.lane, fair):
+                continue
+            if parameters <= key.keys():
+                self._names.add(lane_within(own, fair))
+            elif policy.lane is not None:
+                self._knows_all_names = False
+
+    def names_in(self, lanes: Lanes, queue: str) -> list[str]:
+        """Return the names of the selected lanes. Those that depend on further keys are looked for in the queue."""
+        stored = () if self._knows_all_names else lanes.largest_lanes(queue, _SEARCHED_MAX)
+        return sorted(self._names.union(lane.name for lane in stored if self.has(lane.name)))
+
+    def has(self, lane: str) -> bool:
+        """Return whether a lane is selected."""
+        return lane in self._names or (lane.startswith(LIMIT) and lane.endswith(self._endings))
+
+    def compare(self, lane: str) -> bool | None:
+        """Return whether the tasks of a lane have the key, or None if the lane is by other parameters."""
+        if self.has(lane):
+            return True
+        return False if _kind_of(lane) in self._kinds else None
+
+
+def _kind_of(lane: str) -> str:
+    """Return the part of a lane's name that does not depend on the value of its key."""
+    return lane.rpartition(":")[0]
+
+
+def select_lanes(connections: Connections, text: str) -> LaneSelection:
+    """Return the lanes of a key such as ``tenant=acme``, or those of a lane's name. Raises InvalidArgument."""
+    text = text.strip()
+    is_printable = all("!" <= char <= "~" for char in text)
+    if text.startswith((FAIR, ORDER, LIMIT)) and is_printable and len(text) <= LANE_CHARS_MAX:
+        return LaneSelection(connections, [text], key={}, label=text)
+    words = Search(text, field="lane")
+    key = dict(words.values)
+    if words.has_plain_words or not key or len(key) < len(words.values):
+        raise InvalidArgument("lane", f"{_EXPECTED}, not {text[:100]!r}")
+    return _lanes_of_key(connections, key, text)
+
+
+def _lanes_of_key(connections: Connections, key: Mapping[str, str], text: str) -> LaneSelection:
+    conf = connections.app.conf
+    secret = key_secret(conf)
+    fair = keyed_lane(FAIR, key, secret)
+    hidden = HiddenArguments.of(conf["task_hidden_arguments"] or ())
+    is_secret = secret or conf["encryption_keys"] or (hidden is not None and any(map(hidden.has_name, key)))
+    return LaneSelection(connections, [fair, keyed_lane(ORDER, key, secret)], key, label=fair if is_secret else text)
+
+
+class CallMatcher:
+    """The lane and the search words of a filter. Raises InvalidArgument."""
+
+    def __init__(self, connections: Connections, lane: str | None, search: str | None) -> None:
+        self._connections = connections
+        self.words = connections.search(search)
+        self._lanes = None if lane is None else select_lanes(connections, lane)
+        self._lanes_by_word: dict[tuple[str, str], LaneSelection] = {}
+
+    def __bool__(self) -> bool:
+        """Return whether a message may fail to match."""
+        return self._lanes is not None or bool(self.words)
+
+    def compare(self, message: Message, *texts: str | None) -> bool | None:
+        """Return whether a message matches, or None if it cannot be told. Plain words are also looked for in `texts`."""
+        if self._lanes is not None and not self._lanes.has(message.lane):
+            return False
+        if not self.words:
+            return True
+        head = head_of(message)
+        knows = partial(self._lane_has_value, message.lane) if message.lane else None
+        return self.words.compare(
+            message.task, head.argsrepr, head.kwargsrepr, (message.id, head.shadow, *texts), knows
+        )
+
+    def _lane_has_value(self, lane: str, name: str, value: str) -> bool | None:
+        if (name, value) not in self._lanes_by_word:
+            self._lanes_by_word[name, value] = _lanes_of_key(self._connections, {name: value}, text="")
+        return self._lanes_by_word[name, value].compare(lane)
