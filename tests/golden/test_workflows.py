@@ -37,7 +37,8 @@ class Tasks:
 
 @pytest.fixture
 def app():
-    app = Celeriac("t", broker=f"memory://golden-{next(_numbers)}")
+    # As on the brokers that Celery can read. For the history, a final group would carry the seed of its ids.
+    app = Celeriac("t", broker=f"memory://golden-{next(_numbers)}", worker_task_history=False)
     yield app
     app.close()
 

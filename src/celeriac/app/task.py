@@ -39,6 +39,7 @@ from celeriac.client.options import (
     resolve_options,
 )
 from celeriac.client.resolved import ResolvedOptions
+from celeriac.client.seeds import read_id_secret
 from celeriac.core.options import TASK_OPTIONS
 from celeriac.core.prepare import ArgumentCheck
 from celeriac.core.retry import (
@@ -65,6 +66,7 @@ from celeriac.model.context import (
     get_current_run,
     leave_run,
 )
+from celeriac.model.derived_ids import DerivedIds
 from celeriac.model.durable import Duplicate, DurableControl, DurableJob
 from celeriac.model.errors import BackendUnavailable, Retry
 from celeriac.model.hidden import hides_all
@@ -805,9 +807,13 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         """Return the store of workflow plans in the app's result backend."""
         return self.app.result_consumer.plans
 
-    def plan_builder(self, new_id: Callable[[], str]) -> PlanBuilder | None:
+    def id_secret(self, run: Run) -> str:
+        """Return the secret for the ids of the tasks that follow from a run. May raise BackendError."""
+        return read_id_secret(self.app, run)
+
+    def plan_builder(self, ids: DerivedIds) -> PlanBuilder | None:
         """Return the builder of stored workflow plans, or None if workflows are embedded in messages."""
-        return make_plan_builder(self.app, new_id, get_current_run())
+        return make_plan_builder(self.app, ids, get_current_run())
 
     def follow_ups(
         self, name: str, args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any]

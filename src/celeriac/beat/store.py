@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from celeriac.adapters.registry import open_backend_class
 from celeriac.client.protocols import AppLike
-from celeriac.client.state import StateConnection
+from celeriac.client.state import StateConnection, shared_seed
 from celeriac.core.schedule.cron import as_bits
 from celeriac.model.errors import BackendRejected, BackendUnavailable, EncodeError, ImproperlyConfigured, SignatureError
 from celeriac.model.ports import AtomicKvStore, StateBackend
@@ -177,6 +177,10 @@ class ScheduleStore:
     def key(self, name: str) -> str:
         """Return the full key for a name."""
         return f"beat:{self.namespace}:{name}"
+
+    def id_seed(self) -> str:
+        """Return the secret from which all schedulers derive the ids of runs. Raises the errors of the store."""
+        return shared_seed(self.kv(), self.key("id-seed"))
 
     def scheduler_keys(self) -> tuple[str, str]:
         """Return the key that exists while a scheduler of this app runs, and the one that outlives it by `LATE_S`."""

@@ -373,12 +373,14 @@ class StoreScheduler(Scheduler):
 
     def _plan(self, due: Sequence[_Active], now: float) -> list[_Step]:
         records = self.store.runs.read(active.key for active in due)
+        seed = self.store.id_seed()  # not cached, so that schedulers agree again after the store was emptied
         steps = []
         for active in due:
             recorded = max(active.cursor, records[active.key].cursor) if active.key in records else active.cursor
             active.cursor = recorded if recorded <= now + CLOCK_SKEW_MAX_S else self._rewind(active, recorded, now)
+            plan = self._plan_times if active.entry.is_predictable else self._ask
             try:
-                steps.append(self._plan_times(active, now) if active.entry.is_predictable else self._ask(active, now))
+                steps.append(plan(active, now, seed))
             except Exception:  # noqa: BLE001 - a schedule may be user code
                 text = "Periodic task %r: its schedule raised an error"
                 logger.exception(text, active.entry.name, extra={"action": "beat.entry_failed"})
@@ -409,7 +411,7 @@ class StoreScheduler(Scheduler):
         self.store.runs.update([active.key], lambda _key, record: record and replace(record, cursor=cursor))
         return cursor
 
-    def _plan_times(self, active: _Active, now: float) -> _Step:
+    def _plan_times(self, active: _Active, now: float, seed: str) -> _Step:
         entry = active.entry
         deadline_s = active.entry.deadline_s
         if deadline_s is None and isinstance(entry.schedule, crontab) and active.cursor < self._running_since:
@@ -429,9 +431,9 @@ class StoreScheduler(Scheduler):
         # A run can be sent again until the next one replaces it, or for as long as all missed runs are sent.
         catch_up_s = _DAY_S if entry.missed == "all" else 0
         keep_s = inf if check_at is None else 2 * (check_at - plan.cursor) + catch_up_s
-        return _Step(active, plan.cursor, [tick_id(self.store, entry, at) for at in plan.due], keep_s, check_at)
+        return _Step(active, plan.cursor, [tick_id(seed, entry, at) for at in plan.due], keep_s, check_at)
 
-    def _ask(self, active: _Active, now: float) -> _Step:
+    def _ask(self, active: _Active, now: float, seed: str) -> _Step:
         """Plan an entry whose schedule only answers `is_due`. The id of its run derives from the previous run."""
         is_due, next_s = active.entry.schedule.is_due(datetime.fromtimestamp(active.cursor, active.zone))
         check_at = now + max(self.max_interval if next_s is None else min(next_s, self.max_interval), CHECK_MIN_S)
@@ -439,7 +441,7 @@ class StoreScheduler(Scheduler):
             return _Step(active, active.cursor, [], 0.0, check_at)
         # The schedule has read the clock after `now`, and must not find the same run due again.
         ran_at = self.app.times.wall()
-        return _Step(active, ran_at, [tick_id(self.store, active.entry, active.cursor)], _DAY_S, check_at)
+        return _Step(active, ran_at, [tick_id(seed, active.entry, active.cursor)], _DAY_S, check_at)
 
     def _record(self, steps: Iterable[_Step], now: float) -> None:
         moved = {step.active.key: step for step in steps if step.cursor != step.active.cursor}

@@ -16,9 +16,9 @@ KEEP_MIN_S = 3600
 _KEEP_MAX_S = 7 * 86400
 
 
-def tick_id(store: ScheduleStore, entry: PeriodicEntry, due_at: float) -> str:
-    """Return the task id of a run, which is the same in every scheduler: a version 7 UUID that starts with `due_at`."""
-    text = f"{store.namespace}\n{run_key(entry)}\n{due_at:.6f}"
+def tick_id(seed: str, entry: PeriodicEntry, due_at: float) -> str:
+    """Return the task id of a run: a version 7 UUID that starts with `due_at`. `seed` is `ScheduleStore.id_seed`."""
+    text = f"{seed}\n{run_key(entry)}\n{due_at:.6f}"
     digits = blake2b(text.encode("utf-8", "surrogatepass"), digest_size=9).hexdigest()
     time = f"{max(int(due_at * 1000), 0):012x}"
     return f"{time[:8]}-{time[8:]}-7{digits[:3]}-8{digits[3:6]}-{digits[6:]}"

@@ -80,9 +80,9 @@ def add_member(
     node = _with_notification(with_durable_ids(app, node, caller), fields, caller)
     if has_encrypted_task(app, (node,)):
         node = as_encrypted(node)
-    purpose = f"CALL {caller.member} {caller.attempt}"
-    frozen = freeze(node, DerivedIds(caller.call_id, purpose), None, fields.reply_to)
-    plan_builder = make_plan_builder(app, DerivedIds(caller.call_id, f"PLAN {purpose}"), get_current_run())
+    ids = _ids_of_call(caller, f"CALL {caller.member} {caller.attempt}")
+    frozen = freeze(node, ids, None, fields.reply_to)
+    plan_builder = make_plan_builder(app, ids, get_current_run())
     sends, headers = split_start_actions(app, starts(frozen, plan_builder=plan_builder))
     if headers:
         app.result_consumer.require_chords()
@@ -94,9 +94,14 @@ def add_member(
     return tuple(_task_ids(frozen))
 
 
+def _ids_of_call(caller: Caller, purpose: str) -> DerivedIds:
+    """The id of a call is its own secret: it is random, and nothing shows it."""
+    return DerivedIds(caller.call_id, purpose, lambda: caller.call_id)
+
+
 def with_durable_ids(app: AppLike, node: Node, caller: Caller) -> Node:
     """Give each durable task the same id in every attempt, so that it resumes instead of starting from the top."""
-    new_id = DerivedIds(caller.call_id, f"DURABLE {caller.member}")
+    new_id = _ids_of_call(caller, f"DURABLE {caller.member}")
 
     def with_id(leaf: Leaf) -> Leaf:
         task = app.tasks.get(leaf.task)

@@ -13,6 +13,7 @@ from celeriac.canvas.workflow_form import make_plan_builder
 from celeriac.client.embedded_calls import check_workflow
 from celeriac.client.encrypted_calls import as_encrypted, has_encrypted_task
 from celeriac.client.protocols import TaskLike
+from celeriac.client.seeds import read_id_secret
 from celeriac.core.workflow.replace import ReplacedTask, replacement
 from celeriac.core.workflow.start import as_part, freeze, options_of, part_ids
 from celeriac.execution.chords import chord_life_s, retry_backend_call
@@ -40,10 +41,8 @@ def replace_task(task: TaskLike, sig: Mapping[str, Any]) -> Any:
     check_workflow(task.app, node)
     if has_encrypted_task(task.app, (node,)):
         node = as_encrypted(node)
-    ids = DerivedIds(fields.id, f"REPLACED {fields.replaced_task_nesting}")
-    plan_builder = make_plan_builder(
-        task.app, DerivedIds(fields.id, f"REPLACED {fields.replaced_task_nesting} PLAN"), get_current_run()
-    )
+    ids = _derived_ids(task, fields.id, f"REPLACED {fields.replaced_task_nesting}")
+    plan_builder = make_plan_builder(task.app, ids, get_current_run())
     sends, headers = split_start_actions(
         task.app, replacement(node, _describe_replaced_task(amend_fields(fields, request)), ids, plan_builder)
     )
@@ -57,6 +56,11 @@ def replace_task(task: TaskLike, sig: Mapping[str, Any]) -> Any:
     if plan_builder is not None and plan_builder.pages:
         retry_backend_call(partial(task.plans().write, plan_builder.pages))
     raise Replaced(messages, headers)
+
+
+def _derived_ids(task: TaskLike, task_id: str, purpose: str) -> DerivedIds:
+    read_secret = partial(read_id_secret, task.app, get_current_run())
+    return DerivedIds(task_id, purpose, partial(retry_backend_call, read_secret))
 
 
 def _refuse_if_atomic(task: TaskLike, method: str) -> None:
@@ -88,7 +92,7 @@ def add_to_chord(task: TaskLike, sig: Mapping[str, Any], lazy: bool) -> Signatur
         raise ValueError(f"{task.name}: add_to_chord() can only be called by a task in the header of a chord")
     own = task.request.__dict__
     own["_added"] = added = own.get("_added", 0) + 1
-    frozen = freeze(as_node(sig), DerivedIds(fields.id, f"ADDED {added}"), None, fields.reply_to)
+    frozen = freeze(as_node(sig), _derived_ids(task, fields.id, f"ADDED {added}"), None, fields.reply_to)
     position = {"group_id": fields.group, "chord": fields.chord, "group_index": fields.group_index}
     if fields.content_type == ENCRYPTED:  # its messages carry the chord's body
         frozen = as_encrypted(frozen)

@@ -21,6 +21,7 @@ from celeriac.client.producer import BatchBlock
 from celeriac.client.protocols import AppLike
 from celeriac.core.options import check_lane_options
 from celeriac.core.prepare import check_deferred_options
+from celeriac.core.workflow.build import ends_in_group, with_final_group_options
 from celeriac.core.workflow.start import BeginChord, SendCall, StartAction, freeze, handle_of, options_of, starts
 from celeriac.execution.chords import header_of
 from celeriac.model.canvas import (
@@ -37,9 +38,8 @@ from celeriac.model.canvas import (
 )
 from celeriac.model.chords import ChordHeader
 from celeriac.model.context import get_worker_run
-from celeriac.model.derived_ids import DerivedIds
+from celeriac.model.derived_ids import SEED_PROPERTY, DerivedIds
 from celeriac.model.errors import CeleriacWarning, EncodeError
-from celeriac.model.ids import new_id
 from celeriac.model.plans import PlanPage
 from celeriac.result import AsyncResult, ResultBase
 from celeriac.settings.serializers import result_serializer
@@ -95,7 +95,7 @@ def _send_flat_chain(
     Returns None, and sends nothing, if a step is anything but a registered task without callbacks and models.
     """
     tasks = app.tasks
-    next_id = DerivedIds(new_id())
+    next_id = DerivedIds.random()
     reply_to = app.result_consumer.address()
     frozen: list[Node] = []
     result: AsyncResult[Any] | None = None
@@ -161,8 +161,11 @@ def _prepare_workflow(
 ) -> _PreparedWorkflow | None:
     """Prepare a workflow without sending or writing anything. Return None for an empty chain."""
     require_store(app)
-    plan_builder = make_plan_builder(app, new_id)
-    frozen, has_chords = validate_and_freeze(node, app, options, warn_long_chains=plan_builder is None)
+    ids = DerivedIds.random()
+    plan_builder = make_plan_builder(app, ids)
+    frozen, has_chords = validate_and_freeze(node, app, options, ids, warn_long_chains=plan_builder is None)
+    if app.conf.derived(workflow_settings).is_indexed and ends_in_group(frozen):
+        frozen = with_final_group_options(frozen, {SEED_PROPERTY: ids.seed})
     result = build_result(frozen, app)
     if result is None:
         return None
@@ -234,7 +237,8 @@ def apply_node(
         assert isinstance(leaf, Leaf)
         task = app.tasks[leaf.task]
         return cast("ResultBase", task.apply(leaf.args, dict(leaf.kwargs), throw=throw, **options_of(SendCall(leaf))))
-    frozen, _ = validate_and_freeze(node, app, options, warn_long_chains=make_plan_builder(app, new_id) is None)
+    ids = DerivedIds.random()
+    frozen, _ = validate_and_freeze(node, app, options, ids, warn_long_chains=make_plan_builder(app, ids) is None)
     if handle_of(frozen) is None:
         return None
     sends, headers = split_start_actions(app, starts(frozen, tuple(args), kwargs, without(options, *WORKFLOW_OPTIONS)))
@@ -246,7 +250,7 @@ def apply_node(
 
 
 def validate_and_freeze(
-    node: Node, app: AppLike, options: Mapping[str, Any], *, warn_long_chains: bool
+    node: Node, app: AppLike, options: Mapping[str, Any], ids: DerivedIds, *, warn_long_chains: bool
 ) -> tuple[Node, bool]:
     """Validate a workflow, add the callbacks in `options`, and assign its task ids.
 
@@ -264,7 +268,7 @@ def validate_and_freeze(
         check_workflow(app, linked)
         if has_encrypted_task(app, (linked,)):
             linked = as_encrypted(linked)
-        return freeze(linked, DerivedIds(new_id()), options.get("task_id"), app.result_consumer.address()), has_chords
+        return freeze(linked, ids, options.get("task_id"), app.result_consumer.address()), has_chords
     except RecursionError:
         raise EncodeError(E_NESTED) from None
 

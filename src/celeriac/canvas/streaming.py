@@ -32,7 +32,6 @@ from celeriac.model.canvas import Chord, Leaf, Node, apply_partial
 from celeriac.model.chords import ChordHeader
 from celeriac.model.derived_ids import DerivedIds
 from celeriac.model.errors import EncodeError
-from celeriac.model.ids import new_id
 from celeriac.model.plans import PlanBuilder, PlanPage
 from celeriac.result import ResultBase
 
@@ -163,8 +162,9 @@ def stream_chord(
     if blocking_detector.is_on:
         warn_if_send_blocks()
     require_store(app)
-    plan_builder = make_plan_builder(app, new_id)
-    frozen, _ = validate_and_freeze(chord, app, options, warn_long_chains=plan_builder is None)
+    ids = DerivedIds.random()
+    plan_builder = make_plan_builder(app, ids)
+    frozen, _ = validate_and_freeze(chord, app, options, ids, warn_long_chains=plan_builder is None)
     app.result_consumer.require_chords()
     header, _ = split_chord(chord)
     members: list[Node] = []
@@ -183,7 +183,7 @@ def stream_chord(
 
     def ready() -> Iterator[Node]:
         flat = flatten(checked(), header.options)
-        for member in freeze_members(flat, DerivedIds(new_id()), app.result_consumer.address()):
+        for member in freeze_members(flat, DerivedIds.random(), app.result_consumer.address()):
             members.append(member)
             yield apply_partial(member, args, kwargs) if args or kwargs else member
 

@@ -9,9 +9,9 @@ from msgspec import Struct
 from celeriac.client.encrypted_calls import is_encrypted_run
 from celeriac.client.options import resolve_options_by_name
 from celeriac.client.protocols import AppLike
-from celeriac.core.workflow.start import NewId
 from celeriac.model.canvas import Leaf, Node, parts_of
 from celeriac.model.context import Run
+from celeriac.model.derived_ids import DerivedIds
 from celeriac.model.plans import PlanBuilder
 from celeriac.model.ports import Serializer
 from celeriac.settings import Settings
@@ -40,19 +40,23 @@ class WorkflowSettings(Struct, frozen=True):
     """Whether the settings select stored workflows, explicitly or by default."""
     must_store: bool
     steps_min: int
+    is_indexed: bool
+    """Whether workers may be recording the index of workflows, as they do by default on SQLite."""
 
 
 def workflow_settings(conf: Settings) -> WorkflowSettings:
     """Read the settings for workflows. Use it through `Settings.derived`."""
+    is_stored = resolve_workflow_form(conf) == "stored"
     return WorkflowSettings(
-        bool(conf["task_always_eager"]),
-        resolve_workflow_form(conf) == "stored",
-        conf["workflow_form"] == "stored",
-        conf["workflow_stored_steps_min"],
+        always_eager=bool(conf["task_always_eager"]),
+        is_stored=is_stored,
+        must_store=conf["workflow_form"] == "stored",
+        steps_min=conf["workflow_stored_steps_min"],
+        is_indexed=is_stored if conf["worker_task_history"] is None else bool(conf["worker_task_history"]),
     )
 
 
-def make_plan_builder(app: AppLike, new_id: NewId, after: Run | None = None) -> PlanBuilder | None:
+def make_plan_builder(app: AppLike, ids: DerivedIds, after: Run | None = None) -> PlanBuilder | None:
     """Return the builder of stored workflow plans, or None if workflows are embedded in messages."""
     settings = app.conf.derived(workflow_settings)
     if not settings.is_stored or not app.result_consumer.keeps_keys():
@@ -65,7 +69,7 @@ def make_plan_builder(app: AppLike, new_id: NewId, after: Run | None = None) -> 
         name = "encrypted" if is_encrypted_run(after) else first.options.get("serializer")
         return resolve_options_by_name(app, first.task).serializer if name is None else app_serializer(app.conf, name)
 
-    return PlanEncoder(new_id, serializer_of, time.time(), settings.steps_min)
+    return PlanEncoder(ids, serializer_of, time.time(), settings.steps_min)
 
 
 def require_store(app: AppLike) -> None:

@@ -136,5 +136,5 @@ class StoredPlans:
 def _placeholder_signatures(cursor: PlanCursor) -> list[Mapping[str, Any]]:
     """Return placeholder signatures with the task ids of a cursor whose pages are lost."""
     parts = {part.get("task_id"): part for part in cursor.parts}
-    ids = dict.fromkeys((*ids_between(cursor.first, cursor.last), *cursor.named, *parts))
+    ids = dict.fromkeys((*ids_between(cursor.first, cursor.last, cursor.seed), *cursor.named, *parts))
     return [{"task": "", "options": parts.get(task_id, {"task_id": task_id})} for task_id in ids if task_id]

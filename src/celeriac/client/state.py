@@ -7,8 +7,23 @@ import time
 from collections.abc import Callable
 
 from celeriac.client.opening import OpenAttempts
+from celeriac.model.errors import BackendUnavailable
+from celeriac.model.ids import new_seed
 from celeriac.model.ports import AtomicKvStore, StateBackend
 from celeriac.system.fork import after_fork_each
+
+_ID_SEED_KEY = "id-seed"
+
+
+def shared_seed(store: AtomicKvStore, key: str) -> str:
+    """Return the random secret under a key, which the first process to ask creates. Raises the errors of the store."""
+    (seed,) = store.get_many([key])
+    if seed is None:
+        store.add_if_absent(key, new_seed().encode("ascii"), None)
+        (seed,) = store.get_many([key])
+    if seed is None:
+        raise BackendUnavailable(f"the key {key} was deleted as soon as it was written; try again")
+    return seed.decode("latin-1")
 
 
 class StateConnection:
@@ -20,6 +35,7 @@ class StateConnection:
 
     def __init__(self, make_store: Callable[[str], StateBackend]) -> None:
         self._make_store = make_store
+        self._id_seed = ""
         self._reset()
         _instances.add(self)
 
@@ -50,11 +66,18 @@ class StateConnection:
                 self._store = store
             return self._store
 
+    def id_seed(self) -> str:
+        """Return the secret from which all workers derive ids. It is read once. Raises as `backend` does."""
+        if not self._id_seed:
+            self._id_seed = shared_seed(self.open("the ids of callbacks"), _ID_SEED_KEY)
+        return self._id_seed
+
     def close(self) -> None:
         """Close the store. The next use opens it again."""
         with self._lock:
             store = self._store
             self._store = None
+            self._id_seed = ""
         if store is not None:
             store.close()
 

@@ -153,7 +153,11 @@ class ChordWorkflow(Protocol):
         """Record a finished header task. Return all header results if it completed the chord."""
         ...
 
-    def plan_builder(self, end: str) -> PlanBuilder | None:
+    def derived_ids(self, origin_id: str, purpose: str) -> DerivedIds:
+        """Return ids for steps that have none."""
+        ...
+
+    def plan_builder(self, ids: DerivedIds) -> PlanBuilder | None:
         """Return a builder for stored plans, or None if all remaining steps are sent in the message."""
         ...
 
@@ -267,10 +271,10 @@ def join_chords(workflow: ChordWorkflow, ends: Iterable[HeaderOutcome]) -> Itera
             completed = _count(workflow, end)
             if completed is None:
                 continue
-            new_id = DerivedIds(position.task_id, "JOINED")
+            new_id = workflow.derived_ids(position.task_id, f"JOINED {position.group_id}")
             results = _decode_results(workflow, position.group_id, completed)
             body = workflow.open(position.following)
-            plan_builder = workflow.plan_builder("JOINED")
+            plan_builder = workflow.plan_builder(new_id)
             actions = body_starts(body.node, results, new_id, position.reply_to, body.rest or None, plan_builder)
         except BackendUnavailable:
             raise

@@ -42,9 +42,11 @@ from celeriac.model.context import Context, Run, enter_run, leave_run
 from celeriac.model.derived_ids import DerivedIds
 from celeriac.model.durable import NOTIFY_TASK, caller_of
 from celeriac.model.errors import (
+    BackendUnavailable,
     CeleriacError,
     DecodeError,
     EncodeError,
+    ImproperlyConfigured,
     Interruption,
     MaxRetriesExceededError,
     SoftTimeLimitExceeded,
@@ -120,16 +122,15 @@ class Workflow(Struct, eq=False):
             # The usual step of a chain: one task that already has its id.
             rest = links.rest or ()
             is_embedded = len(rest) > 1 or (rest and not (type(rest[0]) is dict and MARK in rest[0]))
-            plan_builder = self.plan_builder(states.SUCCESS) if is_embedded else None
+            plan_builder = self.plan_builder(self.derived_ids(self.fields.id, states.SUCCESS)) if is_embedded else None
             if plan_builder is not None and len(rest) >= plan_builder.steps_min:
                 rest = plan_builder.bind(rest, step)
             args = step.args if step.immutable else (value, *step.args)
             self.messages = tuple(self._encoded(SendCall(step, rest), args))
             self.children = [((step.options["task_id"], None), None)]
         else:
-            followed = after_success(
-                links, value, DerivedIds(self.fields.id, states.SUCCESS), self.plan_builder(states.SUCCESS)
-            )
+            ids = self.derived_ids(self.fields.id, states.SUCCESS)
+            followed = after_success(links, value, ids, self.plan_builder(ids))
             self.messages = tuple(self.messages_of(followed.starts))
             self.children = [*map(_tuple_of, followed.children)]
         self.obsolete_keys = links.obsolete_keys
@@ -265,12 +266,18 @@ class Workflow(Struct, eq=False):
             self.env.deferred.record(self.run.task, part.group_id)
         return self._counter().add_result(part)
 
-    def plan_builder(self, end: str) -> PlanBuilder | None:
-        """Return a plan builder for the steps after the outcome `end`, or None if plans are not stored."""
+    def derived_ids(self, origin_id: str, purpose: str) -> DerivedIds:
+        """Return ids for steps that have none."""
+        return DerivedIds(origin_id, purpose, self._id_secret)
+
+    def _id_secret(self) -> str:
+        return retry_backend_call(partial(self.run.task.id_secret, self.run))
+
+    def plan_builder(self, ids: DerivedIds) -> PlanBuilder | None:
+        """Return a plan builder for steps with these ids, or None if plans are not stored."""
         if self.env.counter is not None:  # eager execution: nothing is stored
             return None
-        # Error callbacks of the task and of a chord's body may both be plans.
-        plan_builder = self.run.task.plan_builder(DerivedIds(self.fields.id, f"{end} PLAN {len(self.plan_builders)}"))
+        plan_builder = self.run.task.plan_builder(ids)
         if plan_builder is not None:
             self.plan_builders.append(plan_builder)
         return plan_builder
@@ -390,8 +397,10 @@ class Workflow(Struct, eq=False):
             else:
                 sent.append(errback)
         try:
-            new_id = DerivedIds(failed_id, states.FAILURE)
-            actions = errback_starts(sent, failed_id, self.links.reply_to, new_id, self.plan_builder(states.FAILURE))
+            new_id = self.derived_ids(failed_id, states.FAILURE)
+            actions = errback_starts(sent, failed_id, self.links.reply_to, new_id, self.plan_builder(new_id))
+        except BackendUnavailable:  # the run is repeated, so that they are not lost
+            raise
         except Exception as exc:  # noqa: BLE001 - logged; the task has already failed
             log_tasks.errback_failed(self.fields, "all of them", exc)
             return
@@ -448,10 +457,13 @@ def read_workflow(
     Raises:
         DecodeError: The links are invalid.
         NotImplementedError: The task is in a chord and the result store does not support chords.
-        BackendUnavailable: The plan is in a result store that is unavailable.
+        BackendUnavailable: The plan, or the secret for the ids of callbacks, is in a store that is unavailable.
     """
     callbacks = tuple(map(node_of, fields.callbacks)) if fields.callbacks else ()
     errbacks = tuple(map(node_of, fields.errbacks)) if fields.errbacks else ()
+    if callbacks and not retries_backend:
+        with suppress(ImproperlyConfigured):  # it fails the task if the callbacks are sent
+            run.task.id_secret(run)  # now, so that an outage delays the task instead of failing it after its body
     chain = fields.chain
     position = None
     signature = chain[-1] if chain else None

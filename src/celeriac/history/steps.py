@@ -6,11 +6,13 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
 from celeriac.history.runs import WorkflowStep
 from celeriac.history.workflows import WorkflowPlace
 from celeriac.model.call import RequestFields
 from celeriac.model.canvas import Chain, Chord, Group, Leaf, Node, is_empty, parts_of
-from celeriac.model.derived_ids import block_of, in_same_block, is_derived, position_of
+from celeriac.model.derived_ids import SEED_PROPERTY, block_of, in_same_block, is_derived, position_of
 from celeriac.model.durable import Caller, caller_of
 from celeriac.model.errors import DecodeError
 from celeriac.model.message import Head, Message
@@ -77,7 +79,9 @@ def place_of(head: Head, request: RequestFields | None, sent: Sequence[Message] 
     """
     if request is not None:
         with suppress(DecodeError, TypeError, LookupError):  # its signatures are malformed
-            return _place_in(request)
+            place = _place_in(request)
+            seed = _seed_in(request.properties)
+            return replace(place, seed=seed) if place is not None and seed else place
     if not is_derived(head.id):
         return None
     has_next = any(in_same_block(each.id, head.id) for each in sent)
@@ -118,7 +122,9 @@ def _place_in(request: RequestFields) -> WorkflowPlace | None:
         end = _end_of(following)
         if end.is_group:
             groups = (*groups, end.id)
-        return WorkflowPlace(end.id, end.name, group_ids=groups, total=None if groups else _total(request))
+        return WorkflowPlace(
+            end.id, end.name, group_ids=groups, total=None if groups else _total(request), seed=end.seed
+        )
     if not (groups or request.chain is not None or (request.parent_id and is_derived(request.id))):
         return None
     return _place_at_end(request, groups)
@@ -161,6 +167,7 @@ class _End(NamedTuple):
     id: str
     name: str = ""
     is_group: bool = False
+    seed: str = ""
 
 
 def _end_of(signature: Any) -> _End:
@@ -170,7 +177,9 @@ def _end_of(signature: Any) -> _End:
         cursor = cursor_of(signature)
         if cursor is not None:
             if not cursor.parts:
-                return _End(cursor.named[-1] if cursor.named and is_derived(cursor.last) else cursor.last)
+                return _End(
+                    cursor.named[-1] if cursor.named and is_derived(cursor.last) else cursor.last, seed=cursor.seed
+                )
             signature = cursor.parts[0]["chord"]
             continue
         node = signature if isinstance(signature, (Leaf, Chain, Chord, Group)) else node_of(signature)
@@ -192,7 +201,13 @@ def _end_of(signature: Any) -> _End:
 
 def _end_at(leaf: Leaf, outer_group_id: str | None) -> _End:
     group_id = outer_group_id or _final_group(leaf.options)
-    return _End(str(group_id or leaf.options.get("task_id") or ""), leaf.task, is_group=group_id is not None)
+    end_id = str(group_id or leaf.options.get("task_id") or "")
+    return _End(end_id, leaf.task, is_group=group_id is not None, seed=_seed_in(leaf.options))
+
+
+def _seed_in(options: Mapping[str, Any]) -> str:
+    seed = options.get(SEED_PROPERTY)
+    return seed if isinstance(seed, str) and seed.isascii() else ""
 
 
 class _Walk:

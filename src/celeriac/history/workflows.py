@@ -20,7 +20,7 @@ import msgspec
 from msgspec import Struct
 
 from celeriac.history.layout import key_at
-from celeriac.model.derived_ids import block_of, is_derived, position_of
+from celeriac.model.derived_ids import block_of, is_derived, is_from_seed, position_of
 from celeriac.model.ports import AtomicKvStore, SortedStore
 from celeriac.model.states import FAILURE, IGNORED, REVOKED, SUCCESS
 
@@ -56,6 +56,8 @@ class WorkflowPlace(Struct, frozen=True, gc=False, array_like=True):
     group_ids: tuple[str, ...] = ()
     total: int | None = None
     """The number of tasks in the workflow, if the message names all of them."""
+    seed: str = ""
+    """The seed of its ids, if it ends in a group and the message has it."""
 
 
 class StepEvent(Struct, frozen=True, gc=False, array_like=True):
@@ -99,6 +101,8 @@ class WorkflowRecord(Struct, array_like=True):
     """Whether all ids are from the sequence of `end_id`."""
     steps: dict[str, StepEvent] = {}
     """The latest event of each step that has failed or was repeated."""
+    seed: str = ""
+    """Gives the ids before `end_id`, so it must never be shown. Empty if it is not known."""
 
     @property
     def failed(self) -> list[StepEvent]:
@@ -147,6 +151,8 @@ class WorkflowRecord(Struct, array_like=True):
         # The greater of two ends wins, so that the order of the events does not matter.
         self.end_id, self.end_name = max((self.end_id, self.end_name), (place.end_id, place.end_name))
         self.known_total = self.known_total or place.total
+        if not self.seed and is_from_seed(self.end_id, place.seed):
+            self.seed = place.seed
         block = block_of(self.end_id or event.id)
         for group_id in place.group_ids:
             if group_id.startswith(block) and len(self.group_ids) < _GROUPS_MAX:

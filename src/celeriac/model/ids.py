@@ -15,7 +15,10 @@ from typing import Any
 
 from celeriac.system.fork import after_fork
 
+SHORT_TIME_MS = 2**35
+"""The period of the time in a derived id, about 13 months. A greater value there means that the id has no time."""
 _TICKS_PER_MS = 4096
+_SKEW_MAX_MS = 86400 * 1000
 _AGE_MAX_S = 365 * 86400
 """An id that appears to be older than this only happens to have the format."""
 
@@ -60,13 +63,21 @@ after_fork(new_id._reset)  # noqa: SLF001 - our own object
 
 def created_at(task_id: str) -> float | None:
     """Return the POSIX time at which Celeriac generated an id, or None for any other id."""
-    if len(task_id) != 36 or task_id[14] not in "78":  # version 8 ids start like the id that they are derived from
+    if len(task_id) != 36 or task_id[14] not in "78":
         return None
     try:
-        at = int(task_id[:8] + task_id[9:13], 16) / 1000
+        at_ms = int(task_id[:8] + task_id[9:13], 16)
     except ValueError:
         return None
-    return at if abs(time.time() - at) < _AGE_MAX_S else None
+    now = time.time()
+    if task_id[14] == "8":  # see `derived_ids`
+        short_time = at_ms >> 12
+        if short_time >= SHORT_TIME_MS:
+            return None
+        latest_ms = int(now * 1000) + _SKEW_MAX_MS
+        at_ms = latest_ms - (latest_ms - short_time) % SHORT_TIME_MS
+    at = at_ms / 1000
+    return at if abs(now - at) < _AGE_MAX_S else None
 
 
 def is_cut_off(task_id: str) -> bool:
@@ -78,6 +89,11 @@ def is_cut_off(task_id: str) -> bool:
 def random_id() -> str:
     """Return a version 4 UUID string, for names that must not reveal their creation time."""
     return str(uuid.uuid4())
+
+
+def new_seed() -> str:
+    """Return a random secret from which ids can be derived."""
+    return os.urandom(16).hex()
 
 
 def as_text(given: Any) -> Any:

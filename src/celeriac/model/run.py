@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from types import TracebackType
 from typing import Any, Protocol, TypeVar
 
@@ -13,6 +13,7 @@ from celeriac.model.blobs import BodyOffloader
 from celeriac.model.call import RequestFields
 from celeriac.model.canvas import Leaf
 from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
+from celeriac.model.derived_ids import DerivedIds
 from celeriac.model.durable import Duplicate, DurableControl, DurableJob
 from celeriac.model.failures import FailureLimits
 from celeriac.model.message import Message, Record, Verdict
@@ -194,8 +195,12 @@ class WorkflowTask(ChordCounter, Protocol):
         """Return the app's reader and writer of plans."""
         ...
 
-    def plan_builder(self, new_id: Callable[[], str]) -> PlanBuilder | None:
-        """Return a plan builder that uses `new_id`, or None if messages carry the whole workflow."""
+    def id_secret(self, run: Any) -> str:
+        """Return the secret for the ids of the tasks that follow from a `Run`. May raise BackendError."""
+        ...
+
+    def plan_builder(self, ids: DerivedIds) -> PlanBuilder | None:
+        """Return a plan builder for steps with these ids, or None if messages carry the whole workflow."""
         ...
 
     def large_bodies(self) -> BodyOffloader:

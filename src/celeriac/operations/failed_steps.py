@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
 from msgspec import Struct
 
 from celeriac.history.steps import following_steps, place_of
-from celeriac.model.derived_ids import block_of, ids_before
+from celeriac.model.derived_ids import block_of, in_same_block, is_derived
 from celeriac.model.errors import DecodeError
+from celeriac.model.failures import PAGE_MAX
+from celeriac.model.ids import created_at
 from celeriac.model.message import DeadLetter, Message
 from celeriac.model.states import FAILURE
 from celeriac.operations.connections import Connections
@@ -19,8 +21,9 @@ from celeriac.operations.uncommitted import await_commits
 from celeriac.operations.workflow_graph import FailedStep, letter_step
 from celeriac.result.diagnosis import data_formats
 
-EARLIER_IDS_MAX = 5000
-"""How many sequential ids before a task are looked up among the failures or the results."""
+_PAGES_MAX = 10
+"""How many pages of the failures since a workflow was sent are searched for its sequential ids."""
+_CLOCK_SKEW_S = 60.0
 _RECENT_S = 300.0
 _RECENT_MAX = 500
 """Steps with other ids are searched among the newest failures. The history has the older ones."""
@@ -39,12 +42,30 @@ def find_failed_messages(connections: Connections, task_id: str, end_id: str) ->
     workflow = _Membership(connections, task_id, end_id)
     uncommitted = await_commits(connections, workflow.contains)
     letters = {each.message.id: each for each in reversed(_recent(connections)) if workflow.contains(each.message)}
-    letters |= connections.letters(ids_before(task_id, EARLIER_IDS_MAX))
+    letters |= {each.message.id: each for each in _of_same_block(connections, task_id)}
     found = {message.id: FailedMessage(_uncommitted_step(message), message) for message in uncommitted}
     for step_id, letter in letters.items():
         if not letter.parked:
             found[step_id] = FailedMessage(letter_step(letter), letter.message)
     return found
+
+
+def _of_same_block(connections: Connections, task_id: str) -> Iterator[DeadLetter]:
+    """Yield the failures of the other tasks in the sequence of an id, oldest first."""
+    store = connections.broker().failures
+    if store is None or not is_derived(task_id):
+        return
+    sent_at = created_at(task_id)
+    since_at = None if sent_at is None else sent_at - _CLOCK_SKEW_S
+    cursor = None
+    for _ in range(_PAGES_MAX):
+        page = store.page(limit=PAGE_MAX, since_at=since_at, cursor=cursor, oldest_first=True)
+        yield from (
+            each for each in page.letters if each.message.id != task_id and in_same_block(each.message.id, task_id)
+        )
+        cursor = page.cursor
+        if cursor is None:
+            return
 
 
 def _recent(connections: Connections) -> Sequence[DeadLetter]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import get_args
@@ -18,7 +17,7 @@ from celeriac.model.errors import CeleriacError, ImproperlyConfigured, InvalidAr
 from celeriac.model.message import Message, Record
 from celeriac.model.states import FAILURE, PENDING, RECEIVED, REVOKED, SUCCESS
 from celeriac.operations.connections import Connections
-from celeriac.operations.failed_steps import EARLIER_IDS_MAX, FailedMessage, find_failed_messages
+from celeriac.operations.failed_steps import FailedMessage, find_failed_messages
 from celeriac.operations.messages import head_of, request_of
 from celeriac.operations.workers import WorkerOperations
 from celeriac.operations.workflow_graph import FailedStep, WorkflowGraph, build_graph, count_states
@@ -29,6 +28,8 @@ _UNRECORDED = "this task or an earlier one has failed or was revoked, but no wor
 _LISTED_MAX = 1000
 _LISTED_STEPS_MAX = 3
 _RESULTS_PER_READ = 200
+_EARLIER_IDS_MAX = 5000
+"""How many tasks before a final group are looked up among the results."""
 _DECODED_MAX = 10
 """The most failed steps whose messages are decoded to find out whether a task follows them."""
 
@@ -188,12 +189,11 @@ class WorkflowOperations:
                 f"its workflow is open, but the message of its next step was not found; the latest was {record.last_id}"
             )
             return Reason("earlier_step", text)
-        states = Counter(each.state for each in self._results(ids_before(task_id, EARLIER_IDS_MAX)) if each)
-        if not states:
+        if not is_derived(task_id):
             return None
         text = (
-            f"it has no result and no message, but tasks that were sent with it have results: {count_states(states)}. "
-            "It is the id of their group, or of a step whose result is ignored or whose message was removed"
+            "it has no result and no message, but it is an id from a workflow: that of a group, or of a step whose "
+            "result is ignored or has expired, or whose message was removed"
         )
         return Reason("not_found", text)
 
@@ -303,8 +303,9 @@ class WorkflowOperations:
 
     def _is_group_done(self, record: WorkflowRecord) -> bool:
         """Return whether all tasks up to the final group of a workflow have a successful result."""
-        ids = [each for each in ids_before(record.end_id, EARLIER_IDS_MAX + 1) if each not in record.group_ids]
-        if not 0 < len(ids) <= EARLIER_IDS_MAX:
+        earlier = ids_before(record.end_id, record.seed, _EARLIER_IDS_MAX + 1)
+        ids = [each for each in earlier if each not in record.group_ids]
+        if not 0 < len(ids) <= _EARLIER_IDS_MAX:
             return False
         return all(result is not None and result.state == SUCCESS for result in self._results(ids))
 
@@ -351,8 +352,10 @@ def _concluded_failure(record: WorkflowRecord, task_id: str, state: str) -> Step
 def _awaited_ids(record: WorkflowRecord) -> list[str]:
     """Return the tasks whose success would change the state of a workflow."""
     ids = [event.id for event in record.steps.values() if event.state != SUCCESS][:_DECODED_MAX]
-    if not record.is_ended:
-        ids += ids_before(record.end_id, 1) if record.end_id in record.group_ids else filter(None, [record.end_id])
+    if not record.is_ended and record.end_id in record.group_ids:
+        ids += ids_before(record.end_id, record.seed, 1)
+    elif not record.is_ended and record.end_id:
+        ids.append(record.end_id)
     return list(dict.fromkeys(ids))
 
 

@@ -18,7 +18,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac.model.canvas import Node
-from celeriac.model.derived_ids import in_same_block, is_derived
+from celeriac.model.derived_ids import DerivedIds, in_same_block, is_derived, is_from_seed
 from celeriac.model.errors import DecodeError
 from celeriac.model.plans import FollowingSteps, PlanPage
 from celeriac.model.ports import Serializer
@@ -57,10 +57,12 @@ class PlanCursor(Struct, frozen=True, omit_defaults=True):
     keep_s: int
     until: int
     """The POSIX time at which the pages expire unless they are renewed."""
+    seed: str = ""
+    """Gives the ids between `first` and `last`. Empty if the writer of the plan did not have it."""
     page: int = 0
     line: int = 0
     named: tuple[str, ...] = ()
-    """Explicitly chosen task ids outside the sequence; only the last few if there are many."""
+    """The task ids that `seed` does not give; only the last few if there are many."""
     parts: tuple[dict[str, Any], ...] = ()
     """The options of the plan's final tasks that belong to a chord header."""
 
@@ -103,16 +105,17 @@ class PlanEncoder:
     """A `PlanBuilder` that encodes the rest of a workflow as pages.
 
     Args:
-        new_id: A function that generates plan ids.
+        ids: The generator of the ids of the steps, which also names the plans.
         serializer_of: A function that returns the serializer of a node's message, used for the steps after it.
         now: The current POSIX time.
         steps_min: The minimum number of steps that is stored as a plan.
     """
 
     def __init__(
-        self, new_id: Callable[[], str], serializer_of: Callable[[Node], Serializer], now: float, steps_min: int
+        self, ids: DerivedIds, serializer_of: Callable[[Node], Serializer], now: float, steps_min: int
     ) -> None:
-        self._new_id = new_id
+        self._ids = ids
+        self._plans = 0
         self._serializer_of = serializer_of
         self._now = now
         self.steps_min = steps_min
@@ -124,7 +127,8 @@ class PlanEncoder:
             return following
         steps = [plain(each) for each in reversed(following)]
         serializer = self._serializer_of(first)
-        plan = self._new_id()
+        plan = self._ids.plan_id(self._plans)
+        self._plans += 1
         keep_s = KEEP_S + math.ceil(self._delay_s(plain(first)) + sum(map(self._delay_s, steps)))
         waiting = deque(steps[at : at + _STEPS_PER_PAGE] for at in range(0, len(steps), _STEPS_PER_PAGE))
         count = 0
@@ -137,11 +141,19 @@ class PlanEncoder:
                 continue
             self.pages[f"{PREFIX}{plan}-{count}"] = PlanPage(data, keep_s)
             count += 1
-        first_id, last_id, named = _ids_of(steps)
+        ids = _ids_of(steps, self._ids.seed)
         until = math.floor(self._now + keep_s)
         parts = _parts_of(steps[-1])
         cursor = PlanCursor(
-            plan, pages=count, first=first_id, last=last_id, keep_s=keep_s, until=until, named=named, parts=parts
+            plan,
+            pages=count,
+            first=ids.first,
+            last=ids.last,
+            seed=ids.seed,
+            keep_s=keep_s,
+            until=until,
+            named=ids.named,
+            parts=parts,
         )
         return (cursor.to_signature(),)
 
@@ -157,19 +169,32 @@ class PlanEncoder:
         return max(0.0, float(countdown)) if isinstance(countdown, (int, float)) else 0.0
 
 
-def _ids_of(steps: Sequence[Any]) -> tuple[str, str, tuple[str, ...]]:
-    """Return the first and last sequential ids, and the ids outside the sequence."""
+class _PlanIds(Struct, frozen=True):
+    """The fields of a `PlanCursor` that name its tasks."""
+
+    first: str
+    last: str
+    seed: str
+    named: tuple[str, ...]
+
+
+def _ids_of(steps: Sequence[Any], own_seed: str) -> _PlanIds:
+    """Return the range of sequential ids that ends last, and the ids outside it."""
     ids: list[str] = []
+    seeds = [own_seed]
     for step in steps:
         cursor = cursor_of(step)
         if cursor is not None:
             ids += (cursor.first, cursor.last, *cursor.named)
+            seeds.append(cursor.seed)
         else:
             ids += (task_id for task_id, _ in iter_task_ids(step))
     last = next(filter(is_derived, reversed(ids)), ids[-1] if ids else "")
+    seed = next((each for each in seeds if is_from_seed(last, each)), "")
     counted = [task_id for task_id in ids if in_same_block(task_id, last)] or [last]
-    known = set(counted)
-    return min(counted), max(counted), tuple(task_id for task_id in ids if task_id not in known)[-_NAMED_MAX:]
+    known = set(counted) if seed or len(counted) == 1 else set()
+    named = tuple(task_id for task_id in ids if task_id not in known)
+    return _PlanIds(first=min(counted), last=max(counted), seed=seed, named=named[-_NAMED_MAX:])
 
 
 def _parts_of(step: Any) -> tuple[dict[str, Any], ...]:

@@ -254,7 +254,7 @@ def test_without_the_history_the_id_of_a_group_is_not_blamed(redis_url, capsys):
         assert capsys.readouterr().out.split()[:3] == ["Group", "of:", "add"]
         with start_worker(app, perform_ping_check=False):
             members.get(WAIT_S)
-        assert "have results: 2 succeeded. It is the id of their group" in app.operations.tasks.why(members.id).text
+        assert "it is an id from a workflow: that of a group" in app.operations.tasks.why(members.id).text
 
 
 def test_a_workflow_whose_last_runs_were_not_recorded_leaves_the_list_or_fails(tmp_path):

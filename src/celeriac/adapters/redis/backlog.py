@@ -125,11 +125,11 @@ class RedisBacklog(Backlog):
         if at is None or not lengths[part]:
             return None
 
-        def id_at(index: int) -> str:
+        def order_at(index: int) -> tuple[float, str]:
             found = decode_envelope(self._shared.call("LINDEX", lists[part], -index - 1) or b"", queue).message.id
-            return found if created_at(found) else ""
+            return created_at(found) or 0.0, found
 
-        index = bisect_left(range(0, lengths[part], _SLACK), task_id, key=id_at) * _SLACK
+        index = bisect_left(range(0, lengths[part], _SLACK), (at, task_id), key=order_at) * _SLACK
         return encode_cursor(*_Cursor(part + 1, max(0, index - 2 * _SLACK)))
 
     def sample(self, queue: str, state: WaitingState, size: int, total: int) -> Sequence[ScannedMessage]:

@@ -24,7 +24,7 @@ from celeriac.model.call import RequestFields
 from celeriac.model.canvas import Group, Node
 from celeriac.model.durable import Caller
 from celeriac.model.errors import ChordError, DecodeError
-from celeriac.model.ids import new_id
+from celeriac.model.ids import new_id, new_seed
 from celeriac.model.result_handle import tuple_if_handle
 from celeriac.result import allow_join_result
 from celeriac.wire.exceptions import caught_error_from
@@ -130,7 +130,7 @@ class WorkflowCall(WaitCall):
         workflows.check_call(self._app, self._node)
         begun = self._begun()
         limits = [at for at in (begun.until_at, self._implicit_deadline()) if at is not None]
-        sent = SentCall(new_id(), task_ids=((),) * len(self._members))
+        sent = SentCall(new_id() + new_seed(), task_ids=((),) * len(self._members))
         await self._send(range(len(self._members)), replace(begun, until_at=min(limits, default=None), sent=sent))
 
     def _implicit_deadline(self) -> float | None:

@@ -84,6 +84,20 @@ def ends_in_group(node: Node) -> bool:
     return isinstance(node, Group)
 
 
+def with_final_group_options(node: Node, options: Mapping[str, Any]) -> Node:
+    """Return a frozen node with these options on the first and the last member of the group that it ends in."""
+    if isinstance(node, Chord):
+        return replace(node, body=with_final_group_options(node.body, options))
+    if isinstance(node, Chain) and node.steps:
+        return replace(node, steps=(*node.steps[:-1], with_final_group_options(node.steps[-1], options)))
+    if isinstance(node, Group) and node.members:
+        members = list(node.members)
+        for index in {0, len(members) - 1}:
+            members[index] = apply_partial(members[index], options=options)
+        return replace(node, members=tuple(members))
+    return node
+
+
 def concatenate(left: Node, right: Node) -> Node:
     """Return `left` followed by `right`: a chain, or a chord with the rest as its body if it starts with a group.
 
