@@ -216,6 +216,7 @@ _ROWS: tuple[Setting, ...] = (
     Setting("result_extended", "flag", False, "CELERY_RESULT_EXTENDED", _USED, "also store the task's name, args, kwargs, worker, retries and queue with its result"),
     Setting("result_failure_expires", "secs?", None, "CELERY_RESULT_FAILURE_EXPIRES", _LATER, "seconds that results of failed tasks are kept; result_expires applies for now"),
     Setting("result_persistent", "flag?", None, "CELERY_RESULT_PERSISTENT", _USED, "send rpc:// results as persistent messages"),
+    Setting("result_require_encryption", "flag", False, "", _USED, "refuse to read results that are not encrypted, also in chords"),
     Setting("result_serializer", "text", "json", "CELERY_RESULT_SERIALIZER", _USED, "serializer for results"),
     # s3
     Setting("s3_access_key_id", "any?", None, "S3_ACCESS_KEY_ID", _USED, "key id"),

@@ -9,6 +9,7 @@ from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.hidden import ALL_HIDDEN, HiddenArguments
 from celeriac.model.ports import Serializer
 from celeriac.settings import Settings
+from celeriac.wire.encrypted_results import ENCRYPTED_RESULTS_ONLY
 from celeriac.wire.serialization.encryption import KEY_RINGS, NO_KEYS, WITHOUT_KEYS, EncryptedSerializer
 from celeriac.wire.serialization.serializers import serializer_named
 
@@ -19,6 +20,10 @@ _DIGEST_KEY_CHARS_MIN = 32
 
 def _make_key_ring(conf: Settings) -> EncryptedSerializer:
     keys = conf["encryption_keys"]
+    if conf["result_require_encryption"] and not (keys and conf["result_serializer"] == WITHOUT_KEYS.name):
+        raise ImproperlyConfigured(
+            "setting result_require_encryption: it needs encryption_keys and result_serializer='encrypted'"
+        )
     if not keys:
         return WITHOUT_KEYS
     if not isinstance(keys, (list, tuple)):
@@ -31,7 +36,10 @@ def _make_key_ring(conf: Settings) -> EncryptedSerializer:
 
 def key_ring_names(conf: Settings) -> frozenset[str]:
     """Return what an accept list needs in order to decrypt with the app's keys. Raises ImproperlyConfigured."""
-    return frozenset({conf.derived(_make_key_ring).ring} - {""})
+    names = {conf.derived(_make_key_ring).ring} - {""}
+    if conf["result_require_encryption"]:
+        names.add(ENCRYPTED_RESULTS_ONLY)
+    return frozenset(names)
 
 
 def key_secret(conf: Settings) -> bytes:

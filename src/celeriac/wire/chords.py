@@ -11,7 +11,7 @@ from typing import Any
 from celeriac.model.errors import ContentDisallowed, DecodeError, SecurityError, SignatureError
 from celeriac.model.ports import Serializer
 from celeriac.model.states import EXCEPTION_STATES
-from celeriac.wire.encrypted_results import decrypt_result, encrypt_result, token_of
+from celeriac.wire.encrypted_results import check_clear_result, decrypt_result, encrypt_result, token_of
 from celeriac.wire.exceptions import ensure_picklable, exception_from, exception_record
 from celeriac.wire.records import COMPRESSED_MARK, decompress_record
 from celeriac.wire.result_formats import ResultFormats
@@ -45,6 +45,8 @@ def decode_part(data: bytes, formats: ResultFormats) -> tuple[str, str, Any]:
     token = token_of(value, task_id) if type(value) in (str, dict) else None
     if token:
         value = decrypt_result(token, task_id, state, formats.accepted).get("result")
+    else:
+        check_clear_result(formats.accepted)
     if state in EXCEPTION_STATES and value is not None:
         value = exception_from(value)
     return task_id, state, value

@@ -14,6 +14,8 @@ from celeriac.model.ports import Serializer
 from celeriac.model.states import EXCEPTION_STATES
 from celeriac.wire.serialization.encryption import key_ring_in
 
+ENCRYPTED_RESULTS_ONLY = "encrypted:results-only"
+"""In an accept list, it refuses results that are not encrypted."""
 _MARK = "celeriac-encrypted:"
 """Followed by the task's id, so that no other task's value, such as a text that a user has entered, looks like a token."""
 _MODULE = "celeriac.encrypted"
@@ -40,6 +42,12 @@ def token_of(result: object, task_id: object) -> str | None:
         return None
     owner, _, token = result.removeprefix(_MARK).rpartition(":")
     return token if owner == task_id else None
+
+
+def check_clear_result(accept: Collection[str]) -> None:
+    """Raise DecodeError if a result that is not encrypted may not be used."""
+    if ENCRYPTED_RESULTS_ONLY in accept:
+        raise DecodeError("the result is not encrypted, which the setting result_require_encryption refuses")
 
 
 def decrypt_result(token: str, task_id: str, state: str, accept: Collection[str]) -> dict[str, Any]:

@@ -15,7 +15,7 @@ from celeriac.model.message import Record
 from celeriac.model.ports import Serializer
 from celeriac.model.result_handle import ResultHandle
 from celeriac.model.states import EXCEPTION_STATES, FAILURE, READY_STATES, RETRY, SUCCESS
-from celeriac.wire.encrypted_results import decrypt_result, encrypt_result, token_of
+from celeriac.wire.encrypted_results import check_clear_result, decrypt_result, encrypt_result, token_of
 from celeriac.wire.exceptions import ensure_picklable, exception_from, exception_record
 from celeriac.wire.saferepr import saferepr
 from celeriac.wire.serialization.compression import compress, decompress
@@ -277,11 +277,13 @@ def decode_record(record: Record, accept: Collection[str] = ACCEPT_DEFAULT, decr
             raise DecodeError("a result record has no 'status'")
         status = _GROUP
     result = meta.get("result")
-    if decrypts and type(result) in (str, dict):
-        token = token_of(result, meta.get("task_id") or record.id)
+    if decrypts:
+        token = token_of(result, meta.get("task_id") or record.id) if type(result) in (str, dict) else None
         if token:
             meta |= decrypt_result(token, record.id, status, accept)
             result = meta.get("result")
+        elif not record.id.startswith(SAVED_GROUP):
+            check_clear_result(accept)
     if status in EXCEPTION_STATES and result is not None:
         result = exception_from(result)
     children = meta.get("children")

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from celeriac import Celeriac, chain, chord, durable, group, uuid
 from celeriac.client.journals import StoredJournal
-from celeriac.exceptions import DecodeError, EncodeError, ImproperlyConfigured
+from celeriac.exceptions import ChordError, DecodeError, EncodeError, ImproperlyConfigured
 from celeriac.model.errors import SignatureError
 from celeriac.settings.serializers import accepted_content
 from celeriac.testing import Sandbox, start_worker
@@ -289,3 +289,34 @@ def test_typed_values_models_and_workflows_work_as_with_json(mode):
             assert [result.get() for result in send()] == [value, card, [1]]
         with pytest.raises(EncodeError, match=r"args\[0\]"):
             echo.delay(object())
+
+
+def test_results_in_the_clear_can_be_refused():
+    settings = {
+        "broker_url": f"memory://{uuid()}",
+        "accept_content": ["json", "encrypted"],
+        "result_require_encryption": True,
+    }
+    with make_app(**settings) as app, pytest.raises(ImproperlyConfigured, match="result_serializer='encrypted'"):
+        app.tasks["echo"].delay(1).get(timeout=1)
+    with (
+        make_app(**settings, result_serializer="encrypted") as app,
+        make_app(broker_url=settings["broker_url"]) as other,
+    ):
+        other.backend.store_result("forged", 1, "SUCCESS")
+        with pytest.raises(DecodeError, match="result_require_encryption"):
+            app.AsyncResult("forged").get(timeout=WAIT_S)
+        echo = app.tasks["echo"]
+        revoked = echo.apply_async((1,), countdown=600)
+        revoked.revoke()
+        assert type(revoked.result).__name__ == "TaskRevokedError"
+        honest = chord([echo.s(1), echo.s(2)], echo.s()).delay()
+        assert app.GroupResult.restore(honest.parent.save().id) == honest.parent
+        clear = other.tasks["echo"]
+        mixed = chord([clear.s(1).set(queue="other"), clear.s(2)], clear.s(), app=other).delay()
+        with start_worker(other, perform_ping_check=False, queues=["other"]):
+            eventually(lambda: other.AsyncResult(mixed.parent[0].id).ready(), WAIT_S)
+        with start_worker(app, perform_ping_check=False):
+            assert honest.get(timeout=WAIT_S) == [1, 2]
+            with pytest.raises(ChordError, match="result_require_encryption"):
+                mixed.get(timeout=WAIT_S)
