@@ -19,6 +19,8 @@ from celeriac.model.errors import BackendError
 from celeriac.model.ids import new_id
 from celeriac.model.ports import AtomicKvStore
 from celeriac.model.ticks import TICK_HEADER, TickMark
+from celeriac.operations.exposure import new_marked_id
+from celeriac.settings.serializers import key_secret
 
 log = logging.getLogger("celeriac.client")
 
@@ -32,8 +34,8 @@ class _Record(msgspec.Struct, frozen=True):
     is_sent: bool = False
 
 
-def _digest(*values: object) -> str:
-    return blake2b(msgspec.json.encode(values, order="sorted"), digest_size=16).hexdigest()
+def _digest(secret: bytes, *values: object) -> str:
+    return blake2b(msgspec.json.encode(values, order="sorted"), key=secret, digest_size=16).hexdigest()
 
 
 class KeyedCall:
@@ -42,16 +44,18 @@ class KeyedCall:
     Args:
         task: The task.
         call: The arguments and options, as data that msgspec can encode.
+        caller: Who makes the call. Each caller has keys of its own.
         key: The client's name for this call.
         ttl_s: For how many seconds the key is remembered.
     """
 
-    def __init__(self, task: TaskLike, call: object, key: str, ttl_s: float) -> None:
+    def __init__(self, task: TaskLike, call: object, caller: str, key: str, ttl_s: float) -> None:
         self._task = task
         self._ttl_s = ttl_s
-        self._name = f"idempotency:{_digest(task.app.main, key)}"
+        secret = key_secret(task.app.conf)
+        self._name = f"idempotency:{_digest(secret, task.app.main, caller, key)}"
         self._lock = (f"{self._name}:lock", new_id().encode())
-        self._record = self._fresh = _Record(_digest(task.name, call), new_id())
+        self._record = self._fresh = _Record(_digest(secret, task.name, call), new_marked_id(task.name))
 
     @property
     def task_id(self) -> str:

@@ -23,7 +23,7 @@ from celeriac.control.messages import Request
 from celeriac.control.revocation import can_revoke_waiting, depths_for_revoking, free_lanes, unclaimed_unfinished_ids
 from celeriac.history import TaskRun
 from celeriac.history.runs import CAUSE_TEXTS
-from celeriac.model.errors import CeleriacError, InvalidArgument, NotFound, TaskRevokedError
+from celeriac.model.errors import CeleriacError, DecodeError, InvalidArgument, NotFound, SecurityError, TaskRevokedError
 from celeriac.model.hidden import HiddenArguments
 from celeriac.model.history import attempt_of, cause_of
 from celeriac.model.ids import created_at, is_cut_off, one_or_many
@@ -170,6 +170,18 @@ class TaskOperations:
         It names the limits of a task only if the app has imported that task.
         """
         return self._workflows.explain(task_id, self._search(task_id)).reason
+
+    def name_of(self, task_id: str) -> str | None:
+        """Return the name of a task, from the history, its message or an extended result. None if none is found."""
+        for run in self._connections.related_runs({task_id}):
+            if run.id == task_id:
+                return run.name
+        (record,) = self._connections.records([task_id])
+        with suppress(DecodeError, SecurityError):  # its message may still be found
+            if record is not None and (name := self._connections.decode(record).name):
+                return str(name)
+        found = self._connections.letters([task_id]).get(task_id) or self._search(task_id)
+        return found.message.task if found.message is not None and found.message.id == task_id else None
 
     def _search(self, task_id: str) -> Reason:
         broker = self._connections.broker()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from datetime import datetime
 from fnmatch import fnmatchcase
@@ -23,11 +23,12 @@ from celeriac.app.task import Task
 from celeriac.model.errors import BrokerRejected, EncodeError, ImproperlyConfigured
 from celeriac.model.states import PENDING
 from celeriac.operations import TaskStatus
+from celeriac.operations.exposure import Exposure, is_marked, new_marked_id
 from celeriac.operations.idempotency import KeyedCall
 from celeriac.result import AsyncResult, EagerResult
 from celeriac.web.arguments import TaskParameters
 from celeriac.web.asgi import json_response
-from celeriac.web.idempotency import read_key, send_once
+from celeriac.web.idempotency import default_caller, read_key, send_once
 from celeriac.web.openapi import WAIT_MAX_S, CallBody, RevokeBody, openapi_document, summary_of
 from celeriac.web.parameters import read_body
 from celeriac.web.security import Access, AccessMiddleware, RequestError
@@ -46,6 +47,7 @@ def gateway_app(
     tracebacks: bool = False,
     body_bytes_max: int = 1024 * 1024,
     key_ttl_s: float = 86400,
+    caller: Callable[[Request], str] = default_caller,
 ) -> Starlette:
     """Return the gateway as an ASGI application, which can be served or mounted in another one.
 
@@ -56,13 +58,15 @@ def gateway_app(
         tracebacks: Include the traceback of an exception in results.
         body_bytes_max: The size limit of a request body.
         key_ttl_s: For how many seconds an ``Idempotency-Key`` is remembered.
+        caller: Returns who makes a request with such a key, since each caller has its own. By default, that is
+            ``scope["user"]``, or else the token together with the user name of Basic authentication.
 
     Raises:
         ImproperlyConfigured: An entry of `expose` matches no task, or `key_ttl_s` is not positive.
     """
     if not 0 < key_ttl_s < inf:
         raise ImproperlyConfigured(f"key_ttl_s: expected a positive number of seconds, not {key_ttl_s!r}")
-    gateway = _Gateway(app, exposed_tasks(app, expose), tracebacks, body_bytes_max, key_ttl_s)
+    gateway = _Gateway(app, exposed_tasks(app, expose), tracebacks, body_bytes_max, key_ttl_s, caller)
     return Starlette(
         routes=[
             Route("/", gateway.describe),
@@ -94,12 +98,20 @@ class _Gateway:
     """The endpoints. `celeriac.web.openapi` documents them."""
 
     def __init__(
-        self, app: Celeriac, tasks: dict[str, Task[Any, Any]], tracebacks: bool, body_bytes_max: int, key_ttl_s: float
+        self,
+        app: Celeriac,
+        tasks: dict[str, Task[Any, Any]],
+        tracebacks: bool,
+        body_bytes_max: int,
+        key_ttl_s: float,
+        caller: Callable[[Request], str],
     ) -> None:
         self._app = app
         self._tasks = tasks
         self._parameters = {name: TaskParameters(task) for name, task in tasks.items()}
+        self._exposure = Exposure(app, tasks.keys(), self._name_of)
         self._key_ttl_s = key_ttl_s
+        self._caller = caller
         self._tracebacks = tracebacks
         self._body_bytes_max = body_bytes_max
 
@@ -135,7 +147,16 @@ class _Gateway:
         key = read_key(request)
         body = await read_body(request, CallBody, self._body_bytes_max)
         send = partial(_send, task, self._parameters[name], body)
-        result = await (send() if key is None else send_once(task, KeyedCall(task, body, key, self._key_ttl_s), send))
+        if key is not None:
+            with server_errors("encryption_digest_key"):
+                keyed = KeyedCall(task, body, self._caller(request), key, self._key_ttl_s)
+            result = await send_once(task, keyed, send)
+        elif task.policy.compares_calls:  # a given id would turn `unique_for` and `debounce` off
+            result = await send()
+        else:
+            result = await send(task_id=new_marked_id(name))
+        if not is_marked(result.id, name):
+            await run_in_threadpool(self._exposure.remember, result.id, name)
         status = status_to_dict(TaskStatus(result.id, PENDING))
         if isinstance(result, EagerResult):
             status = status_to_dict(TaskStatus(result.id, result.state, result.result))
@@ -147,24 +168,38 @@ class _Gateway:
         return response
 
     async def read(self, request: Request) -> Response:
-        """Return the state of a task or group, and wait for a task if the request says so."""
+        """Return the state of a task, and wait for it if the request says so."""
         task_id = request.path_params["task_id"]
         wait_s = _read_wait(request)
+        await self._require_exposed(task_id)
         status = await run_in_threadpool(read_status, self._app, task_id, tracebacks=self._tracebacks)
-        if wait_s and not status["ready"] and "total" not in status:
+        if wait_s and not status["ready"]:
             status = await self._wait(task_id, wait_s)
         return json_response(status)
 
     async def revoke(self, request: Request) -> Response:
         """Revoke a task."""
         task_id = request.path_params["task_id"]
-        check_id(task_id)
         _check_query(request)
         body = await read_body(request, RevokeBody, self._body_bytes_max)
+        await self._require_exposed(task_id)
         with server_errors("broker_url"):
             tasks = self._app.operations.without_pickle.tasks
             await run_in_threadpool(tasks.revoke, task_id, terminate=body.terminate)
         return json_response({"id": task_id}, 202)
+
+    async def _require_exposed(self, task_id: str) -> None:
+        """Raise the same RequestError for an unknown id as for that of a task which is not exposed."""
+        check_id(task_id)
+        with server_errors("broker_url"):
+            is_exposed = await run_in_threadpool(self._exposure.contains, task_id)
+        if not is_exposed:
+            raise RequestError(
+                "task_id", "no exposed task is known by this id; use one that the gateway has returned", 404
+            )
+
+    def _name_of(self, task_id: str) -> str | None:
+        return self._app.operations.without_pickle.tasks.name_of(task_id)
 
     async def _wait(self, task_id: str, wait_s: float) -> dict[str, Any]:
         with server_errors("result_backend"):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Any
 
 from starlette.concurrency import run_in_threadpool
@@ -14,10 +15,12 @@ from celeriac.model.errors import ImproperlyConfigured
 from celeriac.operations.idempotency import KeyedCall
 from celeriac.result import AsyncResult
 from celeriac.web.openapi import KEY_CHARS_MAX, KEY_HEADER
-from celeriac.web.security import RequestError
+from celeriac.web.security import RequestError, user_name
 from celeriac.web.status import server_errors
 
 _KEY = re.compile(rf'"(?P<quoted>[ -~]{{1,{KEY_CHARS_MAX}}})"|(?!")(?P<bare>[ -~]{{1,{KEY_CHARS_MAX}}})')
+_USER_ATTRIBUTES = ("identity", "pk", "id", "username", "display_name")
+"""What identifies a user, the most reliable first."""
 
 
 def read_key(request: Request) -> str | None:
@@ -29,6 +32,25 @@ def read_key(request: Request) -> str | None:
     if found is None or len(given) > 1:
         raise RequestError(KEY_HEADER, f"expected one key of 1 to {KEY_CHARS_MAX} ASCII characters, such as a UUID")
     return found["quoted"] or found["bare"]
+
+
+def default_caller(request: Request) -> str:
+    """Return the user that the enclosing application has authenticated, or else the credentials of the request.
+
+    Raises:
+        RequestError: The enclosing application authenticates callers, but does not say who this one is.
+    """
+    user = request.scope.get("user")
+    if getattr(user, "is_authenticated", True):
+        for attribute in _USER_ATTRIBUTES:
+            with suppress(AttributeError, NotImplementedError):  # Starlette's users raise the latter
+                if name := getattr(user, attribute):
+                    return f"user {name}"
+    access = request.scope["celeriac.access"]
+    if access.authenticated_elsewhere:
+        text = "the gateway cannot tell its callers apart; set scope['user'], or pass caller= to gateway_app"
+        raise RequestError(KEY_HEADER, text, 501)
+    return f"client {user_name(request.scope)!r} {access.token}"
 
 
 async def send_once(

@@ -135,9 +135,10 @@ def test_the_openapi_document_describes_the_endpoints_and_their_answers(gateway)
     assert tasks[0] == {"name": "shop.add", "parameters": ["x", "y"], "description": "Add two numbers."}
     assert [path for path in document["paths"] if path.startswith("/tasks/")] == [f"/tasks/{t['name']}" for t in tasks]
     assert set(re.findall(r"#/components/schemas/([\w.]+)", json.dumps(document))) == set(schemas)
+    task_id = gateway.post("/tasks/shop.add", json={"args": [1, 1]}).json()["id"]
     for path, operations in document["paths"].items():
         ((method, operation),) = operations.items()
-        answer = gateway.request(method, path.format(task_id="some-id"))
+        answer = gateway.request(method, path.format(task_id=task_id))
         lacks_arguments = path.startswith("/tasks/") and path != "/tasks/shop.odd_values"
         name = operation["responses"]["4XX" if lacks_arguments else str(answer.status_code)]["content"][
             "application/json"
@@ -175,7 +176,12 @@ def test_a_mounted_gateway_knows_its_prefix():
 
 @pytest.mark.parametrize(
     ("method", "path", "status"),
-    [("POST", "/api/tasks/small.one", 403), ("POST", "/api/results/a/revoke", 403), ("GET", "/api/results/a", 200)],
+    [
+        ("POST", "/api/tasks/small.one", 403),
+        ("POST", "/api/results/a/revoke", 403),
+        ("GET", "/api/tasks", 200),
+        ("GET", "/api/results/a", 404),
+    ],
 )
 def test_a_read_only_gateway_only_reads(method, path, status):
     assert ask_mounted(small_app(), method, path, access=Access(read_only=True)).status_code == status

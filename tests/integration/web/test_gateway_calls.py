@@ -18,10 +18,12 @@ import pydantic
 import pytest
 from jsonschema import Draft202012Validator
 from openapi_spec_validator import validate
+from starlette.authentication import SimpleUser
 
 from celeriac import Celeriac
 from celeriac.testing import Sandbox, start_worker
 from celeriac.web.gateway import gateway_app
+from celeriac.web.security import Access
 from support.waiting import eventually, limit_s
 
 
@@ -253,3 +255,69 @@ def test_a_valid_argument_arrives_whole_with_any_serializer(serializer, day):
         (response,) = ask(app, ["visit", {"args": [[{"day": "2030-01-02", "note": "late"}]]}])
         assert response.status_code == 202
         sandbox.assert_sent(visit, ([{"day": day, "note": "late"}],))
+
+
+def request(app, method, path, *, expose=("shop.*",), scope=None, headers=None, auth=None, **options):
+    """Make one request to a new gateway, behind an application that adds to its scope."""
+    gateway = gateway_app(app, expose, **options)
+
+    async def site(own, receive, send):
+        await gateway({**own, **(scope or {})}, receive, send)
+
+    async def ask():
+        async with httpx.AsyncClient(transport=httpx.ASGITransport(site), base_url="http://localhost") as http:
+            return await http.request(method, path, headers=headers, auth=auth)
+
+    return asyncio.run(ask())
+
+
+ELSEWHERE = Access(authenticated_elsewhere=True)
+
+
+@pytest.mark.parametrize(
+    "as_caller",
+    [
+        lambda name: {"access": ELSEWHERE, "scope": {"user": SimpleUser(name)}},
+        lambda name: {"access": ELSEWHERE, "scope": {"tenant": name}, "caller": lambda asked: asked.scope["tenant"]},
+        lambda name: {"access": Access(token="shared"), "auth": (name, "shared")},
+        lambda name: {"access": Access(token=name), "auth": ("", name)},
+    ],
+)
+def test_a_key_belongs_to_its_caller(as_caller):
+    with make_app() as app:
+        headers = {"Idempotency-Key": "1"}
+        ada, again, grace = (
+            request(app, "POST", "/tasks/shop.loose", headers=headers, **as_caller(name)).json()["id"]
+            for name in ("ada", "ada", "grace")
+        )
+        assert ada == again != grace
+
+
+def test_a_key_is_refused_if_callers_cannot_be_told_apart():
+    with make_app() as app:
+        answer = request(app, "POST", "/tasks/shop.loose", headers={"Idempotency-Key": "1"}, access=ELSEWHERE)
+        assert (answer.status_code, "caller=" in answer.text) == (501, True)
+
+
+@pytest.mark.parametrize("name", ["shop.loose", "shop.unique"])
+@pytest.mark.parametrize("sender", ["gateway", "app"])
+def test_only_exposed_tasks_are_read_and_revoked(tmp_path, name, sender):
+    with make_app(f"sqlite:///{tmp_path}/queue.db") as app:
+        if sender == "app":
+            task_id = app.tasks[name].delay().id
+        else:
+            task_id = request(app, "POST", f"/tasks/{name}").json()["id"]
+        path = f"/results/{task_id}"
+        refused = [
+            request(app, "GET", path, expose=["shop.charge"]),
+            request(app, "POST", f"{path}/revoke", expose=["shop.charge"]),
+            request(app, "GET", "/results/unknown"),
+        ]
+        assert {(each.status_code, each.text) for each in refused} == {(404, refused[0].text)}
+        assert app.AsyncResult(task_id).state == "PENDING"
+        if sender == "app":
+            assert request(app, "GET", path).json()["status"] == "PENDING"
+        with start_worker(app, perform_ping_check=False, task_history=False):
+            app.AsyncResult(task_id).get(timeout=limit_s(20))
+        assert request(app, "GET", path).json()["status"] == "SUCCESS"
+        assert request(app, "POST", f"{path}/revoke").status_code == 202

@@ -1,0 +1,79 @@
+"""Which ids belong to the tasks that a gateway exposes. A stored result does not name its task.
+
+So the ids that a gateway generates carry a checksum of the task's name. It needs no secret: a client may be able to make
+up an id that passes, but cannot change the id of an existing task. Any other id is looked up, and then remembered.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from hashlib import blake2s
+
+from celeriac.client.protocols import AppLike
+from celeriac.model.errors import BackendError, ImproperlyConfigured
+from celeriac.model.ids import new_id
+
+_KEY = "exposed:"
+_RESULTS_KEPT_S = 30 * 86400.0
+"""Assumed if results never expire."""
+_MARGIN_S = 86400.0
+
+
+def new_marked_id(task: str) -> str:
+    """Return a new version 7 id for a call of the task with this name."""
+    return _marked(new_id(), task)
+
+
+def is_marked(task_id: str, task: str) -> bool:
+    """Return whether an id has the checksum of the task with this name."""
+    return _marked(task_id, task) == task_id
+
+
+def _marked(task_id: str, task: str) -> str:
+    """Return an id with the checksum in place of six digits. Its time and its last 48 random bits stay."""
+    when = task_id[:13]
+    random = task_id[24:]
+    digits = blake2s(f"{when}{random}{task}".encode("utf-8", "surrogatepass"), digest_size=3).hexdigest()
+    return f"{when}-7{digits[:3]}-8{digits[3:]}-{random}"
+
+
+class Exposure:
+    """The calls of some tasks.
+
+    Args:
+        app: The app.
+        tasks: The names of the tasks.
+        name_of: Returns the name of the task with an id, or None if that is not known.
+    """
+
+    def __init__(self, app: AppLike, tasks: Collection[str], name_of: Callable[[str], str | None]) -> None:
+        self._app = app
+        self._tasks = tasks
+        self._name_of = name_of
+
+    def contains(self, task_id: str) -> bool:
+        """Return whether an id is known to be that of one of the tasks. Raises the errors of the stores."""
+        if any(is_marked(task_id, task) for task in self._tasks):
+            return True
+        remembered = self._recall(task_id)
+        if remembered is not None:
+            return remembered in self._tasks
+        task = self._name_of(task_id)
+        if task is None or task not in self._tasks:
+            return False
+        self.remember(task_id, task)  # its message will be gone when it has a result
+        return True
+
+    def remember(self, task_id: str, task: str) -> None:
+        """Keep the name of a call whose id has no checksum, for about as long as its result."""
+        keep_s = (self._app.conf.seconds("result_expires") or _RESULTS_KEPT_S) + _MARGIN_S
+        with suppress(BackendError, ImproperlyConfigured):  # the task was sent, and `name_of` may still find it
+            self._app.state_store.open("the gateway").set(_KEY + task_id, task.encode(), keep_s)
+
+    def _recall(self, task_id: str) -> str | None:
+        try:
+            (task,) = self._app.state_store.open("the gateway").get_many([_KEY + task_id])
+        except ImproperlyConfigured:  # the state store is optional
+            return None
+        return None if task is None else task.decode(errors="replace")
