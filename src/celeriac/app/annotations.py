@@ -21,7 +21,7 @@ DECORATOR_PREFIX = "@"
 def annotate(task: TaskLike, annotations: Any) -> None:
     """Apply the matching annotations to `task`.
 
-    A function becomes a method. A key such as ``"@run"`` names a decorator for the existing method.
+    A function becomes a method, except as `preload`. A key such as ``"@run"`` names a decorator for the existing method.
 
     Raises:
         ImproperlyConfigured: `annotations` is malformed.
@@ -32,6 +32,9 @@ def annotate(task: TaskLike, annotations: Any) -> None:
             if name.startswith(DECORATOR_PREFIX):
                 plain = name[len(DECORATOR_PREFIX) :]
                 _set_attribute(task, plain, _decorated(task, plain, value))
+            elif name == "preload":
+                _set_attribute(task, "has_preload_option", True)
+                _set_attribute(task, name, value)
             else:
                 _check_name(task, name)
                 _set_attribute(task, name, MethodType(value, task) if isinstance(value, FunctionType) else value)

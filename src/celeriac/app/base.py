@@ -457,6 +457,8 @@ class Celeriac(MissingAttributeHints):
         check_task_options({"base": type(instance), **options})
         for option, value in options.items():
             setattr(instance, option, value)
+        if "preload" in options:
+            instance.has_preload_option = True
         if not getattr(instance, "name", None):
             cls = type(instance)
             instance.name = self.gen_task_name(cls.__name__, cls.__module__)

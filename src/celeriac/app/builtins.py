@@ -55,6 +55,7 @@ def _each(app: AppLike, mapping: Mapping[str, Any], it: Iterable[Iterable[Any]])
     """Call a task with each item in turn and return the results. For an async task, return a coroutine that does so."""
     sig = signature(mapping, app=app)
     task = sig.type
+    task.ensure_preloaded()
     if task.runs_on_loop:
         return _each_awaited(sig, it)
     return [_call(sig, items) for items in it]

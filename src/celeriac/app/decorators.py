@@ -147,6 +147,8 @@ def task_class(
         "abstract": False,
         **{option: value for option, value in options.items() if option not in _WITHOUT_EFFECT},
     }
+    if "preload" in options:
+        attributes.update(preload=staticmethod(options["preload"]), has_preload_option=True)
     return type(short_name, (base,), attributes)
 
 

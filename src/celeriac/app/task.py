@@ -19,6 +19,7 @@ from uuid import UUID
 from celeriac._state import task_named
 from celeriac.app.call_options import aapply_async_signature, apply_async_signature, on_commit_signature, typed_as
 from celeriac.app.custom_call import CustomCall, warn_of_awaited_wrapper
+from celeriac.app.resources import checked_preload, refuse_dependencies
 from celeriac.app.retry import collect_retry, raise_original, retry_in_batch, shown_arguments
 from celeriac.app.sending import publish_call
 from celeriac.canvas.errbacks import takes_errors
@@ -37,6 +38,7 @@ from celeriac.client.options import (
     make_task_policy,
     missing_attribute_message,
     resolve_options,
+    usual_queue,
 )
 from celeriac.client.resolved import ResolvedOptions
 from celeriac.client.seeds import read_id_secret
@@ -116,6 +118,10 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
     """Runs a coroutine task whose class has a plain `__call__`. None for all other tasks."""
     connection: Connection
     """The SQLAlchemy connection whose transaction the body of an atomic task runs in. Other tasks may set their own."""
+    preload_function: Callable[[], object] | None = None
+    """The option `preload` as it takes effect."""
+    has_preload_option = False
+    """Whether `preload` was given as an option. Otherwise an attribute of that name is the application's own."""
     _resolved: ResolvedOptions | None
     _policy: tuple[int, TaskPolicy] | None
     _annotations: Any = None
@@ -668,6 +674,24 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         call = type(self).__call__
         return inspect.iscoroutinefunction(self.run if call is TaskBase.__call__ else call)
 
+    def usual_queue(self) -> str | None:
+        """Return the queue of a call without arguments and options, or None if the routes cannot tell."""
+        return usual_queue(self)
+
+    def ensure_preloaded(self) -> None:
+        """Call the task's `preload` unless this process has done so, as every run does. Raises its exception."""
+        if self.preload_function is not None:
+            import celeriac.execution.preloads as loading  # lazily, as clients need none; this form is faster
+
+            loading.preloads.load(self.preload_function)
+
+    async def aensure_preloaded(self) -> None:
+        """Like `ensure_preloaded`, without blocking the event loop."""
+        if self.preload_function is not None:
+            import celeriac.execution.preloads as loading  # as above
+
+            await loading.preloads.aload(self.preload_function)
+
     def write_record(self, record: Record) -> None:
         """Write a record to the app's result backend."""
         self.app.result_consumer.backend().write([record])
@@ -856,6 +880,8 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         elif call is not None and inspect.iscoroutinefunction(body):
             warn_of_awaited_wrapper(self)
         function = getattr(body, "__func__", body)
+        if call is None:  # which may inject the values
+            refuse_dependencies(self.name, inspect.unwrap(function) if getattr(self, "pydantic", False) else function)
         # A method's first parameter is the task, not an argument of the call.
         self._check_arguments = ArgumentCheck(function, self.name, skip_first=function is not body)
         self._models = None
@@ -878,6 +904,11 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         self._dont_autoretry_for = error_classes(self, "dont_autoretry_for")
         self.throws = error_classes(self, "throws")
         self._find_hooks()
+        self._find_preload()
+
+    def _find_preload(self) -> None:
+        given = getattr(self, "preload", None) if self.has_preload_option else None
+        object.__setattr__(self, "preload_function", checked_preload(self.name, given))
 
     def _find_hooks(self) -> None:
         own = {name for name in HOOKS if getattr(getattr(self, name), "__func__", None) is not vars(TaskOptions)[name]}
@@ -962,6 +993,8 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         if name == "run" and self.__dict__.get("_calls_itself") is False:
             has_models = self._read_models is not None or self._models is not None
             self._body = self._first_body(self.run) if has_models else self.run
+        elif name == "preload" and "app" in self.__dict__:
+            self._find_preload()
         elif name in TASK_OPTIONS:
             object.__setattr__(self, "_resolved", None)
             object.__setattr__(self, "_policy", None)

@@ -139,6 +139,7 @@ class AppWorker(WorkController):
         self._embedded = embedded
         if self._stop_signal is not None:
             embedded.signal(self._stop_signal.name)
+        embedded.preload()
         return embedded.run()
 
     def _after_logging_setup(self, banner: Callable[[WorkerConfig], str] | None) -> WorkerConfig:

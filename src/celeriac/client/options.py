@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import inspect
 import warnings
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
 from typing import Any, ClassVar, Literal
@@ -19,7 +19,7 @@ from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.client.resolved import ResolvedOptions
 from celeriac.client.retry_policy import NO_RETRIES, PublishRetries, publish_retries
 from celeriac.core.limits import Limit, check_same_definitions
-from celeriac.core.options import check_options, drop_conflicting
+from celeriac.core.options import ADDRESS, check_options, drop_conflicting, override_route
 from celeriac.core.prepare import SendDefaults
 from celeriac.model.errors import MaxRetriesExceededError, NoEffectWarning, OperationalError
 from celeriac.model.policy import BATCH_POOL, GREEN_POOLS, Batching, TaskLimits, TaskPolicy
@@ -108,6 +108,13 @@ class TaskOptions:
     """Whether the body may record steps and wait with `celeriac.durable`. Its failures are kept by default."""
     atomic: bool = False
     """Whether the body runs in one transaction of the broker's SQL database, which commits exactly once."""
+    preload: Callable[[], object] | None
+    """A function without parameters that a process calls once before it runs the task, to load a model or to connect.
+
+    It may be ``async def``. A context manager function or class, plain or async, is entered, and left when the process
+    ends. A worker calls it at its start, in the task's own pool, if it consumes the task's queue; otherwise the first run
+    does. Give it to the decorator or to `register_task`: as a class attribute it is not read, because it may be a method.
+    """
     batching: Batching | None = None
     """The size and the wait of a batch task, which `Celeriac.batch_task` sets."""
     Request: Any = None
@@ -444,6 +451,17 @@ def _resolve_send_defaults(app: AppLike, name: str, task: TaskLike | None) -> Se
         reply_to=app.result_consumer.address(),
         body_bytes_max=conf["task_body_bytes_max"],
     )
+
+
+def usual_queue(task: TaskLike) -> str | None:
+    """Return the queue of a call without arguments and options, or None if the routes cannot tell. Opens no store."""
+    router = task.app.router()
+    own = {name: value for name in ADDRESS if (value := explicit_option(task, name)) is not None}
+    try:
+        routed = {} if "queue" in own else router.route(task.name, task=task)
+        return router.name_of(router.queue_of(override_route(routed, own)))
+    except Exception:  # noqa: BLE001 - a router function may need arguments, and a call reports a wrong route
+        return None
 
 
 def _resolve_publish_retries(app: AppLike) -> PublishRetries:

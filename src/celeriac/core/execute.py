@@ -1,7 +1,8 @@
 """Execution of one task's body and hooks, in the same order in a worker child and in eager mode.
 
-The order is `before_start`, the body, `finalize` (the caller encodes the result and may turn a success into a failure),
-then `on_success`, `on_failure` or `on_retry`, `Run.on_outcome`, and finally `after_return` for SUCCESS and FAILURE.
+The order is the preload if this process has not called it yet, `before_start`, the body, `finalize` (the caller encodes
+the result and may turn a success into a failure), then `on_success`, `on_failure` or `on_retry`, `Run.on_outcome`, and
+finally `after_return` for SUCCESS and FAILURE.
 
 Every exception of a body is an outcome, SystemExit and MemoryError included: the body has run, and must not run again
 because of how it ended. Only the classes in `Run.propagates` leave `execute`.
@@ -74,6 +75,8 @@ def execute(
                 run.in_body = True
                 if run.broken_by is not None:
                     raise run.broken_by
+                if task.preload_function is not None:
+                    task.ensure_preloaded()
                 if "before_start" in hooks:
                     task.before_start(task_id, args, kwargs)
                 value = task.perform(args, kwargs) if run.durable is None else run.durable.perform(args, kwargs)
@@ -127,6 +130,8 @@ async def execute_async(
             run.in_body = True
             if run.broken_by is not None:
                 raise run.broken_by
+            if task.preload_function is not None:
+                await task.aensure_preloaded()
             if "before_start" in hooks:
                 task.before_start(task_id, args, kwargs)
             value = task.perform(args, kwargs) if run.durable is None else run.durable.perform(args, kwargs)

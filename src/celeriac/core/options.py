@@ -110,6 +110,7 @@ TASK_OPTIONS: frozenset[str] = frozenset(
         "name",
         "ordered_by",
         "pool",
+        "preload",
         "priority",
         "pydantic",
         "pydantic_context",

@@ -10,6 +10,7 @@ import threading
 import weakref
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from celeriac.execution.coroutine_interrupts import (
@@ -20,7 +21,7 @@ from celeriac.execution.coroutine_interrupts import (
 )
 from celeriac.model.context import get_current_run, get_worker_run
 from celeriac.model.shield import Guard
-from celeriac.runtime.event_loop import CLEANUP_S, close_loop, process_loop, running_loop
+from celeriac.runtime.event_loop import CLEANUP_S, close_loop, loop_of_tasks, preload_loop, running_loop
 from celeriac.system.fork import after_fork
 from celeriac.system.processes import exit_forked_task, has_green_threads
 
@@ -41,7 +42,7 @@ class CoroutineRunner:
     loop. Otherwise the thread that created the runner gets a loop on first use and keeps it, so that resources opened by
     one task (such as connection pools) serve the next, and other threads use a new loop per coroutine. A forked process
     creates its own loop. A thread whose loop is already running (an eager call in async code) blocks while another
-    thread runs the coroutine.
+    thread runs the coroutine. Outside a worker, the loop of async preloads takes the place of that of the process.
 
     Args:
         guard: The guard of the creating thread, if other threads may interrupt it.
@@ -60,11 +61,15 @@ class CoroutineRunner:
         import asyncio
 
         if running_loop() is not None:
-            return _run_on_new_loop(coroutine)
+            run_there: Callable[..., Any] = self if _may_wait_for_preload_loop() else asyncio.run
+            return call_on_new_thread(partial(run_there, coroutine))
         run = get_worker_run()
         # A loop in a greenlet would count as running in all greenlets.
         is_movable = (run is None or run.custom_call is None) and not has_green_threads()
-        if process_loop.is_shared and is_movable and not process_loop.is_idle_here():
+        shared = loop_of_tasks()
+        if shared.is_idle_here():
+            run_to_end = self._run
+        elif shared.is_shared and is_movable and not shared.is_lent:
             run_to_end = self._run_on_shared_loop
         elif threading.get_ident() == self._thread:
             run_to_end = self._run
@@ -129,7 +134,7 @@ class CoroutineRunner:
         import asyncio
         from concurrent.futures import Future
 
-        loop = _prepared(process_loop.running())
+        loop = _prepared(loop_of_tasks().running())
         outcome: Future[Any] = Future()
 
         async def report() -> None:
@@ -152,7 +157,8 @@ class CoroutineRunner:
     def _run(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         import asyncio
 
-        loop = _prepared(process_loop.get() if process_loop.is_idle_here() else self._own_loop())
+        shared = loop_of_tasks()
+        loop = _prepared(shared.get() if shared.is_idle_here() else self._own_loop())
         unwrapped = _unwrap_interrupts(coroutine)
         guard = self._guard
         interruptible = InterruptibleCoroutine(unwrapped) if guard is None else GuardedCoroutine(unwrapped, guard)
@@ -260,16 +266,22 @@ async def run_in_thread(call: Callable[[T], R], given: T) -> R:
     return ends[0]
 
 
-def _run_on_new_loop(coroutine: Coroutine[Any, Any, Any]) -> Any:
-    """Run the coroutine on a thread and a loop of its own, in the caller's context, and wait for its end."""
-    import asyncio  # see CoroutineRunner.__call__
+def _may_wait_for_preload_loop() -> bool:
+    """Return whether async preloads are entered, and neither the caller nor a task that waits for it blocks their loop."""
+    if not preload_loop.is_shared or running_loop() is preload_loop.get():
+        return False
+    run = get_current_run()
+    return run is None or run.parent is None
 
+
+def call_on_new_thread(call: Callable[[], Any]) -> Any:
+    """Return ``call()``, made in the caller's context on a thread of its own, where no event loop is running."""
     ends: list[Any] = []
     errors: list[BaseException] = []
 
     def target() -> None:
         try:
-            ends.append(asyncio.run(coroutine))
+            ends.append(call())
         except BaseException as error:  # noqa: BLE001 - re-raised in the caller
             errors.append(error)
 

@@ -230,6 +230,7 @@ class Runnable(WorkflowTask, Protocol):
     atomic: bool
     rate_limit: str | float | None
     debounce: Any
+    preload_function: Callable[[], object] | None
 
     @property
     def own_hooks(self) -> frozenset[str]:
@@ -244,6 +245,18 @@ class Runnable(WorkflowTask, Protocol):
     @property
     def policy(self) -> TaskPolicy:
         """The resolved options that the node needs."""
+        ...
+
+    def usual_queue(self) -> str | None:
+        """Return the queue of a call without arguments and options, or None if the routes cannot tell."""
+        ...
+
+    def ensure_preloaded(self) -> None:
+        """Call the task's preload unless this process has done so. Raises its exception."""
+        ...
+
+    async def aensure_preloaded(self) -> None:
+        """Like `ensure_preloaded`, without blocking the event loop."""
         ...
 
     def write_record(self, record: Record) -> None:

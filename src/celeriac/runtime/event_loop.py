@@ -30,6 +30,8 @@ class ProcessLoop:
         """The thread that ran the start-up code."""
         self.is_shared = False
         """Whether start-up code has kept the loop, for example in a connection. All threads must then use it."""
+        self.is_lent = False
+        """Whether any thread may run the loop while it is idle. Another loop is used while it is not."""
         self._is_inherited = False
         """Whether asyncio's current loop may be that of the parent process."""
         self._inherited: list[object] = []
@@ -51,9 +53,14 @@ class ProcessLoop:
             self._loop = None
         return self.get()
 
+    @property
+    def is_in_use(self) -> bool:
+        """Whether a worker has run start-up code with this loop."""
+        return bool(self._owner) or self.is_shared
+
     def is_idle_here(self) -> bool:
         """Return whether the calling thread may run the loop itself."""
-        is_own = self._owner == threading.get_ident() and self._thread is None
+        is_own = self.is_lent or (self._owner == threading.get_ident() and self._thread is None)
         return is_own and (self._loop is None or not self._loop.is_running())
 
     @contextmanager
@@ -66,6 +73,8 @@ class ProcessLoop:
         loop = self._loop
         references = sys.getrefcount(loop)
         yield
+        if loop is None and self._loop is not None:  # the block has imported asyncio, and has used this loop
+            sys.modules["asyncio"].set_event_loop(self._loop)
         if "asyncio" in sys.modules:
             self._adopt_current()
             # Connections, futures and asyncio tasks all refer to their loop.
@@ -133,12 +142,28 @@ class ProcessLoop:
         self._thread = None
         self._lock = threading.Lock()
         self.is_shared = False
+        self.is_lent = False
         self._owner = 0
         self._is_inherited = "asyncio" in sys.modules
 
 
 process_loop = ProcessLoop()
 after_fork(process_loop.forget)
+preload_loop = ProcessLoop()
+"""The loop of async preloads outside a worker's processes. It is closed when they are unloaded."""
+after_fork(preload_loop.forget)
+
+
+def loop_of_tasks() -> ProcessLoop:
+    """Return the loop that coroutine tasks use if it is shared."""
+    return preload_loop if preload_loop.is_shared else process_loop
+
+
+def share_a_loop() -> asyncio.AbstractEventLoop:
+    """Make the coroutine tasks of all threads use one loop, on which a preload can open connections, and return it."""
+    shared = process_loop if process_loop.is_in_use else preload_loop
+    shared.is_shared = True
+    return loop_of_tasks().get()
 
 
 def _run_until_stopped(loop: asyncio.AbstractEventLoop) -> None:

@@ -24,6 +24,7 @@ from celeriac.client.producer import MessageProducer
 from celeriac.client.state import StateConnection
 from celeriac.control.messages import control_topic, decode_request
 from celeriac.core.durations import Duration, seconds_of
+from celeriac.execution.preloads import preloads
 from celeriac.model.message import DeadLetter, Message
 from celeriac.model.run import Runnable
 from celeriac.model.states import FAILURE
@@ -149,6 +150,7 @@ class Sandbox:
             for connection in connections.values():
                 undo.callback(connection.close)
             app.conf["task_always_eager"] = False
+            undo.enter_context(preloads.for_sandbox())
             if self._propagates:
                 task_failure.connect(self._note_failure)
                 undo.callback(task_failure.disconnect, self._note_failure)

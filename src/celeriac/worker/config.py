@@ -73,6 +73,8 @@ class WorkerConfig(Struct, frozen=True):
     added_threads: int = 1
     """Number of slots of an automatically added threads pool."""
     added_async_slots: int = 1000
+    preloads: dict[str, list[str]] = {}
+    """By pool, the tasks whose preloads its processes call at their start. `with_preloads` chooses them."""
     pool_restarts: bool = False
     """Whether the remote command `pool_restart` is allowed."""
     autoreload: bool = False

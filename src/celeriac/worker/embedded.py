@@ -20,6 +20,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from celeriac.execution.preloads import preloads
 from celeriac.execution.thread_interrupts import ThreadGuard
 from celeriac.logs.capture import capture_logs
 from celeriac.model.policy import PoolPolicy, TaskPolicy
@@ -39,6 +40,7 @@ from celeriac.worker.config import WorkerApp, WorkerConfig
 from celeriac.worker.log import warn_of_single_items
 from celeriac.worker.node.build import NodeHost, build_node
 from celeriac.worker.node.threads import EventQueue
+from celeriac.worker.preloads import load_preloads, with_preloads
 from celeriac.worker.steps.controller import WorkController
 from celeriac.worker.steps.hub import Hub
 
@@ -201,7 +203,7 @@ class EmbeddedWorker:
         self.hostname = config.hostname
         pool = PoolPolicy("solo", children=concurrency, kills=False)
         tasks = self.app.load_tasks()
-        config = replace(config, policy=replace(config.policy, pools=(pool,)))
+        config = with_preloads(replace(config, policy=replace(config.policy, pools=(pool,))), tasks)
         self.config = config
         warn_of_single_items(task.policy for task in tasks.values())
         worker.create_steps(config, tasks)
@@ -215,6 +217,7 @@ class EmbeddedWorker:
             give_up=lambda: log.critical("the embedded worker has given up"),
         )
         with ExitStack() as resources:
+            resources.callback(preloads.unload)
             resources.callback(self._spawner.close)
             self._node = resources.enter_context(build_node(worker, tasks, host))
             self._resources = resources.pop_all()
@@ -226,8 +229,16 @@ class EmbeddedWorker:
         """Return an attribute of the worker that bootsteps get, such as ``consumer`` or ``stats``."""
         return getattr(self.controller, name)
 
+    def preload(self) -> None:
+        """Call the preloads of the worker's tasks. If one fails, close the worker and raise CeleriacError."""
+        with ExitStack() as on_error:
+            on_error.enter_context(self._resources)
+            load_preloads(self.config, self.app.load_tasks(), "solo")
+            on_error.pop_all()
+
     def start(self) -> None:
-        """Start the worker in the background."""
+        """Call the preloads, and start the worker in the background."""
+        self.preload()
         self._thread.start()
 
     def reload(self) -> None:

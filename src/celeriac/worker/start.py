@@ -24,6 +24,7 @@ from celeriac.worker.launcher import Rendezvous
 from celeriac.worker.log import announce_ready, log_pool_warnings
 from celeriac.worker.main_process import run_in_main
 from celeriac.worker.main_signals import MainSignals
+from celeriac.worker.preloads import with_preloads
 from celeriac.worker.process import require_descriptors, reset_signals_in_forks
 from celeriac.worker.steps.controller import WorkController
 from celeriac.worker.supervisor import Supervisor, starts_by_exec
@@ -66,7 +67,7 @@ def run_worker(
         reloader.allow_requests()
     tasks = worker.app.load_tasks()
     policies = [task.policy for task in tasks.values()]
-    config = with_pools_of(config, policies)
+    config = with_preloads(with_pools_of(config, policies), tasks)
     log_pool_warnings(config, policies)
     known_servers_fd = create_known_servers()
     if _has_store_in_memory(worker, config):
@@ -147,8 +148,9 @@ def _run_embedded(worker: WorkController, config: WorkerConfig, signals: MainSig
         set_handler(signum, on_signal)
     signals.unblock()
     reset_signals_in_forks()
-    announce_ready(config)
     try:
+        embedded.preload()
+        announce_ready(config)
         return embedded.run()
     finally:
         signals.release()

@@ -111,12 +111,14 @@ def _lines(row: _Row) -> list[str]:
 
 def _concurrency(pools: Sequence[PoolPolicy]) -> str:
     parts: list[str] = []
-    batched = sum(pool.is_for_batches for pool in pools)
     for pool in (pool for pool in pools if not pool.is_for_batches):
         asked = ", started when needed" if pool.on_demand else ""
         size = f"{pool.size:,}" if pool.size_min is None else f"{pool.size_min:,} to {pool.size:,}"
         parts.append(f"{size} ({pool.name}{asked})")
-    return " + ".join(parts) + (f" + {batched} (one for each batch task, started when needed)" if batched else "")
+    for on_demand, asked in ((False, " with a preload"), (True, ", started when needed")):
+        if batched := sum(pool.is_for_batches and pool.on_demand == on_demand for pool in pools):
+            parts.append(f"{batched} (one for each batch task{asked})")
+    return " + ".join(parts)
 
 
 def _results(facts: BannerFacts) -> str:

@@ -46,6 +46,7 @@ from celeriac.worker.child.inspection import start_inspector
 from celeriac.worker.child.signals import process_signals
 from celeriac.worker.config import WorkerConfig
 from celeriac.worker.log import name_in_log
+from celeriac.worker.preloads import load_preloads
 from celeriac.worker.process import STOP_SIGNALS, adopt_multiprocessing, reset_signals_in_forks
 from celeriac.worker.stacks import CHILD_STACKS_SIGNAL, log_stacks
 
@@ -119,6 +120,7 @@ def run_child(
     slot_ref = SlotRef(slot_table, position.record)
     start_inspector(env, sockets, slot_ref, position.node_pid)
     policy = next(pool for pool in config.policy.pools if pool.name == position.pool)
+    env.preload = partial(load_preloads, config, tasks, policy.name)
     if facts_of(policy).by_signal:
         with _custom_pool(policy, tasks) as custom:
             _serve_prefork(sockets, slot_ref, tasks, env, limits=limits, custom=custom)
@@ -143,6 +145,7 @@ def serve_in_main(
     """
     env = make_env(config, tasks, slot_ref.slot_table.is_stopping)
     policy = config.policy.pools[0]
+    env.preload = partial(load_preloads, config, tasks, policy.name)
     start_inspector(env, sockets, slot_ref)
     if not config.is_solo:
         _serve_slots(sockets, slot_ref, tasks, env, limits=ChildLimits(), policy=policy, on_start=on_start)
@@ -159,7 +162,7 @@ def serve_in_main(
             slot.break_in(error_of_signal(signum))
 
     set_handler(SOFT_SIGNAL, on_signal)
-    with process_signals(config.hostname):
+    with process_signals(config.hostname, env.preload):
         on_start()
         capture_logs(lambda: slot.run)
         host.serve(soft_signal=False)
@@ -214,7 +217,7 @@ def _serve_slots(
         else:
             host = ThreadsHost(sockets, slot_range, make_runner, limits)
         env.on_started = host.keep
-        with process_signals(env.run_environment.hostname):
+        with process_signals(env.run_environment.hostname, env.preload):
             on_start()
             capture_logs()
             host.serve()
@@ -271,7 +274,7 @@ def _serve_prefork(
     for signum in _ENDING_SIGNALS:
         set_handler(signum, on_end)
     try:
-        with process_signals(env.run_environment.hostname):
+        with process_signals(env.run_environment.hostname, env.preload):
             capture_logs(lambda: slot.run)
             host.serve()
     except _Terminating as terminating:

@@ -380,7 +380,7 @@ class Node:
                 if self._consumer.chords is not None:
                     self._consumer.chords.try_count()  # before its other jobs can be counted by another child
                 events.append(ev.ChildDied(gone.child, gone.running, gone.status, gone.garbled))
-                events += self._start_failures.on_died(self._state.children.get(gone.child), gone.status)
+                events += self._start_failures.on_died(self._state, gone.child, gone.status)
             else:
                 events.append(self._announce_stop(item.name, self._stops.on_signal(item)))
 

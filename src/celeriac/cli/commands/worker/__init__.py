@@ -42,6 +42,7 @@ from celeriac.system.signals import Signals, block, set_handler
 from celeriac.wire.serialization.serializers import RUNS_CODE
 from celeriac.worker.config import UNREACHABLE, UNREACHABLE_HINT, WorkerConfig, with_pools_of
 from celeriac.worker.launcher import fork_launcher
+from celeriac.worker.preloads import with_preloads
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
@@ -271,9 +272,12 @@ def _banner(
         task_queues=_queues_of(app, tasks),
     )
     color = invocation.color is not False and sys.stderr.isatty()
-    return lambda final: format_banner(
-        with_pools_of(final, (task.policy for task in app.tasks.values())), facts, color=color
-    )
+
+    def format_for(final: WorkerConfig) -> str:
+        with_pools = with_pools_of(final, (task.policy for task in app.tasks.values()))
+        return format_banner(with_preloads(with_pools, app.tasks), facts, color=color)
+
+    return format_for
 
 
 def _queues_of(app: Celeriac, names: Sequence[str]) -> list[str]:

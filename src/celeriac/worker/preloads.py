@@ -1,0 +1,40 @@
+"""The choice of the preloads that a worker's processes call before they take tasks."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from msgspec.structs import replace
+
+from celeriac.execution.preloads import name_of, preloads
+from celeriac.model.errors import CeleriacError
+from celeriac.model.run import Runnable
+from celeriac.worker.config import WorkerConfig
+
+
+def with_preloads(config: WorkerConfig, tasks: Mapping[str, Runnable]) -> WorkerConfig:
+    """Return the configuration with the preloads of the tasks in the worker's queues. Their pools start with the worker.
+
+    `config` must have its final pools and queues.
+    """
+    names = [pool.name for pool in config.policy.pools]
+    chosen: dict[str, list[str]] = {}
+    for name, task in tasks.items():
+        requested = task.policy.pool  # first, because it applies `task_annotations`
+        if task.preload_function is not None and task.usual_queue() in config.queues:
+            pool_name = requested if requested is not None and requested in names else names[0]
+            chosen.setdefault(pool_name, []).append(name)
+    pools = tuple(replace(pool, on_demand=False) if pool.name in chosen else pool for pool in config.policy.pools)
+    return replace(config, preloads=chosen, policy=replace(config.policy, pools=pools))
+
+
+def load_preloads(config: WorkerConfig, tasks: Mapping[str, Runnable], pool: str) -> None:
+    """Call the preloads of a pool. Raises CeleriacError, naming the task, if one fails."""
+    for name in config.preloads.get(pool, ()):
+        function = tasks[name].preload_function
+        if function is None:  # a new interpreter has imported other code
+            continue
+        try:
+            preloads.load(function)
+        except (Exception, SystemExit) as exc:
+            raise CeleriacError(f"the preload {name_of(function)} of task {name} raised {exc!r}") from exc

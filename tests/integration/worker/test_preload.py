@@ -1,0 +1,141 @@
+"""The task option `preload` in real workers."""
+
+from __future__ import annotations
+
+import re
+import shutil
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+
+from celeriac import Celeriac
+from support.paths import APPS
+from support.waiting import eventually, limit_s
+from support.workers import Worker, lines
+
+WAIT_S = limit_s(20)
+proof = pytest.mark.proof
+
+
+class Site:
+    """A folder with the tasks of `preload_jobs`, a client, and one worker."""
+
+    worker: Worker
+
+    def __init__(self, folder: Path) -> None:
+        shutil.copy(APPS / "preload_jobs.py", folder)
+        self.folder = folder
+        self.app = Celeriac("client", broker=f"sqlite:///{folder}/celeriac.db", set_as_current=False)
+
+    def start(self, *options: str) -> Worker:
+        self.worker = Worker(self.folder, *options, app="preload_jobs")
+        return self.worker
+
+    def call(self, task: str, *args: Any, **options: Any) -> Any:
+        return self.app.send_task(task, args, **options).get(WAIT_S)
+
+    def pids(self, event: str) -> list[int]:
+        return [int(line.split()[1]) for line in lines(self.folder / "events") if line.split()[0] == event]
+
+    def events_of(self, pid: int) -> list[str]:
+        return [line.split()[0] for line in lines(self.folder / "events") if line.endswith(f" {pid}")]
+
+    def prober(self) -> Callable[[str], httpx.Response]:
+        address = eventually(lambda: re.search(r"metrics at (http://[\d.:]+)\s", self.worker.output()))[1]
+        return lambda path: httpx.get(address + path, timeout=WAIT_S, trust_env=False, verify=False)
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator[Site]:
+    made = Site(tmp_path)
+    yield made
+    made.worker.kill_all()
+    made.app.close()
+
+
+_APART = (["enter:session", "leave:session"], ["enter:pool", "enter:far", "leave:far", "leave:pool"])
+_TOGETHER = ["enter:session", "enter:pool", "enter:far", "leave:far", "leave:pool", "leave:session"]
+
+
+@pytest.mark.parametrize(
+    ("options", "of_plain", "of_awaited"),
+    [
+        pytest.param("-c 1", *_APART, id="fork"),
+        pytest.param("-c 1 -- worker_start=exec", *_APART, id="exec"),
+        pytest.param("-P gevent -c 2", *_APART, id="gevent"),
+        pytest.param("-P eventlet -c 2", *_APART, id="eventlet", marks=proof),
+        pytest.param("-P prefork -c 1", _TOGETHER, _TOGETHER, id="prefork"),
+        pytest.param("-P threads -c 2", _TOGETHER, _TOGETHER, id="threads"),
+        pytest.param("-P solo", _TOGETHER, _TOGETHER, id="solo"),
+        pytest.param("-P asyncio", _TOGETHER, _TOGETHER, id="asyncio"),
+    ],
+)
+def test_a_preload_is_entered_once_in_the_pool_of_its_task_and_left_at_the_end(site, options, of_plain, of_awaited):
+    worker = site.start(*options.split()).ready()
+    (plain_pid,) = eventually(lambda: site.pids("enter:session"))
+    (awaited_pid,) = eventually(lambda: site.pids("enter:pool"))
+    assert not site.pids("enter:far")
+    assert [site.call(task) for task in ("plain", "sibling", "awaited")] == [plain_pid, plain_pid, awaited_pid]
+
+    # The worker does not consume the usual queue of this task, so its first runs enter the preload.
+    strays = [site.app.send_task("far", queue="celery") for _ in range(3)]
+    assert [stray.get(WAIT_S) for stray in strays] == [awaited_pid] * 3
+
+    assert worker.stop() == 0
+    assert site.events_of(plain_pid) == ["init", *of_plain, "shutdown"]
+    assert site.events_of(awaited_pid) == ["init", *of_awaited, "shutdown"]
+    assert not site.pids("loading:model")
+
+
+def test_only_the_process_of_a_batch_task_loads_its_model_and_before_the_first_call(site):
+    worker = site.start("-c", "4", "-Q", "texts,gpu").ready()
+    (pid,) = eventually(lambda: site.pids("load:model"))
+    eventually(lambda: site.pids("enter:far"))
+    assert site.call("embed", "text", queue="texts") == pid
+    assert site.pids("loading:model") == [pid]
+    assert site.pids("enter:session") == site.pids("enter:pool") == []
+    assert "batch task with a preload" in " ".join(worker.output().split())
+
+
+@pytest.mark.parametrize("least", [0, 1])
+def test_the_minimum_of_autoscale_decides_how_many_processes_preload(site, least):
+    site.start(f"--autoscale=3,{least}").ready()
+    site.call("awaited")
+    eventually(lambda: len(site.pids("enter:session")) == least)
+    assert site.call("plain") in site.pids("enter:session")
+
+
+@pytest.mark.parametrize("pool", ["prefork", "threads", pytest.param("solo", marks=proof)])
+def test_a_worker_whose_only_preload_fails_takes_no_task_and_exits(site, pool):
+    (site.folder / "break-session").touch()
+    result = site.app.send_task("plain")
+    worker = site.start("-P", pool, "-c", "1")
+    assert worker.process.wait(WAIT_S) == 1
+    assert "the preload session of task plain raised ConnectionRefusedError('no session today')" in worker.output()
+    assert result.state == "PENDING"
+
+
+def test_a_pool_whose_preload_fails_tries_again_while_another_is_still_loading(site):
+    (site.folder / "break-model").touch()
+    (site.folder / "hold-session").touch()
+    result = site.app.send_task("embed", ["text"], queue="texts")
+    site.start("-P", "prefork", "-c", "1", "-Q", "celery,texts")
+    eventually(lambda: len(site.pids("loading:model")) > 3)
+    (site.folder / "hold-session").unlink()
+    site.call("plain")
+    assert result.state == "PENDING"
+    (site.folder / "break-model").unlink()
+    assert [result.get(WAIT_S)] == site.pids("load:model")
+
+
+def test_a_worker_on_a_store_in_memory_preloads_too(site):
+    site.worker = worker = Worker(
+        site.folder, "-P", "solo", app="preload_jobs", environment={"CELERY_BROKER_URL": "memory://"}
+    )
+    worker.ready()
+    (pid,) = site.pids("enter:session")
+    assert worker.stop() == 0
+    assert site.events_of(pid) == ["init", "enter:session", "enter:pool", "leave:pool", "leave:session"]

@@ -1,0 +1,96 @@
+"""Tasks with preloads, which note in the file `events` what they do, and in which process."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from contextlib import asynccontextmanager, contextmanager
+from functools import cache
+from pathlib import Path
+
+from celeriac import Celeriac, signals
+
+app = Celeriac("preload_jobs", task_routes=[lambda name, *_, **__: {"queue": "gpu"} if name == "far" else None])
+resources = {}
+
+
+def note(event):
+    with Path("events").open("a") as file:
+        file.write(f"{event} {os.getpid()}\n")
+
+
+def pass_gate(name):
+    """Wait while the file `hold-NAME` exists, and fail while `break-NAME` does."""
+    while Path(f"hold-{name}").exists():
+        time.sleep(0.02)
+    if Path(f"break-{name}").exists():
+        raise ConnectionRefusedError(f"no {name} today")
+
+
+@signals.worker_process_init.connect
+def on_init(**_):
+    note("init")
+
+
+@signals.worker_process_shutdown.connect
+def on_shutdown(**_):
+    note("shutdown")
+
+
+@contextmanager
+def session():
+    pass_gate("session")
+    note("enter:session")
+    resources["session"] = os.getpid()
+    yield
+    note("leave:session")
+
+
+def async_resource(name):
+    @asynccontextmanager
+    async def resource():
+        note(f"enter:{name}")
+        resources[name] = asyncio.get_running_loop()
+        entered_by = asyncio.current_task()
+        yield
+        await asyncio.sleep(0)
+        assert asyncio.current_task() is entered_by
+        note(f"leave:{name}")
+
+    return resource
+
+
+@cache
+def model():
+    note("loading:model")
+    pass_gate("model")
+    note("load:model")
+    return os.getpid()
+
+
+@app.task(name="plain", preload=session, time_limit=30)
+def plain():
+    return resources["session"]
+
+
+@app.task(name="sibling", preload=session)
+def sibling():
+    return resources["session"]
+
+
+@app.task(name="awaited", preload=async_resource("pool"))
+async def awaited():
+    assert resources["pool"] is asyncio.get_running_loop()
+    return os.getpid()
+
+
+@app.batch_task(name="embed", size=4, wait=0.01, preload=model, queue="texts")
+def embed(texts):
+    return [model()] * len(texts)
+
+
+@app.task(name="far", preload=async_resource("far"))
+async def far():
+    assert resources["far"] is asyncio.get_running_loop()
+    return os.getpid()
