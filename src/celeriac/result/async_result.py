@@ -251,7 +251,8 @@ class AsyncResult(ResultBase, Generic[R_co]):
     async def astates(self, timeout: float | None = None) -> AsyncIterator[StateChange]:
         """Follow the task's progress without polling: ``async for state, info in result.astates()``.
 
-        States that change in quick succession may be skipped. A failure is not raised; its exception is the `info`.
+        Except on Redis and with ``rpc://``, states that change in quick succession may be skipped. A failure is not
+        raised; its exception is the `info`.
 
         Args:
             timeout: Seconds to wait in total, or None to wait indefinitely.

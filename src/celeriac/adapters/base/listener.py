@@ -26,6 +26,8 @@ from celeriac.system.sockets import Wakeup, wait_readable
 
 _SLEEP_S_MAX = 1.0
 """The longest single sleep of a waiter that is not the reader."""
+_UPDATES_MAX = 10_000
+"""The most states of one task that a watch keeps for a caller that has fallen behind."""
 
 
 class BackendListener(Protocol):
@@ -372,7 +374,7 @@ class MailboxWatch:
 
     def __init__(self, mailbox: ResultMailbox[Any]) -> None:
         self._mailbox = mailbox
-        self._wanted = WatchState()
+        self._wanted = WatchState(_UPDATES_MAX)
         self._ids: set[str] = set()
         with _shielded():
             mailbox.begin(self._wanted)

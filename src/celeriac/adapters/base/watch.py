@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 
 from celeriac.model.message import Record
-from celeriac.model.states import SUCCESS
+from celeriac.model.states import READY_STATES, SUCCESS
 
 _FETCH_MAX = 512
 """The maximum number of ids per lookup, so that other users can reach the store in between."""
@@ -15,16 +15,22 @@ _RECHECK_MAX = 4096
 
 
 class WatchState:
-    """The task ids of one watch and their pending updates. Guarded by the lock of its store."""
+    """The task ids of one watch and their pending updates. Guarded by the lock of its store.
 
-    def __init__(self) -> None:
+    Args:
+        updates_max: How many pending updates of one task are kept; the oldest are dropped. Keep only one unless records
+            are offered in the order in which they were stored.
+    """
+
+    def __init__(self, updates_max: int = 1) -> None:
+        self._updates_max = updates_max
         self._reported: dict[str, Record | None] = {}
-        """By id, the last record that was reported."""
+        """By id, the last record that was reported or is pending."""
         self._unseen: deque[str] = deque()
         """Ids to look up, because their records may predate the subscription."""
         self._round: list[str] = []
         """The ids that the current recheck round has yet to look up."""
-        self._updates: dict[str, Record] = {}
+        self._updates: dict[str, list[Record]] = {}
         self.woken = False
         """Whether the waiting thread should return."""
 
@@ -45,10 +51,15 @@ class WatchState:
         """Queue a stored record as an update if it is watched and differs from the last one seen."""
         if record.id not in self._reported:
             return
-        last = self._updates.get(record.id) or self._reported[record.id]
+        last = self._reported[record.id]
         # Records from two processes may arrive out of order, but a SUCCESS is always final.
         if last is None or (last.state != SUCCESS and (last.state != record.state or last.payload != record.payload)):
-            self._updates[record.id] = record
+            self._reported[record.id] = record
+            pending = self._updates.setdefault(record.id, [])
+            if pending and pending[-1].state in READY_STATES:  # the task was retried, so that outcome must end no wait
+                pending.pop()
+            pending.append(record)
+            del pending[: -self._updates_max]
 
     def schedule_fetch(self, task_id: str) -> None:
         """Schedule a lookup of a record that is known to have been stored."""
@@ -83,11 +94,10 @@ class WatchState:
         return bool(self._updates)
 
     def pop_updates(self) -> list[Record]:
-        """Return the pending updates and mark them as reported."""
+        """Remove and return the pending updates, those of each task in order."""
         if not self._updates:
             return []
-        found = list(self._updates.values())
-        self._reported.update(self._updates)
+        found = [record for pending in self._updates.values() for record in pending]
         self._updates.clear()
         return found
 

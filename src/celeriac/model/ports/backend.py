@@ -128,8 +128,9 @@ class ResultWatch(Protocol):
         """Block for up to `wait_s` seconds until a watched record appears or changes.
 
         Returns:
-            The records that are new or have changed since they were last returned. Of two changes that arrive together,
-                only the later one is returned. Empty after about `wait_s`, or earlier after `wake`.
+            The records that are new or have changed since they were last returned. The changes of one task are in order,
+                and a final state comes last. Changes that arrive together may be merged into the latest.
+                Empty after about `wait_s`, or earlier after `wake`.
 
         Raises:
             BackendUnavailable: The backend cannot be reached. The set of watched ids is unchanged.

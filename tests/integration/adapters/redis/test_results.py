@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import json
 import os
@@ -418,3 +419,30 @@ def test_results_stored_during_a_network_fault_reach_waiters_afterwards(proxied,
     assert waiting.result(30.0) == ["x"]
     watch.close()
     writer.close()
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_waiting_caller_gets_every_state_in_order(redis_url, is_async):
+    tokens = []
+    with Celeriac("tokens", broker=redis_url, backend=redis_url, set_as_current=False) as app:
+
+        def on_state(state, info):
+            if state == "STARTED":  # the arrival of the next state shows that the caller has subscribed
+                app.backend.store_result("a", None, "WAITING")
+            elif state == "WAITING":  # the caller reads nothing meanwhile, so these arrive together
+                for token in range(200):
+                    app.backend.store_result("a", token, "TOKEN")
+                app.backend.store_result("a", None, "SUCCESS")
+            elif state == "TOKEN":
+                tokens.append(info)
+
+        async def follow():
+            async for state, info in app.AsyncResult("a").astates(20):
+                on_state(state, info)
+
+        app.backend.store_result("a", None, "STARTED")
+        if is_async:
+            asyncio.run(follow())
+        else:
+            app.AsyncResult("a").get(20, on_message=lambda message: on_state(message["status"], message["result"]))
+    assert tokens == list(range(200))
