@@ -122,6 +122,15 @@ class BlobOffloader:
         charset = reference.content_encoding
         return replace(message, body=body, content_type=kind, content_encoding=charset)
 
+    def offload_bytes(self, data: bytes) -> bytes | None:
+        """Store data if it is large, for as long as a message body, and return the reference to it. Else return None."""
+        return None if len(data) < self._bytes_min else self._put(data, "", "binary", self._keep_s)
+
+    def restore_bytes(self, reference: bytes) -> bytes:
+        """Return the data of a reference from `offload_bytes`."""
+        _, data = self._get(reference, "the result")
+        return data
+
     def offload_record(self, record: Record) -> Record:
         """Store the payload if it is large, and return the record to write to the backend."""
         if len(record.payload) < self._bytes_min or record.content_type == BLOB:

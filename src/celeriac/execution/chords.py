@@ -31,6 +31,7 @@ from celeriac.model.plans import FollowingSteps, NextStep, PlanBuilder
 from celeriac.model.ports import Clock, Serializer
 from celeriac.model.run import ChordCounter, ResultPolicy, WorkflowTask
 from celeriac.wire.chords import (
+    OFFLOADED,
     decode_part,
     decode_saved_group,
     encode_part,
@@ -151,6 +152,10 @@ class ChordWorkflow(Protocol):
 
     def count(self, part: HeaderResult) -> CompletedHeader | None:
         """Record a finished header task. Return all header results if it completed the chord."""
+        ...
+
+    def restore_entry(self, reference: bytes) -> bytes:
+        """Return a header result from the blob store. Raises DecodeError, BackendError or ImproperlyConfigured."""
         ...
 
     def derived_ids(self, origin_id: str, purpose: str) -> DerivedIds:
@@ -333,11 +338,18 @@ def retry_backend_call(do: Callable[[], R]) -> R:
 
 
 def header_outcome(
-    env: WorkflowEnv, position: ChordPosition, state: str, value: Any, failed_id: str = "", keep_s: float = 0.0
+    env: WorkflowEnv,
+    position: ChordPosition,
+    state: str,
+    value: Any,
+    failed_id: str = "",
+    keep_s: float = 0.0,
+    offload: Callable[[bytes], bytes | None] | None = None,
 ) -> HeaderOutcome:
     """Encode a header task's result or exception.
 
-    `failed_id` names an earlier task whose failure this is, and `keep_s` is how long that can be retried.
+    `failed_id` names an earlier task whose failure this is, and `keep_s` is how long that can be retried. `offload` may
+    move the encoded result to the blob store, and then returns the reference to it.
     """
     task_id = failed_id or position.task_id
     kept = env.header_values
@@ -350,6 +362,9 @@ def header_outcome(
         reported = exc if isinstance(exc, EncodeError) else EncodeError(str(exc))
         state = states.FAILURE
         entry = encode_part(task_id, states.FAILURE, reported, env.serializer)
+    reference = None if offload is None else offload(entry)
+    if reference is not None:
+        entry = OFFLOADED + reference
     entry = sign_part(position.group_id, entry)
     is_failure = state != states.SUCCESS
     if is_failure and _unpacker(env) is not None:
@@ -367,12 +382,18 @@ def _decode_results(workflow: ChordWorkflow, group_id: str, completed: Completed
         written = "json"
     formats = ResultFormats(written, workflow.env.accept | {written})
     kept = workflow.env.header_values or {}
-    parts = (decode_part(verify_part(group_id, entry), formats) for entry in completed.entries)
+    parts = (decode_part(_restored(workflow, verify_part(group_id, entry)), formats) for entry in completed.entries)
     entries = [HeaderEntry(task_id, state, kept.get(task_id, value)) for task_id, state, value in parts]
     unpack = _unpacker(workflow.env)
     if unpack is not None:
         entries = [HeaderEntry(entry.task_id, states.SUCCESS, unpack(entry)) for entry in entries]
     return results_of(entries, decode_saved_group(completed.saved, formats) if completed.saved else None)
+
+
+def _restored(workflow: ChordWorkflow, entry: bytes) -> bytes:
+    if not entry.startswith(OFFLOADED):
+        return entry
+    return retry_backend_call(partial(workflow.restore_entry, entry.removeprefix(OFFLOADED)))
 
 
 def _unpacker(env: WorkflowEnv) -> UnpackEntry | None:

@@ -42,6 +42,7 @@ from celeriac.model.context import Context, Run, enter_run, leave_run
 from celeriac.model.derived_ids import DerivedIds
 from celeriac.model.durable import NOTIFY_TASK, caller_of
 from celeriac.model.errors import (
+    BackendError,
     BackendUnavailable,
     CeleriacError,
     DecodeError,
@@ -215,7 +216,8 @@ class Workflow(Struct, eq=False):
         if outcome.state == states.SUCCESS:
             if own is None:
                 return ()
-            end = header_outcome(env, own, states.SUCCESS, tuple_if_handle(outcome.value))
+            offload = None if env.results.blob_bytes_min is None else self._offload_entry
+            end = header_outcome(env, own, states.SUCCESS, tuple_if_handle(outcome.value), offload=offload)
             # If the node cannot count a result, it runs the task again.
             if (
                 env.deferred is not None
@@ -235,6 +237,14 @@ class Workflow(Struct, eq=False):
             for at, position in enumerate(skipped)
         ]
         return ends if own is None else [header_outcome(env, own, state, error, keep_s=keep_s), *ends]
+
+    def _offload_entry(self, entry: bytes) -> bytes | None:
+        """Move a large header result to the blob store. If that fails, keep it inline so that the task is not run again."""
+        try:
+            return self.run.task.large_bodies().offload_bytes(entry)
+        except (BackendError, ImproperlyConfigured) as error:
+            log_tasks.blob_offload_failed(self.fields, error)
+            return None
 
     def _keep_s(self, state: str, error: BaseException) -> float:
         """Return for how long the message of this run may be kept for a retry. The node decides whether it is."""
@@ -265,6 +275,10 @@ class Workflow(Struct, eq=False):
         if self.env.deferred is not None:
             self.env.deferred.record(self.run.task, part.group_id)
         return self._counter().add_result(part)
+
+    def restore_entry(self, reference: bytes) -> bytes:
+        """Return a header result from the blob store."""
+        return self.run.task.large_bodies().restore_bytes(reference)
 
     def derived_ids(self, origin_id: str, purpose: str) -> DerivedIds:
         """Return ids for steps that have none."""

@@ -39,6 +39,18 @@ class BodyOffloader(Protocol):
         """
         ...
 
+    def offload_bytes(self, data: bytes) -> bytes | None:
+        """Store data if it is large, for as long as a message body, and return the reference to it. Else return None."""
+        ...
+
+    def restore_bytes(self, reference: bytes) -> bytes:
+        """Return the data of a reference from `offload_bytes`.
+
+        Raises:
+            DecodeError: The blob no longer exists.
+        """
+        ...
+
     def offload_record(self, record: Record) -> Record:
         """Store the payload if it is large, and return the record to write to the backend."""
         ...

@@ -23,6 +23,8 @@ from celeriac.wire.serialization.signing import current_signer
 _VERSION = 1
 _SIGNED = b"\xc1signed "
 """Starts a signed entry, followed by the signature, a line break and the entry. No serializer writes this."""
+OFFLOADED = b"\xc1blob "
+"""Starts an entry that is in the blob store, followed by the reference to it. A signature covers the reference."""
 
 
 def encode_part(task_id: str, state: str, value: Any, serializer: Serializer) -> bytes:
