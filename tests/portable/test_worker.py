@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from celeriac import AsyncResult, Celeriac
-from celeriac.core.engine.state import FAILURE_PATH_WAIT_S
+from celeriac.core.engine.state import FAILURE_PATH_SHORT_WAIT_S
 from celeriac.exceptions import TaskRevokedError, TimeLimitExceeded, WorkerLostError
 from celeriac.system.processes import is_running, send_signal
 from celeriac.system.signals import Signals
@@ -231,7 +231,7 @@ def test_the_failure_hook_of_a_killed_task_waits_for_a_slow_import(site: Site) -
     site.start("-P", "solo")
     site.send("echo", 1).get(timeout=WAIT_S)
     with (site.folder / "portable_jobs.py").open("a") as file:
-        file.write(f"time.sleep({FAILURE_PATH_WAIT_S + 1})\n")
+        file.write(f"time.sleep({FAILURE_PATH_SHORT_WAIT_S + 1})\n")
     site.send("hold_gil", time_limit=0.5)
     site.pids("failures")
 

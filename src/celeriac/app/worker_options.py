@@ -21,7 +21,6 @@ from celeriac.settings.adapters import backend_url, broker_url, failure_limits, 
 from celeriac.settings.logs import log_options
 from celeriac.settings.pools import PoolSelection, import_subclass
 from celeriac.settings.serializers import accepted_content, app_serializer, hidden_by_settings, result_serializer_name
-from celeriac.system.processes import CAN_FORK
 from celeriac.wire.serialization.compression import get_compression
 from celeriac.worker.autoscale import Autoscaler
 from celeriac.worker.config import EventOptions, HistoryOptions, ProbeOptions, WorkerConfig
@@ -73,7 +72,6 @@ def worker_config(
         task_unknown=conf["task_unknown"],
         records_describe_call=bool(conf["result_extended"]),
         crash_limit=conf["task_crash_limit"],
-        starts_slowly=not CAN_FORK,
     )
     name = _hostname(full_node_name(hostname, socket.gethostname()))
     fields: dict[str, Any] = {

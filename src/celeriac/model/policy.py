@@ -250,8 +250,6 @@ class EnginePolicy(Struct, frozen=True, gc=False):
     """How long a hard interrupt may take before the child is killed."""
     unwind_wait_s: float = 5.0
     """How long a terminated task with a process of its own may run its ``finally`` blocks before it is killed."""
-    starts_slowly: bool = False
-    """Whether every new child has to import the app, because there is no fork."""
     respawn_max_s: float = 10.0
     """The maximum delay before restarting a child that keeps dying during startup."""
     deferrals_per_s_max: int = 2048

@@ -9,7 +9,13 @@ from msgspec.structs import replace
 
 from celeriac.core.engine.effects import FinalState, LogMessage, SettleItem
 from celeriac.core.engine.events import Arrival, Now
-from celeriac.core.engine.state import FAILURE_PATH_WAIT_S, MAIN_START_WAIT_S, EngineState, InFlightJob, StepOutput
+from celeriac.core.engine.state import (
+    FAILURE_PATH_SHORT_WAIT_S,
+    FAILURE_PATH_WAIT_S,
+    EngineState,
+    InFlightJob,
+    StepOutput,
+)
 from celeriac.core.lanes import ORDER
 from celeriac.model.history import Cause
 from celeriac.model.message import Ack, Bury, Delivery, ErrorSummary, Head, Receipt, Release, Verdict
@@ -150,13 +156,14 @@ def schedule_failure_path(
 ) -> None:
     """Queue a task's failure path to run in a child, and settle with `verdict` afterwards.
 
-    If no child is available, an unlinked task is settled without its failure path. A linked task is not, because other
-    tasks depend on that path. It waits for a child, and returns to the broker at shutdown or, if its next delivery
+    If no child is available in time, an unlinked task is settled without its failure path. A linked task is not, because
+    other tasks depend on that path. It waits for a child, and returns to the broker at shutdown or, if its next delivery
     would end the same way (`again`), after a timeout.
     """
     waits = job.head.linked and (job.acked or not again)
-    imports_app = state.policy.starts_slowly or state.pool_of(job.task).policy.in_main
-    wait_s = MAIN_START_WAIT_S if imports_app else FAILURE_PATH_WAIT_S
+    has_user_code = final.state == FAILURE or job.task.is_durable
+    may_give_up = again and (needs_failure_path(job) or not has_user_code)
+    wait_s = FAILURE_PATH_SHORT_WAIT_S if may_give_up else FAILURE_PATH_WAIT_S
     failure_job = InFlightJob(
         state.take_seq(),
         job.arrival,
@@ -199,14 +206,14 @@ def settle_without_child(out: StepOutput, job: InFlightJob, after_s: float = 0.0
 
 
 def give_up_failure_path(out: StepOutput, job: InFlightJob, verdict: Verdict, final: FinalState, why: str) -> None:
-    """Record only the final state of a concluding job, and log an error if other tasks depend on it."""
-    if job.head.linked:
+    """Record only the final state of a concluding job, and log what may not have run."""
+    if job.head.linked or final.state == FAILURE:
+        skipped = "Error callbacks" if job.head.linked else "on_failure and the receivers of task_failure"
         text = (
-            f"The failure handling of task {job.head.task}[{job.head.id}] {why}; giving up. "
-            "Error callbacks may not have run."
+            f"The failure handling of task {job.head.task}[{job.head.id}] {why}; giving up. {skipped} may not have run."
         )
         fields = {"id": job.head.id, "task": job.head.task, "tries": job.tries, "state": final.state}
-        out.effects.append(LogMessage("error", "failure_path_given_up", text, fields))
+        out.effects.append(LogMessage("error" if job.head.linked else "warning", "failure_path_given_up", text, fields))
     settle_final(out, job, verdict, final)
 
 

@@ -28,10 +28,10 @@ NEIGHBOURS_S = 5.0
 """How long the other jobs of a child may run before the child is killed because one job ignores an interrupt."""
 RETIRE_WAIT_S = 5.0
 """How long an empty child may take to exit before it is killed."""
-FAILURE_PATH_WAIT_S = 5.0
-"""How long a failure path may wait for a child before the job is settled without it."""
-MAIN_START_WAIT_S = 120.0
-"""The same if a replacement has to import the app: in a pool of the main process, and without fork."""
+FAILURE_PATH_WAIT_S = 120.0
+"""How long a failure path may wait for a child, which may have to load a model, before the job is settled without it."""
+FAILURE_PATH_SHORT_WAIT_S = 5.0
+"""The same if nothing is lost by giving up: another node can take the job, or it has no hooks to call."""
 FAILURE_PATH_TRIES_MAX = 3
 """How many children may die in the failure path of a linked task before only its final state is recorded."""
 ALONE_MAX = 4

@@ -29,7 +29,7 @@ from celeriac.core.engine.events import (
     StopRequested,
     TasksCancelled,
 )
-from celeriac.core.engine.state import FAILURE_PATH_TRIES_MAX
+from celeriac.core.engine.state import FAILURE_PATH_TRIES_MAX, FAILURE_PATH_WAIT_S
 from celeriac.core.engine.step import wake_at
 from celeriac.model.message import Ack, Bury, Receipt, Release
 from celeriac.model.states import FAILURE
@@ -131,7 +131,7 @@ def test_a_job_is_settled_without_hooks_if_its_failure_path_finds_no_child_in_ti
     node.up()
     (job,) = node.deliver("late", crashes=2)
     node.step(ChildDied(1, (job.seq,), KILLED))
-    node.tick(4.9)
+    node.tick(FAILURE_PATH_WAIT_S - 0.1)
     assert not node.items()
     node.tick(0.2)
     assert isinstance(node.item().verdict, Bury)
@@ -485,3 +485,22 @@ def test_releasing_an_overdue_backlog_job_does_not_release_a_newer_one(driver):
     assert [item.receipt for item in node.items()] == [Receipt(2, 1)]
     node.tick(0.02)
     assert [item.receipt for item in node.items()] == [Receipt(3, 1)]
+
+
+@pytest.mark.parametrize("start_s", [100.0, 121.0])
+def test_the_hooks_of_a_killed_task_wait_for_a_slow_child_and_are_not_skipped_silently(driver, start_s):
+    node = driver(children=1)
+    node.up(1)
+    (job,) = node.deliver("limited")
+    node.started(job, 1)
+    node.tick(2.0)
+    node.step(ChildDied(1, (job.seq,), KILLED))
+    node.tick(start_s)
+    if start_s < FAILURE_PATH_WAIT_S:
+        assert not node.items()
+        node.up(2)
+        assert [job.final_state.error for job in node.jobs(2)] == ["TimeLimitExceeded"]
+    else:
+        assert node.item().final.error == "TimeLimitExceeded"
+        (note,) = node.of(LogMessage)
+        assert "on_failure and the receivers of task_failure may not have run" in note.text
