@@ -257,6 +257,7 @@ def running(
     url: str = "",
     environment: dict[str, str] | None = None,
     program: Sequence[str] | None = None,
+    is_awaited: bool = True,
 ) -> Iterator[tuple[Celeriac, Worker]]:
     """Start a worker for the tasks of `process_jobs`, on SQLite unless `url` is given; yield a client and the worker."""
     shutil.copy(APPS / "process_jobs.py", folder)
@@ -268,7 +269,7 @@ def running(
     )
     app = Celeriac("client", broker=url, backend=backend, set_as_current=False)
     try:
-        yield app, worker.ready()
+        yield app, worker.ready() if is_awaited else worker
     finally:
         worker.kill_all()
         app.close()

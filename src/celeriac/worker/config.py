@@ -123,7 +123,7 @@ class WorkerConfig(Struct, frozen=True):
     """None if the worker has no HTTP port."""
     quiet: bool = False
     banner: str = ""
-    """Text built by the command line, which the main process prints once the node is ready."""
+    """Text from the command line. It is printed once the node has connected, and its last line once tasks can run."""
 
     @property
     def green_pool(self) -> str | None:

@@ -215,6 +215,7 @@ class EmbeddedWorker:
             policies=LivePolicies(tasks),
             end_worker=partial(self._spawner.signalled, "SIGTERM"),
             give_up=lambda: log.critical("the embedded worker has given up"),
+            on_pools_ready=lambda: None,  # its threads start at once
         )
         with ExitStack() as resources:
             resources.callback(preloads.unload)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from celeriac.core.engine.state import EngineState
+from celeriac.core.engine.state import EngineState, PoolState
 from celeriac.model.message import Depth
 
 
@@ -29,8 +29,16 @@ class NodeStatus(NamedTuple):
     """How long ago the event loop should have started its next iteration; negative if it is on time."""
 
 
+def pools_without_child(engine: EngineState) -> list[PoolState]:
+    """Return the pools that should have a process, and have none that can take tasks. Any thread may call this."""
+    wanted = [pool for pool in engine.pools.values() if pool.target and not pool.dormant]
+    return [pool for pool in wanted if not any(child.up for child in list(pool.hosts))]
+
+
 class StallDetector:
-    """The judge of whether a node still consumes. Busy slots, paused queues and a broker outage are not stalls.
+    """The judge of whether a node still consumes.
+
+    Busy slots, paused queues, a broker outage and a process that is slow to start are not stalls.
 
     Args:
         stall_s: How long a problem must last to count as a stall.
@@ -48,8 +56,8 @@ class StallDetector:
         consumer = status.consumer
         problems = [
             f"no process of the {pool.name} pool has started"
-            for pool in status.engine.pools.values()
-            if pool.target and not pool.dormant and not any(child.up for child in list(pool.hosts))
+            for pool in pools_without_child(status.engine)
+            if pool.is_failing
         ]
         if consumer.wants_messages and consumer.is_connected:
             waiting = [depth.queue for depth in depths if depth.ready and not depth.paused]

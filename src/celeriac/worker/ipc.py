@@ -57,6 +57,10 @@ class ExitChosen(_Message, frozen=True):
     """A notice from the node that user code has chosen its exit code, which therefore has no other meaning."""
 
 
+class PoolsReady(_Message, frozen=True):
+    """A notice from the node that each pool which starts with it has a process that takes tasks."""
+
+
 class ShuttingDown(_Message, frozen=True):
     """A notice from the node, with the arguments of `worker_shutting_down`. It is passed on to the main process."""
 
@@ -169,7 +173,7 @@ class WorkerEnded(_Message, frozen=True):
     """If the worker starts again, the variables to add to its environment."""
 
 
-FromNode = Union[SpawnRequest, SignalChild, ShareSlotTable, Ready, ExitChosen, ShuttingDown]
+FromNode = Union[SpawnRequest, SignalChild, ShareSlotTable, Ready, PoolsReady, ExitChosen, ShuttingDown]
 ToNode = Union[ChildSpawned, ChildExited, SignalReceived, NodeCall]
 FromMain = Union[MainExited, ForwardedSignal, PoolEnded, NodeCall]
 ToMain = Union[ServePool, ShuttingDown, QuitMain, WorkerEnded]
@@ -279,6 +283,10 @@ class SupervisorSpawner:
     def exit_chosen(self) -> None:
         """Report that user code has chosen the code with which this node is about to exit."""
         self._send(ExitChosen())
+
+    def pools_ready(self) -> None:
+        """Report that this node's pools take tasks. If the supervisor has exited, `receive` reports that."""
+        self._channel.send(PoolsReady())
 
     def shutting_down(self, sig: str, how: str, exitcode: int) -> None:
         """Have the main process send `worker_shutting_down`."""

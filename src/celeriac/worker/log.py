@@ -25,13 +25,23 @@ def name_in_log(pool: str, slot: int) -> str:
     return f"{'Worker' if pool == 'prefork' else pool.capitalize()}-{slot + 1}"
 
 
+def announce_start(config: WorkerConfig) -> None:
+    """Print the banner without its last line."""
+    _print_banner(config, slice(-1))
+
+
 def announce_ready(config: WorkerConfig) -> None:
-    """Print the banner to the real standard error and log that the worker is ready."""
-    if config.banner and not config.quiet and sys.__stderr__ is not None:
-        with suppress(OSError, ValueError):
-            sys.__stderr__.write(config.banner.rstrip("\n") + "\n")
-            sys.__stderr__.flush()
+    """Print the last line of the banner, and log that the worker is ready."""
+    _print_banner(config, slice(-1, None))
     log.info("%s ready.", config.hostname, extra={"action": "ready"})
+
+
+def _print_banner(config: WorkerConfig, part: slice) -> None:
+    """Print some lines of the banner to the real standard error."""
+    if not config.quiet and sys.__stderr__ is not None:
+        with suppress(OSError, ValueError):
+            sys.__stderr__.write("".join(f"{line}\n" for line in config.banner.splitlines()[part]))
+            sys.__stderr__.flush()
 
 
 def warn_of_single_items(tasks: Iterable[TaskPolicy]) -> None:

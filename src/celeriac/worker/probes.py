@@ -24,7 +24,7 @@ from celeriac.model.message import Depth
 from celeriac.model.ports import Broker
 from celeriac.runtime.throttle import LogOnce
 from celeriac.worker.config import ProbeOptions
-from celeriac.worker.health import NodeStatus, StallDetector
+from celeriac.worker.health import NodeStatus, StallDetector, pools_without_child
 
 if TYPE_CHECKING:
     from celeriac.worker.observers.metrics import WorkerMetrics
@@ -108,6 +108,8 @@ class ProbeServer:
             return "the worker is starting, or waiting for the broker"
         if self._is_broker_down or not status.consumer.is_connected:
             return "the broker or the result store is unavailable"
+        for pool in pools_without_child(status.engine):
+            return f"no process of the {pool.name} pool {'can start' if pool.is_failing else 'has started yet'}"
         return self._detector.stall(status)
 
     def _sample(self, broker: Broker) -> None:

@@ -21,7 +21,7 @@ from celeriac.worker.autoreload import Reloader
 from celeriac.worker.config import WorkerConfig, with_pools_of
 from celeriac.worker.ipc import WorkerEnded
 from celeriac.worker.launcher import Rendezvous
-from celeriac.worker.log import announce_ready, log_pool_warnings
+from celeriac.worker.log import announce_ready, announce_start, log_pool_warnings
 from celeriac.worker.main_process import run_in_main
 from celeriac.worker.main_signals import MainSignals
 from celeriac.worker.preloads import with_preloads
@@ -149,6 +149,7 @@ def _run_embedded(worker: WorkController, config: WorkerConfig, signals: MainSig
     signals.unblock()
     reset_signals_in_forks()
     try:
+        announce_start(config)
         embedded.preload()
         announce_ready(config)
         return embedded.run()

@@ -59,6 +59,7 @@ from celeriac.worker.ipc import (
     ChildSpawned,
     ExitChosen,
     FromNode,
+    PoolsReady,
     ProcessChannel,
     ShareSlotTable,
     ShuttingDown,
@@ -69,7 +70,7 @@ from celeriac.worker.ipc import (
     ToNode,
 )
 from celeriac.worker.launcher import Rendezvous
-from celeriac.worker.log import announce_ready
+from celeriac.worker.log import announce_ready, announce_start
 from celeriac.worker.main_child import MainChild
 from celeriac.worker.main_signals import MainSignals
 from celeriac.worker.node.main import EXIT_FATAL, EXIT_GIVEN_UP, node_main
@@ -153,6 +154,8 @@ class Supervisor:
         self._node_ready = False
         self._backoff = Backoff(_RESPAWN_FIRST_S, _RESPAWN_MAX_S)
         self._announced = False
+        """Whether any node has been ready."""
+        self._has_announced_pools = False
         self._is_exit_chosen = False
         self._adopts_orphans = adopts_orphans()
         self._lifeline, self._lifeline_writer = os.pipe()
@@ -340,6 +343,8 @@ class Supervisor:
             self._is_exit_chosen = True
         elif isinstance(message, ShareSlotTable):
             self._replace_slot_table(SlotTableRegion(descriptors[0], message.offset, message.size))
+        elif isinstance(message, PoolsReady):
+            self._on_pools_ready()
         else:
             self._on_node_ready()
         for fd in descriptors:
@@ -369,6 +374,11 @@ class Supervisor:
             self._stopping_at = time.monotonic() + self._stop_timeout_s()
         if not self._announced:
             self._announced = True
+            announce_start(self._config)
+
+    def _on_pools_ready(self) -> None:
+        if not self._has_announced_pools:
+            self._has_announced_pools = True
             announce_ready(self._config)
 
     def _reap(self) -> None:

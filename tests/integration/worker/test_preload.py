@@ -75,8 +75,8 @@ _TOGETHER = ["enter:session", "enter:pool", "enter:far", "leave:far", "leave:poo
 )
 def test_a_preload_is_entered_once_in_the_pool_of_its_task_and_left_at_the_end(site, options, of_plain, of_awaited):
     worker = site.start(*options.split()).ready()
-    (plain_pid,) = eventually(lambda: site.pids("enter:session"))
-    (awaited_pid,) = eventually(lambda: site.pids("enter:pool"))
+    (plain_pid,) = site.pids("enter:session")
+    (awaited_pid,) = site.pids("enter:pool")
     assert not site.pids("enter:far")
     assert [site.call(task) for task in ("plain", "sibling", "awaited")] == [plain_pid, plain_pid, awaited_pid]
 
@@ -90,21 +90,27 @@ def test_a_preload_is_entered_once_in_the_pool_of_its_task_and_left_at_the_end(s
     assert not site.pids("loading:model")
 
 
-def test_only_the_process_of_a_batch_task_loads_its_model_and_before_the_first_call(site):
-    worker = site.start("-c", "4", "-Q", "texts,gpu").ready()
-    (pid,) = eventually(lambda: site.pids("load:model"))
-    eventually(lambda: site.pids("enter:far"))
-    assert site.call("embed", "text", queue="texts") == pid
-    assert site.pids("loading:model") == [pid]
+def test_a_worker_is_ready_once_the_process_of_a_batch_task_alone_has_loaded_its_model(site):
+    (site.folder / "hold-model").touch()
+    worker = site.start("-c", "4", "-Q", "texts,gpu", "--http-port", "0")
+    probe = site.prober()
+    eventually(lambda: probe("/readyz").text == "no process of the batch:embed pool has started yet\n")
+    assert (probe("/healthz").status_code, probe("/readyz").status_code) == (200, 503)
+    eventually(lambda: "batch task with a preload" in " ".join(worker.output().split()))
+    assert " ready" not in worker.output()
+
+    (site.folder / "hold-model").unlink()
+    eventually(lambda: "ready for tasks" in worker.output())
+    assert probe("/readyz").status_code == 200
+    assert len(site.pids("enter:far")) == 1
+    assert site.pids("load:model") == [site.call("embed", "text", queue="texts")] == site.pids("loading:model")
     assert site.pids("enter:session") == site.pids("enter:pool") == []
-    assert "batch task with a preload" in " ".join(worker.output().split())
 
 
 @pytest.mark.parametrize("least", [0, 1])
 def test_the_minimum_of_autoscale_decides_how_many_processes_preload(site, least):
     site.start(f"--autoscale=3,{least}").ready()
-    site.call("awaited")
-    eventually(lambda: len(site.pids("enter:session")) == least)
+    assert len(site.pids("enter:session")) == least
     assert site.call("plain") in site.pids("enter:session")
 
 
@@ -122,10 +128,11 @@ def test_a_pool_whose_preload_fails_tries_again_while_another_is_still_loading(s
     (site.folder / "break-model").touch()
     (site.folder / "hold-session").touch()
     result = site.app.send_task("embed", ["text"], queue="texts")
-    site.start("-P", "prefork", "-c", "1", "-Q", "celery,texts")
+    site.start("-P", "prefork", "-c", "1", "-Q", "celery,texts", "--http-port", "0")
     eventually(lambda: len(site.pids("loading:model")) > 3)
     (site.folder / "hold-session").unlink()
     site.call("plain")
+    assert site.prober()("/readyz").text == "no process of the batch:embed pool can start\n"
     assert result.state == "PENDING"
     (site.folder / "break-model").unlink()
     assert [result.get(WAIT_S)] == site.pids("load:model")

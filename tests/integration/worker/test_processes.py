@@ -132,7 +132,8 @@ def test_the_programs_of_a_task_end_with_a_killed_worker(tmp_path: Path) -> None
 
 
 def test_a_worker_whose_children_cannot_start_exits_with_the_reason(tmp_path: Path) -> None:
-    with running(tmp_path, "-c", "1", "--", "worker_start=exec", environment={"LISTEN_AT_IMPORT": "1"}) as (_, worker):
+    options = ("-c", "1", "--", "worker_start=exec")
+    with running(tmp_path, *options, environment={"LISTEN_AT_IMPORT": "1"}, is_awaited=False) as (_, worker):
         assert worker.process.wait(WAIT_S) == 1
         assert "Address already in use" in worker.output()
         assert "no child process could start" in worker.output()

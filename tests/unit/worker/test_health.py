@@ -2,7 +2,9 @@
 
 import pytest
 
+from celeriac.core.engine.events import ChildDied, ChildReady, Now
 from celeriac.core.engine.state import ChildState, EngineState
+from celeriac.core.engine.step import start, step
 from celeriac.model.message import Depth
 from celeriac.model.policy import EnginePolicy, PoolPolicy
 from celeriac.worker.health import ConsumerStatus, NodeStatus, StallDetector
@@ -49,3 +51,18 @@ def test_a_blocked_event_loop_is_a_stall():
 )
 def test_healthy_samples_are_not_reported_as_stalls(samples, depths):
     assert stall_after(samples, depths) is None
+
+
+@pytest.mark.parametrize(
+    ("events", "is_stall"),
+    [
+        pytest.param([], False, id="first attempt"),
+        pytest.param([ChildReady(1, 1), ChildDied(1, (), "signal 9")], False, id="replacement"),
+        pytest.param([ChildDied(1, (), "exit code 70")], True, id="failed attempt"),
+    ],
+)
+def test_a_pool_without_a_process_stalls_only_after_a_failed_start(events, is_stall):
+    engine = EngineState(EnginePolicy(), {})
+    start(engine, Now(0.0, 0.0))
+    step(engine, events, Now(1.0, 1.0))
+    assert bool(stall_after([node()._replace(engine=engine)] * 9, [])) is is_stall

@@ -1,4 +1,4 @@
-"""The worker's startup banner. This module formats the text; the worker prints it when it is ready."""
+"""The worker's startup banner. This module formats the text; the worker prints the last line when it is ready."""
 
 from __future__ import annotations
 

@@ -141,6 +141,7 @@ def on_child_up(state: EngineState, event: ChildReady, now: Now, out: StepOutput
     if child is None or child.up:
         return
     child.up = True
+    child.pool_state.is_failing = False
     child.base = max(1, event.slots)
     child.slots = child.base
     child.depth = first_depth(state, child)

@@ -42,6 +42,7 @@ def on_died(state: EngineState, event: ChildDied, now: Now, out: StepOutput) -> 
         return
     pool = child.pool_state
     was_host = child in pool.hosts
+    pool.is_failing |= not (child.up or child.killed)
     for children in (pool.hosts, pool.spares, pool.alone):
         if child in children:
             children.remove(child)

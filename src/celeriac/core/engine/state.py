@@ -229,6 +229,7 @@ class PoolState:
         "capacity",
         "dormant",
         "hosts",
+        "is_failing",
         "is_reserved",
         "limited_ready",
         "name",
@@ -250,6 +251,8 @@ class PoolState:
         self.target = policy.children
         self.dormant = on_demand
         """True until the first task needs this on-demand pool."""
+        self.is_failing = False
+        """Whether a child has died during its start, and none has started since."""
         self.slots: int | None = None
         """The number of slots per child, if the pool was resized to differ from its policy."""
         if policy.size_min is not None and self.shared:

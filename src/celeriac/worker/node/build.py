@@ -77,6 +77,8 @@ class NodeHost(Struct, frozen=True):
     """Starts a warm shutdown of the whole worker."""
     give_up: Callable[[], object]
     """Ends a node that cannot continue, so that another takes over."""
+    on_pools_ready: Callable[[], object]
+    """Called once, when each pool that starts with the node has a process that takes tasks."""
     notify_main: Callable[[str, str, int], object] | None = None
     """If the main process sends the signals about the worker's life, passes it those of `worker_shutting_down`."""
 
@@ -192,7 +194,7 @@ def _assemble(
     permits = PermitService(app.make_state_store, config.lease_s, context.clock, post)
     overlaps = OverlapRenewer(context.state, app.make_state_store)
     services = NodeServices(consumer, refusals, _make_renewer(context, host, trimmer), permits, overlaps, control)
-    node = Node(context, services, observers)
+    node = Node(context, services, observers, host.on_pools_ready)
 
     if probes is not None:
         probes.watch(node.status, broker)

@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 import selectors
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from math import inf
 
@@ -47,7 +47,7 @@ from celeriac.worker.config import hidden_in_worker
 from celeriac.worker.control.responder import ControlRequest
 from celeriac.worker.control.revoked import RevokedTasks, SetQueues, StampsRevoked
 from celeriac.worker.control.service import ControlService
-from celeriac.worker.health import NodeStatus
+from celeriac.worker.health import NodeStatus, pools_without_child
 from celeriac.worker.log import log_engine_message
 from celeriac.worker.node.committer import UNAVAILABLE_ERRORS
 from celeriac.worker.node.consumer import Arrived, BrokerConsumer, Committed
@@ -84,7 +84,13 @@ class NodeServices(Struct, frozen=True):
 class Node:
     """The event loop that connects the broker, the engine and the children. `build_node` creates it."""
 
-    def __init__(self, context: NodeContext, services: NodeServices, observers: Sequence[NodeObserver]) -> None:
+    def __init__(
+        self,
+        context: NodeContext,
+        services: NodeServices,
+        observers: Sequence[NodeObserver],
+        on_pools_ready: Callable[[], object],
+    ) -> None:
         self._context = context
         self._services = services
         self._observers = Observers(context, observers)
@@ -102,6 +108,8 @@ class Node:
         self._records: list[Record] = []
         self._stops = StopSignals(context.config.grace_s, context.config.soft_grace_s)
         self._start_failures = StartFailures()
+        self._on_pools_ready = on_pools_ready
+        self._is_starting = True
         self._control_requests: list[ControlRequest] = []
         self._revoked = RevokedTasks(keeps_ids=not context.broker.facts.cancels)
 
@@ -165,6 +173,9 @@ class Node:
             events = self._process(events)
             if self._context.exit_code is not None:
                 return
+            if self._is_starting and not (self._state.stopping or pools_without_child(self._state)):
+                self._is_starting = False
+                self._on_pools_ready()
             if self._control_requests:
                 self._answer_control_requests()
             if self._observers.watching:

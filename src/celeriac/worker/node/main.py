@@ -59,6 +59,7 @@ def node_main(worker: WorkController, tasks: Mapping[str, Runnable], fd: int, pa
         {name: task.policy for name, task in tasks.items()},
         partial(_end_worker, parent_pid),
         partial(os._exit, EXIT_GIVEN_UP),
+        on_pools_ready=spawner.pools_ready,
         notify_main=spawner.shutting_down if config.runs_in_main else None,
     )
     with ExitStack() as stack:
