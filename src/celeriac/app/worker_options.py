@@ -21,6 +21,7 @@ from celeriac.settings.adapters import backend_url, broker_url, failure_limits, 
 from celeriac.settings.logs import log_options
 from celeriac.settings.pools import PoolSelection, import_subclass
 from celeriac.settings.serializers import accepted_content, app_serializer, hidden_by_settings, result_serializer_name
+from celeriac.settings.validate import checked_value
 from celeriac.wire.serialization.compression import get_compression
 from celeriac.worker.autoscale import Autoscaler
 from celeriac.worker.config import EventOptions, HistoryOptions, ProbeOptions, WorkerConfig
@@ -57,7 +58,8 @@ def worker_config(
 ) -> WorkerConfig:
     """Build a worker's configuration. Each option overrides its setting, unless it is None or an empty string.
 
-    `others` are fields of `WorkerConfig`, or the options that `_event_options` and `_probe_options` read.
+    `others` are fields of `WorkerConfig`, Celery's `pool_start_method`, or the options that `_event_options` and
+    `_probe_options` read.
 
     Raises:
         ImproperlyConfigured: An option is invalid.
@@ -80,7 +82,7 @@ def worker_config(
         "policy": policy,
         "results": result_policy(conf),
         **_pool_fields(conf, chosen),
-        "start": start or conf["worker_start"],
+        "start": _start_method(conf, start, others.pop("pool_start_method", None)),
         "workdir": conf.resolve_path(),
         "tasks_per_child_max": _first(max_tasks_per_child, conf["worker_max_tasks_per_child"]) or None,
         "memory_per_child_max_kib": _first(max_memory_per_child, conf["worker_max_memory_per_child"]) or None,
@@ -101,6 +103,16 @@ def worker_config(
         raise TypeError(f"worker_config() has no option {min(unknown)!r}")
     conf.warn_once(find_ineffective_options(conf))  # before the worker forks, or else each process would warn
     return WorkerConfig(**{**fields, **others})
+
+
+def _start_method(conf: Settings, start: str | None, pool_start_method: str | None) -> str:
+    """Return how children are started. An option precedes a setting, and our name precedes Celery's."""
+    if start:
+        return start
+    if not pool_start_method and "worker_start" in conf.without_defaults():
+        return str(conf["worker_start"])
+    method = checked_value("worker_pool_start_method", pool_start_method or conf["worker_pool_start_method"])
+    return "exec" if method == "spawn" else "fork"
 
 
 def _pool_fields(conf: Settings, chosen: PoolSelection) -> dict[str, Any]:

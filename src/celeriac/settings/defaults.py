@@ -297,7 +297,7 @@ _ROWS: tuple[Setting, ...] = (
     Setting("worker_pool", "text", "prefork", "CELERYD_POOL", _USED, "prefork, threads, asyncio, gevent, eventlet, solo, the path of a pool class, or a comma-separated list with the default pool first; unset: prefork plus the pools that tasks require"),
     Setting("worker_pool_putlocks", "flag", True, "CELERYD_POOL_PUTLOCKS", _MOOT, "the worker reserves only what its slots can run soon"),
     Setting("worker_pool_restarts", "flag", False, "CELERYD_POOL_RESTARTS", _USED, "allow the remote command pool_restart, which restarts the worker with its current code"),
-    Setting("worker_pool_start_method", "text?", "fork", "CELERYD_POOL_START_METHOD", _MOOT, "use worker_start"),
+    Setting("worker_pool_start_method", ("fork", "spawn"), "fork", "CELERYD_POOL_START_METHOD", _USED, "spawn means worker_start=exec, unless that setting is given too"),
     Setting("worker_prefetch_multiplier", "count?", None, "CELERYD_PREFETCH_MULTIPLIER", _USED, "number of messages reserved per slot; None: adapts to task duration"),
     Setting("worker_proc_alive_timeout", "number?", 4.0, "CELERYD_PROC_ALIVE_TIMEOUT", _MOOT, "child processes have no startup timeout"),
     Setting("worker_redirect_stdouts", "flag", True, "CELERY_REDIRECT_STDOUTS", _USED, "redirect stdout and stderr to the log"),

@@ -148,7 +148,10 @@ def _find_path(worker: WorkController) -> str:
 
 
 def _not_importable() -> ImproperlyConfigured:
+    reason = (
+        "worker_start or worker_pool_start_method asks for new interpreters" if CAN_FORK else "this system cannot fork"
+    )
     return ImproperlyConfigured(
-        "this system cannot fork, so the worker's processes must import the app; "
+        f"{reason}, so the worker's processes must import the app; "
         "assign it to a name at the top level of a module, and start the worker with: celeriac -A MODULE worker"
     )

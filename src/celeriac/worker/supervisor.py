@@ -103,8 +103,10 @@ def starts_by_exec(config: WorkerConfig) -> bool:
     """Choose fork or exec for the children. A fork can deadlock on locks held by threads that were started at import."""
     before_worker_fork()  # ends the threads of connection pools
     names = thread_names()
-    execs = bool(config.app_path) and (config.start == "exec" or (config.start == "auto" and bool(names)))
-    if names and config.start != "exec" and not all(pool.in_main for pool in config.policy.pools):
+    wants_exec = config.start == "exec" or (config.start == "auto" and bool(names))
+    has_children = not all(pool.in_main for pool in config.policy.pools)
+    execs = wants_exec and (has_children or bool(config.app_path))  # else the app need not be importable
+    if names and config.start != "exec" and has_children:
         log.warning(
             "importing the app started threads (%s); %s",
             ", ".join(names),

@@ -188,5 +188,17 @@ def test_a_child_started_by_exec_has_the_settings_of_config_and_of_custom_option
 
 def test_a_worker_started_by_its_program_runs_tasks_when_exec_is_asked_for(tmp_path: Path) -> None:
     program = ("-c", "import process_jobs; process_jobs.app.worker_main()")
-    with running(tmp_path, "-c", "1", "--", "worker_start=exec", program=program) as (app, _):
+    with running(tmp_path, "-c", "1", "--", "worker_pool_start_method=spawn", program=program) as (app, worker):
         assert app.send_task("process_jobs.describe_process").get(timeout=WAIT_S) == [0, "Worker-1", True]
+        (child,) = worker.children
+        assert "celeriac.cli.spawned" in Path(f"/proc/{child}/cmdline").read_text()
+
+
+def test_exec_is_refused_for_an_app_that_a_child_could_not_import(tmp_path: Path) -> None:
+    program = ("-c", "import celeriac; raise SystemExit(celeriac.Celeriac('unnamed').worker_main())")
+    worker = Worker(tmp_path, "-c", "1", "--", "worker_start=exec", program=program)
+    try:
+        assert worker.process.wait(WAIT_S) == 78
+    finally:
+        worker.kill_all()
+    assert "worker_start or worker_pool_start_method asks for new interpreters" in " ".join(worker.output().split())

@@ -279,3 +279,16 @@ def test_the_limits_on_failures_come_from_their_settings(app):
     assert app.worker_config().results.failure_limits == FailureLimits()
     app.conf.update(task_failure_expires_s=None, task_failure_count_max=2, task_failure_bytes_max=3)
     assert app.worker_config().results.failure_limits == FailureLimits(expires_s=None, count_max=2, bytes_max=3)
+
+
+@pytest.mark.parametrize(
+    ("settings", "options", "start"),
+    [
+        ({}, {}, "fork"),
+        ({"worker_pool_start_method": "spawn"}, {}, "exec"),
+        ({"worker_pool_start_method": "spawn", "worker_start": "auto"}, {}, "auto"),
+        ({"worker_start": "fork"}, {"pool_start_method": "spawn"}, "exec"),
+    ],
+)
+def test_celerys_start_method_spawn_means_exec(settings, options, start):
+    assert make(**settings).worker_config(**options).start == start

@@ -307,9 +307,6 @@ def _make_worker(invocation: Invocation, app: Celeriac, params: dict[str, Any]) 
         }
     )
     own = without_none({"grace_s": params["grace"], "log_json": params["log_json"], "log_color": invocation.color})
-    if invocation.app is not None:
-        # A child started with exec could not import an app that was passed in as an object.
-        own["start"] = "fork"
     instance = app.Worker(**options, **params.get("user_values", {}))
     config = instance.config
     instance.config = structs.replace(
