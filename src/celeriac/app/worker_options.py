@@ -40,7 +40,7 @@ def worker_config(
     hostname: str | None = None,
     queues: Iterable[str] | str | None = None,
     exclude_queues: Iterable[str] | str | None = None,
-    concurrency: int | None = None,
+    concurrency: int | str | None = None,
     pool: str | None = None,
     async_slots: int | None = None,
     autoscale: str | tuple[int, int] | None = None,

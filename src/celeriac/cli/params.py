@@ -19,6 +19,7 @@ from celeriac.core.durations import seconds_of, since_at
 from celeriac.model.errors import ImproperlyConfigured, InvalidArgument
 from celeriac.model.message import PRIORITY_MAX
 from celeriac.settings.pools import parse_pool_names
+from celeriac.settings.validate import is_auto
 
 if TYPE_CHECKING:
     _ParamType = click.ParamType[Any]
@@ -46,6 +47,14 @@ class OrEmpty(_ParamType):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         """Return the converted value, or None for an empty one."""
         return self._kind.convert(value, param, ctx) if str(value).strip() else None
+
+
+class OrAuto(OrEmpty):
+    """Like `OrEmpty`, or the word ``auto``."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Return ``"auto"``, the converted value, or None for an empty one."""
+        return "auto" if is_auto(value) else super().convert(value, param, ctx)
 
 
 class JsonType(_ParamType):

@@ -276,7 +276,7 @@ _ROWS: tuple[Setting, ...] = (
     Setting("worker_agent", "any?", None, "CELERYD_AGENT", _MOOT, "the worker has no agents"),
     Setting("worker_autoscaler", "text?", "celery.worker.autoscale:Autoscaler", "CELERYD_AUTOSCALER", _USED, "import path of the Autoscaler subclass that --autoscale uses; the default selects the built-in one"),
     Setting("worker_cancel_long_running_tasks_on_connection_loss", "flag", False, "CELERYD_CANCEL_LONG_RUNNING_TASKS_ON_CONNECTION_LOSS", _MOOT, "a run whose lease was lost is always interrupted"),
-    Setting("worker_concurrency", "count?", None, "CELERYD_CONCURRENCY", _USED, "number of processes (prefork), threads or greenlets; None: one per CPU core"),
+    Setting("worker_concurrency", "concurrency?", None, "CELERYD_CONCURRENCY", _USED, "number of processes (prefork), threads or greenlets; None or auto: one per CPU core, for prefork within the CPU quota"),
     Setting("worker_consumer", "text?", "celery.worker.consumer:Consumer", "CELERYD_CONSUMER", _MOOT, "the worker's engine cannot be replaced with a class"),
     Setting("worker_deduplicate_successful_tasks", "flag", False, "CELERYD_DEDUPLICATE_SUCCESSFUL_TASKS", _MOOT, "the broker refuses a late acknowledgement from an earlier attempt"),
     Setting("worker_detect_quorum_queues", "flag", True, "CELERYD_DETECT_QUORUM_QUEUES", _MOOT, "queue types are always detected, and each consumer has its own prefetch limit"),

@@ -14,6 +14,8 @@ from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.policy import GREEN_POOLS, MAIN_POOLS, PoolPolicy
 from celeriac.model.tolerance import refuse_or_warn
 from celeriac.runtime.patching import require_green_pools
+from celeriac.settings.validate import is_auto
+from celeriac.system.cores import allowed_cores, usable_cores
 from celeriac.system.processes import CAN_FORK
 
 if TYPE_CHECKING:
@@ -152,14 +154,17 @@ class PoolSelection:
         self,
         conf: Settings,
         pool: str | None,
-        concurrency: int | None,
+        concurrency: int | str | None,
         async_slots: int | None,
         autoscale: str | int | Sequence[int] | None = None,
     ) -> None:
         names = parse_pool_names(str(pool or conf["worker_pool"]))
-        chosen: int | None = concurrency or conf["worker_concurrency"] or None
-        self.slots = chosen or os.cpu_count() or 1
-        """The concurrency of every pool but asyncio."""
+        given: Any = concurrency or conf["worker_concurrency"] or None
+        chosen: int | None = None if is_auto(given) else given
+        cores = allowed_cores() if is_auto(given) else os.cpu_count()
+        self.slots = chosen or cores or 1
+        """The concurrency of the pools of threads and greenlets. They mostly wait, so a CPU quota does not limit them."""
+        self._processes = chosen or usable_cores()
         self.async_slots: int = async_slots or conf["worker_async_slots"]
         if names == ("asyncio",) and not async_slots and chosen is not None:
             self.async_slots = chosen
@@ -189,7 +194,7 @@ class PoolSelection:
         if name == "solo":
             return PoolPolicy("solo", kills=not CAN_FORK)  # without fork, it is a child like that of prefork
         if name == "prefork":
-            return PoolPolicy("prefork", children=size or self.slots)
+            return PoolPolicy("prefork", children=size or self._processes)
         if name in GREEN_POOLS:
             require_green_pools(name)
         if name in _ALIASES:

@@ -12,7 +12,7 @@ from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.tolerance import warn_no_effect
 from celeriac.settings.defaults import OLD_NAMES, SETTINGS
 from celeriac.settings.near_misses import describe_ineffective, find_outside_namespace
-from celeriac.settings.validate import check_name, checked_value
+from celeriac.settings.validate import check_name, checked_value, is_auto
 
 
 def resolve(source: Any) -> Any:
@@ -125,6 +125,8 @@ def parse_text(name: str, text: str) -> Any:
             return _parse_flag(text)
         if kind in {"int", "count", "positive"}:
             return int(text)
+        if kind == "concurrency":
+            return text if is_auto(text) else int(text)
         if kind == "mode":
             return int(text) if text.isdigit() else text
         if kind in {"float", "number", "secs", "finite secs"}:

@@ -33,6 +33,11 @@ def _is_whole(value: Any, least: int) -> bool:
     return isinstance(value, int) and not isinstance(value, bool) and value >= least
 
 
+def is_auto(value: object) -> bool:
+    """Return whether a concurrency is the word ``auto``. As in Celery, case and spaces do not matter."""
+    return isinstance(value, str) and value.strip().lower() == "auto"
+
+
 def _is_priority(value: Any) -> bool:
     return (
         value in {"low", "normal", "high"} if isinstance(value, str) else _is_whole(value, 0) and value <= PRIORITY_MAX
@@ -64,6 +69,7 @@ KINDS: dict[str, tuple[Callable[[Any], bool], str]] = {
     "flag": (lambda value: isinstance(value, bool) or (isinstance(value, int) and value in {0, 1}), "True or False"),
     "number": (_is_number, "a number"),
     "count": (lambda value: _is_whole(value, 0), "a whole number from 0"),
+    "concurrency": (lambda value: _is_whole(value, 0) or is_auto(value), "'auto' or a whole number from 0"),
     "positive": (lambda value: _is_whole(value, 1), "a whole number from 1"),
     "secs": (_is_seconds, "a number of seconds from 0, or a timedelta"),
     "finite secs": (_is_finite_seconds, "a finite number of seconds from 0, or a timedelta"),
@@ -79,7 +85,7 @@ KINDS: dict[str, tuple[Callable[[Any], bool], str]] = {
 
 
 _DURATIONS = frozenset({"secs", "finite secs"})
-_NUMERIC = frozenset({"number", "count", "positive", *_DURATIONS})
+_NUMERIC = frozenset({"number", "count", "concurrency", "positive", *_DURATIONS})
 _QUOTED_LITERAL = re.compile(r"\s*(-?[\d_.]+(e-?\d+)?|None)\s*")
 _ZERO_IS_DEFAULT = frozenset({"task_body_bytes_max", "worker_async_slots"})
 """Limits for which 0 selects the default. Settings shared with Celery keep their 0, which is interpreted on use."""

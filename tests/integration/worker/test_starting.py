@@ -63,3 +63,16 @@ def test_a_worker_works_with_its_standard_streams_closed(folder: Path, jobs: Mod
     finally:
         process.kill()
         process.wait(10)
+
+
+@pytest.mark.parametrize(
+    "options",
+    ["--concurrency=auto -- worker_concurrency=3", pytest.param("-- worker_concurrency=auto", marks=pytest.mark.proof)],
+)
+def test_the_concurrency_auto_is_the_number_of_usable_cores(folder: Path, options: str) -> None:
+    pinned = "import os, jobs; os.sched_setaffinity(0, [min(os.sched_getaffinity(0))]); jobs.app.worker_main()"
+    worker = Worker(folder, *options.split(), program=("-c", pinned))
+    try:
+        assert "1 (prefork)" in worker.ready().output()
+    finally:
+        worker.kill_all()

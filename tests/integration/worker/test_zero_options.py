@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -12,6 +11,7 @@ import pytest
 from celeriac import Celeriac
 from celeriac.cli.commands.worker import _make_worker, worker
 from celeriac.cli.invocation import Invocation
+from celeriac.system.cores import usable_cores
 from celeriac.worker.config import WorkerConfig
 from support.workers import Worker
 
@@ -65,7 +65,7 @@ def test_a_count_of_zero_on_the_command_line_leaves_it_to_the_setting(option, se
 
 
 def test_zero_in_a_setting_is_the_default():
-    assert config(worker_concurrency=0).policy.pools[0].children == os.cpu_count()
+    assert config(worker_concurrency=0).policy.pools[0].children == usable_cores()
     assert config("--heartbeat-interval=0", worker_async_slots=0, task_body_bytes_max=0) == config()
 
 

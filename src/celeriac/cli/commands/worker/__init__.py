@@ -75,7 +75,11 @@ _SECONDS = cli_params.OrEmpty(click.FloatRange(min=0))
     help="Node name, such as w1@%h; without an @, it is the host in celery@NAME. %h is the host name, %n its first part, %d its domain.",
 )
 @click.option(
-    "-c", "--concurrency", type=_COUNT, metavar="N", help="Number of concurrent tasks. [default: one per core]"
+    "-c",
+    "--concurrency",
+    type=cli_params.OrAuto(click.IntRange(min=0)),
+    metavar="N",
+    help="Number of concurrent tasks, or auto. [default: one per usable core]",
 )
 @click.option(
     "-P",
@@ -187,11 +191,11 @@ def _exit_during_startup(_signum: int, _frame: FrameType | None) -> None:
 
 
 def ineffective_options(
-    config: WorkerConfig, concurrency: int | None, async_slots: int | None
+    config: WorkerConfig, concurrency: int | str | None, async_slots: int | None
 ) -> Iterator[tuple[str, str]]:
     """Yield ``(option, reason)`` for each of these options that has no effect on this worker's pools."""
     names = [pool.name for pool in config.policy.pools]
-    if config.is_solo and concurrency is not None and concurrency > 1:
+    if config.is_solo and isinstance(concurrency, int) and concurrency > 1:
         yield "-c", "solo runs one task at a time; for more, use -P prefork or -P threads"
     if len(names) == 1 and config.policy.pools[0].size_min is not None and concurrency is not None:
         yield "-c", "--autoscale sets the size of the pool"
