@@ -38,6 +38,16 @@ def adopt_multiprocessing(name: str, index: int | None = None) -> None:
             util._run_after_forkers()  # noqa: SLF001 - there is no public equivalent
 
 
+def end_helper_processes() -> None:
+    """End the process pools that tasks have kept, as a process of `multiprocessing` does at its exit. This may block."""
+    # Executors, such as those of concurrent.futures and joblib, register here. There is no public equivalent.
+    for handler in reversed(getattr(threading, "_threading_atexits", ())):
+        handler()
+    util: Any = sys.modules.get("multiprocessing.util")
+    if util is not None:
+        util._exit_function()  # noqa: SLF001 - as above
+
+
 def thread_names() -> list[str]:
     """Return the names of all other threads, including native threads unknown to Python."""
     names = [thread.name for thread in threading.enumerate() if thread is not threading.current_thread()]

@@ -202,3 +202,10 @@ def test_exec_is_refused_for_an_app_that_a_child_could_not_import(tmp_path: Path
     finally:
         worker.kill_all()
     assert "worker_start or worker_pool_start_method asks for new interpreters" in " ".join(worker.output().split())
+
+
+@pytest.mark.parametrize("pool", ["prefork", pytest.param("asyncio", marks=pytest.mark.proof)])
+def test_the_process_pools_of_a_task_end_with_its_child(tmp_path: Path, pool: str) -> None:
+    with running(tmp_path, "-P", pool, "-c", "1", "--max-tasks-per-child", "1") as (app, _):
+        helpers = app.send_task("process_jobs.use_process_pools").get(timeout=WAIT_S)
+        eventually(lambda: not any(map(is_alive, helpers)))

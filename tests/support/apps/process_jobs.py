@@ -271,3 +271,18 @@ if "ADOPT_ORPHANS" in os.environ:
 
 if "SEND_AT_IMPORT" in os.environ:
     hooks_raise.delay(os.environ["SEND_AT_IMPORT"], "ValueError", False)
+
+
+_KEPT_POOLS = []
+
+
+@app.task
+def use_process_pools():
+    """Keep two process pools for later tasks, and return the ids of their processes."""
+    from concurrent.futures import ProcessPoolExecutor
+    from multiprocessing import get_context
+
+    executor = ProcessPoolExecutor(1, get_context("fork"))
+    pool = get_context("fork").Pool(1)
+    _KEPT_POOLS.extend([executor, pool])
+    return executor.submit(os.getpid).result(), pool.apply(os.getpid)

@@ -37,7 +37,7 @@ from celeriac.pools.slots import SlotRange
 from celeriac.pools.spawner import SHUTDOWN_SIGNAL
 from celeriac.pools.threads import ThreadsHost
 from celeriac.system.channels import socket_pair
-from celeriac.system.processes import die_with_parent, ignore_signal, name_process, prefer_for_oom
+from celeriac.system.processes import EXIT_SOFTWARE, die_with_parent, ignore_signal, name_process, prefer_for_oom
 from celeriac.system.signals import Signals, die_of, set_handler
 from celeriac.wire.ipc import JobFrame
 from celeriac.worker.child.env import ProcessEnv
@@ -47,7 +47,7 @@ from celeriac.worker.child.signals import process_signals
 from celeriac.worker.config import WorkerConfig
 from celeriac.worker.log import name_in_log
 from celeriac.worker.preloads import load_preloads
-from celeriac.worker.process import STOP_SIGNALS, adopt_multiprocessing, reset_signals_in_forks
+from celeriac.worker.process import STOP_SIGNALS, adopt_multiprocessing, end_helper_processes, reset_signals_in_forks
 from celeriac.worker.stacks import CHILD_STACKS_SIGNAL, log_stacks
 
 _ENDING_SIGNALS = (*STOP_SIGNALS, Signals.SIGHUP)
@@ -124,12 +124,17 @@ def run_child(
     if facts_of(policy).by_signal:
         with _custom_pool(policy, tasks) as custom:
             _serve_prefork(sockets, slot_ref, tasks, env, limits=limits, custom=custom)
-        return
-    # Time limits and terminations arrive as control frames. Signals that a service manager sends to all
-    # processes are handled by the main process.
-    for signum in (*_ENDING_SIGNALS, SOFT_SIGNAL):
-        set_handler(signum, ignore_signal)
-    _serve_slots(sockets, slot_ref, tasks, env, limits=limits, policy=policy)
+    else:
+        # Time limits and terminations arrive as control frames. Signals that a service manager sends to all
+        # processes are handled by the main process.
+        for signum in (*_ENDING_SIGNALS, SOFT_SIGNAL):
+            set_handler(signum, ignore_signal)
+        _serve_slots(sockets, slot_ref, tasks, env, limits=limits, policy=policy)
+    if (
+        env.has_blocked_thread
+    ):  # its executor would wait for it; after this code, the supervisor kills the process group
+        raise SystemExit(EXIT_SOFTWARE)
+    end_helper_processes()  # the node kills a child that takes too long, with its process group
 
 
 def serve_in_main(
