@@ -21,6 +21,7 @@ from celeriac.wire.ipc import (
     FrameReader,
     InterruptFrame,
     JobFrame,
+    OverMemoryFrame,
     RecallFrame,
     ToChild,
     pack,
@@ -40,11 +41,17 @@ class ChildLimits(Struct, frozen=True, gc=False):
     tasks_max: int | None = None
     memory_max_kib: int | None = None
 
-    def is_reached(self, finished_jobs: int) -> bool:
-        """Return whether this process has run too many jobs or uses too much memory."""
+    def is_reached(self, finished_jobs: int, report: Callable[[OverMemoryFrame], object]) -> bool:
+        """Return whether this process has run too many jobs or uses too much memory. The latter is sent to `report`."""
         if self.tasks_max is not None and finished_jobs >= self.tasks_max:
             return True
-        return self.memory_max_kib is not None and resident_bytes() // 1024 > self.memory_max_kib
+        if self.memory_max_kib is None:
+            return False
+        resident_kib = resident_bytes() // 1024
+        if resident_kib <= self.memory_max_kib:
+            return False
+        report(OverMemoryFrame(resident_kib, finished_jobs))
+        return True
 
 
 class Sockets(NamedTuple):

@@ -157,7 +157,7 @@ class PreforkHost:
             # The task forked and this is the forked process. Only the original reports the outcome.
             os._exit(0)
         self._count += 1
-        retiring = performed.retires or (self._is_limited and self._limits.is_reached(self._count))
+        retiring = performed.retires or (self._is_limited and self._limits.is_reached(self._count, self._send))
         try:  # `pack_done` with the chord result, inline because every task passes here
             frame = pack(
                 DoneFrame(

@@ -130,7 +130,10 @@ class SlotRegistry:
         with self.lock:
             self._count += 1
             count = self._count
-        if not (retires or self.is_leaving or self._limits.is_reached(count)) or self._stays():
+        if (
+            not (retires or self.is_leaving or self._limits.is_reached(count, self._channel.send_frame))
+            or self._stays()
+        ):
             return False
         with self.lock:
             self.leave_locked()

@@ -128,8 +128,15 @@ class ResumedFrame(Struct, frozen=True, gc=False, array_like=True, tag="resumed"
     seq: int
 
 
+class OverMemoryFrame(Struct, frozen=True, gc=False, array_like=True, tag="memory"):
+    """Child to node: the child exceeds its memory limit after this many jobs."""
+
+    resident_kib: int
+    finished_jobs: int
+
+
 ToChild = Union[JobsFrame, RecallFrame, ExitFrame, InterruptFrame, ResizeFrame]
-FromChild = Union[ReadyFrame, DoneFrame, RecordFrame, ReturnedFrame, WaitingFrame, ResumedFrame]
+FromChild = Union[ReadyFrame, DoneFrame, RecordFrame, ReturnedFrame, WaitingFrame, ResumedFrame, OverMemoryFrame]
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_to_child = msgspec.msgpack.Decoder(ToChild)

@@ -12,6 +12,7 @@ from celeriac.core.engine.effects import LogMessage
 from celeriac.logs.format import on_one_line
 from celeriac.model.policy import EnginePolicy, TaskPolicy
 from celeriac.pools.pool import HostedPool
+from celeriac.wire.ipc import OverMemoryFrame
 from celeriac.worker.config import WorkerConfig
 
 log = logging.getLogger("celeriac.worker")
@@ -84,6 +85,19 @@ def log_pool_warnings(config: WorkerConfig, tasks: Sequence[TaskPolicy]) -> None
             _abbreviate(wanting),
             extra={"action": "pool_missing", "data": {"pool": pool, "instead": default, "tasks": len(wanting)}},
         )
+
+
+def warn_of_memory(config: WorkerConfig, frame: OverMemoryFrame, unlogged: int) -> None:
+    """Log that a child exceeds its memory limit. `unlogged` counts the reports that were not logged."""
+    log.warning(
+        "A child is replaced after %d tasks, because it uses %d KiB and worker_max_memory_per_child is %d. That includes "
+        "its preloads and what it shares with the main process, so raise the limit if new children exceed it at once.%s",
+        frame.finished_jobs,
+        frame.resident_kib,
+        config.memory_per_child_max_kib,
+        f" {unlogged} more reports of this were not logged." if unlogged else "",
+        extra={"action": "child_over_memory"},
+    )
 
 
 def log_engine_message(note: LogMessage, pool: HostedPool) -> None:

@@ -209,3 +209,11 @@ def test_the_process_pools_of_a_task_end_with_its_child(tmp_path: Path, pool: st
     with running(tmp_path, "-P", pool, "-c", "1", "--max-tasks-per-child", "1") as (app, _):
         helpers = app.send_task("process_jobs.use_process_pools").get(timeout=WAIT_S)
         eventually(lambda: not any(map(is_alive, helpers)))
+
+
+@pytest.mark.parametrize("pool", ["prefork", "asyncio"])
+def test_replacements_for_memory_cause_one_warning(tmp_path: Path, pool: str) -> None:
+    with running(tmp_path, "-P", pool, "-c", "1", "--max-memory-per-child", "1000") as (app, worker):
+        for _ in range(3):
+            app.send_task("process_jobs.describe_process").get(timeout=WAIT_S)
+        assert worker.output().count("KiB and worker_max_memory_per_child is 1000") == 1

@@ -30,11 +30,13 @@ from celeriac.model.errors import SchemaTooNew
 from celeriac.model.message import Ack, Bury, Delivery, Head, Receipt, Record, Settlement, Verdict, history_of
 from celeriac.model.states import STARTED
 from celeriac.pools.spawner import Exited, Spawned
+from celeriac.runtime.throttle import LogThrottle
 from celeriac.system.processes import EXIT_UNAVAILABLE
 from celeriac.wire.ipc import (
     DoneFrame,
     FromChild,
     JobFrame,
+    OverMemoryFrame,
     ReadyFrame,
     RecordFrame,
     ResumedFrame,
@@ -48,7 +50,7 @@ from celeriac.worker.control.responder import ControlRequest
 from celeriac.worker.control.revoked import RevokedTasks, SetQueues, StampsRevoked
 from celeriac.worker.control.service import ControlService
 from celeriac.worker.health import NodeStatus, pools_without_child
-from celeriac.worker.log import log_engine_message
+from celeriac.worker.log import log_engine_message, warn_of_memory
 from celeriac.worker.node.committer import UNAVAILABLE_ERRORS
 from celeriac.worker.node.consumer import Arrived, BrokerConsumer, Committed
 from celeriac.worker.node.context import NodeContext
@@ -67,6 +69,7 @@ log = logging.getLogger("celeriac.worker")
 _STEPS_MAX = 64
 """Maximum engine steps per turn, so that reading from children is not starved."""
 _WAIT_MAX_S = 5.0
+_MEMORY_WARNING_INTERVAL_S = 60.0
 
 
 class NodeServices(Struct, frozen=True):
@@ -110,6 +113,7 @@ class Node:
         self._start_failures = StartFailures()
         self._on_pools_ready = on_pools_ready
         self._is_starting = True
+        self._memory_warnings = LogThrottle(1, _MEMORY_WARNING_INTERVAL_S)
         self._control_requests: list[ControlRequest] = []
         self._revoked = RevokedTasks(keeps_ids=not context.broker.facts.cancels)
 
@@ -342,6 +346,10 @@ class Node:
                 events.append(ev.JobWaiting(child, frame.seq))
             elif isinstance(frame, ResumedFrame):
                 events.append(ev.JobResumed(child, frame.seq))
+            elif isinstance(frame, OverMemoryFrame):
+                now = self._clock.monotonic()
+                if self._memory_warnings.allow(now):
+                    warn_of_memory(self._config, frame, self._memory_warnings.pop_suppressed(now))
             else:
                 self._start_failures.is_settled = True
                 self._pool.on_ready(child)
