@@ -20,6 +20,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 
 from celeriac.app.task import Task
+from celeriac.model.states import READY_STATES
 from celeriac.result.async_result import AsyncResult
 
 if TYPE_CHECKING:
@@ -42,7 +43,10 @@ class AbortableAsyncResult(AsyncResult[R_co]):
 
     def is_aborted(self) -> bool:
         """Return whether the task was asked to stop and has not finished."""
-        return self.state == ABORTED
+        state = self.state
+        if state in READY_STATES:
+            return False
+        return state == ABORTED or _request_for(self.app, self.id).state == ABORTED
 
     def abort(self) -> None:
         """Ask the task to stop. The task decides whether and when it does. A finished task keeps its state.
@@ -53,7 +57,13 @@ class AbortableAsyncResult(AsyncResult[R_co]):
         app = self.app
         require_stored_results(app)
         if not self.ready():
+            app.backend.store_result(_request_for(app, self.id).id, None, ABORTED)
             app.backend.store_result(self.id, None, ABORTED)
+
+    def forget(self) -> None:
+        """Delete the stored results of this task and its parents, and the request to stop it."""
+        super().forget()
+        _request_for(self.app, self.id).forget()
 
 
 class AbortableTask(Task[P, R], Generic[P, R]):
@@ -78,6 +88,15 @@ class AbortableTask(Task[P, R], Generic[P, R]):
         require_stored_results(self.app)
         return self.AsyncResult(task_id).is_aborted()
 
+    def after_return(
+        self, status: str, retval: Any, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any], einfo: Any
+    ) -> None:
+        """Delete the request to stop, so that a later call with this id runs. An override should call this method."""
+        super().after_return(status, retval, task_id, args, kwargs, einfo)
+        facts = self.app.result_consumer.facts()
+        if facts is not None and not facts.addressed and not self.request.is_eager:
+            self.app.result_consumer.backend().forget([_request_for(self.app, task_id).id])
+
     def AsyncResult(self, task_id: str, **kwargs: Any) -> AbortableAsyncResult[R]:  # noqa: N802 - Celery's public name
         """Return the `AbortableAsyncResult` for `task_id`."""
         return AbortableAsyncResult(task_id, app=self.app, task_name=self.name, **kwargs)
@@ -98,6 +117,11 @@ class AbortableTask(Task[P, R], Generic[P, R]):
         def delay(self, *args: P.args, **kwargs: P.kwargs) -> AbortableAsyncResult[R]:
             """Send the task, as `Task.delay` does, and return an `AbortableAsyncResult`."""
             raise NotImplementedError
+
+
+def _request_for(app: Celeriac, task_id: str) -> AsyncResult[None]:
+    """Return the record that holds the request to stop a task. The task's own is replaced when it reports progress."""
+    return AsyncResult(f"{task_id}-abort", app=app)
 
 
 def require_stored_results(app: Celeriac) -> None:

@@ -53,3 +53,22 @@ def test_abort_without_a_result_backend_names_the_setting(app, export):
     app.conf.result_backend = "disabled"
     with pytest.raises(NotImplementedError, match="result_backend"):
         export.AsyncResult("an-id").abort()
+
+
+def test_a_request_to_stop_outlasts_progress_and_ends_with_the_task(app, drain):
+    @app.task(bind=True, base=AbortableTask, name="generate")
+    def generate(self):
+        self.update_state(meta="first token")
+        return self.is_aborted()
+
+    first = generate.delay()
+    first.abort()
+    drain(app)
+    assert first.get(timeout=1) is True
+
+    app.AsyncResult(first.id).forget()
+    again = generate.apply_async(task_id=first.id)
+    assert not again.is_aborted()
+    again.abort()
+    again.forget()
+    assert not again.is_aborted()
