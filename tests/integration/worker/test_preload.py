@@ -146,3 +146,11 @@ def test_a_worker_on_a_store_in_memory_preloads_too(site):
     (pid,) = site.pids("enter:session")
     assert worker.stop() == 0
     assert site.events_of(pid) == ["init", "enter:session", "enter:pool", "leave:pool", "leave:session"]
+
+
+def test_the_successor_of_a_batch_process_loads_its_model_only_when_that_has_ended(site):
+    results = [site.app.send_task("embed", ["text"], queue="texts") for _ in range(16)]
+    site.start("-c", "1", "-Q", "texts", "--max-tasks-per-child", "2")
+    first, second, *_ = dict.fromkeys(result.get(WAIT_S) for result in results)
+    events = lines(site.folder / "events")
+    assert events.index(f"shutdown {first}") < events.index(f"init {second}")

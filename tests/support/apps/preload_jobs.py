@@ -87,6 +87,7 @@ async def awaited():
 
 @app.batch_task(name="embed", size=4, wait=0.01, preload=model, queue="texts")
 def embed(texts):
+    time.sleep(0.1)  # so that the next batch fills meanwhile
     return [model()] * len(texts)
 
 

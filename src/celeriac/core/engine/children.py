@@ -76,9 +76,7 @@ def mark_for_kill(state: EngineState, child: ChildState, now: Now, out: StepOutp
         return
     child.marked_for_kill = True
     child.leaving = True
-    if child.replace and not state.stopping:
-        child.replace = False
-        spawn(state, out, child.pool_state)
+    _replace_early(state, child, out)
     in_flight = unstarted_jobs(child)
     if in_flight:
         recall(child, in_flight, out)
@@ -96,7 +94,7 @@ def leave_if_empty(state: EngineState, child: ChildState, now: Now, out: StepOut
 
 
 def begin_retirement(state: EngineState, child: ChildState, now: Now, out: StepOutput) -> None:
-    """Handle a child that has decided to exit. If it still has jobs, start its replacement now."""
+    """Handle a child that has decided to exit. If it still has jobs, its replacement may start now."""
     child.leaving = True
     child.retired = True
     state.alarm(now.monotonic + RETIRE_WAIT_S, END, child.id)
@@ -106,7 +104,13 @@ def begin_retirement(state: EngineState, child: ChildState, now: Now, out: StepO
     in_flight = unstarted_jobs(child)
     if in_flight:
         recall(child, in_flight, out)
-    if child.in_flight and child.replace and not state.stopping:
+    if child.in_flight:
+        _replace_early(state, child, out)
+
+
+def _replace_early(state: EngineState, child: ChildState, out: StepOutput) -> None:
+    """Start the successor of a child that still has jobs, unless it runs batches, of which only one may run at a time."""
+    if child.replace and not state.stopping and not child.pool_state.policy.is_for_batches:
         child.replace = False
         spawn(state, out, child.pool_state)
 
