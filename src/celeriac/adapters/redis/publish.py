@@ -30,7 +30,7 @@ _ONE_PACKET_BYTES = 1300
 _FIRST_SHARE = 0.6
 """The share of the publish timeout for the first attempt. The rest is for recovering from a lost reply."""
 _SLOWEST_BYTES_PER_S = 10_000_000
-"""The timeout of a large batch grows by its transfer time at this speed."""
+"""The timeout of a large message or batch grows by its transfer time at this speed."""
 _SLOWEST_IN_LANES_PER_S = 2000
 """And by the time to store its messages in lanes at this rate."""
 _PAUSE_S = 0.05
@@ -94,6 +94,7 @@ class RedisPublisher:
             send: Callable[[Sequence[Command], int, float], None] = self._send
             if len(messages) == 1 and not has_entry(messages[0]):
                 pushes: list[Command] = [("LPUSH", *self._encode(messages[0], tag))]
+                size_bytes = len(messages[0].body)
             else:
                 if any(map(has_entry, messages)):
                     send = self._send_with_lanes
@@ -101,8 +102,10 @@ class RedisPublisher:
                     timeout_s += len(messages) / _SLOWEST_IN_LANES_PER_S
                 else:
                     pushes = self._pushes(messages, tag)
-                timeout_s += sum(len(message.body) for message in messages) / _SLOWEST_BYTES_PER_S
-                self._marker_s = max(self._marker_s, int(timeout_s) + _MARKER_EXTRA_S)
+                size_bytes = sum(len(message.body) for message in messages)
+            timeout_s += size_bytes / _SLOWEST_BYTES_PER_S
+            if timeout_s > self._marker_s - _MARKER_EXTRA_S + 1:
+                self._marker_s = int(timeout_s) + _MARKER_EXTRA_S
             deadline = time.monotonic() + timeout_s
             try:
                 send(pushes, number, _FIRST_SHARE * timeout_s)

@@ -398,6 +398,20 @@ def test_a_queue_that_a_full_server_did_not_note_is_noted_later(server, app, bro
     assert [each.queue for each in broker.admin.depth()] == ["celery"]
 
 
+@pytest.mark.proof
+def test_the_timeout_of_a_single_send_grows_with_its_size(server):
+    bound_s = 0.3
+    with Celeriac("errors", broker=server.url(socket_timeout=bound_s), set_as_current=False) as app:
+        app.send_task("before")
+        server.freeze()
+        thawing = threading.Timer(2.5, server.thaw)
+        thawing.start()
+        app.send_task("work", ["x" * 80_000_000])
+        thawing.join()
+    with server.client() as client:
+        assert client.llen("celery") == 2
+
+
 def test_a_task_that_may_have_been_sent_is_not_sent_again_by_itself(server):
     bound_s = 0.5 * SCALE
     with Celeriac("errors", broker=server.url(socket_timeout=bound_s), set_as_current=False) as app:
