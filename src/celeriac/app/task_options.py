@@ -49,6 +49,7 @@ def task_options_signature(
     serializer: str | None = None,
     compression: str | None = None,
     pool: str | None = None,
+    preload: Callable[[], object] | None = None,
     rate_limit: str | float | None = None,
     rate_scope: Literal["worker", "global"] = "worker",
     max_concurrency: int | None = None,
