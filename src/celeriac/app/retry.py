@@ -8,7 +8,7 @@ from typing import Any, NoReturn
 from msgspec.structs import replace
 
 from celeriac.client.hidden import shown_reprs, with_hidden
-from celeriac.client.lanes import with_retry_lane
+from celeriac.client.lanes import with_retry_lane, without_secret
 from celeriac.client.protocols import TaskLike
 from celeriac.client.signals import before_publish, has_publish_receivers
 from celeriac.core.prepare import prepare_retry
@@ -60,7 +60,8 @@ def collect_retry(
         if has_publish_receivers() and not request.is_eager:
             call, on_published = before_publish(task.app, call, fields.protocol, options.get("retry_policy"))
             on_published()  # now, while the run is current; the message is committed with its outcome
-        call = with_retry_lane(task.policy, call, fields.lane)
+        policy = without_secret(task.policy) if request.is_eager else task.policy
+        call = with_retry_lane(policy, call, fields.lane)
     except (TypeError, ValueError, EncodeError, LookupError) as exc:
         raise Reject(exc, requeue=False) from cause
     run.retry_calls.append(call)

@@ -9,13 +9,14 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from celeriac.client.key_secret import key_secret
 from celeriac.client.protocols import AppLike
 from celeriac.core.lanes import FAIR, LANE_HEADER, ORDER, keyed_lane, lane_of, limit_lane
 from celeriac.core.limits import LIMIT_KEYS_HEADER, joint_digest, limit_keys
 from celeriac.core.options import check_lane_options, require_lanes
 from celeriac.model.call import Call
+from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.policy import TaskPolicy
-from celeriac.settings.serializers import key_secret
 
 _CLOCK_SKEW = timedelta(seconds=1)
 """A retry that is due this long after it expires is not run by a worker whose clock is a little behind."""
@@ -36,13 +37,16 @@ def with_lane(app: AppLike, policy: TaskPolicy, call: Call, options: Mapping[str
         BrokerMisconfigured: The call is ordered, and the broker cannot keep an order.
     """
     check_lane_options(policy, options)
+    if not is_sent:
+        policy = without_secret(policy)
     option = next((name for name in ("order_key", "fair_key") if options.get(name) is not None), None)
     call = _with_limit_lane(policy, call)
     if option is None and policy.lane is None:
         return call
     try:
         own = "" if policy.lane is None else lane_of(policy, call.args, call.kwargs)
-        lane = own if option is None else _lane_of_key(policy, option, options[option], key_secret(app.conf))
+        secret = key_secret(app.conf) if is_sent and option is not None else b""
+        lane = own if option is None else _lane_of_key(policy, option, options[option], secret)
     except TypeError as exc:
         raise TypeError(f"task {call.task}: {exc}") from None
     if policy.is_durable and lane.startswith(ORDER):
@@ -59,12 +63,20 @@ def with_retry_lane(policy: TaskPolicy, call: Call, lane: str) -> Call:
     call = _with_limit_lane(policy, call)
     if not lane.startswith(ORDER):
         if policy.lane is not None:
-            lane = lane_of(policy, call.args, call.kwargs)
+            with suppress(BrokerUnavailable):  # without the secret, it stays in its lane
+                lane = lane_of(policy, call.args, call.kwargs)
         elif not lane.startswith(FAIR):
             lane = call.lane or lane
     elif call.eta is not None and call.expires is not None and call.eta - call.expires > _CLOCK_SKEW:
         call = replace(call, eta=call.expires + _CLOCK_SKEW)  # it will not run, and must not hold up its lane
     return _in_lane(call, lane) if lane else call
+
+
+def without_secret(policy: TaskPolicy) -> TaskPolicy:
+    """Return the policy for a call that is not sent, and so must not need the store that has the secret of digests."""
+    lane = None if policy.lane is None else replace(policy.lane, read_secret=bytes)
+    limits = None if policy.limits is None else replace(policy.limits, read_secret=bytes)
+    return replace(policy, lane=lane, limits=limits)
 
 
 def _lane_of_key(policy: TaskPolicy, option: str, key: object, secret: bytes) -> str:

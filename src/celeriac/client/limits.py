@@ -9,12 +9,13 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
+from celeriac.client.key_secret import has_key_secret, secret_reader
 from celeriac.core.durations import seconds_of
 from celeriac.core.limits import Limit, check_concurrency, key_arguments, rate_interval_s, rate_text, with_task_rate
 from celeriac.model.hidden import HiddenArguments
 from celeriac.model.policy import Debounce, KeyArgument, LaneRule, SharedLimit, TaskLimits, Uniqueness
 from celeriac.settings import Settings
-from celeriac.settings.serializers import hidden_by_settings, key_secret
+from celeriac.settings.serializers import hidden_by_settings
 
 T = TypeVar("T")
 
@@ -51,10 +52,9 @@ def make_limits(
     if conf is None or not limits.key_groups:
         return limits
     hidden = hidden_by_settings(conf, function, option("serializer"))
-    secret = key_secret(conf)
-    hides_all = bool(secret or conf["encryption_keys"])  # with keys, any call may be encrypted
+    hides_all = has_key_secret(conf)
     shared = [replace(limit, hides_key=hides_all or _is_hidden(limit.by, hidden)) for limit in limits.shared]
-    return replace(limits, shared=tuple(shared), secret=secret)
+    return replace(limits, shared=tuple(shared), read_secret=secret_reader(conf))
 
 
 def _task_rate(option: Callable[[str], Any], conf: Settings | None) -> object:
@@ -107,9 +107,9 @@ def make_lane_rule(
         raise ValueError(f"{given[0]} cannot be combined with {given[1]}, because a call waits in only one lane")
     if not any(keys.values()):
         return None
-    secret = b"" if conf is None else key_secret(conf)
+    read_secret = bytes if conf is None else secret_reader(conf)
     if keys["fair_by"]:
-        return LaneRule(keys["fair_by"], is_ordered=False, secret=secret)
+        return LaneRule(keys["fair_by"], is_ordered=False, read_secret=read_secret)
     if option("acks_late") is False:
         raise ValueError("ordered_by cannot be combined with acks_late=False: the next call would start during the run")
     for name in ("priority", "debounce"):
@@ -117,7 +117,7 @@ def make_lane_rule(
             raise ValueError(
                 f"ordered_by cannot be combined with {name}: calls run in the order in which they are sent"
             )
-    return LaneRule(keys["ordered_by"], is_ordered=True, secret=secret)
+    return LaneRule(keys["ordered_by"], is_ordered=True, read_secret=read_secret)
 
 
 def make_uniqueness(option: Callable[[str], Any], function: Callable[..., Any]) -> Uniqueness | None:

@@ -16,6 +16,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
+from celeriac.client.key_secret import key_secret
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.core.keys import argument_key, digest_of
 from celeriac.model.errors import BackendError, BackendUnavailable, ImproperlyConfigured, OperationalError
@@ -27,7 +28,6 @@ from celeriac.model.ports import AtomicKvStore, BrokerAdmin
 from celeriac.model.shield import shield
 from celeriac.model.states import PENDING, RETRY
 from celeriac.runtime.backoff import Backoff
-from celeriac.settings.serializers import key_secret
 
 log = logging.getLogger("celeriac.client")
 

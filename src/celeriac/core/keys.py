@@ -1,7 +1,7 @@
 """How keys are compared and stored: those of `fair_by`, `ordered_by`, `limit_by`, `unique_by` and `debounce_by`.
 
 `key_of` decides for all of them. A store holds only digests, because a value may be long or secret. The `secret` that
-these functions take is that of `settings.serializers.key_secret`, which may be empty.
+these functions take is that of `client.key_secret`, which may be empty.
 """
 
 from __future__ import annotations

@@ -43,7 +43,9 @@ def lane_of(policy: TaskPolicy, args: Sequence[Any], kwargs: Mapping[str, Any]) 
 def rule_lane(rule: LaneRule, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
     """Return the lane of a call under `fair_by` or `ordered_by`. Raises as `keyed_lane` does."""
     values = argument_values(rule.by, args, kwargs)
-    return keyed_lane(ORDER if rule.is_ordered else FAIR, dict(zip(rule.names, values, strict=True)), rule.secret)
+    return keyed_lane(
+        ORDER if rule.is_ordered else FAIR, dict(zip(rule.names, values, strict=True)), rule.read_secret()
+    )
 
 
 def keyed_lane(kind: str, key: Mapping[str, Any], secret: bytes) -> str:

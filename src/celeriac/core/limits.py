@@ -127,7 +127,7 @@ def limit_keys(limits: TaskLimits, args: Sequence[Any], kwargs: Mapping[str, Any
     keys: dict[str, Key] = {}
     for group in limits.key_groups:
         values = argument_values(group, args, kwargs)
-        keys[key_label(group)] = key_of(values[0] if len(values) == 1 else values, limits.secret)
+        keys[key_label(group)] = key_of(values[0] if len(values) == 1 else values, limits.read_secret())
     return keys
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, Literal
 
 from msgspec import Struct
@@ -62,8 +63,8 @@ class TaskLimits(Struct, frozen=True):
     """The limits from each of which a start needs a permit."""
     is_global: bool = False
     """Whether the task's `rate_limit` is in `shared` instead of `interval_s`."""
-    secret: bytes = b""
-    """What the digests of keys are keyed with."""
+    read_secret: Callable[[], bytes] = bytes
+    """Returns what the digests of keys are keyed with."""
 
     @property
     def key_groups(self) -> tuple[tuple[KeyArgument, ...], ...]:
@@ -82,8 +83,8 @@ class LaneRule(Struct, frozen=True):
 
     by: tuple[KeyArgument, ...]
     is_ordered: bool
-    secret: bytes = b""
-    """What the digests in the names of lanes are keyed with."""
+    read_secret: Callable[[], bytes] = bytes
+    """Returns what the digests in the names of lanes are keyed with."""
 
     @property
     def names(self) -> tuple[str, ...]:

@@ -14,13 +14,13 @@ from typing import Any, Literal
 
 import msgspec
 
+from celeriac.client.key_secret import key_secret
 from celeriac.client.protocols import TaskLike
 from celeriac.model.errors import BackendError
 from celeriac.model.ids import new_id
 from celeriac.model.ports import AtomicKvStore
 from celeriac.model.ticks import TICK_HEADER, TickMark
 from celeriac.operations.exposure import new_marked_id
-from celeriac.settings.serializers import key_secret
 
 log = logging.getLogger("celeriac.client")
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from functools import partial
 
+from celeriac.client.key_secret import has_key_secret, key_secret
 from celeriac.core.lanes import FAIR, LIMIT, ORDER, is_lane_of, keyed_lane, lane_within, limit_lane
 from celeriac.core.limits import joint_digest, limit_keys
 from celeriac.core.search import Search
@@ -15,7 +16,6 @@ from celeriac.model.policy import TaskPolicy
 from celeriac.model.ports import Lanes
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import head_of
-from celeriac.settings.serializers import key_secret
 
 UNREADABLE = (
     "not selected, although they may match: their arguments are too long, hidden or encrypted, or the app does not "
@@ -102,7 +102,7 @@ def _lanes_of_key(connections: Connections, key: Mapping[str, str], text: str) -
     secret = key_secret(conf)
     fair = keyed_lane(FAIR, key, secret)
     hidden = HiddenArguments.of(conf["task_hidden_arguments"] or ())
-    is_secret = secret or conf["encryption_keys"] or (hidden is not None and any(map(hidden.has_name, key)))
+    is_secret = has_key_secret(conf) or (hidden is not None and any(map(hidden.has_name, key)))
     return LaneSelection(connections, [fair, keyed_lane(ORDER, key, secret)], key, label=fair if is_secret else text)
 
 

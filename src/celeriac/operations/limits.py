@@ -10,6 +10,7 @@ from typing import Final, Literal, NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
+from celeriac.client.key_secret import key_secret
 from celeriac.control.limit_table import LimitTable, Override, StoredBucket, shown_key
 from celeriac.core.buckets import is_used_up, starts_in_last_minute
 from celeriac.core.keys import Key, key_of
@@ -17,7 +18,6 @@ from celeriac.core.limits import NO_KEY, check_rate, rate_text
 from celeriac.model.errors import InvalidArgument, NotFound
 from celeriac.model.policy import SharedLimit, key_label
 from celeriac.operations.connections import Connections
-from celeriac.settings.serializers import key_secret
 
 UNLIMITED: Final = "unlimited"
 _KEYS_MAX = 200

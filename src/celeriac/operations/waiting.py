@@ -171,11 +171,8 @@ class _WaitingAction(BulkAction):
         else:
             go_on = self._scan_on(scan)
         if at.passes > 1:
-            del (
-                scan.warnings[_PICKLED],
-                scan.warnings[_ORDERED],
-                scan.warnings[UNREADABLE],
-            )  # they were counted in the first
+            for counted_before in (_PICKLED, _ORDERED, UNREADABLE):
+                del scan.warnings[counted_before]
         following = self._next_position(scan, go_on)
         if following is not None:
             return BulkReport(scan.count, cursor=encode_cursor(following), warnings=dict(scan.warnings))

@@ -72,7 +72,7 @@ _ROWS: tuple[Setting, ...] = (
     Setting("error_mail_per_hour", "positive", 5, "", _USED, "maximum number of failure mails per hour, for each task name and worker"),
     Setting("broker_durability", ("process", "power"), "process", "", _USED, "SQLite: whether an accepted task survives a process crash (process) or also a power failure (power)"),
     Setting("security_signed_headers", "flag", False, "", _USED, "reject signed messages with unsigned headers, and unsigned chord results, such as Celery's"),
-    Setting("encryption_digest_key", "any?", None, "", _USED, "secret for the digests of lane, limit and unique keys, so that nobody can confirm a guess of their values; it is never rotated"),
+    Setting("encryption_digest_key", "any?", None, "", _USED, "secret for the digests of lane, limit and unique keys, instead of the one that follows from encryption_keys; it is never rotated"),
     Setting("encryption_keys", "any?", None, "", _USED, "list of Fernet keys for the encrypted serializer; the first encrypts, and all decrypt"),
     Setting("state_backend", "any?", None, "", _USED, 'store for cluster-wide limits, unique tasks and schedules, and for revocations, queue pauses, remote control and events on brokers that lack them; None: result_backend if it is Redis, SQLite or a SQL database; "disabled": no store'),
     Setting("beat_lease_s", "secs", 5.0, "", _USED, "seconds for which a scheduler that dies can delay the others"),

@@ -15,7 +15,6 @@ from celeriac.wire.serialization.serializers import serializer_named
 
 RESULT_SERIALIZER_HOOKS: list[Callable[[Settings, str], str]] = []
 """Each may name a serializer that wraps the given one. The ``celery`` package does if ``Backend.encode`` is replaced."""
-_DIGEST_KEY_CHARS_MIN = 32
 
 
 def _make_key_ring(conf: Settings) -> EncryptedSerializer:
@@ -40,30 +39,6 @@ def key_ring_names(conf: Settings) -> frozenset[str]:
     if conf["result_require_encryption"]:
         names.add(ENCRYPTED_RESULTS_ONLY)
     return frozenset(names)
-
-
-def key_secret(conf: Settings) -> bytes:
-    """Return what the digests of keys are keyed with (`core/keys.py`), which is empty without `encryption_digest_key`.
-
-    Raises:
-        ImproperlyConfigured: The setting is invalid.
-    """
-    return conf.derived(_make_key_secret)
-
-
-def _make_key_secret(conf: Settings) -> bytes:
-    key = conf["encryption_digest_key"]
-    if not key:
-        return b""
-    if not isinstance(key, (str, bytes)) or len(key) < _DIGEST_KEY_CHARS_MIN:
-        raise ImproperlyConfigured(
-            f"setting encryption_digest_key: expected a secret of at least {_DIGEST_KEY_CHARS_MIN} characters, "
-            "such as a key for encryption_keys"
-        )
-    from hashlib import blake2b  # few programs encrypt
-
-    # Hashed, because it may also be a key that decrypts, which the policy of a task must not hold.
-    return blake2b(key.encode() if isinstance(key, str) else key, digest_size=32, person=b"celeriac digests").digest()
 
 
 def accepted_content(conf: Settings) -> frozenset[str]:

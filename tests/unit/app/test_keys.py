@@ -42,12 +42,33 @@ def test_a_key_has_a_text_and_objects_are_compared_by_their_fields():
 
 
 @pytest.mark.parametrize("options", [*OPTIONS, {"unique_for": 60}])
-def test_digests_are_keyed_and_outlast_a_rotation(options):
-    secret = "s" * 32
-    before = stored_name(options, 7, encryption_keys=[OLD], encryption_digest_key=secret)
-    assert before not in {stored_name(options, 7), stored_name(options, 7, encryption_digest_key="t" * 32)}
-    for keys in ([OLD, NEW], [NEW, OLD], [NEW], None):
-        assert stored_name(options, 7, encryption_keys=keys, encryption_digest_key=secret) == before
-        assert stored_name(options, 7, encryption_keys=keys) == stored_name(options, 7)
+def test_digests_are_keyed_and_outlast_a_rotation(options, tmp_path):
+    broker = f"sqlite:///{tmp_path}/queue.db"
+    before = stored_name(options, 7, broker=broker, encryption_keys=[OLD])
+    assert before not in {stored_name(options, 7), stored_name(options, 7, broker="memory://", encryption_keys=[NEW])}
+    for keys in ([OLD, NEW], [NEW, OLD], [NEW]):
+        assert stored_name(options, 7, broker=broker, encryption_keys=keys) == before
+
+
+@pytest.mark.parametrize("options", OPTIONS)
+def test_a_digest_key_replaces_the_stored_secret(options):
+    keyed = stored_name(options, 7, encryption_digest_key="s" * 32)
+    assert keyed not in {stored_name(options, 7), stored_name(options, 7, encryption_digest_key="t" * 32)}
+    assert stored_name(options, 7, encryption_keys=[NEW], encryption_digest_key="s" * 32) == keyed
     with pytest.raises(ImproperlyConfigured, match="encryption_digest_key"):
         stored_name(options, 7, encryption_digest_key="short")
+
+
+@pytest.mark.parametrize("options", OPTIONS)
+def test_a_call_that_is_not_sent_needs_no_store_for_the_secret(options, tmp_path):
+    settings = {"broker": f"sqlite:///{tmp_path}/queue.db", "encryption_keys": [OLD], "task_always_eager": True}
+    with Celeriac(uuid(), set_as_current=False, **settings) as app:
+
+        @app.task(bind=True, **options)
+        def export(self, tenant):
+            if not self.request.retries:
+                raise self.retry(countdown=0)
+            return tenant
+
+        assert export.apply(("acme",)).get() == "acme"
+    assert not list(tmp_path.iterdir())

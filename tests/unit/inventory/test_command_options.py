@@ -107,6 +107,7 @@ EFFECTS: dict[str, dict[str, Effect]] = {
         "--max-tasks-per-child": Effect("77", "tasks_per_child_max=77"),
         "--optimization": Effect("fair", NOT_NEEDED.text),
         "--pool": Effect("threads", "name='threads'"),
+        "--pool-start-method": Effect("spawn", "start='exec'"),
         "--prefetch-multiplier": Effect("77", "prefetch_multiplier=77"),
         "--queues": Effect("other", "queues=('other',)"),
         "--schedule-filename": Effect("own-state", "own-state", "--beat"),
@@ -167,9 +168,6 @@ TESTED_BY: dict[str, dict[str, str]] = {
     "celery.worker": {"--purge": f"{_CLI}test_a_worker_with_the_purge_option_purges_before_it_starts"},
 }
 """The options whose effect needs running workers or a terminal, and the test that shows it."""
-
-REFUSED = {("celery.worker", "--pool-start-method")}
-"""The options that end the command with "No such option"."""
 
 
 def show_and_exit(*seen: object) -> NoReturn:
@@ -252,7 +250,7 @@ def test_every_option_is_accepted_and_has_a_proof_of_its_effect():
         is_tested = any(re.search(pattern, source_of_test(test)) for test in tests)
         if not is_tested and EFFECTS.get(path, {}).keys().isdisjoint(spellings):
             unproven.add((path, name))
-    assert unproven == REFUSED
+    assert not unproven
 
 
 @pytest.mark.parametrize("path", EFFECTS)

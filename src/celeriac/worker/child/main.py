@@ -130,9 +130,8 @@ def run_child(
         for signum in (*_ENDING_SIGNALS, SOFT_SIGNAL):
             set_handler(signum, ignore_signal)
         _serve_slots(sockets, slot_ref, tasks, env, limits=limits, policy=policy)
-    if (
-        env.has_blocked_thread
-    ):  # its executor would wait for it; after this code, the supervisor kills the process group
+    if env.has_blocked_thread:
+        # Its executor would wait for it. After this exit code, the supervisor kills the process group.
         raise SystemExit(EXIT_SOFTWARE)
     end_helper_processes()  # the node kills a child that takes too long, with its process group
 

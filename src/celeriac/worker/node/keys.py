@@ -7,6 +7,8 @@ import logging
 from collections.abc import Collection
 from contextlib import suppress
 
+from msgspec.structs import replace
+
 from celeriac.control.limit_table import keys_of_message
 from celeriac.core.engine.limiter import LimitState
 from celeriac.core.lanes import LANE_HEADER, ORDER, is_lane_of, rule_lane
@@ -70,7 +72,7 @@ class MessageKeys:
                 return lane
         text = f"ordered_by cannot read its key, so all such messages share one lane; send it with {example}"
         self._warn(message, "order_key_unknown", text)
-        return rule_lane(rule, (), dict.fromkeys(rule.names))
+        return rule_lane(replace(rule, read_secret=bytes), (), dict.fromkeys(rule.names))
 
     def _warn(self, message: Message, action: str, text: str) -> None:
         if (message.task, action) not in self._warned:

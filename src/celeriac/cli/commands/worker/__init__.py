@@ -108,6 +108,9 @@ _SECONDS = cli_params.OrEmpty(click.FloatRange(min=0))
 @click.option(
     "--soft-time-limit", type=_SECONDS, metavar="SECONDS", help="Raise SoftTimeLimitExceeded in tasks that run longer."
 )
+@click.option(
+    "--pool-start-method", type=click.Choice(["fork", "spawn"]), help="Fork processes, or start new interpreters."
+)
 @click.option("--max-tasks-per-child", type=_COUNT, metavar="N", help="Replace a process after this many tasks.")
 @click.option(
     "--max-memory-per-child", type=_COUNT, metavar="KIB", help="Replace a process that uses more memory than this."
@@ -305,6 +308,7 @@ def _make_worker(invocation: Invocation, app: Celeriac, params: dict[str, Any]) 
             "hostname": hostname,
             "loglevel": params["loglevel"],
             "logfile": params["logfile"],
+            "pool_start_method": params["pool_start_method"],
             # As in Celery, 0 defers to the setting, in which 0 means no limit.
             "prefetch_multiplier": params["prefetch_multiplier"] or None,
             **{name: params[name] for name in _FORWARDED_OPTIONS},
