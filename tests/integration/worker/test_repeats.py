@@ -390,8 +390,8 @@ def test_an_at_most_once_task_does_not_start_before_rabbitmq_has_its_acknowledge
     request: pytest.FixtureRequest, tmp_path: Path, rabbit_server: Any
 ):
     with open_site(request, tmp_path, "classic") as site:
-        result = site.send("hold_once")
         with worker_without_acks(site, rabbit_server.port) as relay:
+            result = site.send("hold_once")
             eventually(lambda: BASIC_QOS in relay.swallowed or site.runs(result.id), WAIT_S)
         site.start()
         result_of(result)

@@ -22,7 +22,7 @@ from support.interrupts import (
 
 @pytest.fixture
 def app(tmp_path: Path):
-    address = f"sqlite:///{tmp_path / 'broken.db'}?connect_timeout_s=0.5"
+    address = f"sqlite:///{tmp_path / 'broken.db'}"
     with_app = Celeriac("broken", broker=address, backend=address)
     with_app.task(name="noop")(lambda: None)
     yield with_app

@@ -18,6 +18,9 @@ from celeriac.core.limits import NO_KEY, LimitKeys, joint_digest
 from celeriac.model.message import Message
 from celeriac.model.policy import LaneRule, SharedLimit, TaskLimits, key_label
 
+_HEAD_START_S = 2.0
+"""A new key asks for permits before the keys that were served this recently. More would let new keys starve old ones."""
+
 
 class Deferral(NamedTuple):
     """A message that this node has returned to the broker until its turn."""
@@ -114,7 +117,7 @@ class Limiter:
         self.limits = TaskLimits()
         self.buckets: tuple[Bucket, ...] = ()
         """One for each of `limits.shared`. `LimitState.set_limits` sets both."""
-        self.served_at = t
+        self.served_at = t - _HEAD_START_S
         """When it last got a permit. Of the limiters that share a bucket, the one that has waited longest asks first."""
         self.started_at = -inf
         """When the last job started."""

@@ -168,18 +168,23 @@ local function with_place(raw, place)
   return string.sub(raw, 1, select(2, place_of(raw))) .. string.format(', "celeriac_place": %.0f}', place)
 end
 
+local is_collected = {} -- by queue, whether this script has found no message with the priority "high" in its list
+
 -- Publish a message with the priority "high" and no lane. It goes to the front of `list`, where Celery's workers see it,
 -- and its place there keeps released messages behind it. `raw` must have its position.
 local function push_high(own, list, queue, raw)
-  call_or_repair('SET', own .. 'high:' .. queue, '')
+  call_or_repair('SET', own .. 'high:' .. queue, list)
+  is_collected[queue] = nil
   if is_bad_key(redis.pcall('RPUSH', list, with_place(raw, BY_AGE)), list) then
     send_to_lane(own, queue, raw, server_time())
   end
 end
 
 -- Move such messages from the list to their lane, which sorts them. Return false if there were too many for one script.
-local function collect_high(own, list, queue, now)
-  if redis.call('EXISTS', own .. 'high:' .. queue) == 0 then
+local function collect_high(own, queue)
+  local list = not is_collected[queue] and call_or_repair('GET', own .. 'high:' .. queue)
+  if not list then
+    is_collected[queue] = true
     return true
   end
   for _ = 1, 2000 do
@@ -189,7 +194,7 @@ local function collect_high(own, list, queue, now)
       redis.call('DEL', own .. 'high:' .. queue)
       return true
     end
-    send_to_lane(own, queue, raw, now)
+    send_to_lane(own, queue, raw, server_time())
     redis.call('LREM', list, -1, raw) -- by value; see the note on truncated append-only files in step_claim.lua
   end
   return false
@@ -205,6 +210,7 @@ local function to_front(own, list, queue, raw)
     to_lane(own, queue, raw, entry)
     return true
   end
+  collect_high(own, queue) -- it would hide them
   if not first_place then
     local clock = redis.call('TIME')
     first_place = -(clock[1] * 1000000 + clock[2])
@@ -245,7 +251,6 @@ local function promote(prefix, own, sep, steps, queue, now, limit)
   elseif tonumber(first_at) > now then
     return 0, tonumber(first_at), first
   end
-  collect_high(own, list_key(prefix, sep, queue, steps[1]), queue, now) -- before others go to the front
   local at_most = string.format('%.6f', now)
   local members = redis.call('ZRANGEBYSCORE', due, '-inf', at_most, 'LIMIT', 0, limit)
   local moved = {}

@@ -12,7 +12,7 @@
 --                                 for the list and the ordered lanes. A place is a number that grows, or negative:
 --                                 below BY_AGE_END for an ordered lane, and above it for a turn that was given back.
 --   lanes-paused:<queue>  hash    paused lane -> its label. Such a lane has no turn.
---   high:<queue>          string  exists if the front of the queue's first list may have messages with the step +
+--   high:<queue>          string  the key of the queue's first list, if its front may have messages with the step +
 --   queues-with-lanes     set     the queues that may have lanes, for the janitor
 --   lanes-sequence        string  the last number issued as a position or turn: about the time in microseconds
 --   lanes-cursor:<queue>  string  where the next check of the queue's lanes starts

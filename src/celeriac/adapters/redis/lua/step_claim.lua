@@ -190,7 +190,7 @@ local function inspect_queues()
     local is_unsorted = false
     local may_have_own = may_have_lanes and redis.call('EXISTS', OWN .. 'lanes:' .. queue, OWN .. 'high:' .. queue) > 0
     if may_have_own and not is_paused then
-      is_unsorted = not collect_high(OWN, list_key(PREFIX, SEP, queue, STEPS[1]), queue, now)
+      is_unsorted = not collect_high(OWN, queue)
     end
     if is_unsorted then -- its oldest urgent messages are still in the list, and the next step goes on
       due[#due + 1] = position
