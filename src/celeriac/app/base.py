@@ -818,6 +818,8 @@ class Celeriac(MissingAttributeHints):
         doubt = doubt_default_store(self.conf, self._resolved_source, is_fallback=self.is_fallback)
         if doubt is None and self._is_broker_none and uses_default_store(self.conf):
             return Doubt("the app was created with broker=None, perhaps from a missing environment variable")
+        if doubt is None and "://" in str(self.main) and uses_default_store(self.conf):
+            return Doubt("the app's first argument is its name; pass the URL as broker=")
         return doubt
 
     def _check_default_store(self) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from celeriac.client.protocols import AppLike
-from celeriac.core.options import nearest
+from celeriac.core.options import CALL_OPTIONS, advice_on_name, nearest
 from celeriac.schedules import crontab
 from celeriac.settings.default_store import Doubt
 
@@ -43,12 +43,25 @@ def review_app(app: _ReviewedApp, tasks: Mapping[str, Any]) -> Iterator[Remark]:
         if name not in tasks and (meant := _similar_task(name, unrouted)):
             text = f"task_routes has a route for {name!r}, which is not a task of this app; did you mean {meant!r}?"
             yield Remark(text, setting="task_routes")
+    yield from (Remark(text, setting="task_routes") for text in _review_route_options(app.conf["task_routes"]))
     for name, entry in (app.conf["beat_schedule"] or {}).items():
         schedule = entry.get("schedule") if isinstance(entry, Mapping) else None
         if isinstance(schedule, crontab) and _lacks_minute(schedule):
             fix = 'for one run, give the crontab minute=0, and for all, minute="0-59"'
             text = f"the periodic task {name!r} runs every minute of its hour; {fix}"
             yield Remark(text, setting="beat_schedule")
+
+
+def _review_route_options(routes: Any) -> Iterator[str]:
+    """Yield a text for each misspelled or misplaced option in the mappings of `task_routes`."""
+    for table in routes if isinstance(routes, (list, tuple)) else [routes]:
+        for pattern, route in table.items() if isinstance(table, Mapping) else ():
+            for name in route if isinstance(route, Mapping) else ():
+                if name in CALL_OPTIONS:
+                    continue
+                meant = nearest(name, CALL_OPTIONS)
+                if advice := advice_on_name(name, CALL_OPTIONS) or (meant and f"did you mean {meant!r}?"):
+                    yield f"task_routes: in the route for {pattern!r}, {name!r} has no effect: {advice}"
 
 
 def _lacks_minute(schedule: crontab) -> bool:

@@ -83,6 +83,8 @@ def find_in_environment(environment: Mapping[str, str], given: Mapping[str, obje
         name = _without_prefix(variable)
         if variable in ENVIRONMENT.get(name, ()) or not environment[variable]:
             continue
+        if variable.endswith("_PORT"):  # Kubernetes sets it for each service, such as celery-worker
+            continue
         # Deployments have many variables for their own scripts, most of them about workers.
         meant = _in_group(name, by_words=not name.startswith(("worker_", "beat_")))
         if not meant or (meant[0] == _BROKER and _BROKER not in given):

@@ -184,4 +184,6 @@ def check_name(name: str) -> None:
     meant = nearest(name, OLD_NAMES if name.isupper() else SETTINGS)
     if meant is not None:
         hint = "(If this is a custom setting, choose a less similar name.)"
+        if name.startswith("CELERY_") and (plain := name.removeprefix("CELERY_").lower()) in SETTINGS:
+            meant, hint = plain, "This spelling needs config_from_object(..., namespace='CELERY')."
         refuse_or_warn(ImproperlyConfigured(f"unknown setting {name}: did you mean {meant}? {hint}"), "it is kept")

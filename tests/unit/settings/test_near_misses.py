@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from celeriac import Celeriac
-from celeriac.exceptions import NoEffectWarning
+from celeriac.exceptions import ImproperlyConfigured, NoEffectWarning
 from support.inventory import warnings_of
 
 
@@ -106,6 +106,11 @@ def test_a_variable_that_supplies_a_setting_causes_no_warning(monkeypatch):
     assert said_by(lambda: make(concurrency=2, worker_concurrency=2, task_time_limit=5)) == []
 
 
+def test_a_prefixed_setting_without_a_namespace_names_the_namespace():
+    with pytest.raises(ImproperlyConfigured, match=r"mean task_time_limit\? .*namespace='CELERY'"):
+        len(make(config_source={"CELERY_TASK_TIME_LIMIT": 5}).conf)
+
+
 def test_a_setting_outside_the_namespace_is_reported():
     source = SimpleNamespace(CELERYBEAT_SCHEDULE={}, CELERYD_CONCURRENCY=2, CELERY_WORKER_CONCURRENCY=2, DEBUG=True)
     (said,) = said_by(lambda: make(config_source=source, namespace="CELERY"))
@@ -121,6 +126,7 @@ def test_a_setting_outside_the_namespace_is_reported():
         ("CELERY_WORKER_CONCURRENCY", ""),
         ("CELERY_QUEUES", ""),
         ("CELERY_BROKER_PORT", ""),  # Kubernetes sets it for a service named celery-broker
+        ("CELERY_WORKER_PORT", ""),
     ],
 )
 def test_a_variable_that_nothing_reads_is_reported(variable, advice, monkeypatch):
