@@ -80,6 +80,8 @@ class Reason(Struct, frozen=True):
     """The failed step of a workflow that the task depends on, if there is one."""
     first_id: str | None = None
     """The other task that holds up the ordered lane of this one, if there is one."""
+    paused_lane: str | None = None
+    """The lane of this task as it was paused, such as ``tenant=acme``, if it is paused."""
 
     @property
     def sentence(self) -> str:
@@ -393,7 +395,8 @@ class Explainer:
         if later_id := self._superseded_by(message):
             return Reason("superseded", f"was superseded by the later call {later_id} (debounce), and will not run")
         if label := self._paused_as(depth.queue, message):
-            return Reason("paused", f"is waiting in queue {depth.queue!r}, where the lane {label} is paused")
+            text = f"is waiting in queue {depth.queue!r}, where the lane {label} is paused"
+            return Reason("paused", text, paused_lane=label)
         lane = self._lane_of(depth.queue, message)
         if lane is not None and message.ordered and lane.first is not None and lane.first.message.id != message.id:
             return self._describe_behind(depth, lane.first, lane.is_parked)

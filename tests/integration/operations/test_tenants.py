@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 from collections.abc import Iterator
 from contextlib import closing
 
@@ -111,6 +112,15 @@ def test_every_action_selects_the_lanes_of_one_key(app, broker, interface):
     broker.settle([Settlement(each.receipt, Bury("", failed=True, error=ErrorSummary("A", ""))) for each in held])
     act(app, interface, "retry", "tenant=globex")
     assert claimed(broker) == others
+
+
+def test_why_suggests_the_command_that_resumes_a_paused_lane(app, broker, capsys):
+    app.operations.queues.pause("celery", lane='tenant="a b"')
+    waiting = app.tasks["export"].delay([], "a b")
+    assert main(["why", waiting.id], app=app) == 0
+    words = shlex.split(capsys.readouterr().err)
+    assert main(words[words.index("queues") :], app=app) == 0
+    assert claimed(broker) == {waiting.id}
 
 
 def test_a_search_asks_the_lane_and_counts_the_calls_that_it_cannot_read(app, broker, capsys):
