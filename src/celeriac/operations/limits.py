@@ -113,6 +113,7 @@ class LimitOperations:
             InvalidArgument: A value is invalid, or neither is given.
         """
         limit = self._declared(name).limit
+        _refuse_named_key(limit, key)
         found = self._key(limit, key)
         if rate is None and max_concurrency is None:
             raise InvalidArgument("rate", "give a rate, a max_concurrency or both")
@@ -221,6 +222,15 @@ class LimitOperations:
             starts_last_minute=starts_in_last_minute(bucket.record, now),
             is_used_up=is_used_up(limit, bucket.record, now),
         )
+
+
+def _refuse_named_key(limit: SharedLimit, key: object) -> None:
+    """Refuse a key in the form of ``--lane`` or `order_key`, which would change the limit of a key that no call has."""
+    if len(limit.by) != 1:
+        return
+    name = limit.by[0].name
+    if (isinstance(key, str) and key.startswith(f"{name}=")) or (isinstance(key, dict) and key.keys() == {name}):
+        raise InvalidArgument("key", f"give only the value, without the name of the parameter {name!r}")
 
 
 def _checked_rate(rate: object) -> str | None:

@@ -123,6 +123,12 @@ def test_why_suggests_the_command_that_resumes_a_paused_lane(app, broker, capsys
     assert claimed(broker) == {waiting.id}
 
 
+def test_the_key_of_a_limit_is_refused_in_the_form_of_a_lane(app):
+    for key in ("tenant=acme", {"tenant": "acme"}):
+        with pytest.raises(InvalidArgument, match="only the value"):
+            app.operations.limits.set("sync", max_concurrency=5, key=key)
+
+
 def test_a_search_asks_the_lane_and_counts_the_calls_that_it_cannot_read(app, broker, capsys):
     own = send(app, "acme")
     send(app, "globex")
