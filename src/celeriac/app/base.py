@@ -99,7 +99,8 @@ from celeriac.settings.adapters import (
     make_state_store,
     result_formats,
 )
-from celeriac.settings.default_store import Doubt, doubt_default_store, uses_default_store
+from celeriac.settings.default_store import Doubt, django_settings, doubt_default_store, uses_default_store
+from celeriac.settings.near_misses import find_unread
 from celeriac.settings.sources import read_source, resolve
 from celeriac.system.fork import after_fork_each
 from celeriac.wire.arguments import with_pydantic_validation
@@ -816,11 +817,27 @@ class Celeriac(MissingAttributeHints):
         """Return why this app probably uses the default SQLite file by mistake, or None."""
         len(self.conf)  # reads the configuration
         doubt = doubt_default_store(self.conf, self._resolved_source, is_fallback=self.is_fallback)
-        if doubt is None and self._is_broker_none and uses_default_store(self.conf):
+        if doubt is not None or not uses_default_store(self.conf):
+            return doubt
+        if self._is_broker_none:
             return Doubt("the app was created with broker=None, perhaps from a missing environment variable")
-        if doubt is None and "://" in str(self.main) and uses_default_store(self.conf):
+        if "://" in str(self.main):
             return Doubt("the app's first argument is its name; pass the URL as broker=")
-        return doubt
+        if "broker_url" in vars(self):
+            return Doubt("app.broker_url is not read; assign app.conf.broker_url")
+        return None
+
+    def doubt_django_settings(self) -> str | None:
+        """Return which of Django's settings this app does not read because it has no configuration source, or None."""
+        len(self.conf)  # reads the configuration
+        settings = django_settings()
+        if settings is None or self.is_fallback or self._resolved_source is not None:
+            return None
+        unread = list(find_unread(dir(settings), self.conf.without_defaults()))
+        if not unread:
+            return None
+        fix = "call app.config_from_object('django.conf:settings', namespace='CELERY')"
+        return f"Django's settings have {', '.join(unread)}, which the app does not read; {fix}"
 
     def _check_default_store(self) -> None:
         """Raise BrokerMisconfigured, or warn once, if tasks are about to go to a file that probably nobody reads."""

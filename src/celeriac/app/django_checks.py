@@ -1,4 +1,4 @@
-"""The Django system check that finds a project whose web process lacks its app. Importing this module registers it."""
+"""The Django system checks for an app that is missing or not configured. Importing this module registers them."""
 
 from __future__ import annotations
 
@@ -24,4 +24,13 @@ def check_broker(**_: Any) -> list[Any]:
     return [checks.Warning("Tasks would not reach the project's broker.", hint=text, id="celeriac.W001")]
 
 
+def check_settings(**_: Any) -> list[Any]:
+    """Return a message if the app does not read the project's settings."""
+    text = get_current_app().doubt_django_settings() if has_current_app() else None
+    if text is None:
+        return []
+    return [checks.Warning("Settings for tasks have no effect.", hint=text, id="celeriac.W002")]
+
+
 checks.register(check_broker)
+checks.register(check_settings)

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
+from celeriac.app.annotations import ALL_TASKS
 from celeriac.client.protocols import AppLike
 from celeriac.core.options import CALL_OPTIONS, advice_on_name, nearest
 from celeriac.schedules import crontab
+from celeriac.settings import Settings
 from celeriac.settings.default_store import Doubt
+from celeriac.wire.serialization.registry import SERIALIZERS, find_serializer
 
 _HOURS = 24
+_RETRY_OPTIONS = CALL_OPTIONS | {"args", "kwargs", "max_retries"}
 
 
 class Remark(NamedTuple):
@@ -23,6 +27,7 @@ class Remark(NamedTuple):
 
 class _ReviewedApp(AppLike, Protocol):
     def doubt_default_store(self) -> Doubt | None: ...
+    def doubt_django_settings(self) -> str | None: ...
 
 
 def review_app(app: _ReviewedApp, tasks: Mapping[str, Any]) -> Iterator[Remark]:
@@ -30,21 +35,36 @@ def review_app(app: _ReviewedApp, tasks: Mapping[str, Any]) -> Iterator[Remark]:
     doubt = app.doubt_default_store()
     if doubt is not None:
         yield Remark(f"the broker is the default file celeriac.db: {doubt.text}", setting="broker_url")
-    soft_s = app.conf.seconds("task_soft_time_limit")
-    hard_s = app.conf.seconds("task_time_limit")
+    if unread := app.doubt_django_settings():
+        yield Remark(unread)
+    yield from _review_settings(app.conf)
+    for name, task in tasks.items():
+        yield from (Remark(f"task {name}: {text}", task=name) for text in _review_task(app, task))
+    yield from _review_task_names("task_routes", app.router().exact_names(), tasks)
+    annotated = [name for table in _mappings_in(app.conf["task_annotations"]) for name in table if name != ALL_TASKS]
+    yield from _review_task_names("task_annotations", annotated, tasks)
+
+
+def _review_task_names(setting: str, names: Collection[str], tasks: Mapping[str, Any]) -> Iterator[Remark]:
+    unnamed = sorted(tasks.keys() - names)
+    for name in names:
+        if name not in tasks and (meant := _similar_task(str(name), unnamed)):
+            text = f"{setting} has an entry for {name!r}, which is not a task of this app; did you mean {meant!r}?"
+            yield Remark(text, setting=setting)
+
+
+def _review_settings(conf: Settings) -> Iterator[Remark]:
+    soft_s = conf.seconds("task_soft_time_limit")
+    hard_s = conf.seconds("task_time_limit")
     if soft_s and hard_s and soft_s > hard_s:
         text = f"task_soft_time_limit ({soft_s:g} s) is above task_time_limit ({hard_s:g} s); lower it"
         yield Remark(text, setting="task_soft_time_limit")
-    for name, task in tasks.items():
-        yield from (Remark(f"task {name}: {text}", task=name) for text in _review_task(app, task))
-    routed = app.router().exact_names()
-    unrouted = sorted(tasks.keys() - routed)
-    for name in routed:
-        if name not in tasks and (meant := _similar_task(name, unrouted)):
-            text = f"task_routes has a route for {name!r}, which is not a task of this app; did you mean {meant!r}?"
-            yield Remark(text, setting="task_routes")
-    yield from (Remark(text, setting="task_routes") for text in _review_route_options(app.conf["task_routes"]))
-    for name, entry in (app.conf["beat_schedule"] or {}).items():
+    for name in conf["accept_content"]:
+        if find_serializer(name) is None and (meant := nearest(name, SERIALIZERS)):
+            text = f"accept_content has {name!r}, which is not a serializer; did you mean {meant!r}?"
+            yield Remark(text, setting="accept_content")
+    yield from (Remark(text, setting="task_routes") for text in _review_route_options(conf["task_routes"]))
+    for name, entry in (conf["beat_schedule"] or {}).items():
         schedule = entry.get("schedule") if isinstance(entry, Mapping) else None
         if isinstance(schedule, crontab) and _lacks_minute(schedule):
             fix = 'for one run, give the crontab minute=0, and for all, minute="0-59"'
@@ -54,14 +74,24 @@ def review_app(app: _ReviewedApp, tasks: Mapping[str, Any]) -> Iterator[Remark]:
 
 def _review_route_options(routes: Any) -> Iterator[str]:
     """Yield a text for each misspelled or misplaced option in the mappings of `task_routes`."""
-    for table in routes if isinstance(routes, (list, tuple)) else [routes]:
-        for pattern, route in table.items() if isinstance(table, Mapping) else ():
-            for name in route if isinstance(route, Mapping) else ():
-                if name in CALL_OPTIONS:
-                    continue
-                meant = nearest(name, CALL_OPTIONS)
-                if advice := advice_on_name(name, CALL_OPTIONS) or (meant and f"did you mean {meant!r}?"):
-                    yield f"task_routes: in the route for {pattern!r}, {name!r} has no effect: {advice}"
+    for table in _mappings_in(routes):
+        for pattern, route in table.items():
+            for text in _review_call_options(route if isinstance(route, Mapping) else ()):
+                yield f"task_routes: in the route for {pattern!r}, {text}"
+
+
+def _mappings_in(setting: object) -> list[Mapping[Any, Any]]:
+    """Return the mappings in a setting that is one table or a list of tables. Others are functions or classes."""
+    tables = setting if isinstance(setting, (list, tuple)) else [setting]
+    return [table for table in tables if isinstance(table, Mapping)]
+
+
+def _review_call_options(names: Iterable[str], known: frozenset[str] = CALL_OPTIONS) -> Iterator[str]:
+    for name in names:
+        meant = None if name in known else nearest(name, known)
+        advice = f"did you mean {meant!r}?" if meant else advice_on_name(name, known)
+        if advice:
+            yield f"{name!r} has no effect: {advice}"
 
 
 def _lacks_minute(schedule: crontab) -> bool:
@@ -77,6 +107,7 @@ def _review_task(app: AppLike, task: Any) -> Iterator[str]:
         yield f"soft_time_limit ({soft_s:g} s) is above time_limit ({hard_s:g} s), so it is never raised; lower it"
     if task.retry_backoff and not task.autoretry_for and not task.durable and "retry_backoff" in vars(type(task)):
         yield "retry_backoff has no effect without autoretry_for; add that, or pass a countdown to retry()"
+    yield from (f"in retry_kwargs, {text}" for text in _review_call_options(task.retry_kwargs or (), _RETRY_OPTIONS))
 
 
 def _similar_task(name: str, tasks: Sequence[str]) -> str | None:

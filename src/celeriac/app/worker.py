@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from msgspec.structs import replace
 
 from celeriac.app.review import review_app
+from celeriac.client.key_secret import copy_secret_to_new_keys
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.node_names import full_node_name
 from celeriac.runtime.signals import celeryd_after_setup, celeryd_init, worker_init
@@ -148,6 +149,7 @@ class AppWorker(WorkController):
             warn_of_unconnected_agents()
         for remark in review_app(self.app, self.app.tasks):
             log.warning("%s", remark.text, extra={"action": "likely_mistake"})
+        copy_secret_to_new_keys(self.app)
         queues = self.app.queue_selection.apply(self.config.queues)
         if not queues:
             raise ImproperlyConfigured("app.queue_selection leaves the worker no queue to consume from")

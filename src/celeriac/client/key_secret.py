@@ -43,6 +43,14 @@ def has_key_secret(conf: Settings) -> bool:
     return bool(conf["encryption_digest_key"] or conf["encryption_keys"])
 
 
+def copy_secret_to_new_keys(app: AppLike) -> None:
+    """Store the secret for each key during a rotation, which might end before a call needs it. Workers do so at start."""
+    if len(app.conf["encryption_keys"] or ()) > 1:
+        with suppress(BrokerUnavailable):  # the next use or start does it
+            key_secret(app.conf)
+        app.state_store.close()  # the process is about to fork
+
+
 def _make_reader(conf: Settings) -> Callable[[], bytes]:
     given = conf["encryption_digest_key"]
     if given:

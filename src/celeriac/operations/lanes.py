@@ -40,6 +40,8 @@ class LaneSelection:
         self.label = label
         self._names = set(names)
         self._knows_all_names = True
+        self.uncovered: list[str] = []
+        """The tasks that have limits by the key, but whose calls wait in lanes by other parameters."""
         fair_lanes = [name for name in self._names if name.startswith(FAIR)]
         for task in connections.app.load_tasks().values():
             self._add_lanes_of_limits(task.policy, key, fair_lanes)
@@ -55,6 +57,8 @@ class LaneSelection:
         own = limit_lane(policy.name, joint_digest(limit_keys(policy.limits, (), known)))
         if parameters and parameters == key.keys():
             self._names.add(own)
+        if policy.lane is not None and key and key.keys() <= parameters and set(policy.lane.names) != key.keys():
+            self.uncovered.append(policy.name)
         for fair in fair_lanes:
             if policy.lane is not None and not is_lane_of(policy.lane, fair):
                 continue

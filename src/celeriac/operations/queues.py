@@ -474,12 +474,16 @@ class QueueOperations:
         """
         return RunNow(self._connections, queue, selection)
 
-    def pause(self, queue: str, *, lane: str | None = None) -> None:
+    def pause(self, queue: str, *, lane: str | None = None) -> Sequence[str]:
         """Stop deliveries from a queue to all workers, also to those that start later. Claimed tasks still run.
 
         Args:
             queue: The name of the queue.
             lane: Pause only the lanes of this key, as in `WaitingFilter`. They need not have a task yet.
+
+        Returns:
+            The names of the tasks that go on running although they have a limit by this key, because their `fair_by` or
+            `ordered_by` has other parameters.
 
         Raises:
             BrokerRejected: The broker cannot pause queues.
@@ -489,10 +493,11 @@ class QueueOperations:
         if lane is None:
             self._connections.admin().pause(queue, True)
             self._connections.depths.forget()
-            return
+            return []
         selection = select_lanes(self._connections, lane)
         lanes = self._lanes("paused")
         lanes.pause_lanes(queue, selection.names_in(lanes, queue), selection.label)
+        return selection.uncovered
 
     def resume(self, queue: str, *, lane: str | None = None) -> None:
         """Undo `pause`, and raise as that does. Resuming a queue leaves its paused lanes paused."""

@@ -41,10 +41,14 @@ def uses_default_store(conf: Settings) -> bool:
 
 def django_broker_setting() -> str | None:
     """Return the name of a Django setting that looks like a broker's URL, if Django is configured in this process."""
+    settings = django_settings()
+    return None if settings is None else next(_broker_names(settings, dir(settings)), None)
+
+
+def django_settings() -> object | None:
+    """Return Django's settings if this process has configured them."""
     settings: Any = getattr(sys.modules.get("django.conf"), "settings", None)
-    if settings is None or not settings.configured:
-        return None
-    return next(_broker_names(settings, dir(settings)), None)
+    return settings if settings is not None and settings.configured else None
 
 
 def doubt_default_store(conf: Settings, source: object, *, is_fallback: bool) -> Doubt | None:
@@ -74,6 +78,8 @@ def doubt_default_store(conf: Settings, source: object, *, is_fallback: bool) ->
             f"the setting {name} is not read; the name is broker_url, or CELERY_BROKER_URL with "
             "config_from_object(..., namespace='CELERY')"
         )
+    if "://" in str(given.get("url")):
+        return Doubt("the setting url is not read; the name is broker_url, or broker= as an argument of the app")
     for name in _broker_names(os.environ, os.environ):
         return Doubt(f"the environment variable {name} is not read; name it CELERY_BROKER_URL")
     if is_fallback:

@@ -14,10 +14,8 @@ from celeriac.core.guesses import meanings_of
 from celeriac.core.options import TASK_OPTIONS, nearest
 from celeriac.settings.defaults import ENVIRONMENT, OLD_NAMES, SETTINGS
 
-_GROUPS = (
-    "task_", "worker_", "beat_", "broker_", "result_", "workflow_", "error_mail_", "webhook_", "dead_letter_",
-    "security_", "encryption_",
-)  # fmt: skip
+_CELERY_GROUPS = ("task_", "worker_", "beat_", "broker_", "result_")
+_GROUPS = (*_CELERY_GROUPS, "workflow_", "error_mail_", "webhook_", "dead_letter_", "security_", "encryption_")
 """How the settings of Celeriac itself begin. Names such as ``redis_...`` or ``s3_...`` are common in any application."""
 
 _PREFIXES = {"celery_": "", "celeriac_": "", "celeryd_": "worker_", "celerybeat_": "beat_"}
@@ -29,6 +27,12 @@ _LIKELY_OWN = re.compile(r"(?!concurrency$|queues$|routes$)[a-z]+|log_\w+|defaul
 
 _BROKER = "broker_url"
 """If it is missing, `celeriac.settings.default_store` reports that, with the name that was used instead."""
+
+_SHORT_NAMES = {
+    "backend": ("result_backend",),
+    "backend_url": ("result_backend",),
+    "always_eager": ("task_always_eager",),
+}
 
 _UNITS = frozenset({"s", "sec", "secs", "seconds", "ms"})
 _SUGGESTIONS_MAX = 3
@@ -75,6 +79,14 @@ def find_outside_namespace(names: Iterable[str], prefix: str, given: Collection[
             yield name, f"outside the namespace; write {prefix}{meant.upper()}"
 
 
+def find_unread(names: Iterable[str], given: Collection[str]) -> Iterator[str]:
+    """Yield each of `names` that stands for a setting in the namespace ``CELERY``, if that setting is not `given`."""
+    for name in names:
+        meant = _without_prefix(name)
+        if name.startswith("CELERY_") and _is_used(meant) and meant not in given and meant != _BROKER:
+            yield name
+
+
 def find_in_environment(environment: Mapping[str, str], given: Mapping[str, object]) -> Iterator[tuple[str, str]]:
     """Yield the name and the advice for each variable that resembles a setting, and that nothing has read."""
     for variable in environment:
@@ -86,7 +98,7 @@ def find_in_environment(environment: Mapping[str, str], given: Mapping[str, obje
         if variable.endswith("_PORT"):  # Kubernetes sets it for each service, such as celery-worker
             continue
         # Deployments have many variables for their own scripts, most of them about workers.
-        meant = _in_group(name, by_words=not name.startswith(("worker_", "beat_")))
+        meant = _SHORT_NAMES.get(name) or _in_group(name, by_words=not name.startswith(("worker_", "beat_")))
         if not meant or (meant[0] == _BROKER and _BROKER not in given):
             continue
         if meant[0] in ENVIRONMENT and nearest(name, meant):
@@ -115,7 +127,9 @@ def _meant_settings(written: str) -> tuple[str, ...]:
     if is_prefixed and _is_used(name):
         return (name,)
     if written.isupper() and not is_prefixed:  # Flask's whole configuration is often passed in
-        return _in_group(name, by_words=False)
+        return _in_group(name, by_words=False) if name.startswith(_CELERY_GROUPS) else ()
+    if name in _SHORT_NAMES:
+        return _SHORT_NAMES[name]
     if is_prefixed or not _LIKELY_OWN.fullmatch(name):
         for prefix in _OLD_PREFIXES:
             new = OLD_NAMES.get(prefix + name.upper(), "")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shlex
 from collections.abc import Iterator
 from contextlib import closing
@@ -121,6 +122,13 @@ def test_why_suggests_the_command_that_resumes_a_paused_lane(app, broker, capsys
     words = shlex.split(capsys.readouterr().err)
     assert main(words[words.index("queues") :], app=app) == 0
     assert claimed(broker) == {waiting.id}
+
+
+def test_a_pause_names_the_tasks_whose_lanes_are_by_other_parameters(app, broker, capsys):
+    limits = [Limit("per tenant", max_concurrency=1, by="tenant")]
+    app.task(name="by_user", fair_by="user", limits=limits)(lambda tenant, user: None)
+    assert main(["queues", "pause", "celery", "--lane", "tenant=acme"], app=app) == 0
+    assert re.findall(r"the task (\S+) is not paused", capsys.readouterr().err) == ["by_user"]
 
 
 def test_the_key_of_a_limit_is_refused_in_the_form_of_a_lane(app):

@@ -1,5 +1,8 @@
 """Every option that takes a key compares and stores it in the same way."""
 
+import subprocess
+import sys
+
 import pytest
 
 from celeriac import Celeriac, uuid
@@ -48,6 +51,19 @@ def test_digests_are_keyed_and_outlast_a_rotation(options, tmp_path):
     assert before not in {stored_name(options, 7), stored_name(options, 7, broker="memory://", encryption_keys=[NEW])}
     for keys in ([OLD, NEW], [NEW, OLD], [NEW]):
         assert stored_name(options, 7, broker=broker, encryption_keys=keys) == before
+
+
+def test_a_rotation_during_which_only_a_worker_starts_keeps_the_digests(tmp_path):
+    broker = f"sqlite:///{tmp_path}/queue.db"
+    before = stored_name(OPTIONS[0], 7, broker=broker, encryption_keys=[OLD])
+    program = f"""
+import celeriac, celeriac.signals, os, signal
+app = celeriac.Celeriac(broker={broker!r}, encryption_keys={[NEW, OLD]!r})
+celeriac.signals.worker_ready.connect(lambda **_: os.kill(os.getpid(), signal.SIGTERM), weak=False)
+app.worker_main(["worker", "-P", "solo"])
+"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
+    assert stored_name(OPTIONS[0], 7, broker=broker, encryption_keys=[NEW]) == before
 
 
 @pytest.mark.parametrize("options", OPTIONS)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import base64
 import dataclasses
+import subprocess
+import sys
 import traceback
 import warnings
 from typing import Annotated
@@ -46,6 +48,7 @@ def echo(value=None):
         ({"config_source": {"CELERY_BROKER_URL": URL}}, {}, "namespace='CELERY'"),
         ({}, {"CELERY_BROKER_URL": ""}, "CELERY_BROKER_URL is empty"),
         ({}, {"BROKER_URL": URL}, "variable BROKER_URL is not read"),
+        ({"url": URL}, {}, "the setting url is not read"),
         ({"main": URL}, {}, "pass the URL as broker="),
         ({}, {}, None),
         ({}, {"KAFKA_BROKER_URL": "kafka://host", "BROKER": "Smith"}, None),
@@ -64,6 +67,28 @@ def test_a_sender_warns_once_if_the_default_file_looks_like_a_slip(tmp_path, mon
         texts = [str(each.message) for each in caught if each.category is CeleriacWarning]
         assert [cause in text and "celeriac.db" in text for text in texts] == ([True] if cause else [])
         assert len(list(review_app(app, app.tasks))) == len(texts)
+
+
+def test_a_url_that_is_assigned_to_the_app_instead_of_its_settings_is_doubted():
+    with Celeriac(set_as_current=False) as app:
+        app.broker_url = URL
+        assert "assign app.conf.broker_url" in app.doubt_default_store().text
+
+
+@pytest.mark.parametrize("is_configured", [False, True])
+def test_django_settings_that_the_app_does_not_read_are_reported(is_configured):
+    pytest.importorskip("django")
+    program = f"""
+import django, django.conf, django.core.checks, celeriac, celeriac.app.review
+django.conf.settings.configure(CELERY_TASK_TIME_LIMIT=5, INSTALLED_APPS=["celeriac.contrib.django"])
+app = celeriac.Celeriac(broker={URL!r})
+if {is_configured}:
+    app.config_from_object("django.conf:settings", namespace="CELERY")
+django.setup()
+print([each.id for each in django.core.checks.run_checks()], *celeriac.app.review.review_app(app, {{}}))
+"""
+    said = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout
+    assert ("celeriac.W002" in said) == ("have CELERY_TASK_TIME_LIMIT" in said) == (not is_configured)
 
 
 def test_a_broker_of_none_leaves_the_configured_one():
@@ -89,6 +114,16 @@ def entry(**fields):
         ({}, {"task_routes": {"shop.*": {"queue_name": "q"}}}, "did you mean 'queue'"),
         ({}, {"task_routes": {"shop.echo": {"rate_limit": "1/s"}}}, "is an option of the task"),
         ({}, {"task_routes": {"shop.echo": {"queue": "q", "priority": 3, "tenant": "a"}}}, None),
+        ({}, {"task_annotations": {"shop.ecoh": {"rate_limit": "1/s"}}}, "did you mean 'shop.echo'"),
+        ({}, {"task_annotations": {"shop.echo": {"rate_limit": "1/s"}, "*": {"max_retries": 1}}}, None),
+        ({}, {"accept_content": ["json", "pickel"]}, "did you mean 'pickle'"),
+        ({}, {"accept_content": ["application/json", "pickle", "yaml", "msgpack", "auth"]}, None),
+        (
+            {"retry_kwargs": {"max_retry": 1}},
+            {},
+            "in retry_kwargs, 'max_retry' has no effect: did you mean 'max_retries'",
+        ),
+        ({"retry_kwargs": {"max_retries": 1, "countdown": 2}}, {}, None),
         ({}, entry(hour=3), "runs every minute of its hour"),
         ({}, entry(hour=3, minute=0), None),
         ({}, entry(hour="9-17"), None),

@@ -106,6 +106,15 @@ def test_a_variable_that_supplies_a_setting_causes_no_warning(monkeypatch):
     assert said_by(lambda: make(concurrency=2, worker_concurrency=2, task_time_limit=5)) == []
 
 
+def test_the_short_name_of_the_result_backend_is_reported():
+    (said,) = said_by(lambda: make(config_source={"backend": "redis://"}))
+    assert "did you mean result_backend?" in said
+
+
+def test_the_settings_of_a_web_application_cause_no_warning():
+    assert said_by(lambda: make(config_source={"ENCRYPTION_KEY": "x", "WEBHOOK_TIMEOUT": 3})) == []
+
+
 def test_a_prefixed_setting_without_a_namespace_names_the_namespace():
     with pytest.raises(ImproperlyConfigured, match=r"mean task_time_limit\? .*namespace='CELERY'"):
         len(make(config_source={"CELERY_TASK_TIME_LIMIT": 5}).conf)
@@ -127,6 +136,8 @@ def test_a_setting_outside_the_namespace_is_reported():
         ("CELERY_QUEUES", ""),
         ("CELERY_BROKER_PORT", ""),  # Kubernetes sets it for a service named celery-broker
         ("CELERY_WORKER_PORT", ""),
+        ("CELERY_BACKEND_URL", "result_backend"),
+        ("CELERY_ALWAYS_EAGER", "task_always_eager"),
     ],
 )
 def test_a_variable_that_nothing_reads_is_reported(variable, advice, monkeypatch):

@@ -433,7 +433,8 @@ def pause(invocation: Invocation, /, names: Sequence[str], lane: str | None, wan
     operations = open_operations(load_app(invocation))
     for name in names:
         _warn_if_unknown(operations, name)
-        operations.queues.pause(name, lane=lane)
+        for task in operations.queues.pause(name, lane=lane):
+            click.echo(f"Warning: the task {task} is not paused, because its lanes are by other parameters.", err=True)
         if lane is not None and not operations.queues.lanes(name, lane=lane):
             click.echo(f"No task of the queue {name} waits in that lane now.", err=True)
     _report_pause(names, lane, is_paused=True, wants_json=wants_json)

@@ -41,7 +41,7 @@ Examples:
 \b
 error    this does not work
 warning  this works differently than in Celery, or can lose or hold up tasks
-note     a setting to know about, or something that was not checked (-q hides notes)
+note     a setting to know about, or something that was not checked (celeriac -q hides notes)
 
 Exit code: 0, or 1 if there is an error (with --strict, also a warning).
 """
