@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
 
 from support.proof_only import is_proof_only
 from support.proof_size import IS_QUICK, quick_sample
@@ -72,6 +73,9 @@ _COMMON = {"deadline": None, "suppress_health_check": [HealthCheck.too_slow]}
 settings.register_profile("default", max_examples=25, derandomize=True, **_COMMON)
 settings.register_profile("proof", max_examples=2000, derandomize=False, **_COMMON)
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "default"))
+if settings().derandomize and hasattr(providers, "_get_local_constants"):
+    # Hypothesis also draws the constants of the modules that are loaded, which depend on the tests that ran before.
+    providers._get_local_constants = lambda: providers._local_constants
 
 
 _LONG_FILES = {"test_docs.py", "test_cli.py", "test_cli_nodes.py"}

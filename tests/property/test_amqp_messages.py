@@ -131,7 +131,7 @@ brokers = st.fixed_dictionaries(
 
 
 @given(messages, brokers)
-def test_headers_added_by_the_broker_are_not_part_of_the_message(message, added):
+def test_of_the_headers_added_by_the_broker_only_deaths_are_part_of_the_message(message, added):
     sent = written(message)
     assume(sent is not None)
     header, body = sent
@@ -140,8 +140,13 @@ def test_headers_added_by_the_broker_are_not_part_of_the_message(message, added)
     more = dict(sorted(more.items(), key=lambda entry: entry[0].encode()))
     header = header_of(encode_properties(replace(properties, headers=encode_table(more))), body)
     arrival = decode_message(header, body, message.queue)
-    assert_same(arrival.message, message)
+    headers = json.loads(arrival.message.headers)
     entries = added.get("x-death", [])
+    if "x-death" in headers and "x-death" not in json.loads(message.headers):
+        assert all(shown["queue"] in [entry.get("queue") for entry in entries] for shown in headers.pop("x-death"))
+        assert_same(replace(arrival.message, headers=json.dumps(headers).encode()), message)
+    else:
+        assert_same(arrival.message, message)
     assert len(arrival.deaths) == (len(entries) if isinstance(entries, list) else 0)
     assert all(death.times >= 0 for death in arrival.deaths)
     count = added.get(DELIVERY_COUNT)
