@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from contextvars import copy_context
+from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
@@ -83,6 +85,19 @@ class ResultBase(ResultHandle):
     ) -> None:
         """Revoke the tasks so that they do not run. See `AsyncResult.revoke`."""
         raise NotImplementedError
+
+    async def arevoke(self, *, terminate: bool = False, signal: str | None = None) -> None:
+        """Revoke the tasks like `revoke`, without blocking the event loop.
+
+        Cancelling the caller does not stop the revocation, so this can be the clean-up of a cancelled request.
+        """
+        import asyncio  # imported lazily, as blocking programs do not need it
+
+        revoke = partial(self.revoke, terminate=terminate, signal=signal)
+        revoking = asyncio.get_running_loop().run_in_executor(None, copy_context().run, revoke)
+        # Unlike `shield`, this leaves an error to be logged by asyncio if the caller has gone.
+        await asyncio.wait([revoking])
+        revoking.result()
 
     def as_list(self) -> list[str]:
         """Return the ids of the tasks that belong to this result."""

@@ -5,6 +5,7 @@ import json
 import queue
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime, timezone
 
 import pytest
@@ -458,3 +459,29 @@ def test_a_result_that_is_its_own_child_does_not_loop_forever(app):
     assert list(result.iterdeps()) == [(None, result), (result, result)]
     assert result.get_leaf() == 7
     assert result.date_done == datetime(2026, 1, 2, 3, 4, tzinfo=timezone.utc)
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_arevoke_revokes_even_if_its_caller_is_cancelled_before_a_thread_is_free(div, is_cancelled):
+    results = ResultSet([div.delay(1, 1), div.delay(2, 1)])
+
+    async def main():
+        loop = asyncio.get_running_loop()
+        loop.set_default_executor(ThreadPoolExecutor(1))
+        release = threading.Event()
+        loop.run_in_executor(None, release.wait, 10)
+        revoking = asyncio.create_task(results.arevoke())
+        await asyncio.sleep(0)
+        if is_cancelled:
+            revoking.cancel()
+            await asyncio.wait([revoking])
+        release.set()
+        await (asyncio.to_thread(int) if is_cancelled else revoking)
+        return [result.state for result in results.results]
+
+    assert asyncio.run(main()) == ["REVOKED", "REVOKED"]
+
+
+def test_arevoke_raises_what_revoke_raises(div):
+    with pytest.raises(ValueError, match="SIGNONE"):
+        asyncio.run(div.delay(1, 1).arevoke(terminate=True, signal="SIGNONE"))
