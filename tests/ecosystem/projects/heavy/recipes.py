@@ -1,0 +1,44 @@
+"""Tasks that show the effect of the recipes in the guide "Models and heavy tasks", whose modules lie beside this one."""
+
+import os
+
+import arrays  # noqa: F401
+import numpy as np
+import tqdm
+from chat import events
+from fastapi import FastAPI
+from fastapi.responses import StreamingResponse
+from inference import app
+
+np.random.random()  # noqa: NPY002 - creates the global generator before the fork
+api = FastAPI()
+
+
+@api.get("/chat")
+async def chat(prompt: str):
+    return StreamingResponse(events(prompt), media_type="text/event-stream")
+
+
+@app.task(name="process_id")
+def process_id():
+    return os.getpid()
+
+
+@app.task(name="draw")
+def draw():
+    return sum(np.random.random() for _ in tqdm.trange(3, desc="drawing"))  # noqa: NPY002
+
+
+@app.task(name="device")
+def device():
+    return os.environ["CUDA_VISIBLE_DEVICES"]
+
+
+@app.batch_task(size=2, wait=0.01)
+def double(rows):
+    return list(np.stack(rows) * 2)
+
+
+@app.task
+def total(array):
+    return array.sum()
