@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 from collections.abc import Sequence
+from pathlib import Path
 
 from bench import ROOT
 from bench.redis_server import BenchError
@@ -34,16 +35,21 @@ def peer_versions(names: Sequence[str]) -> dict[str, str]:
 
 def peers_python() -> str:
     """Return the interpreter of the peers' environment, which is installed on first use."""
-    python = PEERS_VENV / "bin" / "python"
-    if not (PEERS_VENV / ".installed").exists():
-        print(f"installing the peers into {PEERS_VENV}", file=sys.stderr)
+    return installed_python(PEERS_VENV, PEERS)
+
+
+def installed_python(folder: Path, requirements: Sequence[str]) -> str:
+    """Return the interpreter of an environment, which gets these arguments of ``pip install`` on first use."""
+    python = folder / "bin" / "python"
+    if not (folder / ".installed").exists():
+        print(f"installing the peers into {folder}", file=sys.stderr)
         steps = (
-            [sys.executable, "-m", "venv", str(PEERS_VENV)],
-            [str(python), "-m", "pip", "install", "-q", "--disable-pip-version-check", *PEERS],
+            [sys.executable, "-m", "venv", str(folder)],
+            [str(python), "-m", "pip", "install", "-q", "--disable-pip-version-check", *requirements],
         )
         for step in steps:
             done = subprocess.run(step, capture_output=True, text=True, timeout=600, check=False)
             if done.returncode:
                 raise BenchError(f"the peers cannot be installed: {done.stderr.strip()[-400:]}")
-        (PEERS_VENV / ".installed").touch()
+        (folder / ".installed").touch()
     return str(python)
