@@ -2,10 +2,11 @@
 
 import argparse
 import json
+import socket
 import subprocess
 import sys
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -95,6 +96,16 @@ def create_api(passages: list[Passage]) -> FastAPI:
     return api
 
 
+class Server(uvicorn.Server):
+    """A server that disconnects its clients when it stops, so that their streams end without an error."""
+
+    async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
+        """Close the connections, which cancels the indexing, and stop."""
+        for connection in list(self.server_state.connections):
+            connection.transport.close()
+        await super().shutdown(sockets)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("folder", nargs="?", type=Path, help="default: Celeriac's guides")
@@ -104,7 +115,9 @@ def main() -> None:
     passages = read_passages(folder)
     if not passages:
         parser.error(f"{folder} has no paragraphs in files that end in {', '.join(sorted(SUFFIXES))}")
-    uvicorn.run(create_api(passages), port=arguments.port, timeout_graceful_shutdown=1)
+    config = uvicorn.Config(create_api(passages), port=arguments.port, timeout_graceful_shutdown=1)
+    with suppress(KeyboardInterrupt):  # Uvicorn raises it again after it has stopped
+        Server(config).run()
 
 
 if __name__ == "__main__":

@@ -151,6 +151,16 @@ def test_the_example_sends_no_further_batch_when_the_client_has_gone(service, po
     assert done_after_searches() == done
 
 
+def test_ctrl_c_during_the_indexing_stops_the_example_without_an_error(service, port):
+    server = service.processes["server"]
+    with get(port, "/index") as stream:
+        next(one for one in data_of(stream) if one["done"])
+        os.killpg(server.pid, signal.SIGINT)
+        assert server.wait(WAIT_S) == 0
+    assert "Traceback" not in service.log("server")
+    assert "ERROR" not in service.log("server")
+
+
 # The guide
 
 
