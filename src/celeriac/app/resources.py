@@ -24,6 +24,8 @@ def checked_preload(task_name: str, value: Any) -> Callable[[], object] | None:
 def _problem_of_preload(value: Any) -> str | None:
     if not callable(value):
         return "is not a function; pass the function that loads the resource, without calling it"
+    if hasattr(value, "cache_clear") and _runs_only_once(inspect.unwrap(value)):
+        return "caches a coroutine or a context manager, which can run only once; remove the cache"
     if inspect.isgeneratorfunction(value):
         return "is a generator function; decorate it with @contextlib.contextmanager"
     if inspect.isasyncgenfunction(value):
@@ -39,6 +41,11 @@ def _problem_of_preload(value: Any) -> str | None:
     except ValueError:
         pass  # built in or compiled: there is no signature to check
     return None
+
+
+def _runs_only_once(function: Callable[..., Any]) -> bool:
+    kinds = (inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction)
+    return any(is_kind(function) for is_kind in kinds)
 
 
 def refuse_dependencies(task_name: str, function: Callable[..., Any]) -> None:

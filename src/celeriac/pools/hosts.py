@@ -100,7 +100,9 @@ def error_of(order: InterruptFrame) -> BaseException:
         return SoftTimeLimitExceeded()
     if order.how == "shutdown":
         return WorkerTerminate()
-    return TimeLimitExceeded() if order.how == "hard" else Terminated(order.signum)
+    if order.how == "hard":
+        return TimeLimitExceeded()
+    return SoftTimeLimitExceeded() if order.signum == SOFT_SIGNAL else Terminated(order.signum)
 
 
 def remove_jobs(waiting: deque[JobFrame], seqs: frozenset[int] | None) -> list[JobFrame]:

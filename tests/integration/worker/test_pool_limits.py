@@ -141,6 +141,13 @@ def test_a_running_task_is_terminated(played: Played) -> None:
     are_intact(neighbours, played)
 
 
+def test_terminating_with_sigusr1_raises_the_error_of_the_soft_limit(played: Played) -> None:
+    result = played.begin("caught")
+    result.revoke(terminate=True, signal="SIGUSR1")
+    eventually(lambda: result.state == "SUCCESS")
+    assert result.result == "cleaned up"
+
+
 def test_a_running_task_that_sleeps_is_terminated(played: Played) -> None:
     neighbours = played.neighbours()
     result = played.begin("sleeping")

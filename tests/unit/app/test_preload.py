@@ -257,6 +257,7 @@ async def async_generator():
         ("jobs.model", "is not a function"),
         (generator, "@contextlib.contextmanager"),
         (async_generator, "@contextlib.asynccontextmanager"),
+        (functools.cache(contextmanager(generator)), "remove the cache"),
         (lambda _app: None, "needs arguments"),
         (contextmanager(generator)(), "do not call it"),
     ],
