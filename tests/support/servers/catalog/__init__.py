@@ -30,16 +30,33 @@ from support.servers.ports import free_port
 HOME = Path(os.environ.get("CELERIAC_SERVERS_DIR") or Path(__file__).parents[4] / ".venvs" / "servers")
 _START_S = 180.0
 
+CLASSPATH = "classpath"
+"""The `program` of a server from Maven Central: a file that lists its jars."""
+_POM = """\
+<project>
+  <modelVersion>4.0.0</modelVersion>
+  <groupId>local</groupId><artifactId>server</artifactId><version>0</version>
+  <dependencies>{}</dependencies>
+</project>
+"""
+_DEPENDENCY = "<dependency><groupId>{}</groupId><artifactId>{}</artifactId><version>{}</version></dependency>"
+_BUILD_CLASSPATH = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:build-classpath"
+
 
 @dataclass(frozen=True)
 class Run:
     """Where a server runs."""
 
     prefix: Path
-    """Its conda, pip or npm installation."""
+    """Its installation."""
     folder: Path
     """An empty folder for its data and configuration."""
     port: int
+
+    def java(self, *arguments: object, heap_mb: int = 256) -> list[object]:
+        """Return the command of a server from Maven Central, given further JVM options, its class and arguments."""
+        small = [f"-Xmx{heap_mb}m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]
+        return ["java", *small, "-cp", (self.prefix / CLASSPATH).read_text().strip(), *arguments]
 
 
 def accepts(run: Run) -> bool:
@@ -72,6 +89,13 @@ class Server:
     conda: Sequence[str] = ()
     pip: Sequence[str] = ()
     npm: Sequence[str] = ()
+    """Their commands go to ``node_modules/.bin`` below the prefix."""
+    maven: Sequence[str] = ()
+    """``group:artifact:version``. Set `program` to `CLASSPATH`, and start it with `Run.java`."""
+    go: Sequence[str] = ()
+    """``package@version``. Their commands go to ``bin`` below the prefix."""
+    go_module: Path | None = None
+    """A folder with ``go.mod``, ``go.sum`` and a main package, for a server that is published only as a library."""
     is_ready: Callable[[Run], bool] = accepts
 
 
@@ -89,27 +113,43 @@ def is_installed(name: str) -> bool:
 
 
 def install(name: str) -> None:
-    """Install a server unless it is there. Raises OSError or CalledProcessError."""
+    """Install a server unless it is there. Raises OSError or RuntimeError."""
     wanted, prefix = server(name), HOME / name
     HOME.mkdir(parents=True, exist_ok=True)
     with (HOME / f"{name}.lock").open("w") as lock:
         lock_file(lock.fileno(), EXCLUSIVE)
         if is_installed(name):
             return
-        commands: list[list[object]] = []
-        if wanted.apt:
-            # RUNLEVEL: only the programs are wanted, not the packages' services.
-            apt = ["env", "RUNLEVEL=1", "DEBIAN_FRONTEND=noninteractive", "apt-get", "-qq"]
-            commands += [[*apt, "update"], [*apt, "install", "-y", "--no-install-recommends", *wanted.apt]]
-        if wanted.conda:
-            commands.append(["micromamba", "create", "-qy", "-p", prefix, "-c", "conda-forge", *wanted.conda])
-        if wanted.pip:
-            pip = [prefix / "bin/pip", "install", "-q", "--disable-pip-version-check", "--no-compile"]
-            commands += [[sys.executable, "-m", "venv", prefix], [*pip, *wanted.pip]]
-        if wanted.npm:
-            commands.append(["npm", "install", "--silent", "--prefix", prefix, *wanted.npm])
-        for command in commands:
-            subprocess.run(list(map(str, command)), check=True, stdout=subprocess.DEVNULL)
+        for command in _installation(wanted, prefix):
+            done = subprocess.run(list(map(str, command)), capture_output=True, text=True, check=False)
+            if done.returncode:
+                raise RuntimeError(f"{name} could not be installed:\n{(done.stdout + done.stderr)[-3000:]}")
+
+
+def _installation(wanted: Server, prefix: Path) -> Iterator[list[object]]:
+    """Yield the commands that install a server."""
+    if wanted.apt:
+        # RUNLEVEL: only the programs are wanted, not the packages' services.
+        apt = ["env", "RUNLEVEL=1", "DEBIAN_FRONTEND=noninteractive", "apt-get", "-qq"]
+        yield [*apt, "update"]
+        yield [*apt, "install", "-y", "--no-install-recommends", *wanted.apt]
+    if wanted.conda:
+        yield ["micromamba", "create", "-qy", "-p", prefix, "-c", "conda-forge", *wanted.conda]
+    if wanted.pip:
+        yield [sys.executable, "-m", "venv", prefix]
+        yield [prefix / "bin/pip", "install", "-q", "--disable-pip-version-check", "--no-compile", *wanted.pip]
+    if wanted.npm:
+        yield ["npm", "install", "--silent", "--prefix", prefix, *wanted.npm]
+    if wanted.maven:
+        prefix.mkdir(exist_ok=True)
+        pom = prefix / "pom.xml"
+        pom.write_text(_POM.format("".join(_DEPENDENCY.format(*each.split(":")) for each in wanted.maven)))
+        yield ["mvn", "-q", "-B", "-f", pom, _BUILD_CLASSPATH, f"-Dmdep.outputFile={prefix / CLASSPATH}"]
+    go = ["env", f"GOBIN={prefix / 'bin'}", "CGO_ENABLED=0", "go"]
+    for package in wanted.go:
+        yield [*go, "install", package]
+    if wanted.go_module:
+        yield [*go, "-C", wanted.go_module, "install", "."]
 
 
 def _launch(name: str, *options: str) -> tuple[subprocess.Popen[bytes], Run]:
