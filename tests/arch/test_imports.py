@@ -139,6 +139,8 @@ OPTIONAL = {
     ("sphinx", "celeriac.contrib.sphinx"),
     ("docutils", "celeriac.contrib.sphinx"),
     ("django", "celeriac.web.django"),
+    ("django", "celeriac.console.django"),
+    ("asgiref", "celeriac.console.django"),
     ("flask", "celeriac.web.flask"),
     ("prometheus_client", "celeriac.worker.observers.metrics"),
     ("ephem", "celeriac.schedules.sun"),

@@ -43,8 +43,8 @@ def server_options(default_port: int) -> Callable[[_Command], _Command]:
     return decorate
 
 
-def read_access(params: Mapping[str, Any]) -> Access:
-    """Return the access rules that the options describe. Call it before importing Starlette.
+def read_access(params: Mapping[str, Any], **further: Any) -> Access:
+    """Return the access rules that the options and `further` describe. Call it before importing Starlette.
 
     Raises:
         CommandError: The ``web`` extra is not installed.
@@ -52,4 +52,4 @@ def read_access(params: Mapping[str, Any]) -> Access:
     for package in ("starlette", "uvicorn"):
         if importlib.util.find_spec(package) is None:
             raise CommandError(f"This command needs {package}.", f"To install it, {install_advice('web')}", EXIT_USAGE)
-    return Access(token=params["token"], allowed_hosts=params["allow_host"], read_only=params["read_only"])
+    return Access(token=params["token"], allowed_hosts=params["allow_host"], read_only=params["read_only"], **further)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import importlib
-import logging
 import mimetypes
 import pkgutil
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
@@ -26,6 +25,7 @@ from celeriac import __version__
 from celeriac.app.base import Celeriac
 from celeriac.beat import EntryNotFound, InvalidEntry
 from celeriac.console import endpoints
+from celeriac.console.access import Authorize, Grant, GrantMiddleware, validate_authorize
 from celeriac.console.cluster import SAMPLE_S, Cluster
 from celeriac.console.endpoint import ApiEndpoint
 from celeriac.model.errors import CeleriacError, ImproperlyConfigured, OperationalError
@@ -33,24 +33,35 @@ from celeriac.model.urls import mask_url
 from celeriac.operations import InvalidArgument, NotFound
 from celeriac.web.asgi import json_response
 from celeriac.web.parameters import read_body, read_query
-from celeriac.web.security import Access, AccessMiddleware, RequestError, user_name
-
-log = logging.getLogger("celeriac.console")
+from celeriac.web.security import Access, AccessMiddleware, RequestError
 
 _STATIC = Path(__file__).with_name("static")
-_BODY_BYTES_MAX = 1024 * 1024
+BODY_BYTES_MAX = 1024 * 1024
 _PAGE_HEADERS = {
     "Content-Security-Policy": "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 }
 
 
-def console_app(app: Celeriac, *, access: Access | None = None) -> Starlette:
+def console_app(app: Celeriac, *, access: Access | None = None, authorize: Authorize[str] | None = None) -> Starlette:
     """Return the console as an ASGI application, which can be served or mounted in another one.
 
     Args:
         app: The app whose broker, stores and workers are shown. Its task modules are imported.
         access: Who may use the console, and whether it is read-only. By default, only clients on this machine.
+        authorize: Gives each user a role; see `Authorize`. It is called on a thread, with the name from
+            `Access.user_header`, or with `Access.authenticated_elsewhere` from ``scope["user"]``. By default, everyone
+            whom `access` admits may write.
+
+    Raises:
+        ImproperlyConfigured: `authorize` is no function of two arguments, or `access` identifies no users.
     """
+    access = access or Access()
+    if authorize is not None:
+        validate_authorize(authorize)
+        if access.user_header is None and not access.authenticated_elsewhere:
+            raise ImproperlyConfigured(
+                "authorize: nothing says who the user is; set --user-header, user_header or authenticated_elsewhere"
+            )
     # Programs change these types in the registry of Windows, and a browser refuses a module that is plain text.
     mimetypes.add_type("text/javascript", ".js")
     mimetypes.add_type("text/css", ".css")
@@ -61,7 +72,8 @@ def console_app(app: Celeriac, *, access: Access | None = None) -> Starlette:
         return FileResponse(_STATIC / "index.html", headers=_PAGE_HEADERS)
 
     def info(request: Request) -> Response:
-        return json_response({**_describe_app(cluster), "read_only": request.scope["celeriac.access"].read_only})
+        grant: Grant = request.scope["celeriac.grant"]
+        return json_response({**_describe_app(cluster), **grant.as_json()})
 
     async def keep_sampling() -> None:
         while True:
@@ -88,7 +100,10 @@ def console_app(app: Celeriac, *, access: Access | None = None) -> Starlette:
             ),
             Mount("/static", StaticFiles(directory=_STATIC)),
         ],
-        middleware=[Middleware(AccessMiddleware, access=access)],
+        middleware=[
+            Middleware(AccessMiddleware, access=access),
+            Middleware(GrantMiddleware, authorize=authorize, actions=action_names()),
+        ],
         lifespan=lifespan,
     )
 
@@ -98,6 +113,11 @@ def _find_endpoints() -> Iterator[ApiEndpoint]:
         yield from (
             each for each in vars(importlib.import_module(found.name)).values() if isinstance(each, ApiEndpoint)
         )
+
+
+def action_names() -> list[str]:
+    """Return the names of all actions, such as ``queues/purge``."""
+    return sorted(each.path for each in _find_endpoints() if each.method == "POST")
 
 
 def _describe_app(cluster: Cluster) -> dict[str, Any]:
@@ -121,7 +141,7 @@ def _responder(cluster: Cluster, endpoint: ApiEndpoint) -> Callable[[Request], A
     is_action = endpoint.method == "POST"
 
     async def respond(request: Request) -> Response:
-        params = await read_body(request, kind, _BODY_BYTES_MAX) if is_action else read_query(request, kind)
+        params = await read_body(request, kind, BODY_BYTES_MAX) if is_action else read_query(request, kind)
         if not is_action or getattr(getattr(params, "step", None), "dry_run", False):
             return (await run(params))[0]
         status = 500
@@ -165,13 +185,11 @@ def _log_action(
     for name, value in shown.items():
         if isinstance(value, msgspec.Struct):  # a filter
             shown[name] = {field: each for field, each in asdict(value).items() if each is not None}
-    user = user_name(request.scope)
-    address = request.client.host if request.client else "a local socket"
+    grant: Grant = request.scope["celeriac.grant"]
     if status >= 400:
         outcome = f"failed with status {status}"
     elif count is None:
         outcome = "done"
     else:
         outcome = f"done, {count:,} changed"
-    extra = {"action": "console_action", "user": user, "count": count}
-    log.info("User %.100r at %s: %s %r: %s", user, address, endpoint.path, shown, outcome, extra=extra)
+    grant.log_action(f"{endpoint.path} {shown!r}", outcome, count)

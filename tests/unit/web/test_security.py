@@ -13,6 +13,8 @@ from celeriac.exceptions import ImproperlyConfigured
 from celeriac.web.security import Access, AccessMiddleware, RequestError, serve
 
 TOKEN = Access(token="s3cret")
+PROXY = Access(user_header="X-User", trusted_proxies=["10.0.0.0/24", "fd00::1"])
+ANN = {"x-user": "ann"}
 REMOTE = "192.0.2.7"
 
 
@@ -45,6 +47,12 @@ def ask(access, method="GET", path="/", client="127.0.0.1", **options):
         (Access(allowed_hosts="tasks.example"), {"headers": {"origin": "https://tasks.example"}}),
         (Access(authenticated_elsewhere=True), {"client": REMOTE}),
         (Access(read_only=True), {}),
+        (Access(allowed_hosts="tasks.example:8080"), {"headers": {"origin": "http://tasks.example:8080"}}),
+        (Access(allowed_hosts="tasks.example:8080"), {"headers": {"host": "tasks.example:8080"}}),
+        (Access(), {"headers": {"origin": "https://tasks.example:8443", "sec-fetch-site": "same-origin"}}),
+        (PROXY, {"client": "10.0.0.5", "headers": ANN}),
+        (PROXY, {"client": "::ffff:10.0.0.5", "headers": ANN}),
+        (PROXY, {"client": "fd00::1", "headers": {**ANN, "x-forwarded-for": "fd00::1"}}),
         (TOKEN, {"client": REMOTE, "headers": {"authorization": "Bearer s3cret"}}),
         (TOKEN, {"client": REMOTE, "auth": ("anyone", "s3cret")}),
     ],
@@ -66,6 +74,16 @@ def test_an_allowed_request_is_served(access, options):
         (Access(), {"client": REMOTE}, 403, "Authorization"),
         (Access(), {"path": "/?bad=1"}, 400, "bad"),
         (Access(read_only=True), {"method": "POST"}, 403, "method"),
+        (Access(allowed_hosts="tasks.example"), {"headers": {"origin": "http://tasks.example:8080"}}, 403, "Origin"),
+        (Access(), {"headers": {"origin": "https://other.example", "sec-fetch-site": "same-site"}}, 403, "Origin"),
+        (PROXY, {"headers": ANN}, 403, "X-User"),
+        (PROXY, {"client": REMOTE, "headers": {**ANN, "x-forwarded-for": "10.0.0.5"}}, 403, "X-User"),
+        (PROXY, {"client": "10.0.0.5"}, 403, "X-User"),
+        (PROXY, {"client": "10.0.0.5", "headers": {"x-user": " "}}, 403, "X-User"),
+        (PROXY, {"client": "10.0.0.5", "headers": {"x-user": b"\xff"}}, 403, "X-User"),
+        (PROXY, {"client": "10.0.0.5", "headers": [("x-user", "ann"), ("x-user", "bob")]}, 403, "X-User"),
+        (PROXY, {"client": "10.0.0.5", "headers": {**ANN, "x-forwarded-for": "10.0.0.5:4000"}}, 403, "X-Forwarded-For"),
+        (Access(token="s3cret", metrics_token="scrape"), {"auth": ("", "scrape")}, 401, "Authorization"),
         (TOKEN, {}, 401, "Authorization"),
         (TOKEN, {"headers": {"authorization": "Bearer wrong"}}, 401, "Authorization"),
         (TOKEN, {"headers": {"authorization": "Basic !"}}, 401, "Authorization"),
@@ -84,6 +102,20 @@ def test_an_outside_address_needs_a_token(host):
         serve(Starlette(), host, access=Access())
 
 
-def test_an_empty_token_is_refused():
-    with pytest.raises(ImproperlyConfigured, match="token"):
-        Access(token="")
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"token": ""}, "token: it is empty"),
+        ({"metrics_token": " "}, "metrics_token: it is empty"),
+        ({"token": "same", "metrics_token": "same"}, "metrics_token: it equals"),
+        ({"user_header": "X-User"}, "user_header: any client can send it"),
+        ({"user_header": "", "trusted_proxies": "::1"}, "user_header: '' is not a name"),
+        ({"user_header": "X-User", "trusted_proxies": "::1", "token": "a"}, "user_header: it is the only login"),
+        ({"trusted_proxies": "::1"}, "trusted_proxies: name the user's header"),
+        ({"user_header": "X-User", "trusted_proxies": "nginx"}, "trusted_proxies: 'nginx'"),
+        ({"user_header": "X-User", "trusted_proxies": "0.0.0.0/0"}, "trusted_proxies: 0.0.0.0/0 is every address"),
+    ],
+)
+def test_invalid_access_rules_are_refused(options, message):
+    with pytest.raises(ImproperlyConfigured, match=message):
+        Access(**options)

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import logging
+import pkgutil
 from contextlib import closing
 from typing import Any
 
 import click
 
 from celeriac.cli.command import CliCommand
+from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app, load_tasks
 from celeriac.cli.serving import read_access, server_options
@@ -20,6 +22,7 @@ Examples:
   celeriac -A proj console
   celeriac -A proj console --read-only
   CELERY_CONSOLE_TOKEN=... celeriac -A proj console --host 0.0.0.0 --allow-host tasks.internal
+  celeriac -A proj console --user-header X-Forwarded-User --trusted-proxy 127.0.0.1 --authorize proj.access:role
 
 The charts and the list of tasks need the task history: on SQLite it is on, elsewhere start workers with --task-history.
 """
@@ -27,10 +30,28 @@ The charts and the list of tasks need the task history: on SQLite it is on, else
 
 @click.command(cls=CliCommand, epilog=_EPILOG)
 @server_options(5555)
+@click.option("--user-header", metavar="NAME", help="Header in which a proxy names the user who has logged in.")
+@click.option(
+    "--trusted-proxy",
+    metavar="ADDRESS",
+    multiple=True,
+    help="IP address or network of a proxy that may send --user-header. May be repeated.",
+)
+@click.option(
+    "--authorize",
+    metavar="MODULE:FUNCTION",
+    help="Function of a user and an action that returns 'none', 'read' or 'write'.",
+)
+@click.option("--metrics-token", metavar="SECRET", help="Secret that opens only /metrics, for Prometheus.")
 @click.pass_obj
 def console(invocation: Invocation, /, **params: Any) -> int:
     """Serve the web console: tasks, queues, workers, schedules and dead letters."""
-    access = read_access(params)
+    access = read_access(
+        params,
+        user_header=params["user_header"],
+        trusted_proxies=params["trusted_proxy"],
+        metrics_token=params["metrics_token"],
+    )
     from celeriac.console import console_app  # imports Starlette
 
     def announce(url: str) -> None:
@@ -40,8 +61,22 @@ def console(invocation: Invocation, /, **params: Any) -> int:
     with closing(load_app(invocation)) as app, cwd_in_path():
         load_tasks(app)  # first, to report an import error with a hint
         _print_actions(invocation)
-        serve(console_app(app, access=access), params["host"], params["port"], access=access, on_listening=announce)
+        asgi_app = console_app(app, access=access, authorize=_import_authorize(params["authorize"]))
+        serve(asgi_app, params["host"], params["port"], access=access, on_listening=announce)
     return 0
+
+
+def _import_authorize(name: str | None) -> Any:
+    if name is None:
+        return None
+    advice = "Name a function as MODULE:FUNCTION, such as proj.access:role."
+    try:
+        found = pkgutil.resolve_name(name)
+    except (ImportError, AttributeError, ValueError) as exc:
+        raise CommandError(f"--authorize {name} cannot be imported: {exc}", advice, EXIT_USAGE) from exc
+    if found is None:  # which would let everyone write
+        raise CommandError(f"--authorize {name} is None.", advice, EXIT_USAGE)
+    return found
 
 
 def _print_actions(invocation: Invocation) -> None:

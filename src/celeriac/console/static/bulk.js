@@ -72,12 +72,12 @@ async function run(options) {
 }
 
 /**
- * A button for an endpoint that answers with `answer_bulk`, or nothing in a read-only console.
+ * A button for an endpoint that answers with `answer_bulk`, or nothing if the user may not do that.
  * The options are `path` and `body`; the words `verb` ("Retry"), `done` ("Retried"), `noun` and `consequence`; and `onDone`.
  * An action that `isHarmless` does not ask about a single id without a warning.
  */
 export function bulkAction(page, label, options) {
-  if (page.info.read_only) return null;
+  if (!page.info.actions.includes(options.path)) return null;
   const onclick = () => run(options).then(page.refresh);
   return h("button", { onclick, class: !options.isHarmless && "danger" }, label);
 }

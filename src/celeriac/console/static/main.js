@@ -77,7 +77,7 @@ function draw() {
   document.title = `${view.title(page)} · ${info.app} · Celeriac`;
   update(byId("sidebar"), sidebar());
   update(byId("topbar"), topbar());
-  const outage = Object.values(errors).find((error) => error && (!error.status || error.status > 501));
+  const outage = Object.values(errors).find((error) => error && (!error.status || error.status === 401 || error.status === 403 || error.status > 501));
   byId("outage").hidden = !outage;
   update(byId("outage"), outage && `${sentence(outage.message)} What you see may be out of date.`);
 
@@ -107,7 +107,7 @@ function sidebar() {
         ),
       ),
     ),
-    h("footer", h("b.clip", info.app), h("div.clip", { title: info.broker_url }, info.broker_url), h("div", `Celeriac ${info.version}`)),
+    h("footer", info.user && h("div.clip", { title: info.user }, `Logged in as ${info.user}`), h("b.clip", info.app), h("div.clip", { title: info.broker_url }, info.broker_url), h("div", `Celeriac ${info.version}`)),
   ];
 }
 

@@ -156,11 +156,11 @@ function confirmed(label, [question, consequence]) {
 }
 
 /**
- * A button that posts `body` to `path`, or nothing in a read-only console.
+ * A button that posts `body` to `path`, or nothing if the user may not do that.
  * `done` turns the answer into a notice. With `confirm`, a question and its consequence, the user is asked first.
  */
 export function action(page, label, { path, body, done, confirm, isHarmless, disabled }) {
-  if (page.info.read_only) return null;
+  if (!page.info.actions.includes(path)) return null;
   const onclick = async () => {
     if (confirm && !(await confirmed(label, confirm))) return;
     try {
@@ -175,7 +175,7 @@ export function action(page, label, { path, body, done, confirm, isHarmless, dis
 
 /** A button that asks for `fields`, each [label, element with a name], and posts what `body` makes of their values. */
 export function formAction(page, label, { title, fields, path, body, done }) {
-  if (page.info.read_only) return null;
+  if (!page.info.actions.includes(path)) return null;
   const onclick = () => {
     const problem = h("p.toned.bad", { role: "status" });
     const onsubmit = async (event) => {
