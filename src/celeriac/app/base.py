@@ -14,7 +14,7 @@ import sys
 import warnings
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from datetime import datetime, timedelta, timezone, tzinfo
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, ClassVar, ParamSpec, TypeVar, cast
@@ -785,6 +785,19 @@ class Celeriac(MissingAttributeHints):
         from celeriac.operations import Operations  # imported lazily: rarely needed
 
         return Operations(self, self.make_broker)
+
+    def monitor_warnings(self) -> AbstractContextManager[object]:
+        """Return a context manager in which a thread announces warnings and their ends.
+
+        They go to `warning_mail_to` and `warning_webhook_url`; with neither, it does nothing. Workers, schedulers and the
+        console use it by themselves. However many processes do, each change is announced once.
+
+        Raises:
+            ImproperlyConfigured: An address or the URL is invalid, or there is no state store.
+        """
+        from celeriac.operations.warning_monitor import WarningMonitor  # imported lazily: rarely needed
+
+        return WarningMonitor(self, self.make_broker)
 
     @property
     def control(self) -> Control:

@@ -43,6 +43,13 @@ def review_app(app: _ReviewedApp, tasks: Mapping[str, Any]) -> Iterator[Remark]:
     yield from _review_task_names("task_routes", app.router().exact_names(), tasks)
     annotated = [name for table in _mappings_in(app.conf["task_annotations"]) for name in table if name != ALL_TASKS]
     yield from _review_task_names("task_annotations", annotated, tasks)
+    timed = [name for table in _mappings_in(app.conf["warning_run_time_s"]) for name in table if "*" not in name]
+    yield from _review_task_names("warning_run_time_s", timed, tasks)
+    routed = sorted(app.router().queues)
+    for name in (name for table in _mappings_in(app.conf["warning_queue_age_s"]) for name in table):
+        if name not in routed and "*" not in name and (meant := nearest(name, routed)):
+            text = f"warning_queue_age_s has an entry for the queue {name!r}; did you mean {meant!r}?"
+            yield Remark(text, setting="warning_queue_age_s")
 
 
 def _review_task_names(setting: str, names: Collection[str], tasks: Mapping[str, Any]) -> Iterator[Remark]:

@@ -10,12 +10,14 @@ from typing import Any
 from celeriac.adapters.registry import DISABLED, may_keep_failures
 from celeriac.client.blobs import blob_bytes_min
 from celeriac.control.messages import CONTROL_NAME
+from celeriac.control.warning_channels import warning_channels
 from celeriac.core.route import Router
 from celeriac.model.entities import DIRECT
 from celeriac.model.errors import EncodeError, ImproperlyConfigured
 from celeriac.model.node_names import full_node_name
 from celeriac.model.policy import EnginePolicy
 from celeriac.model.run import ResultPolicy
+from celeriac.runtime.mail import failure_mail_options
 from celeriac.settings import Settings
 from celeriac.settings.adapters import backend_url, broker_url, failure_limits, find_ineffective_options, worker_lease_s
 from celeriac.settings.logs import log_options
@@ -25,7 +27,6 @@ from celeriac.settings.validate import checked_value
 from celeriac.wire.serialization.compression import get_compression
 from celeriac.worker.autoscale import Autoscaler
 from celeriac.worker.config import EventOptions, HistoryOptions, ProbeOptions, WorkerConfig
-from celeriac.worker.observers.mail import mail_options
 
 _SHOWN_MAX = 80
 """The most characters of an invalid value that an error message shows."""
@@ -91,7 +92,8 @@ def worker_config(
         "events": _event_options(conf, others),
         "history": _history_options(conf, others.pop("task_history", None)),
         "control_name": (conf["control_exchange"] or CONTROL_NAME) if conf["worker_enable_remote_control"] else None,
-        "mails_failures": mail_options(conf) is not None,
+        "mails_failures": failure_mail_options(conf) is not None,
+        "announces_warnings": bool(warning_channels(conf)),
         "probes": _probe_options(conf, others),
         **_lifetime_fields(conf, grace_s),
         **_log_fields(conf, log_json),

@@ -28,6 +28,7 @@ from celeriac.console import endpoints
 from celeriac.console.access import Authorize, Grant, GrantMiddleware, validate_authorize
 from celeriac.console.cluster import SAMPLE_S, Cluster
 from celeriac.console.endpoint import ApiEndpoint
+from celeriac.control.warning_channels import warning_channels
 from celeriac.model.errors import CeleriacError, ImproperlyConfigured, OperationalError
 from celeriac.model.urls import mask_url
 from celeriac.operations import InvalidArgument, NotFound
@@ -67,6 +68,7 @@ def console_app(app: Celeriac, *, access: Access | None = None, authorize: Autho
     mimetypes.add_type("text/css", ".css")
     app.load_tasks()
     cluster = Cluster(app)
+    warning_channels(app.conf)  # raises for an invalid destination, before the server starts
 
     async def index(_request: Request) -> Response:
         return FileResponse(_STATIC / "index.html", headers=_PAGE_HEADERS)
@@ -84,7 +86,8 @@ def console_app(app: Celeriac, *, access: Access | None = None, authorize: Autho
     async def lifespan(_console: Starlette) -> AsyncGenerator[None]:
         sampling = asyncio.create_task(keep_sampling())
         try:
-            yield
+            with app.monitor_warnings():
+                yield
         finally:
             sampling.cancel()
             await asyncio.wait([sampling])

@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import datetime, timezone
+from functools import cache
 from statistics import median
 from typing import Literal, NamedTuple, cast
 
@@ -19,8 +20,9 @@ from celeriac.model.errors import ImproperlyConfigured, OperationalError
 from celeriac.model.ports.failures import FailureStore
 from celeriac.model.states import FAILURE
 from celeriac.operations.connections import Connections
+from celeriac.operations.lateness import Lateness, LongRun
 from celeriac.operations.queues import QueueOperations
-from celeriac.operations.workers import WorkerOperations
+from celeriac.operations.workers import ActiveTask, WorkerOperations
 
 _RECENT_S = 300
 _BASELINE_S = 3600
@@ -32,22 +34,35 @@ _SAMPLE_MAX = 100
 _NAMED_MAX = 5
 
 
+WarningKind = Literal[
+    "no_consumer",
+    "late_queue",
+    "long_run",
+    "lost_worker",
+    "no_scheduler",
+    "overdue_schedule",
+    "failures_rising",
+    "not_checked",
+]
+
+
 class HealthWarning(Struct, frozen=True):
     """Something that needs an operator."""
 
-    kind: Literal["no_scheduler", "overdue_schedule", "lost_worker", "no_consumer", "failures_rising", "not_checked"]
+    kind: WarningKind
     text: str
     names: Sequence[str] = ()
-    """The schedules, workers, queues or tasks that it is about."""
+    """The schedules, workers, queues or tasks that it is about. For ``not_checked``, the subject of the check."""
 
 
 class HealthOperations:
-    """Checks of schedulers, workers, queues and failures. A check that the servers do not support is left out."""
+    """Checks of queues, runs, workers, schedulers and failures. A check that the servers do not support is left out."""
 
     def __init__(self, connections: Connections, queues: QueueOperations, workers: WorkerOperations) -> None:
         self._connections = connections
         self._queues = queues
         self._workers = workers
+        self._lateness = Lateness(connections, queues)
 
     def warnings(self, *, timeout_s: float | None = None) -> Sequence[HealthWarning]:
         """Return what is wrong now, at most one warning of each kind. A check that fails is reported as ``not_checked``.
@@ -59,8 +74,10 @@ class HealthOperations:
             OperationalError: The broker cannot be reached.
         """
         found: list[HealthWarning] = []
+        running = cache(lambda: self._running(timeout_s))
         checks: tuple[tuple[str, Callable[[], Sequence[HealthWarning]]], ...] = (
-            ("queues", lambda: self._of_queues(timeout_s)),
+            ("queues", lambda: [*self._of_queues(timeout_s), *self._of_late_queues(running)]),
+            ("runs", lambda: self._of_runs(running())),
             ("workers", lambda: self._of_workers(timeout_s)),
             ("schedules", self.of_schedules),
             ("failures", self._of_failures),
@@ -72,7 +89,7 @@ class HealthOperations:
             except Exception as exc:  # the schedules import the app's task modules, which may raise anything
                 if subject == "queues" and isinstance(exc, OperationalError):
                     raise
-                found.append(HealthWarning("not_checked", f"The {subject} could not be checked: {exc}"))
+                found.append(HealthWarning("not_checked", f"The {subject} could not be checked: {exc}", [subject]))
         return found
 
     def of_schedules(self, entries: Sequence[EntryInfo] | None = None) -> Sequence[HealthWarning]:
@@ -112,6 +129,26 @@ class HealthOperations:
             return []
         listed = _listed([f"{name} ({ready[name]:,} ready)" for name in names])
         return [HealthWarning("no_consumer", f"Tasks wait in queues that no worker consumes: {listed}.", names)]
+
+    def _running(self, timeout_s: float | None) -> Sequence[ActiveTask]:
+        try:
+            return self._workers.running(timeout_s=timeout_s)
+        except (ImproperlyConfigured, NotImplementedError):  # there is no remote control
+            return []
+
+    def _of_late_queues(self, running: Callable[[], Sequence[ActiveTask]]) -> Sequence[HealthWarning]:
+        late = self._lateness.late_queues(running)
+        if not late:
+            return []
+        listed = _listed([f"{one.name} (for {_duration(one.age_s)}, limit {_duration(one.limit_s)})" for one in late])
+        return [HealthWarning("late_queue", f"Tasks wait too long in queues: {listed}.", [one.name for one in late])]
+
+    def _of_runs(self, running: Sequence[ActiveTask]) -> Sequence[HealthWarning]:
+        runs = self._lateness.long_runs(running)
+        if not runs:
+            return []
+        names = list(dict.fromkeys(run.task.name for run in runs))
+        return [HealthWarning("long_run", f"Tasks run too long: {_listed(list(map(_long_run, runs)))}.", names)]
 
     def _of_failures(self) -> Sequence[HealthWarning]:
         broker = self._connections.broker()
@@ -158,6 +195,21 @@ def _kept(store: FailureStore, until_at: float, span_s: float) -> _Failures:
 
 def _listed(items: Sequence[str]) -> str:
     return ", ".join(items[:_NAMED_MAX]) + (f" and {len(items) - _NAMED_MAX:,} more" if items[_NAMED_MAX:] else "")
+
+
+def _long_run(run: LongRun) -> str:
+    expected = f"limit {_duration(run.limit_s)}" if run.usual_s is None else f"usually up to {_duration(run.usual_s)}"
+    return f"{run.task.name}[{run.task.id}] on {run.task.worker} (for {_duration(run.running_s)}, {expected})"
+
+
+def _duration(seconds: float) -> str:
+    if seconds < 10:
+        return f"{float(f'{seconds:.2g}'):g} s"
+    if seconds < 120:
+        return f"{seconds:.0f} s"
+    if seconds < 7200:
+        return f"{seconds / 60:.0f} min"
+    return f"{seconds / 3600:.1f} h"
 
 
 def _time(at: float) -> str:

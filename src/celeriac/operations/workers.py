@@ -79,6 +79,8 @@ class ActiveTask(Struct, frozen=True, kw_only=True):
     progress: Progress | None = None
     pid: int | None = None
     """The process that runs it."""
+    ready_at: float | None = None
+    """From when it could have run, in POSIX seconds, if its message tells."""
 
 
 class WorkerOperations:
@@ -209,4 +211,5 @@ def _active_task(worker: str, task: dict[str, Any]) -> ActiveTask:
         kwargs=text("kwargs"),
         started_at=task.get("time_start"),
         pid=task.get("worker_pid"),
+        ready_at=task.get("time_ready"),
     )

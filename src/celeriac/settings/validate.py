@@ -20,7 +20,7 @@ _SECRET = re.compile(
     r"API|TOKEN|KEY|SECRET|PASS|PWD|AUTHORIZATION|CREDENTIALS|PROFANITIES_LIST|SIGNATURE|DATABASE|BEAT_DBURI",
     re.IGNORECASE,
 )
-_PASSWORD = re.compile(r"PASSWORD|SECRET|ENCRYPTION_(?:DIGEST_)?KEY", re.IGNORECASE)
+_PASSWORD = re.compile(r"PASSWORD|SECRET|ENCRYPTION_(?:DIGEST_)?KEY|WEBHOOK_URL", re.IGNORECASE)
 _CONNECTION = re.compile(r"(URL|URI|DSN|BACKEND|STORE|OPTIONS|SSL)$", re.IGNORECASE)
 _STARS = "********"
 
@@ -52,6 +52,15 @@ def _is_finite_seconds(value: Any) -> bool:
     return _is_seconds(value) and value != math.inf
 
 
+def _is_positive_seconds(value: Any) -> bool:
+    return _is_finite_seconds(value) and bool(value)
+
+
+def _is_seconds_by_name(value: Any) -> bool:
+    by_name = value if isinstance(value, Mapping) else {"*": value}
+    return all(isinstance(name, str) and (each is None or _is_positive_seconds(each)) for name, each in by_name.items())
+
+
 def _is_rate(value: Any) -> bool:
     try:
         rate_interval_s(value)
@@ -73,6 +82,9 @@ KINDS: dict[str, tuple[Callable[[Any], bool], str]] = {
     "positive": (lambda value: _is_whole(value, 1), "a whole number from 1"),
     "secs": (_is_seconds, "a number of seconds from 0, or a timedelta"),
     "finite secs": (_is_finite_seconds, "a finite number of seconds from 0, or a timedelta"),
+    "positive secs": (_is_positive_seconds, "a finite number of seconds above 0, or a timedelta"),
+    "secs by name": (_is_seconds_by_name, "seconds above 0, a timedelta, None, or a mapping of names to such values"),
+    "factor": (lambda value: _is_number(value) and value >= 1, "a number from 1"),
     "priority": (_is_priority, "a whole number from 0 to 9, or low, normal or high; on RabbitMQ numbers go up to 255"),
     "rate": (_is_rate, "a number per second, or text such as 10/s, 10/m or 10/h"),
     "mode": (lambda value: value in (1, 2, "persistent", "transient"), "2 (persistent) or 1 (transient)"),
@@ -84,8 +96,8 @@ KINDS: dict[str, tuple[Callable[[Any], bool], str]] = {
 """Kind of value to its validator and its description in error messages."""
 
 
-_DURATIONS = frozenset({"secs", "finite secs"})
-_NUMERIC = frozenset({"number", "count", "concurrency", "positive", *_DURATIONS})
+_DURATIONS = frozenset({"secs", "finite secs", "positive secs", "secs by name"})
+_NUMERIC = frozenset({"number", "factor", "count", "concurrency", "positive", *_DURATIONS})
 _QUOTED_LITERAL = re.compile(r"\s*(-?[\d_.]+(e-?\d+)?|None)\s*")
 _ZERO_IS_DEFAULT = frozenset({"task_body_bytes_max", "worker_async_slots"})
 """Limits for which 0 selects the default. Settings shared with Celery keep their 0, which is interpreted on use."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from contextlib import AbstractContextManager
 from typing import Any, Literal, Protocol
 
 from msgspec import Struct
@@ -119,6 +120,8 @@ class WorkerConfig(Struct, frozen=True):
     hijack_root_logger: bool = True
     mails_failures: bool = False
     """Whether failures are mailed. The server is not named here, because children started by exec get a copy."""
+    announces_warnings: bool = False
+    """Whether warnings go to mail or a webhook."""
     probes: ProbeOptions | None = None
     """None if the worker has no HTTP port."""
     quiet: bool = False
@@ -223,6 +226,10 @@ class WorkerApp(Protocol):
 
         Exceptions raised by an import propagate.
         """
+        ...
+
+    def monitor_warnings(self) -> AbstractContextManager[object]:
+        """Return a context manager in which a thread announces warnings."""
         ...
 
     def make_broker(self) -> Broker:

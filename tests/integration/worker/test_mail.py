@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-import email
-import email.policy
 import socket
 import ssl
 from collections.abc import Iterator
@@ -13,13 +10,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from aiosmtpd.controller import Controller
 from aiosmtpd.smtp import AuthResult
 from pydantic import BaseModel
 
 from celeriac import Celeriac, uuid
 from celeriac.testing import start_worker
-from support.servers.ports import free_port
+from support.receivers import smtp_server
 from support.servers.tls import Authority
 from support.waiting import SCALE, eventually
 from support.workers import Worker
@@ -63,38 +59,6 @@ def dies():
 
 class Login(BaseModel):
     pin: int
-
-
-class Inbox(list[Any]):
-    async def handle_DATA(self, _server: Any, _session: Any, envelope: Any) -> str:  # noqa: N802 - aiosmtpd's name
-        self.append(email.message_from_bytes(envelope.content, policy=email.policy.default))
-        return "250 OK"
-
-
-async def drop_connections() -> None:
-    """Close the server's connections. `Controller.stop` leaves them open, and they would warn in some later test."""
-    transports = asyncio.get_running_loop()._transports
-    while True:
-        for _ in range(5):  # accepting and closing each take a few turns of the loop
-            await asyncio.sleep(0)
-        still_open = [each for each in transports.values() if each.get_extra_info("socket").fileno() >= 0]
-        if not still_open:
-            return
-        for transport in still_open:
-            transport.abort()
-
-
-@contextmanager
-def smtp_server(**options: Any) -> Iterator[tuple[int, Inbox]]:
-    port = free_port()
-    inbox = Inbox()
-    controller = Controller(inbox, "127.0.0.1", port, ready_timeout=WAIT_S, **options)
-    controller.start()
-    try:
-        yield port, inbox
-    finally:
-        asyncio.run_coroutine_threadsafe(drop_connections(), controller.loop).result(WAIT_S)
-        controller.stop()
 
 
 @pytest.fixture(scope="module")

@@ -27,7 +27,9 @@ from celeriac.cli.remote import (
     remote_options,
     warn_missing_replies,
 )
+from celeriac.control.warning_channels import Announcement, warning_channels
 from celeriac.model.errors import CeleriacError
+from celeriac.model.ids import new_seed
 from celeriac.operations import WorkerStatus
 
 if TYPE_CHECKING:
@@ -56,12 +58,15 @@ Exit code: 0, or 69 if no nodes replied. With --warnings: 1 if there are any.
 @click.command(cls=CliCommand, epilog=_EPILOG)
 @remote_options
 @click.option("--warnings", "wants_warnings", is_flag=True, help="Print only what is wrong now.")
+@click.option("--test-warning", is_flag=True, help="Send a test message to each destination of warnings.")
 @click.option("--dismiss", metavar="NODE", multiple=True, help="Stop listing this lost worker. May be repeated.")
 @click.pass_obj
 def status(invocation: Invocation, /, **params: Any) -> int:
     """List the nodes that are online, with their pools and task counts. Warnings go to standard error."""
     remote = merge_remote_options(params)
     app = load_app(invocation)
+    if params["test_warning"]:
+        return _send_test_warning(app)
     if params["dismiss"] or params["wants_warnings"]:
         check_reachable(app, remote)
     for name in params["dismiss"]:
@@ -81,6 +86,26 @@ def status(invocation: Invocation, /, **params: Any) -> int:
         _warn(invocation, app, remote)
         raise
     _warn(invocation, app, remote)
+    return code
+
+
+def _send_test_warning(app: Celeriac) -> int:
+    channels = warning_channels(app.conf)
+    if not channels:
+        click.echo("Warnings have no destination. Set warning_mail_to or warning_webhook_url.", err=True)
+        return EXIT_FAILED
+    name = app.main or "app"
+    text = f"[{name}] This is a test. Warnings will arrive here."
+    test = Announcement(id=new_seed(), status="resolved", kind="test", names=(), text=text, app=name)
+    code = 0
+    for channel in channels:
+        try:
+            channel.send(test)
+        except Exception as exc:  # noqa: BLE001 - the other destination is still tried
+            click.echo(f"Not delivered to {channel.setting}: {exc}", err=True)
+            code = EXIT_FAILED
+        else:
+            click.echo(f"Sent to {channel.setting}.")
     return code
 
 

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from msgspec import Struct
 
+from celeriac.control.queue_age import ready_at
 from celeriac.core.engine.events import Now
 from celeriac.core.engine.state import EngineState, InFlightJob
 from celeriac.model.entities import Exchange, Queue
@@ -106,6 +107,7 @@ def task_info(held: HeldTask, node: str, now: Now) -> dict[str, Any]:
     return {
         **_described(held.head, held.delivery.message, node),
         "time_start": started_at,
+        "time_ready": ready_at(held.delivery.message, held.head),
         "acknowledged": held.acked,
         "delivery_info": _delivery_info(held.delivery.message, history_of(held.delivery) > 0),
         "worker_pid": held.pid,

@@ -202,6 +202,8 @@ def _assemble(
     stopping = threading.Event()
     stores.callback(stopping.set)
     scaling.start(worker, stopping)
+    if config.announces_warnings:
+        stores.enter_context(app.monitor_warnings())
     if config.autoreload and worker.reloader is not None:
         threading.Thread(target=worker.reloader.watch, args=(stopping,), name="autoreload", daemon=True).start()
     user_code.callback(components.stop)

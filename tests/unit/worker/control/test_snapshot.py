@@ -76,6 +76,7 @@ def test_a_snapshot_separates_running_and_waiting_tasks():
         "type": "t",
         "hostname": "w1@h",
         "time_start": WALL + 2.0,
+        "time_ready": None,
         "acknowledged": False,
         "delivery_info": {"exchange": "", "routing_key": "q", "priority": 4, "redelivered": True},
         "worker_pid": 4711,
