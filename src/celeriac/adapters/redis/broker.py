@@ -94,6 +94,7 @@ class RedisBroker(Broker):
         bounded = replace(address, timeout_s=min(STEP_S, address.timeout_s))
         # Background traffic uses the maintenance connection, so that it never delays a step.
         maintenance = SharedRedisConnection(bounded, "celeriac-maintenance")
+        self._bulk = SharedRedisConnection(address, f"celeriac-{secrets.token_hex(6)}")
         self._keys = keys
         self._shared = shared
         self._maintenance = maintenance
@@ -111,7 +112,7 @@ class RedisBroker(Broker):
         self.backlog = RedisBacklog(shared, keys)
         self.failures = RedisFailures(shared, keys)
         self.lanes = RedisLanes(shared, keys)
-        self._publisher = RedisPublisher(shared, keys, self.topology, self._replicas)
+        self._publisher = RedisPublisher(shared, self._bulk, keys, self.topology, self._replicas)
         result_db = address.db if layout is None else layout.db
         scripts = LeaseScripts(
             keys,
@@ -194,10 +195,12 @@ class RedisBroker(Broker):
         self.bus.close()
         self._enable_connections(False)
         self._shared.close()
+        self._bulk.close()
         self._maintenance.close()
 
     def _enable_connections(self, is_enabled: bool) -> None:
         self._shared.is_enabled = is_enabled
+        self._bulk.is_enabled = is_enabled
         self._maintenance.is_enabled = is_enabled
 
     def server_clock(self) -> ServerClock:

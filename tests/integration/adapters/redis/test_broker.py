@@ -17,7 +17,7 @@ import pytest
 from msgspec.structs import replace
 
 from celeriac.adapters.redis import broker as redis_broker
-from celeriac.adapters.redis import leases, publish
+from celeriac.adapters.redis import leases, writer
 from celeriac.adapters.redis.backend import RedisBackend
 from celeriac.adapters.redis.broker import RedisBroker
 from celeriac.adapters.redis.step import StepBatch
@@ -580,7 +580,7 @@ class TestUnanswered:
         assert outside.llen("q") >= 2 + len(large)
 
     def test_a_batch_that_arrives_after_it_was_given_up_is_not_stored_twice(self, far, proxy, outside, monkeypatch):
-        monkeypatch.setattr(publish, "_FIRST_SHARE", 0.1)  # so that much is left for the second try
+        monkeypatch.setattr(writer, "_FIRST_SHARE", 0.1)  # so that much is left for the second try
         far.publish([message("warm")])
         proxy.pairs[0].stall("to_server")
         far.publish([message("a")])

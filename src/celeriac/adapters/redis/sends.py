@@ -1,0 +1,162 @@
+"""The sends that wait for a connection. Those that arrive during one request share the next.
+
+There is no background thread. One of the waiting callers is the *leader*, and makes the request for all. A caller can be
+interrupted at any point, for example by ``gevent.Timeout``. Its send then leaves the queue, and another caller leads.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+from celeriac.adapters.redis.client.errors import connection_error
+from celeriac.adapters.redis.client.transport import Command
+
+REQUEST_BYTES_MAX = 256 * 1024
+"""Sends share a request up to this size, which every server accepts and which delays no caller noticeably."""
+_RECHECK_S = 1.0
+"""How often a caller looks for itself, in case the leader was interrupted just before waking it."""
+
+
+class PendingSend:
+    """The encoded messages of one call, and its outcome.
+
+    Args:
+        rows: For each message, its queue, its list or "" if it has a lane, and its envelope.
+        number: Unique among the sends of this process.
+        has_lanes: Whether a message needs ``publish.lua``.
+    """
+
+    __slots__ = (
+        "called_at",
+        "error",
+        "has_lanes",
+        "is_done",
+        "number",
+        "request",
+        "rows",
+        "size_bytes",
+        "thread",
+        "wakeup",
+    )
+
+    def __init__(self, rows: Sequence[tuple[str, str, bytes]], number: int, size_bytes: int, has_lanes: bool) -> None:
+        self.rows = rows
+        self.number = number
+        self.size_bytes = size_bytes
+        self.has_lanes = has_lanes
+        self.called_at = time.monotonic()
+        self.thread = threading.get_ident()
+        self.request: Request | None = None
+        """The request that may have carried it to the server."""
+        self.is_done = False
+        self.error: Exception | None = None
+        self.wakeup: threading.Lock | None = None
+        """Locked while its caller has to wait."""
+
+    def pushes(self) -> list[Command]:
+        """Return one LPUSH for each list. Consumers pop at the other end, so they get the messages in order."""
+        if len(self.rows) == 1:
+            return [("LPUSH", *self.rows[0][1:])]
+        by_list: dict[str, list[str | bytes]] = {}
+        for _, list_key, envelope in self.rows:
+            by_list.setdefault(list_key, ["LPUSH", list_key]).append(envelope)
+        return list(by_list.values())
+
+    def wake(self) -> None:
+        """End the wait of its caller."""
+        if self.wakeup is not None:
+            with suppress(RuntimeError):  # it has been woken already
+                self.wakeup.release()
+
+
+class Request:
+    """The sends that are stored in one step, and the monotonic time by which their outcome has to be known."""
+
+    __slots__ = ("deadline", "is_in_doubt", "is_refused", "number", "sends")
+
+    def __init__(self, sends: Sequence[PendingSend], deadline: float) -> None:
+        self.sends = sends
+        self.number = sends[0].number
+        self.deadline = deadline
+        self.is_in_doubt = False
+        """Whether its messages may be stored in spite of an error."""
+        self.is_refused = False
+        """Whether the server has stored nothing of it. Each send is then repeated alone, to find whose error that is."""
+
+
+class SendQueue:
+    """The unfinished sends of one connection, in the order of their calls. Thread-safe.
+
+    Args:
+        store: Tries to store sends, and marks those as done whose outcome it has found. One caller runs it at a time.
+    """
+
+    def __init__(self, store: Callable[[Sequence[PendingSend]], None]) -> None:
+        self._store = store
+        # Both change only by single dict operations, so that there is no lock that an interrupt could leave locked.
+        self._sends: dict[PendingSend, None] = {}
+        self._roles: dict[str, PendingSend] = {}
+
+    @property
+    def is_led_by_caller(self) -> bool:
+        """Whether the calling thread is in the middle of a request, as it is for a signal handler or a finalizer."""
+        leader = self._roles.get("leader")
+        return leader is not None and leader.thread == threading.get_ident()
+
+    def complete(self, send: PendingSend) -> None:
+        """Return once `send` is stored, or raise its own error."""
+        try:
+            self._sends[send] = None
+            while not send.is_done:
+                leader = self._roles.setdefault("leader", send)
+                if leader is send:
+                    self._lead()
+                elif leader.thread == send.thread:
+                    text = "the connection to Redis is in use by this thread (in a signal handler?); try again"
+                    raise connection_error(text, maybe_done=False)
+                elif send.wakeup is None:
+                    wakeup = threading.Lock()
+                    wakeup.acquire()
+                    send.wakeup = wakeup  # and look again, because the leader may have left meanwhile
+                else:
+                    send.wakeup.acquire(timeout=_RECHECK_S)
+        finally:
+            self._leave(send)
+        if send.error is not None:
+            raise send.error
+
+    def _lead(self) -> None:
+        sends = _next_request([send for send in list(self._sends) if not send.is_done])
+        if sends:
+            self._store(sends)
+        for send in sends:
+            if send.is_done:
+                send.wake()
+
+    def _leave(self, send: PendingSend) -> None:
+        if self._roles.get("leader") is send:
+            del self._roles["leader"]
+        self._sends.pop(send, None)
+        send.request = None  # breaks a reference cycle, which would keep the envelopes until the next collection
+        if self._sends and not self._roles:
+            for other in list(self._sends):
+                if not other.is_done:
+                    other.wake()
+                    break
+
+
+def _next_request(waiting: list[PendingSend]) -> list[PendingSend]:
+    """Return the oldest sends that can share a request, or those whose request has lost its leader."""
+    if len(waiting) <= 1:
+        return waiting
+    if (request := waiting[0].request) is not None:
+        return waiting[:1] if request.is_refused else [send for send in waiting if send.request is request]
+    size_bytes = 0
+    for at, send in enumerate(waiting):
+        size_bytes += send.size_bytes
+        if at and size_bytes > REQUEST_BYTES_MAX:
+            return waiting[:at]
+    return waiting

@@ -1,0 +1,367 @@
+"""Storing messages in Redis in one round trip, with recovery from lost replies that avoids duplicates."""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+from copy import copy
+from functools import lru_cache, partial
+from itertools import islice
+from typing import Any, cast
+
+from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreUnavailable
+from celeriac.adapters.redis.client.errors import ServerError, check_replies, connection_error, translate_error
+from celeriac.adapters.redis.client.scripts import script
+from celeriac.adapters.redis.client.shared import SharedRedisConnection
+from celeriac.adapters.redis.client.transport import Command, pack
+from celeriac.adapters.redis.exchanges import RedisExchanges
+from celeriac.adapters.redis.keys import RedisKeys
+from celeriac.adapters.redis.sends import PendingSend, Request, SendQueue
+from celeriac.system.fork import after_fork_each
+
+_MARKER_EXTRA_S = 10
+"""Seconds that the marker of a publisher's last batch outlives the publish timeout. It is never read later."""
+_ONE_PACKET_BYTES = 1300
+"""Two small commands arrive in one packet or not at all. Larger ones may be split, so they need a transaction."""
+_FIRST_SHARE = 0.6
+"""The share of the publish timeout for the first attempt. The rest is for recovering from a lost reply."""
+_SLOWEST_BYTES_PER_S = 10_000_000
+"""The timeout of a large message or batch grows by its transfer time at this speed."""
+_SLOWEST_IN_LANES_PER_S = 2000
+"""And by the time to store its messages in lanes at this rate."""
+_PAUSE_S = 0.05
+_POLLED_REFRESH_S = 1.0
+"""Interval at which a producer refreshes the set of polled lists, which need wakeups."""
+
+
+class MessageWriter:
+    """Stores the sends of `queue` through one connection, one request at a time.
+
+    Args:
+        exchanges: Knows which queues belong to a single worker.
+        replicas: The number of replicas that must confirm a request before it counts as stored.
+    """
+
+    def __init__(
+        self, shared: SharedRedisConnection, keys: RedisKeys, exchanges: RedisExchanges, replicas: int
+    ) -> None:
+        self._shared = shared
+        self._keys = keys
+        self._exchanges = exchanges
+        self._replicas = replicas
+        self._marker_s = int(shared.address.timeout_s) + _MARKER_EXTRA_S
+        self._generation = -1
+        self._polled_lists: frozenset[bytes] = frozenset()
+        self._polled_lists_at = 0.0
+        self._unanswered_at = 0.0
+        self._can_kill = True
+        self._begin()
+        _writers.add(self)
+
+    def declare(self, queues: Collection[str]) -> list[Command]:
+        """Return the commands that declare those of `queues` not yet declared on this connection.
+
+        Raises:
+            StoreRejected: A queue name is reserved. Messages stored under it would disrupt all clients.
+        """
+        if self._generation != self._shared.generation:
+            self._generation = self._shared.generation
+            self._declared = set()
+        fresh = [queue for queue in queues if queue not in self._declared and not self._exchanges.is_transient(queue)]
+        if not fresh:
+            return []
+        keys = self._keys
+        for queue in fresh:
+            keys.check(queue)
+        self._declared.update(fresh)
+        return [command for queue in fresh for command in keys.declaration(queue)]
+
+    def _begin(self) -> None:
+        """Create the marker and the queue of this process. A forked child must not send what its parent was sending."""
+        self._marker = self._keys.sent(secrets.token_hex(8))
+        self._declared: set[str] = set()
+        self.queue = SendQueue(self._store)
+
+    # ---------------------------------------------------------------- outcomes
+
+    def _store(self, sends: Sequence[PendingSend]) -> None:
+        """Make or resume the request of these sends, and give each its outcome. Raises only if it is interrupted."""
+        request = sends[0].request
+        try:
+            if request is not None and not request.is_refused:
+                sends = request.sends
+                text = f"{self._shared.conn.where} did not answer in time"
+                self._confirm_or_resend(request, connection_error(text, maybe_done=True))
+            elif timeout_s := self._timeout_s(sends):
+                request = Request(sends, time.monotonic() + timeout_s)
+                self._make_request(request, timeout_s)
+            else:
+                sends = sends[:1]  # the others were called later
+                sends[0].error = StoreUnavailable(
+                    f"{self._shared.conn.where or 'Redis'} did not answer in time; try again"
+                )
+        except STORE_ERRORS as exc:
+            assert request is not None
+            is_shared = len(sends) > 1
+            if is_shared and not request.is_in_doubt and not isinstance(exc, StoreUnavailable):
+                request.is_refused = True
+                return
+            for send in sends:
+                send.error = send.error or (copy(exc) if is_shared else exc)
+        for send in sends:
+            send.is_done = True
+
+    def _timeout_s(self, sends: Sequence[PendingSend]) -> float:
+        """Return the time that is left for a request, or 0 if that is too little."""
+        timeout_s = self._shared.address.timeout_s
+        called_at = sends[0].called_at
+        if self._unanswered_at > called_at:  # the wait behind a request that got no reply counts
+            timeout_s -= time.monotonic() - called_at
+            if timeout_s < _PAUSE_S:
+                return 0.0
+        for send in sends:
+            timeout_s += send.size_bytes / _SLOWEST_BYTES_PER_S
+            if send.has_lanes:
+                timeout_s += len(send.rows) / _SLOWEST_IN_LANES_PER_S
+        return timeout_s
+
+    def _make_request(self, request: Request, timeout_s: float) -> None:
+        if timeout_s > self._marker_s - _MARKER_EXTRA_S + 1:
+            self._marker_s = int(timeout_s) + _MARKER_EXTRA_S
+        for send in request.sends:
+            send.request = request
+        try:
+            self._send(request, _FIRST_SHARE * timeout_s)
+        except StoreUnavailable as exc:
+            self._unanswered_at = request.deadline
+            if not exc.maybe_done:
+                raise
+            self._confirm_or_resend(request, exc)
+
+    # ---------------------------------------------------------------- requests
+
+    def _send(self, request: Request, timeout_s: float) -> None:
+        """Store the messages of a request and its marker."""
+        for send in request.sends:
+            if send.has_lanes:
+                self._send_with_lanes(request, timeout_s)
+                return
+        self._send_to_lists(request, timeout_s)
+
+    def _send_to_lists(self, request: Request, timeout_s: float) -> None:
+        """Store a request without lanes, in one write."""
+        shared = self._shared
+        is_shared = len(request.sends) > 1
+        pushes = [push for send in request.sends for push in send.pushes()]
+        if is_shared:
+            self._declare_apart(partial(self._undeclared, pushes), timeout_s)
+        commands, push_at, data = self._storing_commands(pushes, request.number)
+        storing_count = len(commands)
+        polled = self._polled_lists
+        if polled:
+            commands += self._wakeups(pushes, polled)  # best effort: a consumer that misses one polls soon
+        refresh_at = None
+        if time.monotonic() - self._polled_lists_at > _POLLED_REFRESH_S:
+            refresh_at = len(commands)
+            commands.append(("SMEMBERS", self._keys.polled_lists))
+        if self._replicas:
+            commands.append(("WAIT", self._replicas, int(timeout_s * 800)))
+        if data and len(commands) > storing_count:
+            data += pack(commands[storing_count:])
+        errors = shared.conn.errors_seen
+        replies = shared.run(commands, timeout_s, data)
+        try:
+            if shared.conn.errors_seen != errors:
+                self._check(replies, push_at)
+        except STORE_ERRORS:
+            self._generation = -1  # the declarations in this request may have failed too
+            if not (is_shared and isinstance(replies[push_at], list)):
+                self._roll_back(pushes, replies[push_at])
+                raise
+            self._fail_refused(request.sends, replies[push_at])
+        if refresh_at is not None:
+            self._refresh_polled_lists(replies[refresh_at], pushes)
+        if self._replicas:
+            request.is_in_doubt = True
+            self._check_replicas(replies[-1])
+
+    def _declare_apart(self, declarations: Callable[[], Sequence[Command]], timeout_s: float) -> None:
+        """Declare queues in a request of their own, so that nothing is stored if that fails."""
+        try:
+            if commands := declarations():
+                check_replies(self._shared.run(commands, timeout_s), self._shared.conn.where)
+        except BaseException:
+            self._generation = -1
+            raise
+
+    def _fail_refused(self, sends: Sequence[PendingSend], replies: Sequence[Any]) -> None:
+        """Fail only those sends of a transaction that have an error. Workers may have taken the others already."""
+        remaining = iter(replies)
+        for send in sends:
+            pushes = send.pushes()
+            own = list(islice(remaining, len(pushes)))
+            try:
+                check_replies(own, self._shared.conn.where)
+            except STORE_ERRORS as exc:
+                send.error = exc
+                self._roll_back(pushes, own)
+
+    def _storing_commands(self, pushes: Sequence[Command], number: int) -> tuple[list[Command], int, bytes]:
+        """Return the commands that declare the queues and store the batch with its marker.
+
+        Also return the index of the push or of the EXEC, and the commands in RESP if there is a fast way to encode them.
+        """
+        first = cast("Sequence[Any]", pushes[0])
+        list_key = first[1]
+        envelope = first[2]
+        is_single = len(pushes) == 1 and len(first) == 3
+        is_transaction = not is_single or len(envelope) > _ONE_PACKET_BYTES
+        mark = ("SET", self._marker, number, "EX", self._marker_s)
+        commands: list[Command] = [("MULTI",), *pushes, mark, ("EXEC",)] if is_transaction else [first, mark]
+        push_at = len(commands) - 1 if is_transaction else 0
+        if is_single and self._shared.generation == self._generation and list_key in self._declared:
+            return commands, push_at, self._pack_single(list_key, envelope, number, is_transaction)
+        declarations = self._undeclared(pushes)
+        return [*declarations, *commands], len(declarations) + push_at, b""
+
+    def _refresh_polled_lists(self, reply: Any, pushes: Sequence[Command]) -> None:
+        """Remember which lists are polled, and send the wakeups that a batch has missed because they were unknown."""
+        known = self._polled_lists
+        self._polled_lists = frozenset(reply if isinstance(reply, list) else ())
+        self._polled_lists_at = time.monotonic()
+        late = self._wakeups(pushes, self._polled_lists - known)
+        if late:
+            with suppress(*STORE_ERRORS):
+                self._shared.run(late)
+
+    def _send_with_lanes(self, request: Request, timeout_s: float) -> None:
+        """Store a request with one script, which checks the lists before it writes."""
+        shared = self._shared
+        number = request.number
+        rows = [row for send in request.sends for row in send.rows]
+        deadline = time.monotonic() + timeout_s
+        arguments = [number, self._marker_s, *(each for row in rows for each in row)]
+        store = script("publish").command([self._keys.own_prefix, self._marker], arguments)
+        self._declare_apart(partial(self.declare, {queue for queue, _, _ in rows}), timeout_s)
+        try:
+            shared.call(*store, timeout_s=max(deadline - time.monotonic(), 0.001))
+        except STORE_ERRORS:
+            self._generation = -1
+            raise
+        if self._replicas:  # in a later request, because a script that the server must load first runs last
+            request.is_in_doubt = True
+            self._await_replicas(number, max(deadline - time.monotonic(), 0.001))
+
+    def _await_replicas(self, number: int, left_s: float) -> None:
+        # A replica that confirms this write also has all earlier writes.
+        mark = ("SET", self._marker, number, "EX", self._marker_s)
+        try:
+            replies = self._shared.run((mark, ("WAIT", self._replicas, max(1, int(left_s * 800)))), left_s)
+        except StoreUnavailable as exc:
+            exc.maybe_done = True  # the batch is stored
+            raise
+        self._check_replicas(replies[-1])
+
+    def _pack_single(self, list_key: str, envelope: bytes, number: int, is_transaction: bool) -> bytes:
+        """Return the RESP encoding of one push and its marker, in a fifth of the time that `pack` takes."""
+        before, between, after = _single_frame(list_key, self._marker, self._marker_s, is_transaction)
+        return b"%b%d\r\n%b%b%d\r\n%d%b" % (before, len(envelope), envelope, between, len(str(number)), number, after)
+
+    def _check_replicas(self, response: Any) -> None:
+        check_replies([response], self._shared.conn.where)
+        if response < self._replicas:
+            raise connection_error(
+                f"{self._shared.conn.where} stored the messages, but only {response} of {self._replicas} replicas "
+                "(publish_replicas) confirmed them in time",
+                maybe_done=True,
+            )
+
+    def _undeclared(self, pushes: Sequence[Command]) -> list[Command]:
+        """Return the commands that declare the queues of a batch, or none if all its lists are declared."""
+        declared = self._declared
+        generation = self._shared.generation
+        if generation == self._generation and all(push[1] in declared for push in pushes):
+            return []
+        commands: list[Command] = []
+        for push in pushes:
+            list_key = str(push[1])
+            queue = list_key[len(self._keys.prefix) :].split(self._keys.sep, maxsplit=1)[0]
+            commands += self.declare((queue,))
+            self._declared.add(list_key)
+        return commands
+
+    def _check(self, replies: Sequence[Any], at: int) -> None:
+        """Raise the first error among the replies up to `at`, which is that of the push or of the transaction."""
+        response = replies[at]
+        check_replies(
+            [*replies[:at], *(response if isinstance(response, list) else [response])], self._shared.conn.where
+        )
+
+    def _roll_back(self, pushes: Sequence[Command], response: Any) -> None:
+        """Remove the stored part of a failed batch. Redis continues after a failed command, even in a transaction."""
+        replies = response if isinstance(response, list) else [response]
+        stored = [push for push, reply in zip(pushes, replies, strict=False) if type(reply) is not ServerError]
+        back = [("LREM", list_key, 1, envelope) for _, list_key, *envelopes in stored for envelope in envelopes]
+        if back:
+            with suppress(*STORE_ERRORS):  # the caller gets the original error
+                self._shared.run(back)
+
+    def _confirm_or_resend(self, request: Request, cause: StoreUnavailable) -> None:
+        """After a lost reply, check whether the request was stored and resend it if not."""
+        number = request.number
+        deadline = request.deadline
+        old_id = self._shared.conn.client_id
+        while (left_s := deadline - time.monotonic()) > 0:
+            try:
+                request.is_in_doubt = True
+                # A request still in transit on the abandoned connection must not arrive after the check.
+                self._kill_connection(old_id, left_s)
+                left_s = max(deadline - time.monotonic(), 0.001)
+                marker = self._shared.call("GET", self._marker, timeout_s=left_s)
+                if marker is not None and int(marker) == number:
+                    if self._replicas:
+                        self._await_replicas(number, left_s)
+                    return
+                request.is_in_doubt = False
+                self._send(request, max(deadline - time.monotonic(), 0.001))
+                return
+            except StoreUnavailable as exc:
+                cause = exc
+                if exc.maybe_done:
+                    old_id = self._shared.conn.client_id  # this attempt may be in transit too
+                time.sleep(min(_PAUSE_S, max(0.0, deadline - time.monotonic())))
+        cause.maybe_sent = True
+        raise cause
+
+    def _kill_connection(self, client_id: int, timeout_s: float) -> None:
+        """Kill an earlier connection of this publisher. Its name is checked, because a restarted server reuses ids."""
+        if not self._can_kill:
+            return
+        (response,) = self._shared.run((("CLIENT", "LIST", "ID", client_id),), timeout_s)
+        if isinstance(response, bytes) and f" name={self._shared.conn.name} ".encode() in response:
+            (response,) = self._shared.run((("CLIENT", "KILL", "ID", client_id),), timeout_s)
+        # If the server does not allow listing or killing clients, a task may be stored twice.
+        if type(response) is ServerError and isinstance(translate_error(response), StoreMisconfigured):
+            self._can_kill = False
+
+    def _wakeups(self, pushes: Sequence[Command], polled: Collection[bytes]) -> list[Command]:
+        """Return the commands that wake the consumers of those lists of a batch that are in `polled`."""
+        list_keys = dict.fromkeys(str(push[1]).encode() for push in pushes)
+        return [("PUBLISH", self._keys.wakeup_channel, list_key) for list_key in list_keys if list_key in polled]
+
+
+@lru_cache(maxsize=256)
+def _single_frame(list_key: str, marker: str, marker_s: int, is_transaction: bool) -> tuple[bytes, bytes, bytes]:
+    """Return the RESP before the length of a pushed envelope, before that of the marker's value, and after that value."""
+    empty = b"0\r\n\r\n"
+    before = pack([("LPUSH", list_key, "")]).removesuffix(empty)
+    between, _, after = pack([("SET", marker, "", "EX", marker_s)]).rpartition(empty)
+    if is_transaction:
+        before = pack([("MULTI",)]) + before
+        after = after + pack([("EXEC",)])
+    return before, b"\r\n" + between, b"\r\n" + after
+
+
+_writers = after_fork_each(MessageWriter._begin)  # noqa: SLF001 - our own class
