@@ -304,6 +304,10 @@ class AmqpBroker(Broker):
             held = self._take_by_polling(queues, limit, deadline)
         return self._deliveries(held) if held else ()
 
+    def push_delay_s(self) -> float:
+        """Return the round-trip time to the server, in seconds."""
+        return self.consume_connection.round_trip_s
+
     def _deliveries(self, held: Sequence[UnackedDelivery]) -> list[Delivery]:
         cancelled: frozenset[str] = frozenset()
         if self.state.has_store:

@@ -38,6 +38,7 @@ def on_delivered(state: EngineState, event: Delivered, now: Now, out: StepOutput
     if state.limits.refilling:
         note_claim(state, event)
     state.asked = 0
+    state.refill_s = event.refill_s
     if state.stopping:
         out.items.extend(SettleItem(arrival.delivery.receipt, BACK) for arrival in event.arrivals)
         return

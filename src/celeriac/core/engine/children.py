@@ -133,6 +133,7 @@ def resize_child(state: EngineState, child: ChildState, slots: int, now: Now, ou
     child.base = slots
     update_slots(state, child)
     child.depth = first_depth(state, child)
+    child.lead = 0
     if child.in_flight:
         # Queued jobs may start now, and their time limits begin only when they are seen to start.
         child.check_at = min(child.check_at, now.monotonic + state.policy.overrun_s)

@@ -23,7 +23,7 @@ class _Room(Struct, frozen=True, gc=False):
     idle_slots: int
     """The number of additional jobs that fit in idle slots."""
     needs_refill: bool
-    """Whether a slot is idle or a child has less than half its prefetch depth."""
+    """Whether a slot is idle or a child has less than half its prefetch depth, or less than its lead."""
 
 
 def request_messages(state: EngineState, now: Now, out: StepOutput) -> None:
@@ -93,7 +93,7 @@ def _room_in(state: EngineState, pool: PoolState, now: Now) -> _Room:
             needs_refill = True
         if depth > held:
             capacity += depth - held
-            if held * 2 < depth:
+            if held * 2 < depth or held < slots + child.lead:
                 needs_refill = True
     if not has_ready_child:
         capacity += expected_capacity(pool, now)

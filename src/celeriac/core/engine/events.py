@@ -32,6 +32,8 @@ class Delivered(Struct, frozen=True, gc=False):
     """The broker delivered messages. This completes the last `RequestMessages`, even if it is empty."""
 
     arrivals: tuple[Arrival, ...]
+    refill_s: float = 0.0
+    """How long it takes at present to commit an outcome and get the next message, mostly because of the distance."""
 
 
 class ChildReady(Struct, frozen=True, gc=False):

@@ -1,9 +1,12 @@
-"""Adaptive prefetch: reserve about a tenth of a second of work, and recall jobs when the estimate is wrong."""
+"""Adaptive prefetch: reserve about a tenth of a second of work, and recall jobs when the estimate is wrong.
+
+If the broker is far away, a child also holds the jobs that it starts before the next ones can arrive: its *lead*.
+"""
 
 from __future__ import annotations
 
 from itertools import islice
-from math import inf
+from math import ceil, inf
 
 from celeriac.core.engine.dispatch import queued_jobs, recall
 from celeriac.core.engine.events import JobFinished, Now
@@ -16,6 +19,12 @@ _WAIT_FACTOR_MAX = 2.0
 """A job that is queued in a child for this multiple of `reserve_s` shows that the estimate was wrong."""
 _BYTES_PER_S = 20_000_000
 """The speed that is assumed for arguments and results, so that a slow broker does not fill the node with large ones."""
+_NEAR_S = 0.005
+"""A broker that refills a slot within this time needs no lead."""
+_REFILLS_AHEAD = 2
+"""A job that ends during one request to the broker is replaced only by the next request."""
+_LONG_JOB_REFILLS = 20
+"""A job that runs for this many refills loses little by waiting for one, and another worker may be free much sooner."""
 
 
 def first_depth(state: EngineState, child: ChildState) -> int:
@@ -53,12 +62,28 @@ def update_prefetch(state: EngineState, now: Now) -> None:
         child.blocked = False
         child.progress_at = t
         if not state.pinned:
-            wanted = policy.reserve_s / average if average > 0 else inf
-            most = max(child.slots, policy.depth_max)
-            child.depth = max(child.slots, int(min(wanted, child.depth * 2, most)))
+            _set_depth(state, child, average)
         if child.in_flight:
             child.check_at = min(child.check_at, t + policy.overrun_s)
     state.progressed.clear()
+
+
+def _set_depth(state: EngineState, child: ChildState, average_s: float) -> None:
+    """Set the depth and the lead of a child that finishes a job every `average_s` seconds."""
+    average_s = max(average_s, EPSILON_S)
+    lead = 0
+    if state.refill_s > _NEAR_S and average_s * child.slots < _LONG_JOB_REFILLS * state.refill_s:
+        lead = ceil(_REFILLS_AHEAD * state.refill_s / average_s)
+    wanted = max(state.policy.reserve_s / average_s, child.slots + lead)
+    child.depth = max(child.slots, int(min(wanted, child.depth * 2, state.policy.depth_max)))
+    child.lead = min(lead, child.depth - child.slots)
+
+
+def _allowance_s(state: EngineState, child: ChildState) -> float:
+    """Return how much longer than usual the jobs of a child with a lead may be queued, since that is their purpose."""
+    if not child.lead:
+        return 0.0
+    return _WAIT_FACTOR_MAX * (_REFILLS_AHEAD * state.refill_s + (child.avg_s or 0.0))
 
 
 def check_overruns(state: EngineState, now: Now, out: StepOutput) -> None:
@@ -69,18 +94,20 @@ def check_overruns(state: EngineState, now: Now, out: StepOutput) -> None:
         if child.check_at > t + EPSILON_S:
             continue
         held = len(child.in_flight)
+        allowance_s = _allowance_s(state, child)
         if not held:
             child.check_at = inf
-        elif t - child.progress_at >= overrun_s - EPSILON_S:
+        elif t - child.progress_at >= overrun_s + allowance_s - EPSILON_S:
             child.blocked = held >= child.slots
             recall_queued(state, child, t, out)
             # A job has no time limit until it is seen to start. The node checks for starts before each Tick.
             child.check_at = t + overrun_s if child.seen < min(held, child.slots) else inf
         else:
             first = next(islice(child.in_flight.values(), child.slots, None), None)
-            if first is not None and t - first.sent_at >= _WAIT_FACTOR_MAX * state.policy.reserve_s - EPSILON_S:
+            wait_max_s = _WAIT_FACTOR_MAX * state.policy.reserve_s + allowance_s
+            if first is not None and t - first.sent_at >= wait_max_s - EPSILON_S:
                 recall_queued(state, child, t, out)
-            child.check_at = child.progress_at + overrun_s
+            child.check_at = min(child.progress_at + allowance_s, t) + overrun_s
 
 
 def recall_queued(state: EngineState, child: ChildState, t: float, out: StepOutput) -> None:

@@ -148,6 +148,7 @@ class ChildState:
         "in_flight",
         "interrupted_at",
         "killed",
+        "lead",
         "leaving",
         "marked_for_kill",
         "pool_state",
@@ -203,6 +204,8 @@ class ChildState:
         self.avg_s: float | None = None
         """The moving average of seconds per job while the child had work."""
         self.depth = 1
+        self.lead = 0
+        """The part of `depth` that is queued behind the slots to keep them busy while a distant broker answers."""
         self.blocked = False
         """Whether all slots are occupied by jobs that overrun."""
         self.progress_at = 0.0
@@ -345,6 +348,7 @@ class EngineState:
         "pools",
         "progressed",
         "refill_at",
+        "refill_s",
         "rest_at",
         "shared_lanes",
         "spawns",
@@ -388,6 +392,8 @@ class EngineState:
         """The earliest `check_at` of all children."""
         self.asked = 0
         """The limit of the outstanding `RequestMessages`, or 0."""
+        self.refill_s = 0.0
+        """The latest `Delivered.refill_s`."""
         self.deferral_budget = policy.deferrals_per_s_max / 2
         """How many messages may be set aside now, as of `deferral_budget_at`."""
         self.deferral_budget_at = -inf

@@ -138,6 +138,13 @@ class Broker(StoreAdapter):
         """
         return None
 
+    def push_delay_s(self) -> float:
+        """Return the seconds from a settlement to the arrival of the next message, if the server pushes messages.
+
+        A node prefetches for this time. It measures by itself how long `settle` and `take` wait for the server.
+        """
+        return 0.0
+
     # ---------------------------------------------------------------- hooks for lease owners that die
 
     def sweep(self) -> int:

@@ -15,6 +15,7 @@ from __future__ import annotations
 import selectors
 import sys
 import time
+from collections import deque
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from enum import Enum, auto
@@ -48,6 +49,8 @@ class Arrived(Struct, frozen=True, gc=False):
     """Messages delivered in response to the node's demand."""
 
     deliveries: tuple[Delivery, ...]
+    refill_s: float = 0.0
+    """See `Delivered.refill_s`."""
 
 
 class Committed(Struct, frozen=True, gc=False):
@@ -91,6 +94,8 @@ _POLL_S = 0.05
 """Seconds between polls for messages whose producers could not send a wakeup."""
 _FEW_QUEUES = 8
 """A claim from this many queues costs little more than a claim from one."""
+_TIMED_COMMITS = 4
+"""The fastest of this many commits shows the distance to the servers. Others may be slow for their size, or by chance."""
 _NO_WAKEUP = (
     f"wakeups are unavailable, so the worker polls for new tasks every {_POLL_S * 1000:.0f} ms: "
     "wakeups need one open file per queue (see ulimit -Hn) and a private directory below $XDG_RUNTIME_DIR or /tmp"
@@ -135,6 +140,8 @@ class BrokerConsumer:
         self._logged_rejection = ""
         self._confirm: set[Receipt] = set()
         """Receipts of at-most-once tasks, which start only after their acknowledgement is committed."""
+        self._commit_times_s = deque([0.0], maxlen=_TIMED_COMMITS)
+        """How long the latest steps with a commit took. The 0 stands for those that are still missing."""
         self.pending_start_records: list[Receipt] = []
         """Receipts of jobs that wait in their slots for `record_pending_starts`."""
 
@@ -296,18 +303,21 @@ class BrokerConsumer:
 
     def _commit_and_claim(self, claim: Claim | None, now: float, events: list[ConsumerEvent]) -> None:
         """Make the requests of a step. What has succeeded is in `events` even if a later request raises."""
-        if self._pending and self._can_claim_in_commit():
+        commits = bool(self._pending)
+        if commits and self._can_claim_in_commit():
             deliveries = self._commit(claim, now, events)
         else:
-            if self._pending:
+            if commits:
                 self._commit(None, now, events)
             deliveries = () if claim is None else self._take(claim)
+        if commits:
+            self._commit_times_s.append(self._clock.monotonic() - now)
         if self._retry_at:
             self._end_outage()
         if deliveries:
             self._open_request = 0  # even a partial delivery answers it; the engine then requests what it still wants
             self._delivered_at = now
-            events.append(Arrived(tuple(deliveries)))
+            events.append(Arrived(tuple(deliveries), min(self._commit_times_s) + self._broker.push_delay_s()))
         if claim is not None:
             self._note_claimed(claim, deliveries, now)
 

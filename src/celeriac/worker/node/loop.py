@@ -247,7 +247,7 @@ class Node:
         refusals.events.clear()
         for result in results:
             if isinstance(result, Arrived):
-                events.append(self._arrived(result.deliveries))
+                events.append(self._arrived(result.deliveries, result.refill_s))
             else:
                 events.append(self._confirmed(result))
         return events
@@ -403,7 +403,7 @@ class Node:
             else:
                 events.append(self._announce_stop(item.name, self._stops.on_signal(item)))
 
-    def _arrived(self, deliveries: Sequence[Delivery]) -> ev.Delivered:
+    def _arrived(self, deliveries: Sequence[Delivery], refill_s: float) -> ev.Delivered:
         arrivals: list[ev.Arrival] = []
         held = self._held
         accept = self._config.results.accept
@@ -426,7 +426,7 @@ class Node:
                 observers.received(delivery, arrival.head)
         if observers.watching:
             observers.tell(observers.watching, "before_dispatch")
-        return ev.Delivered(tuple(arrivals))
+        return ev.Delivered(tuple(arrivals), refill_s)
 
     # Effects.
 

@@ -325,3 +325,46 @@ def test_a_job_cancelled_while_its_early_acknowledgement_is_pending_is_revoked(d
     assert not node.jobs()
     assert node.item().receipt is None
     assert node.item().final.state == REVOKED
+
+
+def work_at_distance(node, each_s, refill_s):
+    """Let child 1 finish jobs one by one, and deliver what is requested. Return the jobs that it then holds."""
+    node.up()
+    jobs = []
+    for _ in range(40):
+        if node.asked():
+            node.step(Delivered(tuple(node.arrival() for _ in range(node.asked())), refill_s))
+            jobs += node.jobs()
+        work_off(node, [jobs.pop(0)], each_s)
+    return jobs
+
+
+@pytest.mark.parametrize(
+    ("each_s", "refill_s", "policy", "queued"),
+    [
+        (0.25, 0.001, {}, 0),
+        (0.25, 0.08, {}, 1),
+        (0.25, 0.3, {}, 3),
+        (0.03, 0.08, {}, 6),
+        (2.0, 0.08, {}, 0),
+        (0.25, 0.08, {"prefetch_multiplier": 1}, 0),
+    ],
+)
+def test_a_child_holds_the_jobs_that_it_starts_before_a_distant_broker_answers(
+    driver, each_s, refill_s, policy, queued
+):
+    node = driver(**policy)
+    assert len(work_at_distance(node, each_s, refill_s)) == queued
+    assert node.asked() == 1
+
+
+def test_a_job_that_is_held_for_the_distance_is_recalled_only_behind_an_unusually_long_job(driver):
+    node = driver()
+    work_at_distance(node, 0.25, 0.08)
+    began_at = node.t
+    node.step(Delivered((node.arrival(),), 0.08))
+    (queued,) = node.jobs()
+    while not node.of(RecallJobs):
+        node.tick_when_due()
+    assert node.of(RecallJobs) == [RecallJobs(1, (queued.seq,))]
+    assert node.t - began_at == pytest.approx(node.policy.overrun_s + 2 * 0.25 + 4 * 0.08)

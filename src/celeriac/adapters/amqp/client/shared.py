@@ -71,6 +71,9 @@ class SharedAmqpConnection(AmqpConnection):
         self.is_receiving = False
         """Whether the connection waits for deliveries. See `start_receiving`."""
         self.caller = _Caller()
+        self.round_trip_s = 0.0
+        """The shortest time that the server of the latest connection has taken to reply."""
+        self._timed_epoch = -1
         _connections.add(self)
 
     # ---------------------------------------------------------------- the choice of a node
@@ -239,12 +242,18 @@ class SharedAmqpConnection(AmqpConnection):
             if awaits_message or channel.on_event is ignore_event:
                 self.drop(channel, exc)
             raise
+        self._note_round_trip(time.monotonic() - now)
         for each in awaited:
             if each.error is not None:
                 raise copy_error(each.error)
             if type(each.reply) is Method:
                 self.check_readable(each.reply)
         return [each.reply for each in awaited if each.reply is not None]
+
+    def _note_round_trip(self, took_s: float) -> None:
+        if self._timed_epoch != self.epoch or took_s < self.round_trip_s:
+            self._timed_epoch = self.epoch
+            self.round_trip_s = took_s
 
     def wait_for_reply(self, awaited: PendingReply, deadline: float, bound_s: float) -> None:
         """Wait until `awaited` is resolved, possibly with an error.
