@@ -26,18 +26,22 @@ from celeriac import chord
 
 FILES_PER_WORKFLOW_MAX = 40
 WORKERS = (
-    ("-n", "files@demo", "-Q", "files", "-c", "3"),
+    ("-n", "files@demo", "-Q", "files", "-c", "3", "--max-memory-per-child", "200000"),
     ("-n", "exports@demo", "-Q", "exports,slow", "-c", "1"),
     ("-n", "reports@demo", "-Q", "reports", "-P", "threads", "-c", "8", "-B"),
 )
 
 
 def cause_incidents(fixed_file: Path) -> None:
-    """Leave failed tasks, a failed workflow, a flooded queue and a task that hangs, as docs/guides/incidents.md describes."""
+    """Leave the incidents of docs/guides/incidents.md, and the slow tenant and the leak of slow-tasks.md."""
     import survey_service as service
 
     service.upload.delay("survey.zip")
     with service.app.batch():
+        for number in range(400):
+            service.statement.delay(f"tenant-{number}" if number % 50 else "globex")
+        for number in range(20):
+            service.thumbnail.delay(-number - 1)
         for order in range(2000):
             service.export.delay(order, "umbrella" if order % 20 else "acme")
         for order in range(5020):
@@ -72,6 +76,10 @@ def send_work(paths: Sequence[str], console: subprocess.Popen[bytes]) -> None:
             service.count_functions.delay(random.choice(sources if random.random() < 0.8 else paths))
             for order in range(4):
                 service.export.delay(2000 + 4 * tick + order, "umbrella")
+            for _ in range(3):
+                service.statement.delay(f"tenant-{random.randrange(400)}" if random.random() > 0.08 else "globex")
+            if tick % 3 == 0:
+                service.thumbnail.delay(tick)
             if tick % 6 == 0:
                 service.survey_folder(name, files)
             if tick % 25 == 0:

@@ -2,7 +2,7 @@
 
 For each folder, a workflow surveys the files, sums them up and publishes a report. Some tasks fail on real input:
 `count_functions` meets files that are not valid Python. The outage of `publish` is simulated, and so are the
-incidents to practise on: `price`, `export` and `upload`.
+incidents to practise on: `price`, `export`, `upload`, `statement` and `thumbnail`.
 """
 
 from __future__ import annotations
@@ -24,6 +24,8 @@ from survey import Answer, app, survey
 from celeriac import Task, chord
 from celeriac.schedules import crontab
 from celeriac.signals import task_prerun
+
+THUMBNAILS: dict[int, bytes] = {}
 
 app.conf.update(
     worker_task_history=True,
@@ -127,6 +129,20 @@ def upload(name: str) -> bytes:
     ours, _server = socket.socketpair()
     logging.getLogger(__name__).warning("uploading %s", name)
     return ours.recv(1)
+
+
+@app.task(name="survey.statement", stats_by="tenant")
+def statement(tenant: str) -> str:
+    """Be slow for one of several hundred tenants."""
+    time.sleep(random.uniform(0.01, 0.03) * (30 if tenant == "globex" else 1))
+    return f"{tenant}.pdf"
+
+
+@app.task(name="survey.thumbnail", queue="files")
+def thumbnail(number: int) -> int:
+    """Keep each picture in a cache that is never emptied."""
+    THUMBNAILS[number] = os.urandom(2 * 2**20)
+    return len(THUMBNAILS)
 
 
 def survey_folder(folder: str, paths: list[str]) -> None:

@@ -57,6 +57,7 @@ def task_options_signature(
     limits: Sequence[Limit] | None = None,
     fair_by: _Parameters = None,
     ordered_by: _Parameters = None,
+    stats_by: _Parameters = None,
     unique_for: _Duration = None,
     unique_by: _Parameters = None,
     debounce: _Duration = None,

@@ -12,7 +12,7 @@ from celeriac.cli import commands
 from celeriac.cli.extensions import installed_commands, load_command
 
 _HELP_ORDER = (
-    "worker", "beat", "schedule", "call", "result", "task", "why", "history", "workflows", "durable", "gateway", "status", "inspect", "control", "events",
+    "worker", "beat", "schedule", "call", "result", "task", "why", "history", "top", "workflows", "durable", "gateway", "status", "inspect", "control", "events",
     "console", "queues", "limits", "purge", "migrate", "schema", "serve", "list", "multi", "chaos", "logtool", "shell",
     "graph", "report", "doctor", "upgrade",
 )  # fmt: skip

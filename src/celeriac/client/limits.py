@@ -13,7 +13,7 @@ from celeriac.client.key_secret import has_key_secret, secret_reader
 from celeriac.core.durations import seconds_of
 from celeriac.core.limits import Limit, check_concurrency, key_arguments, rate_interval_s, rate_text, with_task_rate
 from celeriac.model.hidden import HiddenArguments
-from celeriac.model.policy import Debounce, KeyArgument, LaneRule, SharedLimit, TaskLimits, Uniqueness
+from celeriac.model.policy import Debounce, KeyArgument, LaneRule, SharedLimit, TaskLimits, Uniqueness, key_label
 from celeriac.settings import Settings
 from celeriac.settings.serializers import hidden_by_settings
 
@@ -118,6 +118,25 @@ def make_lane_rule(
                 f"ordered_by cannot be combined with {name}: calls run in the order in which they are sent"
             )
     return LaneRule(keys["ordered_by"], is_ordered=True, read_secret=read_secret)
+
+
+def make_stats_split(
+    task: str, option: Callable[[str], Any], function: Callable[..., Any], conf: Settings | None = None
+) -> tuple[KeyArgument, ...]:
+    """Return the arguments by which a task's statistics are split. Arguments as for `make_limits`."""
+    name = "fair_by" if option("stats_by") is None else "stats_by"
+    by = _parsed(option, name, partial(key_arguments, function))
+    if conf is None or not by:
+        return by
+    is_hidden = _is_hidden(by, hidden_by_settings(conf, function, option("serializer")))
+    if name == "fair_by":
+        return () if is_hidden or has_key_secret(conf) else by
+    if is_hidden:
+        raise ValueError(
+            f"task {task}: stats_by: {key_label(by)} is hidden or encrypted, so its values cannot be stored; "
+            "name another parameter"
+        )
+    return by
 
 
 def make_uniqueness(option: Callable[[str], Any], function: Callable[..., Any]) -> Uniqueness | None:

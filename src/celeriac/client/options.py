@@ -14,7 +14,14 @@ from typing import Any, ClassVar, Literal
 
 from msgspec import structs
 
-from celeriac.client.limits import has_limit, make_debounce, make_lane_rule, make_limits, make_uniqueness
+from celeriac.client.limits import (
+    has_limit,
+    make_debounce,
+    make_lane_rule,
+    make_limits,
+    make_stats_split,
+    make_uniqueness,
+)
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.client.resolved import ResolvedOptions
 from celeriac.client.retry_policy import NO_RETRIES, PublishRetries, publish_retries
@@ -94,6 +101,8 @@ class TaskOptions:
     """Parameters of the task. The calls with different values of them take turns, however many each has waiting."""
     ordered_by: str | Sequence[str] | None = None
     """Parameters of the task. The calls with equal values of them run one at a time, in the order of sending."""
+    stats_by: str | Sequence[str] | None = None
+    """A parameter of the task, by whose values its statistics are split. None uses `fair_by`, and ``()`` nothing."""
     unique_for: float | timedelta | None = None
     """Seconds after a call in which an equal call sends nothing and returns the result of the first."""
     unique_by: str | Sequence[str] | None = None
@@ -285,6 +294,7 @@ def check_task(task: TaskLike) -> None:
         make_uniqueness(partial(explicit_option, task), task.run)
         make_lane_rule(partial(explicit_option, task), task.run)
         make_debounce(partial(explicit_option, task), task.run)
+        make_stats_split(task.name, partial(explicit_option, task), task.run)
         _check_durable(task)
         _check_atomic(task)
     except (TypeError, ValueError) as exc:
@@ -531,4 +541,5 @@ def make_task_policy(task: TaskLike, app: AppLike) -> TaskPolicy:
         hidden=hidden_by_settings(conf, task.run, explicit_option(task, "serializer")),
         is_durable=task.durable,
         is_atomic=task.atomic,
+        stats_by=make_stats_split(task.name, partial(explicit_option, task), task.run, conf),
     )

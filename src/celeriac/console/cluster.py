@@ -4,25 +4,29 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Generic, TypeVar
+from functools import partial
+from typing import Generic, TypeVar, get_args
 
 from celeriac.app.base import Celeriac
 from celeriac.model.errors import CeleriacError
-from celeriac.operations import Operations
+from celeriac.operations import Operations, Outlier
+from celeriac.operations.activity import Period
 
 T = TypeVar("T")
 
 SAMPLE_S = 2.0
 """The interval at which the depth of the queues is recorded for the chart."""
 CACHE_S = 1.0
+_OUTLIERS_CACHE_S = 10.0
 
 
 class _Cached(Generic[T]):
-    """A value that is computed at most once in `CACHE_S`, however many pages are open."""
+    """A value that is computed at most once in `valid_s` seconds, however many pages are open."""
 
-    def __init__(self, compute: Callable[[], T]) -> None:
+    def __init__(self, compute: Callable[[], T], valid_s: float = CACHE_S) -> None:
+        self._valid_s = valid_s
         self._compute = compute
         self._lock = threading.Lock()
         self._known: tuple[float, T] | None = None
@@ -36,7 +40,7 @@ class _Cached(Generic[T]):
                 if time.monotonic() < valid_until:
                     return value
             value = self._compute()
-            self._known = (time.monotonic() + CACHE_S, value)
+            self._known = (time.monotonic() + self._valid_s, value)
             return value
 
     def forget(self) -> None:
@@ -53,6 +57,9 @@ class Cluster:
         self.workers = _Cached(lambda: self.operations.workers.list())  # noqa: PLW0108 - looked up on each call
         self.running = _Cached(lambda: self.operations.workers.running(progress=True))
         self.warnings = _Cached(lambda: self.operations.health.warnings())  # noqa: PLW0108
+        self.outliers = {
+            period: _Cached(partial(self._find_outliers, period), _OUTLIERS_CACHE_S) for period in get_args(Period)
+        }
         self._sampling = threading.Lock()
         self._sample_at = 0.0
 
@@ -60,6 +67,9 @@ class Cluster:
     def operations(self) -> Operations:
         """The app's operations. They unpickle nothing."""
         return self.app.operations.without_pickle
+
+    def _find_outliers(self, period: Period) -> Sequence[Outlier]:
+        return self.operations.stats.outliers(period)
 
     def forget(self) -> None:
         """Empty the caches, so that the next request sees the effect of an action."""

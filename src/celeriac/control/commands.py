@@ -119,7 +119,7 @@ _DECLARED = (
         ("dump_conf",),
     ),
     Command("clock", "inspect", "Show a worker's logical clock."),
-    Command("memsample", "inspect", "Sample the memory use of the node process."),
+    Command("memsample", "inspect", "Sample the memory use of the node process. stats has that of each process."),
     Command(
         "memdump",
         "inspect",

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from celeriac.model.durable import COPY_BYTES
 from celeriac.model.errors import CeleriacError
 from celeriac.model.ids import created_at
-from celeriac.model.message import Head, Message, PeekedMessage
+from celeriac.model.message import Delivery, Head, Message, PeekedMessage, history_of
 from celeriac.model.ports import Broker
 from celeriac.model.ports.backlog import ScannedMessage
 from celeriac.wire.protocol2 import decode_head
@@ -29,6 +29,12 @@ def ready_at(message: Message, head: Head, known_sent_at: float | None = None) -
     # The id of a durable task tells when it began, not when it was woken.
     at = known_sent_at or (None if COPY_BYTES in message.properties else _sent_at(head))
     return max(filter(None, (at, message.eta_at)), default=None)
+
+
+def wait_of(delivery: Delivery, head: Head, started_at: float) -> float | None:
+    """Return the seconds from when a task could run to a POSIX time, or None if that is unknown or it has run before."""
+    since = None if history_of(delivery) else ready_at(delivery.message, head)
+    return None if since is None else max(0.0, started_at - since)
 
 
 def front_times(broker: Broker, queue: str) -> dict[str, float | None] | None:

@@ -68,6 +68,12 @@ def argument_values(arguments: Sequence[KeyArgument], args: Sequence[Any], kwarg
     ]
 
 
+def text_of(value: object) -> str | None:
+    """Return the text by which a single value is compared, or None if it is None, a container or another object."""
+    compared = value if type(value) is str else _as_text(value)
+    return compared if isinstance(compared, str) else None
+
+
 def check_has_text(name: str, value: object) -> None:
     """Raise TypeError for a value that is not compared as text, and so might differ between serializers or languages."""
     pending = [_as_text(value)]

@@ -132,6 +132,7 @@ TASK_OPTIONS: frozenset[str] = frozenset(
         "serializer",
         "shared",
         "soft_time_limit",
+        "stats_by",
         "store_eager_result",
         "store_errors_even_if_ignored",
         "throws",
@@ -154,6 +155,7 @@ _NEW_OPTIONS = frozenset(
         "max_concurrency",
         "rate_scope",
         "schedule",
+        "stats_by",
         "unique_by",
         "unique_for",
     }

@@ -70,6 +70,12 @@ class TaskRun(Struct, frozen=True, gc=False, array_like=True):
     """The last lines that it logged or printed, oldest first."""
     durable_steps: tuple[tuple[str, float], ...] = ()
     """The names of the steps that a durable task has recorded in this run, with their durations in seconds."""
+    wait_s: float | None = None
+    """The time from when it could run to its start, if that is known."""
+    cpu_s: float | None = None
+    """None for a coroutine, a greenlet, and a run of less than 2 ms that was measured together with others."""
+    memory_growth_bytes: int | None = None
+    """The change of its process's resident memory. None like `cpu_s`, and if it has shared its process."""
 
 
 class RunFilter(Struct, frozen=True, kw_only=True):

@@ -158,6 +158,8 @@ class TaskPolicy(Struct, frozen=True, gc=False):
     debounce: Debounce | None = None
     is_atomic: bool = False
     """Whether the body commits in the broker's database, so that only a child can tell whether the task has succeeded."""
+    stats_by: tuple[KeyArgument, ...] = ()
+    """The arguments by whose values the task's statistics are split. None of them is hidden."""
 
     @property
     def ends_in_child(self) -> bool:

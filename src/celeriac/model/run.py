@@ -132,6 +132,17 @@ class OutcomeSummary(Struct, frozen=True, gc=False, array_like=True):
     """The first steps that the run has recorded, with their durations in seconds."""
 
 
+class Usage(Struct, frozen=True, gc=False, array_like=True):
+    """What a run has used, together with the very short runs of its task just before it."""
+
+    runs: int
+    cpu_s: float
+    growth_bytes: int | None = None
+    """The change of the process's resident memory, or None if other tasks were running in it."""
+    is_first: bool = False
+    """Whether the process had not run the task before."""
+
+
 class JobResult(Struct, frozen=True, gc=False):
     """The outcome of one job, with the encoded records and messages that must be committed with it."""
 
@@ -146,6 +157,9 @@ class JobResult(Struct, frozen=True, gc=False):
     """See `Settlement.obsolete_keys`."""
     retires: bool = False
     """Whether the process must be replaced, because the job has left a blocked thread in it."""
+    split: str | None = None
+    """The value of the task's `stats_by`, if it may be shown."""
+    usage: Usage | None = None
 
 
 class ChordCounter(Protocol):

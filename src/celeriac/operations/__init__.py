@@ -38,9 +38,10 @@ from celeriac.operations.queues import (
 from celeriac.operations.results import GroupCounts, ResultOperations, TaskStatus
 from celeriac.operations.running import CurrentRun
 from celeriac.operations.servers import SchemaChange, ServerOperations
+from celeriac.operations.stats import Outlier, RunStats, StatsOperations, StatsPoint, TaskStats
 from celeriac.operations.tasks import ResultText, TaskAttempt, TaskDetails, TaskOperations
 from celeriac.operations.waiting import WaitingFilter
-from celeriac.operations.workers import ActiveTask, WorkerOperations, WorkerStatus
+from celeriac.operations.workers import ActiveTask, WorkerOperations, WorkerProcess, WorkerStatus
 from celeriac.operations.workflow_graph import FailedStep, WorkflowGraph, WorkflowNode
 from celeriac.operations.workflows import WorkflowOperations, WorkflowPage, WorkflowSummary
 from celeriac.result.diagnosis import Reason
@@ -74,24 +75,29 @@ __all__ = [
     "LogLine",
     "NotFound",
     "Operations",
+    "Outlier",
     "QueueBinding",
     "QueueLane",
     "QueueStats",
     "Reason",
     "ResultText",
+    "RunStats",
     "SchemaChange",
     "Stack",
     "StackFrame",
+    "StatsPoint",
     "TaskAttempt",
     "TaskDetails",
     "TaskMessage",
     "TaskStack",
+    "TaskStats",
     "TaskStatus",
     "TaskTotals",
     "WaitingCounts",
     "WaitingFilter",
     "WaitingPage",
     "WaitingTask",
+    "WorkerProcess",
     "WorkerRecord",
     "WorkerStatus",
     "WorkflowGraph",
@@ -136,6 +142,8 @@ class Operations:
         """The limits that hold for all workers together."""
         self.activity = ActivityOperations(connections)
         """The number of runs and of waiting tasks over time."""
+        self.stats = StatsOperations(connections)
+        """The wait, run time, CPU time and memory of each task over the last week."""
         self.health = HealthOperations(connections, self.queues, self.workers)
         """What is wrong now."""
         self.servers = ServerOperations(connections)

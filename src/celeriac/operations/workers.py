@@ -23,6 +23,16 @@ PROGRESS_READS_MAX = 100
 """For each worker, the number of running tasks whose progress is read."""
 
 
+class WorkerProcess(Struct, frozen=True):
+    """One process of a worker."""
+
+    name: str
+    """``supervisor``, ``node``, or a child's name in the log, such as ``Worker-2``."""
+    pid: int
+    resident_bytes: int | None
+    """It includes the memory that the processes share. None on macOS and the BSDs."""
+
+
 class WorkerStatus(Struct, frozen=True, kw_only=True):
     """A worker's summary of itself. What a Celery worker does not report is None."""
 
@@ -41,6 +51,7 @@ class WorkerStatus(Struct, frozen=True, kw_only=True):
     done: int
     """The number of tasks since it started."""
     queues: Sequence[str] | None
+    processes: Sequence[WorkerProcess] = ()
 
     @classmethod
     def from_stats(cls, name: str, stats: object) -> WorkerStatus | None:
@@ -61,6 +72,10 @@ class WorkerStatus(Struct, frozen=True, kw_only=True):
             reserved=stats.get("reserved"),
             done=sum((stats.get("total") or {}).values()),
             queues=stats.get("queues"),
+            processes=[
+                WorkerProcess(each.get("name", ""), each.get("pid", 0), each.get("resident_bytes"))
+                for each in _dicts(stats.get("processes"))
+            ],
         )
 
 

@@ -325,7 +325,7 @@ class AsyncioHost:
                 # The task forked and this is the forked process. Only the original reports the outcome.
                 os._exit(0)
             self._registry.waits.forget(job.seq)
-            retiring = self._registry.is_last(performed.retires)
+            retiring = self._registry.is_last(job.seq, performed.retires)
             self._channel.buffer(pack_done(job, performed, retiring, loop_slot.runner.perform))
         if not self._ended:
             # Send after this loop iteration, so that all its outcomes go in one write.

@@ -296,7 +296,7 @@ class ThreadExecutor:
             # The task forked and this is the forked process. Only the original reports the outcome.
             os._exit(0)
         registry.waits.forget(job.seq)
-        self._channel.send(pack_done(job, performed, registry.is_last(performed.retires), slot.runner.perform))
+        self._channel.send(pack_done(job, performed, registry.is_last(job.seq, performed.retires), slot.runner.perform))
 
 
 def _in_new_context(perform: Performer, job: JobFrame) -> JobResult:

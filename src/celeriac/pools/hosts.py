@@ -41,7 +41,7 @@ class ChildLimits(Struct, frozen=True, gc=False):
     tasks_max: int | None = None
     memory_max_kib: int | None = None
 
-    def is_reached(self, finished_jobs: int, report: Callable[[OverMemoryFrame], object]) -> bool:
+    def is_reached(self, seq: int, finished_jobs: int, report: Callable[[OverMemoryFrame], object]) -> bool:
         """Return whether this process has run too many jobs or uses too much memory. The latter is sent to `report`."""
         if self.tasks_max is not None and finished_jobs >= self.tasks_max:
             return True
@@ -50,7 +50,7 @@ class ChildLimits(Struct, frozen=True, gc=False):
         resident_kib = resident_bytes() // 1024
         if resident_kib <= self.memory_max_kib:
             return False
-        report(OverMemoryFrame(resident_kib, finished_jobs))
+        report(OverMemoryFrame(resident_kib, finished_jobs, seq))
         return True
 
 
@@ -129,6 +129,8 @@ def pack_done(job: JobFrame, performed: JobResult, retiring: bool, perform: Perf
                 retiring=retiring,
                 summary=performed.summary,
                 obsolete_keys=performed.obsolete_keys,
+                split=performed.split,
+                usage=performed.usage,
             )
         )
     except Exception as exc:  # noqa: BLE001 - a lone surrogate in an id, an oversized frame, or no memory

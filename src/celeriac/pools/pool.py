@@ -403,8 +403,8 @@ class HostedPool:
         return None if connection is None else connection.pid
 
     def pids(self) -> dict[int, int]:
-        """Return the process ids by child."""
-        return {child: connection.pid for child, connection in self._connections.items()}
+        """Return the process ids by child. Any thread may call this."""
+        return {child: connection.pid for child, connection in self._connections.copy().items()}
 
     def close(self) -> None:
         """Close all sockets, which makes the children exit."""

@@ -21,6 +21,7 @@ from celeriac.model.errors import SoftTimeLimitExceeded
 from celeriac.model.message import Record
 from celeriac.pools.blocked_jobs import BlockedJobs, BlockedScope
 from celeriac.pools.hosts import SOFT_SIGNAL, ChildLimits, Performer, Sockets, control_frames, pack_failure, remove_jobs
+from celeriac.pools.meters import ProcessMeter
 from celeriac.pools.slot_table import SlotTable
 from celeriac.system.channels import RECEIVE_NOW, poller_of
 from celeriac.system.signals import set_handler
@@ -86,15 +87,20 @@ class PreforkHost:
         self._part_lock = threading.Lock()
         """Held while `_part` is unsent."""
         self._count = 0
+        self._meter: ProcessMeter | None = None
         self._waits = BlockedJobs(lambda seq: self._send(WaitingFrame(seq)), lambda seq: self._send(ResumedFrame(seq)))
         self._poll = poller_of(self._data)
 
-    def serve(self, *, soft_signal: bool = True) -> None:
-        """Run jobs until the node requests an exit or closes the socket, or a child limit is reached."""
+    def serve(self, *, soft_signal: bool = True, measures: bool = False) -> None:
+        """Run jobs until the node requests an exit or closes the socket, or a child limit is reached.
+
+        With `measures`, the outcomes have the CPU time and the memory that the runs have used.
+        """
         if soft_signal:
             set_handler(SOFT_SIGNAL, self._on_soft_signal)
         listener = threading.Thread(target=self._listen, name="control", daemon=True)
         listener.start()
+        self._meter = ProcessMeter() if measures else None
         self._send(ReadyFrame(self._pid))
         while True:
             job = self._next()
@@ -157,7 +163,14 @@ class PreforkHost:
             # The task forked and this is the forked process. Only the original reports the outcome.
             os._exit(0)
         self._count += 1
-        retiring = performed.retires or (self._is_limited and self._limits.is_reached(self._count, self._send))
+        retiring = performed.retires or (self._is_limited and self._limits.is_reached(job.seq, self._count, self._send))
+        usage = None
+        if self._meter is not None:
+            try:
+                next_task = None if retiring else self._waiting[0].message.task
+            except IndexError:  # not tested first, because the other thread may give the jobs back
+                next_task = None
+            usage = self._meter.after_run(job.message.task, next_task)
         try:  # `pack_done` with the chord result, inline because every task passes here
             frame = pack(
                 DoneFrame(
@@ -171,6 +184,8 @@ class PreforkHost:
                     summary=performed.summary,
                     obsolete_keys=performed.obsolete_keys,
                     header_result=self._part,
+                    split=performed.split,
+                    usage=usage,
                 )
             )
         except Exception as exc:  # noqa: BLE001 - a lone surrogate in an id, an oversized frame, or no memory

@@ -123,7 +123,7 @@ class SlotRegistry:
         if self.failure is not None:
             raise self.failure
 
-    def is_last(self, retires: bool) -> bool:
+    def is_last(self, seq: int, retires: bool) -> bool:
         """Count a finished job against the child's limits. Return whether the child exits after its running jobs."""
         if not self._is_limited and not retires:
             return False
@@ -131,7 +131,7 @@ class SlotRegistry:
             self._count += 1
             count = self._count
         if (
-            not (retires or self.is_leaving or self._limits.is_reached(count, self._channel.send_frame))
+            not (retires or self.is_leaving or self._limits.is_reached(seq, count, self._channel.send_frame))
             or self._stays()
         ):
             return False

@@ -62,6 +62,7 @@ _ROWS: tuple[Setting, ...] = (
     Setting("webhook_response_bytes_max", "positive", 1048576, "", _USED, "size limit of the response to a webhook task"),
     Setting("worker_log_json", "flag", False, "", _USED, "write log lines as JSON objects"),
     Setting("worker_task_history", "flag?", None, "", _USED, "record each finished run in the state store, for the console and app.history; None: only if that store is SQLite"),
+    Setting("worker_task_stats", "flag?", None, "", _USED, "keep a week of wait, run time, CPU and memory statistics in the state store, for the console and celeriac top; None: if that store is SQLite, Redis or a SQL database"),
     Setting("task_history_expires_s", "secs?", 604800.0, "", _USED, "seconds that runs stay in the task history; None: no limit"),
     Setting("task_history_runs_max", "positive?", 100000, "", _USED, "number of runs in the task history above which the oldest are deleted; None: no limit"),
     Setting("task_log_lines_max", "count", 50, "", _USED, "number of log lines that are kept of each run, within 8 KiB, for the console and the task history; 0: none"),

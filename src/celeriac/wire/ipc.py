@@ -18,7 +18,7 @@ from celeriac.model.chords import HeaderResult
 from celeriac.model.errors import DecodeError
 from celeriac.model.message import Message, Record, Verdict
 from celeriac.model.policy import InterruptKind
-from celeriac.model.run import OutcomeSummary
+from celeriac.model.run import OutcomeSummary, Usage
 
 _HEAD = struct.Struct("<II")
 _CHECK_MASK = 0xC31E_41AC
@@ -102,6 +102,8 @@ class DoneFrame(Struct, frozen=True, gc=False, array_like=True, tag="done"):
     obsolete_keys: tuple[str, ...] = ()
     header_result: HeaderResult | None = None
     """The task's result for its chord, which the node must count before it commits the outcome."""
+    split: str | None = None
+    usage: Usage | None = None
 
 
 class RecordFrame(Struct, frozen=True, gc=False, array_like=True, tag="record"):
@@ -133,6 +135,8 @@ class OverMemoryFrame(Struct, frozen=True, gc=False, array_like=True, tag="memor
 
     resident_kib: int
     finished_jobs: int
+    seq: int
+    """The job that has just ended. Its outcome follows."""
 
 
 ToChild = Union[JobsFrame, RecallFrame, ExitFrame, InterruptFrame, ResizeFrame]

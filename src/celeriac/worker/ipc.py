@@ -242,6 +242,7 @@ class SupervisorSpawner:
 
     def __init__(self, fd: int, supervisor_pid: int, on_call: Callable[[int], object]) -> None:
         self._channel = ProcessChannel[ToNode](fd, supervisor_pid)
+        self.supervisor_pid = supervisor_pid
         self._on_call = on_call
 
     def fileno(self) -> int:

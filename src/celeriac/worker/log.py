@@ -10,6 +10,7 @@ from typing import Any
 
 from celeriac.core.engine.effects import LogMessage
 from celeriac.logs.format import on_one_line
+from celeriac.model.message import Head
 from celeriac.model.policy import EnginePolicy, TaskPolicy
 from celeriac.pools.pool import HostedPool
 from celeriac.wire.ipc import OverMemoryFrame
@@ -87,16 +88,18 @@ def log_pool_warnings(config: WorkerConfig, tasks: Sequence[TaskPolicy]) -> None
         )
 
 
-def warn_of_memory(config: WorkerConfig, frame: OverMemoryFrame, unlogged: int) -> None:
-    """Log that a child exceeds its memory limit. `unlogged` counts the reports that were not logged."""
+def warn_of_memory(config: WorkerConfig, frame: OverMemoryFrame, last: Head | None, unlogged: int) -> None:
+    """Log that a child exceeds its memory limit after the task `last`. `unlogged` counts the reports that were not logged."""
     log.warning(
-        "A child is replaced after %d tasks, because it uses %d KiB and worker_max_memory_per_child is %d. That includes "
+        "A child is replaced after %d tasks, because it uses %d KiB and worker_max_memory_per_child is %d. "
+        "It crossed the limit in task %s; `celeriac top --sort memory` shows which tasks keep memory. The size includes "
         "its preloads and what it shares with the main process, so raise the limit if new children exceed it at once.%s",
         frame.finished_jobs,
         frame.resident_kib,
         config.memory_per_child_max_kib,
+        "(unknown)" if last is None else on_one_line(f"{last.task}[{last.id}]"),
         f" {unlogged} more reports of this were not logged." if unlogged else "",
-        extra={"action": "child_over_memory"},
+        extra={"action": "child_over_memory", "data": {"task": None if last is None else last.task}},
     )
 
 

@@ -86,6 +86,13 @@ def test_the_console_demo_shows_runs_and_incidents_and_ends_cleanly(tmp_path: Pa
                 assert "survey.price" in api.get("/workflows?state=failed").text
                 assert "umbrella" in api.get("/queues/counts?queue=exports&by=tenant").text
                 assert "survey.upload" in api.get("/workers").text
+                expected = [("survey.statement", "globex"), ("survey.thumbnail", "survey.thumbnail")]
+
+                def outliers() -> list[tuple[str, str]]:
+                    found = api.get("/stats/outliers").json()["outliers"]
+                    return [(each["task"], each["stats"]["name"]) for each in found]
+
+                eventually(lambda: set(expected) <= set(outliers()), RUN_S)
         finally:
             demo.terminate()
     assert demo.returncode == 0

@@ -91,6 +91,9 @@ def task_lines(task: TaskDetails) -> Iterator[str]:
             ("Started", _date_time(run.started_at)),
             ("Ended", _date_time(run.ended_at)),
             ("Runtime", run.runtime_s is not None and f"{run.runtime_s:.3f} s"),
+            ("Waited", run.wait_s is not None and f"{run.wait_s:.3f} s"),
+            ("CPU time", run.cpu_s is not None and f"{run.cpu_s:.3f} s"),
+            ("Memory", run.memory_growth_bytes is not None and f"{run.memory_growth_bytes / 2**20:+.1f} MB"),
             ("Worker", _process(run.worker, run.pid)),
             ("Outcome", run.outcome),
         )

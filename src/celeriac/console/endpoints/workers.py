@@ -34,6 +34,7 @@ def workers(cluster: Cluster) -> dict[str, Any]:
                 "busy": len(own),
                 "reserved": worker.reserved,
                 "processed": worker.done,
+                "processes": worker.processes,
                 "queues": worker.queues,
                 "running": [_task_to_dict(task) for task in own[:PROGRESS_READS_MAX]],
             }

@@ -3,8 +3,9 @@
 import { h, update } from "./dom.js";
 import { clock, compact, number, sum } from "./format.js";
 
-/** Return a round number of at least `value` that can be halved. */
-function axisTop(value) {
+/** Return a round number of at least `value` that can be halved. Unless `isWhole`, it may be below 2. */
+function axisTop(value, isWhole) {
+  if (!isWhole && value > 0 && value < 2) return axisTop(value * 1000, false) / 1000;
   const unit = 10 ** Math.floor(Math.log10(Math.max(value, 2)));
   return [1, 2, 3, 4, 6, 8, 10].map((factor) => factor * unit).find((top) => top >= value && top % 2 === 0);
 }
@@ -22,7 +23,7 @@ function bars(points, series, top) {
 }
 
 /** Draw one series as an area, with gaps where it was not measured. */
-function area(points, [{ tone, value }], top) {
+function area(points, { tone, value }, top) {
   const stretches = [[]];
   points.forEach((point, x) => {
     if (value(point) === null) stretches.push([]);
@@ -44,27 +45,30 @@ function pointAt(event, points) {
   return points[Math.floor(((event.clientX - box.left) / box.width) * points.length)];
 }
 
-function showTooltip(event, points, series, step) {
+function showTooltip(event, points, series, step, format = number) {
   const point = pointAt(event, points);
   tooltip.hidden = !point;
   if (!point) return;
   update(tooltip, [
     h("div.faint", clock(point.at, step)),
     series.map(({ label, tone, value }) =>
-      h("div.row", h("span.key", { class: tone }, label), h("b", value(point) === null ? "–" : number(value(point)))),
+      h("div.row", h("span.key", { class: tone }, label), h("b", value(point) === null ? "–" : format(value(point)))),
     ),
   ]);
   tooltip.style.left = `${Math.min(event.clientX + 14, innerWidth - tooltip.offsetWidth - 8)}px`;
   tooltip.style.top = `${event.clientY + 14}px`;
 }
 
-/** Draw `points`, which are `step` seconds apart. A series has a `label`, a `tone` and a function `value` of a point. `onPick` gets a clicked point. */
-export function chart({ title, points, step, series, kind = "bars", labels = 4, onPick }) {
-  const top = axisTop(Math.max(...points.map((point) => sum(series.map(({ value }) => value(point))))));
+/** Draw `points`, which are `step` seconds apart. A series has a `label`, a `tone` and a function `value` of a point. `onPick` gets a clicked point.
+ * Bars are stacked, and areas overlap. `format` shows values that are not counts. */
+export function chart({ title, points, step, series, kind = "bars", labels = 4, onPick, format }) {
+  const heights = (point) => series.map(({ value }) => value(point));
+  const top = axisTop(Math.max(...points.flatMap((point) => (kind === "area" ? heights(point) : sum(heights(point))))), !format);
   const marks = Array.from({ length: labels }, (_, index) => Math.round((index * (points.length - 1)) / (labels - 1)));
   return h(
     "div.chart",
-    h("div.y-axis", [top, top / 2, 0].map((value) => h("span", compact(value)))),
+    { class: format && "with-units" },
+    h("div.y-axis", [top, top / 2, 0].map((value) => h("span", format && value ? format(value) : compact(value)))),
     h(
       "svg",
       {
@@ -72,13 +76,13 @@ export function chart({ title, points, step, series, kind = "bars", labels = 4, 
         preserveAspectRatio: "none",
         role: "img",
         "aria-label": title,
-        onpointermove: (event) => showTooltip(event, points, series, step),
+        onpointermove: (event) => showTooltip(event, points, series, step, format),
         class: onPick && "pickable",
         onclick: onPick && ((event) => pointAt(event, points) && onPick(pointAt(event, points))),
         onpointerleave: () => (tooltip.hidden = true),
       },
       [0, 50, 100].map((y) => h("line.grid", { x1: 0, x2: points.length, y1: y, y2: y })),
-      (kind === "area" ? area : bars)(points, series, top),
+      kind === "area" ? series.map((each) => area(points, each, top)) : bars(points, series, top),
     ),
     h("div.x-axis", marks.map((index) => h("span", clock(points[index].at, step)))),
   );

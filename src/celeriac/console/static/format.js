@@ -19,6 +19,15 @@ export function duration(seconds) {
   return seconds < 60 ? `${seconds.toFixed(seconds < 10 ? 2 : 1)} s` : span(seconds);
 }
 
+/** An amount of memory: "512 kB", "48.2 MB". */
+export function bytes(size) {
+  if (size === null || size === undefined) return "–";
+  const [unit, name] = [[2 ** 30, "GB"], [2 ** 20, "MB"]].find(([each]) => Math.abs(size) >= each) ?? [2 ** 10, "kB"];
+  return `${number(size / unit)} ${name}`;
+}
+
+export const growth = (size) => (size > 0 ? "+" : "") + bytes(size);
+
 /** A time span in its two largest units. */
 export function span(seconds) {
   const index = UNITS.findIndex(([size]) => seconds >= size);

@@ -13,6 +13,7 @@ import durable from "./pages/durable.js";
 import failures from "./pages/failures.js";
 import limits from "./pages/limits.js";
 import overview from "./pages/overview.js";
+import { performance, taskStats } from "./pages/performance.js";
 import { queue, queues } from "./pages/queues.js";
 import schedules from "./pages/schedules.js";
 import task from "./pages/task.js";
@@ -21,8 +22,8 @@ import workers from "./pages/workers.js";
 import workflows from "./pages/workflows.js";
 import { badge, card, empty, go, icon, searchBox, url } from "./widgets.js";
 
-const PAGES = new Map(Object.entries({ overview, tasks, task, workflows, durable, queues, queue, workers, schedules, limits, failures, dead }));
-const SECTIONS = { overview: "Overview", tasks: "Tasks", workflows: "Workflows", durable: "Durable", queues: "Queues", workers: "Workers", schedules: "Schedules", limits: "Limits", failures: "Failures", dead: "Dead letters" };
+const PAGES = new Map(Object.entries({ overview, tasks, task, performance, "task-stats": taskStats, workflows, durable, queues, queue, workers, schedules, limits, failures, dead }));
+const SECTIONS = { overview: "Overview", tasks: "Tasks", performance: "Performance", workflows: "Workflows", durable: "Durable", queues: "Queues", workers: "Workers", schedules: "Schedules", limits: "Limits", failures: "Failures", dead: "Dead letters" };
 const REFRESH_MS = 2000;
 
 const byId = (id) => document.getElementById(id);

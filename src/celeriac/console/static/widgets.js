@@ -24,6 +24,7 @@ const STATES = {
 const ICONS = {
   overview: "M3 12h4l3-8 4 16 3-8h4",
   tasks: "M9 6h12M9 12h12M9 18h12M4 6h.01M4 12h.01M4 18h.01",
+  performance: "M5 20v-7M12 20V4M19 20V9",
   workflows: "M3 9h6v6H3zM15 3h6v6h-6zM15 15h6v6h-6zM9 12h3M15 6h-3v12h3",
   durable: "M6 3h12M6 21h12M7 3v4l5 5-5 5v4M17 3v4l-5 5 5 5v4",
   queues: "M12 3l9 5-9 5-9-5zM3 12.5l9 5 9-5M3 17l9 5 9-5",
@@ -62,13 +63,14 @@ export function taskCell(task) {
 
 /**
  * A table. A column has a `title`, a function `cell` of the row, and optionally a `width` in pixels and a `class`.
+ * One whose title is an element needs a `label` for phones.
  * On a phone each row is a block: numbers and columns with a `width` share lines, and the others have a line each.
  */
 export function table(columns, rows, key) {
   const shown = columns.filter(Boolean);
   const head = shown.map((column) => h("th", { class: column.class, style: column.width && { width: `${column.width}px` } }, column.title));
   const cell = (row) => (column) => {
-    const label = typeof column.title === "string" && column.title;
+    const label = typeof column.title === "string" ? column.title : column.label;
     return h("td", { class: column.class, "data-label": column.width && label, "data-wide": !column.width }, [column.cell(row)]);
   };
   const body = rows.map((row) => h("tr", { "data-key": key?.(row) }, shown.map(cell(row))));
@@ -89,6 +91,9 @@ export const historyHint = () => [
 /** Links of which one is selected. An option is [label, href, is selected]. */
 export const tabs = (options) =>
   h("nav.tabs", options.map(([label, href, isSelected]) => h("a", { href, "aria-current": isSelected && "true" }, label)));
+
+const PERIODS = { "5m": "5 minutes", "1h": "Hour", "24h": "Day", "7d": "Week" };
+export const periodTabs = (page, period) => tabs(Object.entries(PERIODS).map(([key, label]) => [label, page.url({ period: key }), key === period]));
 
 export function select(label, value, options, onChange) {
   const known = options.some(([each]) => each === value) || !value ? options : [...options, [value, value]];

@@ -17,7 +17,7 @@ import sys
 import threading
 import time
 import warnings
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from functools import cache
 from typing import Any, NoReturn
@@ -34,6 +34,7 @@ _F_SETSIG = 10
 
 # Positions in /proc/PID/stat, counted from the end of the process name.
 _STAT_STATE = 0
+_STATM_BYTES = 64
 _STAT_THREADS = 17
 
 _TGKILL = {"x86_64": 234, "aarch64": 131}
@@ -280,11 +281,34 @@ def thread_count() -> int:
 
 def resident_bytes() -> int:
     """Return the resident set size in bytes, or its peak if the system does not report the current value."""
-    sizes = read_proc("self/statm")
-    if sizes:
-        return int(sizes.split()[1]) * resource.getpagesize()
+    size = resident_bytes_of(os.getpid())
+    if size is not None:
+        return size
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     return peak if sys.platform == "darwin" else peak * 1024
+
+
+def resident_bytes_of(pid: int) -> int | None:
+    """Return the resident set size of a process in bytes, or None if it has exited or the system is not Linux."""
+    sizes = read_proc("self/statm" if pid == os.getpid() else f"{pid}/statm")
+    return int(sizes.split()[1]) * resource.getpagesize() if sizes else None
+
+
+def open_resident_bytes() -> Callable[[], int]:
+    """Return a `resident_bytes` that is cheap enough for every task. It keeps a file open until the process ends."""
+    page_bytes = resource.getpagesize()
+    try:
+        fd = os.open("/proc/self/statm", os.O_RDONLY)
+    except OSError:
+        return resident_bytes
+
+    def read() -> int:
+        try:
+            return int(os.pread(fd, _STATM_BYTES, 0).split(None, 2)[1]) * page_bytes
+        except (OSError, ValueError, IndexError):  # a task has closed the descriptor
+            return resident_bytes()
+
+    return read
 
 
 def resource_usage() -> dict[str, float]:

@@ -10,7 +10,7 @@ import _winapi
 import os
 import sys
 import threading
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from functools import cache
 from typing import TYPE_CHECKING, NamedTuple, NoReturn
@@ -197,6 +197,24 @@ def resident_bytes() -> int:
     import psutil
 
     return int(psutil.Process().memory_info().rss)
+
+
+def resident_bytes_of(pid: int) -> int | None:
+    """Return the size of a process's working set in bytes, or None if it has exited."""
+    import psutil
+
+    try:
+        return int(psutil.Process(pid).memory_info().rss)
+    except psutil.Error:
+        return None
+
+
+def open_resident_bytes() -> Callable[[], int]:
+    """Return a `resident_bytes` that is cheap enough for every task."""
+    import psutil
+
+    process = psutil.Process()
+    return lambda: int(process.memory_info().rss)
 
 
 def resource_usage() -> dict[str, float]:

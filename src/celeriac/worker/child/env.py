@@ -70,6 +70,8 @@ class ProcessEnv:
         self.slots: list[ExecutionSlot] = []
         self.log_lines_max = 0
         """The number of log lines that are kept of each run."""
+        self.measures = False
+        """Whether the CPU time and the memory of runs are measured."""
         self.inspector: Inspector | None = None
         self._log_areas = itertools.count()
 

@@ -67,6 +67,7 @@ from celeriac.model.message import Bury, Head, Message, Receipt, Record, Release
 from celeriac.model.policy import TaskPolicy
 from celeriac.model.run import ExceptionInfo, JobResult, Outcome, Runnable
 from celeriac.model.shield import Guard
+from celeriac.pools.meters import ThreadMeter
 from celeriac.wire.exceptions import format_exception, shown_error
 from celeriac.wire.ipc import JobFrame
 from celeriac.wire.protocol2 import decode_head, decode_request
@@ -286,6 +287,20 @@ class JobSlot(ExecutionSlot):
 
     def _perform_as(self, job: JobFrame, final_state: FinalState | None) -> JobResult:
         return perform(self._tasks, job.message, self, history=job.history, final_state=final_state)
+
+
+class MeteredSlot(JobSlot):
+    """A slot with a thread of its own, which adds the thread's CPU time to the results."""
+
+    _meter: ThreadMeter | None = None
+
+    def perform(self, job: JobFrame) -> JobResult:
+        """Run one job. Raises only exceptions that must end the process."""
+        meter = self._meter or ThreadMeter()
+        self._meter = meter
+        result = JobSlot.perform(self, job)
+        usage = meter.after_run(job.message.task)
+        return result if usage is None else replace(result, usage=usage)
 
 
 def _begin(

@@ -41,7 +41,7 @@ from celeriac.system.processes import EXIT_SOFTWARE, die_with_parent, ignore_sig
 from celeriac.system.signals import Signals, die_of, set_handler
 from celeriac.wire.ipc import JobFrame
 from celeriac.worker.child.env import ProcessEnv
-from celeriac.worker.child.execute import JobSlot
+from celeriac.worker.child.execute import JobSlot, MeteredSlot
 from celeriac.worker.child.inspection import start_inspector
 from celeriac.worker.child.signals import process_signals
 from celeriac.worker.config import WorkerConfig
@@ -70,6 +70,7 @@ def make_env(
     )
     env = ProcessEnv(run_environment, config.results, tasks=tasks, clock=clock)
     env.log_lines_max = config.log_lines_max
+    env.measures = config.task_stats is not False
     return env
 
 
@@ -169,7 +170,7 @@ def serve_in_main(
     with process_signals(config.hostname, env.preload):
         on_start()
         capture_logs(lambda: slot.run)
-        host.serve(soft_signal=False)
+        host.serve(soft_signal=False, measures=env.measures)
     return not env.has_blocked_thread
 
 
@@ -209,6 +210,8 @@ def _serve_slots(
         make_runner: MakeRunner = partial(JobSlot, tasks, env)
         if custom is not None:
             make_runner = partial(PoolRunner, custom, make_runner)
+        elif env.measures and policy.name not in GREEN_POOLS:  # greenlets share the clock of one thread
+            make_runner = partial(MeteredSlot, tasks, env)
         if policy.has_loop:
             from celeriac.pools.asyncio import AsyncioHost, RunnerFactory
 
@@ -280,7 +283,7 @@ def _serve_prefork(
     try:
         with process_signals(env.run_environment.hostname, env.preload):
             capture_logs(lambda: slot.run)
-            host.serve()
+            host.serve(measures=env.measures)
     except _Terminating as terminating:
         # The node concludes the task when it learns of this death, and the main process kills the task's subprocesses.
         die_of(terminating.signum)

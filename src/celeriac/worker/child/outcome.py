@@ -15,6 +15,7 @@ from msgspec import Struct
 
 from celeriac.core.engine.settle import failure_of
 from celeriac.core.execute import call_while_handling, raised_outcome, release
+from celeriac.core.keys import argument_values, text_of
 from celeriac.execution.chords import retry_backend_call
 from celeriac.execution.failures import failure_record, require_fit, shown_outcome, summarize_error, writable
 from celeriac.execution.signals import RunSignals
@@ -47,7 +48,7 @@ from celeriac.model.errors import (
 from celeriac.model.hidden import ENCRYPTED_TEXT, hides_all
 from celeriac.model.history import Cause
 from celeriac.model.message import Ack, Bury, ErrorSummary, Message, Record, Release, Verdict
-from celeriac.model.policy import TaskPolicy
+from celeriac.model.policy import KeyArgument, TaskPolicy
 from celeriac.model.result_handle import ResultHandle, tuple_if_handle
 from celeriac.model.run import JobResult, Outcome, OutcomeSummary
 from celeriac.system.fork import after_fork
@@ -64,6 +65,9 @@ ACK = Ack()
 _REASON_CHARS_MAX = 1000
 _UNCOUNTED_S = 5.0
 """The delay before a task is run again because its chord could not be updated."""
+_SPLIT_CHARS_MAX = 100
+_REPR_CUT_CHARS = 1000
+"""A text of a call's arguments that is this long may have been cut off."""
 _STEPS_SHOWN_MAX = 100
 _ERROR_BYTES_MAX = 65_536
 _TRACEBACK_CHARS_MAX = 20_000
@@ -333,6 +337,7 @@ class OutcomeBuilder(Struct, eq=False):
             follow_ups=messages,
             summary=summary,
             obsolete_keys=obsolete_keys,
+            split=_split_of(self.policy.stats_by, self.fields) if self.policy.stats_by else None,
         )
 
     def _report(self, outcome: Outcome) -> OutcomeSummary | None:
@@ -519,6 +524,23 @@ def reason_of(error: BaseException | None) -> str:
     if isinstance(error, Reject):
         return writable(str(error.reason)[:_REASON_CHARS_MAX])
     return "" if error is None else format_exception(error)[:_REASON_CHARS_MAX]
+
+
+def _split_of(stats_by: tuple[KeyArgument, ...], fields: RequestFields) -> str | None:
+    """Return the value of a task's `stats_by` in a call, or None if it is not text or its sender has hidden it."""
+    if hides_all(fields):
+        return None
+    shown = fields.argsrepr + fields.kwargsrepr
+    is_complete = 0 < max(len(fields.argsrepr), len(fields.kwargsrepr)) < _REPR_CUT_CHARS
+    texts = []
+    for argument, value in zip(stats_by, argument_values(stats_by, fields.args, fields.kwargs), strict=True):
+        text = text_of(value)
+        if text is None:
+            return None
+        if is_complete and value is not argument.default and text not in shown and repr(value) not in shown:
+            return None  # the sender has replaced `argsrepr` or `kwargsrepr`
+        texts.append(text)
+    return writable(",".join(texts)[:_SPLIT_CHARS_MAX])
 
 
 def _extended(fields: RequestFields, hostname: str) -> ExtendedFields:

@@ -30,7 +30,7 @@ from celeriac.model.run import Runnable
 from celeriac.model.states import REVOKED
 from celeriac.pools.inspection import InspectedChild
 from celeriac.runtime.recent import RecentSet
-from celeriac.system.processes import resource_usage
+from celeriac.system.processes import resident_bytes_of, resource_usage
 from celeriac.system.signals import signal_number
 from celeriac.wire.protocol2 import decode_head, decode_request
 from celeriac.wire.serialization.encryption import ENCRYPTED
@@ -263,6 +263,10 @@ class CommandHandlers:
             "prefetch_count": snapshot.prefetch_count,
             "queues": list(self.queues),
             "rusage": resource_usage(),
+            "processes": [
+                {"name": name, "pid": pid, "resident_bytes": resident_bytes_of(pid)}
+                for pid, name in snapshot.processes.items()
+            ],
         }
         if self._scaling is not None:
             stats["pool"]["max-concurrency"] += self._scaling.growth

@@ -61,6 +61,8 @@ class NodeSnapshot(Struct, frozen=True):
     """The process id of the node."""
     prefetch_count: int
     """The number of messages that the node holds or has requested."""
+    processes: Mapping[int, str] = {}
+    """The names of the worker's processes, by process id."""
 
 
 def take_snapshot(state: EngineState, pids: Mapping[int, int], totals: Mapping[str, int], now: Now) -> NodeSnapshot:

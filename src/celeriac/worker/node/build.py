@@ -57,6 +57,7 @@ from celeriac.worker.observers.log import ReceivedLogger
 from celeriac.worker.observers.mail import make_mailer
 from celeriac.worker.observers.presence import make_presence
 from celeriac.worker.observers.signals import SignalObserver
+from celeriac.worker.observers.stats import make_stats_recorder
 from celeriac.worker.steps.controller import WorkController
 from celeriac.worker.steps.lifecycle import UserComponents
 
@@ -129,6 +130,7 @@ def make_observers(
     yield events
     yield make_mailer(context.config, worker.app, context.tasks)
     yield start_recorder(context.config, worker.app, context.tasks)
+    yield make_stats_recorder(context.config, worker.app, context.tasks)
     yield None if probes is None else probes.metrics
     yield SignalObserver(worker.notifier, worker.hub, context.state)
 
@@ -197,6 +199,8 @@ def _assemble(
     node = Node(context, services, observers, host.on_pools_ready)
 
     if probes is not None:
+        if probes.metrics is not None:
+            probes.metrics.processes = context.processes
         probes.watch(node.status, broker)
         stores.callback(probes.stop_watching)
     stopping = threading.Event()

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
 from concurrent.futures import Future
+
+from msgspec.structs import replace
 
 from celeriac.core.engine.events import Now
 from celeriac.core.engine.state import EngineState
@@ -13,6 +16,8 @@ from celeriac.model.run import Runnable
 from celeriac.pools.pool import HostedPool
 from celeriac.worker.config import WorkerConfig
 from celeriac.worker.control.snapshot import NodeSnapshot, take_snapshot
+from celeriac.worker.ipc import SupervisorSpawner
+from celeriac.worker.log import name_in_log
 from celeriac.worker.node.threads import EventQueue
 
 _SNAPSHOT_S = 5.0
@@ -70,7 +75,17 @@ class NodeContext:
 
     def take_snapshot(self) -> NodeSnapshot:
         """Return the node's state. Call this on the node's thread."""
-        return take_snapshot(self.state, self.pool.pids(), self.totals, self.now())
+        snapshot = take_snapshot(self.state, self.pool.pids(), self.totals, self.now())
+        return replace(snapshot, processes=self.processes())
+
+    def processes(self) -> dict[int, str]:
+        """Return the names of the worker's processes by process id. Any thread may call this."""
+        spawner = self.pool.spawner
+        names = {spawner.supervisor_pid: "supervisor"} if isinstance(spawner, SupervisorSpawner) else {}
+        names[os.getpid()] = "node"
+        for child in filter(None, map(self.pool.child_info, self.pool.pids())):
+            names.setdefault(child.pid, name_in_log(child.pool, child.index))
+        return names
 
     def snapshot(self) -> NodeSnapshot:
         """Return the node's state, from another thread. Raises TimeoutError if the node's thread does not answer."""

@@ -11,6 +11,7 @@ from __future__ import annotations
 import logging
 import selectors
 import time
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from math import inf
@@ -113,7 +114,9 @@ class Node:
         self._start_failures = StartFailures()
         self._on_pools_ready = on_pools_ready
         self._is_starting = True
-        self._memory_warnings = LogThrottle(1, _MEMORY_WARNING_INTERVAL_S)
+        self._memory_warnings: dict[str | None, LogThrottle] = defaultdict(
+            lambda: LogThrottle(1, _MEMORY_WARNING_INTERVAL_S)
+        )
         self._control_requests: list[ControlRequest] = []
         self._revoked = RevokedTasks(keeps_ids=not context.broker.facts.cancels)
 
@@ -332,6 +335,7 @@ class Node:
     def _from_child(self, child: int, frames: Sequence[FromChild], events: list[ev.Event]) -> None:
         known = self._state.children.get(child)
         in_flight = {} if known is None else known.in_flight
+        self._observers.tell(self._observers.reading, "on_frames", frames, in_flight)
         for frame in frames:
             if isinstance(frame, DoneFrame):
                 events.append(self._finished(child, in_flight.get(frame.seq), frame))
@@ -347,13 +351,19 @@ class Node:
             elif isinstance(frame, ResumedFrame):
                 events.append(ev.JobResumed(child, frame.seq))
             elif isinstance(frame, OverMemoryFrame):
-                now = self._clock.monotonic()
-                if self._memory_warnings.allow(now):
-                    warn_of_memory(self._config, frame, self._memory_warnings.pop_suppressed(now))
+                self._warn_of_memory(frame, in_flight.get(frame.seq))
             else:
                 self._start_failures.is_settled = True
                 self._pool.on_ready(child)
                 events.append(ev.ChildReady(child, self._pool.slots(child)))
+
+    def _warn_of_memory(self, frame: OverMemoryFrame, job: InFlightJob | None) -> None:
+        """Log that a child is over its memory limit, at most once a minute for each task."""
+        head = None if job is None else job.head
+        throttle = self._memory_warnings[None if head is None else head.task]
+        now = self._clock.monotonic()
+        if throttle.allow(now):
+            warn_of_memory(self._config, frame, head, throttle.pop_suppressed(now))
 
     def _finished(self, child: int, job: InFlightJob | None, frame: DoneFrame) -> ev.JobFinished:
         """Note the end of a job, unless the engine has given it up, and return the engine's event."""

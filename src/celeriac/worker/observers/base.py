@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from celeriac.core.engine.effects import FinalState, InterruptJob, SettleItem
 from celeriac.core.engine.events import StopRequested
@@ -13,7 +13,7 @@ from celeriac.model.message import Delivery, Head, Release
 from celeriac.model.states import FAILURE, RETRY, REVOKED, SKIPPED, SUCCESS
 from celeriac.pools.pool import ChildExit
 from celeriac.runtime.throttle import LogThrottle
-from celeriac.wire.ipc import DoneFrame
+from celeriac.wire.ipc import DoneFrame, FromChild
 from celeriac.worker.node.context import NodeContext
 
 log = logging.getLogger("celeriac.worker")
@@ -38,6 +38,8 @@ class NodeObserver:
     """Whether the methods from `on_received` on are called. It is read in each iteration of the event loop."""
     needs_summary = True
     """Whether children must fill in `DoneFrame.summary`, which costs a ``repr`` of each result."""
+    reads_frames = False
+    """Whether `on_frames` and `on_killed` are called, which costs far less for each task than `watches_tasks`."""
 
     # The life of the node.
 
@@ -76,6 +78,9 @@ class NodeObserver:
     def on_finished(self, job: InFlightJob, done: DoneFrame) -> None:
         """A run has returned, raised, or asked for a retry. `done` has its state, its run time and its verdict."""
 
+    def on_frames(self, frames: Sequence[FromChild], in_flight: Mapping[int, InFlightJob]) -> None:
+        """A child has sent these frames, among them its outcomes. `in_flight` has its jobs by number."""
+
     def on_ended(self, head: Head, delivery: Delivery | None, final: FinalState) -> None:
         """The node has decided a task's final state, as for a revoked task or one whose process died.
 
@@ -109,6 +114,7 @@ class Observers:
         self.all = tuple(observers)
         self.watching: list[NodeObserver] = []
         """The observers that watch tasks. The loop keeps this current with `set_watching`."""
+        self.reading = [observer for observer in observers if observer.reads_frames]
         self.needs_summary = False
         self._error_logs = LogThrottle(1, _ERROR_LOG_S)
         self._started: set[int] = set()
@@ -196,7 +202,7 @@ class Observers:
         for job in jobs:
             if not (job.is_failure_path or job.lost):
                 at = gone.started_at.get(job.seq)
-                self.tell(self.watching, "on_killed", job, gone.pid, at, gone.logs.get(job.seq, b""))
+                self.tell([*self.watching, *self.reading], "on_killed", job, gone.pid, at, gone.logs.get(job.seq, b""))
         self.tell(self.watching, "on_child_lost", gone.child, gone.status, jobs)
 
     def _job(self, child: int, seq: int) -> InFlightJob | None:

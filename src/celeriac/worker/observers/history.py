@@ -17,6 +17,7 @@ from functools import partial
 from msgspec import Struct
 from msgspec.structs import replace
 
+from celeriac.control.queue_age import wait_of
 from celeriac.core.engine.effects import FinalState, SettleItem
 from celeriac.core.engine.state import InFlightJob
 from celeriac.execution.failures import exception_of
@@ -32,7 +33,7 @@ from celeriac.model.errors import CeleriacError, ImproperlyConfigured
 from celeriac.model.inspection import decode_log
 from celeriac.model.message import Bury, Delivery, Head, Message, Release
 from celeriac.model.ports import StateBackend
-from celeriac.model.run import OutcomeSummary, Runnable
+from celeriac.model.run import OutcomeSummary, Runnable, Usage
 from celeriac.model.states import FAILURE, RECEIVED, SUCCESS
 from celeriac.runtime.throttle import LogOnce
 from celeriac.wire.ipc import DoneFrame
@@ -137,7 +138,9 @@ class HistoryRecorder(NodeObserver):
             return
         if state == FAILURE and summary.text is None and isinstance(done.verdict, Bury):
             summary = OutcomeSummary(done.verdict.reason, log=summary.log)
-        self._record(job.head, delivery, state, summary, runtime_s=done.runtime_s, sent=done.follow_ups)
+        self._record(
+            job.head, delivery, state, summary, runtime_s=done.runtime_s, sent=done.follow_ups, usage=done.usage
+        )
 
     def on_ended(self, head: Head, delivery: Delivery | None, final: FinalState) -> None:
         """Record a final state that no run reported."""
@@ -166,11 +169,14 @@ class HistoryRecorder(NodeObserver):
         *,
         runtime_s: float | None = None,
         sent: Sequence[Message] = (),
+        usage: Usage | None = None,
     ) -> None:
         root_id = head.root_id
         now = time.time()
         start = self._started.pop(head.id, _NOT_STARTED)
         log = summary.log or start.log
+        started_at = None if start.at is None else now - (time.monotonic() - start.at)
+        own_usage = usage if usage is not None and usage.runs == 1 else None
         run = TaskRun(
             ended_at=now,
             id=head.id,
@@ -188,10 +194,13 @@ class HistoryRecorder(NodeObserver):
             root_id=None if root_id == head.id else root_id,
             parent_id=head.parent_id,
             group_id=head.group,
-            started_at=None if start.at is None else now - (time.monotonic() - start.at),
+            started_at=started_at,
             pid=start.pid,
             log=decode_log(log) if log else (),
             durable_steps=summary.durable_steps,
+            wait_s=None if delivery is None or started_at is None else wait_of(delivery, head, started_at),
+            cpu_s=None if own_usage is None else own_usage.cpu_s,
+            memory_growth_bytes=None if own_usage is None else own_usage.growth_bytes,
         )
         self._queue(run, head, None if delivery is None else delivery.message, sent)
 

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
 
-from celeriac.control.queue_age import ready_at
+from celeriac.control.queue_age import wait_of
 from celeriac.core.engine.effects import FinalState
 from celeriac.core.engine.state import EngineState, InFlightJob
-from celeriac.model.message import Delivery, Depth, Head, history_of
+from celeriac.model.message import Delivery, Depth, Head
+from celeriac.system.processes import resident_bytes_of
 from celeriac.wire.ipc import DoneFrame
 from celeriac.worker.observers.base import NodeObserver
 
@@ -52,6 +53,11 @@ class WorkerMetrics(NodeObserver):
             )
         )
         self._ready = Gauge("celeriac_worker_ready", "1 if /readyz succeeds.", registry=registry)
+        self._memory = Gauge(
+            "celeriac_process_resident_bytes", "Resident memory of a process.", ("process",), registry=registry
+        )
+        self.processes: Callable[[], Mapping[int, str]] = dict
+        """Returns the names of the worker's processes, by process id."""
         self._ready_at: dict[str, dict[str, float]] = {}
         """By queue and task id, since when each of the first messages has been waiting."""
 
@@ -72,10 +78,15 @@ class WorkerMetrics(NodeObserver):
         head = job.head
         delivery = job.arrival.delivery
         self._run_s.labels(head.task, delivery.message.queue).observe(done.runtime_s)
-        since = None if history_of(delivery) else ready_at(delivery.message, head)
-        if since is not None:
-            wait_s = max(0.0, time.time() - done.runtime_s - since)
+        wait_s = wait_of(delivery, head, time.time() - done.runtime_s)
+        if wait_s is not None:
             self._wait_s.labels(head.task, delivery.message.queue).observe(wait_s)
+
+    def _measure_memory(self) -> None:
+        self._memory.clear()
+        for pid, name in self.processes().items():
+            if (size := resident_bytes_of(pid)) is not None:
+                self._memory.labels(name).set(size)
 
     def _count(self, task: str, state: str) -> None:
         self._outcomes.labels(task if task in self._tasks else "unregistered", state).inc()
@@ -105,5 +116,6 @@ class WorkerMetrics(NodeObserver):
             children = [child for child in (*pool.hosts, *pool.spares, *pool.alone) if child.up]
             self._slots.labels(pool.name).set(sum(child.slots for child in children))
             self._busy.labels(pool.name).set(sum(min(len(child.in_flight), child.slots) for child in children))
+        self._measure_memory()
         self._ready.set(is_ready)
         return generate_latest(self._registry)

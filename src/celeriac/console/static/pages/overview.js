@@ -1,9 +1,9 @@
 import { chart, legend } from "../charts.js";
 import { h } from "../dom.js";
 import { count, duration, number, sentence, sum } from "../format.js";
-import { amount, badge, card, empty, go, historyHint, table, tabs, url, warnings } from "../widgets.js";
+import { amount, badge, card, empty, go, historyHint, periodTabs, table, url, warnings } from "../widgets.js";
+import { outliers } from "./performance.js";
 
-const PERIODS = { "5m": "5 minutes", "1h": "Hour", "24h": "Day", "7d": "Week" };
 const STEPS = { 5: "5 seconds", 60: "minute", 3600: "hour" };
 const TASKS_SHOWN = 10;
 
@@ -64,7 +64,7 @@ function taskTotals(tasks) {
     },
     { title: "Mean time", class: "number", width: 110, cell: (task) => duration(task.runtime_s / total(task.runs)) },
   ];
-  return card("Busiest tasks", tasks.length ? table(columns, tasks.slice(0, TASKS_SHOWN)) : empty("No runs in this period"));
+  return card("Busiest tasks", tasks.length ? table(columns, tasks.slice(0, TASKS_SHOWN)) : empty("No runs in this period"), h("a", { href: url("performance") }, "Slowest tasks"));
 }
 
 function queueTotals(depths) {
@@ -84,13 +84,14 @@ export default {
   section: "overview",
   showsErrors: true,
   title: () => "Overview",
-  sources: ({ params }) => ({ activity: ["activity", { period: params.period }], workers: ["workers"], warnings: ["warnings"] }),
+  sources: ({ params }) => ({ activity: ["activity", { period: params.period }], workers: ["workers"], warnings: ["warnings"], outliers: ["stats/outliers"] }),
   render(page) {
     const { activity } = page.data;
     const period = page.params.period ?? "5m";
     return [
       warnings(page, page.data.warnings?.warnings),
-      h("div.toolbar", tabs(Object.entries(PERIODS).map(([key, label]) => [label, page.url({ period: key }), key === period]))),
+      outliers(page.data.outliers?.outliers),
+      h("div.toolbar", periodTabs(page, period)),
       !activity && h("div.notice.warn", h("b", "There are no charts. "), sentence(page.errors.activity.message)),
       activity?.has_history === false && h("div.notice.busy", h("b", "No runs have been recorded. "), historyHint()),
       stats(page),

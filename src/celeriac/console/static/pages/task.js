@@ -1,6 +1,6 @@
 import { get, now } from "../api.js";
 import { h } from "../dom.js";
-import { clock, count, dateTime, duration, number, relative, sentence } from "../format.js";
+import { clock, count, dateTime, duration, growth, number, relative, sentence } from "../format.js";
 import { graph } from "../graph.js";
 import { timeline } from "../journal.js";
 import { deleteButton, retryButton } from "../letters.js";
@@ -68,6 +68,9 @@ function facts(task) {
     ["Running for", task.running && duration(task.running.running_s)],
     ["Last run ended", !task.running && run && dateTime(run.ended_at)],
     ["Runtime", !task.running && run && duration(run.runtime_s ?? (run.started_at && run.ended_at - run.started_at))],
+    ["Waited", run?.wait_s > 0 && duration(run.wait_s)],
+    ["CPU time", run?.cpu_s > 0 && duration(run.cpu_s)],
+    ["Memory kept", run?.memory_growth_bytes && growth(run.memory_growth_bytes)],
     [task.running ? "Worker" : "Last worker", run?.worker],
     ["Process", run?.pid],
     ["Sent by", task.parent_id && idLink(task.parent_id)],

@@ -1,6 +1,6 @@
 import { now } from "../api.js";
 import { h } from "../dom.js";
-import { number, span } from "../format.js";
+import { bytes, number, span } from "../format.js";
 import { action, badge, card, empty, formAction, meter, progressBar, queueLink, table, taskCell, time } from "../widgets.js";
 
 const COLUMNS = [
@@ -45,7 +45,9 @@ function silentWorker(page, { name, queues, seen_at: seenAt, is_lost: isLost }) 
   ));
 }
 
-function worker(page, { name, pid, uptime_s: uptime, pool, slots, busy, reserved, processed, queues, running }) {
+const memoryOf = ({ name, pid, resident_bytes: size }) => h("div", { title: `Resident memory of process ${pid}` }, h("dt", `Memory of ${name}`), h("dd", bytes(size)));
+
+function worker(page, { name, pid, uptime_s: uptime, pool, slots, busy, reserved, processed, queues, running, processes }) {
   const facts = [
     ["Busy slots", h("div.inline", `${number(busy)} of ${number(slots ?? 0)}`, meter(busy / (slots || 1)))],
     ["Claimed, not started", reserved === null ? "–" : number(reserved)],
@@ -61,6 +63,7 @@ function worker(page, { name, pid, uptime_s: uptime, pool, slots, busy, reserved
       h("div.inline.wrap", queues.map(queueLink)),
     ),
     h("dl.facts", facts.map(([label, value]) => h("div", h("dt", label), h("dd", value)))),
+    processes.length > 0 && h("dl.facts.processes", processes.map(memoryOf)),
     running.length > 0 && table(COLUMNS, running, (task) => task.id),
     busy > running.length && h("p.note", `These are the ${running.length} that have run longest.`),
     actions(page, name, queues),

@@ -1,0 +1,124 @@
+"""Show which tasks are slow, or use most CPU time and memory."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from contextlib import closing
+from typing import TYPE_CHECKING
+
+import click
+from msgspec import to_builtins
+from msgspec.structs import replace
+
+from celeriac.cli.command import CliCommand
+from celeriac.cli.failure import CommandError
+from celeriac.cli.find_app import cwd_in_path
+from celeriac.cli.invocation import Invocation, load_app, suggest_command
+from celeriac.cli.output import as_data
+from celeriac.cli.output.text import one_line
+
+if TYPE_CHECKING:
+    from celeriac.operations import Outlier, RunStats, TaskStats
+    from celeriac.operations.activity import Period
+    from celeriac.operations.stats import SortOrder
+
+_PERIODS = ("5m", "1h", "24h", "7d")
+_ORDERS = ("time", "runs", "failures", "wait-p50", "wait-p95", "p50", "p95", "cpu", "memory")
+_NUMBER_COLUMNS = ("runs", "failed", "wait p50", "wait p95", "run p50", "run p95", "time", "cpu", "memory")
+_NO_RUNS_HINT = (
+    "Workers record statistics every five seconds, by default on SQLite, Redis and SQL databases (worker_task_stats)."
+)
+_EPILOG = """
+\b
+Examples:
+  celeriac -A proj top
+  celeriac -A proj top --period 7d --sort memory
+  celeriac -A proj top proj.export             by the values of its stats_by or fair_by
+
+time, cpu and memory are sums over all runs. memory is what the runs have left in their processes.
+
+\b
+Exit code: 0, or 1 if TASK has no run in the period.
+"""
+
+
+@click.command(cls=CliCommand, epilog=_EPILOG)
+@click.argument("task", metavar="[TASK]", required=False)
+@click.option("--period", type=click.Choice(_PERIODS), default="1h", show_default=True, help="How far to look back.")
+@click.option("--sort", type=click.Choice(_ORDERS), help="The greatest comes first.  [default: time; with TASK, p95]")
+@click.option("-n", "--limit", type=click.IntRange(min=0), default=20, show_default=True, help="Rows; 0 for all.")
+@click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
+@click.pass_obj
+def top(
+    invocation: Invocation, /, *, task: str | None, period: Period, sort: SortOrder | None, limit: int, wants_json: bool
+) -> None:
+    """Show the wait, run time, CPU time and memory of each task, or of TASK for each value of an argument."""
+    shown = slice(limit or None)
+    with closing(load_app(invocation)) as app, cwd_in_path():
+        stats = app.operations.stats
+        if task is not None:
+            found = stats.get(task, period, sort=sort or "p95")
+            _show_task(invocation, replace(found, values=found.values[shown]), period, wants_json)
+            return
+        tasks = stats.list(period, sort=sort or "time")[shown]
+        outliers = stats.outliers(period)
+    if wants_json:
+        click.echo(as_data.dump(to_builtins({"tasks": tasks, "outliers": outliers})))
+    elif not tasks:
+        click.echo(f"No run is recorded in the last {period}. {_NO_RUNS_HINT}")
+    else:
+        _print_table(invocation, "task", tasks)
+        for outlier in outliers:
+            click.echo(one_line(_describe(outlier)), err=True)
+
+
+def _show_task(invocation: Invocation, found: TaskStats, period: Period, wants_json: bool) -> None:
+    total = found.total
+    if not total.runs:
+        hint = f"`{suggest_command('top --period 7d')}` lists the tasks that have run. {_NO_RUNS_HINT}"
+        raise CommandError(f"No run of {total.name} is recorded in the last {period}.", hint)
+    if wants_json:
+        click.echo(as_data.dump(to_builtins(found)))
+    elif total.split_by is None:
+        _print_table(invocation, "task", [total])
+        click.echo("To see it for each customer or other argument, give the task the option stats_by.", err=True)
+    else:
+        _print_table(invocation, total.split_by, [replace(total, name="(all)"), *found.values])
+
+
+def _print_table(invocation: Invocation, title: str, rows: Sequence[RunStats]) -> None:
+    from rich.text import Text  # imported lazily: rich is slow to import
+
+    from celeriac.cli.output.tables import count, make_display, table
+
+    made = table((title, False), *((name, True) for name in _NUMBER_COLUMNS))
+    for row in rows:
+        times_s = (row.wait_p50_s, row.wait_p95_s, row.run_p50_s, row.run_p95_s, row.run_total_s, row.cpu_s)
+        made.add_row(
+            Text(one_line(row.name)),
+            count(row.runs),
+            count(row.failures, "red"),
+            *map(_duration, times_s),
+            "-" if row.memory_growth_bytes is None else f"{row.memory_growth_bytes / 2**20:+,.1f} MB",
+        )
+    make_display(invocation, time.time()).console.print(made)
+
+
+def _describe(outlier: Outlier) -> str:
+    stats = outlier.stats
+    if outlier.kind == "memory_growth":
+        return f"{outlier.task} has kept {(stats.memory_growth_bytes or 0) / 2**20:,.0f} MB in {stats.runs:,} runs."
+    return (
+        f"{outlier.task} is slow for {outlier.split_by}={stats.name}: {_duration(stats.run_p50_s)} a run, "
+        f"against {_duration(outlier.usual_p50_s)} for the others."
+    )
+
+
+def _duration(seconds: float | None) -> str:
+    if seconds is None:
+        return "-"
+    for size_s, unit in ((3600, "h"), (60, "min"), (1, "s")):
+        if seconds >= size_s:
+            return f"{seconds / size_s:,.1f} {unit}"
+    return f"{seconds * 1000:.{int(seconds < 0.01)}f} ms"

@@ -1,0 +1,197 @@
+"""Summaries of a node's runs, for `celeriac top` and the console (`worker_task_stats`).
+
+The node only appends to lists. A thread summarizes them and writes every few seconds, which a killed node loses.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+
+from msgspec import Struct, field
+
+from celeriac.control.queue_age import wait_of
+from celeriac.core.engine.state import InFlightJob
+from celeriac.core.stats import Summary, SummaryTable, add_durations, total_of
+from celeriac.history.stats import StatsWriter
+from celeriac.logs.errors import log_server_error
+from celeriac.model.errors import CeleriacError, ImproperlyConfigured
+from celeriac.model.policy import key_label
+from celeriac.model.ports import StateBackend
+from celeriac.model.run import Runnable, Usage
+from celeriac.model.states import FAILURE, SKIPPED, SUCCESS
+from celeriac.runtime.throttle import LogOnce
+from celeriac.wire.ipc import DoneFrame, FromChild
+from celeriac.worker.config import WorkerApp, WorkerConfig
+from celeriac.worker.observers.base import NodeObserver
+
+log = logging.getLogger("celeriac.worker")
+
+_FLUSH_S = 5.0
+_STOP_S = 2.0
+_EXACT_WAITS_MAX = 250
+"""Between two writes, the waits of so many runs of a task are all measured. Of the others, a sample is."""
+_WAIT_SAMPLE_RUNS = 16
+
+
+class _Runs(Struct):
+    """The runs of one task with one value since the last write."""
+
+    summary: Summary = field(default_factory=Summary)
+    run_times_s: list[float] = []
+    waits_s: list[float] = []
+    sampled_waits_s: list[float] = []
+
+    def add_usage(self, usage: Usage) -> None:
+        summary = self.summary
+        summary.cpu_runs += usage.runs
+        summary.cpu_s += usage.cpu_s
+        if usage.growth_bytes is None:
+            return
+        summary.memory_runs += usage.runs
+        summary.growth_bytes += usage.growth_bytes
+        if usage.is_first:
+            summary.warmup_bytes += usage.growth_bytes
+        elif usage.growth_bytes > 0:
+            summary.grown_runs += 1
+
+    def add_wait(self, job: InFlightJob, started_at: float) -> None:
+        wait_s = wait_of(job.arrival.delivery, job.head, started_at)
+        if wait_s is not None:
+            is_sampled = len(self.run_times_s) > _EXACT_WAITS_MAX
+            (self.sampled_waits_s if is_sampled else self.waits_s).append(wait_s)
+
+    def summarize(self) -> Summary:
+        summary = self.summary
+        summary.add_run_times(self.run_times_s)
+        add_durations(summary.waits, self.waits_s)
+        add_durations(summary.waits, self.sampled_waits_s, _WAIT_SAMPLE_RUNS)
+        return summary
+
+
+_Collected = defaultdict[str, defaultdict["str | None", _Runs]]
+"""Runs by task and by the value of its `stats_by`."""
+
+
+def _new_collected() -> _Collected:
+    return defaultdict(lambda: defaultdict(_Runs))
+
+
+class StatsRecorder(NodeObserver):
+    """The recorder of one node. `store` is not yet open."""
+
+    watches_tasks = False
+    needs_summary = False
+    reads_frames = True
+
+    def __init__(self, store: StateBackend, tasks: Mapping[str, Runnable]) -> None:
+        self._store = store
+        self._tasks = tasks
+        self._writer = StatsWriter(store.kv)
+        self._collected = _new_collected()
+        self._lock = threading.Lock()
+        self._log_once = LogOnce(log_server_error)
+        self._stopping = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="stats", daemon=True)
+
+    def on_node_start(self) -> None:
+        """Start writing."""
+        self._thread.start()
+
+    def close(self) -> None:
+        """Write the remaining runs, waiting at most `_STOP_S` seconds."""
+        self._stopping.set()
+        if self._thread.is_alive():
+            self._thread.join(_STOP_S)
+
+    def on_frames(self, frames: Sequence[FromChild], in_flight: Mapping[int, InFlightJob]) -> None:
+        """Collect the runs that have ended. Every task passes here."""
+        now = time.time()
+        with self._lock:
+            collected = self._collected
+            for frame in frames:
+                if type(frame) is not DoneFrame:
+                    continue
+                job = in_flight.get(frame.seq)
+                if job is None or job.is_failure_path or frame.state == SKIPPED:
+                    continue
+                runs = collected[job.head.task][frame.split]
+                runs.run_times_s.append(frame.runtime_s)
+                if frame.state != SUCCESS:
+                    runs.summary.failures += frame.state == FAILURE and _is_at_fault(job)
+                if frame.usage is not None:
+                    runs.add_usage(frame.usage)
+                count = len(runs.run_times_s)
+                if count <= _EXACT_WAITS_MAX or not count % _WAIT_SAMPLE_RUNS:
+                    runs.add_wait(job, now - frame.runtime_s)
+
+    def on_killed(self, job: InFlightJob, pid: int, at: float | None, log: bytes) -> None:
+        """Collect a run that has ended with its process, which leaves no usage and no value."""
+        runtime_s = 0.0 if at is None else time.monotonic() - at
+        with self._lock:
+            runs = self._collected[job.head.task][None]
+            runs.run_times_s.append(runtime_s)
+            runs.summary.failures += _is_at_fault(job)
+            runs.add_wait(job, time.time() - runtime_s)
+
+    # The thread.
+
+    def _run(self) -> None:
+        is_stopping = False
+        while not is_stopping:
+            is_stopping = self._stopping.wait(_FLUSH_S)
+            try:
+                self._summarize()
+                if self._writer.has_unwritten:
+                    self._store.open()
+                    self._writer.flush()
+            except Exception as exc:  # noqa: BLE001 - statistics must not end the node
+                self._log_once("stats_not_written", f"the task statistics cannot be written, trying again: {exc}")
+            else:
+                self._log_once.clear("stats_not_written")
+        with suppress(CeleriacError):  # the node is exiting
+            self._store.close()
+
+    def _summarize(self) -> None:
+        with self._lock:
+            collected = self._collected
+            self._collected = _new_collected()
+        now = time.time()
+        totals = SummaryTable()
+        for name in collected.keys() & self._tasks.keys():
+            by_value = {value: runs.summarize() for value, runs in collected[name].items()}
+            total = total_of(by_value.values())
+            totals.rows[name] = total
+            rest = by_value.pop(None, Summary())
+            stats_by = self._tasks[name].policy.stats_by
+            if stats_by:
+                total.split_by = key_label(stats_by)
+                values = SummaryTable({value: each for value, each in by_value.items() if value is not None}, rest)
+                values.note_excess(total.run_percentile_s(0.5) or 0.0)
+                values.limit_values()
+                self._writer.add(now, values, name)
+        if totals.rows:
+            self._writer.add(now, totals)
+
+
+def _is_at_fault(job: InFlightJob) -> bool:
+    """Return whether a run that did not return has failed, rather than been revoked or stopped by a shutdown."""
+    return not job.interrupted or (job.final is not None and job.final.state == FAILURE)
+
+
+def make_stats_recorder(config: WorkerConfig, app: WorkerApp, tasks: Mapping[str, Runnable]) -> StatsRecorder | None:
+    """Return the recorder, or None if statistics are off. If they were asked for, a missing store causes a warning."""
+    if config.task_stats is False:
+        return None
+    try:
+        store = app.make_state_store("worker_task_stats")
+    except ImproperlyConfigured as exc:
+        if config.task_stats:
+            log.warning("No task statistics are recorded: %s", exc, extra={"action": "stats_unavailable"})
+        return None
+    is_database = store.sorted is not None and store.facts.shared  # not a cache, or a store that charges per request
+    return StatsRecorder(store, tasks) if config.task_stats or is_database else None
