@@ -16,8 +16,8 @@ from support.workers import Worker
 
 pytestmark = pytest.mark.proof
 
-TASKS = 10_000
-ROUNDS = 9
+TASKS = 3000
+ROUNDS = 30
 
 
 def cpu_ns(worker: Worker) -> int:
@@ -39,22 +39,22 @@ def test_empty_tasks_keep_their_rate(request, tmp_path, server):
     with Celeriac(broker=url, set_as_current=False) as app:
         queues = app.operations.queues
 
-        def run_round() -> float:
+        def run_round(order: list[str]) -> float:
             """Let both workers drain a backlog at the same time, so that they meet the same load."""
             for queue in workers:
                 queues.pause(queue)
             with app.batch():
-                for queue in [*workers] * TASKS:
+                for queue in order * TASKS:
                     app.send_task("empty", queue=queue, ignore_result=True)
             before = {queue: cpu_ns(worker) for queue, worker in workers.items()}
-            for queue in workers:
+            for queue in order:
                 queues.resume(queue)
             eventually(lambda: not any(each.ready + each.claimed for each in queues.list()), 120)
             used_ns = {queue: cpu_ns(worker) - before[queue] for queue, worker in workers.items()}
             print({queue: f"{each / TASKS / 1000:.1f} µs a task" for queue, each in used_ns.items()})
             return used_ns["off"] / used_ns["on"]
 
-        share = median([run_round() for _ in range(ROUNDS)])
+        share = median([run_round(sorted(workers, reverse=number % 2 == 0)) for number in range(ROUNDS)])
         print(f"{server}: {share:.1%} of the rate")
         eventually(lambda: [each.runs for each in app.operations.stats.list()] == [TASKS * ROUNDS], 30)
     assert share >= 0.95
