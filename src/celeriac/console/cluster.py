@@ -7,19 +7,22 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import product
 from typing import Generic, TypeVar, get_args
 
 from celeriac.app.base import Celeriac
 from celeriac.model.errors import CeleriacError
 from celeriac.operations import Operations, Outlier
 from celeriac.operations.activity import Period
+from celeriac.operations.stats import RunStats, SortOrder
 
 T = TypeVar("T")
 
 SAMPLE_S = 2.0
 """The interval at which the depth of the queues is recorded for the chart."""
 CACHE_S = 1.0
-_OUTLIERS_CACHE_S = 10.0
+_STATS_CACHE_S = 5.0
+"""Workers write their statistics no more often."""
 
 
 class _Cached(Generic[T]):
@@ -57,8 +60,12 @@ class Cluster:
         self.workers = _Cached(lambda: self.operations.workers.list())  # noqa: PLW0108 - looked up on each call
         self.running = _Cached(lambda: self.operations.workers.running(progress=True))
         self.warnings = _Cached(lambda: self.operations.health.warnings())  # noqa: PLW0108
+        self.task_stats = {
+            (period, sort): _Cached(partial(self._list_stats, period, sort), _STATS_CACHE_S)
+            for period, sort in product(get_args(Period), get_args(SortOrder))
+        }
         self.outliers = {
-            period: _Cached(partial(self._find_outliers, period), _OUTLIERS_CACHE_S) for period in get_args(Period)
+            period: _Cached(partial(self._find_outliers, period), _STATS_CACHE_S) for period in get_args(Period)
         }
         self._sampling = threading.Lock()
         self._sample_at = 0.0
@@ -67,6 +74,9 @@ class Cluster:
     def operations(self) -> Operations:
         """The app's operations. They unpickle nothing."""
         return self.app.operations.without_pickle
+
+    def _list_stats(self, period: Period, sort: SortOrder) -> Sequence[RunStats]:
+        return self.operations.stats.list(period, sort=sort)
 
     def _find_outliers(self, period: Period) -> Sequence[Outlier]:
         return self.operations.stats.outliers(period)

@@ -133,6 +133,18 @@ def test_statistics_are_on_by_default_and_threads_have_cpu_time_but_no_memory(re
         assert [(each.name, each.runs) for each in app.operations.stats.get("report").values] == [("acme", 2)]
 
 
+@pytest.mark.parametrize(("pool", "is_measured"), [("solo", True), ("gevent", False)])
+def test_usage_is_measured_only_where_it_belongs_to_one_run(tmp_path, pool, is_measured):
+    if pool == "gevent":
+        pytest.importorskip("gevent")
+    with worker_on(tmp_path, f"sqlite:///{tmp_path}/c.db", "-P", pool) as (app, worker):
+        run_all(app, [("leak",)])
+        assert worker.stop() == 0
+        (leak,) = app.operations.stats.list()
+        assert None not in (leak.wait_p50_s, leak.run_p50_s)
+        assert (leak.cpu_s is not None, leak.memory_growth_bytes is not None) == (is_measured, is_measured)
+
+
 def test_memory_is_shown_for_each_process_and_the_task_that_crosses_the_limit_is_logged(tmp_path):
     port = free_port()
     options = ("-c", "1", "--http-port", str(port), "--max-memory-per-child", "400000")

@@ -14,7 +14,7 @@ from celeriac.operations.stats import SortOrder
 @query("stats")
 def stats(cluster: Cluster, period: Period = "1h", sort: SortOrder = "time") -> dict[str, Any]:
     """Return the totals of each task."""
-    return {"tasks": cluster.operations.stats.list(period, sort=sort)}
+    return {"tasks": cluster.task_stats[period, sort].get()}
 
 
 @query("stats/task")
