@@ -37,24 +37,23 @@ def wait_of(delivery: Delivery, head: Head, started_at: float) -> float | None:
     return None if since is None else max(0.0, started_at - since)
 
 
-def front_times(broker: Broker, queue: str) -> dict[str, float | None] | None:
-    """Return by task id since when the first ready message of each priority has waited. The oldest is among them.
+def view_ready_at(view: PeekedMessage) -> float | None:
+    """Return `ready_at` for a message in a queue."""
+    try:
+        head = decode_head(view.message, ("json",))
+    except CeleriacError:  # the node reports a malformed message when it arrives
+        head = Head(view.message.id, view.message.task)
+    return ready_at(view.message, head, sent_at(view, head))
+
+
+def fronts_of(broker: Broker, queue: str) -> Sequence[PeekedMessage] | None:
+    """Return the first ready message of each priority. The oldest one without a lane is among them.
 
     Returns:
         None if the broker has no view inside a queue. On RabbitMQ, looking would redeliver the messages.
     """
-    views: Sequence[PeekedMessage]
     if broker.backlog is not None:
-        views = broker.backlog.fronts(queue)
-    elif broker.facts.admin_sees_all and broker.facts.peeks and broker.admin is not None:
-        views = broker.admin.peek(queue, 1, "ready")
-    else:
-        return None
-    times: dict[str, float | None] = {}
-    for view in views:
-        try:
-            head = decode_head(view.message, ("json",))
-        except CeleriacError:  # the node reports a malformed message when it arrives
-            head = Head(view.message.id, view.message.task)
-        times[view.message.id] = ready_at(view.message, head, sent_at(view, head))
-    return times
+        return broker.backlog.fronts(queue)
+    if broker.facts.admin_sees_all and broker.facts.peeks and broker.admin is not None:
+        return broker.admin.peek(queue, 1, "ready")
+    return None

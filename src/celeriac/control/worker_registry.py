@@ -21,6 +21,16 @@ _NAMES_KEY = "workers:names"
 _TRIES_MAX = 100
 
 
+class Holding(Struct, frozen=True, array_like=True):
+    """The tasks of one queue that only their worker can count."""
+
+    claimed: int
+    limited: int
+    """How many of the claimed ones wait for a limit."""
+    deferred: int
+    """Those that it has returned to the broker as delayed messages, because their turn under a limit is far away."""
+
+
 class WorkerRecord(Struct, frozen=True):
     """What a worker last wrote about itself."""
 
@@ -29,6 +39,14 @@ class WorkerRecord(Struct, frozen=True):
     seen_at: float
     """POSIX seconds on the worker's clock."""
     has_stopped: bool = False
+    holdings: dict[str, Holding] = {}
+    """By queue. One of which the worker has no task is left out."""
+    awaits_slot: bool = False
+    """Whether a limit would let it start a task for which it has no free slot."""
+
+    def is_alive(self, since_at: float) -> bool:
+        """Return whether the worker has not shut down, and was seen after this POSIX time."""
+        return not self.has_stopped and self.seen_at > since_at
 
 
 class WorkerRegistry:

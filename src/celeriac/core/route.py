@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from fnmatch import translate
 from typing import Any, NamedTuple
 
@@ -85,6 +86,15 @@ class Router:
     def exact_names(self) -> list[str]:
         """Return the task names that the routing tables give in full, and not as patterns."""
         return [name for router in self._routers if isinstance(router, _Table) for name in router.exact]
+
+    def routed_queues(self) -> set[str]:
+        """Return the queues that the routing tables name. A route that cannot be used is left out."""
+        found: set[str] = set()
+        for answer in (each for router in self._routers if isinstance(router, _Table) for each in router.answers()):
+            with suppress(QueueNotFound, TypeError, ValueError, NotImplementedError):  # a call reports it
+                address = self.address_of(_as_options(answer, "a task"))
+                found.update(() if address.exchange else (address.queue,))
+        return found
 
     def route(
         self,
@@ -229,6 +239,10 @@ class _Table:
                 self._patterns.append((re.compile(translate(name)), answer))
             else:
                 self.exact.setdefault(name, answer)
+
+    def answers(self) -> list[Any]:
+        """Return all routes."""
+        return [*self.exact.values(), *(answer for _, answer in self._patterns)]
 
     def look_up(self, name: str) -> Any:
         """Return the route for this task name, or None."""

@@ -10,11 +10,11 @@ from functools import cached_property
 
 from celeriac.client.journal_views import JournalEntry, JournalEvent, JournalView
 from celeriac.client.protocols import AppLike
+from celeriac.control.counts import QueueCounts, ReadyAge
 from celeriac.control.worker_registry import WorkerRecord
 from celeriac.model.errors import InvalidArgument, NotFound
 from celeriac.model.failures import FailureGroup
 from celeriac.model.inspection import LogLine, Stack, StackFrame, TaskStack
-from celeriac.model.message import Depth
 from celeriac.model.ports import Broker
 from celeriac.operations.activity import ActivityOperations, ActivityPoint, ActivityReport, TaskTotals
 from celeriac.operations.bulk import BulkAction, BulkReport
@@ -55,7 +55,6 @@ __all__ = [
     "CurrentRun",
     "DeadLetterFilter",
     "DeadTask",
-    "Depth",
     "DurablePage",
     "DurableTask",
     "DurableWait",
@@ -77,8 +76,10 @@ __all__ = [
     "Operations",
     "Outlier",
     "QueueBinding",
+    "QueueCounts",
     "QueueLane",
     "QueueStats",
+    "ReadyAge",
     "Reason",
     "ResultText",
     "RunStats",

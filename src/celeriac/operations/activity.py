@@ -10,10 +10,10 @@ from typing import Literal
 
 from msgspec import Struct
 
+from celeriac.control.counts import QueueCounts
 from celeriac.history import Activity
 from celeriac.history.writer import HistoryWriter
 from celeriac.model.errors import InvalidArgument
-from celeriac.model.message import Depth
 from celeriac.operations.connections import Connections
 
 Period = Literal["5m", "1h", "24h", "7d"]
@@ -94,12 +94,14 @@ class ActivityOperations:
         tasks = [TaskTotals(name, total.runs[name], total.runtime_s.get(name, 0)) for name in names]
         return ActivityReport(now, step_s, points, tasks, bool(names) or history.has_runs())
 
-    def record(self, depths: Iterable[Depth]) -> None:
-        """Record the number of ready tasks in these queues for `report`. The console does so every two seconds."""
+    def record(self, depths: Iterable[QueueCounts]) -> None:
+        """Record the number of ready and blocked tasks in these queues for `report`. The console does so every two seconds."""
         with self._lock:
             writer = self._writer or HistoryWriter(self._connections.app.state_store.backend("the task history"))
             self._writer = writer
-            writer.add_activity(time.time(), Activity(waiting={depth.queue: depth.ready for depth in depths}))
+            writer.add_activity(
+                time.time(), Activity(waiting={depth.queue: depth.ready + depth.blocked for depth in depths})
+            )
             writer.flush()
             if time.monotonic() >= self._trim_at:
                 self._trim_at = time.monotonic() + _TRIM_S

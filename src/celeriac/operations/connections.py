@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 
 from msgspec.structs import replace
@@ -12,17 +14,21 @@ from celeriac.client.hidden import hidden_of, hides_any
 from celeriac.client.producer import MessageProducer
 from celeriac.client.protocols import AppLike
 from celeriac.client.results import ResultConsumer
+from celeriac.control.counts import QueueCounts
+from celeriac.control.messages import queue_of_task
+from celeriac.control.worker_registry import Holding, WorkerRecord
 from celeriac.core.search import Search
 from celeriac.history import TaskHistory, TaskRun
 from celeriac.model.blobs import BLOB
-from celeriac.model.errors import CeleriacError, ImproperlyConfigured
+from celeriac.model.errors import BackendError, CeleriacError, ImproperlyConfigured
 from celeriac.model.hidden import ENCRYPTED_TEXT
-from celeriac.model.message import DeadLetter, Record
+from celeriac.model.message import DeadLetter, Depth, Record
 from celeriac.model.ports import Backend, Backlog, Broker, BrokerAdmin
 from celeriac.model.progress import Progress, progress_of
 from celeriac.model.states import READY_STATES
 from celeriac.operations.queue_counts import DepthCache
-from celeriac.result.diagnosis import data_formats
+from celeriac.result.counters import make_counter
+from celeriac.result.diagnosis import REPLY_TIMEOUT_S, ask_workers, data_formats
 from celeriac.runtime.batches import batched
 from celeriac.settings.adapters import make_backend, result_formats
 from celeriac.settings.serializers import accepted_content
@@ -47,6 +53,28 @@ class Connections:
         self._results_without_pickle = ResultConsumer(self._make_backend_without_pickle)
         self.depths = DepthCache(self.admin)
         """The counts of queues, for everything that a page or a listing repeats."""
+        self.counter = make_counter(app, self.broker, data_formats)
+
+    def counts(self, depths: Sequence[Depth]) -> Sequence[QueueCounts]:
+        """Return the counts of queues, given those of the broker."""
+        is_seen = self.broker().facts.admin_sees_all or self._has_state_store()
+        return self.counter.count(depths, None if is_seen else self._ask_workers())
+
+    def _has_state_store(self) -> bool:
+        try:
+            with suppress(BackendError):  # it exists, and the counter does without it
+                self.app.state_store.open("the counts of queues")
+        except ImproperlyConfigured:
+            return False
+        return True
+
+    def _ask_workers(self) -> Sequence[WorkerRecord]:
+        """Return the running tasks as the workers' records would have them, if there were a store for those."""
+        answers, _ = ask_workers(self.app, self.broker(), "active", {"safe": True}, REPLY_TIMEOUT_S)
+        tasks = [task for answer in answers.values() if isinstance(answer, list) for task in answer]
+        running = Counter(queue_of_task(task) for task in tasks if isinstance(task, dict))
+        holdings = {queue: Holding(count, limited=0, deferred=0) for queue, count in running.items() if queue}
+        return [WorkerRecord(name="", queues=(), seen_at=0.0, holdings=holdings)]
 
     def broker(self) -> Broker:
         """Return the open broker that workers consume from."""

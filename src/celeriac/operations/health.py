@@ -120,7 +120,7 @@ class HealthOperations:
         return [HealthWarning("lost_worker", text, [each.name for each in lost])] if lost else []
 
     def _of_queues(self, timeout_s: float | None) -> Sequence[HealthWarning]:
-        ready = {depth.queue: depth.ready for depth in self._queues.list() if depth.ready and not depth.paused}
+        ready = {depth.queue: depth.ready for depth in self._queues.list() if depth.ready}
         # A worker that has just shut down counts too, because in a deploy its successor is starting.
         since_at = time.time() - LOST_S
         served = {queue for each in self._workers.records() if each.seen_at > since_at for queue in each.queues}

@@ -12,7 +12,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac.client.unique import record_purge
-from celeriac.control.queue_age import front_times, sent_at
+from celeriac.control.counts import QueueCounts, ReadyAge
+from celeriac.control.queue_age import sent_at
 from celeriac.model.errors import BrokerRejected, CeleriacError, InvalidArgument, NotFound
 from celeriac.model.ids import one_or_many
 from celeriac.model.message import Depth, MessageState, PeekedMessage, WaitingState
@@ -38,6 +39,9 @@ _SPENT_PASSED_MAX = 10_000
 """How many spent timers `peek` reads past."""
 _SAMPLE_SIZE = 1000
 _INTERVAL_MAX_S = 60
+_WATCHED_MIN_S = 10.0
+"""A task without a send time has an age once this process has seen it waiting for this long."""
+_BUILT_IN = ("celery.", "celeriac.")
 _LANES_MAX = 1000
 _HISTORY_STEP_S = 5
 _HISTORY_STEPS = 6
@@ -55,7 +59,7 @@ class WaitingTask(Struct, frozen=True):
     """How often the message has been delivered."""
     crashes: int
     sent_at: float | None = None
-    """POSIX seconds. Except on SQLite, it is not known for a retry, a later step of a workflow or another kind of id."""
+    """POSIX seconds. Not known for a task from Celery, nor on some brokers for a retry or a later step of a workflow."""
     is_revoked: bool = False
     """Whether its stored state is REVOKED. The message stays until it is due, and is then discarded by a worker."""
 
@@ -87,17 +91,17 @@ class WaitingCounts(Struct, frozen=True):
 class QueueStats(Struct, frozen=True):
     """How a queue develops. A figure that cannot be determined is None."""
 
-    depth: Depth
+    depth: QueueCounts
     oldest_age_s: float | None
-    """How long the oldest ready task has waited since it was due."""
+    """How long the oldest ready task has waited since it was due. Blocked tasks do not count."""
     growth_per_s: float | None
-    """The change in the number of ready and delayed tasks."""
+    """The change in the number of ready, blocked and delayed tasks."""
     in_per_s: float | None
     out_per_s: float | None
     rates_from: Literal["samples", "history"] | None
     """Where `in_per_s` and `out_per_s` come from. The task history gives only the latter."""
     empty_in_s: float | None
-    """The time until no task is ready: 0 if none is, and None unless the queue shrinks."""
+    """The time until no task is ready or blocked: 0 if none is, and None unless the queue shrinks."""
 
 
 class QueueLane(Struct, frozen=True):
@@ -140,36 +144,46 @@ class QueueOperations:
 
     def list(
         self, names: str | Sequence[str] = (), *, configured: bool = False, exact: bool = False
-    ) -> Sequence[Depth]:
-        """Count the messages in queues.
+    ) -> Sequence[QueueCounts]:
+        """Count the tasks in queues.
 
         Args:
             names: The queues to count. By default, all that the broker knows.
-            configured: Also count the queues in the app's settings, even if nothing was sent to them yet.
+            configured: Also count the queues that the app's settings and tasks name, even if nothing was sent to them yet.
             exact: Count a long queue again even if that was done in the last few seconds.
 
         Returns:
             One entry for each queue, sorted by name.
         """
+        return self._connections.counts(self._depths(names, configured=configured, exact=exact))
+
+    def _depths(self, names: str | Sequence[str], *, configured: bool = False, exact: bool = False) -> Sequence[Depth]:
         admin = self._connections.admin()
         count = admin.depth if exact else self._connections.depths.get
         found = {depth.queue: depth for depth in count(one_or_many(names))}
-        if configured and (missing := [name for name in self._connections.app.router().queues if name not in found]):
+        if configured and (missing := [name for name in self._configured() if name not in found]):
             found |= {depth.queue: depth for depth in admin.depth(missing)}
         if not names and found.get(DELETING_QUEUE) == Depth(DELETING_QUEUE):
             del found[DELETING_QUEUE]
         return [found[name] for name in sorted(found)]
 
-    def get(self, queue: str) -> Depth:
-        """Count the messages in one queue.
+    def _configured(self) -> set[str]:
+        """Return the queues in the settings, and those to which the app's tasks are routed."""
+        app = self._connections.app
+        router = app.router()
+        of_tasks = {task.usual_queue() for name, task in list(app.tasks.items()) if not name.startswith(_BUILT_IN)}
+        return {*router.queues, *router.routed_queues(), *filter(None, of_tasks)}
+
+    def get(self, queue: str) -> QueueCounts:
+        """Count the tasks in one queue.
 
         Raises:
             NotFound: Neither the broker nor the app's settings know the queue.
         """
         for exact in (False, True):
-            for depth in self.list(configured=True, exact=exact):
+            for depth in self._depths((), configured=True, exact=exact):
                 if depth.queue == queue:
-                    return depth
+                    return self._connections.counts([depth])[0]
         raise NotFound("queue", f"there is no queue named {queue[:100]!r}")
 
     def peek(self, queue: str, *, state: MessageState | None = None, limit: int | None = 50) -> Sequence[WaitingTask]:
@@ -259,15 +273,18 @@ class QueueOperations:
         if not 0 <= interval_s <= _INTERVAL_MAX_S:
             raise InvalidArgument("interval_s", f"expected 0 to {_INTERVAL_MAX_S} seconds, not {interval_s!r}")
         backlog = self._connections.broker().backlog
-        found = [(depth, self._meter.sample(backlog, depth)) for depth in self.list(names, configured=configured)]
+        found = [(depth, self._meter.sample(backlog, depth)) for depth in self._depths(names, configured=configured)]
         if interval_s and any(each.ready and rates.growth is None for each, rates in found):
             time.sleep(interval_s)
-            depths = self.list(names, configured=configured, exact=backlog is None)
+            depths = self._depths(names, configured=configured, exact=backlog is None)
             found = [(depth, self._meter.sample(backlog, depth, is_forced=True)) for depth in depths]
         runs_per_s = self._runs_per_s() if any(rates.leaving is None for _, rates in found) else {}
-        return [self._stats(depth, rates, runs_per_s.get(depth.queue)) for depth, rates in found]
+        counts = self._connections.counts([depth for depth, _ in found])
+        return [
+            self._stats(each, rates, runs_per_s.get(each.queue)) for each, (_, rates) in zip(counts, found, strict=True)
+        ]
 
-    def _stats(self, depth: Depth, rates: Rates, runs_per_s: float | None) -> QueueStats:
+    def _stats(self, depth: QueueCounts, rates: Rates, runs_per_s: float | None) -> QueueStats:
         rates_from: Literal["samples", "history"] | None
         if rates.leaving is not None:
             out_per_s: float | None = rates.leaving
@@ -285,13 +302,13 @@ class QueueOperations:
             empty_in_s=_empty_in_s(depth, rates),
         )
 
-    def _oldest_age_s(self, depth: Depth) -> float | None:
-        if not depth.ready:
-            return None
-        times = (front_times(self._connections.broker(), depth.queue) or {}).values()
-        if not times or not all(times):
-            return None
-        return max(0.0, time.time() - min(filter(None, times)))
+    def age(self, counts: QueueCounts) -> ReadyAge | None:
+        """Return how long the oldest ready task of a queue from `list` has waited, or None if the broker cannot tell."""
+        return self._connections.counter.age(counts)
+
+    def _oldest_age_s(self, counts: QueueCounts) -> float | None:
+        age = self.age(counts) if counts.ready else None
+        return None if age is None or (age.is_lower_bound and age.seconds < _WATCHED_MIN_S) else age.seconds
 
     def _runs_per_s(self) -> Mapping[str, float]:
         """Return the recent runs by queue from the task history, which sees the tasks that pass between two samples."""
@@ -408,7 +425,7 @@ class QueueOperations:
         return WaitingCounts({key: round(counts[key]) for key in largest_first}, examined, is_sample, round(unreadable))
 
     def _sizes(self, queue: str, state: WaitingState | None) -> dict[WaitingState, int]:
-        (depth,) = self.list(queue)
+        (depth,) = self._depths(queue)
         sizes: dict[WaitingState, int] = {"ready": depth.ready, "delayed": depth.delayed}
         return {state: sizes[state]} if state else sizes
 
@@ -564,11 +581,12 @@ def _mark_revoked(connections: Connections, tasks: Sequence[WaitingTask]) -> Seq
     return [replace(task, is_revoked=True) if task.message.id in revoked else task for task in tasks]
 
 
-def _empty_in_s(depth: Depth, rates: Rates) -> float | None:
-    is_consumed = not depth.paused and (depth.claimed > 0 or rates.has_just_shrunk)
+def _empty_in_s(counts: QueueCounts, rates: Rates) -> float | None:
+    due = counts.ready + counts.blocked
+    is_consumed = not counts.paused and (counts.running > 0 or rates.has_just_shrunk)
     if is_consumed and rates.growth is not None and rates.growth < 0:
-        return depth.ready / -rates.growth
-    return None if depth.ready else 0.0
+        return due / -rates.growth
+    return None if due else 0.0
 
 
 def _describe(connections: Connections, view: PeekedMessage) -> WaitingTask:

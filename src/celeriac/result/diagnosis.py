@@ -35,6 +35,7 @@ from celeriac.wire.serialization.serializers import RUNS_CODE
 
 if TYPE_CHECKING:
     from celeriac.client.journal_views import JournalView
+    from celeriac.control.counts import QueueCounts
     from celeriac.history import WorkflowStep
 
 WAIT_S = 1.0
@@ -295,7 +296,7 @@ class Explainer:
         admin_sees_all = self._broker.facts.admin_sees_all
         unsearched = [depth for depth in self._depths if not admin_sees_all or depth.queue in self._searched_in_part]
         if queue:
-            sent = f"it was sent to queue {queue!r}, which has {self._depths[0].ready} ready messages"
+            sent = f"it was sent to queue {queue!r}, which has {self._counted(self._depths[0]).ready} ready messages"
             return self._obstacle(unsearched) or Reason("queued", sent)
         obstacle = self._obstacle([depth for depth in unsearched if depth.ready])
         if not self._is_thorough:
@@ -436,7 +437,9 @@ class Explainer:
         return f": it waits for its debounce time ({task.policy.debounce.wait_s:g} s), and a later call supersedes it"
 
     def _describe_ready(self, depth: Depth, message: Message, lane: Lane | None) -> Reason:
-        waiting = f"is waiting in queue {depth.queue!r} ({depth.ready} ready)"
+        counts = self._counted(depth)
+        blocked = f", {counts.blocked} blocked" if counts.blocked else ""
+        waiting = f"is waiting in queue {depth.queue!r} ({counts.ready} ready{blocked})"
         if obstacle := self._obstacle([depth]):
             return Reason(obstacle.kind, f"{waiting}, and {obstacle.text}")
         if lane is None or message.ordered:
@@ -445,6 +448,11 @@ class Explainer:
         if limit := self._limit_of(message):
             return Reason("limited", f"is held back by {limit}; it {waiting}, {in_lane}")
         return Reason("queued", f"{waiting}, {in_lane} that takes turns with the others")
+
+    def _counted(self, depth: Depth) -> QueueCounts:
+        from celeriac.result.counters import make_counter  # few programs need it
+
+        return make_counter(self._app, lambda: self._broker, data_formats).count([depth])[0]
 
     def _describe_behind(self, depth: Depth, first: PeekedMessage, is_parked: bool) -> Reason:
         """Describe a message of an ordered lane by the message that holds up the lane."""

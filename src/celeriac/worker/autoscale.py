@@ -14,6 +14,8 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from celeriac.control.counts import QueueCounter
+from celeriac.control.worker_registry import WorkerRecord
 from celeriac.core.engine.events import ResizeRequested
 from celeriac.core.engine.state import PoolState
 from celeriac.model.errors import CeleriacError
@@ -37,15 +39,22 @@ class PoolSize:
     Args:
         pool: The engine's state of the pool, which is only read.
         post: Posts an event to the node.
+        counter: Counts the tasks in the queues.
         queues: Returns the queues that the node consumes from.
     """
 
     def __init__(
-        self, pool: PoolState, post: Callable[[Any], object], broker: Broker, queues: Callable[[], Sequence[str]]
+        self,
+        pool: PoolState,
+        post: Callable[[Any], object],
+        broker: Broker,
+        counter: QueueCounter,
+        queues: Callable[[], Sequence[str]],
     ) -> None:
         self._pool = pool
         self._post = post
         self._broker = broker
+        self._counter = counter
         self._queues = queues
         self._lock = threading.Lock()
         policy = pool.policy
@@ -70,13 +79,17 @@ class PoolSize:
         """Do nothing, because a change takes effect by itself. Autoscalers written for Celery call this."""
 
     def count_work(self) -> int:
-        """Return the number of tasks that are running, reserved, or ready in the worker's queues."""
+        """Return the number of tasks that are running, reserved, or ready in the worker's queues. None is blocked."""
         pool = self._pool
         held = len(pool.backlog) + sum(len(child.in_flight) - child.waits for child in tuple(pool.hosts))
+        held += pool.limited_ready
         queues = self._queues()
         if queues and self._broker.admin is not None:
+            # More slots do not raise a worker's own rate limit, whatever other workers are doing.
+            this_worker = WorkerRecord(name="", queues=tuple(queues), seen_at=0.0)
             try:
-                return held + sum(depth.ready for depth in self._broker.admin.depth(queues) if not depth.paused)
+                counts = self._counter.count(self._broker.admin.depth(queues), [this_worker])
+                return held + sum(each.ready for each in counts)
             except CeleriacError:
                 return held  # the node logs the outage, and more slots would get no work
         # This broker cannot count its messages, so try one more slot whenever all are busy.

@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection, Sequence
 from http.server import BaseHTTPRequestHandler
 from typing import TYPE_CHECKING, Any
 
-from celeriac.control.queue_age import front_times
+from celeriac.control.counts import QueueCounter, QueueCounts, ReadyAge
 from celeriac.logs.errors import log_server_error
 from celeriac.model.errors import BrokerUnavailable, ImproperlyConfigured
 from celeriac.model.extras import install_advice
@@ -51,7 +51,7 @@ class ProbeServer:
         self._interval_s = min(_SAMPLE_MAX_S, options.stall_s / _SAMPLES_PER_STALL)
         self._detector = StallDetector(options.stall_s)
         self._status: Callable[[], NodeStatus | None] = lambda: None
-        self._depths: Sequence[Depth] = ()
+        self._queues: Sequence[tuple[QueueCounts, ReadyAge | None]] = ()
         self._claimable: Sequence[Depth] = ()
         """The depths of the queues without lanes. A ready message in a lane may be waiting for a limit or its turn."""
         self._is_broker_down = False
@@ -69,10 +69,10 @@ class ProbeServer:
         port = self._server.server_address[1]
         log.info("probes and metrics at http://%s:%d", options.host, port, extra={"action": "probes_listening"})
 
-    def watch(self, status: Callable[[], NodeStatus | None], broker: Broker) -> None:
+    def watch(self, status: Callable[[], NodeStatus | None], broker: Broker, counter: QueueCounter) -> None:
         """Start reporting on a node. `status` returns None while the node is not running."""
         self._status = status
-        self._sampler = threading.Thread(target=self._sample, args=(broker,), name="probe-sampler", daemon=True)
+        self._sampler = threading.Thread(target=self._sample, args=(broker, counter), name="probe-sampler", daemon=True)
         self._sampler.start()
 
     def stop_watching(self) -> None:
@@ -99,7 +99,7 @@ class ProbeServer:
         with self._rendering:
             engine = None if status is None else status.engine
             is_ready = self._unready(status) is None
-            return 200, self.metrics.content_type, self.metrics.render(engine, self._depths, is_ready=is_ready)
+            return 200, self.metrics.content_type, self.metrics.render(engine, self._queues, is_ready=is_ready)
 
     def _unready(self, status: NodeStatus | None) -> str | None:
         if self._stopping.is_set() or (status is not None and status.engine.stopping):
@@ -112,38 +112,34 @@ class ProbeServer:
             return f"no process of the {pool.name} pool {'can start' if pool.is_failing else 'has started yet'}"
         return self._detector.stall(status)
 
-    def _sample(self, broker: Broker) -> None:
+    def _sample(self, broker: Broker, counter: QueueCounter) -> None:
         while True:
             status = self._status()
             if status is not None:
-                self._read_queues(broker, status.consumer.queues)
+                self._read_queues(broker, counter, status.consumer.queues)
                 self._detector.observe(status, self._claimable, time.monotonic())
             if self._stopping.wait(_STOP_POLL_S if status is None else self._interval_s):
                 return
 
-    def _read_queues(self, broker: Broker, queues: Sequence[str]) -> None:
+    def _read_queues(self, broker: Broker, counter: QueueCounter, queues: Sequence[str]) -> None:
         admin = broker.admin
         if admin is None:
             return
-        depths: Sequence[Depth] = ()
         claimable: Sequence[Depth] = ()
-        fronts = {}
+        counted: Sequence[tuple[QueueCounts, ReadyAge | None]] = ()
         try:
             depths = admin.depth(queues) if queues else ()
             claimable = [depth for depth in depths if depth.ready and not _has_lanes(broker, depth.queue)]
-            for depth in depths if self.metrics is not None else ():
-                if (times := front_times(broker, depth.queue)) is not None:
-                    fronts[depth.queue] = times
+            if self.metrics is not None:
+                counted = [(counts, counter.age(counts)) for counts in counter.count(depths)]
         except Exception as exc:  # noqa: BLE001 - the next sample may work, whatever the error
             self._is_broker_down = isinstance(exc, BrokerUnavailable)
             self._report("queues_not_sampled", f"could not count the messages for the probes, trying again: {exc}")
         else:
             self._is_broker_down = False
             self._report.clear("queues_not_sampled")
-        self._depths = depths
+        self._queues = counted
         self._claimable = claimable
-        if self.metrics is not None:
-            self.metrics.note_fronts(fronts)
 
 
 def _has_lanes(broker: Broker, queue: str) -> bool:

@@ -103,7 +103,7 @@ def test_a_new_worker_replaces_one_lost_worker_that_differs_only_in_its_host(tmp
     with make_app(broker=f"sqlite:///{tmp_path}/q.db") as app:
         for name, queue in (("web@a", "mail"), ("web@b", "mail"), ("web@0", "other"), ("batch@a", "mail")):
             WorkerRegistry(app.state_store.open("test")).write(WorkerRecord(name, (queue,), time.time() - 2 * LOST_S))
-        successor = make_presence(app, "web@c", lambda: ("mail",))
+        successor = make_presence(app, lambda: WorkerRecord("web@c", ("mail",), time.time()))
         successor.on_node_start()
         eventually(lambda: "web@a" not in {each.name for each in app.operations.workers.records()}, WAIT_S)
         successor.close()

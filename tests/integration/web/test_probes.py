@@ -127,5 +127,7 @@ def test_a_rate_limited_backlog_is_not_reported_as_a_stall(request, tmp_path, se
         assert site.app.control.rate_limit("shop.add", "1/h", reply=True, timeout=WAIT_S, limit=1)
         for n in range(3):
             site.app.send_task("shop.add", [n, n])
-        eventually(lambda: metric(site, "celeriac_queue_age_seconds", queue="celery") > 4)  # longer than a stall
+        eventually(lambda: metric(site, "celeriac_queue_messages", queue="celery", state="blocked") == 2)
+        time.sleep(4)  # longer than a stall
         assert codes(site) == (200, 200)
+        assert metric(site, "celeriac_queue_age_seconds", queue="celery") == 0

@@ -89,6 +89,19 @@ class BrokerLaneTests(BrokerTestBase):
 
     # ---------------------------------------------------------------- every broker
 
+    def test_count_lanes_counts_ready_messages_and_shows_the_first_unless_the_lane_is_held_up(self) -> None:
+        assert self.lanes.count_lanes("q", 10).total == 0
+        self.ordered("a0", "a1", "a2")
+        self.only("a0")
+        self.ordered("b0", "b1", "b2")
+        self.fair("c0", "c1", "c2", "c3", "p0")
+        self.fair("c4", eta_at=time.time() + NEVER_S)
+        total, lanes = self.lanes.count_lanes("q", 10)
+        seen = [(each.name, each.due, each.first and each.first.message.id) for each in lanes]
+        assert (total, seen) == (9, [("c", 4, "c0"), ("b", 3, "b0"), ("a", 2, None)])
+        total, lanes = self.lanes.count_lanes("q", 1)
+        assert (total, [each.name for each in lanes]) == (9, ["c"])
+
     def test_a_message_comes_back_with_its_lane_only_if_lanes_are_kept(self) -> None:
         kept = self.facts.lanes == "ordered"
         assert (self.broker.lanes is not None) == kept

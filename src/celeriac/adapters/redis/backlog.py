@@ -23,7 +23,7 @@ from celeriac.adapters.redis.client.errors import check_replies
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import Argument, Command
-from celeriac.adapters.redis.keys import HIGH_STEP, RedisKeys
+from celeriac.adapters.redis.keys import HIGH_STEP, RedisKeys, sent_at_of
 from celeriac.adapters.redis.lanes import RedisLanes, Stored, has_entry, with_entry
 from celeriac.model.ids import created_at
 from celeriac.model.message import WaitingState
@@ -334,7 +334,13 @@ def _view(raw: bytes, queue: str, due_at: float | None, now: float, cursor: str)
     later_at = due_at if due_at is not None and due_at > now else None
     state: WaitingState = "ready" if later_at is None else "delayed"
     return ScannedMessage(
-        envelope.message, state, due_at=later_at, attempt=envelope.attempts, crashes=envelope.crashes, cursor=cursor
+        envelope.message,
+        state,
+        due_at=later_at,
+        attempt=envelope.attempts,
+        crashes=envelope.crashes,
+        stored_at=sent_at_of(raw),
+        cursor=cursor,
     )
 
 

@@ -58,6 +58,7 @@ BINDINGS_TTL_MS = 3_600_000
 _OURS = "celeriac:1:"
 _UNACKED = ("unacked", "unacked_index", "unacked_mutex")
 _REPLIES = ".pidbox"
+_TIME_IN_TAG = re.compile(rb'"delivery_tag": "[0-9a-f]+-([0-9a-f]{13})["-]')
 _UNSUPPORTED = ("nodes", "gone", "count", "letters:last", "laned:last")
 """One of these exists wherever a version before 0.1.0 has stored a claim, a delayed message, a dead letter or a lane."""
 
@@ -204,6 +205,12 @@ def key_in_tag(tag: str) -> str:
     """Return the claim key in a tag that `claim_tag` has made."""
     _, _, key, _ = tag.split(":", 3)
     return key
+
+
+def sent_at_of(envelope: bytes) -> float | None:
+    """Return the POSIX time in the delivery tag of an envelope, or None if its sender was not Celeriac."""
+    found = _TIME_IN_TAG.match(envelope, max(0, envelope.rfind(b'"delivery_tag": "')))
+    return None if found is None else int(found[1], 16) / 1e6
 
 
 def escape_glob(text: str) -> str:

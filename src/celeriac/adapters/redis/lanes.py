@@ -11,10 +11,11 @@ from celeriac.adapters.redis.client.errors import check_replies
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import Command
-from celeriac.adapters.redis.keys import HIGH_STEP, RedisKeys
+from celeriac.adapters.redis.keys import HIGH_STEP, RedisKeys, sent_at_of
 from celeriac.model.errors import BrokerRejected
 from celeriac.model.message import Message, MessageState, PeekedMessage, Priority
-from celeriac.model.ports.lanes import Lane, Lanes
+from celeriac.model.ports.backlog import ScannedMessage
+from celeriac.model.ports.lanes import Lane, LaneCount, LaneCounts, Lanes
 from celeriac.runtime.batches import batched
 from celeriac.wire.envelope import NO_LANE_TEXT, decode_envelope, lane_name, lane_text, priority_step, with_lane_entry
 
@@ -76,6 +77,11 @@ class RedisLanes(Lanes):
     def largest_lanes(self, queue: str, limit: int) -> list[Lane]:
         """Return up to `limit` lanes, the longest first."""
         return sorted(self._describe(queue, limit, only=""), key=lambda lane: -lane.waiting)
+
+    def count_lanes(self, queue: str, limit: int) -> LaneCounts:
+        """Count the ready messages in lanes."""
+        total, *rows = self._shared.eval(script("count_lanes"), [self._keys.own_prefix], [queue, limit])
+        return LaneCounts(total, [LaneCount(lane_name(name), due, _first(raw, queue)) for name, due, raw in rows])
 
     def lane(self, queue: str, name: str) -> Lane | None:
         """Return one lane, or None if it is empty."""
@@ -139,6 +145,15 @@ class RedisLanes(Lanes):
         ready = self._keys.lanes(queue).ready
         raws = [raw for some in batched(entries, _CHUNK) for raw in self._shared.call("HMGET", ready, *some)]
         return [(entry, raw) for entry, raw in zip(entries, raws, strict=True) if raw is not None]
+
+
+def _first(raw: bytes, queue: str) -> ScannedMessage | None:
+    if not raw:
+        return None
+    envelope = decode_envelope(raw, queue)
+    return ScannedMessage(
+        envelope.message, "ready", attempt=envelope.attempts, crashes=envelope.crashes, stored_at=sent_at_of(raw)
+    )
 
 
 def _lane(queue: str, name: bytes, count: int, *first: Any) -> Lane:

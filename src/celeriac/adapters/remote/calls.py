@@ -181,7 +181,7 @@ _PORTS: tuple[tuple[Target, type, str], ...] = (
     ("broker", Broker, "publish take settle report_running sweep"),
     ("broker", Leases, "renew"),
     ("admin", BrokerAdmin, "depth peek purge dead revive drop pause cancel"),
-    ("lanes", Lanes, "largest_lanes lane pause_lanes resume_lanes paused_lanes"),
+    ("lanes", Lanes, "largest_lanes count_lanes lane pause_lanes resume_lanes paused_lanes"),
     ("backend", Backend, "write read forget"),
     ("chords", ChordStore, "register_chords add_header_task add_result withdraw_failures"),
     ("kv", AtomicKvStore, "get_many set delete_many add_if_absent incr compare_and_set"),

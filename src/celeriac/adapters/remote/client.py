@@ -36,7 +36,7 @@ from celeriac.model.message import (
     SettleResult,
 )
 from celeriac.model.ports import AtomicKvStore, Broker, BrokerAdmin, Bus, ChordStore, Lanes, StateBackend
-from celeriac.model.ports.lanes import Lane
+from celeriac.model.ports.lanes import Lane, LaneCounts
 from celeriac.model.urls import mask_url
 
 T = TypeVar("T")
@@ -295,6 +295,10 @@ class RemoteLanes(RemotePart, Lanes):
     def largest_lanes(self, queue: str, limit: int) -> Sequence[Lane]:
         """Return up to `limit` named lanes, the longest first."""
         return list(self._store.call("largest_lanes", queue, limit))
+
+    def count_lanes(self, queue: str, limit: int) -> LaneCounts:
+        """Count the ready messages in lanes."""
+        return LaneCounts(*self._store.call("count_lanes", queue, limit))
 
     def lane(self, queue: str, name: str) -> Lane | None:
         """Return one lane, or None if it is empty."""

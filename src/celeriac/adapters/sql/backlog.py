@@ -17,14 +17,13 @@ from celeriac.adapters.sql.dialects import NOW
 from celeriac.adapters.sql.messages import (
     HOLDS_LANE,
     READY_AGAIN,
-    decode_message,
     in_state,
     m,
     notifications_of,
     notify_queues,
     rows_of,
 )
-from celeriac.adapters.sql.schema import DELAYED, IN_LANE, ORDERED_PRECEDENCE, POSITION, READY, message
+from celeriac.adapters.sql.schema import DELAYED, IN_LANE, ORDERED_PRECEDENCE, POSITION, READY, decode_stored, message
 from celeriac.model.message import WaitingState
 from celeriac.model.ports.backlog import Backlog, Change, QueueMeasure, ScannedMessage, ScanStep
 from celeriac.runtime.batches import batched
@@ -81,8 +80,9 @@ class SqlBacklog(Backlog):
 def _view(row: Any) -> ScannedMessage:
     state: WaitingState = "ready" if row.later_at is None else "delayed"
     cursor = encode_cursor(row.state, row.precedence, row.id)
+    stored, stored_at = decode_stored(row.data)
     return ScannedMessage(
-        decode_message(row.data), state, due_at=row.later_at, attempt=row.attempt, crashes=row.crashes, cursor=cursor
+        stored, state, due_at=row.later_at, attempt=row.attempt, crashes=row.crashes, stored_at=stored_at, cursor=cursor
     )
 
 
@@ -186,10 +186,15 @@ _FIRST_IDS = sa.select(
 )
 
 
+def read_rows(conn: sa.Connection, keys: Sequence[int]) -> list[ScannedMessage]:
+    """Return the messages in those of these rows that still exist."""
+    return [_view(row) for row in conn.execute(_ROWS.where(m.id.in_(keys)))] if keys else []
+
+
 def _fronts(conn: sa.Connection, queue: str) -> list[ScannedMessage]:
     """Return the first message that is due, and the first ready ones of each precedence, with and without a lane."""
     keys = [key for key in conn.execute(_FIRST_IDS, {"source": queue}).one() if key is not None]
-    return [_view(row) for row in conn.execute(_ROWS.where(m.id.in_(keys)))] if keys else []
+    return read_rows(conn, keys)
 
 
 def _measure(conn: sa.Connection, queue: str, mark: object) -> QueueMeasure:

@@ -10,15 +10,23 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-import msgspec
 import sqlalchemy as sa
 
 from celeriac.adapters.base import failures as base
 from celeriac.adapters.sql.database import BATCH_ROWS, Database
 from celeriac.adapters.sql.dialects import NOW
-from celeriac.adapters.sql.schema import DEAD, FAILED, PARKED, cancellation, dead_letter, dead_letter_count, message
+from celeriac.adapters.sql.schema import (
+    DEAD,
+    FAILED,
+    PARKED,
+    cancellation,
+    dead_letter,
+    dead_letter_count,
+    decode_stored,
+    message,
+)
 from celeriac.model.failures import GROUPS_MAX, FailureGroup, FailureLimits, FailureTotals
-from celeriac.model.message import Bury, DeadLetter, Message
+from celeriac.model.message import Bury, DeadLetter
 from celeriac.runtime.batches import batched
 
 _GROUP, _QUEUE, _STORE = range(3)
@@ -26,7 +34,6 @@ _GROUP, _QUEUE, _STORE = range(3)
 _POSITION = "position"
 _DROPPED = "dropped"
 
-_decode_message = msgspec.msgpack.Decoder(Message).decode
 m = message.c
 entry = dead_letter.c
 counts = dead_letter_count.c
@@ -43,7 +50,7 @@ def letter_of(row: Any) -> DeadLetter:
     """Return the letter of a row of `LETTERS`."""
     is_parked = row.state == PARKED  # such a message is not in the index
     return DeadLetter(
-        message=_decode_message(row.data),
+        message=decode_stored(row.data)[0],
         reason=row.reason.decode(),
         buried_at=row.due_at if is_parked else row.buried_us / 1e6,
         crashes=row.crashes,

@@ -10,6 +10,7 @@ import sqlalchemy as sa
 
 from celeriac.adapters.base.backlog import spread
 from celeriac.adapters.base.lanes import check_lane_names, is_lane_name
+from celeriac.adapters.sql.backlog import read_rows
 from celeriac.adapters.sql.database import BATCH_ROWS, Database
 from celeriac.adapters.sql.deadlines import BULK
 from celeriac.adapters.sql.dialects import NOW
@@ -27,7 +28,7 @@ from celeriac.adapters.sql.schema import (
 )
 from celeriac.adapters.sql.wakeups import SqlWakeups
 from celeriac.model.message import MessageState, PeekedMessage
-from celeriac.model.ports.lanes import Lane, Lanes
+from celeriac.model.ports.lanes import Lane, LaneCount, LaneCounts, Lanes
 
 _COUNTED_MAX = 10_000
 _WAITING = (IN_LANE, DELAYED)
@@ -56,7 +57,7 @@ _NAMES = [
 
 
 class SqlLanes(Lanes):
-    """The lanes of a database. Each method reads a bounded number of rows."""
+    """The lanes of a database. Each method except `count_lanes` reads a bounded number of rows."""
 
     def __init__(self, db: Database, claims: LaneClaims, wakeups: SqlWakeups) -> None:
         self._db = db
@@ -73,6 +74,10 @@ class SqlLanes(Lanes):
     def largest_lanes(self, queue: str, limit: int) -> Sequence[Lane]:
         """Return up to `limit` lanes, the longest first."""
         return self._db.read(_largest_lanes, queue, limit, timeout=BULK)
+
+    def count_lanes(self, queue: str, limit: int) -> LaneCounts:
+        """Count the ready messages in lanes."""
+        return self._db.read(_count_lanes, queue, limit, timeout=BULK)
 
     def lane(self, queue: str, name: str) -> Lane | None:
         """Return one lane, or None if it is empty."""
@@ -134,6 +139,31 @@ def _lane(conn: sa.Connection, queue: str, name: str) -> Lane | None:
     due_at = first.due_at if is_later else None
     seen = PeekedMessage(decode_message(first.data), state, due_at=due_at, attempt=first.attempt, crashes=first.crashes)
     return Lane(name, waiting=sum(counts), first=seen, is_estimate=_COUNTED_MAX in counts, is_parked=is_parked)
+
+
+def _count_lanes(conn: sa.Connection, queue: str, limit: int) -> LaneCounts:
+    size = sa.func.count()
+    sizes = sa.select(
+        m.lane, size.label("size"), sa.func.min(m.id).label("first"), sa.func.sum(size).over().label("total")
+    )
+    sizes = sizes.where(in_state(IN_LANE), m.queue == queue, m.lane.is_not(None)).group_by(m.lane)
+    rows = conn.execute(sizes.order_by(size.desc(), m.lane).limit(max(limit, 1))).all()
+    if not rows:
+        return LaneCounts(0, ())
+    firsts = {view.message.lane: view for view in read_rows(conn, [row.first for row in rows])}
+    ordered = {row.lane: row.first for row in rows if row.lane in firsts and firsts[row.lane].message.ordered}
+    for name in _held_up(conn, queue, ordered) if ordered else ():
+        del firsts[name]
+    return LaneCounts(int(rows[0].total), [LaneCount(row.lane, row.size, firsts.get(row.lane)) for row in rows[:limit]])
+
+
+def _held_up(conn: sa.Connection, queue: str, first_ids: Mapping[str, int]) -> set[str]:
+    """Return those ordered lanes in which a claimed, parked or delayed message precedes the first ready one."""
+    names = list(first_ids)
+    holders = sa.select(m.held_lane).where(m.held_lane.in_(names), m.queue + "" == queue, m.state != IN_LANE)
+    delayed = sa.select(m.lane, sa.func.min(m.id)).where(in_state(DELAYED), m.queue == queue, m.lane.in_(names))
+    earliest = conn.execute(delayed.where(m.precedence == ORDERED_PRECEDENCE).group_by(m.lane))
+    return {name for name, key in earliest if key < first_ids[name]}.union(conn.scalars(holders))
 
 
 def _largest_lanes(conn: sa.Connection, queue: str, limit: int) -> list[Lane]:

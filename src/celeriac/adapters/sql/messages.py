@@ -37,6 +37,7 @@ from celeriac.adapters.sql.schema import (
     RETRY,
     UNORDERED,
     cancellation,
+    decode_stored,
     message,
     paused_queue,
 )
@@ -66,8 +67,12 @@ NO_LANE: Row = dict.fromkeys(("lane", "lane_rank", "held_lane"))
 _NAME_CHARS_MAX = 255
 
 _encode = msgspec.msgpack.Encoder().encode
-decode_message = msgspec.msgpack.Decoder(Message).decode
 m = message.c
+
+
+def decode_message(data: bytes) -> Message:
+    """Return the message in the column ``data``."""
+    return decode_stored(data)[0]
 
 
 def queue_payload(queue: str) -> str:
@@ -97,7 +102,7 @@ def _row_of(new: Message, now: float) -> Row:
                 f"message {new.id[:60]!r}: {field} has a zero byte or more than {_NAME_CHARS_MAX} characters"
             )
     try:
-        data = _encode(new)
+        data = _encode((new, now))
     except UnicodeEncodeError as exc:
         raise BrokerRejected(f"message {new.id!r}: {exc.object!r} is not valid text") from exc
     row: Row = {

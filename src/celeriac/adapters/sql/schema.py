@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing
 from typing import Any, NamedTuple, TypeVar
 
+import msgspec
 import sqlalchemy as sa
 from sqlalchemy.ext.compiler import compiles
 
@@ -19,7 +20,7 @@ from celeriac.adapters.base.versions import UnreleasedSchema, check_usable, olde
 from celeriac.adapters.sql.database import Database
 from celeriac.adapters.sql.deadlines import BULK, Timeout
 from celeriac.adapters.sql.dialects import BYTES, KEY, MYSQL, POSTGRESQL, SECONDS, SERIAL, STALL_S, name_type
-from celeriac.model.message import LANE_CHARS_MAX
+from celeriac.model.message import LANE_CHARS_MAX, Message
 
 T = TypeVar("T")
 
@@ -150,6 +151,9 @@ message = sa.Table(
     ),
     sqlite_autoincrement=True,
 )
+
+decode_stored = msgspec.msgpack.Decoder(tuple[Message, float]).decode
+"""Decodes ``celeriac_message.data``: a message, and the POSIX time at which it was sent."""
 
 dead_letter = sa.Table(
     "celeriac_dead_letter",  # the index of the messages that are DEAD or FAILED; see `failures`

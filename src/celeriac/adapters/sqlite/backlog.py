@@ -245,8 +245,13 @@ def _sample(conn: ClockedConnection, queue: str, state: WaitingState, size: int,
     return found
 
 
+def first_of_rank(conn: ClockedConnection, queue: str, rank: float) -> ScannedMessage | None:
+    """Return the first message with this rank that is ready, or waits for an earlier one of its lane."""
+    return next(iter(_read(conn, queue, (_READY_PART, rank, 0), 1, until=rank)), None)
+
+
 def _fronts(conn: ClockedConnection, queue: str) -> list[ScannedMessage]:
-    """Return the first message that is due, and the oldest ready one of each priority."""
+    """Return the first message that is due, and the oldest ready ones of each priority, with and without a lane."""
     found = _read(conn, queue, _DUE_START, 1, until=conn.clock.wall())
     for priority in WHOLE_RANKS:
         firsts: list[ScannedMessage] = []
@@ -258,7 +263,8 @@ def _fronts(conn: ClockedConnection, queue: str) -> list[ScannedMessage]:
             firsts += first
             _, rank, _ = decode_position(first[0].cursor)
             start = (_READY_PART, rank, _ABOVE_ALL_KEYS)
-        found += sorted(firsts, key=lambda each: each.stored_at or 0.0)[:1]
+        found += [each for each in firsts if not each.message.lane]
+        found += sorted((each for each in firsts if each.message.lane), key=lambda each: each.stored_at or 0.0)[:1]
     return found
 
 

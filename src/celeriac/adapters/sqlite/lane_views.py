@@ -7,11 +7,12 @@ from collections.abc import Mapping, Sequence
 
 from celeriac.adapters.base.lanes import check_lane_names
 from celeriac.adapters.sqlite.admin import decode_or_placeholder
+from celeriac.adapters.sqlite.backlog import first_of_rank
 from celeriac.adapters.sqlite.driver import ClockedConnection
 from celeriac.adapters.sqlite.lanes import HAS_LANE, WHOLE_RANKS, LaneTurns, fraction_of
 from celeriac.adapters.sqlite.store import StoreHandle
 from celeriac.model.message import MessageState, PeekedMessage
-from celeriac.model.ports.lanes import Lane, Lanes
+from celeriac.model.ports.lanes import Lane, LaneCount, LaneCounts, Lanes
 
 COUNT_MAX = 10_000
 """The most rows that one statement counts."""
@@ -28,6 +29,15 @@ _FIRST: tuple[tuple[str, MessageState], ...] = (
     (f"null, 0 from {_READY} and rank=:rank order by key", "ready"),
     (f"due_at, 0 from {_DUE} and rank=:rank order by due_at", "delayed"),
 )
+_IS_READY = "select exists(select 1 from ready where queue=:queue and rank=:rank)"
+_HAS_LANES = f"""
+select exists(select 1 from ready indexed by ready_in_lane where queue=:queue and {HAS_LANE})
+  or exists(select 1 from ordered where queue=:queue and is_blocked=1)
+"""  # noqa: S608 - our own constant
+_COUNT_LANES = f"""
+select rank, count(*) from ready where queue=:queue and rank>0 and {HAS_LANE} group by rank
+union all select rank, count(*) from ordered where queue=:queue and is_blocked=1 group by rank
+"""  # noqa: S608 - our own constant
 
 
 class SqliteLanes(Lanes):
@@ -44,6 +54,10 @@ class SqliteLanes(Lanes):
     def largest_lanes(self, queue: str, limit: int) -> Sequence[Lane]:
         """Return up to `limit` named lanes, the longest first."""
         return self._handle.connection().read(_largest_lanes, queue, limit)
+
+    def count_lanes(self, queue: str, limit: int) -> LaneCounts:
+        """Count the ready messages in lanes."""
+        return self._handle.connection().read(_count_lanes, queue, limit)
 
     def lane(self, queue: str, name: str) -> Lane | None:
         """Return one lane, or None if it is empty."""
@@ -99,6 +113,25 @@ def _largest_lanes(conn: ClockedConnection, queue: str, limit: int) -> list[Lane
     del counts[0]
     found = (_describe(conn, number, fraction) for fraction, _ in counts.most_common(max(limit, 0)))
     return sorted((each for each in found if each is not None and each.name), key=lambda each: -each.waiting)
+
+
+def _count_lanes(conn: ClockedConnection, queue: str, limit: int) -> LaneCounts:
+    number = _queue_id(conn, queue)
+    if not conn.execute(_HAS_LANES, {"queue": number}).fetchone()[0]:
+        return LaneCounts(0, ())
+    counts = Counter[float]()
+    first_ranks: dict[float, float] = {}
+    for rank, count in conn.execute(_COUNT_LANES, {"queue": number}):
+        counts[rank % 1] += count
+        first_ranks.setdefault(rank % 1, rank)
+    lanes: list[LaneCount] = []
+    for fraction, count in counts.most_common(max(limit, 0)):
+        rank = first_ranks[fraction]
+        first = first_of_rank(conn, queue, rank)
+        is_open = conn.execute(_IS_READY, {"queue": number, "rank": rank}).fetchone()[0]
+        if first is not None:
+            lanes.append(LaneCount(first.message.lane, count, first if is_open else None))
+    return LaneCounts(counts.total(), lanes)
 
 
 def _queue_id(conn: ClockedConnection, queue: str) -> int:

@@ -38,7 +38,7 @@ def purge(invocation: Invocation, /, **params: Any) -> int:
     chosen = {name: params[name] for name in ("queues", "exclude_queues") if params[name]}
     names = app.worker_config(**chosen).queues  # those that a worker with these options would consume from
     queues = open_operations(app).queues
-    waiting = {depth.queue: depth.ready + depth.delayed for depth in queues.list()}
+    waiting = {depth.queue: depth.waiting for depth in queues.list()}
     if not params["force"]:
         total = sum(waiting.get(name, 0) for name in names)
         confirm(f"Permanently delete {counted(total, 'message')} from {', '.join(names)}?", "-f")

@@ -18,7 +18,7 @@ from celeriac.cli.invocation import Invocation, load_app, suggest_command
 from celeriac.cli.output import as_data
 from celeriac.cli.output.text import counted
 from celeriac.model.shell import quote
-from celeriac.operations import DeadLetterFilter, Depth, NotFound, Operations, WaitingFilter
+from celeriac.operations import DeadLetterFilter, NotFound, Operations, QueueCounts, WaitingFilter
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
@@ -110,7 +110,7 @@ def _report_missing_database(app: Celeriac, wants_json: bool) -> bool:
     return True
 
 
-def _print_hints(invocation: Invocation, depths: Sequence[Depth]) -> None:
+def _print_hints(invocation: Invocation, depths: Sequence[QueueCounts]) -> None:
     if invocation.quiet or not sys.stdout.isatty():
         return
     if any(depth.failed for depth in depths):

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import asdict
 
-from celeriac.operations import QueueStats
+from celeriac.operations import QueueCounts, QueueStats
 
 if TYPE_CHECKING:
-    from celeriac.operations import DeadTask, Depth, FailureGroup, QueueLane, WaitingTask
+    from celeriac.operations import DeadTask, FailureGroup, QueueLane, WaitingTask
 
 
 def dump(value: Any) -> str:
@@ -19,13 +19,14 @@ def dump(value: Any) -> str:
     return json.dumps(value, ensure_ascii=False, indent=2)
 
 
-def depth_to_dict(depth: Depth) -> dict[str, Any]:
+def depth_to_dict(depth: QueueCounts) -> dict[str, Any]:
     """Return the message counts of a queue as a dict."""
     return {
         "queue": depth.queue,
         "ready": depth.ready,
+        "blocked": depth.blocked,
         "delayed": depth.delayed,
-        "running": depth.claimed,
+        "running": depth.running,
         "dead": depth.dead,
         "parked": depth.parked,
         "failed": depth.failed,

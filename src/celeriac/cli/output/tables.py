@@ -14,7 +14,7 @@ from rich.text import Text
 from celeriac.cli.invocation import Invocation
 from celeriac.cli.output.fitting import FittedTable, UncroppedConsole
 from celeriac.cli.output.text import counted, one_line
-from celeriac.operations import DeadTask, Depth, FailureGroup, QueueLane, QueueStats, TaskMessage, WaitingTask
+from celeriac.operations import DeadTask, FailureGroup, QueueCounts, QueueLane, QueueStats, TaskMessage, WaitingTask
 
 _MINUTE_S = 60
 _HOUR_S = 3600
@@ -55,14 +55,16 @@ def count(number: int, style: str = "") -> Text:
     return Text(f"{number:,}", style=style) if number else Text("-", style="dim")
 
 
-def show_depths(display: Display, depths: Sequence[Depth], stats: Sequence[QueueStats] = ()) -> None:
+def show_depths(display: Display, depths: Sequence[QueueCounts], stats: Sequence[QueueStats] = ()) -> None:
     """Print the message counts, one row per queue, with the figures in `stats` if there is one for each."""
     has_parked = any(depth.parked for depth in depths)  # rare, and the table should fit 80 columns
+    has_blocked = any(depth.blocked for depth in depths)
     rows = table(
         ("queue", False),
         ("ready", True),
+        *([("blocked", True)] if has_blocked else ()),
         ("delayed", True),
-        ("claimed", True),
+        ("running", True),
         ("failed", True),
         ("dead", True),
         *([("parked", True)] if has_parked else ()),
@@ -73,8 +75,9 @@ def show_depths(display: Display, depths: Sequence[Depth], stats: Sequence[Queue
         rows.add_row(
             Text(shorten(depth.queue)),
             Text("~" * depth.is_estimate) + count(depth.ready),
+            *([count(depth.blocked)] if has_blocked else ()),
             count(depth.delayed),
-            count(depth.claimed),
+            count(depth.running),
             count(depth.failed, "red"),
             count(depth.dead, "red"),
             *([count(depth.parked, "yellow")] if has_parked else ()),
@@ -88,7 +91,9 @@ def _figures(stats: QueueStats) -> list[str]:
     age = "?" if stats.oldest_age_s is None else format_duration(stats.oldest_age_s)
     rates = ["?" if rate is None else f"{rate:,.{int(0 < rate < 100)}f}" for rate in (stats.in_per_s, stats.out_per_s)]
     if not stats.depth.ready:
-        return ["-", *rates, "-"]
+        age = "-"
+    if not (stats.depth.ready or stats.depth.blocked):
+        return [age, *rates, "-"]
     if stats.empty_in_s is not None:
         return [age, *rates, f"in {format_duration(stats.empty_in_s)}"]
     if stats.growth_per_s is None:

@@ -353,4 +353,4 @@ def _admit_or_defer(
 def keep_ticket(limiter: Limiter, job: InFlightJob, due_at: float) -> None:
     """Remember the ticket of a job that returns to the broker."""
     if len(limiter.deferred) < _DEFERRED_MAX:
-        limiter.deferred[job.head.id] = Deferral(job.ticket, due_at)
+        limiter.deferred[job.head.id] = Deferral(job.ticket, due_at, job.arrival.delivery.message.queue)

@@ -27,6 +27,7 @@ class Deferral(NamedTuple):
 
     ticket: int
     due_at: float
+    queue: str
 
 
 class Reopening(NamedTuple):

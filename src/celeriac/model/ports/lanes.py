@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from celeriac.model.message import PeekedMessage
+from celeriac.model.ports.backlog import ScannedMessage
 
 
 class Lane(NamedTuple):
@@ -21,6 +22,24 @@ class Lane(NamedTuple):
     """Whether the lane is so long that `waiting` is a lower bound, or comes from a sample."""
     is_parked: bool = False
     """Whether `first` is parked. Its state is then ``delayed``."""
+
+
+class LaneCount(NamedTuple):
+    """The ready messages of one lane, as `Depth` counts them. Delayed ones that have just become due may be left out."""
+
+    name: str
+    due: int
+    first: ScannedMessage | None
+    """The next message, or None if the lane is ordered and one that is claimed, delayed or parked holds it up."""
+
+
+class LaneCounts(NamedTuple):
+    """The ready messages in the lanes of a queue."""
+
+    total: int
+    """The number in all lanes, also in those that are not listed."""
+    lanes: Sequence[LaneCount]
+    """The longest first."""
 
 
 class Lanes(ABC):
@@ -55,6 +74,10 @@ class Lanes(ABC):
     @abstractmethod
     def largest_lanes(self, queue: str, limit: int) -> Sequence[Lane]:
         """Return up to `limit` named lanes, the longest first. The cost does not grow with the backlog."""
+
+    @abstractmethod
+    def count_lanes(self, queue: str, limit: int) -> LaneCounts:
+        """Count the ready messages in lanes, and list up to `limit` lanes. It may cost as much as `BrokerAdmin.depth`."""
 
     @abstractmethod
     def lane(self, queue: str, name: str) -> Lane | None:

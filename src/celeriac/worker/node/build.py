@@ -6,7 +6,7 @@ import logging
 import threading
 from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager
-from functools import partial
+from functools import cache, partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any
 
@@ -15,15 +15,17 @@ from msgspec.structs import replace
 
 from celeriac.adapters.registry import CLIENT_BROKERS
 from celeriac.control.client import ControlChannel
+from celeriac.control.counts import QueueCounter
 from celeriac.core.engine.step import new_state
 from celeriac.core.options import require_lanes
 from celeriac.logs.errors import log_server_error
 from celeriac.model.clock import SystemClock
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.policy import TaskPolicy
-from celeriac.model.ports import Backend, Broker
+from celeriac.model.ports import AtomicKvStore, Backend, Broker, StateBackend
 from celeriac.model.run import Runnable
 from celeriac.pools.pool import HostedPool
+from celeriac.wire.serialization.serializers import RUNS_CODE
 from celeriac.worker.autoscale import PoolScaling, PoolSize
 from celeriac.worker.child.atomic import require_atomic_broker
 from celeriac.worker.config import UNREACHABLE, UNREACHABLE_HINT, ProbeOptions, WorkerConfig
@@ -172,7 +174,8 @@ def _assemble(
         trimmer = FailureTrimmer(broker.failures, config.results.failure_limits, context.clock)
         stores.callback(trimmer.close)
     consumer = _make_consumer(context, refusals, trimmer)
-    size = PoolSize(context.state.default_pool, post, broker, lambda: consumer.status().queues)
+    counter = _make_counter(worker, context, stores)
+    size = PoolSize(context.state.default_pool, post, broker, counter, lambda: consumer.status().queues)
     scaling = PoolScaling(size, context.state.default_pool.policy, config.autoscaler)
     emitter, gossip, channel = _make_broadcasts(worker, context)
     events = None if emitter is None else EventObserver(context, emitter)
@@ -186,7 +189,7 @@ def _assemble(
         control = ControlService(context, channel, commands, components, host.end_worker)
         commands.adopt_revoked(() if state_file is None else state_file.ids)
         commands.adopt_revoked(mingle(config, channel, broker.admin) if config.events.mingle else ())
-    presence = make_presence(app, config.hostname, lambda: consumer.status().queues) if broker.facts.shared else None
+    presence = make_presence(app, lambda: context.record(consumer.status().queues)) if broker.facts.shared else None
     observers: list[NodeObserver] = []
     for observer in filter(
         None, chain([components], make_observers(worker, context, events, probes), [gossip, presence])
@@ -201,7 +204,7 @@ def _assemble(
     if probes is not None:
         if probes.metrics is not None:
             probes.metrics.processes = context.processes
-        probes.watch(node.status, broker)
+        probes.watch(node.status, broker, counter)
         stores.callback(probes.stop_watching)
     stopping = threading.Event()
     stores.callback(stopping.set)
@@ -263,6 +266,27 @@ def _make_broadcasts(
     if config.control_name is not None:
         channel = ControlChannel(bus, clock, config.control_name, frozenset(config.results.accept))
     return emitter, gossip, channel
+
+
+def _make_counter(worker: WorkController, context: NodeContext, stores: ExitStack) -> QueueCounter:
+    """Return the counter of queues for the autoscaler and the metrics. It connects only when they use it."""
+
+    @cache
+    def make_store() -> StateBackend:
+        store = worker.app.make_state_store("the counts of queues")
+        stores.callback(store.close)
+        return store
+
+    def open_store() -> AtomicKvStore:
+        store = make_store()
+        store.open()
+        return store.kv
+
+    def policies() -> Mapping[str, TaskPolicy]:
+        return context.state.tasks
+
+    formats = frozenset(context.config.results.accept) - RUNS_CODE
+    return QueueCounter(lambda: context.broker, open_store, policies, lambda: formats)
 
 
 def _serve_probes(options: ProbeOptions, tasks: Mapping[str, Runnable]) -> closing[ProbeServer]:

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import os
+import time
+from collections import Counter
 from collections.abc import Mapping
 from concurrent.futures import Future
 
 from msgspec.structs import replace
 
+from celeriac.control.worker_registry import Holding, WorkerRecord
 from celeriac.core.engine.events import Now
 from celeriac.core.engine.state import EngineState
 from celeriac.model.message import Delivery, Receipt
@@ -72,6 +75,25 @@ class NodeContext:
         """Return the numbers of running and of finished jobs. Any thread may call this."""
         children = list(self.state.children.values())
         return sum(min(len(child.in_flight), child.slots) for child in children), sum(self.totals.values())
+
+    def record(self, queues: tuple[str, ...]) -> WorkerRecord:
+        """Return what the list of workers keeps about a node that consumes `queues`. Any thread may call this."""
+        awaits_slot = any(pool.limited_ready and not pool.is_reserved for pool in list(self.state.pools.values()))
+        return WorkerRecord(
+            self.config.hostname, queues, time.time(), holdings=self._holdings(), awaits_slot=awaits_slot
+        )
+
+    def _holdings(self) -> dict[str, Holding]:
+        state = self.state
+        now = self.clock.monotonic()
+        claimed = Counter(delivery.message.queue for delivery in list(self.held.values()))
+        # A task that was acknowledged before it started has no lease.
+        jobs = [job for child in list(state.children.values()) for job in list(child.in_flight.values())]
+        claimed.update(job.arrival.delivery.message.queue for job in jobs if job.acked)
+        limited = Counter(job.arrival.delivery.message.queue for job in list(state.limited))
+        deferrals = (each for one in list(state.limits.limiters.values()) for each in list(one.deferred.values()))
+        deferred = Counter(each.queue for each in deferrals if each.due_at > now)
+        return {queue: Holding(claimed[queue], limited[queue], deferred[queue]) for queue in claimed | deferred}
 
     def take_snapshot(self) -> NodeSnapshot:
         """Return the node's state. Call this on the node's thread."""

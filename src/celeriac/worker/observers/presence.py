@@ -8,6 +8,8 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 
+from msgspec.structs import replace
+
 from celeriac.control.worker_registry import LOST_S, RENEW_S, WorkerRecord, WorkerRegistry
 from celeriac.model.errors import CeleriacError, ImproperlyConfigured
 from celeriac.model.ports import StateBackend
@@ -25,9 +27,8 @@ class PresenceWriter(NodeObserver):
     watches_tasks = False
     needs_summary = False
 
-    def __init__(self, name: str, queues: Callable[[], tuple[str, ...]], store: StateBackend) -> None:
-        self._name = name
-        self._queues = queues
+    def __init__(self, describe: Callable[[], WorkerRecord], store: StateBackend) -> None:
+        self._describe = describe
         self._store = store
         self._registry = WorkerRegistry(store.kv)
         self._started_at = time.time()
@@ -54,7 +55,7 @@ class PresenceWriter(NodeObserver):
             self._store.close()
 
     def _write(self, has_stopped: bool) -> None:
-        record = WorkerRecord(self._name, self._queues(), time.time(), has_stopped)
+        record = replace(self._describe(), has_stopped=has_stopped)
         try:
             self._store.open()
             self._registry.write(record)
@@ -76,9 +77,9 @@ class PresenceWriter(NodeObserver):
         self._seeks_predecessor = not lost and own.seen_at <= self._started_at + LOST_S
 
 
-def make_presence(app: WorkerApp, name: str, queues: Callable[[], tuple[str, ...]]) -> PresenceWriter | None:
-    """Return the writer, or None if there is no state store."""
+def make_presence(app: WorkerApp, describe: Callable[[], WorkerRecord]) -> PresenceWriter | None:
+    """Return the writer, or None if there is no state store. `describe` returns the worker's present record."""
     try:
-        return PresenceWriter(name, queues, app.make_state_store("the list of workers"))
+        return PresenceWriter(describe, app.make_state_store("the list of workers"))
     except ImproperlyConfigured:
         return None

@@ -13,7 +13,7 @@ const SUCCEEDED = { label: "Succeeded", tone: "good", value: runsIn("SUCCESS") }
 const RETRIED = { label: "Retried", tone: "warn", value: runsIn("RETRY", "INTERRUPTED") };
 const FAILED = { label: "Failed", tone: "bad", value: runsIn("FAILURE") };
 const OTHER = { label: "Other", tone: "muted", value: runsIn("REVOKED", "IGNORED", "SUSPENDED") };
-const WAITING = { label: "Ready", tone: "wait", value: (point) => point.waiting };
+const WAITING = { label: "Ready or blocked", tone: "wait", value: (point) => point.waiting };
 
 function stat(label, href, value, note, tone) {
   const shown = value === undefined ? "–" : number(value);
@@ -27,13 +27,12 @@ function stats({ data: { activity, workers }, depths }) {
   const first = activity?.points.find((point) => total(point.runs));
   const rate = first && all / Math.max(activity.step_s, activity.now - first.at);
   const of = (field) => sum(depths.map((depth) => depth[field]));
-  const slots = (field) => workers && sum(workers.workers.map((worker) => worker[field]));
   return h(
     "div.stats",
     stat("Succeeded", url("tasks", { state: "SUCCESS" }), runs(SUCCEEDED), first && (rate < 1 ? `${number(rate * 60)} runs a minute` : `${number(rate)} runs a second`), "good"),
     stat("Failed", url("tasks", { state: "FAILURE" }), runs(FAILED), all && `${number((runs(FAILED) / all) * 100)}% of all runs`, "bad"),
-    stat("Running", url("workers"), slots("busy"), workers && `${count(workers.workers.length, "worker")}, ${count(slots("slots"), "slot")}`, "busy"),
-    stat("Ready", url("queues"), of("ready"), "waiting for a worker", "wait"),
+    stat("Running", url("workers"), of("running"), workers && count(workers.workers.length, "worker"), "busy"),
+    stat("Ready", url("queues"), of("ready"), of("blocked") ? `and ${number(of("blocked"))} blocked` : "waiting for a worker", "wait"),
     stat("Delayed", url("queues"), of("delayed"), "due later", "muted"),
     stat("Dead letters", url("dead"), of("dead") + of("parked"), `${number(of("parked"))} parked`, "warn"),
   );
@@ -73,8 +72,8 @@ function queueTotals(depths) {
       title: "Queue",
       cell: ({ queue, paused }) => h("div.inline", h("a.name.clip", { href: url("queue", { queue }) }, queue), paused && badge("Paused", "warn")),
     },
-    ...Object.entries({ ready: "Ready", delayed: "Delayed", claimed: "Claimed" }).map(([field, title]) => (
-      { title, class: "number", width: 100, cell: (depth) => amount(depth[field]) }
+    ...Object.entries({ ready: "Ready", blocked: "Blocked", delayed: "Delayed", running: "Running" }).map(([field, title]) => (
+      { title, class: "number", width: 80, cell: (depth) => amount(depth[field]) }
     )),
   ];
   return card("Queues", table(columns, [...depths].sort((a, b) => b.ready - a.ready).slice(0, TASKS_SHOWN)));

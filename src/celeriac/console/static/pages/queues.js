@@ -4,7 +4,9 @@ import { h } from "../dom.js";
 import { count, number, sentence, span } from "../format.js";
 import { action, amount, badge, card, empty, laneBox, meter, searchBox, stateBadge, table, tabs, taskCell, time, url } from "../widgets.js";
 
-const STATES = { ready: "Ready", delayed: "Delayed", claimed: "Claimed" };
+/** The counts of a queue, each with the tab that lists its tasks. */
+const COUNTS = { ready: ["Ready", "ready"], blocked: ["Blocked", "ready"], delayed: ["Delayed", "delayed"], running: ["Running", "claimed"] };
+const STATES = { ready: "Ready", delayed: "Delayed", claimed: "Running" };
 const PERIODS = { "5m": "5 min", "1h": "Hour", "24h": "Day", "7d": "Week" };
 
 const consumers = (page, { queue }) => page.data.workers?.workers.filter((worker) => worker.queues.includes(queue)).length;
@@ -16,7 +18,8 @@ function status(page, depth) {
   return workers ? badge(count(workers, "worker"), "good") : badge("No worker", depth.ready ? "bad" : "muted");
 }
 
-function actions(page, { queue, paused, ready, delayed }) {
+function actions(page, { queue, paused, ready, blocked, delayed }) {
+  const waiting = ready + blocked + delayed;
   const [label, path, done] = paused ? ["Resume", "queues/resume", "resumed"] : ["Pause", "queues/pause", "paused"];
   return h(
     "div.actions",
@@ -24,8 +27,8 @@ function actions(page, { queue, paused, ready, delayed }) {
     action(page, "Purge", {
       path: "queues/purge",
       body: { queue },
-      disabled: !ready && !delayed,
-      confirm: [`Purge queue ${queue}?`, `Its ready and delayed messages, now ${number(ready + delayed)}, are deleted for good.`],
+      disabled: !waiting,
+      confirm: [`Purge queue ${queue}?`, `Its waiting messages, now ${number(waiting)}, are deleted for good.`],
       done: (answer) => `Deleted ${count(answer.count, "message")}.`,
     }),
   );
@@ -34,10 +37,18 @@ function actions(page, { queue, paused, ready, delayed }) {
 const unknown = (title) => h("span.faint", { title }, "unknown");
 const NO_RATE = "Rates come from samples of the queue, which miss the tasks that pass through while it is nearly empty.";
 const rate = (value) => (value === null ? unknown(NO_RATE) : `${number(value)}/s`);
-const shownCount = (depth, state) => (depth.is_estimate && state !== "claimed" && depth[state] ? `~${number(depth[state])}` : amount(depth[state]));
+const shownCount = (depth, state) => (depth.is_estimate && state !== "running" && depth[state] ? `~${number(depth[state])}` : amount(depth[state]));
+
+const listed = (depth, state) => ({ ready: depth.ready + depth.blocked, delayed: depth.delayed, claimed: depth.running })[state];
+
+/** Blocked tasks are listed with the ready ones, because they wait in the same order. */
+function tabTitle(depth, state, label) {
+  const title = [label, h("span.faint", shownCount(depth, state === "claimed" ? "running" : state))];
+  return state === "ready" && depth.blocked ? [...title, " Blocked", h("span.faint", shownCount(depth, "blocked"))] : title;
+}
 
 function emptyIn({ depth, empty_in_s: seconds, growth_per_s: growth }) {
-  if (!depth.ready) return "–";
+  if (!depth.ready && !depth.blocked) return "–";
   if (seconds !== null) return span(seconds);
   return growth === null ? unknown(NO_RATE) : growth > 0 ? h("span.bad.toned", "growing") : "steady";
 }
@@ -66,13 +77,13 @@ export const queues = {
   title: () => "Queues",
   sources: () => ({ queues: ["queues"], stats: ["queues/stats"], workers: ["workers"] }),
   render(page) {
-    const counted = ([state, title]) => ({
-      title, class: "number", width: state === "ready" ? 96 : 76,
-      cell: (depth) => h("a.plain", { href: url("queue", { queue: depth.queue, state }) }, shownCount(depth, state)),
+    const counted = ([field, [title, state]]) => ({
+      title, class: "number", width: field === "ready" ? 96 : 72,
+      cell: (depth) => h("a.plain", { href: url("queue", { queue: depth.queue, state }) }, shownCount(depth, field)),
     });
     const columns = [
       { title: "Queue", cell: (depth) => [h("a.name.clip", { href: url("queue", { queue: depth.queue }), title: depth.queue }, depth.queue), status(page, depth)] },
-      ...Object.entries(STATES).map(counted),
+      ...Object.entries(COUNTS).map(counted),
       page.info.keeps_failures && { title: "Failed", class: "number", width: 70, cell: ({ queue, failed }) => h("a.plain", { href: url("failures", { queue }) }, amount(failed)) },
       { title: "Dead", class: "number", width: 60, cell: ({ queue, dead, parked }) => h("a.plain", { href: url("dead", { queue }) }, amount(dead + parked)) },
       ...Object.entries(FIGURES).map(([title, show]) => ({ title, class: "number", width: 80, cell: ({ queue }) => figure(page, queue, show) })),
@@ -80,7 +91,7 @@ export const queues = {
     ];
     return [
       card(null, h("div.dense", table(columns, page.depths, (depth) => depth.queue))),
-      h("p.faint", "Ready tasks wait for a worker, a limit or their turn, and delayed ones for their ETA or a retry. Claimed tasks are held by a worker, and running once they have started."),
+      h("p.faint", "Ready tasks wait only for a worker. Blocked ones wait for a limit, their turn or the end of a pause, and delayed ones for their ETA or a retry. Running tasks include those that a worker has claimed for its next free slot."),
     ];
   },
 };
@@ -88,11 +99,11 @@ export const queues = {
 function depthChart(page) {
   const { activity } = page.data;
   const period = page.params.period ?? "5m";
-  const series = [{ label: "Ready", tone: "wait", value: (point) => point.waiting }];
+  const series = [{ label: "Ready or blocked", tone: "wait", value: (point) => point.waiting }];
   const content = activity
-    ? chart({ title: "Ready tasks", points: activity.points, step: activity.step_s, series, kind: "area" })
+    ? chart({ title: "Ready and blocked tasks", points: activity.points, step: activity.step_s, series, kind: "area" })
     : h("p.note", page.errors.activity ? sentence(page.errors.activity.message) : "Loading…");
-  return card("Ready tasks", content, tabs(Object.entries(PERIODS).map(([key, label]) => [label, page.url({ period: key }), key === period])));
+  return card("Ready and blocked tasks", content, tabs(Object.entries(PERIODS).map(([key, label]) => [label, page.url({ period: key }), key === period])));
 }
 
 function breakdown(page) {
@@ -200,7 +211,7 @@ function listing(page, depth, state) {
       page.params.cursor && h("a.button", { href: page.url({ cursor: null, whole: null }) }, "First page"),
       cursor && h("a.button", { href: page.url({ cursor }) }, "Next page"),
       isPartial && [h("a.button", { href: page.url({ whole: true }) }, "Search the whole queue"), h("span.faint", `Only ${count(examined, "task")} were searched.`)],
-      !(canSearch && state !== "claimed") && messages.length > 0 && depth[state] > messages.length && h("span.faint", `These are the first ${messages.length} of ${number(depth[state])}.`),
+      !(canSearch && state !== "claimed") && messages.length > 0 && listed(depth, state) > messages.length && h("span.faint", `These are the first ${messages.length} of ${number(listed(depth, state))}.`),
     ),
   ];
 }
@@ -224,9 +235,9 @@ export const queue = {
   },
   render(page) {
     const { queue: name, state = "ready", task, search, lane } = page.params;
-    const depth = page.depths.find((each) => each.queue === name) ?? { queue: name, ready: 0, delayed: 0, claimed: 0 };
+    const depth = page.depths.find((each) => each.queue === name) ?? { queue: name, ready: 0, blocked: 0, delayed: 0, running: 0 };
     const first = { cursor: null, whole: null };
-    const tab = ([key, label]) => [[label, h("span.faint", shownCount(depth, key))], page.url({ state: key, ...first }), key === state];
+    const tab = ([key, label]) => [tabTitle(depth, key, label), page.url({ state: key, ...first }), key === state];
     const canSearch = state !== "claimed" && page.errors.counts?.status !== 501;
     return [
       card(null, [

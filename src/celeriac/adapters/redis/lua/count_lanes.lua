@@ -1,0 +1,37 @@
+-- Count the ready messages in the lanes of a queue.
+-- KEYS: the prefix of Celeriac's own keys. ARGV: the queue; the number of lanes to list.
+-- Returns the number in all lanes, and for each of the longest its name, its number, and its first envelope if that is
+-- ready or else ''.
+--@include longest_lanes
+local own = KEYS[1]
+local queue = ARGV[1]
+local limit = tonumber(ARGV[2])
+local index = own .. 'lanes:' .. queue
+local ready = own .. 'lanes-ready:' .. queue
+local HELD_READ_MAX = 5000
+
+-- The entries of an ordered lane include those that are claimed, delayed or parked. If there are too many to read, only
+-- the first entry of a lane is checked.
+local held = {}
+local reads_held = redis.call('HLEN', own .. 'lanes-held:' .. queue) <= HELD_READ_MAX
+for _, entry in ipairs(reads_held and redis.call('HKEYS', own .. 'lanes-held:' .. queue) or {}) do
+  local name = string.match(entry, '^%S*')
+  held[name] = (held[name] or 0) + 1
+end
+
+local lanes = longest_lanes(index)
+for _, lane in ipairs(lanes) do
+  lane.count = lane.count - (held[lane.name] or 0)
+end
+table.sort(lanes, is_longer)
+
+local result = {redis.call('HLEN', ready) - lane_of(index, '\\/').count}
+for at = 1, math.min(#lanes, limit) do
+  local lane = lanes[at]
+  if lane.count > 0 then
+    local entry = redis.call('ZRANGEBYLEX', index, '[' .. lane.name .. ' ', '+', 'LIMIT', 0, 1)[1]
+    local first = redis.call('HGET', ready, entry)
+    result[#result + 1] = {lane.name, (first or reads_held) and lane.count or lane.count - 1, first or ''}
+  end
+end
+return result

@@ -1,0 +1,136 @@
+"""The counts of a queue and the age of its oldest ready task are the same on each broker, and wherever they are shown."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Iterator
+
+import pytest
+
+from celeriac import Celeriac, chain
+from celeriac.console import console_app
+from celeriac.control import counts
+from support.apps.counted_jobs import make_app
+from support.console import WAIT_S, serving
+from support.counted import counts_of, send, working
+from support.waiting import eventually
+
+STORES = [
+    "sqlite",
+    "redis",
+    "postgres",
+    *(pytest.param(name, marks=pytest.mark.proof) for name in ("mariadb", "mysql")),
+]
+
+
+@pytest.fixture(params=STORES)
+def url(request, tmp_path) -> str:
+    if request.param == "sqlite":
+        return f"sqlite:///{tmp_path}/q.db"
+    if request.param == "redis":
+        return request.getfixturevalue("redis_url")
+    return request.getfixturevalue(f"{request.param}_server").new_database()
+
+
+@pytest.fixture
+def app(url) -> Iterator[Celeriac]:
+    with make_app(url) as app:
+        yield app
+
+
+def age_s(app: Celeriac) -> float | None:
+    return app.operations.queues.stats("celery", interval_s=0)[0].oldest_age_s
+
+
+def test_tasks_that_wait_for_their_turn_a_limit_or_a_pause_are_blocked(app, capsys):
+    send(app, "ordered", 4, "a")
+    send(app, "ordered", 2, "b")
+    assert counts_of(app) == {"ready": 2, "blocked": 4}
+    send(app, "capped", 5, "a")
+    assert counts_of(app) == {"ready": 4, "blocked": 7}
+    send(app, "fair", 3, "c")
+    app.tasks["plain"].apply_async(countdown=3600)
+    app.tasks["plain"].apply_async(countdown=0.05)
+    eventually(lambda: counts_of(app) == {"ready": 8, "blocked": 7, "delayed": 1}, WAIT_S)
+    app.operations.queues.pause("celery", lane="account=c")
+    (waiting,) = send(app, "plain", 1)
+    expected = {"ready": 6, "blocked": 10, "delayed": 1, "running": 0}
+
+    assert app.start(["queues", "--json", "--interval", "0"]) == 0
+    assert json.loads(capsys.readouterr().out)[0].items() >= expected.items()
+    assert "(6 ready, 10 blocked)" in app.operations.tasks.why(waiting).text
+    with serving(console_app(app)) as client:
+        assert client.get("/api/queues").json()["queues"][0].items() >= expected.items()
+
+    app.operations.queues.pause("celery")
+    assert (counts_of(app), age_s(app)) == ({"blocked": 16, "delayed": 1}, None)
+
+
+def test_lanes_beyond_those_that_are_examined_are_estimated(app, monkeypatch):
+    monkeypatch.setattr(counts, "LANES_MAX", 3)
+    for account in range(10):
+        send(app, "ordered", 4, account)
+    assert counts_of(app) == {"ready": 10, "blocked": 30}
+    assert app.operations.queues.get("celery").is_estimate
+
+
+def test_a_worker_has_only_what_it_runs_and_the_age_is_that_of_a_ready_workflow_step(app, url, tmp_path):
+    gate = str(tmp_path / "gate")
+    send(app, "paced", 6)
+    send(app, "capped", 7, "a", gate)
+    send(app, "ordered", 3, "a", gate)
+    assert counts_of(app) == {"ready": 9, "blocked": 7}, "a plain rate limit holds nothing back without a worker"
+    with working(tmp_path, url, "-P", "threads", "-c", "6"):
+        eventually(lambda: counts_of(app) == {"blocked": 12, "running": 3}, WAIT_S)
+        assert age_s(app) is None
+
+        started_at = time.time()
+        chain(app.tasks["plain"].si(), app.tasks["mail"].si()).delay()
+        eventually(lambda: counts_of(app, "mail") == {"ready": 1}, WAIT_S)
+        (stats,) = app.operations.queues.stats("mail", interval_s=0)
+        assert 0 <= stats.oldest_age_s <= time.time() - started_at + 0.01
+
+
+def test_the_age_leaves_out_older_tasks_that_are_blocked(app):
+    send(app, "fair", 2, "c")
+    app.operations.queues.pause("celery", lane="account=c")
+    time.sleep(0.1)
+    started_at = time.time()
+    send(app, "plain", 1)
+    time.sleep(0.02)
+    assert 0.01 <= age_s(app) <= time.time() - started_at + 0.01
+
+
+def test_queues_that_tasks_and_routes_name_are_listed_while_they_are_empty(app):
+    assert [each.queue for each in app.operations.queues.list(configured=True)] == ["celery", "mail", "reports"]
+
+
+def test_on_rabbitmq_the_workers_tell_what_runs_and_what_a_limit_holds_back(rabbit_url, tmp_path):
+    store = f"sqlite:///{tmp_path}/state.db"
+    with make_app(rabbit_url, store) as app, working(tmp_path, rabbit_url, "-c", "2", state_store=store):
+        send(app, "plain", 1, None, str(tmp_path / "gate"))
+        send(app, "paced", 5)
+        eventually(lambda: counts_of(app) == {"blocked": 4, "running": 1}, WAIT_S)
+
+
+def test_on_rabbitmq_without_a_state_store_the_workers_are_asked_what_runs(rabbit_url, tmp_path):
+    with make_app(rabbit_url) as app, working(tmp_path, rabbit_url, "-c", "1"):
+        send(app, "plain", 1, None, str(tmp_path / "gate"))
+        eventually(lambda: counts_of(app) == {"running": 1}, WAIT_S)
+
+
+@pytest.mark.parametrize("url", ["redis"], indirect=True)
+def test_autoscale_grows_for_ready_tasks_only(app, url, tmp_path):
+    def scaler() -> dict[str, int]:
+        (stats,) = app.control.inspect(timeout=WAIT_S, limit=1).stats().values()
+        return stats["autoscaler"]
+
+    gate = str(tmp_path / "gate")
+    send(app, "ordered", 30, "a", gate)
+    with working(tmp_path, url, "-P", "threads", "--autoscale=8,1"):
+        eventually(lambda: counts_of(app) == {"blocked": 29, "running": 1}, WAIT_S)
+        eventually(lambda: scaler()["qty"] == 1, WAIT_S)
+        assert scaler()["current"] <= 2
+        send(app, "plain", 3, None, gate)
+        eventually(lambda: counts_of(app) == {"blocked": 29, "running": 4}, WAIT_S)
