@@ -177,6 +177,11 @@ CONNECTION = """
         with app.producer_pool.acquire(block=True) as producer:
             producer.publish({"plain": 1}, routing_key="counted")
         assert connection.channel().queue_purge("counted") >= 2
+    if driver != "amqp":
+        fair = app.task(name="fair", fair_by="tenant", queue="laned")(lambda tenant: None)
+        fair.delay("a"), fair.delay("b")
+        with app.connection() as connection:
+            assert connection.default_channel.queue_declare(queue="laned", passive=True).message_count == 2
     if driver != "sqlite":
         pytest.raises(OperationalError, app.connection(f"{driver}://127.0.0.1:1").ensure_connection, max_retries=0)
 """

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -31,6 +32,11 @@ def working(folder: Path, broker: str, *options: str, state_store: str | None = 
         yield worker.ready()
     finally:
         worker.kill_all()
+
+
+def address_of(worker: Worker) -> str:
+    """Return the host and the port of a worker that was started with ``--http-port 0``."""
+    return re.findall(r"metrics at http://(\S+)", worker.output())[0]
 
 
 def send(app: Celeriac, task: str, count: int, *args: object) -> list[str]:

@@ -8,8 +8,10 @@ import mimetypes
 import pkgutil
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager
+from functools import cache
+from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 from msgspec.structs import asdict
@@ -17,7 +19,7 @@ from starlette.applications import Starlette
 from starlette.concurrency import run_in_threadpool
 from starlette.middleware import Middleware
 from starlette.requests import Request
-from starlette.responses import FileResponse, Response
+from starlette.responses import FileResponse, PlainTextResponse, Response
 from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 
@@ -30,11 +32,15 @@ from celeriac.console.cluster import SAMPLE_S, Cluster
 from celeriac.console.endpoint import ApiEndpoint
 from celeriac.control.warning_channels import warning_channels
 from celeriac.model.errors import CeleriacError, ImproperlyConfigured, OperationalError
+from celeriac.model.extras import install_advice
 from celeriac.model.urls import mask_url
 from celeriac.operations import InvalidArgument, NotFound
 from celeriac.web.asgi import json_response
 from celeriac.web.parameters import read_body, read_query
-from celeriac.web.security import Access, AccessMiddleware, RequestError
+from celeriac.web.security import HEALTH_PATH, METRICS_PATH, Access, AccessMiddleware, RequestError
+
+if TYPE_CHECKING:
+    from celeriac.console.metrics import ClusterMetrics
 
 _STATIC = Path(__file__).with_name("static")
 BODY_BYTES_MAX = 1024 * 1024
@@ -77,6 +83,20 @@ def console_app(app: Celeriac, *, access: Access | None = None, authorize: Autho
         grant: Grant = request.scope["celeriac.grant"]
         return json_response({**_describe_app(cluster), **grant.as_json()})
 
+    async def healthz(_request: Request) -> Response:
+        return PlainTextResponse("ok\n")
+
+    @cache
+    def cluster_metrics() -> ClusterMetrics:
+        from celeriac.console.metrics import ClusterMetrics  # the pages work without prometheus-client
+
+        return ClusterMetrics(cluster)
+
+    def metrics(_request: Request) -> Response:
+        if find_spec("prometheus_client") is None:
+            return PlainTextResponse(f"metrics need prometheus-client; {install_advice('web')}\n", 501)
+        return Response(cluster_metrics().render(), media_type=cluster_metrics().content_type)
+
     async def keep_sampling() -> None:
         while True:
             await run_in_threadpool(cluster.sample_depths)
@@ -96,6 +116,8 @@ def console_app(app: Celeriac, *, access: Access | None = None, authorize: Autho
     return Starlette(
         routes=[
             Route("/", index),
+            Route(HEALTH_PATH, healthz),
+            Route(METRICS_PATH, metrics),
             Route("/api/info", info),
             *(
                 Route(f"/api/{each.path}", _responder(cluster, each), methods=[each.method])

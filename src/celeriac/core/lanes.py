@@ -20,6 +20,8 @@ LANE_HEADER = "celeriac_lane"
 FAIR = "fair:"
 ORDER = "order:"
 LIMIT = "limit:"
+UNKEYED_LIMIT = "limit::"
+"""The start of the lane of limits without a key. Redis keeps such a backlog visible in the queue's list."""
 
 _LABEL_CHARS_MAX = 40
 _NOT_IN_LABEL = re.compile(r"[^\w.,-]", re.ASCII)
@@ -63,7 +65,7 @@ def is_lane_of(rule: LaneRule, lane: str) -> bool:
 
 def limit_lane(task: str, key: str) -> str:
     """Return the lane of a task's limit. `key` is the `joint_digest` of a call's keys."""
-    return _prefix(LIMIT, (task,)) + digest_of([task, key])
+    return _prefix(LIMIT if key else UNKEYED_LIMIT, (task,)) + digest_of([task, key])
 
 
 def lane_within(limit: str, source: str) -> str:

@@ -41,7 +41,7 @@ from celeriac.operations.servers import SchemaChange, ServerOperations
 from celeriac.operations.stats import Outlier, RunStats, StatsOperations, StatsPoint, TaskStats
 from celeriac.operations.tasks import ResultText, TaskAttempt, TaskDetails, TaskOperations
 from celeriac.operations.waiting import WaitingFilter
-from celeriac.operations.workers import ActiveTask, WorkerOperations, WorkerProcess, WorkerStatus
+from celeriac.operations.workers import ActiveTask, PoolSlots, WorkerOperations, WorkerProcess, WorkerStatus
 from celeriac.operations.workflow_graph import FailedStep, WorkflowGraph, WorkflowNode
 from celeriac.operations.workflows import WorkflowOperations, WorkflowPage, WorkflowSummary
 from celeriac.result.diagnosis import Reason
@@ -75,6 +75,7 @@ __all__ = [
     "NotFound",
     "Operations",
     "Outlier",
+    "PoolSlots",
     "QueueBinding",
     "QueueCounts",
     "QueueLane",

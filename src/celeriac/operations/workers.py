@@ -33,6 +33,14 @@ class WorkerProcess(Struct, frozen=True):
     """It includes the memory that the processes share. None on macOS and the BSDs."""
 
 
+class PoolSlots(Struct, frozen=True):
+    """The slots of one of a worker's pools. A pool that starts on demand has none before that."""
+
+    name: str
+    slots: int
+    busy: int
+
+
 class WorkerStatus(Struct, frozen=True, kw_only=True):
     """A worker's summary of itself. What a Celery worker does not report is None."""
 
@@ -44,6 +52,8 @@ class WorkerStatus(Struct, frozen=True, kw_only=True):
     concurrency: int | None
     pools: Sequence[Mapping[str, Any]] | None
     """The ``name``, the number of ``children`` and the ``slots`` of each child, for each of its pools."""
+    pool_use: Sequence[PoolSlots] = ()
+    """The slots that each pool has now. Empty for a Celery worker."""
     active: int | None
     """The number of running tasks."""
     reserved: int | None
@@ -68,6 +78,7 @@ class WorkerStatus(Struct, frozen=True, kw_only=True):
             pool=place.rpartition(".")[2] if pool_name == "TaskPool" else pool_name,
             concurrency=pool.get("max-concurrency"),
             pools=pool.get("pools"),
+            pool_use=[PoolSlots(each["name"], each["slots"], each["busy"]) for each in _dicts(pool.get("use"))],
             active=stats.get("active"),
             reserved=stats.get("reserved"),
             done=sum((stats.get("total") or {}).values()),

@@ -18,6 +18,9 @@ def make_app(broker: str, state_store: str | None = None) -> Celeriac:
         while until and not Path(until).exists():
             time.sleep(0.02)
 
+    async def fetch() -> None:
+        pass
+
     def fail() -> None:
         raise KeyError("currency")
 
@@ -30,6 +33,7 @@ def make_app(broker: str, state_store: str | None = None) -> Celeriac:
     app.task(name="paced", rate_limit="1/h", **options)(hold)
     if state_store or not broker.startswith("amqp"):
         app.task(name="capped", limits=[Limit("partner", max_concurrency=2, by="account")], **options)(hold)
+    app.task(name="fetch", **options)(fetch)
     app.task(name="fail", **options)(fail)
     return app
 

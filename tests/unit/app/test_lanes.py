@@ -54,7 +54,7 @@ def sent(sandbox, task):
 
 def test_the_names_of_lanes_do_not_change():
     assert SEVEN == "order:account:18882da127b3a667f6ad0d3171a66feb"
-    assert limit_lane("shop.export", "") == "limit:shop.export:e8d36afbc00cd8fb34c377f0da60b01f"
+    assert limit_lane("shop.export", "") == "limit::shop.export:e8d36afbc00cd8fb34c377f0da60b01f"
     for lane in (keyed_lane(ORDER, {"größe " * 50: 1}, b""), limit_lane("ü " * 200, "k")):
         assert lane.isascii()
         assert " " not in lane

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from functools import cached_property
+from collections.abc import Callable, Mapping
+from functools import cached_property, partial
 from importlib.util import find_spec
 from types import SimpleNamespace
 from typing import Any, NamedTuple
@@ -62,7 +62,22 @@ class KombuConnection(kombu.Connection):
     def channel(self) -> Any:
         """Return a new channel. Raises RuntimeError while a sandbox is open."""
         _refuse_in_sandbox()
-        return super().channel()
+        channel = super().channel()
+        if self.transport.driver_type == "redis":
+            channel.queue_declare = partial(self._declare_with_lanes, channel.queue_declare)
+        return channel
+
+    def _declare_with_lanes(
+        self, declare: Callable[..., Any], queue: str | None = None, passive: bool = False, **options: Any
+    ) -> Any:
+        """Call kombu's ``queue_declare``, which counts only the queue's lists, and add the tasks that wait in lanes."""
+        lanes = self.broker.lanes if queue and "make_own" in vars(self) else None
+        if not queue or lanes is None or not lanes.count_lanes(queue, 0).total:
+            return declare(queue, passive, **options)
+        reply = declare(
+            queue, False, **options
+        )  # kombu takes a queue whose lists are empty for one that does not exist
+        return reply._replace(message_count=self.broker.admin.depth([queue])[0].ready)
 
     @property
     def default_channel(self) -> Any:

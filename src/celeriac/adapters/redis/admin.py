@@ -215,6 +215,8 @@ class RedisAdmin(BrokerAdmin):
         for entry, raw in self._lanes.high(queue, limit):
             firsts.add(entry)
             views.append(_view(raw, queue, "ready"))
+        listed = dict.fromkeys(self._lanes.listed(queue, limit))
+        views += [_view(raw, queue, "ready") for raw in listed]
         for step in keys.steps:
             views += [_view(raw, queue, "ready") for at_step, raw, _ in due if at_step == step]
             for entry, raw in self._lanes.in_turn(queue, str(step), limit - len(views)) if len(views) < limit else ():
@@ -226,7 +228,7 @@ class RedisAdmin(BrokerAdmin):
                 raws = self._shared.call("LRANGE", keys.list_of(queue, step), last - size + 1, last)
                 for raw in reversed(raws):
                     view = _view(raw, queue, "ready")
-                    if view.message.eta_at is None or view.message.eta_at <= now:
+                    if raw not in listed and (view.message.eta_at is None or view.message.eta_at <= now):
                         views.append(view)
                 if len(raws) < size:
                     break

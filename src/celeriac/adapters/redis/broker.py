@@ -101,6 +101,7 @@ class RedisBroker(Broker):
         self._lease_s = float(options.get("lease_s", DEFAULT_LEASE_S))
         self._replicas = parse_publish_replicas(options)
         self._turn = 0
+        self._consumed: set[str] = set()
         self._is_open = False
         self._enable_connections(False)
 
@@ -190,6 +191,9 @@ class RedisBroker(Broker):
         self._listeners.close_idle()
         with suppress(*STORE_ERRORS):
             self._claims.leave()
+            # An autoscaler that reads only the list would otherwise start too few workers for what is left.
+            if self.lanes.has_skipped:
+                self.lanes.list_backlog(list(self._consumed), self._claims.step_timeout_s)
         with suppress(*STORE_ERRORS):
             self._janitor.leave()
         self.bus.close()
@@ -267,6 +271,7 @@ class RedisBroker(Broker):
     def _step(self, settlements: Sequence[Settlement], queues: Sequence[str], limit: int) -> SettleResult:
         now = time.time()
         self._turn += 1
+        self._consumed.update(queues)
         queues = rotated(queues, self._turn) if len(queues) > 1 else queues
         listener = self.wakeups.listener if limit > 0 else None
         is_partial = listener is not None and not listener.begin_claim(queues)

@@ -7,7 +7,8 @@ Lists beyond the limit on blocking connections use pub/sub wakeups instead. Cele
 when they push to it. Celery producers do not, so these lists are also polled. On a server that refuses CLIENT UNBLOCK,
 a wait cannot be ended when the node has enough work, so all lists are treated this way.
 
-Lanes always use wakeups, on one channel per queue, because no connection can block on them.
+Lanes always use wakeups, on one channel per queue, because no connection can block on them. So does a list while it
+shows the backlog of a limit (``list_limited.lua``), which is also polled.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from celeriac.adapters.redis.diagnostics import log
 from celeriac.adapters.redis.keys import RedisKeys
 from celeriac.adapters.redis.replicas import await_replicas
 from celeriac.adapters.redis.step import (
+    AWAIT_WAKEUPS,
     EMPTY,
     LOST,
     NO_DEMAND,
@@ -358,6 +360,9 @@ class RedisQueueListener:
         waiter.is_unconfirmed = False
         # If the key is not a list or ACL rules forbid BLMOVE, poll the list like a paused one.
         waiter.is_paused = cannot_wait or (bool(answer.due) and answer.due[0] == POLL_LATER)
+        if list(answer.due) == [POLL_LATER, AWAIT_WAKEUPS]:
+            step, queue = waiter.inbox
+            self._wakeup.watch(self._keys.list_of(queue, step), queue)
         got = self._claims.register_claims(owner, waiter.queues, answer)
         self._claims.note_due(waiter.queues, answer)
         return got

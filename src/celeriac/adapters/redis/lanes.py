@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from itertools import takewhile
 from typing import Any
 
 from celeriac.adapters.base.lanes import check_lane_names
@@ -12,6 +13,7 @@ from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import Command
 from celeriac.adapters.redis.keys import HIGH_STEP, RedisKeys, sent_at_of
+from celeriac.core.lanes import UNKEYED_LIMIT
 from celeriac.model.errors import BrokerRejected
 from celeriac.model.message import Message, MessageState, PeekedMessage, Priority
 from celeriac.model.ports.backlog import ScannedMessage
@@ -20,6 +22,7 @@ from celeriac.runtime.batches import batched
 from celeriac.wire.envelope import NO_LANE_TEXT, decode_envelope, lane_name, lane_text, priority_step, with_lane_entry
 
 _CHUNK = 500
+_LISTED_MAX = 1000
 _STATES: dict[bytes, MessageState] = {
     b"ready": "ready",
     b"claimed": "claimed",
@@ -69,10 +72,12 @@ class RedisLanes(Lanes):
         self._keys = keys
         self.skipped = frozenset[str]()
         """The lanes that this broker's steps leave out."""
+        self.has_skipped = False
 
     def skip_lanes(self, names: frozenset[str]) -> None:
         """Leave these lanes out of later claims. The next step tells the server."""
         self.skipped = names
+        self.has_skipped = True
 
     def largest_lanes(self, queue: str, limit: int) -> list[Lane]:
         """Return up to `limit` lanes, the longest first."""
@@ -80,7 +85,9 @@ class RedisLanes(Lanes):
 
     def count_lanes(self, queue: str, limit: int) -> LaneCounts:
         """Count the ready messages in lanes."""
-        total, *rows = self._shared.eval(script("count_lanes"), [self._keys.own_prefix], [queue, limit])
+        total, *rows = self._shared.eval(
+            script("count_lanes"), [self._keys.own_prefix, self._keys.lists_of(queue)[0]], [queue, limit]
+        )
         return LaneCounts(total, [LaneCount(lane_name(name), due, _first(raw, queue)) for name, due, raw in rows])
 
     def lane(self, queue: str, name: str) -> Lane | None:
@@ -110,8 +117,24 @@ class RedisLanes(Lanes):
         self._shared.eval(script("pause_lanes"), [self._keys.own_prefix], arguments)
 
     def _describe(self, queue: str, limit: int, only: str) -> list[Lane]:
-        keys = [self._keys.own_prefix, self._keys.unacked]
+        keys = [self._keys.own_prefix, self._keys.unacked, self._keys.lists_of(queue)[0]]
         return [_lane(queue, *row) for row in self._shared.eval(script("describe_lanes"), keys, [queue, limit, only])]
+
+    def list_backlog(self, queues: Sequence[str], timeout_s: float) -> None:
+        """Move the oldest messages that wait for a limit without a key to the queues' lists (``list_limited.lua``)."""
+        keys = self._keys
+        commands = [
+            script("list_at_close").command([keys.own_prefix, keys.lists_of(each)[0]], [each]) for each in queues
+        ]
+        if commands:
+            self._shared.run(commands, timeout_s)
+
+    def listed(self, queue: str, limit: int) -> list[bytes]:
+        """Return the envelopes of the first of the messages that ``list_limited.lua`` has moved, the oldest first."""
+        raws = self._shared.call("LRANGE", self._keys.lists_of(queue)[0], -min(limit, _LISTED_MAX), -1)
+        return list(
+            takewhile(lambda raw: decode_envelope(raw, queue).message.lane.startswith(UNKEYED_LIMIT), reversed(raws))
+        )
 
     def read(self, queue: str, after: bytes, limit: int) -> tuple[list[Stored], bytes | None]:
         """Return the ready messages among the next `limit` entries, and the last of those or None at the end."""

@@ -33,6 +33,8 @@ SHORT = b"short"
 """Script reply: the longer idle lease was refused, because the owner claimed a message recently."""
 NO_CLAIM = 0
 """The position of a settlement without a receipt."""
+AWAIT_WAKEUPS = b"1"
+"""After `POLL_LATER`: the list shows the backlog of a limit, and producers announce its new messages."""
 POLL_LATER = -1
 """In `StepReply.due`, in place of a queue: the waiting connection must not block again at once."""
 

@@ -53,6 +53,8 @@ class RedisWakeupSubscriber:
         self._shared = shared
         self._keys = keys
         self._lists = {name.encode(): queue for name, queue in lists.items()}
+        self._watched: dict[bytes, str] = {}
+        """The queue of each list that has a blocked connection only at times."""
         self._queues = queues
         self._channels = [f"{keys.wakeup_channel}:{queue}" for queue in queues]
         self._own_channel = f"{keys.wakeup_channel}:{keys.own_prefix}{secrets.token_hex(8)}".encode()
@@ -103,6 +105,16 @@ class RedisWakeupSubscriber:
             self._is_subscribed = True
             self._is_standing_by = False
         return is_new
+
+    def watch(self, name: str, queue: str) -> None:
+        """Treat the wakeups for a further list like those for a lane of its queue. The caller has registered it."""
+        self._watched[name.encode()] = queue
+        self.has_seen_lanes = True
+        if self._keys.wakeup_channel not in self._channels:
+            self._channels.append(self._keys.wakeup_channel)
+            if self._is_subscribed and not self._is_refused:
+                with suppress(StoreUnavailable):  # `subscribe` reconnects
+                    self.conn.send((("SUBSCRIBE", self._keys.wakeup_channel),))
 
     def confirm(self, timeout_s: float) -> bool:
         """Wait for a new connection's subscription, and return whether a wakeup for a lane may have been missed.
@@ -232,6 +244,9 @@ class RedisWakeupSubscriber:
                 self._is_standing_by = False
                 self._was_list_named = data == b"help"
                 self.conn.send((("SUBSCRIBE", self._keys.wakeup_channel),))
+        elif data in self._watched:
+            self.is_lane_ready = True
+            self.woken.add(self._watched[data])
         elif data in self._lists:
             self._was_list_named = True
             self.woken.add(self._lists[data])

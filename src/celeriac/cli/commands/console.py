@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import logging
 import pkgutil
+import secrets
 from contextlib import closing
+from dataclasses import replace
 from typing import Any
 
 import click
@@ -14,7 +16,7 @@ from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app, load_tasks
 from celeriac.cli.serving import read_access, server_options
-from celeriac.web.security import serve
+from celeriac.web.security import is_loopback, serve
 
 _EPILOG = """
 \b
@@ -52,6 +54,8 @@ def console(invocation: Invocation, /, **params: Any) -> int:
         trusted_proxies=params["trusted_proxy"],
         metrics_token=params["metrics_token"],
     )
+    if access.metrics_token and not (access.token or access.user_header or is_loopback(params["host"])):
+        access = replace(access, token=secrets.token_urlsafe())  # only for scraping: nobody can open the pages
     from celeriac.console import console_app  # imports Starlette
 
     def announce(url: str) -> None:

@@ -13,7 +13,7 @@ from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Name, action, query
 from celeriac.control.worker_registry import LOST_S
 from celeriac.model.errors import BackendError
-from celeriac.operations import ActiveTask
+from celeriac.operations import ActiveTask, PoolSlots
 from celeriac.operations.workers import PROGRESS_READS_MAX
 
 
@@ -32,6 +32,7 @@ def workers(cluster: Cluster) -> dict[str, Any]:
                 "pool": worker.pool,
                 "slots": worker.concurrency,
                 "busy": len(own),
+                "pools": worker.pool_use or [PoolSlots(worker.pool, worker.concurrency or 0, len(own))],
                 "reserved": worker.reserved,
                 "processed": worker.done,
                 "processes": worker.processes,

@@ -6,7 +6,7 @@ The node's thread only copies references, in `take_snapshot`. Replies are format
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime, timezone
 from itertools import islice
 from typing import Any, NamedTuple
@@ -44,6 +44,24 @@ class HeldTask(NamedTuple):
     """The node's number of its job."""
 
 
+class PoolUse(NamedTuple):
+    """How many tasks a pool can run at once, and how many of those slots have a task."""
+
+    name: str
+    slots: int
+    busy: int
+
+
+def pool_use(state: EngineState) -> list[PoolUse]:
+    """Return the use of each pool. One that starts on demand has no slots before that. Any thread may call this."""
+    found: list[PoolUse] = []
+    for pool in list(state.pools.values()):
+        children = [child for child in (*pool.hosts, *pool.spares, *pool.alone) if child.up]
+        busy = sum(min(len(child.in_flight), child.slots) for child in children)
+        found.append(PoolUse(pool.name, slots=sum(child.slots for child in children), busy=busy))
+    return found
+
+
 class NodeSnapshot(Struct, frozen=True):
     """The state of a node at one moment."""
 
@@ -63,6 +81,7 @@ class NodeSnapshot(Struct, frozen=True):
     """The number of messages that the node holds or has requested."""
     processes: Mapping[int, str] = {}
     """The names of the worker's processes, by process id."""
+    pools: Sequence[PoolUse] = ()
 
 
 def take_snapshot(state: EngineState, pids: Mapping[int, int], totals: Mapping[str, int], now: Now) -> NodeSnapshot:
@@ -94,6 +113,7 @@ def take_snapshot(state: EngineState, pids: Mapping[int, int], totals: Mapping[s
         stopping=state.stopping,
         pid=os.getpid(),
         prefetch_count=running_count + waiting_count + state.asked,
+        pools=pool_use(state),
     )
 
 
@@ -177,6 +197,7 @@ def pool_facts(policy: EnginePolicy, snapshot: NodeSnapshot, tasks_per_child_max
         "put-guarded-by-semaphore": False,
         "timeouts": [policy.soft_time_limit_s or 0, policy.time_limit_s or 0],
         "pools": pools,
+        "use": [each._asdict() for each in snapshot.pools],
     }
 
 

@@ -16,6 +16,7 @@ from celeriac.model.message import Delivery, Head
 from celeriac.model.states import FAILURE, RETRY, SUCCESS
 from celeriac.system.processes import resident_bytes_of
 from celeriac.wire.ipc import DoneFrame
+from celeriac.worker.control.snapshot import pool_use
 from celeriac.worker.observers.base import NodeObserver
 
 _BUCKETS_S = (0.005, 0.025, 0.1, 0.25, 1, 2.5, 10, 30, 60, 300, 900, 3600)
@@ -96,10 +97,9 @@ class WorkerMetrics(NodeObserver):
         self, engine: EngineState | None, queues: Sequence[tuple[QueueCounts, ReadyAge | None]], *, is_ready: bool
     ) -> bytes:
         """Return all metrics in Prometheus' text format. Calls must not overlap."""
-        for pool in () if engine is None else engine.pools.values():
-            children = [child for child in (*pool.hosts, *pool.spares, *pool.alone) if child.up]
-            self._slots.labels(pool.name).set(sum(child.slots for child in children))
-            self._busy.labels(pool.name).set(sum(min(len(child.in_flight), child.slots) for child in children))
         self._measure_memory()
+        for pool in () if engine is None else pool_use(engine):
+            self._slots.labels(pool.name).set(pool.slots)
+            self._busy.labels(pool.name).set(pool.busy)
         self._ready.set(is_ready)
         return generate_latest(self._registry) + render(queue_families(queues))

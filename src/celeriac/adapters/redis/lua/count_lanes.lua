@@ -1,5 +1,5 @@
 -- Count the ready messages in the lanes of a queue.
--- KEYS: the prefix of Celeriac's own keys. ARGV: the queue; the number of lanes to list.
+-- KEYS: the prefix of Celeriac's own keys; the queue's first list. ARGV: the queue; the number of lanes to list.
 -- Returns the number in all lanes, and for each of the longest its name, its number, and its first envelope if that is
 -- ready or else ''.
 --@include longest_lanes
@@ -23,14 +23,14 @@ local lanes = longest_lanes(index)
 for _, lane in ipairs(lanes) do
   lane.count = lane.count - (held[lane.name] or 0)
 end
-table.sort(lanes, is_longer)
+local listed = add_listed(lanes, KEYS[2], '')
 
-local result = {redis.call('HLEN', ready) - lane_of(index, '\\/').count}
+local result = {listed + redis.call('HLEN', ready) - lane_of(index, '\\/').count}
 for at = 1, math.min(#lanes, limit) do
   local lane = lanes[at]
   if lane.count > 0 then
     local entry = redis.call('ZRANGEBYLEX', index, '[' .. lane.name .. ' ', '+', 'LIMIT', 0, 1)[1]
-    local first = redis.call('HGET', ready, entry)
+    local first = lane.listed or redis.call('HGET', ready, entry)
     result[#result + 1] = {lane.name, (first or reads_held) and lane.count or lane.count - 1, first or ''}
   end
 end

@@ -1,5 +1,6 @@
 -- Describe one lane of a queue, or the longest ones. Those are found at equal distances among the entries.
--- KEYS: the prefix of Celeriac's own keys; Celery's claim registry. ARGV: the queue; the number of lanes; a lane or ''.
+-- KEYS: the prefix of Celeriac's own keys; Celery's claim registry; the queue's first list.
+-- ARGV: the queue; the number of lanes; a lane or ''.
 -- Returns for each lane: its name, the number of its entries, and what find_in_lane.lua says about the first.
 --@include find_in_lane
 --@include longest_lanes
@@ -10,11 +11,14 @@ local limit = tonumber(ARGV[2])
 local only = ARGV[3]
 local index = own .. 'lanes:' .. queue
 local lanes = only == '' and longest_lanes(index) or {lane_of(index, only)}
+add_listed(lanes, KEYS[3], only)
 local result = {}
 for at = 1, math.min(#lanes, limit) do
   local name = lanes[at].name
   local count = lanes[at].count
-  if count > 0 then
+  if lanes[at].listed then
+    result[#result + 1] = {name, count, 'ready', lanes[at].listed, ''}
+  elseif count > 0 then
     local first = redis.call('ZRANGEBYLEX', index, '[' .. name .. ' ', '+', 'LIMIT', 0, 1)[1]
     result[#result + 1] = {name, count, find_in_lane(own, registry, queue, first)}
   end

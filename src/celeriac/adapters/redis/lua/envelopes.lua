@@ -180,7 +180,8 @@ local function push_high(own, list, queue, raw)
   end
 end
 
--- Move such messages from the list to their lane, which sorts them. Return false if there were too many for one script.
+-- Move such messages, and those of list_limited.lua, from the list to their lanes, which sort them.
+-- Return false if there were too many for one script.
 local function collect_high(own, queue)
   local list = not is_collected[queue] and call_or_repair('GET', own .. 'high:' .. queue)
   if not list then
@@ -190,7 +191,7 @@ local function collect_high(own, queue)
   for _ = 1, 2000 do
     local raw = redis.pcall('LINDEX', list, -1)
     local entry = type(raw) == 'string' and entry_of(raw)
-    if not (entry and is_plain_high(entry)) then
+    if not (entry and (is_plain_high(entry) or is_listable(entry))) then
       redis.call('DEL', own .. 'high:' .. queue)
       return true
     end

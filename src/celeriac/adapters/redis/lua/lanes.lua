@@ -12,7 +12,8 @@
 --                                 for the list and the ordered lanes. A place is a number that grows, or negative:
 --                                 below BY_AGE_END for an ordered lane, and above it for a turn that was given back.
 --   lanes-paused:<queue>  hash    paused lane -> its label. Such a lane has no turn.
---   high:<queue>          string  the key of the queue's first list, if its front may have messages with the step +
+--   high:<queue>          string  the key of the queue's first list, if its front may have messages with the step +,
+--                                 or those that list_limited.lua has put there
 --   queues-with-lanes     set     the queues that may have lanes, for the janitor
 --   lanes-sequence        string  the last number issued as a position or turn: about the time in microseconds
 --   lanes-cursor:<queue>  string  where the next check of the queue's lanes starts
@@ -23,6 +24,8 @@
 local BY_AGE = -8e15
 local BY_AGE_END = '-4000000000000000'
 local GIVEN_BACK = -4e15
+local UNKEYED_LIMIT = 'limit::' -- as in core/lanes.py
+local LISTED_MAX = 1000
 local LANE_NUMBERS = 64 -- reserved at a time. A script takes more microseconds, so the counter does not run ahead.
 
 local lane_number = 0
@@ -45,6 +48,11 @@ end
 -- Return whether an entry is that of a message with the priority "high" and no lane.
 local function is_plain_high(entry)
   return string.sub(entry, 1, 3) == '\\/ '
+end
+
+-- Return whether an entry, which may be nil, is in the lane of a limit without a key. See list_limited.lua.
+local function is_listable(entry)
+  return entry and string.find(entry, '^limit::[^: ]*:[^: ]* f') ~= nil
 end
 
 local function position_in(entry)

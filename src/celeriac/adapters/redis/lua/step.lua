@@ -16,6 +16,7 @@
 local OWN = PREFIX .. 'celeriac:1:'
 local CHUNK = 500
 local POLL_LATER = -1 -- in `due`, in place of a queue: the waiting connection must not block again at once
+local AWAIT_WAKEUPS = '1' -- after POLL_LATER: producers announce new messages of that list
 
 local request = cmsgpack.unpack(ARGV[1])
 local owner = request[1] -- the id of the lease owner
@@ -53,6 +54,8 @@ local envelopes = {}
 local cancelled = {} -- positions in `envelopes`
 local unsure = {} -- {index of a record, stored value, ...} flat: if there are any, nothing was settled or claimed
 local due = {} -- {position in queues, time as text, ...} flat: when the owner should claim again
+
+local with_lanes = nil -- queue -> true, for those whose lanes this step may have changed
 
 local function step_reply()
   return {key_before, stale, runs, envelopes, cancelled, unsure, due, clock, bad_keys}
@@ -228,5 +231,11 @@ elseif inbox then
   due = {POLL_LATER, '0'}
 elseif requested > 0 and queues[1] then
   due = {1, string.format('%.6f', now + 1)} -- this step may be the answer to the only wakeup for a lane
+end
+if with_lanes then
+--@include list_limited
+  for queue in pairs(with_lanes) do
+    list_limited(OWN, list_key(PREFIX, SEP, queue, STEPS[1]), queue, 1)
+  end
 end
 return step_reply()

@@ -211,6 +211,8 @@ local function inspect_queues()
     if may_have_own then
       has_lanes = has_lanes or {}
       has_lanes[position] = true
+      with_lanes = with_lanes or {}
+      with_lanes[queue] = true
       if is_paused then
         paused_with_lanes = position
       end
@@ -263,6 +265,14 @@ if inbox then
   end
   inbox_items = redis.call('LRANGE', inbox_key, 0, CHUNK - 1)
   if #inbox_items == 0 then
+    return step_reply()
+  end
+  if #inbox_items == 1 and is_listable(entry_of(inbox_items[1])) then
+    -- No connection can block on a list that shows the backlog of a limit, so producers are asked for wakeups.
+    empty_inbox()
+    redis.pcall('SADD', OWN .. 'polled-lists', list_key(PREFIX, SEP, inbox_queue, inbox_step))
+    redis.pcall('EXPIRE', OWN .. 'polled-lists', 30)
+    due = {POLL_LATER, AWAIT_WAKEUPS}
     return step_reply()
   end
   redis.call('HSET', OWNER_KEY, 'last_key', string.format('%d', key_before + limit + #inbox_items))

@@ -8,6 +8,13 @@ local AHEAD_BYTES_MAX = 16000000
 local released_by_list = {}
 local given_back = {} -- by the key of some turns and a member, the place of its first message that was not started
 
+local function note_listable(queue, entry)
+  if is_listable(entry) then
+    with_lanes = with_lanes or {}
+    with_lanes[queue] = true
+  end
+end
+
 -- Return the envelope of a verdict's claim, or false if it has none.
 local function claimed_envelope(verdict)
   local value = verdict.position > 0 and redis.call('HGET', UNACKED, tags[verdict.position])
@@ -71,6 +78,7 @@ local function release(verdict, raw)
     put_due(OWN, queue, step, raw, now + verdict.after_s)
   elseif entry then
     to_lane(OWN, queue, raw, entry)
+    note_listable(queue, entry)
   else
     local list = list_key(PREFIX, SEP, queue, step)
     local place = place_of(raw) or verdict.place
@@ -96,6 +104,7 @@ end
 local function apply_verdict(verdict)
   local kind = verdict.kind
   if kind == 'lane_follow_up' then
+    note_listable(verdict.queue, (entry_of(verdict.envelope)))
     return send_to_lane(OWN, verdict.queue, verdict.envelope, now)
   elseif kind == 'high_follow_up' then
     local list = list_key(PREFIX, SEP, verdict.queue, STEPS[1])

@@ -104,7 +104,7 @@ def _check(invocation: Invocation, source: Source, no_servers: bool, timeout_s: 
     from celeriac.cli.commands.doctor.definition_checks import check_definitions, check_sender
     from celeriac.cli.commands.doctor.loaded_checks import check_loaded
     from celeriac.cli.commands.doctor.option_checks import check_options
-    from celeriac.cli.commands.doctor.topology_checks import check_topology
+    from celeriac.cli.commands.doctor.topology_checks import check_outside_counts, check_topology
 
     # The app comes first, because importing the compatibility package makes the process tolerate mistakes.
     loaded = Loaded(invocation)
@@ -117,6 +117,7 @@ def _check(invocation: Invocation, source: Source, no_servers: bool, timeout_s: 
     found = [*source.findings, *_check_names(source, loaded), *check_settings(loaded, source)]
     if loaded.app is not None:
         found += check_topology(loaded.app, source)
+        found += check_outside_counts(loaded.app, loaded.tasks)
         found += check_options(loaded.app, loaded.tasks, source)
     yield from found
     yield from examined

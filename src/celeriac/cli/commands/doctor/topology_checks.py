@@ -10,6 +10,7 @@ from celeriac.app.base import Celeriac
 from celeriac.cli.commands.doctor.source_checks import Finding, Level, Source
 from celeriac.model.entities import Entities
 from celeriac.model.errors import CeleriacError
+from celeriac.model.policy import TaskPolicy
 from celeriac.settings.adapters import backend_url, broker_url, make_entities, make_state
 
 _RABBITMQ_SCHEMES = frozenset({"amqp", "amqps", "pyamqp", "librabbitmq"})
@@ -55,6 +56,30 @@ _REVOKED_LATE = (
     "a revoked task with a countdown shows as REVOKED only when it is due: RabbitMQ cannot list delayed tasks, so "
     "set state_backend to a Redis or SQL database URL to see it at once"
 )
+_USE_INSTEAD = (
+    "scale and alert on the console's metric celeriac_queue_messages; see the guide Monitoring and autoscaling"
+)
+_NAMED_MAX = 3
+
+
+def check_outside_counts(app: Celeriac, tasks: Mapping[str, Any]) -> Iterator[Finding]:
+    """Report where the broker's own count of a queue leaves out tasks. It does not connect."""
+    try:
+        scheme = broker_url(app.conf).partition("://")[0]
+        in_lanes = sorted(name for name, task in tasks.items() if _is_sent_to_lane(task.policy))
+    except (CeleriacError, TypeError, ValueError):  # the checks of the settings and the tasks report it
+        return
+    if scheme in _RABBITMQ_SCHEMES:
+        text = "RabbitMQ's message counts leave out delayed tasks, the backlog of a limit, and tasks that run for long"
+        yield Finding("note", "queue", f"{text}: {_USE_INSTEAD}")
+    elif in_lanes and scheme.startswith(("redis", "valkey", "sentinel")):
+        named = ", ".join(in_lanes[:_NAMED_MAX]) + (" and others" if in_lanes[_NAMED_MAX:] else "")
+        text = f"the calls of {named} wait in lanes, which LLEN, KEDA's redis scaler and Flower do not count"
+        yield Finding("note", "queue", f"{text}: {_USE_INSTEAD}")
+
+
+def _is_sent_to_lane(policy: TaskPolicy) -> bool:
+    return policy.lane is not None or (policy.limits is not None and bool(policy.limits.key_groups))
 
 
 def check_topology(app: Celeriac, source: Source) -> Iterator[Finding]:

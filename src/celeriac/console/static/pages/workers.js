@@ -32,6 +32,8 @@ function actions(page, name, queues) {
   );
 }
 
+const busySlots = ({ busy, slots }) => (slots ? h("div.inline", `${number(busy)} of ${number(slots)}`, meter(busy / slots)) : h("span.faint", "Not started"));
+
 function silentWorker(page, { name, queues, seen_at: seenAt, is_lost: isLost }) {
   return card(null, h(
     "div.heading",
@@ -47,9 +49,9 @@ function silentWorker(page, { name, queues, seen_at: seenAt, is_lost: isLost }) 
 
 const memoryOf = ({ name, pid, resident_bytes: size }) => h("div", { title: `Resident memory of process ${pid}` }, h("dt", `Memory of ${name}`), h("dd", bytes(size)));
 
-function worker(page, { name, pid, uptime_s: uptime, pool, slots, busy, reserved, processed, queues, running, processes }) {
+function worker(page, { name, pid, uptime_s: uptime, pool, pools, busy, reserved, processed, queues, running, processes }) {
   const facts = [
-    ["Busy slots", h("div.inline", `${number(busy)} of ${number(slots ?? 0)}`, meter(busy / (slots || 1)))],
+    ...pools.map((each) => [pools.length > 1 ? `Busy ${each.name} slots` : "Busy slots", busySlots(each)]),
     ["Claimed, not started", reserved === null ? "–" : number(reserved)],
     ["Processed", number(processed)],
     ["Pool", pool],

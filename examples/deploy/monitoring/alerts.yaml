@@ -1,0 +1,72 @@
+# Prometheus alert rules. They need the console's /metrics, and CeleriacTaskFailing needs that of each worker.
+# Workers repeat the metrics of their own queues, so the rules combine them with max.
+groups:
+  - name: celeriac
+    rules:
+      - alert: CeleriacMetricsMissing
+        expr: absent(celeriac_scrape_ok{part="queues"} == 1)
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: The console is not scraped, or cannot reach the broker. The alerts on queues cannot fire.
+
+      - alert: CeleriacQueueWithoutWorker
+        expr: >-
+          max by (queue) (celeriac_queue_messages{state="ready"}) > 0
+          and max by (queue) (celeriac_queue_workers) == 0
+        # Longer than an autoscaler needs to start the first worker.
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} tasks are ready in the queue {{ $labels.queue }}, and no worker consumes it."
+
+      - alert: CeleriacQueueLate
+        expr: max by (queue) (celeriac_queue_age_seconds) > 300
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "A task has been ready in the queue {{ $labels.queue }} for {{ $value | humanizeDuration }}."
+
+      - alert: CeleriacBlockedBacklog
+        expr: max by (queue) (celeriac_queue_messages{state="blocked"}) > 1000
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} tasks of the queue {{ $labels.queue }} wait for a limit, their turn or the end of a pause."
+
+      - alert: CeleriacTaskFailing
+        expr: >-
+          sum by (task) (increase(celeriac_tasks_total{state="FAILURE"}[5m])) >= 10
+          and sum by (task) (increase(celeriac_tasks_total{state="FAILURE"}[5m]))
+          > 0.05 * sum by (task) (increase(celeriac_tasks_total[5m]))
+        labels: {severity: warning}
+        annotations:
+          summary: "More than 5% of the runs of {{ $labels.task }} have failed in the last 5 minutes."
+
+      - alert: CeleriacDeadLetters
+        expr: sum by (queue) (max by (queue, state) (celeriac_queue_messages{state=~"dead|parked"})) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The queue {{ $labels.queue }} has {{ $value }} dead or parked tasks."
+
+      - alert: CeleriacWorkerLost
+        expr: max(celeriac_workers{state="lost"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} workers have gone without shutting down."
+
+      - alert: CeleriacScheduleOverdue
+        expr: max by (schedule) (celeriac_schedule_overdue_seconds) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The schedule {{ $labels.schedule }} is due, and no scheduler has sent it."
+
+      - alert: CeleriacTaskRunsTooLong
+        expr: max(celeriac_warnings{kind="long_run"}) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: A task runs far longer than usual. The console's overview names it.

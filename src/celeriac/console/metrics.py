@@ -1,0 +1,106 @@
+"""The console's ``/metrics``: all queues, workers, schedules and warnings, whether or not a worker is running."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from typing import get_args
+
+from prometheus_client.core import CounterMetricFamily, Metric
+
+from celeriac.console.cluster import Cluster
+from celeriac.control.metrics import CONTENT_TYPE, gauge, queue_families, render
+from celeriac.model.errors import ImproperlyConfigured
+from celeriac.operations.health import WarningKind
+from celeriac.runtime.throttle import LogThrottle
+
+log = logging.getLogger("celeriac.console")
+
+_ERROR_LOG_S = 60.0
+
+
+class ClusterMetrics:
+    """The metrics of one app. Thread-safe."""
+
+    content_type = CONTENT_TYPE
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._lock = threading.Lock()
+        self._throttle = LogThrottle(1, _ERROR_LOG_S)
+
+    def render(self) -> bytes:
+        """Return the metrics in Prometheus' text format. A part that cannot be read is left out, and never shown as 0."""
+        parts: dict[str, Callable[[], Iterable[Metric]]] = {
+            "queues": self._of_queues,
+            "workers": self._of_workers,
+            "schedules": self._of_schedules,
+            "warnings": self._of_warnings,
+        }
+        families: list[Metric] = []
+        is_read = dict.fromkeys(parts, False)
+        with self._lock:
+            for name, part in parts.items():
+                try:
+                    with suppress(NotImplementedError):  # the servers have no such thing
+                        families += list(part())
+                except Exception as exc:  # noqa: BLE001 - the schedules import task modules, which may raise anything
+                    if self._throttle.allow(time.monotonic()):
+                        log.warning("The metrics of the %s could not be read: %s", name, exc)
+                    if name == "queues":  # each other part would wait for the broker again
+                        break
+                else:
+                    is_read[name] = True
+        return render([*families, gauge("celeriac_scrape_ok", "1 if this part could be read.", ("part",), is_read)])
+
+    def _of_queues(self) -> Iterator[Metric]:
+        queues = self._cluster.operations.queues
+        yield from queue_families([(counts, queues.age(counts)) for counts in self._cluster.depths.get()])
+
+    def _of_workers(self) -> Iterator[Metric]:
+        workers = self._cluster.workers.get()
+        states = {"online": len(workers), "lost": len(self._cluster.operations.workers.lost())}
+        yield gauge("celeriac_workers", "Workers that answer, and those that are lost.", ("state",), states)
+        consumers = Counter(queue for worker in workers for queue in worker.queues or ())
+        with suppress(NotImplementedError):  # the broker cannot list its queues
+            consumers.update({counts.queue: 0 for counts in self._cluster.depths.get()})
+        yield gauge("celeriac_queue_workers", "Workers that consume a queue.", ("queue",), consumers)
+        pools = {(worker.name, use.name): use for worker in workers for use in worker.pool_use}
+        labels = ("worker", "pool")
+        slots = {key: use.slots for key, use in pools.items()}
+        yield gauge("celeriac_worker_slots", "Tasks that a worker's pool can run at once.", labels, slots)
+        busy = {key: use.busy for key, use in pools.items()}
+        yield gauge("celeriac_worker_slots_busy", "Slots of a worker's pool that have a task.", labels, busy)
+
+    def _of_schedules(self) -> Iterator[Metric]:
+        schedules = self._cluster.app.schedules
+        try:
+            has_scheduler = schedules.has_scheduler()
+            entries = schedules.list()
+        except ImproperlyConfigured:  # there is no store for schedules
+            return
+        if has_scheduler is None:  # another kind of scheduler keeps its own records
+            return
+        yield gauge("celeriac_scheduler_up", "1 if a scheduler is running.", (), {(): has_scheduler})
+        labels = ("schedule",)
+        now = time.time()
+        overdue = {str(e.name): now - e.overdue_since.timestamp() if e.overdue_since else 0.0 for e in entries}
+        yield gauge("celeriac_schedule_overdue_seconds", "How long a run has been due and unsent.", labels, overdue)
+        last = {str(each.name): each.last_run_at.timestamp() for each in entries if each.last_run_at}
+        yield gauge("celeriac_schedule_last_run_timestamp_seconds", "When the last run was sent.", labels, last)
+        runs = CounterMetricFamily("celeriac_schedule_runs", "Runs that were sent.", labels=labels)
+        for each in entries:
+            runs.add_metric((str(each.name),), each.total_run_count)
+        yield runs
+
+    def _of_warnings(self) -> Iterator[Metric]:
+        subjects = dict.fromkeys(get_args(WarningKind), 0)
+        for warning in self._cluster.warnings.get():
+            subjects[warning.kind] += max(1, len(warning.names))
+        yield gauge(
+            "celeriac_warnings", "Queues, tasks, workers or schedules that have a warning.", ("kind",), subjects
+        )
