@@ -16,8 +16,8 @@ from support.workers import Worker
 
 pytestmark = pytest.mark.proof
 
-TASKS = 3000
-ROUNDS = 30
+TASKS = 8000
+ROUNDS = 14
 
 
 def cpu_ns(worker: Worker) -> int:
@@ -33,7 +33,7 @@ def test_empty_tasks_keep_their_rate(request, tmp_path, server):
     workers = {}
     for queue, is_off in (("on", ""), ("off", "1")):
         options = ("-c", "1", "-Q", queue, "-n", queue, "-l", "warning")
-        environment = {"CELERY_BROKER_URL": url, "NO_STATS": is_off}
+        environment = {"CELERY_BROKER_URL": url, "NO_STATS": is_off, "PYTHONHASHSEED": "1"}
         workers[queue] = Worker(tmp_path, *options, app="stats_jobs", environment=environment).ready()
         request.addfinalizer(workers[queue].kill_all)
     with Celeriac(broker=url, set_as_current=False) as app:

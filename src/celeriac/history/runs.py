@@ -73,7 +73,7 @@ class TaskRun(Struct, frozen=True, gc=False, array_like=True):
     wait_s: float | None = None
     """The time from when it could run to its start, if that is known."""
     cpu_s: float | None = None
-    """None for a coroutine, a greenlet, and a run of less than 2 ms that was measured together with others."""
+    """None for a coroutine, a greenlet, and a run that was measured together with very short ones."""
     memory_growth_bytes: int | None = None
     """The change of its process's resident memory. None like `cpu_s`, and if it has shared its process."""
 

@@ -10,8 +10,9 @@ import time
 from celeriac.model.run import Usage
 from celeriac.system.processes import open_resident_bytes
 
-_SHARED_S = 0.002
-"""The longest time for which runs share a reading."""
+_SHORT_S = 0.0005
+"""A run that takes less may share its reading."""
+_SHARING_RUNS_MAX = 100
 
 
 class ProcessMeter:
@@ -21,15 +22,13 @@ class ProcessMeter:
         self._read_memory = open_resident_bytes()
         self._resident_bytes = self._read_memory()
         self._cpu_s = time.process_time()
-        self._due_at = 0.0
         self._runs = 0
         self._seen: set[str] = set()
 
-    def after_run(self, task: str, next_task: str | None) -> Usage | None:
+    def after_run(self, task: str, runtime_s: float, next_task: str | None) -> Usage | None:
         """Return what was used since the last reading, or None if the next run will report it."""
         self._runs += 1
-        now = time.monotonic()
-        if task == next_task and now < self._due_at:
+        if task == next_task and runtime_s < _SHORT_S and self._runs < _SHARING_RUNS_MAX:
             return None
         cpu_s = time.process_time()
         resident_bytes = self._read_memory()
@@ -42,7 +41,6 @@ class ProcessMeter:
         self._seen.add(task)
         self._cpu_s = cpu_s
         self._resident_bytes = resident_bytes
-        self._due_at = now + _SHARED_S
         self._runs = 0
         return usage
 
@@ -52,21 +50,18 @@ class ThreadMeter:
 
     def __init__(self) -> None:
         self._cpu_s = time.thread_time()
-        self._due_at = 0.0
         self._runs = 0
         self._task = ""
 
-    def after_run(self, task: str) -> Usage | None:
+    def after_run(self, task: str, runtime_s: float) -> Usage | None:
         """Return what was used since the last reading, or None if a later run will report it."""
         self._runs += 1
-        now = time.monotonic()
-        if task == self._task and now < self._due_at:
+        if task == self._task and runtime_s < _SHORT_S and self._runs < _SHARING_RUNS_MAX:
             return None
         cpu_s = time.thread_time()
         # The runs that were left over may be those of another task.
         usage = Usage(runs=self._runs if task == self._task else 1, cpu_s=cpu_s - self._cpu_s)
         self._task = task
         self._cpu_s = cpu_s
-        self._due_at = now + _SHARED_S
         self._runs = 0
         return usage

@@ -170,7 +170,7 @@ class PreforkHost:
                 next_task = None if retiring else self._waiting[0].message.task
             except IndexError:  # not tested first, because the other thread may give the jobs back
                 next_task = None
-            usage = self._meter.after_run(job.message.task, next_task)
+            usage = self._meter.after_run(job.message.task, performed.runtime_s, next_task)
         try:  # `pack_done` with the chord result, inline because every task passes here
             frame = pack(
                 DoneFrame(

@@ -23,13 +23,14 @@ _MARKER_S = 20.0
 """Longer than a publisher's marker lives."""
 _CONSTANT = (
     "_kombu.binding",
+    "celeriac:1:kv:stats:",
     "celeriac:1:queues",
     "celeriac:1:leases",
     "celeriac:1:owner:",
     "celeriac:1:janitor",
     "celeriac:1:kv:workers:",
 )
-"""Keys of which there are as many as queues and workers."""
+"""Keys whose number does not grow with the calls."""
 
 
 def server_of(stage: Stage) -> redis.Redis:

@@ -299,7 +299,7 @@ class MeteredSlot(JobSlot):
         meter = self._meter or ThreadMeter()
         self._meter = meter
         result = JobSlot.perform(self, job)
-        usage = meter.after_run(job.message.task)
+        usage = meter.after_run(job.message.task, result.runtime_s)
         return result if usage is None else replace(result, usage=usage)
 
 

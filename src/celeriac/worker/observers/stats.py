@@ -33,9 +33,9 @@ log = logging.getLogger("celeriac.worker")
 
 _FLUSH_S = 5.0
 _STOP_S = 2.0
-_EXACT_WAITS_MAX = 250
+_EXACT_WAITS_MAX = 256
 """Between two writes, the waits of so many runs of a task are all measured. Of the others, a sample is."""
-_WAIT_SAMPLE_RUNS = 16
+_WAIT_SAMPLE_RUNS = 64
 
 
 class _Runs(Struct):
