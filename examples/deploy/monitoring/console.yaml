@@ -39,3 +39,13 @@ spec:
   selector: {app: proj-metrics}
   ports:
     - {name: metrics, port: 5555, targetPort: metrics}
+---
+# Gives Prometheus the address of each worker.
+apiVersion: v1
+kind: Service
+metadata:
+  name: proj-workers
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector: {app: proj-worker}

@@ -12,9 +12,5 @@ scrape_configs:
       - targets: ["proj-metrics:5555"]
 
   - job_name: celeriac-workers
-    kubernetes_sd_configs:
-      - role: pod
-    relabel_configs:
-      - source_labels: [__meta_kubernetes_pod_label_app, __meta_kubernetes_pod_container_port_name]
-        regex: proj-worker;probes
-        action: keep
+    dns_sd_configs:
+      - {names: [proj-workers.default.svc.cluster.local], type: A, port: 9100}

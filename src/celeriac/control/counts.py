@@ -29,6 +29,8 @@ from celeriac.model.ports.lanes import LaneCount
 LANES_MAX = 200
 """The number of lanes of a queue that are examined. The others are taken to be like the shortest of these."""
 _SHORTEST_LANES = 20
+_REUSE_S = 10.0
+"""How long the lanes of a queue are not read again while its `Depth` is an estimate, as for a long queue it is."""
 _RATE_AHEAD_S = 1.0
 """Under a cluster-wide rate that is not used up, the starts of this much time count as ready."""
 
@@ -111,6 +113,8 @@ class QueueCounter:
         self._policies = policies
         self._formats = formats
         self._clock = clock
+        self._splits: dict[str, tuple[float, _LaneSplit]] = {}
+        """By queue, the last examination of its lanes, and its monotonic time."""
         self._seen_at: dict[str, dict[str, float]] = {}
         """By queue and task id, when each first message that has no time was first seen."""
 
@@ -122,7 +126,10 @@ class QueueCounter:
         return [self._count(depth, workers) for depth in depths]
 
     def _count(self, depth: Depth, workers: Sequence[WorkerRecord]) -> QueueCounts:
-        split = _LaneSplit(depth.ready) if depth.paused or not depth.ready else self._split_lanes(depth.queue, workers)
+        if depth.paused or not depth.ready:
+            split = _LaneSplit(blocked=depth.ready)
+        else:
+            split = self._split_of(depth.queue, lambda: workers, may_reuse=depth.is_estimate)
         # The figures are from different moments, so none may take more than the broker has counted.
         blocked = min(split.blocked, depth.ready)
         holdings = [each.holdings[depth.queue] for each in workers if depth.queue in each.holdings]
@@ -155,7 +162,7 @@ class QueueCounter:
         fronts = fronts_of(self._broker(), queue)
         if fronts is None:
             return None
-        split = self._split_lanes(queue, self._live_workers())
+        split = self._split_of(queue, self._live_workers, may_reuse=True)  # that of `counts`
         firsts = [*split.open_lanes, *(_OpenLane(1, view) for view in fronts if _is_open(view.message.lane, split))]
         now = time.time()
         seen_before = self._seen_at.get(queue, {})
@@ -174,6 +181,13 @@ class QueueCounter:
             since_at = time.time() - LOST_S
             return [each for each in WorkerRegistry(self._store()).read() if each.is_alive(since_at)]
         return ()
+
+    def _split_of(self, queue: str, workers: Callable[[], Iterable[WorkerRecord]], *, may_reuse: bool) -> _LaneSplit:
+        read_at, split = self._splits.get(queue, (-inf, _LaneSplit()))
+        if not may_reuse or time.monotonic() > read_at + _REUSE_S:
+            split = self._split_lanes(queue, workers())
+            self._splits[queue] = (time.monotonic(), split)
+        return split
 
     def _split_lanes(self, queue: str, workers: Iterable[WorkerRecord]) -> _LaneSplit:
         part = self._broker().lanes

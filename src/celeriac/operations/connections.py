@@ -53,7 +53,7 @@ class Connections:
         self._results_without_pickle = ResultConsumer(self._make_backend_without_pickle)
         self.depths = DepthCache(self.admin)
         """The counts of queues, for everything that a page or a listing repeats."""
-        self.counter = make_counter(app, self.broker, data_formats)
+        self.counter = make_counter(app, self.broker, data_formats, imports_tasks=True)
 
     def counts(self, depths: Sequence[Depth]) -> Sequence[QueueCounts]:
         """Return the counts of queues, given those of the broker."""

@@ -514,6 +514,7 @@ class QueueOperations:
         selection = select_lanes(self._connections, lane)
         lanes = self._lanes("paused")
         lanes.pause_lanes(queue, selection.names_in(lanes, queue), selection.label)
+        self._connections.depths.forget()
         return selection.uncovered
 
     def resume(self, queue: str, *, lane: str | None = None) -> None:
@@ -526,6 +527,7 @@ class QueueOperations:
         lanes = self._lanes("resumed")
         paused = lanes.paused_lanes(queue)
         lanes.resume_lanes(queue, [name for name in paused if selection.has(name) or paused[name] == selection.label])
+        self._connections.depths.forget()
 
     def purge(self, queue: str) -> int:
         """Delete the ready and delayed tasks of a queue, and return their number. Dead letters and claimed tasks stay.

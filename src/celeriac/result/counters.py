@@ -12,13 +12,21 @@ from celeriac.model.ports import Broker
 
 
 def make_counter(
-    app: AppLike, broker: Callable[[], Broker], formats: Callable[[AppLike], Collection[str]]
+    app: AppLike, broker: Callable[[], Broker], formats: Callable[[AppLike], Collection[str]], *, imports_tasks: bool
 ) -> QueueCounter:
-    """Return a counter that knows the app's limits. `formats` returns those in which arguments may be decoded."""
+    """Return a counter that knows the limits of the app's tasks.
+
+    Args:
+        app: The app whose state store is read.
+        broker: Returns the open broker.
+        formats: Returns the formats in which the app may decode arguments.
+        imports_tasks: Whether to import the app's task modules when a lane may be under a limit.
+    """
 
     def policies() -> Mapping[str, TaskPolicy]:
         with suppress(Exception):  # queues can be counted although a task module cannot be imported
-            app.load_tasks()
+            if imports_tasks:
+                app.load_tasks()
         return {name: task.policy for name, task in list(app.tasks.items())}
 
     return QueueCounter(

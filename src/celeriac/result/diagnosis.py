@@ -452,7 +452,9 @@ class Explainer:
     def _counted(self, depth: Depth) -> QueueCounts:
         from celeriac.result.counters import make_counter  # few programs need it
 
-        return make_counter(self._app, lambda: self._broker, data_formats).count([depth])[0]
+        return make_counter(self._app, lambda: self._broker, data_formats, imports_tasks=self._is_thorough).count(
+            [depth]
+        )[0]
 
     def _describe_behind(self, depth: Depth, first: PeekedMessage, is_parked: bool) -> Reason:
         """Describe a message of an ordered lane by the message that holds up the lane."""

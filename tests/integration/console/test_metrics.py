@@ -81,7 +81,7 @@ def test_busy_slots_are_given_for_each_pool_and_a_workers_counters_start_at_0(tm
 
 
 def test_the_examples_console_serves_only_metrics_and_its_probe(tmp_path):
-    deployment, _ = yaml.safe_load_all((ROOT / "examples/deploy/monitoring/console.yaml").read_text())
+    deployment, *_ = yaml.safe_load_all((ROOT / "examples/deploy/monitoring/console.yaml").read_text())
     (container,) = deployment["spec"]["template"]["spec"]["containers"]
     # This name is no loopback address to the command, and yet reaches only this machine.
     changes = {"proj": "counted_jobs", "--host=0.0.0.0": "--host=127.1", "--port=5555": "--port=0"}

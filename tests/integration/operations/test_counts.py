@@ -7,6 +7,7 @@ import time
 from collections.abc import Iterator
 
 import pytest
+import redis
 
 from celeriac import Celeriac, chain
 from celeriac.console import console_app
@@ -134,3 +135,13 @@ def test_autoscale_grows_for_ready_tasks_only(app, url, tmp_path):
         assert scaler()["current"] <= 2
         send(app, "plain", 3, None, gate)
         eventually(lambda: counts_of(app) == {"blocked": 29, "running": 4}, WAIT_S)
+
+
+@pytest.mark.parametrize("url", ["redis"], indirect=True)
+def test_the_redis_list_is_not_empty_while_a_plain_rate_limit_holds_tasks_back(app, url, tmp_path):
+    send(app, "paced", 20)
+    with redis.Redis.from_url(url) as outside, working(tmp_path, url, "-c", "1") as worker:
+        eventually(lambda: counts_of(app) == {"blocked": 19}, WAIT_S)
+        eventually(lambda: outside.llen("celery") == 1, WAIT_S)
+        assert worker.stop() == 0
+        assert (outside.llen("celery"), counts_of(app)) == (19, {"ready": 19})

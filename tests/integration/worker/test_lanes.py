@@ -130,7 +130,7 @@ def test_a_backlog_delays_no_other_tenant_and_a_deleted_one_leaves_no_delay(clus
     jobs.plain.delay().get(WAIT_S)  # by now the flood is in its lane
     (stats,) = jobs.app.operations.queues.stats("celery", interval_s=0)
     assert stats.depth.delayed == 0
-    assert stats.oldest_age_s > 0
+    eventually(lambda: jobs.app.operations.queues.get("celery").blocked > 0, WAIT_S)
     jobs.app.control.purge()
     for result in [jobs.mail.delay("next") for _ in range(10)]:
         result.get(WAIT_S)

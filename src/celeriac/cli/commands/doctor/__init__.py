@@ -117,7 +117,7 @@ def _check(invocation: Invocation, source: Source, no_servers: bool, timeout_s: 
     found = [*source.findings, *_check_names(source, loaded), *check_settings(loaded, source)]
     if loaded.app is not None:
         found += check_topology(loaded.app, source)
-        found += check_outside_counts(loaded.app, loaded.tasks)
+        found += check_outside_counts(loaded.app, {} if loaded.is_celery else loaded.tasks)
         found += check_options(loaded.app, loaded.tasks, source)
     yield from found
     yield from examined

@@ -67,7 +67,7 @@ def check_outside_counts(app: Celeriac, tasks: Mapping[str, Any]) -> Iterator[Fi
     try:
         scheme = broker_url(app.conf).partition("://")[0]
         in_lanes = sorted(name for name, task in tasks.items() if _is_sent_to_lane(task.policy))
-    except (CeleriacError, TypeError, ValueError):  # the checks of the settings and the tasks report it
+    except (CeleriacError, AttributeError, TypeError, ValueError):  # the checks of the settings and the tasks report it
         return
     if scheme in _RABBITMQ_SCHEMES:
         text = "RabbitMQ's message counts leave out delayed tasks, the backlog of a limit, and tasks that run for long"
