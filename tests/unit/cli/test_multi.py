@@ -67,7 +67,7 @@ def test_a_mistake_is_named(line: str, said: str, capsys: pytest.CaptureFixture[
 
 
 def example_commands() -> list[list[str]]:
-    text = "".join(path.read_text() for path in sorted(EXAMPLES.iterdir())).replace("%%", "%")
+    text = "".join(path.read_text() for path in sorted(EXAMPLES.rglob("*")) if path.is_file()).replace("%%", "%")
     commands = [shlex.split(line) for line in re.findall(r"bin/celeriac (.*)", text)]
     commands += [yaml.safe_load(words)[1:] for words in re.findall(r'\["celeriac".*\]', text)]
     (container,) = yaml.safe_load((EXAMPLES / "kubernetes.yaml").read_text())["spec"]["template"]["spec"]["containers"]
