@@ -15,7 +15,7 @@ import sys
 import time
 import uuid
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal
@@ -67,6 +67,8 @@ class System:
     """Creates what the adapter, or Celery, expects to exist, such as a bucket."""
     no_celery: str = ""
     """Why real Celery cannot be tested on this system; empty if it can."""
+    celery_environment: Callable[[dict[str, Any]], dict[str, str]] = lambda settings: {}
+    """Returns further environment variables for the processes of real Celery, given the settings."""
     skips: Mapping[str, str] = field(default_factory=dict)
     """By part of a test's name, why it cannot pass on this server."""
     tested_on: str = ""
@@ -176,7 +178,8 @@ class Stage:
     """A folder with the app of `jobs`, a client, and workers of both libraries."""
 
     def __init__(self, folder: Path, settings: dict[str, Any], stack: ExitStack) -> None:
-        self.folder, self.stack = folder, stack
+        self.folder, self.stack, self.settings = folder, stack, settings
+        self.celery_environment: dict[str, str] = {}
         shutil.copy(HERE / "jobs.py", folder)
         (folder / "settings.json").write_text(json.dumps(settings))
         self.app = Celeriac("client", set_as_current=False)
@@ -191,6 +194,9 @@ class Stage:
         path = self.folder / "steps"
         return path.read_text().split() if path.exists() else []
 
+    def _environment(self, library: str) -> dict[str, str]:
+        return {**os.environ, "LIBRARY": library, **(self.celery_environment if library == "celery" else {})}
+
     def worker(self, library: str = "celeriac") -> subprocess.Popen[bytes]:
         """Start a worker without waiting for it. Its log is shown if the test fails."""
         python, options = sys.executable, ["-c", "2", "-n", f"w{time.monotonic_ns()}"]
@@ -201,7 +207,7 @@ class Stage:
             process = subprocess.Popen(
                 [python, "-m", library, "-A", "jobs", "worker", "-l", "info", *options],
                 cwd=self.folder,
-                env={**os.environ, "LIBRARY": library},
+                env=self._environment(library),
                 stdout=output,
                 stderr=output,
                 start_new_session=True,
@@ -216,7 +222,7 @@ class Stage:
         done = subprocess.run(
             [celery_python(), "-c", program],
             cwd=self.folder,
-            env={**os.environ, "LIBRARY": "celery"},
+            env=self._environment("celery"),
             capture_output=True,
             text=True,
             timeout=2 * WAIT_S,
@@ -270,6 +276,7 @@ class EndToEnd(SystemTests):
         if self.system.no_celery:
             pytest.skip(f"{self.system.title}: {self.system.no_celery}")
         with self.stage(tmp_path, worker_enable_remote_control=False) as stage:
+            stage.celery_environment = self.system.celery_environment(stage.settings)
             yield stage
 
     def kill_during_a_chord(self, stage: Stage) -> None:
@@ -334,6 +341,41 @@ class StoreEndToEnd(EndToEnd):
         if limit is not None and limit < 1 << 25:
             with pytest.raises(OperationalError, match="bytes"):
                 running.task("sized", limit).delay().get(WAIT_S)
+
+    def test_chords_complete_whose_results_come_before_their_size_and_never_expire(self, tmp_path):
+        with self.stage(tmp_path, result_expires=None) as stage:
+            stage.worker()
+            self.generate_a_header(stage)
+            self.repeat_a_task_after_a_late_size(stage)
+
+    def generate_a_header(self, stage: Stage) -> None:
+        """The header turns out to be nested only after its first task has been counted."""
+        app = stage.app
+
+        def header() -> Iterator[Any]:
+            yield stage.task("add", 1, 1).set(task_id="first")
+            yield stage.task("add", 2, 2) | group([stage.task("add", 1), stage.task("add", 2)], app=app)
+            app.AsyncResult("first").get(WAIT_S)
+            yield stage.task("add", 3, 3)
+
+        assert chord(header(), stage.task("add", []), app=app).delay().get(WAIT_S) == [2, [5, 6], 6]
+
+    def repeat_a_task_after_a_late_size(self, stage: Stage) -> None:
+        """The whole header runs before the store has the size. Only the task that ended first then runs again."""
+        app, gate = stage.app, stage.folder / "door"
+        header = [stage.task("add", 1, 2).set(task_id="early"), stage.task("wait_for", "door").set(task_id="late")]
+        workflow = chord(header, stage.task("add", []), app=app)
+        result = workflow.freeze()
+        with closing(Celeriac("elsewhere", set_as_current=False)) as elsewhere:
+            broker = {name: stage.settings[name] for name in ("broker_url", "broker_transport_options")}
+            elsewhere.conf.update(broker, result_backend=(stage.folder / "results").as_uri())
+            elsewhere.signature(dict(workflow)).delay()
+        app.AsyncResult("early").get(WAIT_S)
+        gate.touch()
+        app.AsyncResult("late").get(WAIT_S)
+        gate.unlink()
+        assert not result.ready()
+        assert workflow.delay().get(WAIT_S) == [3, "door"]
 
     def test_a_celery_client_reads_our_results_and_we_run_its_chord(self, mixed):
         assert mixed.app.AsyncResult("none").state == "PENDING"  # creates tables, which a Celery client may expect

@@ -7,12 +7,13 @@ from urllib.request import ProxyHandler, build_opener
 import pytest
 
 from adapters import harness
+from celeriac.adapters.base.key_value import ExpiringKvStore
 from celeriac.adapters.base.kv_chords import PolledChords
 from celeriac.adapters.base.queues import Traits
 from celeriac.adapters.base.simple_broker import SimpleBroker
 from celeriac.adapters.filesystem.backend import FileBackend
 from celeriac.adapters.filesystem.broker import FileBroker
-from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
+from celeriac.model.chords import SIZE_UNKNOWN, ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.message import Message, Record
 from celeriac.testing.proxy import FaultyProxy
@@ -67,6 +68,24 @@ def test_a_polled_chord_is_completed_by_one_task_which_gets_the_results_again(tm
         assert chords.add_result(parts[1]) is None
 
 
+def test_a_polled_result_sees_a_size_that_arrives_while_it_is_stored(tmp_path):
+    class Overtaken(ExpiringKvStore):
+        is_first = True
+
+        def set(self, key, value, ttl_s):
+            if self.is_first:
+                self.is_first = False
+                other.register_chords([ChordHeader("g", 2)])
+                assert other.add_result(HeaderResult("g", "b", 1, b"b")) is None
+            super().set(key, value, ttl_s)
+
+    with opened(FileBackend(tmp_path.as_uri(), {})) as store:
+        other = PolledChords(store.kv, store.formats)
+        other.register_chords([ChordHeader("g", SIZE_UNKNOWN)])
+        chords = PolledChords(Overtaken(store), store.formats)
+        assert chords.add_result(HeaderResult("g", "a", 0, b"a")) == CompletedHeader((b"a", b"b"))
+
+
 def test_workflows_run_on_a_store_without_atomic_operations(tmp_path, monkeypatch):
     (tmp_path / "plain_store.py").write_text(PLAIN_STORE)
     monkeypatch.syspath_prepend(tmp_path)
@@ -74,6 +93,8 @@ def test_workflows_run_on_a_store_without_atomic_operations(tmp_path, monkeypatc
     tests.system = harness.System("plain", "store", lambda place: {"result_backend": place.folder.as_uri()})
     with tests.stage(tmp_path, override_backends={"file": "plain_store:Plain"}) as stage:
         tests.test_a_killed_worker_loses_nothing_and_its_successor_stores_failures_groups_and_chords(stage)
+        tests.generate_a_header(stage)
+        tests.repeat_a_task_after_a_late_size(stage)
 
 
 def test_cleanup_deletes_expired_results_and_keys_and_nothing_else(tmp_path):

@@ -85,11 +85,13 @@ class ChordCountingTests(ChordTestBase):
         assert self.add_result("g", "c", 2) == CompletedHeader(entries_of("abc"))
 
     def test_a_repeated_result_completes_a_chord_whose_results_all_came_before_its_size(self) -> None:
-        for index, task_id in enumerate("abc"):
-            assert self.add_result("g", task_id, index) is None
-        self.register_chords("g", 3)
-        assert self.add_result("g", "a", 0) == CompletedHeader(entries_of("abc"))
-        assert self.add_result("g", "c", 2) is None
+        for group, expires_s in (("expiring", HOUR_S), ("lasting", None)):
+            for index, task_id in enumerate("abc"):
+                assert self.add_result(group, task_id, index, expires_s) is None
+            sleep_for(0.01)
+            self.register_chords(group, 3, expires_s=expires_s)
+            assert self.add_result(group, "a", 0, expires_s) == CompletedHeader(entries_of("abc"))
+            assert self.add_result(group, "c", 2, expires_s) is None
 
     def test_a_chord_waits_for_each_added_task_once(self) -> None:
         self.register_chords("g", 2)

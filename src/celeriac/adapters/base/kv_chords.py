@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import math
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import islice
@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from celeriac.adapters.base.chords import header_sort_key, results_ttl_s
 from celeriac.adapters.base.errors import StoreRejected, StoreUnavailable
-from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
+from celeriac.model.chords import SIZE_UNKNOWN, ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.ports import AtomicKvStore, ChordStore, KvStore
 from celeriac.model.states import FAILURE
 from celeriac.wire.chords import decode_saved_group
@@ -37,7 +37,7 @@ class _Chord(msgspec.Struct, frozen=True, array_like=True):
     size: int | None = None
     saved: bytes = b""
     until: float = 0.0
-    """The expiry in POSIX seconds, which may be infinite."""
+    """The expiry in POSIX seconds, which may be infinite. 0 for a chord that is not stored."""
     added: tuple[str, ...] = ()
     completed_by: str = ""
     has_early_results: bool = False
@@ -147,15 +147,18 @@ class CountedChords(ChordStore):
         """Count a header result. Return all header results if this task completed the chord, else None."""
         group_id = part.group_id
         until = _until(part.expires_s)
-        chord = self._change(
-            group_id, lambda old: replace(old, until=until) if part.expires_s and until > old.until else old
-        )
+
+        def extend(old: _Chord) -> _Chord:
+            # A result that never expires leaves the lifetime of a chord as it is, unless it has none yet.
+            return replace(old, until=max(old.until, until)) if part.expires_s or not old.until else old
+
+        chord = self._change(group_id, extend)
         if chord.size is None:
             chord = self._adopt(group_id) or self._change(group_id, partial(replace, has_early_results=True))
         if not chord.completed_by:
-            taken = self._take_slot(part, _ttl_s(chord.until or until)) + 1
+            taken = self._take_slot(part, _ttl_s(chord.until)) + 1
             if chord.has_early_results:
-                taken = max(taken, int(self._kv.get_many([_key(group_id, "next")])[0] or 0))
+                taken = self._count_slots(group_id, taken)
 
             def complete(old: _Chord) -> _Chord:
                 size = taken - len(old.added)
@@ -177,6 +180,13 @@ class CountedChords(ChordStore):
             self._register(ChordHeader(group_id, len(_leaves(json.loads(saved)["result"])), saved, _EARLY_PART_S))
             return self._change(group_id, lambda old: old)
         return None
+
+    def _count_slots(self, group_id: str, at_least: int) -> int:
+        """Return the number of taken slots. The key "next" is only a lower bound, because racing tasks overwrite it."""
+        taken = max(at_least, int(self._kv.get_many([_key(group_id, "next")])[0] or 0))
+        while self._kv.get_many([_key(group_id, "slot", taken)])[0] is not None:
+            taken += 1
+        return taken
 
     def _take_slot(self, part: HeaderResult, ttl_s: float | None) -> int:
         kv = self._kv
@@ -239,28 +249,60 @@ class PolledChords(ChordStore):
         group_id = part.group_id
         elected = _key(group_id, "completed_by")
         me = part.task_id.encode()
-        stored, completed_by = kv.get_many([_key(group_id, "chord"), elected])
-        if stored is None:
-            return None  # a Celery client began the chord, and has sent celery.chord_unlock
+        chord, completed_by = self._read(part)
         if completed_by not in {None, me}:
             return None
-        chord = _decode_chord(stored)
-        ttl_s = _ttl_s(chord.until)
-        # A flat header is known only by its size. In a nested one, positions repeat, but the ids are saved.
-        kind = "result" if chord.saved else "position"
-        key = _key(group_id, kind, part.task_id if chord.saved else part.index)
-        if completed_by is None and kv.get_many([key])[0] is None:
-            _store_result(partial(kv.set, key, ttl_s=ttl_s), _Result(part.task_id, part.index, part.entry))
-        names = _leaves(decode_saved_group(chord.saved, self._formats)) if chord.saved else range(chord.size or 0)
-        # The last tasks usually finish last, so most polls end after the first batch.
-        keys = (_key(group_id, kind, name) for name in reversed(names))
-        values: dict[str, bytes | None] = {}
-        while batch := list(islice(keys, _POLL_KEYS)):
-            found = kv.get_many(batch)
-            if None in found and completed_by is None:
+        if completed_by is None:
+            self._store(part, chord)
+        if chord.size == SIZE_UNKNOWN:  # the last task may have polled in the meantime, and missed this result
+            chord, completed_by = self._read(part)
+        if chord.size == SIZE_UNKNOWN:
+            return None
+        if completed_by is None:
+            if not self._has_all_results(group_id, chord):
                 return None
-            values.update(zip(batch, found, strict=True))
-        if kv.get_many([elected])[0] is None:
-            kv.set(elected, me, ttl_s)
-            time.sleep(_ELECTION_S)
-        return _take_results(kv, values, chord.saved, part.expires_s) if kv.get_many([elected])[0] == me else None
+            if kv.get_many([elected])[0] is None:
+                kv.set(elected, me, _ttl_s(chord.until))
+                time.sleep(_ELECTION_S)
+        if kv.get_many([elected])[0] != me:
+            return None
+        keys = list(self._keys_to_poll(group_id, chord))
+        if not chord.saved:
+            keys = [_key(group_id, "result", (task_id or b"").decode()) for task_id in kv.get_many(keys)]
+        return _take_results(kv, dict(zip(keys, kv.get_many(keys), strict=True)), chord.saved, part.expires_s)
+
+    def _read(self, part: HeaderResult) -> tuple[_Chord, bytes | None]:
+        """Return the chord and the id of the task that has completed it.
+
+        A chord that a Celery client began never gets a size; ``celery.chord_unlock`` completes it.
+        """
+        stored, completed_by = self._kv.get_many([_key(part.group_id, "chord"), _key(part.group_id, "completed_by")])
+        chord = _Chord(SIZE_UNKNOWN, until=_until(part.expires_s)) if stored is None else _decode_chord(stored)
+        return chord, completed_by
+
+    def _store(self, part: HeaderResult, chord: _Chord) -> None:
+        """Store a task's first result and then, unless the header is known to be nested, its id at its position."""
+        ttl_s = _ttl_s(chord.until)
+        key = _key(part.group_id, "result", part.task_id)
+        if self._kv.get_many([key])[0] is None:
+            _store_result(partial(self._kv.set, key, ttl_s=ttl_s), _Result(part.task_id, part.index, part.entry))
+        if not chord.saved:
+            self._kv.set(_key(part.group_id, "position", part.index), part.task_id.encode(), ttl_s)
+
+    def _keys_to_poll(self, group_id: str, chord: _Chord) -> Iterator[str]:
+        """Yield a key for each header task, from the last to the first.
+
+        A flat header is known only by its size. In a nested one, positions repeat, but the ids are saved.
+        """
+        if chord.saved:
+            ids = _leaves(decode_saved_group(chord.saved, self._formats))
+            return (_key(group_id, "result", task_id) for task_id in reversed(ids))
+        return (_key(group_id, "position", index) for index in reversed(range(chord.size or 0)))
+
+    def _has_all_results(self, group_id: str, chord: _Chord) -> bool:
+        # The last tasks usually finish last, so most polls end after the first batch.
+        keys = self._keys_to_poll(group_id, chord)
+        while batch := list(islice(keys, _POLL_KEYS)):
+            if None in self._kv.get_many(batch):
+                return False
+        return True

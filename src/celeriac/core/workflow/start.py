@@ -11,12 +11,10 @@ from msgspec.structs import replace
 
 from celeriac.core.workflow.build import chain_of, flat_members, flatten, split_chord, strip_empty_group
 from celeriac.model.canvas import Chain, Chord, Group, Leaf, Node, apply_partial, is_empty
+from celeriac.model.chords import SIZE_UNKNOWN
 from celeriac.model.plans import FollowingSteps, PlanBuilder
 
 NewId = Callable[[], str]
-
-_SIZE_UNKNOWN = 2**31 - 1
-"""The size of a chord whose header is still being sent."""
 
 
 class SendCall(Struct, frozen=True):
@@ -234,7 +232,7 @@ def streamed_starts(
     if not seen:
         yield tuple(starts(body, ([],), plan_builder=plan_builder))
         return
-    unfinished = BeginChord(group_id, _SIZE_UNKNOWN)
+    unfinished = BeginChord(group_id, SIZE_UNKNOWN)
     place = _header_place(unfinished, body, rest=None, first=seen[0], plan_builder=plan_builder)
     yield (unfinished,)
     for member in flat:
