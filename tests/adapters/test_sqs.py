@@ -1,6 +1,7 @@
 import json
 import time
 from contextlib import closing
+from dataclasses import replace
 
 import pytest
 
@@ -25,12 +26,19 @@ SYSTEM = harness.System(
     settings,
     server="moto",
     driver="boto3",
+    tested_on="emulators (moto, ElasticMQ 1.7)",
     skips={
         "TestBus": "the bus is in the state store, and is tested with the file system broker",
         "many_delayed_messages": "moto needs more than a second per request on a queue of this length",
     },
 )
 globals().update(harness.tests_of(SYSTEM))
+ON_ELASTICMQ = replace(SYSTEM, server="elasticmq", skips={"TestBus": SYSTEM.skips["TestBus"]})
+
+
+@pytest.fixture(params=[SYSTEM, ON_ELASTICMQ], ids=lambda system: system.server)
+def system(request):
+    return request.param
 
 
 def opened(given, **options):
@@ -52,8 +60,8 @@ def test_the_default_lease_is_longer_than_on_other_brokers(url, given, lease_s):
     ("queue", "properties", "group"),
     [("q", b"", "fair:a"), ("q", b'{"MessageGroupId": "own"}', "own"), ("q.fifo", b"", "default")],
 )
-def test_the_lane_is_the_group_on_a_standard_queue_also_after_a_release(tmp_path, queue, properties, group):
-    with opened(SYSTEM.fresh(tmp_path)) as broker:
+def test_the_lane_is_the_group_on_a_standard_queue_also_after_a_release(system, tmp_path, queue, properties, group):
+    with opened(system.fresh(tmp_path)) as broker:
         assert broker.facts.lanes == "fair"
         broker.publish([message("a", queue, lane="fair:a", properties=properties)])
         for verdict in (Release(), Ack()):
@@ -71,8 +79,8 @@ def test_arguments_beyond_the_size_limit_travel_through_s3(tmp_path):
         assert result.get(harness.WAIT_S) == "x" * 2_000_000 + "y"
 
 
-def test_a_fifo_queue_keeps_its_order_and_a_delayed_message_does_not_block_it(tmp_path):
-    with opened(SYSTEM.fresh(tmp_path)) as broker:
+def test_a_fifo_queue_keeps_its_order_and_a_delayed_message_does_not_block_it(system, tmp_path):
+    with opened(system.fresh(tmp_path)) as broker:
         due_at = time.time() + 2
         broker.publish([message("late", "q.fifo", eta_at=due_at), *(message(name, "q.fifo") for name in "abc")])
         seen = []
@@ -107,8 +115,8 @@ def with_redrive(broker, queue, receives=2):
     return lambda: broker._count(failed).ready
 
 
-def staged(tmp_path, **more):
-    return harness.staged(tmp_path, **SYSTEM.fresh(tmp_path), **more)
+def staged(system, tmp_path, **more):
+    return harness.staged(tmp_path, **system.fresh(tmp_path), **more)
 
 
 def broker_of(stage):
@@ -119,9 +127,11 @@ def broker_of(stage):
     ("library", "queue", "then"),
     [("celery", "q", "fail"), ("celeriac", "q", "fail"), ("celeriac", "q", "requeue"), ("celeriac", "q.fifo", "fail")],
 )
-def test_a_failing_task_runs_as_often_as_the_redrive_policy_says_as_with_celery_5_7(tmp_path, library, queue, then):
+def test_a_failing_task_runs_as_often_as_the_redrive_policy_says_as_with_celery_5_7(
+    system, tmp_path, library, queue, then
+):
     late = {"task_acks_late": True, "task_acks_on_failure_or_timeout": False, "worker_enable_remote_control": False}
-    with staged(tmp_path, task_default_queue=queue, **late) as stage, broker_of(stage) as broker:
+    with staged(system, tmp_path, task_default_queue=queue, **late) as stage, broker_of(stage) as broker:
         moved = with_redrive(broker, queue, receives=4)
         stage.task("step", "a", 0.6, then).delay()  # long enough to be noted as running, which must count no crash
         after = stage.task("add", 1, 2).delay() if queue.endswith(".fifo") else None
@@ -134,8 +144,8 @@ def test_a_failing_task_runs_as_often_as_the_redrive_policy_says_as_with_celery_
 
 
 @pytest.mark.parametrize("queue", ["q", "q.fifo"])
-def test_hand_backs_do_not_count_towards_the_redrive_policy(tmp_path, queue):
-    with opened(SYSTEM.fresh(tmp_path)) as broker:
+def test_hand_backs_do_not_count_towards_the_redrive_policy(system, tmp_path, queue):
+    with opened(system.fresh(tmp_path)) as broker:
         moved = with_redrive(broker, queue, receives=1)
         broker.publish([message("a", queue)])
         for verdict in (Release(), Release(0.1), Release(crashed=True), Release(), Bury("crashed too often")):
@@ -145,8 +155,8 @@ def test_hand_backs_do_not_count_towards_the_redrive_policy(tmp_path, queue):
         assert not moved()
 
 
-def test_without_a_state_store_failures_under_a_redrive_policy_count_no_crash(tmp_path):
-    with opened(SYSTEM.fresh(tmp_path)) as broker:
+def test_without_a_state_store_failures_under_a_redrive_policy_count_no_crash(system, tmp_path):
+    with opened(system.fresh(tmp_path)) as broker:
         with_redrive(broker, "q", receives=10)
         broker.publish([message("a", "q")])
         for _ in range(8):
@@ -155,8 +165,8 @@ def test_without_a_state_store_failures_under_a_redrive_policy_count_no_crash(tm
             broker.settle([Settlement(got.receipt, Release(cause=Cause.REQUEUED))])
 
 
-def test_listing_dead_letters_does_not_redrive_them(tmp_path):
-    given = SYSTEM.fresh(tmp_path)
+def test_listing_dead_letters_does_not_redrive_them(system, tmp_path):
+    given = system.fresh(tmp_path)
     with opened(given) as owner:
         with_redrive(owner, "q", receives=1)
         attributes = {"RedrivePolicy": owner._attributes("q", ["All"])["RedrivePolicy"]}
@@ -168,8 +178,8 @@ def test_listing_dead_letters_does_not_redrive_them(tmp_path):
 
 
 @pytest.mark.parametrize("verdict", [Bury("unreadable"), Bury("unknown", parked=True)])
-def test_without_a_predefined_queue_for_it_a_dead_letter_is_left_to_the_redrive_policy(tmp_path, verdict):
-    given = SYSTEM.fresh(tmp_path)
+def test_without_a_predefined_queue_for_it_a_dead_letter_is_left_to_the_redrive_policy(system, tmp_path, verdict):
+    given = system.fresh(tmp_path)
     with opened(given) as owner, opened(given, predefined_queues={"q": {"url": owner._url("q")}}) as broker:
         moved = with_redrive(owner, "q", receives=1)
         broker.publish([message("a", "q")])
@@ -178,9 +188,9 @@ def test_without_a_predefined_queue_for_it_a_dead_letter_is_left_to_the_redrive_
         eventually(lambda: not broker.take(["q"], 1, 0.1) and moved())
 
 
-def test_a_fifo_group_runs_in_order_across_a_crash_and_a_rate_limit_while_others_run_beside_it(tmp_path):
+def test_a_fifo_group_runs_in_order_across_a_crash_and_a_rate_limit_while_others_run_beside_it(system, tmp_path):
     limited = {"jobs.step": {"rate_limit": "2/s"}}
-    with staged(tmp_path, task_default_queue="q.fifo", task_annotations=limited) as stage:
+    with staged(system, tmp_path, task_default_queue="q.fifo", task_annotations=limited) as stage:
         for number in range(20):  # short tasks, which raise the prefetch limit
             stage.task("add", 1, 2).apply_async(MessageGroupId=f"other-{number}")
         for name, seconds, then in (("a", 1, ""), ("b", 0, "crash"), ("c", 1, ""), ("d", 0, ""), ("e", 0, "")):
@@ -191,9 +201,9 @@ def test_a_fifo_group_runs_in_order_across_a_crash_and_a_rate_limit_while_others
         assert " ".join(stage.steps()) == "+a -a +b +b -b +c -c +d -d +e -e"
 
 
-def test_the_next_message_of_a_group_does_not_wait_for_a_long_poll_to_end(tmp_path):
+def test_the_next_message_of_a_group_does_not_wait_for_a_long_poll_to_end(system, tmp_path):
     """In moto 5.2, a long poll skips the groups that were in flight when it began."""
-    with opened(SYSTEM.fresh(tmp_path), wait_time_seconds=20) as broker:
+    with opened(system.fresh(tmp_path), wait_time_seconds=20) as broker:
         broker.publish([message(name, "q.fifo") for name in "ab"])
         (first,) = broker.take(["q.fifo"], 2, 5.0)
         assert not broker.take(["q.fifo"], 1, 1.0)
@@ -212,8 +222,8 @@ def count_requests(broker):
 
 
 @pytest.mark.parametrize(("wait_time_seconds", "requests_max"), [(20, 0), (0, 6)])
-def test_idle_queues_are_long_polled_or_else_polled_once_a_second(tmp_path, wait_time_seconds, requests_max):
-    given, queues = SYSTEM.fresh(tmp_path), ["a", "b", "c"]
+def test_idle_queues_are_long_polled_or_else_polled_once_a_second(system, tmp_path, wait_time_seconds, requests_max):
+    given, queues = system.fresh(tmp_path), ["a", "b", "c"]
     with opened(given, wait_time_seconds=wait_time_seconds) as broker, opened(given) as sender:
         requests = count_requests(broker)
         for _ in range(3):
@@ -226,8 +236,8 @@ def test_idle_queues_are_long_polled_or_else_polled_once_a_second(tmp_path, wait
         assert [each.message.id for each in broker.take(queues, 1, 10.0)] == ["late"]
 
 
-def test_a_message_that_a_long_poll_brings_to_a_busy_worker_goes_to_another(tmp_path):
-    given = SYSTEM.fresh(tmp_path)
+def test_a_message_that_a_long_poll_brings_to_a_busy_worker_goes_to_another(system, tmp_path):
+    given = system.fresh(tmp_path)
     with opened(given, wait_time_seconds=20, lease_s=600) as busy, opened(given) as other:
         moved = with_redrive(other, "q", receives=1)
         assert not busy.take(["q"], 1, 1.0)
@@ -243,8 +253,8 @@ def test_a_wait_time_that_sqs_does_not_allow_is_refused(tmp_path, value):
         opened(SYSTEM.fresh(tmp_path), wait_time_seconds=value)
 
 
-def test_a_send_whose_reply_is_lost_is_not_repeated_and_a_refused_connection_may_be(tmp_path):
-    given = SYSTEM.fresh(tmp_path)
+def test_a_send_whose_reply_is_lost_is_not_repeated_and_a_refused_connection_may_be(system, tmp_path):
+    given = system.fresh(tmp_path)
     port = int(given["broker_url"].rpartition(":")[2])
     with FaultyProxy(("127.0.0.1", port)) as proxy, opened(given) as direct:
         with opened({**given, "broker_url": f"sqs://key:secret@127.0.0.1:{proxy.port}"}) as broker:
@@ -255,3 +265,9 @@ def test_a_send_whose_reply_is_lost_is_not_repeated_and_a_refused_connection_may
                     broker.publish([message("second", "q")])
                 assert caught.value.maybe_sent is maybe_sent
         assert direct.admin.depth(["q"])[0].ready == 2
+
+
+def test_a_creation_attribute_that_the_service_refuses_is_a_configuration_error(tmp_path):
+    attributes = {"sqs-creation-attributes": {"RedrivePolicy": "{}"}}
+    with opened(ON_ELASTICMQ.fresh(tmp_path), **attributes) as broker, pytest.raises(BrokerMisconfigured):
+        broker.publish([message("a", "q")])

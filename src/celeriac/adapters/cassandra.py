@@ -18,8 +18,8 @@ from datetime import datetime, timedelta, timezone
 from typing import Any
 
 import cassandra  # pyright: ignore[reportMissingImports]
-from cassandra import auth  # pyright: ignore[reportMissingImports]
-from cassandra.cluster import Cluster  # pyright: ignore[reportMissingImports]
+from cassandra import auth, policies  # pyright: ignore[reportMissingImports]
+from cassandra.cluster import EXEC_PROFILE_DEFAULT, Cluster, ExecutionProfile  # pyright: ignore[reportMissingImports]
 from cassandra.query import SimpleStatement  # pyright: ignore[reportMissingImports]
 
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
@@ -37,6 +37,10 @@ _TTL_S_MAX = 10 * 365 * 86400
 """Before version 5, Cassandra refuses an expiry after January 2038. A longer lifetime is stored as unlimited."""
 _VALUE_BYTES_MAX = 7 * 1024 * 1024
 """A request has at most 16 MiB by default, and values are sent in hexadecimal."""
+_RECONNECT_S = 1.0
+"""The driver's own pause between attempts doubles up to ten minutes, during which every request fails."""
+_ROUTING_OPTIONS = frozenset({"execution_profiles", "load_balancing_policy", "default_retry_policy"})
+"""The options that the driver refuses beside our execution profile."""
 _EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
 _BLOBS = ("result", "traceback", "children")
 _TABLES = (
@@ -100,10 +104,15 @@ class CassandraBackend(AtomicKeyValueBackend):
 
     def _connect(self) -> None:
         given = {"connect_timeout": self.timeout_s, "schema_metadata_enabled": False, **self._where}
+        given["reconnection_policy"] = policies.ConstantReconnectionPolicy(_RECONNECT_S, max_attempts=None)
+        own = self.options.get("cassandra_options", {})
+        if _ROUTING_OPTIONS.isdisjoint(own):  # this is the driver's default, but it warns unless that is named
+            routing = policies.TokenAwarePolicy(policies.DCAwareRoundRobinPolicy())
+            given["execution_profiles"] = {EXEC_PROFILE_DEFAULT: ExecutionProfile(routing)}
         if self.options.get("cassandra_auth_provider"):
             provider = self._member(auth, "cassandra_auth_provider")
             given["auth_provider"] = provider(**self.options.get("cassandra_auth_kwargs", {}))
-        cluster = Cluster(**{**given, **self.options.get("cassandra_options", {})})
+        cluster = Cluster(**{**given, **own})
         try:
             self._session = cluster.connect()
             try:

@@ -198,7 +198,10 @@ class _Connection:
                 self._send(self._senders[queue], some)
 
     def _send(self, link: Any, messages: Sequence[QueueItem]) -> None:
-        sent = [proton.Message(each.data, durable=True, inferred=True).send(link) for each in messages]
+        # Broker-J passes `first_acquirer` on as it was sent. Without it, every delivery would look like a repeated one.
+        sent = [
+            proton.Message(each.data, durable=True, inferred=True, first_acquirer=True).send(link) for each in messages
+        ]
         self._wait(lambda: all(each.settled or each.remote_state for each in reversed(sent)), link)
         refused = [each.remote_state for each in sent if each.remote_state != proton.Delivery.ACCEPTED]
         for each in sent:

@@ -15,7 +15,7 @@ from celeriac.model.errors import CeleriacError
 
 _MISCONFIGURED = re.compile(
     r"AccessDenied|InvalidAccessKeyId|InvalidClientTokenId|InvalidSecurity|Signature|UnrecognizedClient"
-    r"|NoSuchBucket|NotImplemented"
+    r"|NoSuchBucket|NotImplemented|InvalidAttribute(Name|Value)"
 )
 _REJECTED = re.compile(
     r"ValidationException|EntityTooLarge|KeyTooLong"

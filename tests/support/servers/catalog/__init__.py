@@ -39,7 +39,9 @@ _POM = """\
   <dependencies>{}</dependencies>
 </project>
 """
-_DEPENDENCY = "<dependency><groupId>{}</groupId><artifactId>{}</artifactId><version>{}</version></dependency>"
+_NAME = "<groupId>{}</groupId><artifactId>{}</artifactId>"
+_DEPENDENCY = f"<dependency>{_NAME}<version>{{}}</version><exclusions>{{}}</exclusions></dependency>"
+_EXCLUSION = f"<exclusion>{_NAME}</exclusion>"
 _BUILD_CLASSPATH = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:build-classpath"
 
 
@@ -92,6 +94,8 @@ class Server:
     """Their commands go to ``node_modules/.bin`` below the prefix."""
     maven: Sequence[str] = ()
     """``group:artifact:version``. Set `program` to `CLASSPATH`, and start it with `Run.java`."""
+    maven_excluded: Sequence[str] = ()
+    """``group:artifact`` of dependencies to leave out."""
     go: Sequence[str] = ()
     """``package@version``. Their commands go to ``bin`` below the prefix."""
     go_module: Path | None = None
@@ -143,7 +147,8 @@ def _installation(wanted: Server, prefix: Path) -> Iterator[list[object]]:
     if wanted.maven:
         prefix.mkdir(exist_ok=True)
         pom = prefix / "pom.xml"
-        pom.write_text(_POM.format("".join(_DEPENDENCY.format(*each.split(":")) for each in wanted.maven)))
+        excluded = "".join(_EXCLUSION.format(*each.split(":")) for each in wanted.maven_excluded)
+        pom.write_text(_POM.format("".join(_DEPENDENCY.format(*each.split(":"), excluded) for each in wanted.maven)))
         yield ["mvn", "-q", "-B", "-f", pom, _BUILD_CLASSPATH, f"-Dmdep.outputFile={prefix / CLASSPATH}"]
     go = ["env", f"GOBIN={prefix / 'bin'}", "CGO_ENABLED=0", "go"]
     for package in wanted.go:
@@ -153,7 +158,12 @@ def _installation(wanted: Server, prefix: Path) -> Iterator[list[object]]:
 
 
 def _launch(name: str, *options: str) -> tuple[subprocess.Popen[bytes], Run]:
-    wanted, run = server(name), Run(HOME / name, Path(tempfile.mkdtemp(prefix=f"celeriac-{name}-")), free_port())
+    run = Run(HOME / name, Path(tempfile.mkdtemp(prefix=f"celeriac-{name}-")), free_port())
+    return _launch_in(run, name, *options), run
+
+
+def _launch_in(run: Run, name: str, *options: str) -> subprocess.Popen[bytes]:
+    wanted = server(name)
     command, log = [*map(str, wanted.command(run)), *options], run.folder / "server.log"
     with log.open("wb") as output:
         process = subprocess.Popen(
@@ -166,7 +176,7 @@ def _launch(name: str, *options: str) -> tuple[subprocess.Popen[bytes], Run]:
             _end(process.pid, run.folder)
             raise RuntimeError(f"{name} did not start:\n{text}")
         time.sleep(0.1)
-    return process, run
+    return process
 
 
 def _end(pid: int, folder: Path) -> None:
@@ -184,6 +194,26 @@ def private(name: str, *options: str) -> Iterator[tuple[subprocess.Popen[bytes],
     finally:
         _end(process.pid, run.folder)
         process.wait()
+
+
+class Restartable:
+    """A server for one test, which may kill it and start it again on the same data and port. Close it afterwards."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._process, self._run = _launch(name)
+        self.port = self._run.port
+
+    def kill(self) -> None:
+        os.killpg(self._process.pid, signal.SIGKILL)
+        self._process.wait()
+
+    def start(self) -> None:
+        self._process = _launch_in(self._run, self._name)
+
+    def close(self) -> None:
+        _end(self._process.pid, self._run.folder)
+        self._process.wait()
 
 
 def _running(name: str) -> tuple[int, Run] | None:

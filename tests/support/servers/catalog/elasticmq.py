@@ -14,5 +14,5 @@ def _command(run):
 
 
 SERVER = Server(
-    "ElasticMQ 1.6", "emulator", _command, program=CLASSPATH, maven=["org.elasticmq:elasticmq-server_2.13:1.6.14"]
+    "ElasticMQ 1.7", "emulator", _command, program=CLASSPATH, maven=["org.elasticmq:elasticmq-server_2.13:1.7.1"]
 )

@@ -1,8 +1,18 @@
-import sys
-from pathlib import Path
+from support.servers.catalog import Server, answers
 
-from support.servers.catalog import Server
+_PROGRAM = "bin/fake-gcs-server"
 
-_SCRIPT = Path(__file__).parents[1] / "stand_ins/http_stores.py"
 
-SERVER = Server("HTTP, in memory", "stand-in", lambda run: [sys.executable, _SCRIPT, "gcs", run.port])
+def _command(run):
+    address = ["-scheme", "http", "-host", "127.0.0.1", "-port", run.port, "-public-host", f"127.0.0.1:{run.port}"]
+    return [run.prefix / _PROGRAM, *address, "-backend", "memory", "-log-level", "error"]
+
+
+SERVER = Server(
+    "fake-gcs-server 1.56",
+    "emulator",
+    _command,
+    program=_PROGRAM,
+    go=["github.com/fsouza/fake-gcs-server@v1.56.1"],
+    is_ready=answers("/_internal/healthcheck"),
+)

@@ -1,4 +1,4 @@
-"""Stand-ins for the HTTP interfaces of four stores: ``python http_stores.py NAME PORT``.
+"""Stand-ins for the HTTP interfaces of three stores: ``python http_stores.py NAME PORT``.
 
 Each keeps its data in memory and answers only the requests that the adapter makes, as the maker documents them.
 """
@@ -86,32 +86,6 @@ def arangodb(method, path, query, headers, body):
     return 201, {name: items[key][name] for name in ("_id", "_key", "_rev")}
 
 
-def gcs(method, path, query, headers, body):
-    bucket, *rest = path[path.index("b") + 1 :]
-    items = STORES[bucket]
-    if not rest:
-        return 200, {"name": bucket}
-    if method == "POST":  # a multipart upload
-        boundary = b"--" + headers.get_param("boundary").encode()
-        first, second = (part.partition(b"\r\n\r\n")[2][:-2] for part in body.split(boundary)[1:3])
-        about = json.loads(first)
-        current = items[about["name"]][0]["generation"] if about["name"] in items else "0"
-        if query.get("ifGenerationMatch", current) != current:
-            return 412, {"error": {"code": 412, "message": "Precondition Failed"}}
-        about |= {"bucket": bucket, "generation": str(next(VERSIONS))}
-        items[about["name"]] = about, second
-        return 200, about
-    if rest == ["o"]:
-        return 200, {"items": [about for name, (about, _) in items.items() if name.startswith(query["prefix"])]}
-    about, content = items.get(rest[1], (None, None))
-    if about is None or query.get("generation", about["generation"]) != about["generation"]:
-        return 404, {"error": {"code": 404, "message": "No such object"}}
-    if method == "DELETE":
-        del items[rest[1]]
-        return 204, b""
-    return 200, content if query.get("alt") == "media" else about, {"X-Goog-Generation": about["generation"]}
-
-
 class Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True
@@ -144,4 +118,4 @@ def serve(service, port):
 
 
 if __name__ == "__main__":
-    serve({each.__name__: each for each in (arangodb, gcs, ironcache, riak)}[sys.argv[1]], int(sys.argv[2]))
+    serve({each.__name__: each for each in (arangodb, ironcache, riak)}[sys.argv[1]], int(sys.argv[2]))
