@@ -97,6 +97,34 @@ def install_npm(name: str, *packages: str) -> Path:
     return folder / "node_modules"
 
 
+def build_go(name: str, source: str, *modules: str) -> Path:
+    """Return the program that is built from this source, given its modules as ``path@version``."""
+    require_program("go", "golang")
+    folder = ENVIRONMENTS / name
+    go = ["go", "-C", str(folder)]
+    _install(folder, [*go, "mod", "init", "example"], [*go, "get", *modules])
+    return _build(folder / "main.go", source, [*go, "build", "-mod=mod"], folder / "example")
+
+
+def build_rust(name: str, source: str, *crates: str) -> Path:
+    """Return the program that is built from this source, given the arguments of ``cargo add``."""
+    require_program("cargo", "cargo")
+    folder = ENVIRONMENTS / name
+    manifest = f"--manifest-path={folder / 'Cargo.toml'}"
+    _install(
+        folder, ["cargo", "init", "--vcs=none", "--name=example", str(folder)], ["cargo", "add", manifest, *crates]
+    )
+    build = ["cargo", "build", "--quiet", manifest, "--config=profile.dev.debug=false"]
+    return _build(folder / "src/main.rs", source, build, folder / "target/debug/example")
+
+
+def _build(file: Path, source: str, command: Sequence[str], program: Path) -> Path:
+    file.write_text(source)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=_INSTALL_TIMEOUT_S, check=False)
+    assert done.returncode == 0, done.stderr[-3000:]
+    return program
+
+
 def _install(folder: Path, *commands: Sequence[str]) -> None:
     """Run the commands in an empty folder, unless the same ones have already filled it."""
     stamp = folder / ".installed"
