@@ -49,7 +49,7 @@ def test_empty_tasks_keep_their_rate(request, tmp_path, server):
             before = {queue: cpu_ns(worker) for queue, worker in workers.items()}
             for queue in order:
                 queues.resume(queue)
-            eventually(lambda: not any(each.ready + each.claimed for each in queues.list()), 120)
+            eventually(lambda: not any(each.ready + each.blocked + each.running for each in queues.list()), 120)
             used_ns = {queue: cpu_ns(worker) - before[queue] for queue, worker in workers.items()}
             print({queue: f"{each / TASKS / 1000:.1f} µs a task" for queue, each in used_ns.items()})
             return used_ns["off"] / used_ns["on"]
