@@ -136,7 +136,7 @@ def limited(kind):
         with empty_app(kind) as made:
             mark, ids = "bench-", ["bench-00000000"]
             made.producer.broker()  # creates the tables
-            with contextlib.closing(make_audit_log(made.conf.broker_url, mark, ids)[1]) as log:
+            with contextlib.closing(make_audit_log(made.conf.broker_url, mark, ids, folder="")[1]) as log:
                 log.open()
                 first = fill(made, name, 10_000, mark=mark)
                 with running_worker(made):

@@ -67,3 +67,10 @@ def step(name, seconds=0.0, then=""):
 def touch(name):
     Path(name).touch()
     return name
+
+
+@app.task(ignore_result=True)
+def tally():
+    """Add one byte to the file `tally`."""
+    with Path("tally").open("ab", buffering=0) as count:
+        count.write(b".")

@@ -148,6 +148,7 @@ OPTIONAL = {
     ("pymongo", "celeriac.adapters.mongodb"),
     ("bson", "celeriac.adapters.mongodb"),
     ("pymemcache", "celeriac.adapters.memcached"),
+    ("confluent_kafka", "celeriac.adapters.kafka"),
     ("kazoo", "celeriac.adapters.zookeeper"),
     ("proton", "celeriac.adapters.qpid"),
     ("stomp", "celeriac.adapters.stomp"),

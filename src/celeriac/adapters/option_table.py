@@ -130,6 +130,10 @@ _SQS = _SIMPLE | _names("""
     region port is_secure queue_name_prefix predefined_queues wait_time_seconds client-config sts_role_arn
     sts_token_timeout sts_token_buffer_time sqs-creation-attributes visibility_timeout queue_tags
 """)
+_KAFKA = _SIMPLE | _names("""
+    security_protocol sasl_mechanism num_partitions replication_factor topic_config kafka_common_config
+    kafka_producer_config kafka_consumer_config kafka_admin_config queue_name_prefix
+""")
 _IN_STATE_STORE = "remote control and events go through state_backend"
 
 BROKER_OPTIONS: Mapping[str, AdapterOptions] = {
@@ -142,6 +146,13 @@ BROKER_OPTIONS: Mapping[str, AdapterOptions] = {
         advice={"control_folder": _IN_STATE_STORE},
     ),
     "ironmq": AdapterOptions(_SIMPLE | {"is_secure", "iron_mq_timeout"}),
+    "kafka": AdapterOptions(
+        _KAFKA,
+        advice=_advice(
+            ("wait_time_seconds connection_wait_time_seconds", "use broker_connection_timeout"),
+            ("allow_create_topics", "a missing topic is always created; forbid that with an ACL"),
+        ),
+    ),
     "memory": AdapterOptions(_names("clock")),
     "mongodb": AdapterOptions(
         _SIMPLE | {"default_database", "messages_collection"},

@@ -34,6 +34,7 @@ class Adapter(NamedTuple):
 
 REDIS_SCHEMES = ("redis", "rediss", "valkey", "valkeys", "redis+socket", "socket", "unix", "sentinel")
 AMQP_SCHEMES = ("amqp", "amqps", "pyamqp", "librabbitmq")
+_KAFKA_SCHEMES = ("confluentkafka", "kafka")
 _ZEROMQ_SCHEMES = ("zeromq", "zmq", "zmq+tcp")
 
 _AMQP_SETTINGS = (
@@ -72,6 +73,7 @@ BROKERS: tuple[Adapter, ...] = (
     Adapter("django", ("django",), "sql.django:DjangoBroker", "django,sqlalchemy", _LANE_SETTINGS, keeps_results=True),
     Adapter("filesystem", ("filesystem",), "filesystem.broker:FileBroker", needs_state=True),
     Adapter("ironmq", ("ironmq",), "ironmq:IronMqBroker", "ironmq", needs_state=True),
+    Adapter("kafka", _KAFKA_SCHEMES, "kafka.broker:KafkaBroker", "confluentkafka", several_urls=True, needs_state=True),
     Adapter("memory", ("memory",), "memory.broker:MemoryBroker", settings=_LANE_SETTINGS, keeps_results=True),
     Adapter("mongodb", ("mongodb", "mongodb+srv"), "mongodb.broker:MongoBroker", "mongodb", needs_state=True),
     Adapter("pyro", ("pyro",), "remote.pyro:PyroBroker", "pyro", keeps_results=True),

@@ -35,8 +35,9 @@ from msgspec import Struct
 from celeriac.adapters.base.audit import AuditLog, RecordEntry
 from celeriac.adapters.sqlite.audit import SqliteAuditLog
 from celeriac.adapters.sqlite.connection import database_path
-from celeriac.adapters.table import AMQP_SCHEMES, broker_row
+from celeriac.adapters.table import AMQP_SCHEMES, BROKERS, broker_row
 from celeriac.app.base import Celeriac
+from celeriac.chaos.separate_results import BROKERS_WITHOUT_RESULTS, SeparateResultsLog, results_url
 from celeriac.chaos.tasks import TASKS_OF_POOL, Workload, make_app, read_run_logs
 from celeriac.chaos.verdict import ChaosReport, ClaimInterval, Completion, Evidence, FinalResult, judge
 from celeriac.chaos.workers import COMMAND, ChaosCluster, ChaosError, ChaosWorkerConfig
@@ -56,7 +57,8 @@ _SQL = frozenset(
     for name, drivers in _DRIVERS.items()
     for driver in drivers
 )
-SUPPORTED_SCHEMES = frozenset({"sqlite"}) | _SQL | _REDIS | frozenset(AMQP_SCHEMES)
+_WITHOUT_RESULTS = frozenset(each for row in BROKERS if row.name in BROKERS_WITHOUT_RESULTS for each in row.schemes)
+SUPPORTED_SCHEMES = frozenset({"sqlite"}) | _SQL | _REDIS | frozenset(AMQP_SCHEMES) | _WITHOUT_RESULTS
 """URL schemes of the stores that have an audit log, which the chaos test needs."""
 _BATCH = 500
 """Tasks per `app.batch()`, typical of a busy client."""
@@ -163,8 +165,10 @@ class _ChaosRun:
         mark = f"chaos-{secrets.token_hex(4)}"
         self._mark = f"{mark}-"
         self._ids = [f"{self._mark}{number:08d}" for number in range(plan.tasks)]
-        url, self._audit_log = make_audit_log(plan.url or f"sqlite:///{folder}/chaos.db", self._mark, self._ids)
-        if plan.workload != "plain" and self._audit_log.reply_to:
+        url, self._audit_log = make_audit_log(plan.url or f"sqlite:///{folder}/chaos.db", self._mark, self._ids, folder)
+        self._may_repeat = results_url(url, folder) != url
+        """Whether a result is stored before, instead of with, the acknowledgement."""
+        if plan.workload != "plain" and self._may_repeat:
             raise ChaosError(f"the workload {plan.workload!r} needs SQLite, PostgreSQL, MySQL or Redis")
         self._config = ChaosWorkerConfig(
             url=url,
@@ -297,7 +301,7 @@ class _ChaosRun:
             duration_s=duration_s,
             waiting=self._audit_log.waiting(),
             problems=tuple(problems),
-            may_repeat=bool(self._audit_log.reply_to),
+            may_repeat=self._may_repeat,
             warned=cluster.warned(),
             keys={each: self._plan.key_of(number) for number, each in enumerate(self._ids)}
             if self._plan.workload == "ordered"
@@ -319,7 +323,7 @@ class _ChaosRun:
         return found + list(held.values())
 
 
-def make_audit_log(url: str, mark: str, ids: Sequence[str]) -> tuple[str, AuditLog]:
+def make_audit_log(url: str, mark: str, ids: Sequence[str], folder: str) -> tuple[str, AuditLog]:
     """Return the URL for the workers, which run in another directory, and the store's audit log."""
     scheme = url.partition(":")[0]
     id_length = len(ids[0]) if ids else 0
@@ -338,8 +342,10 @@ def make_audit_log(url: str, mark: str, ids: Sequence[str]) -> tuple[str, AuditL
         from celeriac.adapters.amqp.audit import AmqpAuditLog  # loads the codec
 
         return url, AmqpAuditLog(url, mark, len(ids))
+    if scheme in _WITHOUT_RESULTS:
+        return url, SeparateResultsLog(url, folder, mark, id_length)
     raise ChaosError(
-        f"chaos cannot detect duplicate completions on {scheme}; use SQLite, PostgreSQL, MySQL, Redis or RabbitMQ"
+        f"chaos cannot detect duplicate completions on {scheme}; use SQLite, PostgreSQL, MySQL, Redis, RabbitMQ or Kafka"
     )
 
 

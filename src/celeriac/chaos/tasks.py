@@ -17,9 +17,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac import durable
-from celeriac.adapters.table import broker_row
 from celeriac.app.base import Celeriac
 from celeriac.app.task import Task
+from celeriac.chaos.separate_results import results_url
 
 CONFIG_VARIABLE = "CELERIAC_CHAOS"
 """Environment variable with a worker's configuration.
@@ -116,14 +116,14 @@ def make_app(url: str, queue: str, folder: str, settings: Mapping[str, Any], wor
     """Create the app used by both the workers and the producer of a chaos test.
 
     Args:
-        url: The broker URL. It is also the result backend, except that AMQP uses ``rpc://``.
+        url: The broker URL. `results_url` gives the result backend.
         queue: The default queue.
         folder: The folder for the run logs.
         settings: Additional app settings.
         workload: The kind of tasks.
     """
     run_log = RunLog(folder)
-    app = Celeriac("chaos", broker=url, backend="rpc://" if broker_row(url).name == "amqp" else url)
+    app = Celeriac("chaos", broker=url, backend=results_url(url, folder))
     app.conf.update({"task_default_queue": queue, "result_expires": _KEEP_S, **settings})
     is_durable = workload == "durable"
     options: dict[str, Any] = {

@@ -29,6 +29,7 @@ OF_SENTINEL = ("master_name", "min_other_sentinels", "sentinel_kwargs")
 VALUES: dict[str, Any] = {
     "credential_provider": f"{__name__}.Provider",
     "fanout_patterns": False,
+    **{f"kafka_{role}_config": {"client.id": "shop"} for role in ("admin", "common", "consumer", "producer")},
     "login_method": "EXTERNAL",
     "priority_steps": [0, 5],
     "result_chord_ordered": False,
@@ -37,6 +38,7 @@ VALUES: dict[str, Any] = {
     "ssl": True,
     "ssl_cert_reqs": "none",
     "ssl_check_hostname": "false",
+    "topic_config": {"retention.ms": -1},
 }
 """The values other than 7."""
 NEEDS = {"processed_folder": {"store_processed": True}}

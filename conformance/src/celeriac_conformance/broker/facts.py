@@ -84,10 +84,9 @@ class BrokerFactTests(BrokerTestBase):
         self.reopen()
         assert self.admin.depth(("q", "shut")) == before
         assert [each.message.id for each in self.admin.dead("q", 10)] == ["dead"]
-        assert [(each.message.id, each.cancelled) for each in self.take_all(2)] == [
-            ("first", False),
-            ("cancelled", self.facts.cancels),
-        ]
+        kept = self.take_all(2)
+        assert {each.message.id: each.cancelled for each in kept} == {"first": False, "cancelled": self.facts.cancels}
+        assert not self.facts.ordered or ids_of(kept) == ["first", "cancelled"]
         if self.facts.pauses:
             self.assert_none("shut", because="the pause is kept in the store")
 

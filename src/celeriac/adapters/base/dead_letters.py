@@ -16,7 +16,7 @@ from typing import Any
 
 import msgspec
 
-from celeriac.adapters.base.queues import QueueHooks, QueueItem
+from celeriac.adapters.base.queues import QueueHooks, QueueItem, Received
 from celeriac.model.message import Bury, DeadLetter
 from celeriac.wire.envelope import Envelope, decode_envelope
 
@@ -119,7 +119,7 @@ class DeadLetterStore:
     def _search(self, queue: str, removed: set[Any], limit_s: float) -> Generator[tuple[Any, bytes], None, None]:
         """Claim and yield the messages of a queue, then release those whose handles are not in `removed`."""
         broker = self._broker
-        handles = list[Any]()
+        claimed: list[Received] = []
         deadline = time.monotonic() + min(limit_s, _SEARCH_LEASE_S / 2)
         try:
             if not broker._count(queue).ready:  # this also avoids creating the queue
@@ -128,9 +128,7 @@ class DeadLetterStore:
                 got = broker._receive(queue, _BATCH, _SEARCH_LEASE_S, 0.0)
                 if not got:
                     return
-                handles += [each.handle for each in got]
+                claimed += got
                 yield from ((each.handle, each.data) for each in got)
         finally:
-            kept = [handle for handle in handles if handle not in removed]
-            if kept:
-                broker._release(queue, kept)
+            broker._end_search(queue, [each for each in claimed if each.handle not in removed])

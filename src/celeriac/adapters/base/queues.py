@@ -101,6 +101,11 @@ class QueueHooks(BaseBroker):
         """Return claimed messages to their queue now, unchanged. Required with `Traits.connection_lease`."""
         self._renew(queue, handles, 0.0)
 
+    def _end_search(self, queue: str, kept: Sequence[Received]) -> None:
+        """End a search of a queue of dead letters. `kept` are the claimed letters that must stay in it."""
+        if kept:
+            self._release(queue, [each.handle for each in kept])
+
     def _move(self, queue: str, handle: Any, target: str, message: QueueItem) -> bool:
         """Replace a claimed message by `message` in the queue `target`. Return False if it was no longer held.
 

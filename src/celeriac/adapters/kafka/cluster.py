@@ -1,0 +1,330 @@
+"""The requests to a Kafka cluster that need no membership of a group: topics, sending, offsets and browsing."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from concurrent.futures import Future
+from dataclasses import dataclass
+from typing import Any
+
+import confluent_kafka as kafka
+from confluent_kafka import KafkaError, KafkaException, TopicPartition
+from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic
+
+from celeriac.adapters.base.errors import StoreLoginRefused, StoreUnavailable, TlsError
+from celeriac.adapters.kafka.config import KafkaConfig
+from celeriac.adapters.kafka.progress import PartitionState, Report
+from celeriac.runtime.batches import batched
+
+log = logging.getLogger("celeriac.kafka")
+
+SEEK_RECORDS = 2000
+"""More unwanted records than this are skipped with a new request, instead of being read."""
+_PAUSE_S = 0.05
+_WINDOW = 2000
+"""The number of messages that are sent before waiting for the server."""
+_REPLICAS = 3
+_UNUSED_S = 60.0
+_SOON_OVER = {
+    KafkaError.COORDINATOR_LOAD_IN_PROGRESS,
+    KafkaError.COORDINATOR_NOT_AVAILABLE,
+    KafkaError.NOT_COORDINATOR,
+    KafkaError.LEADER_NOT_AVAILABLE,
+    KafkaError.NOT_LEADER_FOR_PARTITION,
+    KafkaError.UNKNOWN_TOPIC_OR_PART,
+    KafkaError._UNKNOWN_PARTITION,  # noqa: SLF001 - the driver marks its own codes with an underscore
+}
+"""Errors of a topic that has just been created, or of a server that has just taken over."""
+_REFUSALS = {KafkaError._AUTHENTICATION: StoreLoginRefused, KafkaError._SSL: TlsError}  # noqa: SLF001 - as above
+END_OF_PARTITION = KafkaError._PARTITION_EOF  # noqa: SLF001 - as above
+
+
+def error_code(exc: BaseException) -> int | None:
+    """Return the code of the driver's exception, or None for any other."""
+    error = exc.args[0] if isinstance(exc, KafkaException) and exc.args else None
+    return error.code() if isinstance(error, KafkaError) else None
+
+
+def checked(partitions: Iterable[TopicPartition]) -> list[TopicPartition]:
+    """Return the partitions of an answer. Raises KafkaException if one has an error."""
+    listed = list(partitions)
+    for each in listed:
+        if each.error is not None:
+            raise KafkaException(each.error)
+    return listed
+
+
+@dataclass
+class _Clients:
+    admin: AdminClient
+    producer: kafka.Producer
+
+
+class KafkaCluster:
+    """The clients that all queues share. Thread-safe. The methods raise KafkaException or a store error."""
+
+    def __init__(self, config: KafkaConfig, timeout_s: float) -> None:
+        self.config = config
+        self.timeout_s = timeout_s
+        self._errors: deque[KafkaError] = deque(maxlen=10)
+        self._clients: _Clients | None = _Clients(
+            AdminClient({"error_cb": self._errors.append, **config.admin()}), kafka.Producer(config.producer(timeout_s))
+        )
+        self._reporting = threading.Lock()
+        self._reader: kafka.Consumer | None = None
+        self._reading = threading.Lock()
+        self._outsiders: dict[str, tuple[kafka.Consumer, float]] = {}
+        """By group, a consumer that reads and writes its offsets, and the time of its last use."""
+        self._asking_groups = threading.Lock()
+
+    def close(self) -> None:
+        """Disconnect. Later requests raise StoreUnavailable."""
+        self._clients = None  # they disconnect when the last request has returned
+        with self._asking_groups:
+            while self._outsiders:
+                self._outsiders.popitem()[1][0].close()
+        with self._reading:
+            if self._reader is not None:
+                self._reader.close()
+                self._reader = None
+
+    def _current(self) -> _Clients:
+        clients = self._clients
+        if clients is None:
+            raise StoreUnavailable("the Kafka broker was closed")
+        return clients
+
+    @property
+    def _admin(self) -> AdminClient:
+        return self._current().admin
+
+    def _retrying(self, request: Callable[[], Any]) -> Any:
+        deadline = time.monotonic() + self.timeout_s
+        while True:
+            self._admin.poll(0)  # errors wait in memory until then
+            try:
+                return request()
+            except KafkaException as exc:
+                if error_code(exc) not in _SOON_OVER or time.monotonic() > deadline:
+                    raise
+            time.sleep(_PAUSE_S)
+
+    def _ask(self, method: Callable[..., Mapping[Any, Future[Any]]], subject: object) -> Any:
+        """Make a request of the administration client about one subject, and return the answer."""
+
+        def request() -> Any:
+            (answer,) = method([subject], request_timeout=self.timeout_s).values()
+            return answer.result(2 * self.timeout_s)
+
+        return self._retrying(request)
+
+    # ---------------------------------------------------------------- topics
+
+    def metadata(self) -> Any:
+        """Return the servers and the topics."""
+        try:
+            return self._admin.list_topics(timeout=self.timeout_s)
+        except KafkaException as exc:
+            # The exception only says that no server answered.
+            self._admin.poll(0)
+            errors = [self._errors.popleft() for _ in range(len(self._errors))]
+            for error in errors:
+                if error.code() in _REFUSALS:
+                    raise _REFUSALS[error.code()](f"Kafka: {error.str()}") from exc
+            reason = errors[0].str() if errors else exc
+            raise StoreUnavailable(f"no Kafka server of {self.config.servers} answered: {reason}") from exc
+
+    def partitions(self, topic: str) -> list[int]:
+        """Return the partitions of a topic, or none if it does not exist."""
+        # Asking about a single topic could make the server create it.
+        found = self.metadata().topics.get(topic)
+        return sorted(found.partitions) if found else []
+
+    def create(self, topic: str, partitions: int, settings: Mapping[str, str]) -> bool:
+        """Create a topic unless it exists. Return whether it was missing."""
+        metadata = self.metadata()
+        if topic in metadata.topics:
+            return False
+        replicas = self.config.replicas or min(_REPLICAS, len(metadata.brokers))
+        try:
+            self._ask(self._admin.create_topics, NewTopic(topic, partitions, replicas, config=dict(settings)))
+        except KafkaException as exc:
+            if error_code(exc) != KafkaError.TOPIC_ALREADY_EXISTS:
+                raise
+        self._retrying(lambda: self._require(topic))
+        return True
+
+    def _require(self, topic: str) -> None:
+        if not self.partitions(topic):
+            raise KafkaException(KafkaError(KafkaError.UNKNOWN_TOPIC_OR_PART))
+
+    def settings(self, topic: str) -> dict[str, str]:
+        """Return the effective settings of a topic."""
+        entries = self._ask(self._admin.describe_configs, ConfigResource("topic", topic))
+        return {name: entry.value for name, entry in entries.items()}
+
+    def delete_before(self, topic: str, partition: int, offset: int) -> None:
+        """Delete the records of a partition before an offset."""
+        self._ask(self._admin.delete_records, TopicPartition(topic, partition, offset))
+
+    # ---------------------------------------------------------------- sending
+
+    def send(self, topic: str, values: Sequence[bytes]) -> None:
+        """Store records, and return when all replicas that are in sync have them."""
+        try:
+            for some in batched(values, _WINDOW):
+                self._send(self._current().producer, topic, some)
+        except KafkaException as exc:
+            if isinstance(exc.args[0], KafkaError) and exc.args[0].fatal():
+                self._current().producer = kafka.Producer(self.config.producer(self.timeout_s))
+            raise
+
+    def _send(self, producer: kafka.Producer, topic: str, values: Sequence[bytes]) -> None:
+        reports: list[tuple[KafkaError | None, int | None]] = []
+
+        def on_delivery(error: KafkaError | None, record: kafka.Message) -> None:
+            reports.append((error, record.offset()))
+
+        for value in values:
+            producer.produce(topic, value, on_delivery=on_delivery)
+        deadline = time.monotonic() + 2 * self.timeout_s
+        while len(reports) < len(values):
+            if time.monotonic() > deadline:
+                raise StoreUnavailable(f"Kafka did not confirm a message for {topic} (broker_connection_timeout)")
+            with self._reporting:  # a poll serves the reports of all threads
+                if len(reports) < len(values):
+                    producer.poll(_PAUSE_S)
+        for error, offset in reports:
+            if error is not None:
+                raise KafkaException(error)
+            if offset is None or offset < 0:
+                raise StoreUnavailable(f"Kafka reported no offset for a message in {topic}, so it may not be stored")
+
+    # ---------------------------------------------------------------- groups
+
+    def groups(self) -> dict[str, bool]:
+        """Return the names of all consumer groups, each with whether it has members."""
+        admin = self._admin  # it must outlive the request
+        listed = admin.list_consumer_groups(request_timeout=self.timeout_s).result(2 * self.timeout_s)
+        return {each.group_id: each.state != kafka.ConsumerGroupState.EMPTY for each in listed.valid}
+
+    def has_members(self, topic: str) -> bool:
+        """Return whether a topic's group has members."""
+        return self.groups().get(self.config.group_of(topic), False)
+
+    def _of_group(self, group: str, request: Callable[[kafka.Consumer], Any]) -> list[TopicPartition]:
+        """Make a request about a group's offsets, through a consumer that does not join it.
+
+        Keep to consumers for this: the administration client's requests about single groups are not dependable.
+        """
+        with self._asking_groups:
+            self._current()
+            now = time.monotonic()
+            for name in [name for name, (_, used_at) in self._outsiders.items() if now - used_at > _UNUSED_S]:
+                self._outsiders.pop(name)[0].close()
+            if group in self._outsiders:
+                consumer = self._outsiders[group][0]
+            else:
+                limits = dict.fromkeys(("session.timeout.ms", "socket.timeout.ms"), int(self.timeout_s * 1000) + 1500)
+                consumer = kafka.Consumer({**self.config.consumer(group), **limits, "group.id": group})
+            self._outsiders[group] = (consumer, now)
+            consumer.poll(0)  # errors wait in memory until then
+            answer: list[TopicPartition] = self._retrying(lambda: checked(request(consumer)))
+            return answer
+
+    def commits(self, group: str, partitions: list[TopicPartition]) -> list[TopicPartition]:
+        """Return a group's commits in these partitions. The offset is negative where there is none."""
+        if not partitions:
+            return []
+        return self._of_group(group, lambda consumer: consumer.committed(partitions, timeout=self.timeout_s))
+
+    def commit(self, group: str, partitions: list[TopicPartition]) -> None:
+        """Commit offsets of a group that has no members."""
+        self._of_group(group, lambda consumer: consumer.commit(offsets=partitions, asynchronous=False))
+
+    def progress(self, topic: str, partitions: Collection[int]) -> dict[int, PartitionState]:
+        """Return the committed state of one or more partitions."""
+        commits = self.commits(self.config.group_of(topic), [TopicPartition(topic, each) for each in partitions])
+        return {each.partition: PartitionState.decode(each.offset, each.metadata) for each in commits}
+
+    def reports(self, topic: str, holder: str, partitions: Collection[int]) -> dict[int, Report]:
+        """Return a member's reports by partition."""
+        commits = self.commits(self._reports_group(topic, holder), [TopicPartition(topic, each) for each in partitions])
+        return {each.partition: Report.decode(each.metadata) for each in commits}
+
+    def write_reports(self, topic: str, holder: str, reports: Mapping[int, Report]) -> None:
+        """Replace a member's reports in some partitions."""
+        commits = [TopicPartition(topic, partition, 0, report.encode()) for partition, report in reports.items()]
+        self.commit(self._reports_group(topic, holder), commits)
+
+    def _reports_group(self, topic: str, holder: str) -> str:
+        return f"{self.config.group_of(topic)}.{holder}"
+
+    # ---------------------------------------------------------------- browsing
+
+    def _current_reader(self) -> kafka.Consumer:
+        self._current()
+        if self._reader is None:
+            self._reader = kafka.Consumer({**self.config.consumer(self.config.prefix), "fetch.wait.max.ms": 10})
+        return self._reader
+
+    def bounds(self, topic: str, partition: int) -> range:
+        """Return the offsets that a partition has."""
+        subject = TopicPartition(topic, partition)
+        with self._reading:
+            reader = self._current_reader()
+            found = self._retrying(lambda: reader.get_watermark_offsets(subject, timeout=self.timeout_s))
+        if found is None:
+            raise StoreUnavailable(f"Kafka did not report the offsets of {topic} (broker_connection_timeout)")
+        return range(*found)
+
+    def read(self, topic: str, wanted: Mapping[int, Sequence[int]]) -> dict[tuple[int, int], bytes]:
+        """Return the values of records by partition and offset, given ascending offsets by partition."""
+        left = {partition: deque(offsets) for partition, offsets in wanted.items() if offsets}
+        found: dict[tuple[int, int], bytes] = {}
+        if not left:
+            return found
+        with self._reading:
+            reader = self._current_reader()
+            reader.assign([TopicPartition(topic, partition, offsets[0]) for partition, offsets in left.items()])
+            try:
+                while any(left.values()):
+                    self._read_next(reader, topic, left, found)
+            finally:
+                reader.unassign()
+        return found
+
+    def _read_next(
+        self, reader: kafka.Consumer, topic: str, left: Mapping[int, deque[int]], found: dict[tuple[int, int], bytes]
+    ) -> None:
+        record = reader.poll(self.timeout_s)
+        if record is None:
+            raise StoreUnavailable(f"Kafka did not send the records of {topic} (broker_connection_timeout)")
+        partition, offset = position_of(record)
+        offsets = left[partition]
+        if record.error():
+            offsets.clear()
+        elif offsets:
+            while offsets and offsets[0] <= offset:
+                if offsets.popleft() == offset:
+                    found[partition, offset] = record.value() or b""
+            if not offsets:
+                reader.incremental_unassign([TopicPartition(topic, partition)])
+            elif offsets[0] - offset > SEEK_RECORDS:
+                reader.seek(TopicPartition(topic, partition, offsets[0]))
+
+
+def position_of(record: kafka.Message) -> tuple[int, int]:
+    """Return the partition and offset of a record or of a partition's end. Raises KafkaException for other events."""
+    error = record.error()
+    if error is not None and error.code() != END_OF_PARTITION:
+        raise KafkaException(error)
+    partition = record.partition()
+    offset = record.offset()
+    assert partition is not None
+    assert offset is not None
+    return partition, offset

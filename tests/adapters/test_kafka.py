@@ -1,0 +1,306 @@
+import json
+import logging
+import random
+import subprocess
+import sys
+import time
+from contextlib import ExitStack, closing
+
+import pytest
+
+from adapters import harness
+from celeriac.adapters.base.errors import StoreLoginRefused, StoreRejected
+from celeriac.model.message import Ack, Bury, Message, Settlement
+from support.servers import catalog
+from support.servers.catalog import kafka
+from support.servers.ports import free_port
+from support.waiting import eventually
+
+
+def settings(place):
+    options = {
+        "queue_name_prefix": f"{place.name}.",
+        "num_partitions": 2,
+        "kafka_consumer_config": {"session.timeout.ms": 2500},
+    }
+    return {"broker_url": f"confluentkafka://127.0.0.1:{place.port}", "broker_transport_options": options}
+
+
+SYSTEM = harness.System(
+    "Kafka",
+    "broker",
+    settings,
+    server="kafka",
+    driver="confluent_kafka",
+    skips={"TestBus": "the bus is in the state store, and is tested with the file system broker"},
+)
+globals().update(harness.tests_of(SYSTEM))
+
+
+class TestEndToEnd(globals()["TestEndToEnd"]):
+    @pytest.fixture
+    def mixed(self, tmp_path):
+        # Celery has no queue_name_prefix.
+        own = {"task_default_queue": harness.Place(tmp_path, 0).name, "broker_transport_options": {"num_partitions": 4}}
+        with self.stage(tmp_path, worker_enable_remote_control=False, **own) as stage:
+            yield stage
+
+    def test_workers_of_both_libraries_share_a_topic_and_run_each_task_once(self, mixed):
+        mixed.task("add", 1, 2).delay()
+        mixed.worker("celery")
+        mixed.worker()
+        group = f"{mixed.app.conf.task_default_queue}-consumer-group"
+        admin = admin_client()
+
+        def shares():
+            members = admin.describe_consumer_groups([group])[group].result().members
+            return [len(each.assignment.topic_partitions) for each in members]
+
+        eventually(lambda: shares() == [2, 2], 60)
+        names = [f"t{number}" for number in range(60)]
+        for result in [mixed.task("step", name).delay() for name in names]:
+            result.get(harness.WAIT_S)
+        assert sorted(step for step in mixed.steps() if step[0] == "+") == sorted(f"+{name}" for name in names)
+        for library in ("celery", "celeriac"):
+            (log,) = mixed.folder.glob(f"{library}-*.log")
+            assert "jobs.step" in log.read_text()
+
+
+def admin_client():
+    from confluent_kafka.admin import AdminClient
+
+    return AdminClient({"bootstrap.servers": f"127.0.0.1:{catalog.port_of('kafka')}"})
+
+
+@pytest.fixture
+def connect(tmp_path):
+    """A function that opens one more broker on the same topics, with further transport options."""
+    given = SYSTEM.fresh(tmp_path) | {"worker_lease_s": 120, "task_default_queue": "q"}
+    with ExitStack() as stack:
+
+        def connect(**more):
+            options = given["broker_transport_options"] | {"num_partitions": 1} | more
+            broker = stack.enter_context(closing(SYSTEM.adapter(given | {"broker_transport_options": options})))
+            broker.open()
+            return broker
+
+        connect.topic = given["broker_transport_options"]["queue_name_prefix"] + "q"
+        yield connect
+
+
+def message(name, queue="q", **fields):
+    return Message(name, "t", queue, b"{}", b"[]", **fields)
+
+
+def take(broker, count, queue="q"):
+    got = []
+    eventually(lambda: got.extend(broker.take([queue], count - len(got), 0.1)) or len(got) == count, 30)
+    return got
+
+
+def ack(broker, deliveries):
+    assert not broker.settle([Settlement(each.receipt, Ack()) for each in deliveries]).stale
+
+
+def ids(deliveries):
+    return [each.message.id for each in deliveries]
+
+
+def committed(topic):
+    from confluent_kafka import ConsumerGroupTopicPartitions
+
+    admin = admin_client()
+    (answer,) = admin.list_consumer_group_offsets([ConsumerGroupTopicPartitions(f"{topic}-consumer-group")]).values()
+    return [each.offset for each in answer.result().topic_partitions]
+
+
+def test_a_busy_worker_passes_on_its_partition_and_keeps_its_task_and_its_countdown(connect):
+    first, second = connect(), connect()
+    due_at = time.time() + 8
+    first.publish([message("countdown", eta_at=due_at), message("long"), message("done"), message("behind")])
+    long, done = take(first, 2)
+    ack(first, [done])
+    # Only the owner of the single partition can deliver this.
+    behind = take(second, 1)
+    assert ids(behind) == ["behind"]
+    ack(second, behind)
+    assert not first.extend([long.receipt], 120)
+    assert committed(connect.topic) == [0]
+    countdown = take(first, 1)
+    assert (ids(countdown), time.time() >= due_at) == (["countdown"], True)
+    ack(first, countdown)
+
+    def has_reached(offset):
+        assert not [*first.take(["q"], 1, 0), *second.take(["q"], 1, 0.1)]
+        return committed(connect.topic) == [offset]
+
+    eventually(lambda: has_reached(1), 30)
+    ack(first, [long])
+    eventually(lambda: has_reached(4), 30)
+
+
+@pytest.mark.parametrize("delayed_each", [3, 5000], ids=["many scattered countdowns", "a long finished run"])
+def test_a_successor_repeats_no_finished_task_and_receives_every_countdown(connect, delayed_each):
+    first = connect()
+    draw = random.Random(1)
+    later = time.time() + 3600
+    sent = [message(f"m{n}", eta_at=None if n and draw.randrange(delayed_each) else later) for n in range(12_000)]
+    first.publish(sent)
+    delayed = sum(each.eta_at is not None for each in sent)
+    left = len(sent) - delayed
+    while left:
+        got = take(first, min(100, left))
+        ack(first, got)
+        left -= len(got)
+    first.publish([message("last")])
+    (held,) = take(first, 1)
+    first.extend([], 0.1)
+    first._disconnect()  # unlike close, this returns no messages
+    second = connect()
+    assert ids(take(second, 1)) == [held.message.id]
+    assert second.admin.purge("q") == delayed
+
+
+def test_sends_to_new_topics_are_stored_once(connect):
+    broker = connect(num_partitions=4)
+    queues = [f"new{number}" for number in range(8)]
+    for queue in queues:
+        broker.publish([message(f"m{number}", queue) for number in range(300)])
+    assert [each.ready for each in broker.admin.depth(queues)] == [300] * len(queues)
+
+
+def test_queues_are_listed_to_another_process_without_the_other_topics(connect):
+    from confluent_kafka.admin import NewTopic
+
+    admin = admin_client()
+    (created,) = admin.create_topics([NewTopic(f"{connect.topic}-of-another-program", 1, 1)]).values()
+    created.result()
+    connect().publish([message("a", "mail/é"), message("b", "mail/é", eta_at=time.time() + 3600)])
+    assert [(each.queue, each.ready, each.delayed) for each in connect().admin.depth()] == [("mail/é", 1, 1)]
+
+
+def test_a_queue_that_has_workers_is_not_purged(connect):
+    worker = connect()
+    worker.publish([message("a"), message("b")])
+    take(worker, 1)
+    with pytest.raises(StoreRejected, match="stop them first"):
+        connect().admin.purge("q")
+    assert ids(take(worker, 1)) == ["b"]
+
+
+def test_a_dropped_dead_letter_stays_dropped_when_kafka_forgets_the_group(connect):
+    broker = connect()
+    broker.publish([message("kept"), message("dropped")])
+    broker.settle([Settlement(each.receipt, Bury("why")) for each in take(broker, 2)])
+    assert broker.admin.drop(["dropped"]) == 1
+    broker.close()
+    admin = admin_client()
+    (deleted,) = admin.delete_consumer_groups([f"{connect.topic[:-1]}celeriac-dead-consumer-group"]).values()
+    deleted.result()
+    assert ids(connect().admin.dead(None, 10)) == ["kept"]
+
+
+@pytest.mark.parametrize(
+    ("setting", "value"),
+    [
+        ("cleanup.policy", "compact"),
+        ("retention.ms", "3600000"),
+        ("retention.bytes", "1000000"),
+        ("unclean.leader.election.enable", "true"),
+    ],
+)
+def test_a_topic_that_can_lose_tasks_is_reported(connect, caplog, setting, value):
+    connect(topic_config={setting: value}).take(["q"], 1, 0)
+    for notices in (caplog.messages, connect().notices()):
+        replicas, risk = [each for each in notices if "Kafka topic" in each]
+        assert "has one replica" in replicas
+        assert f"{setting}={value}" in risk
+
+
+def test_a_send_to_a_compacted_topic_is_refused(connect):
+    with pytest.raises(StoreRejected, match="INVALID_RECORD"):
+        connect(topic_config={"cleanup.policy": "compact"}).publish([message("a")])
+
+
+def test_tasks_that_the_server_has_deleted_are_reported_and_block_nothing(connect, caplog):
+    from confluent_kafka import TopicPartition
+
+    first = connect()
+    first.publish([message(name) for name in ("done", "held", "deleted", "kept")])
+    ack(first, take(first, 2)[:1])
+    first.close()
+    admin = admin_client()
+    (deleted,) = admin.delete_records([TopicPartition(connect.topic, 0, 3)]).values()
+    deleted.result()
+    second = connect()
+    kept = take(second, 1)
+    ack(second, kept)
+    assert (ids(kept), committed(connect.topic)) == (["kept"], [4])
+    assert "offsets 1 to 2 are gone" in caplog.text
+
+
+def test_a_worker_without_a_partition_says_so(connect, caplog):
+    brokers = [connect(), connect()]
+    caplog.set_level(logging.WARNING)
+    eventually(lambda: [each.take(["q"], 1, 0.1) for each in brokers] and "fewer partitions" in caplog.text, 60)
+
+
+def test_a_forked_child_sends_and_exits(tmp_path):
+    program = f"""
+import os, sys, celeriac
+app = celeriac.Celeriac("forks")
+app.conf.update({SYSTEM.fresh(tmp_path)!r})
+app.send_task("parent")
+if not os.fork():
+    app.send_task("child")
+    sys.exit(0)
+assert os.wait()[1] == 0
+broker = app.make_broker()
+broker.open()
+print(broker.admin.depth([app.conf.task_default_queue])[0].ready)
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, timeout=60, check=True, cwd=tmp_path)
+    assert done.stdout == b"2\n"
+
+
+def test_the_user_of_the_url_logs_in_with_sasl():
+    SYSTEM.require()
+    port = free_port()
+    login = 'org.apache.kafka.common.security.plain.PlainLoginModule required user_ann="right";'
+    with kafka.cluster(1, sasl_port=port, more={"listener.name.sasl_plaintext.plain.sasl.jaas.config": login}):
+
+        def broker(password):
+            options = {"security_protocol": "SASL_PLAINTEXT", "sasl_mechanism": "PLAIN"}
+            url = f"kafka://ann:{password}@127.0.0.1:{port}"
+            return closing(SYSTEM.adapter({"broker_url": url, "broker_transport_options": options}))
+
+        with broker("hunter2") as refused, pytest.raises(StoreLoginRefused) as caught:
+            refused.open()
+        assert "hunter2" not in str(caught.value)
+        with broker("right") as accepted:
+            accepted.open()
+            accepted.publish([message("a")])
+            assert ids(take(accepted, 1)) == ["a"]
+
+
+@pytest.mark.proof
+def test_chaos_loses_nothing():
+    SYSTEM.require()
+    url = f"kafka://127.0.0.1:{catalog.port_of('kafka')}"
+    options = [
+        "--tasks",
+        "8000",
+        "--workers",
+        "3",
+        "--kill-each",
+        "5s",
+        "--recovery-max",
+        "30s",
+        "--seed",
+        "1",
+        "--json",
+    ]
+    command = [sys.executable, "-m", "celeriac", "-b", url, "chaos", *options]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=600, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert json.loads(done.stdout)["lost"] == 0
