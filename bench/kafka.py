@@ -1,6 +1,6 @@
 """How fast a backlog of empty tasks runs on Kafka, beside Celery, and how much CPU time the worker takes for each.
 
-Usage: PYTHONPATH=tests .venvs/adapters/bin/python -m bench.kafka [TASKS] [ROUNDS]
+Usage: PYTHONPATH=tests:conformance/src .venvs/adapters/bin/python -m bench.kafka [TASKS] [ROUNDS]
 
 A backlog is sent first. The time runs from the first task to the last, or for at most 10 s, so that startup is not
 counted. Celery also runs with the options that suit it best. The exit code is 1 if the best of those is more than a
