@@ -95,10 +95,10 @@ _AMQP_CONNECTION = _names("""
 """)
 _AMQP_BROKER = _AMQP_CONNECTION | _names("""
     queue_type queue_max_priority amqp_relay_s amqp_relay_running_s amqp_hold_ttl_s amqp_dead_letter_exchange
-    amqp_dead_letter_routing_key
+    amqp_dead_letter_routing_key confirm_publish
 """)
 _AMQP_ADVICE = _advice(
-    ("confirm_publish", "every publish is confirmed"),
+    ("confirm_publish", "replies are always confirmed; for tasks, set it in broker_transport_options"),
     ("read_timeout write_timeout", "use timeout_s, which limits each operation"),
     ("socket_settings", "a dead connection is detected by heartbeats; see broker_heartbeat"),
     ("channel_max frame_max locale", "it is negotiated with the server"),

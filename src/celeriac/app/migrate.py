@@ -21,7 +21,7 @@ from celeriac.adapters.registry import find_kombu_tables
 from celeriac.app.connection import Connection
 from celeriac.model.entities import DIRECT
 from celeriac.model.errors import CeleriacError, DecodeError
-from celeriac.model.message import Ack, Message, PeekedMessage, Receipt, Release, Settlement, Verdict
+from celeriac.model.message import Ack, Message, PeekedMessage, Receipt, Release, Settlement, Verdict, confirmed
 from celeriac.model.ports import Broker
 from celeriac.settings.serializers import accepted_content, key_ring_names
 from celeriac.wire.headers import decode_mapping
@@ -243,7 +243,7 @@ def republish(producer: Connection, message: QueuedMessage, exchange: Any = None
         # Redis and RabbitMQ report 0 for a message without a priority.
         priority = min(priority, _PRIORITY_MAX) or None
     moved = replace(original, queue=key, exchange=exchange, routing_key=exchange and key, routing=None)
-    broker.publish([replace(moved, priority=priority)])
+    broker.publish([confirmed(replace(moved, priority=priority))])
 
 
 def migrate_task(

@@ -228,7 +228,8 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
                   ``"high"``).
                 - Lanes: ``fair_key``, ``order_key`` (a value, or a mapping of parameter names to values).
                 - Message: ``serializer``, ``compression``, ``headers``, ``argsrepr``, ``kwargsrepr``.
-                - Publishing: ``retry``, ``retry_policy``, ``transaction`` (a session or connection on a SQL broker's
+                - Publishing: ``retry``, ``retry_policy``, ``confirm_publish`` (False does not wait for
+                  RabbitMQ), ``transaction`` (a session or connection on a SQL broker's
                   database; the task is sent if and when that commits).
                 - Result: ``ignore_result``, ``reply_to``, ``root_id``, ``parent_id``, ``group_id``, ``add_to_parent``.
 

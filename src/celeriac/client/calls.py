@@ -32,6 +32,7 @@ from celeriac.model.ids import new_id
 from celeriac.model.message import Message
 from celeriac.model.ports import ImplicitTransactions, Serializer
 from celeriac.model.shield import shield
+from celeriac.model.tolerance import warn_no_effect
 from celeriac.settings.serializers import accepted_content, app_serializer
 from celeriac.wire.protocol2 import encode_call
 from celeriac.wire.serialization.encryption import ENCRYPTED
@@ -84,10 +85,23 @@ def make_call(
         if resolved.policy.lane or resolved.policy.limits or "order_key" in options or "fair_key" in options:
             call = with_lane(app, resolved.policy, call, options, is_sent)
         message = encode_call(call, serializer, resolved.protocol)
+        if call.confirm_publish is not None and is_sent:
+            message = _with_confirm_option(app, message, call.confirm_publish)
     finally:
         if in_task:
             shield.mine.leave()
     return _ready_to_publish(resolved, call, message, options, on_published)
+
+
+def _with_confirm_option(app: AppLike, message: Message, confirm_publish: bool) -> Message:
+    facts = app.producer.facts()
+    if facts.confirms_are_optional:
+        return replace(message, confirm_publish=confirm_publish)
+    if not confirm_publish:
+        warn_no_effect(
+            f"call option 'confirm_publish' has no effect: the {facts.name} broker always waits for its store"
+        )
+    return message
 
 
 def _calling_request() -> Context | None:

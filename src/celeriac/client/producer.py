@@ -22,7 +22,7 @@ from celeriac.model.blobs import PublishTarget
 from celeriac.model.context import TASK_SCOPED
 from celeriac.model.errors import BrokerRejected, BrokerUnavailable
 from celeriac.model.facts import BrokerFacts
-from celeriac.model.message import Message
+from celeriac.model.message import Message, confirmed
 from celeriac.model.ports import Broker, ImplicitTransactions
 from celeriac.model.shield import shield
 from celeriac.system.fork import after_fork, after_fork_each
@@ -328,13 +328,13 @@ class MessageProducer:
         _call_all(on_published)
 
     def send_now(self, message: Message, retries: PublishRetries) -> None:
-        """Publish a message at once, even inside a batch. Raises as `send` does."""
+        """Publish a message at once, even inside a batch, and always confirmed. Raises as `send` does."""
         batch = self._own_batch()
         if batch is not None and batch.is_transactional() and not self._joins_at_once(batch):
             raise BrokerRejected(
                 f"transaction: {message.task} has unique_for, which a rollback cannot undo; send it after the commit"
             )
-        self._publish([message], retries)
+        self._publish([confirmed(message)], retries)
 
     def _joins_at_once(self, batch: Batch) -> bool:
         """Return whether the caller's messages bypass `batch` for an implicit transaction."""

@@ -59,6 +59,7 @@ CALL_OPTIONS: frozenset[str] = frozenset(
         "router",
         "route_name",
         "timeout",
+        "confirm_publish",
         "confirm_timeout",
         "correlation_id",
         "replaced_task_nesting",
@@ -484,6 +485,11 @@ def require_text(name: str, value: str) -> None:
             raise ValueError(f"{name}={value!r} cannot be encoded: {exc}") from None
 
 
+def _check_flag(name: str, value: Any) -> None:
+    if not isinstance(value, bool):
+        raise TypeError(f"{name}={value!r} is neither True nor False")
+
+
 def _check_delivery_mode(name: str, value: Any) -> None:
     if isinstance(value, bool) or value not in (1, 2, *_MODES):
         raise ValueError(f"{name}={value!r} is not one of 1, 2, 'transient' and 'persistent'")
@@ -548,6 +554,7 @@ CHECKS: Mapping[str, Callable[[str, Any], None]] = {
     "exchange": _check_exchange,
     "exchange_type": _check_text,
     "delivery_mode": _check_delivery_mode,
+    "confirm_publish": _check_flag,
     "task_id": _check_text,
     "serializer": _check_text,
     "compression": _check_text,

@@ -44,7 +44,7 @@ _FIELD_OF: Mapping[str, str] = {
     "link_error": "errbacks",
     **{name: name for name in ("group_index", "root_id", "parent_id", "reply_to", "chain", "chord", "headers")},
     **{name: name for name in ("serializer", "compression", "shadow", "argsrepr", "kwargsrepr", "ignore_result")},
-    **{name: name for name in ("retries", "replaced_task_nesting")},
+    **{name: name for name in ("retries", "replaced_task_nesting", "confirm_publish")},
 }
 """The options that depend on no other option, and the field of `Call` that each one sets."""
 _CONVERTED: Mapping[str, Callable[[Any], Any]] = {

@@ -74,6 +74,8 @@ class Call(Struct, frozen=True, gc=False, kw_only=True):
     """See `Message.lane` and `Message.ordered`."""
     routing: Routing | None = None
     """See `Message.routing`."""
+    confirm_publish: bool | None = None
+    """See `Message.confirm_publish`."""
 
 
 class RequestFields(Struct, frozen=True, gc=False):

@@ -45,6 +45,7 @@ class _CommonOptions(TypedDict, total=False):
 
     retry: bool | None
     retry_policy: Mapping[str, Any] | None
+    confirm_publish: bool | None
     transaction: object
     connection: Any
 

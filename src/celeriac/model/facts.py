@@ -82,6 +82,8 @@ class BrokerFacts(Struct, frozen=True):
     """True if `purge` deletes delayed messages even without `admin_sees_all`."""
     peeks: bool = True
     """False if `peek` cannot list ready messages."""
+    confirms_are_optional: bool = False
+    """True if `publish` may return before the server has the messages, as `Message.confirm_publish` allows."""
     prefetch_scale: float = 1.0
     """A factor for the work that adaptive prefetch reserves. Above 1 for a broker whose requests are slow or billed."""
     lanes: Literal["none", "fair", "ordered"] = "none"

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Literal, NamedTuple, Union
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from celeriac.model.history import CAUSES, Cause
 
@@ -93,6 +93,16 @@ class Message(Struct, frozen=True, gc=False, array_like=True):
 
     A message that was published to an `exchange` is delivered with this instead, so that a copy goes to one queue only.
     """
+    confirm_publish: bool | None = None
+    """Whether `Broker.publish` waits until the server has it, if the broker leaves that choice. It is not delivered.
+
+    None applies the broker's option of this name. Code that relies on the message being stored uses `confirmed`.
+    """
+
+
+def confirmed(message: Message) -> Message:
+    """Return the message with a publish that waits for the server, whatever the broker's options are."""
+    return structs.replace(message, confirm_publish=True)
 
 
 def routing_of(message: Message) -> Routing:

@@ -27,6 +27,7 @@ URLS = {
 """The URLs that are not just the scheme."""
 OF_SENTINEL = ("master_name", "min_other_sentinels", "sentinel_kwargs")
 VALUES: dict[str, Any] = {
+    "confirm_publish": False,
     "credential_provider": f"{__name__}.Provider",
     "fanout_patterns": False,
     **{f"kafka_{role}_config": {"client.id": "shop"} for role in ("admin", "common", "consumer", "producer")},
@@ -161,8 +162,8 @@ def test_each_option_that_an_adapter_reads_is_in_the_table():
     ("settings", "text"),
     [
         (
-            {"broker_url": "amqp://", "broker_transport_options": {"confirm_publish": True}},
-            "every publish is confirmed",
+            {"broker_url": "amqp://", "broker_transport_options": {"frame_max": 4096}},
+            "it is negotiated with the server",
         ),
         ({"broker_url": "redis://", "broker_transport_options": {"unacked_restore_interval": 1}}, "worker_lease_s"),
         ({"broker_url": "redis://h?connect_timeout=1"}, "connect_timeout in broker_url: use broker_connection_timeout"),

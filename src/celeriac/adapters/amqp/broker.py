@@ -20,6 +20,7 @@ from celeriac.adapters.amqp.bus import AmqpBus
 from celeriac.adapters.amqp.client import publisher
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
+from celeriac.adapters.amqp.client.unconfirmed import UnconfirmedPublisher
 from celeriac.adapters.amqp.client.url import AmqpAddress
 from celeriac.adapters.amqp.consumer.dispatch import DeliveryDispatcher
 from celeriac.adapters.amqp.consumer.front_queues import FrontQueues
@@ -39,6 +40,7 @@ from celeriac.adapters.amqp.delayed_ids import DelayedIds
 from celeriac.adapters.amqp.delays import DueTimes
 from celeriac.adapters.amqp.topology import AmqpTopology
 from celeriac.adapters.base.errors import STORE_ERRORS
+from celeriac.adapters.base.options import parse_flag
 from celeriac.adapters.base.state import BrokerState, StateStore
 from celeriac.model.entities import Entities
 from celeriac.model.errors import BrokerUnavailable
@@ -82,6 +84,7 @@ class AmqpBroker(Broker):
             - ``amqp_relay_s``, ``amqp_relay_running_s``, ``amqp_hold_ttl_s``: the timing of hold queues, in seconds.
             - ``amqp_dead_letter_exchange``, ``amqp_dead_letter_routing_key``: what a policy sets for the queues.
             - ``queue_type`` ("classic" or "quorum"), ``queue_max_priority``: for queues that the app does not declare.
+            - ``confirm_publish``: the default of `Message.confirm_publish`.
             - ``entities``: the app's queues and exchanges.
             - ``state``: a `StateBackend` for cancellations, pauses and deduplication.
 
@@ -108,6 +111,9 @@ class AmqpBroker(Broker):
         # A producer needs only one connection, so it takes over the one that open() made.
         self.publish_connection.spare = self.consume_connection
         self.publisher = AmqpPublisher(self.publish_connection)
+        self._unconfirmed = UnconfirmedPublisher(self.publisher)
+        confirms = merged.get("confirm_publish")
+        self._confirms = confirms is None or parse_flag("confirm_publish", confirms)
         self.consume_topology = AmqpTopology(self.consume_connection, entities)
         self.publish_topology = AmqpTopology(self.publish_connection, entities)
         kv = merged.get("state")
@@ -142,6 +148,7 @@ class AmqpBroker(Broker):
             requeue_position="last" if kind == "quorum" else "place",
             crash_requeue_position="last",
             run_tracking="reported",
+            confirms_are_optional=True,
         )
 
     def _reset_consumers(self) -> None:
@@ -218,6 +225,7 @@ class AmqpBroker(Broker):
         if not self._is_open:
             return
         self._is_open = False
+        self._unconfirmed.flush()
         self._node.stop()
         if self.consume_connection.is_open:
             # First acknowledge messages that must not run again, then release those that should not be marked as
@@ -252,10 +260,16 @@ class AmqpBroker(Broker):
 
     @shielded
     def publish(self, messages: Sequence[Message]) -> None:
-        """Publish `messages` and wait until the server has confirmed all of them."""
+        """Publish `messages` and wait until the server has confirmed all of them, unless none asks for that."""
         self._check_open()
-        self._copies.publish(messages)
+        if any(map(self._needs_confirm, messages)):
+            self._copies.publish(messages)
+        elif messages:
+            self._copies.publish_unconfirmed(messages, self._unconfirmed)
         self._note_published(messages)
+
+    def _needs_confirm(self, message: Message) -> bool:
+        return self._confirms if message.confirm_publish is None else message.confirm_publish
 
     @shielded
     def publish_follow_ups(self, follow_ups: Sequence[tuple[Receipt, list[Message]]]) -> None:

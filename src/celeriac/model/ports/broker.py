@@ -68,7 +68,8 @@ class Broker(StoreAdapter):
     def publish(self, messages: Sequence[Message]) -> None:
         """Store messages, and return once all are accepted at the durability that `facts` declares.
 
-        Queues are declared on first use, and waiting consumers are woken.
+        Queues are declared on first use, and waiting consumers are woken. With `facts.confirms_are_optional`, the call
+        may return earlier; see `Message.confirm_publish`.
 
         Args:
             messages: The messages to store. One with `eta_at` is held until it is due.

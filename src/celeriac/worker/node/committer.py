@@ -32,6 +32,7 @@ from celeriac.model.message import (
     Settlement,
     SettleResult,
     Verdict,
+    confirmed,
 )
 from celeriac.model.ports import (
     Backend,
@@ -360,7 +361,7 @@ class Committer:
                 if settlement.receipt is not None and count_by_id[message.id] == 1:
                     self._broker.publish_follow_ups([(settlement.receipt, [message])])
                 else:
-                    self._broker.publish([message])
+                    self._broker.publish([confirmed(message)])
             except UNAVAILABLE_ERRORS as exc:
                 if not _is_refusal(exc):
                     self._published[id(settlement)] = settlement, [*refused, *messages[at:]]

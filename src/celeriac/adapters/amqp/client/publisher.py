@@ -145,7 +145,7 @@ class AmqpPublisher:
         confirms: _ConfirmChannel | None = None
         try:
             while at < len(items):
-                self._await_unblocked(deadline, bound_s, at > 0)
+                self.await_unblocked(deadline, bound_s, at > 0)
                 confirms = confirms or self._acquire_channel(deadline)
                 began = time.monotonic()
                 at = self._write(confirms, batch, at, deadline)
@@ -180,7 +180,7 @@ class AmqpPublisher:
 
     # ---------------------------------------------------------------- the confirm channel
 
-    def _await_unblocked(self, deadline: float, bound_s: float, began: bool) -> None:
+    def await_unblocked(self, deadline: float, bound_s: float, began: bool) -> None:
         """Wait until no resource alarm blocks the connection. Raises StoreUnavailable."""
         connection = self.connection
         if time.monotonic() - self._used_at > _RECENT_USE_S:
@@ -378,7 +378,8 @@ class AmqpPublisher:
         )
 
 
-def _describe_destination(one: Outgoing | BasicReturn) -> str:
+def describe_destination(one: Outgoing | BasicReturn) -> str:
+    """Return where a message was sent, for an error message."""
     return f"exchange {one.exchange!r} with key {one.routing_key!r}" if one.exchange else f"queue {one.routing_key!r}"
 
 
@@ -386,14 +387,14 @@ def _unroutable_error(peer: str, batch: _Batch) -> Unroutable:
     unsent = sorted(batch.returned)
     first = batch.returned[unsent[0]]
     text = (
-        f"{peer} has no queue for {len(unsent)} of {len(batch.items)} messages ({_describe_destination(first)}; server reply: {first.code} {first.text}); "
+        f"{peer} has no queue for {len(unsent)} of {len(batch.items)} messages ({describe_destination(first)}; server reply: {first.code} {first.text}); "
         "declare the queue, or the binding of that key"
     )
     return Unroutable(text, first.code, first.text, unsent)
 
 
 def _nacked_error(peer: str, batch: _Batch) -> StoreUnavailable:
-    destination = _describe_destination(batch.items[min(batch.nacked)])
+    destination = describe_destination(batch.items[min(batch.nacked)])
     made = Nacked(
         f"{peer} did not accept {len(batch.nacked)} of {len(batch.items)} messages ({destination}): the queue is full "
         "(max-length with reject-publish), or the node that hosts it is unavailable; try again later"

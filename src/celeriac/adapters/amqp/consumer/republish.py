@@ -15,6 +15,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Nacked, Outgoing, Unroutable
+from celeriac.adapters.amqp.client.unconfirmed import UnconfirmedPublisher
 from celeriac.adapters.amqp.consumer.dispatch import EARLY_S, front_queue_name
 from celeriac.adapters.amqp.consumer.unacked import UnackedDelivery
 from celeriac.adapters.amqp.dead_letters import DeadLetterInfo, DeadLetterQueues, dead_copy
@@ -89,16 +90,26 @@ class Republisher:
             StoreUnavailable: The server cannot be reached.
             BrokerRejected: A message was refused. Earlier messages of the batch may have been stored.
         """
-        if not messages:
-            return
+        if messages:
+            now = time.time()
+            self._send(self._encode(messages, marks, now), messages, now)
+
+    def publish_unconfirmed(self, messages: Sequence[Message], publisher: UnconfirmedPublisher) -> None:
+        """Write new messages without waiting for the server. Raises as `publish`, for what is known by then."""
+        channel = publisher.ready_channel()
+        if publisher.was_refused:
+            publisher.was_refused = False
+            self._topology.forget()
+        publisher.write(channel, self._encode(messages, (), time.time()))
+
+    def _encode(self, messages: Sequence[Message], marks: Sequence[DeliveryMarks | None], now: float) -> list[Outgoing]:
+        """Encode new messages, and declare what they need."""
         for message in messages:
             if message.priority is not None:
                 # Validate the priority before anything is declared for the message.
                 amqp_priority(message.priority, 0)
-        now = time.time()
         routes = self._topology.routes(messages, now)
-        items = list(map(_encode_outgoing, messages, routes, marks or repeat(None)))
-        self._send(items, messages, now)
+        return list(map(_encode_outgoing, messages, routes, marks or repeat(None)))
 
     def publish_follow_ups(self, parents: Sequence[tuple[UnackedDelivery, list[Message]]]) -> None:
         """Publish the follow-ups of deliveries together, and remove from each list what need not be published again.

@@ -107,6 +107,10 @@ def amqp_priority(priority: Priority, maximum: int) -> int:
 # ------------------------------------------------------------------------------------------------------ writing
 
 
+_ONLY_TRANSIENT = (b'{"delivery_mode": 1}', b'{"delivery_mode":1}')
+"""`Message.properties` of a transient message without others, as a sender and as `decode_message` write them."""
+
+
 def encode_message(
     message: Message,
     marks: DeliveryMarks | None = None,
@@ -129,8 +133,10 @@ def encode_message(
     if priority is None:
         priority = 0 if given is None else amqp_priority(given, _DEFAULT_MAX_PRIORITY)
     try:
-        if not message.properties and message.routing is None and (given is None or given == priority != 0):
-            quick = encode_properties_fast(message, marks, delivery_mode, priority)
+        is_transient = message.properties in _ONLY_TRANSIENT
+        has_usual_properties = is_transient or not message.properties
+        if has_usual_properties and message.routing is None and (given is None or given == priority != 0):
+            quick = encode_properties_fast(message, marks, 1 if is_transient else delivery_mode, priority)
             if quick is not None:
                 return quick, message.body
         return _encode_properties_slow(message, marks, delivery_mode, priority), message.body
