@@ -90,7 +90,9 @@ class Limiter:
     """The pace and the waiting line of one task's jobs with equal keys. Times are monotonic."""
 
     __slots__ = (
+        "answer_s",
         "asked",
+        "asked_at",
         "buckets",
         "deferred",
         "front",
@@ -132,6 +134,9 @@ class Limiter:
         """The moving average of how long the first job in line has waited for a permit and a slot."""
         self.asked = 0
         """The number of permits in the outstanding request, or 0."""
+        self.asked_at = t
+        self.answer_s = 0.0
+        """How long the state store took to answer the last request."""
         self.is_blocked = False
         """Whether it has not asked because a bucket is known to allow no start."""
         self.is_contended = False

@@ -35,7 +35,7 @@ _CATCH_UP_S = 0.05
 _PERMIT_VALID_S = 0.25
 """A permit that finds no slot within this time is given up."""
 _PERMITS_AHEAD_S = 0.1
-"""Under a global rate limit, a node requests the starts of this much time at once."""
+"""Under a global rate limit, a node requests the starts of this much time at once, and those until the next answer."""
 _RARE_S = 2.0
 """Global starts that are this far apart are always requested with a slot that is kept for them. One that finds no slot
 costs all nodes a whole interval."""
@@ -159,11 +159,22 @@ def _try_start(state: EngineState, job: InFlightJob, limiter: Limiter, now: Now,
             _await_slot(state, pool, count=1, now=now, out=out)
             return False
         dispatch_to_idle(state, min(idle, key=lambda host: len(host.in_flight)), job, now, out)
-    limiter.observed_s += (t - max(limiter.started_at, job.held_at) - limiter.observed_s) * _OBSERVED_WEIGHT
+    _observe_pace(limiter, waited_s=t - max(limiter.started_at, job.held_at))
     due_at = max(at, job.held_at)
     limiter.started_at = due_at if 0 <= t - due_at <= _CATCH_UP_S else t
     limiter.front += 1
     return True
+
+
+def _observe_pace(limiter: Limiter, waited_s: float) -> None:
+    """Learn from a start how fast the line moves.
+
+    The wait for an answer counts only with its share for one permit. Otherwise a distant store would make the node hold
+    few jobs, ask for few permits at a time, and so find the line slower still.
+    """
+    latency_s = min(waited_s, limiter.answer_s)
+    pace_s = waited_s - latency_s + latency_s / _permits_max(limiter)
+    limiter.observed_s += (pace_s - limiter.observed_s) * _OBSERVED_WEIGHT
 
 
 def _await_slot(state: EngineState, pool: PoolState, count: int, now: Now, out: StepOutput) -> None:
@@ -178,12 +189,17 @@ def _idle_slots(pool: PoolState) -> int:
 
 def _permits_wanted(limiter: Limiter, waiting: int, unused: int) -> int:
     """Return how many permits to request for `waiting` jobs, while `unused` jobs have a permit and have not started."""
-    most = limiter.concurrency_max
+    return int(min(waiting, _permits_max(limiter) - unused))
+
+
+def _permits_max(limiter: Limiter) -> float:
+    """Return how many unused permits a limiter may have, which may be infinite."""
     if limiter.limits.interval_s:
-        most = 1
-    elif limiter.shared_interval_s:
-        most = min(most, max(1, int(_PERMITS_AHEAD_S / limiter.shared_interval_s)))
-    return int(min(waiting, most - unused))
+        return 1
+    if not limiter.shared_interval_s:
+        return limiter.concurrency_max
+    turns = int((_PERMITS_AHEAD_S + limiter.answer_s) / limiter.shared_interval_s)
+    return min(limiter.concurrency_max, max(1, turns))
 
 
 def _is_open(state: EngineState, limiter: Limiter, t: float) -> bool:
@@ -212,6 +228,7 @@ def _request_permits(
         limiter.keeps_slots_until = t + _ANSWER_WAIT_S
     # A place that waits for a slot is lost to other nodes. The turns of a rate come one by one, and may share a slot.
     limiter.asked = wanted if limiter.concurrency_max == inf else min(wanted, max(1, idle))
+    limiter.asked_at = t
     requests: list[BucketRequest] = []
     for limit, bucket in zip(limiter.limits.shared, limiter.buckets, strict=True):
         bucket.asked += 1
@@ -225,6 +242,7 @@ def on_permits(state: EngineState, event: PermitsAnswered, now: Now, out: StepOu
     t = now.monotonic
     limiter = state.limits.limiters[event.limiter]
     limiter.asked = 0
+    limiter.answer_s = t - limiter.asked_at
     limiter.keeps_slots_until = -inf
     limiter.is_contended = not event.starts
     counted: list[Bucket] = []

@@ -33,7 +33,9 @@ from celeriac.model.policy import KeyArgument, PoolPolicy, SharedLimit, TaskLimi
 
 GLOBAL = SharedLimit("global", interval_s=0.5)
 TWO = SharedLimit("two", concurrency_max=2)
+FAST = SharedLimit("fast", interval_s=0.001)
 LIMITED = (
+    TaskPolicy("fast", limits=TaskLimits(shared=(FAST,), is_global=True)),
     TaskPolicy("2/s", limits=TaskLimits(0.5)),
     TaskPolicy("50/s", limits=TaskLimits(0.02)),
     TaskPolicy("1/m", limits=TaskLimits(60.0)),
@@ -254,6 +256,28 @@ def test_a_permit_is_released_however_its_job_ends(make, end):
     elif end == "crashed":
         node.step(ChildDied(1, (node.jobs()[0].seq,), "signal 9 (SIGKILL)"))
     assert node.of(ReleasePermits) == [ReleasePermits("two:", 1)]
+
+
+def test_a_distant_state_store_does_not_pass_for_a_slow_rate(make):
+    node = make()
+    for _ in range(10):
+        node.deliver("fast")
+        node.t += 0.3
+        node.step(granted(FAST, node.now().wall))
+        node.finished(*node.jobs())
+    node.deliver(*["fast"] * 100)
+    assert not node.items()
+    assert [request.count for request in node.of(RequestPermits)] == [100]
+
+
+def test_a_node_requests_the_turns_until_the_next_answer_of_a_distant_state_store(make):
+    node = make()
+    node.deliver("global")
+    node.t += 1.0
+    node.step(granted(GLOBAL, node.now().wall))
+    node.finished(*node.jobs())
+    node.deliver(*["global"] * 3)
+    assert [request.count for request in node.of(RequestPermits)] == [2]
 
 
 def test_a_refused_permit_is_requested_again(make):
