@@ -94,7 +94,7 @@ class Message(Struct, frozen=True, gc=False, array_like=True):
     A message that was published to an `exchange` is delivered with this instead, so that a copy goes to one queue only.
     """
     confirm_publish: bool | None = None
-    """Whether `Broker.publish` waits until the server has it, if the broker leaves that choice. It is not delivered.
+    """Whether `Broker.publish` waits until the server has it, if the broker leaves that choice.
 
     None applies the broker's option of this name. Code that relies on the message being stored uses `confirmed`.
     """

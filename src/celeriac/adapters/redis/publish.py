@@ -70,9 +70,10 @@ class RedisPublisher:
             size_bytes += len(envelope)
             has_lanes = has_lanes or has_entry(message)
         queue = self._writer.queue
-        if size_bytes >= REQUEST_BYTES_MAX or queue.is_led_by_caller:
+        thread = threading.get_ident()
+        if size_bytes >= REQUEST_BYTES_MAX or queue.is_led_by(thread):
             queue = self._bulk_writer.queue
-        queue.complete(PendingSend(rows, number, size_bytes, has_lanes))
+        queue.complete(PendingSend(rows, number, size_bytes, has_lanes, time.monotonic(), thread))
 
     def encode(self, message: Message) -> tuple[str, bytes]:
         """Return a message's list key and envelope. Raises `BrokerRejected`."""

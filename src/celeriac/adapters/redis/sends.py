@@ -7,9 +7,10 @@ interrupted at any point, for example by ``gevent.Timeout``. Its send then leave
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+
+from msgspec import Struct
 
 from celeriac.adapters.redis.client.errors import connection_error
 from celeriac.adapters.redis.client.transport import Command
@@ -20,46 +21,30 @@ _RECHECK_S = 1.0
 """How often a caller looks for itself, in case the leader was interrupted just before waking it."""
 
 
-class PendingSend:
-    """The encoded messages of one call, and its outcome.
+class PendingSend(Struct, eq=False):
+    """The encoded messages of one call, and its outcome."""
 
-    Args:
-        rows: For each message, its queue, its list or "" if it has a lane, and its envelope.
-        number: Unique among the sends of this process.
-        has_lanes: Whether a message needs ``publish.lua``.
-    """
-
-    __slots__ = (
-        "called_at",
-        "error",
-        "has_lanes",
-        "is_done",
-        "number",
-        "request",
-        "rows",
-        "size_bytes",
-        "thread",
-        "wakeup",
-    )
-
-    def __init__(self, rows: Sequence[tuple[str, str, bytes]], number: int, size_bytes: int, has_lanes: bool) -> None:
-        self.rows = rows
-        self.number = number
-        self.size_bytes = size_bytes
-        self.has_lanes = has_lanes
-        self.called_at = time.monotonic()
-        self.thread = threading.get_ident()
-        self.request: Request | None = None
-        """The request that may have carried it to the server."""
-        self.is_done = False
-        self.error: Exception | None = None
-        self.wakeup: threading.Lock | None = None
-        """Locked while its caller has to wait."""
+    rows: Sequence[tuple[str, str, bytes]]
+    """For each message, its queue, its list or "" if it has a lane, and its envelope."""
+    number: int
+    """Unique among the sends of this process."""
+    size_bytes: int
+    has_lanes: bool
+    """Whether a message needs ``publish.lua``."""
+    called_at: float
+    thread: int
+    request: StoreRequest | None = None
+    """The request that may have carried it to the server."""
+    is_done: bool = False
+    error: Exception | None = None
+    wakeup: threading.Lock | None = None
+    """Locked while its caller has to wait."""
 
     def pushes(self) -> list[Command]:
         """Return one LPUSH for each list. Consumers pop at the other end, so they get the messages in order."""
         if len(self.rows) == 1:
-            return [("LPUSH", *self.rows[0][1:])]
+            _, list_key, envelope = self.rows[0]
+            return [("LPUSH", list_key, envelope)]
         by_list: dict[str, list[str | bytes]] = {}
         for _, list_key, envelope in self.rows:
             by_list.setdefault(list_key, ["LPUSH", list_key]).append(envelope)
@@ -72,19 +57,18 @@ class PendingSend:
                 self.wakeup.release()
 
 
-class Request:
-    """The sends that are stored in one step, and the monotonic time by which their outcome has to be known."""
+class StoreRequest(Struct):
+    """The sends that are stored in one step."""
 
-    __slots__ = ("deadline", "is_in_doubt", "is_refused", "number", "sends")
-
-    def __init__(self, sends: Sequence[PendingSend], deadline: float) -> None:
-        self.sends = sends
-        self.number = sends[0].number
-        self.deadline = deadline
-        self.is_in_doubt = False
-        """Whether its messages may be stored in spite of an error."""
-        self.is_refused = False
-        """Whether the server has stored nothing of it. Each send is then repeated alone, to find whose error that is."""
+    sends: Sequence[PendingSend]
+    number: int
+    """The value of the marker once they are stored."""
+    deadline: float
+    """The monotonic time by which their outcome has to be known."""
+    is_in_doubt: bool = False
+    """Whether its messages may be stored in spite of an error."""
+    is_refused: bool = False
+    """Whether the server has stored nothing of it. Each send is then repeated alone, to find whose error that is."""
 
 
 class SendQueue:
@@ -100,11 +84,10 @@ class SendQueue:
         self._sends: dict[PendingSend, None] = {}
         self._roles: dict[str, PendingSend] = {}
 
-    @property
-    def is_led_by_caller(self) -> bool:
-        """Whether the calling thread is in the middle of a request, as it is for a signal handler or a finalizer."""
+    def is_led_by(self, thread: int) -> bool:
+        """Return whether a thread is in the middle of a request, as that of a signal handler or a finalizer can be."""
         leader = self._roles.get("leader")
-        return leader is not None and leader.thread == threading.get_ident()
+        return leader is not None and leader.thread == thread
 
     def complete(self, send: PendingSend) -> None:
         """Return once `send` is stored, or raise its own error."""
@@ -112,7 +95,9 @@ class SendQueue:
             self._sends[send] = None
             while not send.is_done:
                 leader = self._roles.setdefault("leader", send)
-                if leader is send:
+                if leader is send and len(self._sends) == 1:
+                    self._store((send,))
+                elif leader is send:
                     self._lead()
                 elif leader.thread == send.thread:
                     text = "the connection to Redis is in use by this thread (in a signal handler?); try again"

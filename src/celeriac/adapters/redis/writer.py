@@ -18,7 +18,7 @@ from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import Command, pack
 from celeriac.adapters.redis.exchanges import RedisExchanges
 from celeriac.adapters.redis.keys import RedisKeys
-from celeriac.adapters.redis.sends import PendingSend, Request, SendQueue
+from celeriac.adapters.redis.sends import PendingSend, SendQueue, StoreRequest
 from celeriac.system.fork import after_fork_each
 
 _MARKER_EXTRA_S = 10
@@ -95,7 +95,7 @@ class MessageWriter:
                 text = f"{self._shared.conn.where} did not answer in time"
                 self._confirm_or_resend(request, connection_error(text, maybe_done=True))
             elif timeout_s := self._timeout_s(sends):
-                request = Request(sends, time.monotonic() + timeout_s)
+                request = StoreRequest(sends, sends[0].number, time.monotonic() + timeout_s)
                 self._make_request(request, timeout_s)
             else:
                 sends = sends[:1]  # the others were called later
@@ -127,7 +127,7 @@ class MessageWriter:
                 timeout_s += len(send.rows) / _SLOWEST_IN_LANES_PER_S
         return timeout_s
 
-    def _make_request(self, request: Request, timeout_s: float) -> None:
+    def _make_request(self, request: StoreRequest, timeout_s: float) -> None:
         if timeout_s > self._marker_s - _MARKER_EXTRA_S + 1:
             self._marker_s = int(timeout_s) + _MARKER_EXTRA_S
         for send in request.sends:
@@ -142,7 +142,7 @@ class MessageWriter:
 
     # ---------------------------------------------------------------- requests
 
-    def _send(self, request: Request, timeout_s: float) -> None:
+    def _send(self, request: StoreRequest, timeout_s: float) -> None:
         """Store the messages of a request and its marker."""
         for send in request.sends:
             if send.has_lanes:
@@ -150,11 +150,13 @@ class MessageWriter:
                 return
         self._send_to_lists(request, timeout_s)
 
-    def _send_to_lists(self, request: Request, timeout_s: float) -> None:
+    def _send_to_lists(self, request: StoreRequest, timeout_s: float) -> None:
         """Store a request without lanes, in one write."""
         shared = self._shared
         is_shared = len(request.sends) > 1
-        pushes = [push for send in request.sends for push in send.pushes()]
+        pushes: list[Command] = []
+        for send in request.sends:
+            pushes += send.pushes()
         if is_shared:
             self._declare_apart(partial(self._undeclared, pushes), timeout_s)
         commands, push_at, data = self._storing_commands(pushes, request.number)
@@ -236,7 +238,7 @@ class MessageWriter:
             with suppress(*STORE_ERRORS):
                 self._shared.run(late)
 
-    def _send_with_lanes(self, request: Request, timeout_s: float) -> None:
+    def _send_with_lanes(self, request: StoreRequest, timeout_s: float) -> None:
         """Store a request with one script, which checks the lists before it writes."""
         shared = self._shared
         number = request.number
@@ -308,7 +310,7 @@ class MessageWriter:
             with suppress(*STORE_ERRORS):  # the caller gets the original error
                 self._shared.run(back)
 
-    def _confirm_or_resend(self, request: Request, cause: StoreUnavailable) -> None:
+    def _confirm_or_resend(self, request: StoreRequest, cause: StoreUnavailable) -> None:
         """After a lost reply, check whether the request was stored and resend it if not."""
         number = request.number
         deadline = request.deadline
