@@ -74,7 +74,10 @@ def _set_depth(state: EngineState, child: ChildState, average_s: float) -> None:
     lead = 0
     if state.refill_s > _NEAR_S and average_s * child.slots < _LONG_JOB_REFILLS * state.refill_s:
         lead = ceil(_REFILLS_AHEAD * state.refill_s / average_s)
-    wanted = max(state.policy.reserve_s / average_s, child.slots + lead)
+    reserve = state.policy.reserve_s / average_s
+    if child.slots + lead <= reserve / 2:
+        lead = 0  # a refill at half of the reserve comes in time, and makes larger batches
+    wanted = max(reserve, child.slots + lead)
     child.depth = max(child.slots, int(min(wanted, child.depth * 2, state.policy.depth_max)))
     child.lead = min(lead, child.depth - child.slots)
 

@@ -358,6 +358,12 @@ def test_a_child_holds_the_jobs_that_it_starts_before_a_distant_broker_answers(
     assert node.asked() == 1
 
 
+def test_short_jobs_are_still_claimed_in_batches_if_half_of_the_reserve_covers_the_distance(driver):
+    node = driver()
+    work_at_distance(node, 0.001, 0.01)
+    assert node.state.children[1].lead == 0
+
+
 def test_a_job_that_is_held_for_the_distance_is_recalled_only_behind_an_unusually_long_job(driver):
     node = driver()
     work_at_distance(node, 0.25, 0.08)
