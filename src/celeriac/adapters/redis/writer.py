@@ -57,6 +57,7 @@ class MessageWriter:
         self._polled_lists_at = 0.0
         self._unanswered_at = 0.0
         self._can_kill = True
+        self._declared: set[str] = set()
         self._begin()
         _writers.add(self)
 
@@ -81,7 +82,7 @@ class MessageWriter:
     def _begin(self) -> None:
         """Create the marker and the queue of this process. A forked child must not send what its parent was sending."""
         self._marker = self._keys.sent(secrets.token_hex(8))
-        self._declared: set[str] = set()
+        self._declared = set()
         self.queue = SendQueue(self._store)
 
     # ---------------------------------------------------------------- outcomes
