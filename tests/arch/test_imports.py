@@ -143,6 +143,8 @@ OPTIONAL = {
     ("asgiref", "celeriac.console.django"),
     ("flask", "celeriac.web.flask"),
     ("prometheus_client", "celeriac.worker.observers.metrics"),
+    ("prometheus_client", "celeriac.control.metrics"),
+    ("prometheus_client", "celeriac.console.metrics"),
     ("ephem", "celeriac.schedules.sun"),
     ("tblib", "celeriac.result.remote_tracebacks"),
     ("pymongo", "celeriac.adapters.mongodb"),

@@ -77,7 +77,7 @@ class KombuConnection(kombu.Connection):
         reply = declare(
             queue, False, **options
         )  # kombu takes a queue whose lists are empty for one that does not exist
-        return reply._replace(message_count=self.broker.admin.depth([queue])[0].ready)
+        return QueueInfo(reply.queue, self.broker.admin.depth([queue])[0].ready, reply.consumer_count)
 
     @property
     def default_channel(self) -> Any:
