@@ -262,7 +262,8 @@ class EndToEnd(SystemTests):
         settings = self.system.fresh(folder / "store")
         if self.system.role == "store":
             folders = dict.fromkeys(("data_folder_in", "data_folder_out"), str(folder / "queues"))
-            settings = {"broker_url": "filesystem://", "broker_transport_options": folders, **settings}
+            if "broker_url" not in settings:
+                settings = {"broker_url": "filesystem://", "broker_transport_options": folders, **settings}
             more = {"state_backend": None, **more}
         return staged(folder, **settings | more)
 
@@ -367,7 +368,7 @@ class StoreEndToEnd(EndToEnd):
         workflow = chord(header, stage.task("add", []), app=app)
         result = workflow.freeze()
         with closing(Celeriac("elsewhere", set_as_current=False)) as elsewhere:
-            broker = {name: stage.settings[name] for name in ("broker_url", "broker_transport_options")}
+            broker = {name: value for name, value in stage.settings.items() if name.startswith("broker_")}
             elsewhere.conf.update(broker, result_backend=(stage.folder / "results").as_uri())
             elsewhere.signature(dict(workflow)).delay()
         app.AsyncResult("early").get(WAIT_S)
