@@ -1,6 +1,7 @@
 import importlib
 import warnings
 from contextlib import closing
+from dataclasses import replace
 from itertools import islice
 
 import pytest
@@ -70,6 +71,16 @@ def test_the_driver_reconnects_every_second_and_takes_a_load_balancing_policy(tm
     assert "load_balancing_policy" not in caplog.text
 
 
+def log_of(stage):
+    return next(stage.folder.glob("celeriac-*.log")).read_text()
+
+
+def test_a_worker_warns_of_a_single_server_that_syncs_periodically(tmp_path):
+    with globals()["TestEndToEnd"]().stage(tmp_path) as stage:
+        stage.worker()
+        eventually(lambda: "set commitlog_sync batch" in log_of(stage), 60)
+
+
 def is_readable(task_id, app):
     try:
         return bool(app.AsyncResult(task_id).state)
@@ -78,8 +89,8 @@ def is_readable(task_id, app):
 
 
 def test_results_and_a_half_counted_chord_survive_a_killed_server(tmp_path):
-    SYSTEM.require()
-    with closing(catalog.Restartable("cassandra")) as server:
+    replace(SYSTEM, server="cassandra_batch").require()
+    with closing(catalog.Restartable("cassandra_batch")) as server:
         place = harness.Place(tmp_path, server.port)
         create_keyspace(place)
         broker = {"broker_url": (tmp_path / "queues").as_uri().replace("file", "filesystem", 1)}
@@ -100,3 +111,4 @@ def test_results_and_a_half_counted_chord_survive_a_killed_server(tmp_path):
             assert result.get(harness.WAIT_S) == [3, "gate", "!"]
             assert stage.app.AsyncResult(early.id).result == 3
             assert worker.poll() is None
+            assert "commitlog_sync" not in log_of(stage)

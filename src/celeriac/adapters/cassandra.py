@@ -128,6 +128,21 @@ class CassandraBackend(AtomicKeyValueBackend):
     def _disconnect(self) -> None:
         self._session.cluster.shutdown()
 
+    def notices(self) -> Sequence[str]:
+        """Return a warning if the only server confirms writes that it would lose in a crash."""
+        sync = None
+        # The table is missing before Cassandra 4, and needs a permission.
+        with suppress(CeleriacError), self._calling():
+            if len(self._session.cluster.metadata.all_hosts()) == 1:
+                sync = self._run("SELECT value FROM system_views.settings WHERE name = 'commitlog_sync'").one()
+        if sync is None or sync.value != "periodic":
+            return ()
+        notice = (
+            "the only Cassandra server has commitlog_sync periodic: its latest results can be lost when it dies; "
+            "set commitlog_sync batch, or add replicas"
+        )
+        return [notice]
+
     def _translate(self, exc: Exception) -> type[CeleriacError]:
         causes = [exc, *(getattr(exc, "errors", None) or {}).values()]
         wrong = (cassandra.AuthenticationFailed, cassandra.Unauthorized, cassandra.RequestValidationException)

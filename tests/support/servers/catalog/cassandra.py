@@ -19,7 +19,7 @@ _LOGGING = """\
 """
 
 
-def _command(run):
+def command(run, **more):
     storage_port = free_port()
     seeds = {"class_name": "org.apache.cassandra.locator.SimpleSeedProvider"}
     settings = {
@@ -31,8 +31,8 @@ def _command(run):
         "storage_port": storage_port,
         "native_transport_port": run.port,
         "seed_provider": [{**seeds, "parameters": [{"seeds": f"127.0.0.1:{storage_port}"}]}],
-        "commitlog_sync": "batch",
         "auto_snapshot": False,
+        **(more or {"commitlog_sync": "periodic", "commitlog_sync_period": "10000ms"}),
     }
     # JSON is YAML.
     (run.folder / "cassandra.yaml").write_text(json.dumps(settings))
@@ -57,5 +57,5 @@ def _command(run):
 
 
 SERVER = Server(
-    "Cassandra 5.0", "real server", _command, program=CLASSPATH, maven=["org.apache.cassandra:cassandra-all:5.0.9"]
+    "Cassandra 5.0", "real server", command, program=CLASSPATH, maven=["org.apache.cassandra:cassandra-all:5.0.9"]
 )
