@@ -30,6 +30,9 @@ theme:
       primary: teal
       toggle: { icon: material/weather-sunny, name: Switch to light mode }
 
+extra_css:
+  - assets/site.css
+
 not_in_nav: |
   /adr/
   /repository/
@@ -46,7 +49,9 @@ watch:
   - src
 
 plugins:
-  - search
+  - search:
+      # So that "cancel" finds "cancelling", and "timeout" finds "timeouts".
+      pipeline: [stemmer, stopWordFilter, trimmer]
   - mkdocstrings:
       handlers:
         python:
@@ -69,7 +74,9 @@ plugins:
 markdown_extensions:
   - admonition
   - md_in_html
-  - pymdownx.highlight
+  - pymdownx.highlight:
+      # scripts/docs_site.py finds terminal sessions by this class.
+      pygments_lang_class: true
   - pymdownx.superfences
   - tables
   - toc:

@@ -33,7 +33,7 @@ WORKERS = (
 
 
 def cause_incidents(fixed_file: Path) -> None:
-    """Leave the incidents of docs/guides/incidents.md, and the slow tenant and the leak of slow-tasks.md."""
+    """Leave the incidents of docs/learn/incidents.md, and the slow tenant and the leak of slow-tasks.md."""
     import survey_service as service
 
     service.upload.delay("survey.zip")

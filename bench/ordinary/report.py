@@ -32,8 +32,15 @@ ROWS = {
 }
 Medians = Mapping[str, Mapping[str, Cost]]
 """Costs by system and row."""
-_COLOURS = ("#2e7d32", "#c62828", "#1565c0", "#ef8f00", "#7b5aa6", "#a5c8a7")
-_BAR_PX, _LEFT_PX, _WIDTH_PX = 13, 170, 470
+_CHARTED = {
+    "order send": "Send a task with a typical payload",
+    "order run": "Run that task",
+    "empty run": "Run an empty task",
+    "large run": "Run a task with 256 KB of text",
+    "trip": "Send a task to an idle worker, and get its result",
+}
+"""The rows of the chart: workloads that every system has."""
+_BAR_PX, _LEFT_PX, _WIDTH_PX = 19, 125, 330
 
 
 def table(medians: Medians, baseline: str) -> str:
@@ -54,21 +61,23 @@ def table(medians: Medians, baseline: str) -> str:
 
 def chart(medians: Medians) -> str:
     """Return a bar chart of CPU time. Each row has its own linear scale."""
-    parts, y = [], 34
-    for row, title in ROWS.items():
+    parts, y = [], 50
+    for row, title in _CHARTED.items():
         costs = {name: system[row].cpu for name, system in medians.items() if row in system}
-        parts.append(f'<text x="10" y="{y + 10}" font-weight="bold">{title}</text>')
-        for name, colour in zip(medians, _COLOURS, strict=False):
-            if name in costs:
-                width = max(1, round(_WIDTH_PX * costs[name] / max(costs.values())))
-                parts.append(f'<rect x="{_LEFT_PX}" y="{y}" width="{width}" height="{_BAR_PX - 2}" fill="{colour}"/>')
-                parts.append(f'<text x="{_LEFT_PX + width + 5}" y="{y + 10}">{costs[name]:,.0f} {name}</text>')
-                y += _BAR_PX
-        y += _BAR_PX
+        parts.append(f'<text x="10" y="{y + 12}" font-weight="bold">{title}</text>')
+        for name, cost in costs.items():
+            y += _BAR_PX
+            width = max(1, round(_WIDTH_PX * cost / max(costs.values())))
+            colour = "#00796b" if name == OURS else "#b0bec5"
+            parts.append(f'<text x="{_LEFT_PX - 8}" y="{y + 12}" text-anchor="end">{name}</text>')
+            parts.append(f'<rect x="{_LEFT_PX}" y="{y}" width="{width}" height="{_BAR_PX - 4}" fill="{colour}"/>')
+            parts.append(f'<text x="{_LEFT_PX + width + 6}" y="{y + 12}">{cost:,.0f}</text>')
+        y += _BAR_PX + 10
     head = (
-        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 800 {y}" font-family="sans-serif" font-size="11">',
+        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 520 {y}" width="520" font-family="sans-serif" font-size="13">',
         '<rect width="100%" height="100%" fill="white"/>',
-        '<text x="10" y="20" font-size="14">CPU microseconds on Redis. Shorter is better; each row has its own scale.</text>',
+        '<text x="10" y="20" font-size="15" font-weight="bold">CPU microseconds for one task, on Redis</text>',
+        '<text x="10" y="38">Shorter is better. Each group has its own scale.</text>',
     )
     return "\n".join((*head, *parts, "</svg>\n"))
 

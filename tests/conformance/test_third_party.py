@@ -237,7 +237,8 @@ def test_the_code_on_the_page_is_the_package():
     blocks = re.findall(
         r"^```(?:python|toml)\n# celeriac-folder/(\S+)\n(.*?)^```$", PAGE.read_text(), re.MULTILINE | re.DOTALL
     )
-    assert [name for name, _ in blocks] == FILES
+    linked = re.findall(r"third_party/(\S+\.py)\)", PAGE.read_text())
+    assert sorted([*dict(blocks), *linked]) == sorted(FILES)
     for name, text in blocks:
         assert text == (PACKAGE / name).read_text(), f"{name} on the page and in the package differ"
 

@@ -17,6 +17,7 @@ class SampleTask:
     """A registered task around one function; remembers which hooks were called."""
 
     throws = ()
+    retried_errors = ()
     preload_function = None
     own_hooks = frozenset({"before_start", "on_success", "on_failure", "on_retry", "after_return"})
     resultrepr_maxsize = 1024

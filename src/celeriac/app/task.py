@@ -675,6 +675,11 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         call = type(self).__call__
         return inspect.iscoroutinefunction(self.run if call is TaskBase.__call__ else call)
 
+    @property
+    def retried_errors(self) -> tuple[type[BaseException], ...]:
+        """The classes in `autoretry_for`, once they have been checked."""
+        return self._autoretry_for
+
     def usual_queue(self) -> str | None:
         """Return the queue of a call without arguments and options, or None if the routes cannot tell."""
         return usual_queue(self)

@@ -14,6 +14,9 @@ from celeriac.cli.user_options import apply_user_options
 from celeriac.model.errors import CeleriacError
 from celeriac.model.shell import quote
 
+_USEFUL_WITHOUT_STORE = frozenset({"worker", "shell", "migrate", "graph", "report", "upgrade"})
+"""Commands that may run with neither an app nor an existing store. A worker can get its tasks from ``--include``."""
+
 
 class Invocation(Struct, frozen=True):
     """The global options. `app_source` is the option or environment variable that selected the app."""
@@ -100,10 +103,27 @@ def _default_app(invocation: Invocation) -> Celeriac:
     app.conf.pin_directory()
     _read_settings(app)
     # A program may have made its own app current before it runs the command line.
-    if not invocation.quiet and app.main == "default" and app.conf["broker_url"] == app.conf.defaults["broker_url"]:
-        where = Path.cwd()
+    if app.main != "default" or app.conf["broker_url"] != app.conf.defaults["broker_url"]:
+        return app
+    where = Path.cwd()
+    if _needs_store() and not app.conf["result_backend"] and app.operations.servers.missing_database():
+        raise CommandError(
+            f"No app was named, and {where} has no database celeriac.db.",
+            "Name your app before the command, as in `celeriac -A proj COMMAND`, or set CELERY_APP.",
+            EXIT_USAGE,
+        )
+    if not invocation.quiet:
         click.echo(f"No -A given: using the default app, with the database celeriac.db in {where}.", err=True)
     return app
+
+
+def _needs_store() -> bool:
+    """Return whether the command that is running would only create an empty store, and answer about that."""
+    from celeriac.cli.command_table import COMMANDS  # which imports this module
+
+    ctx = click.get_current_context(silent=True)
+    command = None if ctx is None else ctx.find_root().invoked_subcommand
+    return command in COMMANDS and command not in _USEFUL_WITHOUT_STORE
 
 
 def load_tasks(app: Celeriac) -> list[str]:

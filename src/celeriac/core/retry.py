@@ -8,7 +8,7 @@ from typing import Union
 from msgspec import Struct
 
 from celeriac.model.durable import Suspended
-from celeriac.model.errors import Ignore, MaxRetriesExceededError, Retry
+from celeriac.model.errors import CeleriacError, Ignore, MaxRetriesExceededError, Retry
 
 _DOUBLINGS_MAX = 64
 """More doublings would exceed any sensible delay and create huge integers."""
@@ -89,6 +89,19 @@ def retries_automatically(
     if isinstance(error, (Ignore, Retry, Suspended, *never_on)):
         return False
     return isinstance(error, on)
+
+
+def missed_by_name(error: BaseException, on: tuple[type[BaseException], ...]) -> type[BaseException] | None:
+    """Return the built-in class in `on` that was probably meant to cover `error`, and does not.
+
+    The errors of requests, httpx and redis-py have names like the built-in ones, but do not inherit from them.
+    """
+    if isinstance(error, (CeleriacError, *on)):
+        return None
+    for built_in, word in ((ConnectionError, "Connect"), (TimeoutError, "Timeout")):
+        if built_in in on and type(error).__module__ != "builtins" and word in type(error).__name__:
+            return built_in
+    return None
 
 
 class Attempt(Struct, frozen=True):

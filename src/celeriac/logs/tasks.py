@@ -10,6 +10,7 @@ import logging
 from collections.abc import Mapping
 from typing import Any
 
+from celeriac.core.retry import missed_by_name
 from celeriac.logs.format import on_one_line
 from celeriac.logs.setup import write_info
 from celeriac.model import states
@@ -34,6 +35,10 @@ LOG_SUSPENDED = "Task %(name)s[%(id)s] suspended %(reason)s"
 LOG_DURABLE = "Task %(name)s[%(id)s] %(reason)s"
 LOG_REJECTED = "Task %(name)s[%(id)s] rejected: %(exc)s"
 LOG_NOT_RESENT = "Task %(name)s[%(id)s] raised Retry without calling retry(): nothing was sent again"
+LOG_NOT_RETRIED = (
+    "Task %(name)s[%(id)s] was not retried: %(exc)s does not inherit from Python's built-in %(listed)s; "
+    "add it to autoretry_for"
+)
 LOG_HOOK = "Task %(name)s[%(id)s]: its hook %(hook)s raised %(exc)s; the state of the task stands"
 LOG_ERRBACK = "Task %(name)s[%(id)s] failed, and its error callback %(errback)s as well: %(exc)s"
 LOG_OUTCOME_FAILED = "Task %(name)s[%(id)s] ran, but processing its outcome raised %(exc)s; it is not run again"
@@ -116,6 +121,8 @@ def task_ended(
             _write(logging.INFO, "task.succeeded", LOG_SUCCESS, data)
     elif state == states.FAILURE:
         _failed(fields, outcome, is_expected)
+        if outcome.error is not None and not is_expected:
+            _explain_missed_retry(task, fields, outcome.error)
     elif state == states.RETRY:
         if logger.isEnabledFor(logging.INFO):
             data = _data(fields, runtime=outcome.runtime_s, exc=_text(outcome.raised), traceback=outcome.traceback)
@@ -147,6 +154,12 @@ def _failed(fields: RequestFields, outcome: Outcome, expected: bool) -> None:
         _write(level, "task.raised_expected", LOG_EXPECTED, data)
     else:
         _write(level, "task.raised", LOG_FAILURE, data)
+
+
+def _explain_missed_retry(task: Runnable, fields: RequestFields, error: BaseException) -> None:
+    if listed := missed_by_name(error, task.retried_errors):
+        raised = f"{type(error).__module__}.{type(error).__qualname__}"
+        _write(logging.WARNING, "task.not_retried", LOG_NOT_RETRIED, _data(fields, exc=raised, listed=listed.__name__))
 
 
 def hook_failed(fields: RequestFields, hook: str, error: BaseException) -> None:

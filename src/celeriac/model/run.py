@@ -252,6 +252,11 @@ class Runnable(WorkflowTask, Protocol):
         ...
 
     @property
+    def retried_errors(self) -> tuple[type[BaseException], ...]:
+        """The classes in ``autoretry_for``."""
+        ...
+
+    @property
     def runs_on_loop(self) -> bool:
         """Whether the task is called on an event loop."""
         ...

@@ -5,11 +5,12 @@ import subprocess
 import sys
 import threading
 
+import httpx
 import pytest
 
 from celeriac import Celeriac, chain, group
 from celeriac.client import listener, results
-from celeriac.testing import start_worker
+from celeriac.testing import Sandbox, start_worker
 from support.waiting import eventually, limit_s
 from support.workers import Worker
 
@@ -61,6 +62,46 @@ def test_a_command_names_the_mistake(folder, arguments, code, text):
     command = [sys.executable, "-m", "celeriac", "-A", "shop", *arguments.split()]
     done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=limit_s(20), check=False)
     assert (done.returncode, text in done.stderr, "Traceback" in done.stderr) == (code, True, False), done.stderr
+
+
+@pytest.mark.parametrize("arguments", ["failures", "why 17", "call shop.plain", "schedule list", "status", "console"])
+def test_a_command_without_an_app_creates_no_store(folder, arguments):
+    command = [sys.executable, "-m", "celeriac", *arguments.split()]
+    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=limit_s(20), check=False)
+    assert (done.returncode, "celeriac -A proj COMMAND" in done.stderr) == (2, True), done.stderr
+    assert not list(folder.glob("*.db*"))
+
+
+@pytest.mark.parametrize(("source", "is_warned"), [(APP, False), ("import celeriac; app = celeriac.Celeriac()", True)])
+def test_doctor_warns_of_an_app_without_tasks(folder, source, is_warned):
+    (folder / "shop.py").write_text(source)
+    command = [sys.executable, "-m", "celeriac", "-A", "shop", "doctor"]
+    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=limit_s(20), check=True)
+    assert ("warning: the app has no tasks" in done.stdout) == is_warned
+
+
+@pytest.mark.parametrize(
+    ("listed", "error", "hints"),
+    [
+        (ConnectionError, httpx.ConnectError("refused"), 1),
+        (TimeoutError, httpx.ReadTimeout("slow"), 1),
+        (ConnectionError, httpx.InvalidURL("wrong"), 0),
+        (ConnectionError, ConnectionResetError(), 0),
+        (httpx.TransportError, httpx.ConnectError("refused"), 0),
+    ],
+)
+def test_an_error_that_only_looks_like_a_retried_one_is_explained(caplog, listed, error, hints):
+    app = Celeriac(set_as_current=False)
+
+    @app.task(autoretry_for=(listed,), max_retries=1)
+    def fetch():
+        raise error
+
+    with Sandbox(app) as sandbox:
+        fetch.delay()
+        sandbox.advance("1 hour")
+    hint = f"httpx.{type(error).__name__} does not inherit from Python's built-in {listed.__name__}"
+    assert (caplog.text.count("was not retried"), caplog.text.count(hint)) == (hints, hints)
 
 
 @pytest.mark.parametrize(

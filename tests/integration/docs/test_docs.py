@@ -1,6 +1,6 @@
-"""The documentation is true: its programs run, print what they say, and its settings are those of the source.
+"""The documentation is true: its programs run, print what they say, and its links lead somewhere.
 
-On each page, a Python block whose first line is a comment with a file name is a module; all other Python blocks are one
+test_learn.py follows the main path and the recipes. On each other page, a Python block whose first line is a comment with a file name is a module; all other Python blocks are one
 program, run beside a worker on the page's app. Modules named `test_*.py` are passed by pytest. A comment behind a `print` is what it prints. In blocks marked
 `console`, every `$ celeriac` line must exit with 0. On a page marked `<!-- examples: sandbox -->`, no worker is
 started, because the program uses the test sandbox.
@@ -23,14 +23,14 @@ from pathlib import Path
 import pytest
 
 from support.paths import ROOT
-from support.waiting import SCALE, eventually
+from support.waiting import SCALE
 
 PAGES = sorted([ROOT / "README.md", *(ROOT / "docs").glob("*.md"), *(ROOT / "docs" / "guides").glob("*.md")])
+ALL_PAGES = sorted([*ROOT.glob("*.md"), *(path for path in ROOT.glob("docs/**/*.md") if path.parent.name != "adr")])
 RUN_S = 50 * SCALE
 
 _BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 _FILE = re.compile(r"# (\w+\.py)\n")
-_PROJECT_FILE = re.compile(r"# (\w+/\w+\.py)\n")
 _APP = re.compile(r'app = (Celer|\w+\.extensions\["celery"\])')
 _PRINTS = re.compile(r"^\s*print\(.*\)\s+# (.+)$", re.MULTILINE)
 _SHOWN = re.compile(r"^\$ python (\w+\.py)\n(.+?)(?=^[$`])", re.MULTILINE | re.DOTALL)
@@ -50,8 +50,6 @@ class Page:
     """The programs of one page."""
 
     modules: dict[str, str] = field(default_factory=dict)
-    project: dict[str, str] = field(default_factory=dict)
-    """Modules in packages."""
     program: str = ""
     pasted: str = ""
     """The program as it is typed into a shell, with an empty line after each block."""
@@ -70,8 +68,6 @@ def _read(path: Path) -> Page:
             named = _FILE.match(text)
             if named:
                 page.modules[named[1]] = text
-            elif named := _PROJECT_FILE.match(text):
-                page.project[named[1]] = text
             else:
                 page.program += text
                 page.pasted += f"{text}\n"
@@ -158,9 +154,8 @@ def test_the_programs_of_a_page_run_and_print_what_it_says(path: Path, tmp_path:
                 _run([sys.executable, "-m", *words], tmp_path)
 
 
-@pytest.mark.parametrize("path", ["README.md", "docs/guides/tutorial.md"])
-def test_a_page_for_newcomers_can_be_pasted_into_a_python_shell(path: str, tmp_path: Path):
-    page = _read(ROOT / path)
+def test_the_readme_can_be_pasted_into_a_python_shell(tmp_path: Path):
+    page = _read(ROOT / "README.md")
     for name, text in page.modules.items():
         (tmp_path / name).write_text(text)
     with _worker(str(page.app_module), tmp_path):
@@ -216,44 +211,16 @@ def test_the_examples_of_the_readme_do_what_it_says(tmp_path: Path, postgres_url
     _run([sys.executable, "program.py"], tmp_path)
 
 
-_SIGN_UP = """
-from django.db import transaction
-from accounts.signup import sign_up
-from mysite import app
-
-with transaction.atomic():
-    sign_up("bob", "bob@example.com")
-    transaction.set_rollback(True)
-with transaction.atomic():
-    sign_up("ann", "ann@example.com")
-    assert not any(depth.ready for depth in app.producer.broker().admin.depth())
-assert [depth.ready for depth in app.producer.broker().admin.depth()] == [1]
-"""
-
-
-def test_the_django_guide_works_in_a_new_project(tmp_path: Path):
-    _run([sys.executable, "-m", "django", "startproject", "mysite", "."], tmp_path)
-    (tmp_path / "accounts").mkdir()
-    for name, text in {"accounts/__init__.py": "", **_read(ROOT / "docs/guides/django.md").project}.items():
-        (tmp_path / name).write_text(text)
-    with (tmp_path / "mysite/settings.py").open("a") as settings:
-        settings.write('INSTALLED_APPS += ["accounts"]\n')
-        settings.write('if "MAILERS" not in dir(): EMAIL_BACKEND = "django.core.mail.backends.console.EmailBackend"\n')
-    _run([sys.executable, "manage.py", "migrate"], tmp_path)
-    _run([sys.executable, "manage.py", "shell", "-c", _SIGN_UP], tmp_path)
-    with _worker("mysite", tmp_path):
-        eventually(lambda: "To: ann@example.com" in (tmp_path / "worker.log").read_text())
-
-
 def test_the_guides_install_extras_from_a_clone():
     assert not [
         path.name
-        for path in PAGES
-        if re.search(r"`celeriac\[|(install|add) ['\"]?celeriac(?![\w-])", path.read_text(encoding="utf-8"))
+        for path in ALL_PAGES
+        if path.is_relative_to(ROOT / "docs")
+        and re.search(r"`celeriac\[|(install|add) ['\"]?celeriac(?![\w-])", path.read_text(encoding="utf-8"))
     ]
 
 
-@pytest.mark.parametrize("path", [*PAGES, *ROOT.glob("*.md")], ids=lambda path: path.stem)
+@pytest.mark.parametrize("path", ALL_PAGES, ids=lambda path: f"{path.parent.name}-{path.stem}")
 def test_the_links_of_a_page_lead_somewhere(path: Path):
     links = [link for link in _LINK.findall(path.read_text(encoding="utf-8")) if "://" not in link[0]]
     targets = [(path.parent / file if file else path, heading) for file, heading in links]
@@ -265,21 +232,3 @@ def _headings(path: Path) -> set[str]:
     """What links can lead to within a page."""
     text = _BLOCK.sub("", path.read_text(encoding="utf-8"))
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in _HEADING.findall(text)}
-
-
-def _settings_table() -> str:
-    from celeriac.settings.defaults import SETTINGS
-
-    lines = ["| Setting | Default | Meaning |", "|---|---|---|"]
-    for row in sorted(SETTINGS.values(), key=lambda row: row.name):
-        if row.status == "used":
-            meaning = row.meaning.replace("|", "\\|")
-            lines.append(f"| `{row.name}` | `{row.default!r}` | {meaning} |")
-    return "\n".join(lines)
-
-
-def test_the_page_of_settings_lists_every_setting_that_has_an_effect():
-    text = (ROOT / "docs/guides/settings.md").read_text(encoding="utf-8")
-    start, end = text.index("\n", text.index("<!-- settings:")), text.index("<!-- end of settings")
-    expected = _settings_table()
-    assert text[start:end].strip() == expected, f"put this into docs/guides/settings.md:\n{expected}"

@@ -34,7 +34,10 @@ print("\\n{_MARK}" + mask_url(broker_url(get_current_app().conf, for_writing=Tru
 
 
 def check_definitions(app: Celeriac, tasks: Mapping[str, Any], source: Source) -> Iterator[Finding]:
-    """Yield what a starting worker would warn of."""
+    """Yield what a starting worker would warn of, and a warning if the app has no tasks."""
+    if all(name.startswith(("celery.", "celeriac.")) for name in tasks):
+        text = "the app has no tasks, so its workers would run nothing; list their modules in include=[...]"
+        yield Finding("warning", "app", f"{text}, or call app.autodiscover_tasks()")
     try:
         remarks = list(review_app(app, tasks))
     except CeleriacError:  # a wrong setting, which its own check reports

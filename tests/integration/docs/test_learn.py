@@ -1,0 +1,48 @@
+"""The main path and the recipes work as written, and print what they show."""
+
+from __future__ import annotations
+
+import re
+from importlib import metadata
+from pathlib import Path
+
+import pytest
+
+from support.paths import ROOT
+
+from . import reader
+
+PAGES = sorted([*ROOT.glob("docs/learn/*.md"), *ROOT.glob("docs/recipes/*.md")])
+
+
+@pytest.mark.parametrize("path", PAGES, ids=lambda path: f"{path.parent.name}-{path.stem}")
+def test_a_page_works_as_written(path: Path, tmp_path: Path):
+    with reader.Reader(tmp_path) as someone:
+        someone.follow(path.read_text(encoding="utf-8"))
+    if someone.differences:
+        pytest.fail("\n\n".join(someone.differences), pytrace=False)
+
+
+@pytest.mark.parametrize(
+    "page",
+    [
+        "```python\nprint(1 + 1)  # 3\n```",
+        "```python\n1 / 0\n```",
+        "```python\nif True:\n    pass\nprint('a shell needs an empty line before this one')\n```",
+        "```console\n$ echo 2 tasks in 5 s\n3 tasks in 5 s\n```",
+        "```console\n$ echo more than is shown\nmore\n```",
+        "```console\n$ false\n...\n```",
+    ],
+)
+def test_a_page_that_is_wrong_is_noticed(page: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(reader, "_WAIT_S", 0)
+    with reader.Reader(tmp_path) as someone:
+        someone.follow(page)
+    assert len(someone.differences) == 1
+
+
+def test_the_install_lines_name_the_clone_and_extras_that_exist():
+    text = "".join(path.read_text(encoding="utf-8") for path in PAGES)
+    named = re.findall(r'pip install "\$HOME/celeriac\[([\w,]+)\]"', text)
+    assert len(named) == text.count("pip install")
+    assert set(",".join(named).split(",")) <= set(metadata.metadata("celeriac").get_all("Provides-Extra"))
