@@ -10,6 +10,7 @@ import argparse
 import math
 import os
 import random
+import shlex
 import signal
 import subprocess
 import sys
@@ -117,6 +118,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
         for words in WORKERS:
             # One task hangs on purpose, and would hold its worker for the whole grace period.
             start("worker", *words, "--grace=1", output=subprocess.DEVNULL)
+        variables = [f"{name}={shlex.quote(environment[name])}" for name in ("SURVEY_STORE", "PYTHONPATH")]
+        program = [sys.executable, "-m", "celeriac", "--workdir", str(HERE), "-A", "survey_service"]
+        print("To use the command line on this data, paste these lines into another terminal:")
+        print(f"  alias celeriac={shlex.quote(' '.join([*variables, shlex.join(program)]))}")
+        print("  celeriac failures", flush=True)
         console = start("console", "--port", options.port)
         with suppress(KeyboardInterrupt):
             cause_incidents(Path(folder, "fixed"))

@@ -23,7 +23,8 @@ def browser():
     if path is None:
         pytest.skip("needs Chromium on the PATH or in CHROMIUM; on Debian: apt-get install chromium")
     with playwright.sync_playwright() as driver:
-        yield driver.chromium.launch(executable_path=path)
+        # Browsers treat loopback names specially, so the tests of proxies need another one.
+        yield driver.chromium.launch(executable_path=path, args=["--host-resolver-rules=MAP tasks.test 127.0.0.1"])
 
 
 @pytest.fixture

@@ -40,9 +40,8 @@ def test_the_tenant_that_floods_a_queue_is_found_and_moved_aside(shop, page):
 
     page.get_by_role("link", name="exports").click()
     page.get_by_role("link", name="Next page").click()
-    expect(page.get_by_text("50, 'umbrella'", exact=True)).to_be_visible()
-    page.get_by_label("Count by an argument").fill("tenant")
-    page.keyboard.press("Enter")
+    expect(page.get_by_text("number=50, tenant='umbrella'", exact=True)).to_be_visible()
+    page.get_by_label("Count by an argument").select_option("tenant")
     expect(page.locator('tr:has(a[title="umbrella"])')).to_contain_text("1,300")
     look(page, "queue")
 
@@ -63,6 +62,20 @@ def test_the_tenant_that_floods_a_queue_is_found_and_moved_aside(shop, page):
     page.locator("dialog").get_by_role("button", name="Delete").click()
     expect(page.get_by_text("Deleted 1 task.")).to_be_visible()
     assert [(each.ready, each.delayed) for each in shop.operations.queues.list()] == [(4, 0), (1300, 0)]
+
+
+def test_a_move_that_was_cut_off_is_listed_and_can_be_finished(shop, page, site):
+    send(shop, ["umbrella"] * 1200)
+    first_step = {"queue": "exports", "to": "slow", "match": {"search": "tenant=umbrella"}, "step": {}}
+    assert page.request.post(f"{site}/console/api/queues/move", data=first_step).json()["count"] == 500
+    page.goto("#/queues")
+    notice = page.locator("#unfinished")
+    expect(notice).to_contain_text("move waiting tasks (queue: exports, to: slow, search: tenant=umbrella)")
+    look(page, "unfinished")
+    notice.get_by_role("button", name="Move the rest").click()
+    page.locator("dialog").get_by_role("button", name="Move").click()
+    expect(page.get_by_text("Moved 700 tasks.")).to_be_visible()
+    expect(notice).to_be_empty()
 
 
 def test_a_task_that_may_be_in_a_long_queue_can_be_revoked(shop, page):

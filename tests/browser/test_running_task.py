@@ -49,7 +49,7 @@ def test_a_hanging_task_shows_its_log_and_its_stack_and_keeps_its_log_when_it_is
     if folder := os.environ.get("SCREENSHOTS"):
         page.screenshot(path=Path(folder, f"running-{width}.png"), full_page=True)
 
-    page.get_by_role("button", name="Terminate").click()
+    page.get_by_role("button", name="Terminate", exact=True).click()
     page.locator("dialog").get_by_role("button", name="Terminate").click()
     expect(page.locator(".toast")).to_have_text("The task was terminated.")
     expect(page.locator(".attempt .log")).to_contain_text("globex printed")

@@ -11,17 +11,25 @@ import click
 from celeriac.cli import commands
 from celeriac.cli.extensions import installed_commands, load_command
 
-_HELP_ORDER = (
-    "worker", "beat", "schedule", "call", "result", "task", "why", "history", "top", "workflows", "durable", "gateway", "status", "inspect", "control", "events",
-    "console", "queues", "limits", "purge", "migrate", "schema", "serve", "list", "multi", "chaos", "logtool", "shell",
-    "graph", "report", "doctor", "upgrade",
-)  # fmt: skip
-"""The order of the commands in ``--help``. Those that are not named here follow alphabetically."""
+_GROUPS = {
+    "Run workers": ("worker", "beat", "multi"),
+    "Send tasks": ("call", "result", "notify", "schedule", "gateway"),
+    "Watch": ("console", "status", "top", "history", "inspect", "events"),
+    "Find and fix problems": ("failures", "retry", "task", "why", "workflows", "durable", "control"),
+    "Manage queues and stores": ("queues", "limits", "purge", "migrate", "list", "schema", "serve"),
+    "Develop and check": ("doctor", "report", "shell", "chaos", "upgrade", "logtool", "graph"),
+}
 
 _MODULES = {found.name.replace("_", "-"): found.name for found in pkgutil.iter_modules(commands.__path__)}
 """The name of each built-in command's module, and of the click command in it."""
 
-COMMANDS = (*_HELP_ORDER, *sorted(_MODULES.keys() - set(_HELP_ORDER)))
+HELP_GROUPS = {
+    **{title: tuple(name for name in names if name in _MODULES) for title, names in _GROUPS.items()},
+    "Other commands": tuple(sorted(set(_MODULES).difference(*_GROUPS.values()))),
+}
+"""The built-in commands by their heading in ``--help``. A new one is listed even if `_GROUPS` does not name it."""
+
+COMMANDS = tuple(name for names in HELP_GROUPS.values() for name in names)
 """The names of the built-in commands, in the order of ``--help``."""
 
 UNSUPPORTED = {

@@ -16,7 +16,7 @@ import click
 
 from celeriac import __version__
 from celeriac.cli.command import DeferredRun, GlobalOptionHint, check_command
-from celeriac.cli.command_table import COMMANDS, UNSUPPORTED, CommandTable, module_of
+from celeriac.cli.command_table import COMMANDS, HELP_GROUPS, UNSUPPORTED, CommandTable, module_of
 from celeriac.cli.extensions import extension_context
 from celeriac.cli.failure import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE, CommandError, to_command_error
 from celeriac.cli.invocation import Invocation
@@ -82,8 +82,11 @@ class _LazyGroup(GlobalOptionHint, click.Group):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the list of commands without importing them."""
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, _summary(name)) for name in COMMANDS if _commands.is_built_in(name)])
+        width = max(map(len, COMMANDS))
+        for title, names in HELP_GROUPS.items():
+            if rows := [(name.ljust(width), _summary(name)) for name in names if _commands.is_built_in(name)]:
+                with formatter.section(title):
+                    formatter.write_dl(rows)
         if extensions := [name for name in _commands if not _commands.is_built_in(name)]:
             with formatter.section("Commands of other packages"):
                 formatter.write_dl([(name, f"See {ctx.command_path} {name} --help.") for name in extensions])

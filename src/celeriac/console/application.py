@@ -30,6 +30,7 @@ from celeriac.console import endpoints
 from celeriac.console.access import Authorize, Grant, GrantMiddleware, validate_authorize
 from celeriac.console.cluster import SAMPLE_S, Cluster
 from celeriac.console.endpoint import ApiEndpoint
+from celeriac.console.unfinished import note_step
 from celeriac.control.warning_channels import warning_channels
 from celeriac.model.errors import CeleriacError, ImproperlyConfigured, OperationalError
 from celeriac.model.extras import install_advice
@@ -174,6 +175,9 @@ def _responder(cluster: Cluster, endpoint: ApiEndpoint) -> Callable[[Request], A
         try:
             response, answer = await run(params)
             status = response.status_code
+            if getattr(params, "step", None) is not None and isinstance(answer, dict):
+                user = request.scope["celeriac.grant"].name
+                await run_in_threadpool(note_step, cluster.app, endpoint.path, params, user, answer)
         except RequestError as error:
             status = error.status
             raise

@@ -158,6 +158,7 @@ _DECLARED = (
             _STORED,
         ),
     ),
+    Command("terminate_and_keep", "control", "Terminate running tasks, and keep them for a retry.", (_IDS,)),
     Command(
         "revoke_by_stamped_headers",
         "control",

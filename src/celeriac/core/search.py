@@ -134,10 +134,21 @@ class Search:
         """
         args, kwargs = self._shown(task, args, kwargs)
         positional = [_value_of(value) for _, value in _items(args)]
-        if positional and task not in self._parameters:
-            self._parameters[task] = _positional_names(self._load_tasks().get(task))
-        named = dict(zip(self._parameters.get(task, ()), positional, strict=False))
+        named = dict(zip(self._names_of(task) if positional else (), positional, strict=False))
         return named | {_value_of(key): _value_of(value) for key, value in _items(kwargs) if key}
+
+    def with_names(self, task: str, args: str) -> str:
+        """Return an `argsrepr` with the parameters' names, as in ``(order=7, tenant='acme')``, or unchanged without them."""
+        values = [value for _, value in _items(args)]
+        names = self._names_of(task) if values else ()
+        if not values or len(values) > len(names) or not _is_whole(args, ""):
+            return args
+        return "(" + ", ".join(f"{name}={value}" for name, value in zip(names, values, strict=False)) + ")"
+
+    def _names_of(self, task: str) -> Sequence[str]:
+        if task not in self._parameters:
+            self._parameters[task] = _positional_names(self._load_tasks().get(task))
+        return self._parameters[task]
 
     def _shown(self, task: str, args: str, kwargs: str) -> tuple[str, str]:
         hidden = self._hidden_of and self._hidden_of(task)

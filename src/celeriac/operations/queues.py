@@ -37,6 +37,8 @@ _EXAMINED_MAX = 2000
 """How many tasks of a longer queue one page of a search examines."""
 _SPENT_PASSED_MAX = 10_000
 """How many spent timers `peek` reads past."""
+_NAMING_CALLS = 20
+"""How many calls of each task are parsed only for the names of their arguments."""
 _SAMPLE_SIZE = 1000
 _INTERVAL_MAX_S = 60
 _WATCHED_MIN_S = 10.0
@@ -86,6 +88,8 @@ class WaitingCounts(Struct, frozen=True):
     """Whether the counts are estimated from `examined` tasks out of all parts of the queue."""
     unreadable: int = 0
     """How many more tasks may match, but have arguments that are too long, hidden or encrypted."""
+    arguments: Sequence[str] = ()
+    """The names that the first matching calls of each task show, by which they can be counted."""
 
 
 class QueueStats(Struct, frozen=True):
@@ -409,6 +413,8 @@ class QueueOperations:
         counts = dict[str | None, float]()
         examined = 0
         unreadable = 0.0
+        calls = Counter[str]()
+        names = set[str]()
         for views, size in parts:
             examined += len(views)
             live = without_spent_timers(self._connections.app, views) if is_sample else views
@@ -419,10 +425,20 @@ class QueueOperations:
                 if not is_match:
                     continue
                 call = describe_message(self._connections.app, view.message)
-                key = matches.words.arguments(call.task, call.args, call.kwargs).get(by) if by else call.task
+                calls[call.task] += 1
+                is_parsed = by is not None or calls[call.task] <= _NAMING_CALLS
+                arguments = matches.words.arguments(call.task, call.args, call.kwargs) if is_parsed else {}
+                names.update(arguments)
+                key = arguments.get(by) if by else call.task
                 counts[key] = counts.get(key, 0) + size / len(views)
         largest_first = sorted(counts, key=lambda key: (-counts[key], key or ""))
-        return WaitingCounts({key: round(counts[key]) for key in largest_first}, examined, is_sample, round(unreadable))
+        return WaitingCounts(
+            {key: round(counts[key]) for key in largest_first},
+            examined,
+            is_sample,
+            unreadable=round(unreadable),
+            arguments=sorted(filter(str.isidentifier, names)),
+        )
 
     def _sizes(self, queue: str, state: WaitingState | None) -> dict[WaitingState, int]:
         (depth,) = self._depths(queue)

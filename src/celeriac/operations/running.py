@@ -10,7 +10,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import asdict
 
-from celeriac.model.errors import OperationalError
+from celeriac.model.errors import NotFound, OperationalError
 from celeriac.model.inspection import LogLine, TaskStack
 from celeriac.operations.connections import Connections
 from celeriac.operations.workers import ActiveTask, WorkerOperations
@@ -86,6 +86,19 @@ def read_stack(connections: Connections, task: ActiveTask, timeout_s: float) -> 
         if "KeyError" in str(answer):  # the reply to an unknown command
             raise NotImplementedError(f"the worker {task.worker} cannot show stacks: {_UNSUPPORTED}") from None
         raise OperationalError(f"the worker {task.worker} could not read the stack: {str(answer)[:200]}") from None
+
+
+def terminate_and_keep(connections: Connections, task: ActiveTask, timeout_s: float) -> None:
+    """Ask the worker of a running task to stop and keep it. The errors are those of `TaskOperations.terminate_and_keep`."""
+    answer = _ask(connections, task.worker, "terminate_and_keep", {"task_id": [task.id]}, timeout_s)
+    if answer is msgspec.UNSET:
+        raise OperationalError(f"the worker {task.worker} did not answer within {timeout_s:g} s; it may still do so")
+    if isinstance(answer, dict) and "error" in answer:
+        is_unknown = "KeyError" in str(answer["error"])
+        text = f"the worker {task.worker} cannot keep a terminated task: {_UNSUPPORTED}"
+        raise NotImplementedError(text if is_unknown else str(answer["error"]))
+    if not_terminated([task.id], [answer]):
+        raise NotFound("task_id", f"task {task.id} has just ended")
 
 
 def not_terminated(ids: Iterable[str], answers: Iterable[object]) -> list[str]:

@@ -41,6 +41,7 @@ from celeriac.operations.running import (
     find_active,
     not_terminated,
     read_stack,
+    terminate_and_keep,
 )
 from celeriac.operations.workers import ActiveTask
 from celeriac.operations.workflows import WorkflowOperations
@@ -320,15 +321,35 @@ class TaskOperations:
             NotImplementedError: Its worker runs Celery, or workers cannot be asked on this broker.
             OperationalError: Its worker did not answer in time.
         """
+        active = self._running(task_id, timeout_s, "stacks need")
+        return read_stack(self._connections, active, STACK_TIMEOUT_S if timeout_s is None else timeout_s)
+
+    def terminate_and_keep(self, task_id: str, *, timeout_s: float | None = None) -> None:
+        """Stop a running task without revoking it. It fails with `Terminated`, and is kept as a dead letter for a retry.
+
+        Args:
+            task_id: The task's id.
+            timeout_s: As for `stack`.
+
+        Raises:
+            NotFound: No worker says that it is running the task.
+            NotImplementedError: Its worker runs Celery or cannot be asked, or the task was acknowledged before it ran
+                and its failures are not kept. It keeps running.
+            OperationalError: Its worker did not answer in time.
+        """
+        active = self._running(task_id, timeout_s, "terminating needs")
+        terminate_and_keep(self._connections, active, STACK_TIMEOUT_S if timeout_s is None else timeout_s)
+
+    def _running(self, task_id: str, timeout_s: float | None, what_needs: str) -> ActiveTask:
         broker = self._connections.broker()
         if broker.bus is None or not self._connections.app.conf["worker_enable_remote_control"]:
             cause = "is off" if broker.bus is not None else f"the {broker.facts.name} broker does not support"
-            raise NotImplementedError(f"stacks need remote control, which {cause}")
+            raise NotImplementedError(f"{what_needs} remote control, which {cause}")
         active = find_active(self._connections, task_id, timeout_s)
         if active is None:
             known = "the id looks cut off" if is_cut_off(task_id) else self.why(task_id).text
             raise NotFound("task_id", f"no worker says that it is running task {task_id}; {known}")
-        return read_stack(self._connections, active, STACK_TIMEOUT_S if timeout_s is None else timeout_s)
+        return active
 
     def terminate(
         self, task_id: str | Sequence[str], *, signal: str | None = None, timeout_s: float = 3.0

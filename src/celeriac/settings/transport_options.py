@@ -33,7 +33,7 @@ def find_for_broker(conf: Mapping[str, Any], url: str, *, keeps_results: bool) -
     table = BROKER_OPTIONS.get(row.name)
     if table is None:  # an adapter of another distribution
         return
-    of_backend = BACKEND_OPTIONS[row.name].in_url if keeps_results else ()
+    of_backend = BACKEND_OPTIONS[row.name].in_url if keeps_results and row.name in BACKEND_OPTIONS else ()
     yield from _in_options("broker_transport_options", conf["broker_transport_options"], row, table)
     yield from _in_url("broker_url", url, row, table, () if of_backend == "driver" else of_backend)
     if ";" in url and row.name != "amqp" and conf["broker_failover_strategy"] not in (None, "round-robin"):

@@ -90,8 +90,7 @@ def is_paused(site: Site) -> bool:
 )
 def test_each_route_follows_the_role(site, routes, user, reading, writing):
     expected = {path: reading if method == "GET" else writing for method, path in routes}
-    if "healthz" in expected:
-        expected["healthz"] = "served"
+    expected["healthz"] = "served"
     if user == "support":
         expected["api/queues/pause"] = "served"
     with site.client(user) as client:
@@ -111,8 +110,8 @@ def test_each_route_follows_the_role(site, routes, user, reading, writing):
 def test_without_a_login_only_the_probe_and_the_metrics_are_served(site, routes, headers, opened):
     with httpx.Client(base_url=site.direct_url, headers=headers, timeout=WAIT_S, trust_env=False) as client:
         found = statuses(client, routes)
-    assert {path for path, status in found.items() if status not in {302, 401, 403}} == opened & set(found)
-    assert all(found[path] == "served" for path in opened & set(found))
+    assert {path for path, status in found.items() if status not in {302, 401, 403}} == opened
+    assert all(found[path] == "served" for path in opened)
 
 
 @everywhere

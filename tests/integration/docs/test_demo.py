@@ -75,8 +75,9 @@ def test_a_difference_from_the_plain_loop_is_noticed(tmp_path: Path):
 def test_the_console_demo_shows_runs_and_incidents_and_ends_cleanly(tmp_path: Path):
     (tmp_path / "a.py").write_text("def one(): ...\n")
     command = [sys.executable, str(DEMO.with_name("console_demo.py")), "--port", "0", str(tmp_path)]
-    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as demo:
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as demo:
         try:
+            _, *pasted = (demo.stdout.readline() for _ in range(3))
             url = demo.stderr.readline().split()[-1]
             runs = f"{url}/api/runs?name=survey.summarize&state=SUCCESS"
             eventually(lambda: httpx.get(runs, timeout=RUN_S, trust_env=False).json()["runs"], RUN_S)
@@ -93,6 +94,8 @@ def test_the_console_demo_shows_runs_and_incidents_and_ends_cleanly(tmp_path: Pa
                     return [(each["task"], each["stats"]["name"]) for each in found]
 
                 eventually(lambda: set(expected) <= set(outliers()), RUN_S)
+            shell = ["sh", "-c", "".join(pasted)]
+            assert "survey.price" in subprocess.check_output(shell, cwd=tmp_path, text=True, timeout=RUN_S)
         finally:
             demo.terminate()
     assert demo.returncode == 0

@@ -21,7 +21,7 @@ import pytest
 from celeriac import Celeriac
 from celeriac.cli import main
 from celeriac.console import console_app
-from celeriac.exceptions import SoftTimeLimitExceeded
+from celeriac.exceptions import SoftTimeLimitExceeded, Terminated
 from celeriac.model.inspection import LINE_CHARS_MAX, LOG_BYTES_MAX
 from celeriac.operations import CurrentRun, NotFound, TaskStack, running, workers
 from celeriac.result import diagnosis
@@ -84,11 +84,12 @@ def site_on(folder: Path, pool: str = "prefork", url: str = "", **environment: s
         pytest.importorskip(pool)
     shutil.copy(APPS / "watched_jobs.py", folder)
     url = url or f"sqlite:///{folder}/celeriac.db"
-    environment |= {"CELERY_BROKER_URL": url, "CELERY_RESULT_BACKEND": url}
+    backend = f"sqlite:///{folder}/results.db" if url.startswith("amqp") else url
+    environment |= {"CELERY_BROKER_URL": url, "CELERY_RESULT_BACKEND": backend}
     size = {"solo": (), "prefork": ("-c", "3")}.get(pool, ("-c", "8"))
     worker = Worker(folder, "-P", pool, *size, "-n", NODE, app="watched_jobs", environment=environment)
     try:
-        with Celeriac("client", broker=url, backend=url, set_as_current=False) as app:
+        with Celeriac("client", broker=url, backend=backend, set_as_current=False) as app:
             yield Site(folder, url, app, worker.ready())
     finally:
         worker.kill_all()
@@ -308,3 +309,41 @@ def test_an_embedded_worker_keeps_a_line_as_the_applications_formatter_writes_it
             assert texts(log) == ["card ****"]
             assert functions(tasks.stack(task_id, timeout_s=WAIT_S))[0][0] == "charge"
             released.set()
+
+
+@pytest.mark.parametrize("task", ["export", "export_once"])
+def test_a_task_that_is_terminated_and_kept_can_be_retried_and_its_chain_goes_on(site, pool, task):
+    if pool == "asyncio" and task == "export":
+        task = "crawl"
+    name = f"kept-{task}"
+    first = site.app.signature(f"watched_jobs.{task}", (name,))
+    last = (first | site.app.signature("watched_jobs.say", ("done", ""), immutable=True)).delay()
+    task_id = last.parent.id
+    site.await_lines(task_id, 3)
+    assert main(["control", "terminate_and_keep", task_id, "-t", str(WAIT_S)], app=site.app) == 0
+    with pytest.raises(Terminated):
+        site.get(task_id)
+    site.release(name)
+    assert site.app.operations.failures.retry(task_id).count == 1
+    site.get(last.id)
+    assert [run.state for run in runs_of(site.app, task_id, 2)] == ["FAILURE", "SUCCESS"]
+
+
+@pytest.mark.parametrize("store", ["sqlite", "redis", pytest.param("rabbit", marks=proof)])
+def test_only_a_task_that_cannot_be_stored_again_is_refused_to_be_kept(request, tmp_path, capsys, store):
+    url = "" if store == "sqlite" else url_of(request, store, tmp_path)
+    (tmp_path / "no_failures.py").write_text("task_keep_failures = False\n")
+    with (
+        site_on(tmp_path, url=url, CELERY_CONFIG_MODULE="no_failures") as site,
+        serving(console_app(site.app)) as console,
+    ):
+        kept, acknowledged = site.send("export", "a"), site.send("export_once", "b")
+        eventually(lambda: len(site.app.operations.workers.running()) == 2, WAIT_S)
+        refusal = console.post("/api/task/terminate-and-keep", json={"id": acknowledged})
+        assert (refusal.status_code, "acknowledged before it ran" in refusal.text) == (501, True)
+        assert console.post("/api/task/terminate-and-keep", json={"id": kept}).status_code == 200
+        eventually(lambda: site.app.operations.failures.find(kept), WAIT_S)
+        assert [each.id for each in site.app.operations.workers.running()] == [acknowledged]
+        assert console.post("/api/task/terminate-and-keep", json={"id": kept}).status_code == 404
+        code = main(["control", "terminate_and_keep", "other", "-t", str(WAIT_S)], app=site.app)
+        assert (code, "No worker has terminated other" in capsys.readouterr().err) == (1, True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -12,6 +13,7 @@ import pytest
 
 from celeriac import Celeriac, Exchange, Queue, __version__
 from celeriac.cli import main
+from celeriac.cli.command_table import COMMANDS
 from celeriac.cli.commands.worker import _make_worker, worker
 from celeriac.cli.invocation import Invocation
 from celeriac.worker.config import WorkerConfig
@@ -44,6 +46,15 @@ def test_help_teaches_every_command_and_shows_examples(capsys: pytest.CaptureFix
         assert words in text
     assert main([]) == 0
     assert capsys.readouterr().out == text
+
+
+def test_help_lists_each_command_once_in_a_group(capsys: pytest.CaptureFixture[str]):
+    assert main(["--help"]) == 0
+    text = capsys.readouterr().out
+    listed = text[text.index("Run workers:") : text.index("Examples:")]
+    assert re.findall(r"^  (\S+) ", listed, re.MULTILINE)[: len(COMMANDS)] == list(COMMANDS)
+    assert len(set(COMMANDS)) == len(COMMANDS)
+    assert re.search(r"Find and fix problems:\n  failures .*\n  retry ", listed)
 
 
 def test_a_module_in_the_package_of_commands_needs_no_registration(tmp_path: Path):

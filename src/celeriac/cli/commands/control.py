@@ -33,6 +33,7 @@ _EPILOG = """
 Examples:
   celeriac -A proj control revoke ID ID              prevent these tasks from running
   celeriac -A proj control revoke ID --terminate     also stop the task if it is running
+  celeriac -A proj control terminate_and_keep ID     stop a running task, to retry it later
   celeriac -A proj control add_consumer mail         also consume from this queue
   celeriac -A proj control time_limit proj.add 5 10  set the soft and hard limits, in seconds
   celeriac -A proj control shutdown -d w1@box        stop one worker after its tasks finish
@@ -45,6 +46,8 @@ A revocation is stored and applies even if no node replied.
 
 
 def _run(invocation: Invocation, command: Command, arguments: dict[str, Any], remote: RemoteOptions) -> int:
+    from celeriac.operations.running import not_terminated
+
     app = load_app(invocation)
     terminate = command.name == "terminate" or (command.name == "revoke" and arguments.get("terminate", False))
     missed: Sequence[str] = ()
@@ -52,6 +55,9 @@ def _run(invocation: Invocation, command: Command, arguments: dict[str, Any], re
         received, missed = _revoke(app, terminate, arguments, remote)
     else:
         received = broadcast_command(app, command.name, arguments, remote)
+    keeps = command.name == "terminate_and_keep"
+    if keeps and not received.exit_code:
+        missed = not_terminated(arguments["task_id"], received.answers.values())
     if remote.wants_json:
         print_json(received)
     elif is_for_scripts():
@@ -63,10 +69,11 @@ def _run(invocation: Invocation, command: Command, arguments: dict[str, Any], re
             click.echo(f"{click.style(node, bold=True)}: {text}")
     warn_missing_replies(invocation, received, remote)
     if missed:
+        effect = "It is not revoked." if keeps else "The revocation is stored, so it will not start."
         raise CommandError(
             f"No worker has terminated {', '.join(missed)}: "
             + ("none that has answered is running it." if received.replies else "none has answered in time."),
-            "The revocation is stored, so it will not start. Check the id with `celeriac -A APP inspect active`.",
+            f"{effect} Check the id with `celeriac -A APP inspect active`.",
             EXIT_FAILED if received.replies else EXIT_UNAVAILABLE,
         )
     return received.exit_code

@@ -282,6 +282,8 @@ def count(invocation: Invocation, /, queue: str, by: str | None, limit: int, **p
         show_counts(make_display(invocation, time.time()), by or "task", shown, total, found.is_sample)
     else:
         click.echo("No matching tasks.")
+    if found.arguments and by not in found.arguments:
+        click.echo(f"Arguments for --by: {', '.join(found.arguments)}", err=True)
     if len(found.counts) > len(shown):
         click.echo(f"Showing the largest {limit} of {len(found.counts):,} (-n 0 shows all).", err=True)
     if found.is_sample:

@@ -8,10 +8,11 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import asdict
 
-from celeriac.console.as_data import message_to_dict
+from celeriac.console.as_data import LISTED_CHARS_MAX, message_to_dict
 from celeriac.console.bulk import BulkStep, answer_bulk
 from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Limit, Name, action, query
+from celeriac.core.search import Search
 from celeriac.model.errors import InvalidArgument
 from celeriac.model.message import MessageState, WaitingState
 from celeriac.operations import WaitingFilter, WaitingPage, WaitingTask
@@ -73,7 +74,7 @@ def messages(
     else:
         selection = WaitingFilter(state=state, task=task, search=search, lane=lane)
         page = operations.search(queue, selection, limit=limit, cursor=cursor, whole=whole)
-    rows = [_waiting_to_dict(each) for each in page.tasks]
+    rows = [_waiting_to_dict(cluster, each) for each in page.tasks]
     return {
         "messages": rows,
         "cursor": page.cursor,
@@ -105,14 +106,17 @@ def counts(
 def lanes(cluster: Cluster, queue: Name) -> dict[str, Any]:
     """Return the longest lanes of a queue, and what is paused in it."""
     found = cluster.operations.queues.lanes(queue)
-    rows = [{**asdict(lane), "first": lane.first and _waiting_to_dict(lane.first)} for lane in found]
+    rows = [{**asdict(lane), "first": lane.first and _waiting_to_dict(cluster, lane.first)} for lane in found]
     return {"lanes": rows, "paused": cluster.operations.queues.paused_lanes(queue)}
 
 
-def _waiting_to_dict(task: WaitingTask) -> dict[str, Any]:
-    return message_to_dict(task.message) | {
-        name: getattr(task, name) for name in ("state", "due_at", "sent_at", "is_revoked")
-    }
+def _waiting_to_dict(cluster: Cluster, task: WaitingTask) -> dict[str, Any]:
+    named_args = Search(None, lambda: cluster.app.tasks).with_names(task.message.name, task.message.args)
+    return (
+        message_to_dict(task.message)
+        | {"named_args": named_args[:LISTED_CHARS_MAX]}
+        | {name: getattr(task, name) for name in ("state", "due_at", "sent_at", "is_revoked")}
+    )
 
 
 @action("queues/move")

@@ -96,6 +96,12 @@ def revoke(cluster: Cluster, id: Name, terminate: bool = False) -> dict[str, boo
     return None
 
 
+@action("task/terminate-and-keep")
+def terminate_and_keep(cluster: Cluster, id: Name) -> None:
+    """Stop a running task, and keep it for a retry."""
+    cluster.operations.tasks.terminate_and_keep(id)
+
+
 @action("task/notify")
 def notify(cluster: Cluster, id: Name, name: Name, value: Any = None, key: Name | None = None) -> dict[str, bool]:
     """Send an event to a durable task. A repeated `key` is not accepted."""

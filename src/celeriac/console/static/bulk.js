@@ -1,9 +1,10 @@
 // Actions on many tasks: count, confirm, and run with progress. The page asks for each step, so closing it stops the action.
+// The server remembers that, and every page then offers the rest.
 
 import { post } from "./api.js";
 import { h, update } from "./dom.js";
-import { count, number, sentence } from "./format.js";
-import { progressBar, toast } from "./widgets.js";
+import { count, number, relative, sentence } from "./format.js";
+import { action, progressBar, toast } from "./widgets.js";
 
 const SKIPPED_SHOWN_MAX = 5;
 
@@ -59,7 +60,7 @@ async function run(options) {
     const onStep = (total) => {
       changed = total.count;
       const progress = { done: changed, total: preview.count, percent: (100 * changed) / preview.count, message: done };
-      return show(`${verb} ${what}`, [progressBar(progress), h("p", "Keep this page open. If you stop, you can repeat the action for the rest.")], "Stop");
+      return show(`${verb} ${what}`, [progressBar(progress), h("p", "Keep this page open. If you stop, the action is listed as unfinished.")], "Stop");
     };
     onStep({ count: 0 });
     const total = await steps(options, preview.start, false, onStep);
@@ -81,3 +82,27 @@ export function bulkAction(page, label, options) {
   const onclick = () => run(options).then(page.refresh);
   return h("button", { onclick, class: !options.isHarmless && "danger" }, label);
 }
+
+const WORDS = { move: ["Move", "Moved"], "run-now": ["Run", "Ran"], retry: ["Retry", "Retried"], delete: ["Delete", "Deleted"], drop: ["Delete", "Deleted"] };
+const SUBJECTS = { queues: "waiting tasks", failures: "failures", dead: "dead letters" };
+
+/** The actions that were stopped before their last step, each with a button that repeats it. */
+export const unfinishedNotices = (page) =>
+  (page.data.unfinished?.actions ?? []).map(({ id, path, body, user, count: changed, at }) => {
+    const [subject, name] = path.split("/");
+    const [verb, done] = WORDS[name] ?? [name, "Changed"];
+    const { match, ids, all, ...rest } = body;
+    const filter = Object.entries({ ...rest, ...match }).filter(([, value]) => value !== null).map(([key, value]) => `${key}: ${value}`);
+    const what = `${verb.toLowerCase()} ${SUBJECTS[subject] ?? subject}${filter.length ? ` (${filter.join(", ")})` : ""}`;
+    const consequence = `This repeats the action: ${what}. It includes matching tasks that have arrived since.`;
+    return h(
+      "div.notice.warn.heading",
+      { "data-key": id },
+      h("span", h("b", "Unfinished: "), `${what}. Started by ${user}, and stopped ${relative(at)} after ${count(changed, "task")}.`),
+      h(
+        "div.toolbar",
+        bulkAction(page, `${verb} the rest`, { path, body, verb, done, consequence }),
+        action(page, "Dismiss", { path: "unfinished/dismiss", body: { id }, done: () => "The notice was dismissed." }),
+      ),
+    );
+  });

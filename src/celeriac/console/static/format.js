@@ -49,7 +49,7 @@ export const clock = (at, step) =>
   inZone(at, { hour: "2-digit", minute: "2-digit", second: step < 60 ? "2-digit" : undefined, weekday: step < 3600 ? undefined : "short" });
 
 /** The arguments of a call, from the reprs of its tuple and its dict. */
-export function callArguments({ args, kwargs }) {
-  const positional = (args ?? "").replace(/^[([]([^]*?),?[)\]]$/, "$1");
+export function callArguments({ args, named_args: namedArgs, kwargs }) {
+  const positional = (namedArgs ?? args ?? "").replace(/^[([]([^]*?),?[)\]]$/, "$1");
   return [positional, kwargs === "{}" ? "" : kwargs].filter(Boolean).join(", ");
 }

@@ -6,6 +6,7 @@
 // on a row, and `onDrawn` is called after each drawing.
 
 import { get } from "./api.js";
+import { unfinishedNotices } from "./bulk.js";
 import { h, update } from "./dom.js";
 import { compact, sentence, sum } from "./format.js";
 import dead from "./pages/dead.js";
@@ -56,7 +57,7 @@ function open() {
 
 /** Request the page's sources, and draw it as each one arrives. Unless `isUrgent`, one that is under way is left alone. */
 function load(loading, isUrgent) {
-  const sources = { queues: ["queues"], ...loading.view.sources(loading) };
+  const sources = { queues: ["queues"], unfinished: ["unfinished"], ...loading.view.sources(loading) };
   for (const [name, [path, params]] of Object.entries(sources)) {
     if (loading.requests.has(name) && !isUrgent) continue;
     const request = get(path, params).then((data) => ({ data }), (error) => ({ error }));
@@ -78,6 +79,7 @@ function draw() {
   document.title = `${view.title(page)} · ${info.app} · Celeriac`;
   update(byId("sidebar"), sidebar());
   update(byId("topbar"), topbar());
+  if (data.unfinished) update(byId("unfinished"), unfinishedNotices(page));
   const outage = Object.values(errors).find((error) => error && (!error.status || error.status === 401 || error.status === 403 || error.status > 501));
   byId("outage").hidden = !outage;
   update(byId("outage"), outage && `${sentence(outage.message)} What you see may be out of date.`);

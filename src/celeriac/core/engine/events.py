@@ -130,6 +130,12 @@ class TasksCancelled(Struct, frozen=True, gc=False):
     signal: str = "SIGTERM"
 
 
+class TasksTerminatedToKeep(Struct, frozen=True, gc=False):
+    """Running tasks are to be ended and kept as dead letters. They are not cancelled, so they can be retried."""
+
+    ids: tuple[str, ...]
+
+
 class TimeLimitsChanged(Struct, frozen=True, gc=False):
     """The time limits of a task changed, for jobs that have not started.
 
@@ -214,6 +220,7 @@ Event = Union[
     LeaseLost,
     OutcomeRefused,
     TasksCancelled,
+    TasksTerminatedToKeep,
     TimeLimitsChanged,
     RateLimitChanged,
     PermitsAnswered,

@@ -8,6 +8,7 @@ from celeriac.core.engine.settle import SHUTDOWN_FINAL
 from celeriac.core.engine.state import HARD, KILL, SOFT, ChildState, EngineState, InFlightJob, StepOutput
 from celeriac.model.states import FAILURE, REVOKED
 
+_TERMINATED = FinalState(REVOKED, "TaskRevokedError", ("terminated",))
 _BATCH_SLACK_S = 2.0
 """The time that a batch may take besides its body: to unwind it, and to encode the outcomes."""
 
@@ -78,11 +79,20 @@ def interrupt_for_shutdown(child: ChildState, job: InFlightJob, now: Now, out: S
     out.effects.append(InterruptJob(child.id, job.seq, "shutdown"))
 
 
-def terminate(state: EngineState, child: ChildState, job: InFlightJob, signal: str, now: Now, out: StepOutput) -> None:
-    """Terminate a running job on request."""
+def terminate(
+    state: EngineState,
+    child: ChildState,
+    job: InFlightJob,
+    signal: str,
+    now: Now,
+    out: StepOutput,
+    *,
+    final: FinalState = _TERMINATED,
+) -> None:
+    """Terminate a running job on request, so that it ends in the state `final`."""
     if job.final is not None or job.lost:
         return
-    job.final = FinalState(REVOKED, "TaskRevokedError", ("terminated",))
+    job.final = final
     job.interrupted = True
     child.interrupted_at = now.monotonic
     out.effects.append(InterruptJob(child.id, job.seq, "terminate", signal))

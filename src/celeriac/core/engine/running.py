@@ -18,6 +18,7 @@ from celeriac.core.engine.events import (
     Now,
     OutcomeRefused,
     TasksCancelled,
+    TasksTerminatedToKeep,
     TimeLimitsChanged,
 )
 from celeriac.core.engine.interrupts import enforce_hard_limit, interrupt_job, limits_of, mark_started, terminate
@@ -25,6 +26,7 @@ from celeriac.core.engine.pool_size import retire_spare, swap_with_spare
 from celeriac.core.engine.prefetch import least_time_s
 from celeriac.core.engine.settle import (
     ACK,
+    KEPT_FINAL,
     REVOKED_FINAL,
     final_verdict,
     finish_interrupted,
@@ -258,6 +260,14 @@ def _cancel_in_child(
             terminate(state, child, job, signal, now, out)
     if unseen:
         recall(child, unseen, out)
+
+
+def on_terminated_to_keep(state: EngineState, event: TasksTerminatedToKeep, now: Now, out: StepOutput) -> None:
+    """Terminate the running jobs with these ids, so that they become dead letters."""
+    for child in state.children.values():
+        for job in child.in_flight.values():
+            if job.head.id in event.ids and job.started_at is not None:
+                terminate(state, child, job, "SIGTERM", now, out, final=KEPT_FINAL)
 
 
 def on_limits(state: EngineState, event: TimeLimitsChanged, now: Now, out: StepOutput) -> None:  # noqa: ARG001 - nothing is done at once

@@ -25,6 +25,7 @@ from celeriac.model.states import FAILURE, REVOKED
 ACK = Ack()
 BACK = Release()
 """The verdict that requeues a message immediately, without counting a crash."""
+KEPT_FINAL = FinalState(FAILURE, "Terminated", ("on request, and kept for a retry",))
 REVOKED_FINAL = FinalState(REVOKED, "TaskRevokedError", ("revoked",))
 _EXPIRED = FinalState(REVOKED, "TaskRevokedError", ("expired",))
 _SUPERSEDED = FinalState(REVOKED, "TaskRevokedError", ("superseded by a later call, or revoked",))
@@ -224,6 +225,8 @@ def finish_interrupted(state: EngineState, out: StepOutput, now: Now, job: InFli
     elif final.error == "TimeLimitExceeded" and job.task.acks_on_timeout is False and not job.acked:
         bury = Bury(f"it exceeded its hard time limit ({final.args[0]} s)", crashed=True, by_task=True)
         count_crash(state, out, now, job, bury, final, Cause.TIME_LIMIT)
+    elif final is KEPT_FINAL:  # a dead letter, because not every task and broker keeps failures
+        schedule_failure_path(state, out, now, job, Bury("it was terminated on request"), final)
     else:
         schedule_failure_path(state, out, now, job, ACK, final)
 

@@ -38,6 +38,7 @@ from celeriac.core.engine.events import (
     ResizeRequested,
     StopRequested,
     TasksCancelled,
+    TasksTerminatedToKeep,
     Tick,
     TimeLimitsChanged,
 )
@@ -54,6 +55,7 @@ from celeriac.core.engine.running import (
     on_refused,
     on_returned,
     on_started,
+    on_terminated_to_keep,
 )
 from celeriac.core.engine.settle import BACK
 from celeriac.core.engine.state import EPSILON_S, EngineState, PoolState, StepOutput
@@ -78,6 +80,7 @@ _HANDLERS: dict[type[Event], Callable[[EngineState, Any, Now, StepOutput], None]
     LeaseLost: on_lease_lost,
     OutcomeRefused: on_refused,
     TasksCancelled: on_cancelled,
+    TasksTerminatedToKeep: on_terminated_to_keep,
     TimeLimitsChanged: on_limits,
     RateLimitChanged: on_rate_limit,
     PermitsAnswered: on_permits,

@@ -19,7 +19,7 @@ from celeriac.wire.exceptions import format_exception
 from celeriac.wire.records import RecordHead, decode_record, encode_success
 from celeriac.worker.child.env import ProcessEnv
 
-_YIELDING_ERRORS = frozenset({"WorkerLostError", "TimeLimitExceeded", "TaskRevokedError"})
+_YIELDING_ERRORS = frozenset({"WorkerLostError", "TimeLimitExceeded", "TaskRevokedError", "Terminated"})
 """The final states that a node decides without knowing whether the body has committed."""
 
 

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from celeriac.control.commands import BadArguments
 from celeriac.control.revocation import can_revoke_waiting, depths_for_revoking, free_lanes, unclaimed_unfinished_ids
 from celeriac.core.engine.effects import FinalState
-from celeriac.core.engine.events import RateLimitChanged, TasksCancelled, TimeLimitsChanged
+from celeriac.core.engine.events import RateLimitChanged, TasksCancelled, TasksTerminatedToKeep, TimeLimitsChanged
 from celeriac.core.limits import rate_interval_s
 from celeriac.execution.failures import final_record
 from celeriac.logs.errors import log_server_error
@@ -145,6 +145,7 @@ class CommandHandlers:
             "shutdown": lambda _, __: {"ok": "shutting down"},
             "revoke": self._revoke,
             "terminate": lambda arguments, snapshot: self._revoke({**arguments, "terminate": True}, snapshot),
+            "terminate_and_keep": self._terminate_and_keep,
             "revoke_by_stamped_headers": self._revoke_stamps,
             "time_limit": self._time_limit,
             "rate_limit": self._rate_limit,
@@ -289,6 +290,20 @@ class CommandHandlers:
         wanted = set(ids)
         here = [held.head.id for held in snapshot.running if held.head.id in wanted]
         return {"ok": f"terminate: {', '.join(here) or 'tasks unknown'}"}
+
+    def _terminate_and_keep(self, arguments: Arguments, snapshot: NodeSnapshot) -> dict[str, str]:
+        wanted = set(arguments["task_id"])
+        here = [held for held in snapshot.running if held.head.id in wanted]
+        for held in here:
+            can_store_anew = self._broker.failures is not None and self._tasks[held.head.task].policy.keep_failures
+            if held.acked and not can_store_anew:
+                return {
+                    "error": f"task {held.head.id} cannot be kept, because it was acknowledged before it ran and its "
+                    "failures are not kept (acks_late, keep_failures); nothing was terminated on this worker"
+                }
+        ids = tuple(held.head.id for held in here)
+        self._post(TasksTerminatedToKeep(ids))
+        return {"ok": f"terminate: {', '.join(ids) or 'tasks unknown'}"}
 
     def _hello(self, arguments: Arguments, _snapshot: NodeSnapshot) -> dict[str, Any] | None:
         """Exchange revoked ids with a node that is starting.

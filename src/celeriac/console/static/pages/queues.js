@@ -108,7 +108,7 @@ function depthChart(page) {
 
 function breakdown(page) {
   const { by, search } = page.params;
-  const { counts: rows = [], total, values, examined, is_sample: isSample } = page.data.counts ?? {};
+  const { counts: rows = [], total, values, examined, is_sample: isSample, arguments: names = [] } = page.data.counts ?? {};
   const narrowed = (value) => (by ? { search: [search, `${by}=${/^[^\s"']+$/.test(value) ? value : `"${value}"`}`].filter(Boolean).join(" ") } : { task: value });
   const link = ({ value }) =>
     value === null ? h("span.faint", "Not given") : h("a.name.clip", { href: page.url({ ...narrowed(value), cursor: null }), title: value }, value || '""');
@@ -124,7 +124,10 @@ function breakdown(page) {
         values > rows.length && h("p.note", `These are the largest ${rows.length} of ${number(values)}.`),
         isSample && h("p.note", `Estimated from a sample of ${count(examined, "task")} from all parts of the queue.`),
       ];
-  return card(`By ${by ?? "task"}`, content, searchBox("Count by an argument", by, (name) => page.change({ by: name })));
+  const option = (name) => h("option", { value: name, selected: name === (by ?? "") }, name ? `Count by ${name}` : "Count by task");
+  const onchange = (event) => page.change({ by: event.target.value });
+  const choice = h("select", { "aria-label": "Count by an argument", onchange }, [...new Set(["", ...names, by ?? ""])].map(option));
+  return card(`By ${by ?? "task"}`, content, choice);
 }
 
 function laneState({ first, is_parked: isParked, paused_as: pausedAs }) {

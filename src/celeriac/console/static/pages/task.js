@@ -48,15 +48,22 @@ function actions(page, { id, state, why, is_kept: isKept }) {
   if (isKept || state === "DEAD" || state === "PARKED") return [retryButton(page, { ids: [id] }), deleteButton(page, { ids: [id] })];
   if (why.kind === "finished" || why.kind === "group" || state === "FAILURE" || (why.kind === "not_found" && page.info.can_peek)) return null;
   const terminate = state === "RUNNING";
-  return action(page, terminate ? "Terminate" : "Revoke", {
+  const keep = terminate && action(page, "Terminate and keep", {
+    path: "task/terminate-and-keep",
+    body: { id },
+    confirm: ["Terminate this task and keep it?", "It is stopped in the middle of its work, and fails. You can retry it when the cause is fixed."],
+    done: () => "The task is being terminated, and will be kept for a retry.",
+  });
+  const revoke = action(page, terminate ? "Terminate" : "Revoke", {
     path: "task/revoke",
     body: { id, terminate },
-    confirm: terminate ? ["Terminate this task?", "It is stopped in the middle of its work."] : ["Revoke this task?", "It will not run."],
+    confirm: terminate ? ["Terminate this task?", "It is stopped in the middle of its work, and revoked. It cannot be retried."] : ["Revoke this task?", "It will not run."],
     done({ terminated }) {
       if (terminated === false) throw new Error("the task was revoked, but no worker has confirmed that it terminated it");
       return terminate ? "The task was terminated." : "The task was revoked.";
     },
   });
+  return [keep, revoke];
 }
 
 function facts(task) {

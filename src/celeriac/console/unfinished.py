@@ -1,0 +1,107 @@
+"""The actions on many tasks that a page has begun and not finished, for example because it was closed.
+
+They are kept under one key of the state store, so that every console process and every user sees them.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import msgspec
+from msgspec import Struct
+
+from celeriac.app.base import Celeriac
+from celeriac.model.errors import BackendUnavailable, CeleriacError, ImproperlyConfigured
+from celeriac.model.ports import AtomicKvStore
+from celeriac.operations.bulk import digest_of
+
+log = logging.getLogger("celeriac.console")
+
+SILENCE_S = 5.0
+"""An action counts as stopped this long after its last step."""
+_KEY = "console:unfinished"
+_KEPT_S = 7 * 86400
+_ACTIONS_MAX = 10
+_ATTEMPTS_MAX = 20
+
+
+class UnfinishedAction(Struct, frozen=True):
+    """An action whose last answer said that another step follows."""
+
+    id: str
+    path: str
+    body: dict[str, Any]
+    """The request that repeats it, without a step."""
+    user: str
+    count: int
+    """How many tasks it has changed."""
+    at: float
+    """The end of its latest step, in POSIX seconds."""
+
+
+_Actions = dict[str, UnfinishedAction]
+
+
+def note_step(app: Celeriac, path: str, params: Struct, user: str, answer: Mapping[str, Any]) -> None:
+    """List an action after one of its steps, or stop listing it after the last. Never raises the store's errors."""
+    body = msgspec.to_builtins(params)
+    del body["step"]
+    action_id = digest_of(path + msgspec.json.encode(body).decode())
+
+    def change(actions: _Actions) -> None:
+        before = actions.pop(action_id, None)
+        if answer["cursor"] is not None:
+            count = answer["count"] + (0 if before is None else before.count)
+            actions[action_id] = UnfinishedAction(action_id, path, body, user, count, time.time())
+
+    try:
+        _update(app, change)
+    except CeleriacError as error:  # the step itself is done, and its answer must say so
+        log.warning("The list of unfinished actions could not be updated: %s", error)
+
+
+def stopped_actions(app: Celeriac) -> list[UnfinishedAction]:
+    """Return the unfinished actions that no page is working on, oldest first."""
+    store = _store(app)
+    if store is None:
+        return []
+    (data,) = store.get_many([_KEY])
+    actions = _decode(data)
+    return [each for each in actions.values() if SILENCE_S <= time.time() - each.at < _KEPT_S]
+
+
+def dismiss_action(app: Celeriac, action_id: str) -> None:
+    """Stop listing an action. Idempotent."""
+    _update(app, lambda actions: actions.pop(action_id, None))
+
+
+def _update(app: Celeriac, change: Callable[[_Actions], object]) -> None:
+    store = _store(app)
+    if store is None:
+        return
+    for _ in range(_ATTEMPTS_MAX):
+        (old,) = store.get_many([_KEY])
+        actions = _decode(old)
+        change(actions)
+        newest = dict([*actions.items()][-_ACTIONS_MAX:])
+        new = msgspec.json.encode(newest) if newest else None
+        if new == old or store.compare_and_set(_KEY, old, new, _KEPT_S):
+            return
+    raise BackendUnavailable("other consoles keep changing the list of unfinished actions; try again")
+
+
+def _store(app: Celeriac) -> AtomicKvStore | None:
+    try:
+        return app.state_store.open("unfinished actions")
+    except ImproperlyConfigured:  # there is no state store
+        return None
+
+
+def _decode(data: bytes | None) -> _Actions:
+    try:
+        return msgspec.json.decode(data or b"{}", type=_Actions)
+    except msgspec.DecodeError:  # a damaged list must not break every page; the next step replaces it
+        return {}

@@ -1,0 +1,65 @@
+"""What a queue's page is told: the names of arguments, and the actions that were not finished."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import httpx
+import pytest
+
+from celeriac import Celeriac
+from celeriac.console import console_app, unfinished
+from celeriac.operations.bulk import STEP_SIZE
+from support.console import serving
+
+MOVE = {"queue": "exports", "to": "slow", "match": {"search": "tenant=umbrella"}}
+
+
+@pytest.fixture
+def app(tmp_path) -> Iterator[Celeriac]:
+    with Celeriac(broker=f"sqlite:///{tmp_path}/celeriac.db", set_as_current=False) as app:
+        app.task(name="export", shared=False)(lambda order, tenant, *rest, urgent=False: None)
+        yield app
+
+
+@pytest.fixture
+def console(app) -> Iterator[httpx.Client]:
+    with serving(console_app(app)) as client:
+        yield client
+
+
+def test_rows_and_counts_name_the_arguments(app, console):
+    app.send_task("export", (338, "um, brella"), {"urgent": True}, queue="exports")
+    app.send_task("export", (1, "acme", "extra"), queue="exports")
+    app.send_task("unknown", (2,), queue="exports")
+    rows = console.get("/api/messages?queue=exports").json()["messages"]
+    assert [row["named_args"] for row in rows] == ["(order=338, tenant='um, brella')", "(1, 'acme', 'extra')", "(2,)"]
+    assert console.get("/api/queues/counts?queue=exports").json()["arguments"] == ["order", "tenant", "urgent"]
+
+
+@pytest.mark.parametrize("end", ["repeated", "dismissed"])
+def test_an_action_that_stops_early_is_listed_by_every_console(app, console, monkeypatch, end):
+    with app.batch():
+        for order in range(2 * STEP_SIZE + 10):
+            app.send_task("export", (order, "umbrella"), queue="exports")
+
+    def listed(silence_s=0):
+        monkeypatch.setattr(unfinished, "SILENCE_S", silence_s)
+        return console.get("/api/unfinished").json()["actions"]
+
+    with serving(console_app(app)) as other:
+        other.auth = ("ann", "")
+        other.post("/api/queues/move", json={**MOVE, "step": {"dry_run": True}})
+        assert listed() == []
+        cursor = other.post("/api/queues/move", json={**MOVE, "step": {}}).json()["cursor"]
+        other.post("/api/queues/move", json={**MOVE, "step": {"cursor": cursor}})
+    assert listed(silence_s=3600) == []
+    (action,) = listed()
+    assert (action["path"], action["user"], action["count"]) == ("queues/move", "ann", 2 * STEP_SIZE)
+
+    if end == "repeated":
+        last = console.post(f"/api/{action['path']}", json={**action["body"], "step": {}}).json()
+        assert (last["count"], last["cursor"]) == (10, None)
+    else:
+        console.post("/api/unfinished/dismiss", json={"id": action["id"]})
+    assert listed() == []
