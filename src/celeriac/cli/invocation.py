@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pkgutil
 import sys
 from pathlib import Path
 
@@ -9,6 +10,7 @@ import click
 from msgspec import Struct
 
 from celeriac.app.base import Celeriac
+from celeriac.cli import commands
 from celeriac.cli.failure import EXIT_SOFTWARE, EXIT_USAGE, CommandError
 from celeriac.cli.user_options import apply_user_options
 from celeriac.model.errors import CeleriacError
@@ -119,11 +121,10 @@ def _default_app(invocation: Invocation) -> Celeriac:
 
 def _needs_store() -> bool:
     """Return whether the command that is running would only create an empty store, and answer about that."""
-    from celeriac.cli.command_table import COMMANDS  # which imports this module
-
     ctx = click.get_current_context(silent=True)
     command = None if ctx is None else ctx.find_root().invoked_subcommand
-    return command in COMMANDS and command not in _USEFUL_WITHOUT_STORE
+    built_in = {found.name.replace("_", "-") for found in pkgutil.iter_modules(commands.__path__)}
+    return command in built_in - _USEFUL_WITHOUT_STORE
 
 
 def load_tasks(app: Celeriac) -> list[str]:
