@@ -50,10 +50,11 @@ def console_urls(
         validate_authorize(authorize)
     console = _MountedConsole(app, authorize, Access(metrics_token=metrics_token))
 
-    @login_not_required  # probes and Prometheus have no login; `respond` checks everyone else
-    @csrf_protect
-    def view(request: Any, path: str = "") -> Any:
+    def respond(request: Any, path: str = "") -> Any:
         return console.respond(request, f"/{path}")
+
+    # Probes and Prometheus have no login; `respond` checks everyone else.
+    view = login_not_required(csrf_protect(respond))
 
     # The console has its own connections, which would wait for the locks of a transaction around the view.
     for alias in connections:
