@@ -9,8 +9,10 @@ from fnmatch import fnmatchcase
 from functools import cache
 from typing import NamedTuple
 
+from celeriac.model.errors import ImproperlyConfigured
 from celeriac.operations.connections import Connections
 from celeriac.operations.queues import QueueOperations
+from celeriac.operations.stats import StatsOperations
 from celeriac.operations.workers import ActiveTask
 from celeriac.settings.defaults import SETTINGS
 
@@ -19,6 +21,7 @@ Threshold = float | timedelta | None
 
 _UNKNOWN_TASK_LIMIT_S = 3600.0
 """How long a task may run whose usual run time is not known."""
+_USUAL_RUNS_MIN = 20
 _GAP_MAX_S = 120.0
 """After a longer time without a check, a queue may have been empty in between."""
 
@@ -53,6 +56,7 @@ class Lateness:
     def __init__(self, connections: Connections, queues: QueueOperations) -> None:
         self._connections = connections
         self._queues = queues
+        self._stats = StatsOperations(connections)
         self._occupied: Mapping[str, _Occupied] = {}
 
     def late_queues(self, running: Callable[[], Sequence[ActiveTask]]) -> list[LateQueue]:
@@ -103,7 +107,12 @@ class Lateness:
         return sorted(runs, key=lambda each: -each.running_s)
 
     def _usual_run_s(self, task: str) -> float | None:
-        return None
+        """Return the 95th percentile of a task's runs in the last week, or None if there are too few."""
+        try:
+            total = self._stats.get(task, "7d").total
+        except (ImproperlyConfigured, NotImplementedError):  # no store keeps statistics
+            return None
+        return total.run_p95_s if total.runs >= _USUAL_RUNS_MIN else None
 
 
 def _age_from_runs(running: Sequence[ActiveTask], occupied: _Occupied) -> float:

@@ -72,6 +72,19 @@ def test_a_worker_and_two_consoles_announce_a_late_queue_a_long_run_and_their_en
     assert webhook.told("long_run") == [("firing", ["hold"]), ("resolved", ["hold"])]
 
 
+def test_a_run_is_long_beside_the_usual_time_of_its_task(tmp_path):
+    with shop_on(tmp_path, f"sqlite:///{tmp_path}/q.db") as (app, _):
+        app.conf.warning_run_min_s = 0
+        app.send_task("hold", (str(tmp_path / "never"),))
+        eventually(app.operations.workers.running, WAIT_S)
+        assert warned(app, "long_run") == []
+        for _ in range(20):
+            app.send_task("hold", (str(tmp_path),))
+        eventually(lambda: warned(app, "long_run") == ["hold"], WAIT_S)
+        app.conf.warning_run_factor = 1e12
+        assert warned(app, "long_run") == []
+
+
 def test_the_console_announces_without_any_worker(app, webhook):
     app.conf.warning_check_interval_s = 0.05
     app.send_task("add", (1, 2))
