@@ -181,7 +181,8 @@ def test_crashed_tasks_are_listed_searched_revived_and_dropped(celeriac: Program
 
     celeriac("-A", "proj", "queues", "pause", "celery")
     assert celeriac("-A", "proj", "queues", "revive", sent[0]).stdout == "Retried 1 dead letter.\n"
-    assert [row["ready"] for row in data(celeriac("-A", "proj", "queues", "--json"))] == [1]
+    queues = data(celeriac("-A", "proj", "queues", "--json"))
+    assert [(row["ready"], row["blocked"]) for row in queues] == [(0, 1)]  # the queue is paused
     refused = celeriac("-A", "proj", "queues", "drop", "--all")
     assert refused.returncode == 2
     assert "-f" in refused.stderr
