@@ -177,6 +177,7 @@ COMPARED = set(Call.__struct_fields__) - {
     "argsrepr",
     "kwargsrepr",
     "ordered",  # only the message has it
+    "confirm_publish",  # how it is sent, which no worker sees
 }
 
 

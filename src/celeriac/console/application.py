@@ -30,12 +30,12 @@ from celeriac.console import endpoints
 from celeriac.console.access import Authorize, Grant, GrantMiddleware, validate_authorize
 from celeriac.console.cluster import SAMPLE_S, Cluster
 from celeriac.console.endpoint import ApiEndpoint
-from celeriac.console.unfinished import note_step
 from celeriac.control.warning_channels import warning_channels
 from celeriac.model.errors import CeleriacError, ImproperlyConfigured, OperationalError
 from celeriac.model.extras import install_advice
 from celeriac.model.urls import mask_url
 from celeriac.operations import InvalidArgument, NotFound
+from celeriac.operations.unfinished import note_step
 from celeriac.web.asgi import json_response
 from celeriac.web.parameters import read_body, read_query
 from celeriac.web.security import HEALTH_PATH, METRICS_PATH, Access, AccessMiddleware, RequestError

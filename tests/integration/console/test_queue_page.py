@@ -8,7 +8,8 @@ import httpx
 import pytest
 
 from celeriac import Celeriac
-from celeriac.console import console_app, unfinished
+from celeriac.console import console_app
+from celeriac.operations import unfinished
 from celeriac.operations.bulk import STEP_SIZE
 from support.console import serving
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Name, action, query
-from celeriac.console.unfinished import dismiss_action, stopped_actions
+from celeriac.operations.unfinished import dismiss_action, stopped_actions
 
 # ruff: noqa: A002 - `id` is a key of the request
 

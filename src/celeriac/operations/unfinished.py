@@ -13,12 +13,12 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
-from celeriac.app.base import Celeriac
+from celeriac.client.protocols import AppLike
 from celeriac.model.errors import BackendUnavailable, CeleriacError, ImproperlyConfigured
 from celeriac.model.ports import AtomicKvStore
 from celeriac.operations.bulk import digest_of
 
-log = logging.getLogger("celeriac.console")
+log = logging.getLogger("celeriac.operations")
 
 SILENCE_S = 5.0
 """An action counts as stopped this long after its last step."""
@@ -45,7 +45,7 @@ class UnfinishedAction(Struct, frozen=True):
 _Actions = dict[str, UnfinishedAction]
 
 
-def note_step(app: Celeriac, path: str, params: Struct, user: str, answer: Mapping[str, Any]) -> None:
+def note_step(app: AppLike, path: str, params: Struct, user: str, answer: Mapping[str, Any]) -> None:
     """List an action after one of its steps, or stop listing it after the last. Never raises the store's errors."""
     body = msgspec.to_builtins(params)
     del body["step"]
@@ -63,7 +63,7 @@ def note_step(app: Celeriac, path: str, params: Struct, user: str, answer: Mappi
         log.warning("The list of unfinished actions could not be updated: %s", error)
 
 
-def stopped_actions(app: Celeriac) -> list[UnfinishedAction]:
+def stopped_actions(app: AppLike) -> list[UnfinishedAction]:
     """Return the unfinished actions that no page is working on, oldest first."""
     store = _store(app)
     if store is None:
@@ -73,12 +73,12 @@ def stopped_actions(app: Celeriac) -> list[UnfinishedAction]:
     return [each for each in actions.values() if SILENCE_S <= time.time() - each.at < _KEPT_S]
 
 
-def dismiss_action(app: Celeriac, action_id: str) -> None:
+def dismiss_action(app: AppLike, action_id: str) -> None:
     """Stop listing an action. Idempotent."""
     _update(app, lambda actions: actions.pop(action_id, None))
 
 
-def _update(app: Celeriac, change: Callable[[_Actions], object]) -> None:
+def _update(app: AppLike, change: Callable[[_Actions], object]) -> None:
     store = _store(app)
     if store is None:
         return
@@ -93,7 +93,7 @@ def _update(app: Celeriac, change: Callable[[_Actions], object]) -> None:
     raise BackendUnavailable("other consoles keep changing the list of unfinished actions; try again")
 
 
-def _store(app: Celeriac) -> AtomicKvStore | None:
+def _store(app: AppLike) -> AtomicKvStore | None:
     try:
         return app.state_store.open("unfinished actions")
     except ImproperlyConfigured:  # there is no state store
