@@ -275,7 +275,8 @@ class AlchemyTransaction(SqlTaskTransaction):
             self._transaction: sa.Transaction = self._outer.begin_nested()
             return
         self._tasks.open(lambda: None)
-        self.connection = self._tasks.check_open().connect()  # pyright: ignore[reportIncompatibleVariableOverride]
+        self._pool = self._tasks.pool
+        self.connection = self._pool.engine.connect()  # pyright: ignore[reportIncompatibleVariableOverride]
         self._driver: Any = self.connection.connection.dbapi_connection
         self._transaction = self.connection.begin()
         may_commit = [False]
@@ -319,5 +320,6 @@ class AlchemyTransaction(SqlTaskTransaction):
             if not is_clean:
                 self.connection.invalidate()
             self.connection.close()
+            self._pool.close_if_unused()
         elif self._db.family == MYSQL:  # the session that the body has returned to the pool still has the locks
             self._tasks.pool.discard()

@@ -48,6 +48,11 @@ class SqlPool:
             self.discard()
             self.watchdog.stop_if_idle()
 
+    def close_if_unused(self) -> None:
+        """Call after returning a connection. If the last user has left meanwhile, nobody else would close it."""
+        if not self.users:
+            self.engine.pool.dispose()
+
     def discard(self) -> None:
         """Close all connections; one that is in use is closed after its transaction."""
         self.generation += 1
@@ -79,6 +84,7 @@ class SqlPool:
         finally:
             watchdog.remove(call)
             current_call.reset(token)
+            self.close_if_unused()
             if slots is not None:
                 pool = self.engine.pool
                 if isinstance(pool, sa.pool.QueuePool) and pool.checkedin() > _WORKER_CONNECTIONS:

@@ -111,6 +111,19 @@ def test_a_send_on_a_connection_that_the_server_has_just_closed_is_stored_once(r
     assert [each.message.id for each in broker.admin.peek("q", 9)] == ["a", "b"]
 
 
+def test_a_call_that_overlaps_close_leaves_no_connection_open(postgres_server, opened):
+    broker = opened(postgres_server.new_schema())
+    connections = []
+
+    def close_broker(connection, *_):
+        connections.append(connection)
+        broker.close()
+
+    sa.event.listen(broker.database.check_open(), "checkin", close_broker, once=True)
+    broker.publish([message()])
+    assert [each.closed for each in connections] == [True]
+
+
 @pytest.mark.parametrize("source", ["credential_provider", "passfile"])
 def test_a_rotated_password_is_used_for_the_next_connection(postgres_server, opened, tmp_path, source):
     url, passfile = postgres_server.new_database(), tmp_path / "pgpass"
