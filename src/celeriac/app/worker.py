@@ -17,6 +17,7 @@ from celeriac.app.review import review_app
 from celeriac.client.key_secret import copy_secret_to_new_keys
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.node_names import full_node_name
+from celeriac.model.tolerance import warn_no_effect
 from celeriac.runtime.signals import celeryd_after_setup, celeryd_init, worker_init
 from celeriac.system.processes import exit_now, send_signal
 from celeriac.system.signals import Signals
@@ -75,6 +76,8 @@ class AppWorker(WorkController):
             from celeriac.beat.program import EmbeddedBeat  # imported lazily: rarely needed
 
             self.beat = EmbeddedBeat(app, filename, scheduler)
+        elif filename or scheduler:
+            warn_no_effect("--schedule and --scheduler have no effect without -B; add it to send periodic tasks")
         own = {option.name for command in ("worker", "preload") for option in app.user_options[command]}
         self.config = app.worker_config(**{name: value for name, value in options.items() if name not in own})
         worker_init.send(self)

@@ -17,6 +17,7 @@ from celeriac.model.errors import EncodeError, ImproperlyConfigured
 from celeriac.model.node_names import full_node_name
 from celeriac.model.policy import EnginePolicy
 from celeriac.model.run import ResultPolicy
+from celeriac.model.tolerance import warn_no_effect
 from celeriac.runtime.mail import failure_mail_options
 from celeriac.settings import Settings
 from celeriac.settings.adapters import backend_url, broker_url, failure_limits, find_ineffective_options, worker_lease_s
@@ -255,6 +256,8 @@ def _queues(
 ) -> tuple[str, ...]:
     wanted = [router.name_of(name) for name in _names(chosen)] or list(router.queues)
     without = {router.name_of(name) for name in _names(excluded)}
+    for name in sorted(without.difference(wanted)):
+        warn_no_effect(f"--exclude-queues {name!r} has no effect: the worker's queues are {', '.join(wanted)}")
     queues = tuple(dict.fromkeys(name for name in wanted if name not in without))
     for name in queues:
         router.queue_of({"queue": name})

@@ -74,6 +74,8 @@ CALL_OPTIONS: frozenset[str] = frozenset(
 )
 """The options of `apply_async`. Any other name becomes a message property."""
 
+_CALL_PARAMETERS = CALL_OPTIONS | {"args", "kwargs"}
+
 TASK_OPTIONS: frozenset[str] = frozenset(
     {
         "abstract",
@@ -319,10 +321,10 @@ def advice_on_call_option(name: str) -> str:
 
 def _check_property_name(name: str) -> None:
     """Check a name that is not a call option, and therefore becomes a property of the message."""
-    if advice := advice_on_name(name, CALL_OPTIONS):
+    if advice := advice_on_name(name, _CALL_PARAMETERS):
         warn_no_effect(f"call option {name!r} has no effect: {advice}")
     else:
-        check_spelling(name, CALL_OPTIONS, "call option")
+        check_spelling(name, _CALL_PARAMETERS, "call option")
 
 
 def properties_of(chosen: Mapping[str, Any]) -> Mapping[str, Any]:

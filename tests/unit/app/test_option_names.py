@@ -53,6 +53,9 @@ def test_a_task_option_without_effect_gets_one_warning(app, names, advice):
         ("job_timeout", "did you mean 'time_limit'?"),
         ("delay", "did you mean 'countdown'?"),
         ("run_at", "did you mean 'eta'?"),
+        ("id", "did you mean 'task_id'?"),
+        ("callback", "did you mean 'link'?"),
+        ("arg", "did you mean 'args'?"),
         ("expiration", "use expires"),
         ("max_retries", "max_retries is an option of the task"),
         ("max_attempts", "max_retries is an option of the task"),
@@ -65,6 +68,11 @@ def test_a_call_option_without_effect_gets_a_warning_for_the_callers_line(app, n
         with pytest.warns(NoEffectWarning, match=f"call option {name!r} has no effect") as caught:
             send(**{name: 5})
         assert [(advice in str(each.message), each.filename) for each in caught] == [(True, __file__)]
+
+
+def test_misspelled_keyword_arguments_are_refused_instead_of_left_out(app):
+    with pytest.raises(TypeError, match="unknown call option 'kwarg': did you mean 'kwargs'"):
+        app.task(job).apply_async(kwarg={"urgent": True})
 
 
 def test_registered_classes_and_annotations_are_checked_too(app):

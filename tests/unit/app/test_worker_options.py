@@ -8,7 +8,7 @@ from celeriac import Celeriac
 from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.memory.broker import MemoryBroker
 from celeriac.cli.commands.worker import ineffective_options
-from celeriac.exceptions import BackendMisconfigured, ImproperlyConfigured
+from celeriac.exceptions import BackendMisconfigured, ImproperlyConfigured, NoEffectWarning
 from celeriac.model.failures import FailureLimits
 from celeriac.model.policy import TaskPolicy
 from celeriac.system.processes import CAN_FORK
@@ -37,6 +37,19 @@ def test_without_settings_and_options_the_safe_defaults_hold():
     assert (config.lease_s, config.grace_s, config.start) == (6.0, 25.0, "fork")
     assert (config.results.serializer, config.results.accept, config.results.expires_s) == ("json", ("json",), 86400)
     assert config.hostname.startswith("celery@")
+
+
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [
+        ({"queues": "mail,video", "exclude_queues": "vidoe"}, "'vidoe' has no effect: .* are mail, video"),
+        ({"schedule_filename": "state"}, "no effect without -B"),
+        ({"scheduler": "shop.Scheduler"}, "no effect without -B"),
+    ],
+)
+def test_an_option_of_the_worker_that_changes_nothing_gets_a_warning(options, text):
+    with pytest.warns(NoEffectWarning, match=text):
+        make().Worker(**options)
 
 
 def test_settings_become_options_and_options_win_over_settings():
