@@ -26,6 +26,8 @@ _OBJECT_PATH = re.compile(r"celery(\.\w+)+:\w+")
 _IMPORT_ERRORS = re.compile(r"\b(ImportError|ModuleNotFoundError|AttributeError)\b")
 _GUARDS = re.compile(r"\b(TYPE_CHECKING|VERSION|version_info|hasattr)\b")
 _HOOKS = frozenset({"on_success", "on_failure", "after_return"})
+# A pool of multiprocessing also has a method apply_async, and source code does not show whose is called.
+_OPTIONS_OF_PROCESS_POOLS = frozenset({"func", "kwds", "callback", "error_callback"})
 _SENDS = frozenset({"apply_async", "apply_async_on_commit", "send_task"})
 
 
@@ -229,6 +231,8 @@ class _Reader(ast.NodeVisitor):
         for keyword in call.keywords:
             name = keyword.arg or ""
             value = given[keyword.arg]
+            if known is CALL_OPTIONS and name in _OPTIONS_OF_PROCESS_POOLS:
+                continue
             if name not in known and (meant := nearest(name, known)):
                 self._report_pattern(keyword, f"{name} is not an option; did you mean {meant}?")
             elif known is CALL_OPTIONS and value is not None and (advice := advice_on_call_option(name)):
