@@ -392,6 +392,30 @@ class StoreEndToEnd(EndToEnd):
             bad.get(WAIT_S)
 
 
+def run_chaos(url: str, *options: str, **environment: str) -> None:
+    """Run ``celeriac chaos`` with three workers on a broker, and check that it passes."""
+    command = [
+        sys.executable,
+        "-m",
+        "celeriac",
+        "-b",
+        url,
+        "chaos",
+        "--workers",
+        "3",
+        "--seed",
+        "1",
+        "--json",
+        *options,
+    ]
+    done = subprocess.run(
+        command, env=os.environ | environment, capture_output=True, text=True, timeout=600, check=False
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    print(done.stdout)
+    assert json.loads(done.stdout)["lost"] == 0
+
+
 def documented_row(system: System) -> str:
     """Return the system's row in the tables of docs/guides/other-systems.md, from the facts that it declares."""
     settings = system.settings(Place(Path("/data"), 1))

@@ -1,4 +1,3 @@
-import json
 import logging
 import random
 import subprocess
@@ -287,20 +286,4 @@ def test_the_user_of_the_url_logs_in_with_sasl():
 def test_chaos_loses_nothing():
     SYSTEM.require()
     url = f"kafka://127.0.0.1:{catalog.port_of('kafka')}"
-    options = [
-        "--tasks",
-        "8000",
-        "--workers",
-        "3",
-        "--kill-each",
-        "5s",
-        "--recovery-max",
-        "30s",
-        "--seed",
-        "1",
-        "--json",
-    ]
-    command = [sys.executable, "-m", "celeriac", "-b", url, "chaos", *options]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=600, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert json.loads(done.stdout)["lost"] == 0
+    harness.run_chaos(url, "--tasks", "8000", "--kill-each", "5s", "--recovery-max", "30s")

@@ -40,6 +40,8 @@ FORMS = (
     "sqlite://user:{0}@host/file.db",
     "memory://user:{0}@name",
     "db+postgresql://user:{0}@one:5432,two:5432/db",
+    "azurestoragequeues://{0}@https://account.queue.core.windows.net",
+    "azurestoragequeues://AccountName=account;AccountKey={0}",
     "unknown://user:{0}@host",
     "redis:/:{0}@host",
     "redis:///:{0}@host",

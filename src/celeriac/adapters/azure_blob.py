@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any
@@ -11,10 +10,11 @@ from azure.core import MatchConditions, exceptions  # pyright: ignore[reportMiss
 from azure.core.pipeline.transport import RequestsTransport  # pyright: ignore[reportMissingImports]
 from azure.storage.blob import ContainerClient  # pyright: ignore[reportMissingImports]
 
+from celeriac.adapters.base.azure_clients import REQUEST_LOGGER, classify, find_identity
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.base.http_pools import close_pools
 from celeriac.adapters.base.key_value import AtomicKeyValueBackend, Stored
-from celeriac.adapters.base.stored_fields import error_of_status, expiry_fields, expiry_of
+from celeriac.adapters.base.stored_fields import expiry_fields, expiry_of
 from celeriac.model.errors import CeleriacError
 from celeriac.model.facts import BackendFacts
 
@@ -52,12 +52,12 @@ class AzureBlobBackend(AtomicKeyValueBackend):
             "read_timeout": given.get("read_timeout", 60),
         }
         given["transport"] = self._transport = RequestsTransport(**timeouts)
+        given["logger"] = REQUEST_LOGGER
         target = self.url.partition("://")[2]
         credential, _, account_url = target.partition("@")
         try:
-            if credential in {"DefaultAzureCredential", "ManagedIdentityCredential"}:
-                identity = importlib.import_module("azure.identity")  # slow to import
-                return ContainerClient(account_url, container, getattr(identity, credential)(), **given)
+            if identity := find_identity(credential):
+                return ContainerClient(account_url, container, identity, **given)
             return ContainerClient.from_connection_string(target, container, **given)
         except ValueError:
             raise StoreMisconfigured("result_backend: write azureblockblob:// and a connection string") from None
@@ -76,8 +76,7 @@ class AzureBlobBackend(AtomicKeyValueBackend):
         self._client.close()
 
     def _translate(self, exc: Exception) -> type[CeleriacError]:
-        is_login = isinstance(exc, exceptions.ClientAuthenticationError)
-        return StoreMisconfigured if is_login else error_of_status(getattr(exc, "status_code", None))
+        return classify(exc)
 
     def _get(self, key: str) -> Stored | None:
         try:

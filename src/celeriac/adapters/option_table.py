@@ -138,6 +138,7 @@ _IN_STATE_STORE = "remote control and events go through state_backend"
 
 BROKER_OPTIONS: Mapping[str, AdapterOptions] = {
     "amqp": AdapterOptions(_AMQP_BROKER, _AMQP_BROKER | FROM_THE_APP, _AMQP_ADVICE),
+    "azurestoragequeues": AdapterOptions(_SIMPLE | {"queue_name_prefix"}, "driver"),
     "consul": AdapterOptions(_SIMPLE | {"key_prefix", "value_bytes_max"}),
     "couchdb": AdapterOptions(_SIMPLE | {"value_bytes_max"}),
     "django": AdapterOptions(_SQL_CONNECTION, advice=_SQL_ADVICE),

@@ -149,9 +149,14 @@ def open_blob_folder(path: str, clock: Clock) -> BlobStore:
     return BlobFolder(path, clock)
 
 
+def validate_broker_url(url: str) -> None:
+    """Raise BrokerMisconfigured if one of the URLs in `url` is malformed."""
+    _scheme(url, BrokerMisconfigured)
+
+
 def can_keep_results(url: str) -> bool:
     """Return whether a broker's URL can also serve as the result backend."""
-    _scheme(url, BrokerMisconfigured)  # a malformed URL is reported as the broker's
+    validate_broker_url(url)  # a malformed URL is reported as the broker's
     row = broker_row(url)
     return row.keeps_results if row.name else _find(BACKENDS, BACKEND_GROUP, url, BackendMisconfigured) is not None
 

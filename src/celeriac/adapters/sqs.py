@@ -28,7 +28,7 @@ from msgspec import structs
 from celeriac.adapters.base.aws import classify, error_code, make_session
 from celeriac.adapters.base.dead_letters import DEAD_QUEUE, PARKED_QUEUE
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected, StoreUnavailable
-from celeriac.adapters.base.queues import QueueItem, Received, Traits
+from celeriac.adapters.base.queues import QueueItem, Received, Traits, receive_in_batches
 from celeriac.adapters.base.simple_broker import HOLD_S_MAX, HeldMessage, SimpleBroker
 from celeriac.adapters.base.tls import parse_tls_options
 from celeriac.model.errors import CeleriacError
@@ -39,7 +39,6 @@ from celeriac.model.urls import netloc, parse_url
 _BYTES_MAX = 1024 * 1024
 """The limit of one message, and of all messages in a batch."""
 _BATCH = 10
-_RECEIVE_S_MAX = 1.0
 _RETENTION_S = 14 * 86400
 _WAIT_S_MAX = 20
 _VISIBILITY_S = 1800
@@ -354,16 +353,7 @@ class SqsBroker(SimpleBroker):
         # A batch from a FIFO queue may have several messages of a group. They must not run together, and SQS would
         # count a receive for each of them whenever the first one fails.
         size = 1 if queue.endswith(".fifo") else _BATCH
-        # A worker takes a short answer to mean that the queue is empty, and then waits for one message at a time.
-        got = last = self._receive_batch(queue, min(limit, size), lease_s)
-        until = time.monotonic() + min(_RECEIVE_S_MAX, lease_s / 4)
-        while len(last) == size and len(got) < limit and time.monotonic() < until:
-            try:
-                last = self._receive_batch(queue, min(limit - len(got), size), lease_s)
-            except (exceptions.BotoCoreError, exceptions.ClientError):
-                break  # the others are claimed already; the next call raises the error
-            got = [*got, *last]
-        return got
+        return receive_in_batches(lambda count: self._receive_batch(queue, count, lease_s), limit, size, lease_s)
 
     def _receive_batch(self, queue: str, limit: int, lease_s: float, wait_s: int = 0) -> list[Received]:
         reply = self._client(queue, wait_s).receive_message(

@@ -60,6 +60,7 @@ _SQL = frozenset(
 _WITHOUT_RESULTS = frozenset(each for row in BROKERS if row.name in BROKERS_WITHOUT_RESULTS for each in row.schemes)
 SUPPORTED_SCHEMES = frozenset({"sqlite"}) | _SQL | _REDIS | frozenset(AMQP_SCHEMES) | _WITHOUT_RESULTS
 """URL schemes of the stores that have an audit log, which the chaos test needs."""
+SUPPORTED_NAMES = "SQLite, PostgreSQL, MySQL, Redis, RabbitMQ, Kafka or Azure Storage Queues"
 _BATCH = 500
 """Tasks per `app.batch()`, typical of a busy client."""
 _READ = 500
@@ -241,6 +242,10 @@ class _ChaosRun:
         moved_at = 0.0
         counted_at = 0.0
         done = -1
+        log = self._audit_log
+        # Where claimed messages are not counted, an empty queue does not prove that the unfinished tasks are lost.
+        is_exact = not isinstance(log, SeparateResultsLog) or log.sees_claimed()
+        stalled_s = _STALLED_S if is_exact else plan.stall_timeout_s
         while True:
             now = time.monotonic()
             if now >= kill_at:
@@ -257,11 +262,11 @@ class _ChaosRun:
                 still_s = now - moved_at
                 # Lost tasks never finish, and must not fill the backlog and block the remaining sends.
                 producer.done = max(
-                    producer.done, producer.sent if still_s > _STALLED_S and not self._audit_log.waiting() else done
+                    producer.done, producer.sent if still_s > stalled_s and not self._audit_log.waiting() else done
                 )
                 if (
                     producer.finished()
-                    and (done >= plan.tasks or still_s > _STALLED_S)
+                    and (done >= plan.tasks or still_s > stalled_s)
                     and self._audit_log.waiting() == 0
                 ):
                     return
@@ -344,9 +349,7 @@ def make_audit_log(url: str, mark: str, ids: Sequence[str], folder: str) -> tupl
         return url, AmqpAuditLog(url, mark, len(ids))
     if scheme in _WITHOUT_RESULTS:
         return url, SeparateResultsLog(url, folder, mark, id_length)
-    raise ChaosError(
-        f"chaos cannot detect duplicate completions on {scheme}; use SQLite, PostgreSQL, MySQL, Redis, RabbitMQ or Kafka"
-    )
+    raise ChaosError(f"chaos cannot detect duplicate completions on {scheme}; use {SUPPORTED_NAMES}")
 
 
 def _worker_options(plan: ChaosPlan) -> tuple[str, ...]:

@@ -8,8 +8,8 @@ from celeriac.adapters.sqlite.audit import SqliteAuditLog
 from celeriac.adapters.table import broker_row
 from celeriac.app.base import Celeriac
 
-BROKERS_WITHOUT_RESULTS = frozenset({"kafka"})
-"""Names in `celeriac.adapters.table.BROKERS`. Such a broker must count its messages exactly."""
+BROKERS_WITHOUT_RESULTS = frozenset({"azurestoragequeues", "kafka"})
+"""Names in `celeriac.adapters.table.BROKERS`."""
 
 
 def results_url(url: str, folder: str) -> str:
@@ -35,6 +35,11 @@ class SeparateResultsLog(SqliteAuditLog):
         with closing(backend):
             backend.open()
         super().open()
+
+    def sees_claimed(self) -> bool:
+        """Return whether `waiting` includes the messages that workers hold."""
+        with closing(self._app.make_broker()) as broker:
+            return broker.facts.depth_counts_all
 
     def waiting(self) -> int:
         """Return the number of messages in the test's queue."""

@@ -32,6 +32,11 @@ _CREDENTIALS = re.compile(r"://|^(?:[^\s:/@]*:|\w+/)\S+@")
 """A URL, or a DSN without a scheme: ``user:password@tcp(host)/db``, ``user/password@host``."""
 _TEXT_PARAMETER = re.compile(r"[?&](?:ssl_\w+|\w*(?:name|password|prefix))=[^&]*")
 """Query parameters whose values may contain ``@``, such as ``ssl_ca_certs=/etc/openssl@3/cert.pem``."""
+_AZURE_QUEUES = "azurestoragequeues://"
+_AZURE_ACCOUNT = re.compile(
+    r"(?P<credential>[^;@]+)@(?:https?://)?(?P<host>[\w.-]+)(?::(?P<port>\d{1,5}))?(?:/(?P<path>\w+))?/?(?:#\w*)?"
+)
+"""What follows that scheme in Celery: a key or token, which is not escaped, and the URL of a storage account."""
 _ESCAPING = (
     "percent-encode / ? # ; in the user name and password (urllib.parse.quote(password, safe='')), and write an @ "
     "after the host as %40"
@@ -78,6 +83,8 @@ def parse_urls(text: str) -> list[Url]:
     """
     if _SCHEME.fullmatch(text):
         return [Url(text.lower(), None, None, None, None, "", {}, text)]
+    if text.strip().lower().startswith(_AZURE_QUEUES):
+        return [_azure_account(text.strip())]
     entries = _entries(text)
     scheme = entries[0]["scheme"] if entries else None
     if scheme is None:
@@ -106,6 +113,10 @@ def mask_url(text: str) -> str:
 
     Everything after a query parameter such as ``password=`` is hidden. Of a malformed URL only the scheme is shown.
     """
+    before, found, rest = text.lower().partition(_AZURE_QUEUES)
+    if found:
+        is_valid = not before.strip() and _AZURE_ACCOUNT.fullmatch(rest.strip())
+        return f"{found}{_MASK}@{text.strip().rpartition('@')[2]}" if is_valid else f"{found}{_MASK}"
     entries = _entries(text)
     scheme = entries[0]["scheme"] if entries else None
     if scheme is None:
@@ -115,6 +126,29 @@ def mask_url(text: str) -> str:
     masked = ";".join(map(_without_password, entries))
     secret = _SECRET_PARAMETER.search(masked)
     return masked if secret is None else masked[: secret.end()] + _MASK
+
+
+def _azure_account(text: str) -> Url:
+    """Parse the URL of Azure Storage Queues. The credential becomes the password, as it is written."""
+    found = _AZURE_ACCOUNT.fullmatch(text[len(_AZURE_QUEUES) :])
+    if found is None:
+        if tls := re.search(r"[?&](ssl_[a-z_]+)=", text):
+            raise ImproperlyConfigured(f"the TLS option {tls[1]} cannot be applied to Azure Storage Queues; remove it")
+        raise ImproperlyConfigured(
+            f"{mask_url(text)!r} is not a valid URL (the rest is hidden because it may contain a key); write "
+            f"{_AZURE_QUEUES}KEY@https://ACCOUNT.queue.core.windows.net, with the AccountKey and AccountName of a "
+            "connection string, or with a SAS token as the key"
+        )
+    return Url(
+        scheme=_AZURE_QUEUES.removesuffix("://"),
+        user=None,
+        password=found["credential"],
+        host=found["host"].lower(),
+        port=int(found["port"]) if found["port"] else None,
+        path=found["path"] or "",
+        query={},
+        text=text,
+    )
 
 
 def _entries(text: str) -> list[re.Match[str]]:

@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, TypeGuard
 
-from celeriac.adapters.registry import can_keep_results, open_backend_class, open_broker_class
+from celeriac.adapters.registry import can_keep_results, open_backend_class, open_broker_class, validate_broker_url
 from celeriac.adapters.table import Adapter, backend_row, broker_row
 from celeriac.model.entities import Entities, Exchange, Queue, queue_of
 from celeriac.model.errors import BackendMisconfigured, BrokerMisconfigured, ImproperlyConfigured
@@ -72,6 +72,7 @@ def broker_url(conf: Settings, for_writing: bool = False) -> str:
             # Sentinels, cluster nodes or a failover list.
             return ";".join(urls)
         if len(urls) != 1:
+            validate_broker_url(";".join(urls))  # the semicolon may be part of a password or a connection string
             raise BrokerMisconfigured(
                 "broker_url: this broker does not accept several URLs; give one (for PostgreSQL, list the hosts in it, "
                 "as in postgresql://db1:5432,db2:5432/name)"

@@ -19,6 +19,7 @@ from support.inventory import Entry, differences, entries, named_by_source, stat
 from support.paths import ROOT
 
 URLS = {
+    "azurestoragequeues": "azurestoragequeues://a2V5@https://account.queue.core.windows.net",
     "cache": "cache+memcached://host/",
     "file": "file:///results",
     "slmq": "slmq://user:key@host/account",

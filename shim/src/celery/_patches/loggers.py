@@ -8,6 +8,7 @@ from celeriac.runtime import logger_names
 
 RENAMED = {
     "amqp": "celery.amqp",
+    "azure.requests": "celery.azure.requests",
     "beat": "celery.beat",
     "bus": "celery.bus",
     "client": "celery.app",

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import math
 import socket
-from collections.abc import Collection, Iterable, Sequence
+import time
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any, NamedTuple
 
 from celeriac.adapters.base.broker import BaseBroker
 from celeriac.model.facts import Durability
 from celeriac.model.message import Depth, Message
+
+_RECEIVE_S_MAX = 1.0
 
 
 class Traits(NamedTuple):
@@ -64,6 +67,25 @@ class Received(NamedTuple):
     data: bytes
     deliveries: int = 1
     """How often the stored message has been received, including now. If only a redelivery flag is known, 1 or 2."""
+
+
+def receive_in_batches(
+    receive: Callable[[int], Sequence[Received]], limit: int, batch_size: int, lease_s: float
+) -> list[Received]:
+    """Call `receive` with a number of messages, until there are `limit`, a batch is short or time is up.
+
+    This is for systems with a small limit per request: a worker takes a short answer to mean that the queue is empty.
+    """
+    last = receive(min(limit, batch_size))
+    got = list(last)
+    until = time.monotonic() + min(_RECEIVE_S_MAX, lease_s / 4)
+    while len(last) == batch_size and len(got) < limit and time.monotonic() < until:
+        try:
+            last = receive(min(limit - len(got), batch_size))
+        except Exception:  # noqa: BLE001 - the others are claimed already; the next call raises the error
+            break
+        got += last
+    return got
 
 
 class QueueHooks(BaseBroker):

@@ -15,7 +15,15 @@ from typing import TYPE_CHECKING, Any, get_args
 
 import click
 
-from celeriac.chaos.runner import SUPPORTED_SCHEMES, ChaosOutcome, ChaosPlan, ChaosProgress, as_json, run
+from celeriac.chaos.runner import (
+    SUPPORTED_NAMES,
+    SUPPORTED_SCHEMES,
+    ChaosOutcome,
+    ChaosPlan,
+    ChaosProgress,
+    as_json,
+    run,
+)
 from celeriac.chaos.tasks import TASKS_OF_POOL, Workload
 from celeriac.chaos.workers import COMMAND, ChaosError
 from celeriac.cli.command import CliCommand, DeferredRun
@@ -43,8 +51,8 @@ Without -A or -b, the test uses a SQLite file in a temporary directory.
 
 \b
 lost             tasks that were accepted but never reached a final state
-completed twice  tasks with more than one final result; on RabbitMQ or Kafka, a kill between
-                 sending the result and acknowledging the message causes this
+completed twice  tasks with more than one final result; if the broker keeps no results, a kill
+                 between sending the result and acknowledging the message causes this
 out of order     tasks that started before an earlier one of their key was over, or durable
                  tasks that ran a recorded step again
 wrong refunds    durable tasks that were cancelled after their charge and did not refund
@@ -156,8 +164,7 @@ def _selected_broker_url(ctx: click.Context, invocation: Invocation) -> str:
         if url.partition(":")[0] not in SUPPORTED_SCHEMES:
             raise CommandError(
                 f"chaos cannot detect duplicate completions on {parse_url(url).scheme}.",
-                "Pass a SQLite, PostgreSQL, MySQL, Redis, RabbitMQ or Kafka URL with -b, or leave out -A to use a "
-                "temporary SQLite file.",
+                f"Pass a URL of {SUPPORTED_NAMES} with -b, or leave out -A to use a temporary SQLite file.",
                 EXIT_USAGE,
             )
     for name in [name for name in os.environ if name.startswith("CELERY_")]:

@@ -1,0 +1,124 @@
+import base64
+import json
+import logging
+import random
+from contextlib import closing
+from datetime import datetime, timedelta, timezone
+
+import pytest
+
+from adapters import harness
+from adapters.test_azure_blob import KEY
+from celeriac.model.errors import BrokerMisconfigured, BrokerUnavailable
+from celeriac.model.message import Bury, Message, Release, Settlement
+from celeriac.testing.proxy import FaultyProxy
+from celeriac.wire.envelope import encode_envelope
+from support.servers import catalog
+
+
+def url_of(port, credential=KEY):
+    return f"azurestoragequeues://{credential}@http://127.0.0.1:{port}/devstoreaccount1"
+
+
+def settings(place):
+    options = {"queue_name_prefix": f"{place.name}-", "polling_interval": 0.1}
+    return {"broker_url": url_of(place.port), "broker_transport_options": options}
+
+
+SYSTEM = harness.System(
+    "Azure Storage Queues",
+    "broker",
+    settings,
+    server="azurite_queue",
+    driver="azure.storage.queue",
+    skips={"TestBus": "the bus is in the state store, and is tested with the file system broker"},
+)
+globals().update(harness.tests_of(SYSTEM))
+
+
+def opened(given, **changes):
+    broker = SYSTEM.adapter(given | changes)
+    broker.open()
+    return closing(broker)
+
+
+def message(name, queue="jobs", body=b"[]"):
+    return Message(name, "t", queue, b"{}", body)
+
+
+@pytest.mark.parametrize(
+    ("url", "advice"),
+    [
+        (lambda port: url_of(port, KEY.replace("Eby8", "AAAA")), "Auth"),
+        (lambda port: url_of(port, KEY[:-3]), "must be an access key"),
+        (lambda port: f"azurestoragequeues://AccountName=devstoreaccount1;AccountKey={KEY}", "connection string"),
+    ],
+)
+def test_a_wrong_credential_gives_a_typed_error_that_does_not_show_it(tmp_path, url, advice):
+    given = SYSTEM.fresh(tmp_path)
+    with pytest.raises(BrokerMisconfigured, match=advice) as caught:
+        opened(given, broker_url=url(catalog.port_of(SYSTEM.server)))
+    assert KEY[4:20] not in str(caught.value)
+
+
+@pytest.mark.parametrize("start", ["", "?"])
+def test_a_sas_token_is_accepted_and_requests_are_not_logged(tmp_path, caplog, start):
+    given = SYSTEM.fresh(tmp_path)
+    from azure.storage.queue import generate_account_sas
+
+    token = generate_account_sas("devstoreaccount1", KEY, "sco", "rwdlacup", datetime.now(timezone.utc) + timedelta(1))
+    url = url_of(catalog.port_of(SYSTEM.server), start + token)
+    with caplog.at_level(logging.INFO), opened(given, broker_url=url) as broker:
+        broker.publish([message("a")])
+        assert [each.message.id for each in broker.take(["jobs"], 1, 0.0)] == ["a"]
+    assert not caplog.records
+
+
+def test_messages_never_expire(tmp_path):
+    with opened(SYSTEM.fresh(tmp_path)) as broker:
+        broker.publish([message("a")])
+        (stored,) = broker._client("jobs").peek_messages()
+        assert stored.expires_on.year == 9999
+
+
+def test_names_are_celerys_and_those_that_the_service_refuses_stay_apart(tmp_path):
+    given = SYSTEM.fresh(tmp_path)
+    queues = ["shop.mail_out", "Jobs", "jobs", "a__b", "a_b", "ü", "x" * 80, "x" * 81]
+    with opened(given) as broker:
+        broker.publish([message(queue, queue) for queue in queues])
+        assert [[each.message.id for each in broker.take([queue], 9, 0.0)] for queue in queues] == [[q] for q in queues]
+        prefix = given["broker_transport_options"]["queue_name_prefix"]
+        assert broker._client("shop.mail_out").queue_name == f"{prefix}shop-mail-out"
+
+
+def test_a_message_of_another_client_at_the_size_limit_can_be_released_and_buried(tmp_path):
+    envelope = json.loads(encode_envelope(message("a"), tag="t"))
+    del envelope["celeriac"]
+    body = random.Random(1).randbytes((64 * 1024 - len(json.dumps(envelope))) // 4 * 3)
+    with opened(SYSTEM.fresh(tmp_path)) as broker:
+        broker._client("jobs").create_queue()
+        broker._client("jobs").send_message(json.dumps(envelope | {"body": base64.b64encode(body).decode()}))
+        for verdict in (Release(), Bury("a long reason" * 30)):
+            (got,) = broker.take(["jobs"], 1, 5.0)
+            assert not broker.settle([Settlement(got.receipt, verdict)]).stale
+        assert [each.message.body for each in broker.admin.dead(None, 10)] == [body]
+
+
+def test_a_send_whose_reply_is_lost_is_not_repeated_and_a_refused_connection_may_be(tmp_path):
+    given = SYSTEM.fresh(tmp_path)
+    with FaultyProxy(("127.0.0.1", catalog.port_of(SYSTEM.server))) as proxy, opened(given) as direct:
+        with opened(given, broker_url=url_of(proxy.port)) as broker:
+            broker.publish([message("first")])
+            for fault, maybe_sent in ((lambda: proxy.cut_after(0), True), (proxy.refuse, False)):
+                fault()
+                with pytest.raises(BrokerUnavailable) as caught:
+                    broker.publish([message("second")])
+                assert caught.value.maybe_sent is maybe_sent
+        assert direct.admin.depth(["jobs"])[0].ready == 2
+
+
+@pytest.mark.proof
+def test_chaos_loses_nothing():
+    SYSTEM.require()
+    url = url_of(catalog.port_of(SYSTEM.server))
+    harness.run_chaos(url, "--tasks", "1000", "--kill-each", "5s", "--recovery-max", "60s")
