@@ -2,7 +2,8 @@
 
 A durable task records each finished step and gives up its slot while it waits. When it starts again, its body runs from
 the top, and recorded steps return their values instead of running. Each call has a name. If a name is used again, its
-uses are told apart by their order, so concurrent branches need different names.
+uses are told apart by their order, so concurrent branches need different names. A task fails with RuntimeError if it
+makes a call such as `astep`, and then makes another or returns without having awaited it or started it as an asyncio task.
 
 In eager mode and in plain calls the records stay in memory: retries and `sleep` take no time, `call` applies its
 signature, and a wait for an event fails the task with RuntimeError.
@@ -11,6 +12,7 @@ signature, and a wait for an event fails the task with RuntimeError.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from functools import wraps
 from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, cast, overload
 
 from celeriac.app.durable.calls import idempotency_key, is_done
@@ -54,6 +56,21 @@ __all__ = [
 P = ParamSpec("P")
 R = TypeVar("R")
 C = TypeVar("C")
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+def _must_be_awaited(function: F) -> F:
+    """Let the run know of each call of a coroutine function, so that the task fails if the call is not awaited."""
+
+    @wraps(function)
+    def make_call(*args: Any, **kwargs: Any) -> Any:
+        coroutine = function(*args, **kwargs)
+        run = get_current_run()
+        if run is not None and isinstance(run.durable, DurableRun):
+            run.durable.unawaited.add(coroutine, args[0].name if isinstance(args[0], Step) else args[0])
+        return coroutine
+
+    return cast("F", make_call)
 
 
 def step(name: str | Step, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
@@ -82,6 +99,7 @@ def step(name: str | Step, function: Callable[P, R], /, *args: P.args, **kwargs:
     return cast("R", run_blocking(StepCall(run, BLOCKING, text, options, function, args, kwargs).perform()))
 
 
+@_must_be_awaited
 async def astep(name: str | Step, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
     """Await a coroutine function as a step. See `step`. Several steps may be awaited concurrently."""
     text, options = _parts_of(name)
@@ -107,6 +125,7 @@ def loop(
     run_blocking(LoopCall(_current(text, "loop"), BLOCKING, text, options, function, args, kwargs).perform())
 
 
+@_must_be_awaited
 async def aloop(
     name: str | Step,
     function: Callable[Concatenate[C | None, P], AsyncIterator[C]],
@@ -128,6 +147,7 @@ def sleep(name: str, until: When, /) -> None:
     run_blocking(SleepCall(_current(name, "sleep"), BLOCKING, name, {}, until).perform())
 
 
+@_must_be_awaited
 async def asleep(name: str, until: When, /) -> None:
     """Suspend a coroutine task. See `sleep`."""
     await SleepCall(_current(name), ON_LOOP, name, {}, until).perform()
@@ -159,6 +179,7 @@ def wait_for(name: str, kind: Any = Any, /, *, timeout: When | None = None) -> A
 async def await_for(name: str, kind: type[R], /, *, timeout: When | None = None) -> R: ...
 @overload
 async def await_for(name: str, kind: Any = ..., /, *, timeout: When | None = None) -> Any: ...
+@_must_be_awaited
 async def await_for(name: str, kind: Any = Any, /, *, timeout: When | None = None) -> Any:
     """Wait for an event in a coroutine task. See `wait_for`."""
     _, value = await EventCall(_current(name), ON_LOOP, {name: kind}, timeout).perform()
@@ -176,6 +197,7 @@ def wait_for_any(kinds: Mapping[str, Any], /, *, timeout: When | None = None) ->
     return cast("tuple[str, Any]", run_blocking(EventCall(run, BLOCKING, kinds, timeout).perform()))
 
 
+@_must_be_awaited
 async def await_for_any(kinds: Mapping[str, Any], /, *, timeout: When | None = None) -> tuple[str, Any]:
     """Wait for the first of several events in a coroutine task. See `wait_for_any`."""
     return cast("tuple[str, Any]", await EventCall(_current_for_events(kinds), ON_LOOP, kinds, timeout).perform())
@@ -213,6 +235,7 @@ async def acall(
 async def acall(
     name: str | Step, signature: Signature[Any], /, *, timeout: When | None = None, propagate: bool
 ) -> Any: ...
+@_must_be_awaited
 async def acall(
     name: str | Step, signature: Signature[Any], /, *, timeout: When | None = None, propagate: bool = True
 ) -> Any:

@@ -84,13 +84,13 @@ class Branches:
 
     def begin_body(self, coroutine: Coroutine[Any, Any, Any] | None = None) -> None:
         """Take the caller for the body. `coroutine` is the body of a coroutine task."""
-        self.body.caller = _caller()
+        self.body.caller = current_caller()
         self._coroutine = coroutine
         self._outer_error = sys.exc_info()[1]
 
     def current(self) -> Branch:
         """Return the caller's branch."""
-        caller = _caller()
+        caller = current_caller()
         if self.body.caller is None or self.body.caller is caller:
             return self.body
         inherited = _branch.get()
@@ -196,7 +196,7 @@ def _is_handling_error(coroutine: Any) -> bool:
     return False
 
 
-def _caller() -> Any:
+def current_caller() -> Any:
     """Return the current asyncio task, or else the current thread."""
     task = None if running_loop() is None else sys.modules["asyncio"].current_task()
     return task or threading.current_thread()

@@ -104,6 +104,7 @@ class DurableCall(ABC):
             raise RuntimeError(self.describe("hooks and signal receivers cannot make durable calls"))
         if current_step(run) is not None:
             raise RuntimeError(self.describe("a step cannot make durable calls; make them in the task's body"))
+        await self._check_earlier_calls_awaited()
         branch = run.branches.current()
         if branch is not run.branches.body and (run.uncaught or run.cancelled):
             await self._driver.settle()  # that error may be about to leave the body
@@ -119,6 +120,17 @@ class DurableCall(ABC):
             )
             raise RuntimeError(self.describe(text))
         return branch
+
+    async def _check_earlier_calls_awaited(self) -> None:
+        unawaited = self.run.unawaited
+        earlier = unawaited.note_start()
+        if not earlier:
+            return
+        await self._driver.settle()  # a call that was given to `create_task` starts now
+        forgotten = next((each for each in unawaited.waiting() if each in earlier), None)
+        if forgotten is not None and not self.run.is_ending:
+            forgotten.coroutine.close()  # or Python would warn of it too
+            self._writer.fail(RuntimeError, forgotten.name, forgotten.problem)
 
     def _leave(self) -> None:
         run = self.run

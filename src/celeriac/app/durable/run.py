@@ -20,7 +20,8 @@ from msgspec import Struct
 from celeriac.app.durable.branches import Branch, Branches, EndOrder, Use
 from celeriac.app.durable.continuations import as_continuation, delayed, encode_continuation, next_run_of
 from celeriac.app.durable.drivers import ON_LOOP, Driver
-from celeriac.app.durable.writer import JournalWriter
+from celeriac.app.durable.unawaited import UnawaitedCalls
+from celeriac.app.durable.writer import JournalWriter, describe
 from celeriac.app.open_transactions import TransactionCheck
 from celeriac.app.retry import collect_retry
 from celeriac.canvas.children import Children
@@ -83,6 +84,7 @@ class DurableRun:
         self.writer = JournalWriter(stored, task.name, self._fresh_s())
         self.branches = Branches()
         self.order = EndOrder()
+        self.unawaited = UnawaitedCalls()
         self.new_steps: list[tuple[str, float]] = []
         self.running: set[str] = set()
         """The keys of the steps whose functions are running."""
@@ -288,6 +290,11 @@ class DurableRun:
         return ending
 
     def _ending_of_body(self, raised: BaseException | None) -> BaseException | None:
+        if raised is None and (waiting := self.unawaited.waiting()):
+            forgotten = waiting[0]
+            self.run.retry_calls.clear()
+            forgotten.coroutine.close()  # or Python would warn of it too
+            return RuntimeError(describe(self.task.name, forgotten.name, forgotten.problem))
         if raised is None:
             return Revoked() if self.cancelled and not self.run.retry_calls else None
         if _is_cancellation(raised):

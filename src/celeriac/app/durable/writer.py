@@ -201,7 +201,7 @@ class JournalWriter:
         self.abort(Reject(reason, requeue=True))
         raise Suspended
 
-    def fail(self, kind: type[Exception], key: str, problem: object) -> NoReturn:
+    def fail(self, kind: type[Exception], key: object, problem: object) -> NoReturn:
         """Fail the task without an automatic retry."""
         self.ending = kind(describe(self._task, key, problem))
         raise Suspended
