@@ -23,6 +23,8 @@ class BrokerHooks(NamedTuple):
     """Called with the messages that were stored."""
     on_topic: Callable[[str, bytes], None]
     """Called with each broadcast, because the node of a sandbox has no thread that listens."""
+    hold: Callable[[Sequence[Message]], bool]
+    """Called with the messages to publish. Returns True if it keeps them until the caller's transaction commits."""
     lock: threading.RLock
     """Keeps the calls of `on_messages` in the order in which the messages were stored."""
 
@@ -46,7 +48,9 @@ class SandboxBroker(MemoryBroker):
         self.bus = _SandboxBus(self._handle, hooks)
 
     def publish(self, messages: Sequence[Message]) -> None:
-        """Store and report messages."""
+        """Store and report messages, unless the caller is in a transaction."""
+        if self._hooks.hold(messages):
+            return
         with self._hooks.lock:
             super().publish(messages)
             self._hooks.on_messages(messages)

@@ -51,17 +51,6 @@ CRASHED = "CRASHED"
 _Perform = Callable[[Sequence[JobFrame]], Sequence[JobResult]]
 
 
-class SandboxRun(Struct, frozen=True):
-    """One run of a task."""
-
-    task: str
-    id: str
-    state: str
-    """SUCCESS, FAILURE, RETRY, IGNORED, REJECTED, SUSPENDED, REVOKED, or CRASHED if the process died during the run."""
-    at: float
-    """When it ended, on the sandbox's clock."""
-
-
 class SandboxResources(NamedTuple):
     """The broker, backend, clock and queues that a sandbox node uses."""
 
@@ -159,7 +148,7 @@ class SandboxNode:
         tasks: Mapping[str, Runnable],
         resources: SandboxResources,
         crashes: CrashInjector,
-        on_ran: Callable[[SandboxRun], object],
+        on_ran: Callable[[Message, str], object],
     ) -> None:
         self._config = config
         self._tasks = tasks
@@ -355,7 +344,7 @@ class SandboxNode:
                 continue
             self.only_timers_since = inf
             if frame.final_state is None:
-                self._on_ran(SandboxRun(frame.message.task, frame.message.id, state, self._clock.wall()))
+                self._on_ran(frame.message, state)
 
     def _died(self, child: _Child, running: tuple[int, ...], reason: str) -> None:
         if self._children.pop(child.id, None) is not None:

@@ -7,7 +7,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from contextvars import copy_context
 from math import inf
 from types import TracebackType
@@ -17,11 +17,13 @@ from msgspec.structs import replace
 
 from celeriac._state import use_as_current
 from celeriac.adapters.memory.store import discard_memory_store, get_memory_store
+from celeriac.adapters.table import broker_row
 from celeriac.beat.store_scheduler import StoreScheduler
 from celeriac.client.control import make_control_channel
 from celeriac.client.journal_views import read_journal
 from celeriac.client.producer import MessageProducer
 from celeriac.client.state import StateConnection
+from celeriac.client.unique import forget_calls
 from celeriac.control.messages import control_topic, decode_request
 from celeriac.core.durations import Duration, seconds_of
 from celeriac.execution.preloads import preloads
@@ -37,8 +39,8 @@ from celeriac.testing.broker import LEASE_S, BrokerHooks, SandboxBroker
 from celeriac.testing.clock import SandboxClock
 from celeriac.testing.crashes import CrashInjector, Point, SandboxKill
 from celeriac.testing.isolation import brokers_blocked
-from celeriac.testing.node import SandboxNode, SandboxResources, SandboxRun
-from celeriac.testing.sent import MessageMatcher, SentMessage
+from celeriac.testing.node import SandboxNode, SandboxResources
+from celeriac.testing.sent import MessageMatcher, SandboxRun, SentMessage
 from celeriac.testing.waiting import SandboxBackend, SandboxResultConsumer, WaitMode
 from celeriac.worker.config import with_pools_of
 from celeriac.worker.control.revoked import StampsRevoked
@@ -47,6 +49,7 @@ from celeriac.worker.node.threads import cancelled_by
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
+    from celeriac.testing.django import SandboxTransactions
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -79,7 +82,8 @@ class Sandbox:
 
     Inside the block, all messages of the app stay in memory, regardless of its settings and the environment, and any
     other app that uses its broker gets a RuntimeError. Tasks run only on request: `drain` runs the ready tasks, `advance`
-    moves the clock, and `result.get()` runs tasks until the result is available.
+    moves the clock, and `result.get()` runs tasks until the result is available. With the broker ``django://``, a task
+    that is sent inside ``atomic()`` arrives when that block commits, and never after a rollback.
 
     Args:
         app: The app under test.
@@ -105,7 +109,10 @@ class Sandbox:
         self._worker = worker
         self._store_name = f"sandbox-{next(_names)}"
         self._url = get_memory_store(self._store_name, self.clock).store_id
-        self._hooks = BrokerHooks(on_messages=self._record_sent, on_topic=self._on_control, lock=threading.RLock())
+        self._hooks = BrokerHooks(
+            on_messages=self._record_sent, on_topic=self._on_control, hold=self._hold, lock=threading.RLock()
+        )
+        self._transactions: SandboxTransactions | None = None
         self._crashes = CrashInjector()
         self._lock = threading.RLock()
         self._helper = threading.local()
@@ -122,6 +129,7 @@ class Sandbox:
         if self._undo is not None:
             raise RuntimeError("this sandbox is open already")
         app = self.app
+        self._transactions = self._make_transactions()
 
         def make_broker(*_args: object, **_kwargs: object) -> SandboxBroker:
             return SandboxBroker(self._url, self._hooks, app.conf["task_default_priority"])
@@ -133,7 +141,7 @@ class Sandbox:
             "operations": Operations(app, make_broker),
             "state_store": StateConnection(make_backend),
             "result_consumer": SandboxResultConsumer(make_backend, self.clock),
-            "producer": MessageProducer(make_broker),
+            "producer": MessageProducer(make_broker, lambda: self._transactions),
         }
         others = {"times": self.clock, "make_broker": make_broker, "make_state_store": make_backend, "_schedules": None}
         with ExitStack() as undo:
@@ -151,11 +159,30 @@ class Sandbox:
                 undo.callback(connection.close)
             app.conf["task_always_eager"] = False
             undo.enter_context(preloads.for_sandbox())
+            if self._transactions is not None:
+                undo.enter_context(self._transactions.watching())
             if self._propagates:
                 task_failure.connect(self._note_failure)
                 undo.callback(task_failure.disconnect, self._note_failure)
             self._undo = undo.pop_all()
         return self
+
+    def _make_transactions(self) -> SandboxTransactions | None:
+        """Return a stand-in for the transactions that the app's own broker would join, if there are such."""
+        app = self.app
+        url = app.conf["broker_write_url"] or app.conf["broker_url"]
+        if broker_row(url).name != "django":
+            return None
+        from celeriac.testing.django import SandboxTransactions  # imported lazily: an optional dependency
+
+        return SandboxTransactions(
+            url,
+            on_commit=lambda messages: app.producer.broker().publish(messages),
+            on_rollback=lambda messages: forget_calls(app, [message.id for message in messages]),
+        )
+
+    def _hold(self, messages: Sequence[Message]) -> bool:
+        return self._transactions is not None and self._transactions.hold(messages)
 
     def _restore_eager(self, value: object) -> None:
         del self.app.conf["task_always_eager"]
@@ -382,7 +409,8 @@ class Sandbox:
         Tasks may need their own event loops, and a thread can run only one at a time. The other thread acts for the
         holder of the lock, so it gets a lock of its own.
         """
-        with getattr(self._helper, "lock", self._lock):
+        as_worker = nullcontext() if self._transactions is None else self._transactions.as_worker()
+        with getattr(self._helper, "lock", self._lock), as_worker:
             if running_loop() is None:
                 return call()
             with ThreadPoolExecutor(1, initializer=lambda: setattr(self._helper, "lock", threading.RLock())) as pool:
@@ -430,6 +458,11 @@ class Sandbox:
     def _record_sent(self, messages: Sequence[Message]) -> None:
         accept = accepted_content(self.app.conf)
         self.sent += [SentMessage(message, self.clock.wall(), accept) for message in messages]
+
+    def _record_run(self, message: Message, state: str) -> None:
+        now = self.clock.wall()
+        call = SentMessage(message, now, accepted_content(self.app.conf))
+        self.ran.append(SandboxRun(message.task, message.id, state, now, call))
 
     def _turn(self) -> bool:
         node = self._worker_node()
@@ -492,7 +525,7 @@ class Sandbox:
                 clock=self.clock,
                 queues=broker.queue_names if queues is None else lambda: queues,
             )
-            self._node = SandboxNode(config, tasks, resources, self._crashes, self.ran.append)
+            self._node = SandboxNode(config, tasks, resources, self._crashes, self._record_run)
         return self._node
 
 

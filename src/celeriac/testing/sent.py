@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from functools import cached_property
 from typing import Any
@@ -129,6 +130,29 @@ _OF_FIELDS = {
     "ignore_result": "ignore_result",
     "compression": "compression",
 }
+
+
+@dataclass(frozen=True)
+class SandboxRun:
+    """One run of a task."""
+
+    task: str
+    id: str
+    state: str
+    """SUCCESS, FAILURE, RETRY, IGNORED, REJECTED, SUSPENDED, REVOKED, or CRASHED if the process died during the run."""
+    at: float
+    """When it ended, on the sandbox's clock."""
+    _call: SentMessage = field(repr=False, compare=False)
+
+    @property
+    def args(self) -> tuple[Any, ...]:
+        """Positional arguments, as they were sent."""
+        return self._call.args
+
+    @property
+    def kwargs(self) -> dict[str, Any]:
+        """Keyword arguments, as they were sent."""
+        return self._call.kwargs
 
 
 class MessageMatcher:

@@ -42,9 +42,10 @@ def test_tasks_run_only_on_drain(app, sandbox):
         return value * 2
 
     result = note.delay(1)
-    note.delay(2)
+    note.delay(value=2)
     assert (done, result.state) == ([], "PENDING")
     assert names(sandbox.drain()) == [("note", "SUCCESS"), ("note", "SUCCESS")]
+    assert [(run.args, run.kwargs) for run in sandbox.ran] == [((1,), {}), ((), {"value": 2})]
     assert (done, result.get()) == ([1, 2], 2)
     assert sandbox.drain() == []
 

@@ -78,13 +78,34 @@ class Isolation:
     test_second = test_first
 
 
-class InTestCase(Isolation, TestCase):
+class InSandbox:
+    """The sandbox commits and rolls back what the broker would."""
+
+    def test_sandbox(self):
+        for name, (count, send) in SENDS.items():
+            if name == "coroutine":  # its blocking call is on another thread, as it is outside tests
+                continue
+            with Sandbox(app) as sandbox:
+                with rolled_back():
+                    send()
+                with transaction.atomic(), suppress(KeyError), transaction.atomic():
+                    send()
+                    raise KeyError
+                with transaction.atomic():
+                    with transaction.atomic():
+                        send()
+                    assert (sandbox.drain(), sandbox.sent) == ([], []), name
+                assert len(sandbox.sent) == count, name
+        assert stored() == 0
+
+
+class InTestCase(Isolation, InSandbox, TestCase):
     async def test_coroutine(self):
         await in_a_coroutine()
         assert await sync_to_async(stored)() == 2
 
 
-class InTransactionTestCase(Isolation, TransactionTestCase):
+class InTransactionTestCase(Isolation, InSandbox, TransactionTestCase):
     pass
 
 
