@@ -50,8 +50,8 @@ watch:
 
 plugins:
   - search:
-      # So that "cancel" finds "cancelling", and "timeout" finds "timeouts".
-      pipeline: [stemmer, stopWordFilter, trimmer]
+      # No stemmer: the theme looks a query up as a prefix, unstemmed, so "idempotent" would not find the stem "idempot".
+      pipeline: [stopWordFilter, trimmer]
   - mkdocstrings:
       handlers:
         python:
