@@ -155,7 +155,7 @@ test-all: servers ## test, and the slow tier: all servers, real Celery and the g
 	@$(MAKE) --no-print-directory slow-tier
 
 .PHONY: test-console
-test-console: $(STAMP) ## the web console in the Chromium that is on the PATH (SCREENSHOTS=folder keeps pictures)
+test-console: $(STAMP) ## the web console and the documentation site in the Chromium that is on the PATH (SCREENSHOTS=folder keeps pictures)
 	.ci/install $(VENV) -r tests/browser/requirements.txt
 	$(PYTEST) -m proof tests/browser
 

@@ -1,0 +1,69 @@
+"""A reader searches the documentation site, and opens it on a phone."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Iterator
+
+import pytest
+from starlette.staticfiles import StaticFiles
+
+from support.console import WAIT_S, serving
+from support.paths import ROOT
+
+playwright = pytest.importorskip("playwright.sync_api", reason="needs Playwright; run `make test-console`")
+
+pytestmark = [pytest.mark.proof, pytest.mark.timeout(1200)]
+
+RECIPES = {
+    "idempotent": "idempotent-tasks",
+    "exponential backoff": "exponential-backoff",
+    "cancel": "cancel-a-task",
+    "cancelling": "cancel-a-task",
+    "timeout": "timeouts",
+    "timeouts": "timeouts",
+    "progress": "progress",
+    "rate limit": "rate-limit",
+    "deploy": "deploy-without-loss",
+}
+"""What people search for, and the page that they should find first."""
+
+PHONE = {"width": 390, "height": 844}
+
+
+@pytest.fixture(scope="module")
+def documentation(tmp_path_factory) -> Iterator[str]:
+    """The URL of the built site."""
+    folder = tmp_path_factory.mktemp("site")
+    subprocess.run(["make", "docs", f"SITE={folder}"], cwd=ROOT, check=True)
+    with serving(StaticFiles(directory=folder)) as client:
+        yield str(client.base_url)
+
+
+def test_a_search_finds_the_recipe_first(browser, documentation):
+    found = {}
+    with browser.new_page() as page:
+        page.set_default_timeout(WAIT_S * 1000)
+        page.goto(f"{documentation}/contents.html")
+        box = page.locator(".md-search__input")
+        box.click()
+        for query in RECIPES:
+            # The theme searches when a key is released.
+            box.fill("")
+            box.press("End")
+            page.get_by_text("Type to start searching").wait_for()
+            box.fill(query)
+            box.press("End")
+            link = page.locator(".md-search-result__item > a").first.get_attribute("href")
+            found[query] = link.removeprefix(documentation).partition(".html")[0]
+    assert found == {query: f"/recipes/{name}" for query, name in RECIPES.items()}
+
+
+def test_the_main_path_and_the_recipes_fit_a_phone(browser, documentation):
+    too_wide = []
+    with browser.new_page(viewport=PHONE) as page:
+        for path in [*ROOT.glob("docs/learn/*.md"), *ROOT.glob("docs/recipes/*.md")]:
+            assert page.goto(f"{documentation}/{path.parent.name}/{path.stem}.html").ok
+            if page.evaluate("document.documentElement.scrollWidth") > PHONE["width"]:
+                too_wide.append(path.name)
+    assert too_wide == []
