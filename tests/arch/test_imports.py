@@ -158,6 +158,7 @@ OPTIONAL = {
     ("stomp", "celeriac.adapters.stomp"),
     ("sqlalchemy", "celeriac.app.task"),  # only the type of `Task.connection`
     ("sqlalchemy", "celeriac.adapters.sql"),
+    ("psycopg", "celeriac.adapters.sql"),  # only for an engine that has this driver
     ("celeriac_pytest", "celeriac.contrib.pytest"),
     ("celery", "celeriac.testing.fixtures"),  # only if the compatibility package is already imported
     ("IPython", "celeriac.cli.commands.shell"),

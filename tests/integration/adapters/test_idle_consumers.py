@@ -327,7 +327,7 @@ def test_a_probe_finds_what_no_notification_announces(store, quiet, kind):
 @on_postgres
 def test_a_consumer_that_freezes_while_it_leaves_the_rotation_holds_no_lock(store, fleet):
     held, query = [], "SELECT pid FROM pg_locks JOIN pg_database d ON d.oid = database WHERE locktype = 'advisory'"
-    query += " AND datname = current_database()"
+    query += " AND datname = current_database() AND mode = 'ExclusiveLock'"  # listeners have shared locks
     engine = fleet[0].broker.database.pool.engine
     sa.event.listen(engine, "after_cursor_execute", lambda *_: held.append(sql(store.url, query)))
     fleet[0].consumer.want(0)

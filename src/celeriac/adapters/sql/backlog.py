@@ -11,7 +11,7 @@ from typing import Any
 import sqlalchemy as sa
 
 from celeriac.adapters.base.backlog import Position, decode_position, encode_cursor, spread
-from celeriac.adapters.sql.database import BATCH_ROWS, Database, Row, notify
+from celeriac.adapters.sql.database import BATCH_ROWS, Database, Row
 from celeriac.adapters.sql.deadlines import BULK
 from celeriac.adapters.sql.dialects import NOW
 from celeriac.adapters.sql.messages import (
@@ -24,6 +24,7 @@ from celeriac.adapters.sql.messages import (
     rows_of,
 )
 from celeriac.adapters.sql.schema import DELAYED, IN_LANE, ORDERED_PRECEDENCE, POSITION, READY, decode_stored, message
+from celeriac.adapters.sql.statements import notify
 from celeriac.model.message import WaitingState
 from celeriac.model.ports.backlog import Backlog, Change, QueueMeasure, ScannedMessage, ScanStep
 from celeriac.runtime.batches import batched

@@ -6,7 +6,7 @@ import itertools
 import math
 import threading
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
@@ -64,10 +64,6 @@ _SLOWEST_ROWS_PER_S = 2000
 _OPTIONS = ("schema", "create_tables", "engine_options", "credential_provider", "listen_url", "polling_interval")
 
 _QueueAndLane = tuple[str, str]
-
-
-class _StaleReceiptError(Exception):
-    """Rolls back a batch of acknowledgements, which is then settled one by one."""
 
 
 class _Committed(NamedTuple):
@@ -260,14 +256,19 @@ class SqlBroker(Broker):
             claim = Claim(self.database.read(self._messages.ready_queues, claim.queues), claim.limit)
         if not claim.queues:
             return ()
-        deliveries = None
-        if len(claim.queues) == 1 and self._messages.claims_in_one_statement and not self._has_lanes(claim):
-            values = claim_parameters(self._owner, self._lease_s, claim.queues[0], claim.limit)
-            deliveries = self.database.execute(self._messages.claim_plain, values)
+        deliveries = self.database.execute(self._claim_plain, claim) if self._is_one_statement(claim) else None
         if deliveries is None:  # it needs a transaction
             deliveries = self.database.write(self._messages.claim, self._owner, self._lease_s, claim)
         self._hold(deliveries)
         return deliveries
+
+    def _is_one_statement(self, claim: Claim) -> bool:
+        return len(claim.queues) == 1 and self._messages.claims_in_one_statement and not self._has_lanes(claim)
+
+    def _claim_plain(self, conn: sa.Connection, claim: Claim) -> list[Delivery] | None:
+        """Claim from one queue with the last statement of a body. Return None if the queue has lanes."""
+        values = claim_parameters(self._owner, self._lease_s, claim.queues[0], claim.limit)
+        return self._messages.claim_plain(conn, values, is_last=True)
 
     def _rotated(self, claim: Claim) -> Claim:
         """Return a claim in the order in which it is about to be made."""
@@ -336,34 +337,39 @@ class SqlBroker(Broker):
         if self._ordered and any(each.receipt in self._ordered for each in settlements):
             if self.database.family == MYSQL:
                 # There, transactions that both free and take ordered lanes often deadlock on the index of held lanes.
-                return _Committed(self._commit_transaction(settlements, follow_ups, None), is_claim_left=True)
+                return self._commit_transaction(settlements, follow_ups, None)._replace(is_claim_left=True)
         elif self._single_ack and not self._has_lanes(claim) and is_single_ack(settlements, claim):
-            settled = self._commit_single_ack(self._single_ack, settlements[0], claim)
-            # The statement claims nothing from a queue in which it finds lanes.
-            return _Committed(settled, is_claim_left=not settled.deliveries and self._has_lanes(claim))
-        return _Committed(self._commit_transaction(settlements, follow_ups, claim))
+            return self._commit_acks(partial(self._commit_single_ack, self._single_ack, settlements[0]), claim)
+        return self._commit_transaction(settlements, follow_ups, claim)
 
-    def _commit_single_ack(self, statement: SingleAck, settlement: Settlement, claim: Claim | None) -> SettleResult:
-        try:
-            return self.database.execute(statement, self._owner, self._lease_s, settlement, claim)
-        except StoreUnavailable as exc:
-            # The connection was lost, perhaps before the statement. If the receipt is still held, it had no effect.
-            if exc.maybe_done:
-                with suppress(StoreUnavailable):
-                    settled = self.database.execute(statement, self._owner, self._lease_s, settlement, None)
-                    if not settled.stale:
-                        return settled
-            raise
+    def _commit_single_ack(self, statement: SingleAck, settlement: Settlement, claim: Claim | None) -> _Committed:
+        settled = self.database.execute(statement, self._owner, self._lease_s, settlement, claim)
+        # The statement claims nothing from a queue in which it finds lanes.
+        return _Committed(settled, is_claim_left=not settled.deliveries and self._has_lanes(claim))
 
     def _commit_transaction(
         self, settlements: Sequence[Settlement], follow_ups: Sequence[list[Row]], claim: Claim | None
-    ) -> SettleResult:
+    ) -> _Committed:
         if all(type(each.verdict) is Ack for each in settlements):
-            try:
-                return self.database.write(self._settle_acks, settlements, follow_ups, claim)
-            except _StaleReceiptError:
-                pass  # nothing was committed, and the slower transaction finds out which receipts are stale
+            run = partial(self.database.write, self._settle_acks, settlements, follow_ups)
+            # After a rejection nothing is committed, and the slower transaction finds out which receipts are stale.
+            with suppress(StoreRejected):
+                has_receipts = any(each.receipt is not None for each in settlements)
+                return self._commit_acks(run, claim) if has_receipts else run(claim)
         return self.database.write(self._settle_each, settlements, follow_ups, claim)
+
+    @staticmethod
+    def _commit_acks(run: Callable[[Claim | None], _Committed], claim: Claim | None) -> _Committed:
+        try:
+            return run(claim)
+        except StoreUnavailable as exc:
+            # The connection was lost, perhaps before the request. If the receipts are still held, it had no effect.
+            if exc.maybe_done:
+                with suppress(StoreUnavailable, StoreRejected):
+                    settled = run(None).result
+                    if not settled.stale:
+                        return _Committed(settled, is_claim_left=True)
+            raise
 
     def _claim_after_commit(self, claim: Claim) -> tuple[Delivery, ...]:
         try:
@@ -377,12 +383,12 @@ class SqlBroker(Broker):
         settlements: Sequence[Settlement],
         follow_ups: Sequence[list[Row]],
         claim: Claim | None,
-    ) -> SettleResult:
-        """Delete the messages without reading them first. Raises _StaleReceiptError unless all were still held."""
+    ) -> _Committed:
+        """Delete the messages without reading them first. Fails with StoreRejected unless all were still held."""
         receipts = [each.receipt for each in settlements if each.receipt is not None]
-        if not self._messages.acknowledge(conn, self._owner, receipts):
-            raise _StaleReceiptError
-        return SettleResult((), self._write_and_claim(conn, settlements, follow_ups, claim))
+        self._messages.acknowledge(conn, self._owner, receipts)
+        deliveries = self._write_and_claim(conn, settlements, follow_ups, claim)
+        return _Committed(SettleResult((), tuple(deliveries or ())), is_claim_left=deliveries is None)
 
     def _settle_each(
         self,
@@ -390,7 +396,7 @@ class SqlBroker(Broker):
         settlements: Sequence[Settlement],
         follow_ups: Sequence[list[Row]],
         claim: Claim | None,
-    ) -> SettleResult:
+    ) -> _Committed:
         """Apply verdicts of any kind. A settlement whose receipt is stale has no effect."""
         verdicts = [(each.receipt, each.verdict) for each in settlements if each.receipt is not None]
         were_held = iter(self._messages.apply(conn, self._owner, verdicts))
@@ -404,7 +410,8 @@ class SqlBroker(Broker):
                 applied_follow_ups.append(rows)
             else:
                 stale.append(settlement.receipt)
-        return SettleResult(tuple(stale), self._write_and_claim(conn, applied, applied_follow_ups, claim))
+        deliveries = self._write_and_claim(conn, applied, applied_follow_ups, claim)
+        return _Committed(SettleResult(tuple(stale), tuple(deliveries or ())), is_claim_left=deliveries is None)
 
     def _write_and_claim(
         self,
@@ -412,8 +419,12 @@ class SqlBroker(Broker):
         applied: Sequence[Settlement],
         follow_ups: Sequence[list[Row]],
         claim: Claim | None,
-    ) -> tuple[Delivery, ...]:
-        """Write the records and follow-ups of settlements whose verdicts have been applied, and make the claim."""
+    ) -> Sequence[Delivery] | None:
+        """Write the records and follow-ups of settlements whose verdicts have been applied, and make the claim.
+
+        Returns:
+            The deliveries, or None if the claim has still to be made, because its queue has gained lanes.
+        """
         if self._results is not None:
             self._results.write(conn, [record for each in applied for record in each.records])
         freed: set[_QueueAndLane] = set()
@@ -430,11 +441,13 @@ class SqlBroker(Broker):
         if claim is not None:
             if len(claim.queues) > 1:
                 claim = Claim(self._messages.ready_queues(conn, claim.queues), claim.limit)
+            if self._is_one_statement(claim) and not freed:
+                return self._claim_plain(conn, claim)
             deliveries = self._messages.claim(conn, self._owner, self._lease_s, claim)
         if freed:  # other consumers can claim from the lanes that this one has not taken again
             freed -= {(each.message.queue, each.message.lane) for each in deliveries}
             notify_queues(conn, (queue for queue, _ in freed))
-        return tuple(deliveries)
+        return deliveries
 
     def _ordered_message(self, settlement: Settlement) -> Message | None:
         """Return the settled message if it is in an ordered lane."""

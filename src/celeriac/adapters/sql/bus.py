@@ -15,11 +15,12 @@ from contextlib import suppress
 import sqlalchemy as sa
 
 from celeriac.adapters.base.errors import STORE_ERRORS
-from celeriac.adapters.sql.database import BATCH_ROWS, Database, notify
+from celeriac.adapters.sql.database import BATCH_ROWS, Database
 from celeriac.adapters.sql.dialects import BYTES, NOW
 from celeriac.adapters.sql.listener import Listener
 from celeriac.adapters.sql.messages import CHANNEL
 from celeriac.adapters.sql.schema import broadcast, subscription
+from celeriac.adapters.sql.statements import notify
 from celeriac.model.ids import random_id
 from celeriac.model.ports import Bus, Subscription
 

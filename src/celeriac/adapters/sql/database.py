@@ -14,7 +14,6 @@ from urllib.parse import unquote
 import sqlalchemy as sa
 from sqlalchemy import event
 from sqlalchemy import exc as sa_exc
-from sqlalchemy.dialects import postgresql
 from sqlalchemy.engine.default import DefaultDialect
 
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
@@ -24,6 +23,7 @@ from celeriac.adapters.sql import dialects, hosts
 from celeriac.adapters.sql.deadlines import Timeout, WatchedCall, current_call, socket_of
 from celeriac.adapters.sql.dialects import MYSQL, POSTGRESQL, SQLITE
 from celeriac.adapters.sql.pool import SqlPool, shared_pool
+from celeriac.adapters.sql.statements import SqlAttempt, array_parameter, use_pipelines
 from celeriac.adapters.sql.tls import LIBPQ_DRIVERS, DatabaseTls
 from celeriac.model.extras import install_advice
 from celeriac.model.shield import shielded
@@ -208,6 +208,8 @@ class Database:
             event.listen(engine, "before_cursor_execute", _fit_mysql_packet, retval=True)
         if engine.driver == "psycopg" and may_prepare:
             event.listen(engine, "connect", _prepare_statements_if_direct)
+        if engine.driver == "psycopg" and is_own:
+            use_pipelines(engine)
         if self._options.get("database_engine_callback"):
             self._options["database_engine_callback"](engine)
         if self.family != SQLITE:  # after the callback, whose handlers may change the arguments
@@ -282,32 +284,26 @@ class Database:
         call.is_committing = False
         call.limit_s = call.connecting_s
         generation = pool.generation
-        begin = dialects.BEGIN.get(self.family)
         # Only a transaction has a lock timeout. Without one, each repeat would leave a session waiting on the server.
-        in_transaction = mode == "write" or (self.family == POSTGRESQL and pool.has_timed_out())
+        # And a COMMIT that is sent ahead would leave the outcome of each timeout in doubt.
+        may_be_locked = self.family == POSTGRESQL and pool.has_timed_out()
+        in_transaction = mode == "write" or may_be_locked
         with pool.engine.connect() as conn:
             host = conn.info.get("host")
+            attempt = SqlAttempt(conn, self.family, is_write=mode != "read", may_pipeline=not may_be_locked)
             try:
                 call.socket = conn.info.get("socket")
                 _ping_if_idle(conn, call)
                 call.limit_s = call.running_s
                 call.has_started = True
-                call.is_committing = mode == "execute" and not in_transaction
-                if in_transaction and begin:
-                    conn.exec_driver_sql(begin.format(timeout_s=call.limit_s))
-                result = body(conn, *args)
-                call.is_committing = mode != "read"
-                if not begin:
-                    conn.commit()
-                elif in_transaction:
-                    conn.exec_driver_sql("COMMIT")
-                return result
+                return attempt.run(body, args, lock_timeout_s=call.limit_s if in_transaction else None)
             except BaseException as exc:
+                call.is_committing = attempt.may_have_committed
                 call.is_lost = dialects.is_lost_connection(self.family, exc)
                 if host is not None and (call.is_expired or dialects.is_read_only(exc)):
                     hosts.try_last(host)
-                if in_transaction and not (call.is_lost or call.is_expired):
-                    _roll_back(conn)
+                if not (call.is_lost or call.is_expired):
+                    attempt.roll_back()
                 raise
             finally:
                 pool.watchdog.release(call)
@@ -331,84 +327,11 @@ class Database:
     def among(self, column: sa.Column[Any], name: str) -> sa.ColumnElement[bool]:
         """Return the condition that `column` is in the list that is passed as the parameter `name`."""
         if self.family == POSTGRESQL:  # one array, so that the text of the statement is always the same
-            return column == sa.any_(sa.bindparam(name, type_=postgresql.ARRAY(_array_item(column))))
+            return column == sa.any_(array_parameter(column, name))
         return column.in_(sa.bindparam(name, expanding=True))
 
 
 _databases = after_fork_each(Database.reset_after_fork)
-
-
-class BulkInsert:
-    """An INSERT of any number of rows. On PostgreSQL it is one statement, which also sends notifications.
-
-    Args:
-        columns: The names of the values in each row.
-        finish: On PostgreSQL, adds clauses to the statement.
-    """
-
-    def __init__(
-        self,
-        family: str,
-        table: sa.Table,
-        columns: Sequence[str],
-        finish: Callable[[postgresql.Insert], postgresql.Insert] = lambda statement: statement,
-    ) -> None:
-        self._columns = columns
-        self._one: sa.Insert = table.insert().inline()
-        self._many: sa.Executable | None = None
-        self._compiled: dict[object, tuple[str, Row, Sequence[str] | None]] = {}
-        if family == POSTGRESQL:
-            types = {name: _array_item(table.c[name]) for name in columns}
-            arrays = [sa.bindparam(f"{name}_", type_=postgresql.ARRAY(kind)) for name, kind in types.items()]
-            source = sa.func.unnest(*arrays).table_valued(*columns).render_derived()
-            row = sa.select(*(column_parameter(table.c[name]) for name in columns)).select_from(_NOTIFY_ONE)
-            insert = postgresql.insert(table).inline()
-            self._one = finish(insert.from_select(columns, row))
-            self._many = _NOTIFY.add_cte(finish(insert.from_select(columns, sa.select(source))).cte())
-
-    def __call__(
-        self, conn: sa.Connection, rows: Sequence[Row], notifications: Sequence[tuple[str, str]], **parameters: Any
-    ) -> None:
-        """Insert the rows. `notifications` are as for `notify`, and `parameters` are for the added clauses."""
-        if self._many is None:
-            conn.execute(self._one, rows)
-        elif len(rows) == len(notifications) == 1:  # arrays would cost more than the row
-            values = {f"{name}_": rows[0][name] for name in self._columns}
-            channel, payload = notifications[0]
-            self._insert_one(conn, values | {"channel": channel, "payload": payload} | parameters)
-        else:
-            values = {f"{name}_": [row[name] for row in rows] for name in self._columns}
-            conn.execute(self._many, values | _lists(notifications) | parameters)
-
-    def _insert_one(self, conn: sa.Connection, values: Row) -> None:
-        """Run the statement for one row as text, because SQLAlchemy's work on each call is a sixth of a send."""
-        if conn.dialect not in self._compiled:
-            schemas = conn.get_execution_options().get("schema_translate_map")
-            made: Any = self._one.compile(conn, schema_translate_map=schemas, render_schema_translate=bool(schemas))
-            self._compiled[conn.dialect] = (made.string, made.params, made.positiontup if made.positional else None)
-        text, constants, order = self._compiled[conn.dialect]
-        values = constants | values
-        conn.exec_driver_sql(text, values if order is None else tuple(map(values.get, order)))
-
-
-def column_parameter(column: sa.Column[Any]) -> sa.BindParameter[Any]:
-    """Return the parameter for a value of a column. Its name is the column's with an underscore."""
-    return sa.bindparam(f"{column.name}_", type_=_array_item(column))
-
-
-_NOTIFY_ONE = sa.func.pg_notify(sa.bindparam("channel", type_=sa.Text), sa.bindparam("payload", type_=sa.Text))
-_NOTIFY = sa.select(
-    sa.func.pg_notify(
-        sa.func.unnest(sa.bindparam("channels", type_=postgresql.ARRAY(sa.Text))),
-        sa.func.unnest(sa.bindparam("payloads", type_=postgresql.ARRAY(sa.Text))),
-    )
-)
-
-
-def notify(conn: sa.Connection, notifications: Sequence[tuple[str, str]]) -> None:
-    """Send (channel, payload) pairs to the listeners when the transaction commits. Only PostgreSQL has listeners."""
-    if notifications and conn.dialect.name == POSTGRESQL:
-        conn.execute(_NOTIFY, _lists(notifications))
 
 
 def delete_some(conn: sa.Connection, key: sa.Column[Any], *conditions: sa.ColumnElement[bool]) -> int:
@@ -421,18 +344,6 @@ def put(conn: sa.Connection, key: sa.Column[Any], value: Any, **values: Any) -> 
     """Update the row whose `key` is `value`, or insert it. If two inserts race, one transaction is repeated."""
     if not conn.execute(sa.update(key.table).where(key == value).values(values)).rowcount:
         conn.execute(sa.insert(key.table).values({key.name: value, **values}))
-
-
-def _lists(notifications: Sequence[tuple[str, str]]) -> Row:
-    return {
-        "channels": [channel for channel, _ in notifications],
-        "payloads": [payload for _, payload in notifications],
-    }
-
-
-def _array_item(column: sa.Column[Any]) -> Any:
-    """Return a column's type without its length, because a cast would silently truncate to it."""
-    return sa.Text() if isinstance(column.type, sa.String) else column.type
 
 
 def _connect(
@@ -503,14 +414,6 @@ def _prepare_statements_if_direct(connection: Any, record: Any) -> None:
     if is_direct(connection):
         connection.prepare_threshold = _PREPARE_AFTER_RUNS
         record.info["planned_at"] = time.monotonic()
-
-
-def _roll_back(conn: sa.Connection) -> None:
-    if not conn.invalidated:
-        try:
-            conn.exec_driver_sql("ROLLBACK")
-        except sa_exc.SQLAlchemyError:
-            conn.invalidate()
 
 
 def _prepare_mysql_session(connection: Any, record: Any) -> None:

@@ -271,9 +271,9 @@ def is_read_only(exc: BaseException) -> bool:
 def needs_new_connection(exc: Exception) -> bool:
     """Return whether the server has refused a statement that another connection may be able to run.
 
-    Either the server is no longer the primary, or the type of a column has changed since the statement was prepared.
+    Either the server is no longer the primary, or a prepared statement is gone or has a column whose type has changed.
     """
-    return is_read_only(exc) or _code(exc) == "0A000"
+    return is_read_only(exc) or _code(exc) in {"0A000", "26000"}
 
 
 def translate(exc: Exception, where: str) -> Exception:

@@ -12,6 +12,7 @@ from celeriac.adapters.base.options import parse_seconds_option
 from celeriac.adapters.sql import hosts
 from celeriac.adapters.sql.database import Database, is_direct
 from celeriac.adapters.sql.deadlines import WatchedCall
+from celeriac.adapters.sql.statements import LISTENER_LOCK
 from celeriac.runtime.backoff import Backoff
 from celeriac.system.fork import after_fork_each
 from celeriac.system.sockets import Wakeup, wait_readable
@@ -146,6 +147,7 @@ class Listener:
                 if not is_direct(conn):  # a pooler would accept LISTEN and give the notifications to others
                     self.is_possible = False
                     return
+                conn.execute(LISTENER_LOCK, [self._channel()])
                 conn.execute(f'LISTEN "{self._channel()}"')
             self.is_listening = True
             backoff.reset()

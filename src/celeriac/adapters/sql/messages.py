@@ -16,11 +16,12 @@ from typing import Any
 import msgspec
 import sqlalchemy as sa
 
+from celeriac.adapters.base.errors import StoreRejected
 from celeriac.adapters.base.lanes import is_lane_name
 from celeriac.adapters.base.priorities import LEVELS, validate_message
 from celeriac.adapters.sql import failures
 from celeriac.adapters.sql.bounds import ScanBounds
-from celeriac.adapters.sql.database import BATCH_ROWS, BulkInsert, Database, Row, notify
+from celeriac.adapters.sql.database import BATCH_ROWS, Database, Row
 from celeriac.adapters.sql.dialects import NOW, POSTGRESQL, SECONDS
 from celeriac.adapters.sql.lanes import LaneClaims
 from celeriac.adapters.sql.schema import (
@@ -41,6 +42,7 @@ from celeriac.adapters.sql.schema import (
     message,
     paused_queue,
 )
+from celeriac.adapters.sql.statements import BulkInsert, fetch, fetch_and_commit, notify, submit
 from celeriac.model.errors import BrokerRejected
 from celeriac.model.history import after
 from celeriac.model.message import (
@@ -65,6 +67,7 @@ ROW_COLUMNS = ("state", "queue", "precedence", "due_at", "task_id", "task", "dat
 NO_LANE: Row = dict.fromkeys(("lane", "lane_rank", "held_lane"))
 """The further columns that only the row of a message with a lane has."""
 _NAME_CHARS_MAX = 255
+_STALE = "celeriac: a claim was lost, so the acknowledgements are repeated one by one"
 
 _encode = msgspec.msgpack.Encoder().encode
 m = message.c
@@ -81,7 +84,7 @@ def queue_payload(queue: str) -> str:
 
 
 def notify_queues(conn: sa.Connection, queues: Iterable[str]) -> None:
-    """Wake the consumers of these queues when the transaction commits."""
+    """Wake the consumers of these queues after the commit."""
     notify(conn, [(CHANNEL, queue_payload(queue)) for queue in set(queues)])
 
 
@@ -228,6 +231,13 @@ def _claim_statement(mark: sa.Update, chosen: Any, delivered: Sequence[Any]) -> 
     return sa.select(_LANES, claimed).select_from(_LANES.outerjoin(claimed, sa.true()))
 
 
+def _all_or_error(delete: sa.Delete) -> sa.Select[Any]:
+    """Return PostgreSQL's statement that fails unless it deletes ``count`` rows, so that nobody has to read its reply."""
+    is_complete = sa.func.count() == sa.bindparam("count", type_=sa.Integer)
+    number = sa.case((is_complete, sa.literal_column("'0'")), else_=sa.literal_column(f"'{_STALE}'"))
+    return sa.select(sa.cast(number, sa.Integer)).select_from(delete.returning(m.id).cte("deleted"))
+
+
 class Messages:
     """The statements that differ between databases or that every task passes through."""
 
@@ -260,27 +270,29 @@ class Messages:
         held = sa.select(m.id, m.attempt, m.queue, m.precedence, m.lane, m.crashes, m.history)
         self._held = held.where(*mine).with_for_update()
         self._delete = message.delete().where(*mine, m.attempt == sa.bindparam("held_attempt"))
+        self._delete_all = _all_or_error(self._delete)
 
     def insert(self, conn: sa.Connection, rows: Sequence[Row]) -> None:
         """Add the rows of new messages and wake their consumers."""
         if any("lane" in row for row in rows):
-            self._insert_in_lanes(conn, [NO_LANE | row for row in rows], notifications_of(rows))
+            self._insert_in_lanes(conn, [NO_LANE | row for row in rows])
         else:
-            self._insert(conn, rows, notifications_of(rows))
+            self._insert(conn, rows)
+        notify(conn, notifications_of(rows))
 
     def ready_queues(self, conn: sa.Connection, queues: tuple[str, ...]) -> tuple[str, ...]:
         """Return those of `queues` from which a message can be claimed, with one statement for a thousand queues."""
         spans = self.bounds.spans_of(queues)
         if self.claims_in_one_statement and not spans and len(queues) > _FEW_QUEUES:
             # Usually far fewer queues have messages than a consumer has queues.
-            filled = conn.scalars(_FILLED_QUEUES, {"limit": len(queues)}).all()
+            filled = [name for (name,) in fetch(conn, _FILLED_QUEUES, {"limit": len(queues)})]
             if len(filled) < len(queues):
                 queues = tuple(filter(set(filled).__contains__, queues))
         ready = self.bounds.ready_queues(conn, spans) if spans else set()
         states = (IN_LANE,) if spans else (IN_LANE, READY)  # the bounds do not cover lanes
         for some in batched(queues, BATCH_ROWS):
-            found = conn.execute(_first_ready(len(some), *states), {f"q{at}": each for at, each in enumerate(some)})
-            ready.update(queue for queue, key in zip(some, found.one(), strict=True) if key is not None)
+            (found,) = fetch(conn, _first_ready(len(some), *states), {f"q{at}": each for at, each in enumerate(some)})
+            ready.update(queue for queue, key in zip(some, found, strict=True) if key is not None)
         return tuple(filter(ready.__contains__, queues))
 
     def claim(self, conn: sa.Connection, owner: str, lease_s: float, claim: Claim) -> list[Delivery]:
@@ -304,13 +316,17 @@ class Messages:
             return deliveries
         return _deliveries_of(self.lanes.claim(conn, values) or ())
 
-    def claim_plain(self, conn: sa.Connection, values: Row) -> list[Delivery] | None:
-        """Claim from one queue, or return None if it has lanes. `values` are those of `claim_parameters`."""
+    def claim_plain(self, conn: sa.Connection, values: Row, is_last: bool = False) -> list[Delivery] | None:
+        """Claim from one queue, or return None if it has lanes. `values` are those of `claim_parameters`.
+
+        With `is_last`, the caller runs no further statement, so that the claim may commit.
+        """
         queue = values["source"]
         if self.claims_in_one_statement:
             spans = self.bounds.spans_of((queue,)) or {}
             statement = self.bounded_claim if spans else self.unbounded_claim
-            return self.claimed(queue, conn.execute(statement, values | spans).all())
+            run = fetch_and_commit if is_last else fetch
+            return self.claimed(queue, run(conn, statement, values | spans))
         found = conn.execute(self._next, values).all()
         if not found:
             return []
@@ -331,22 +347,24 @@ class Messages:
             return []
         return _deliveries_of(sorted(rows, key=_DELIVERY_ORDER))
 
-    def acknowledge(self, conn: sa.Connection, owner: str, receipts: Sequence[Receipt]) -> bool:
-        """Delete claimed messages. Return False if a receipt is stale; the caller must then roll back."""
+    def acknowledge(self, conn: sa.Connection, owner: str, receipts: Sequence[Receipt]) -> None:
+        """Delete claimed messages. If a receipt is stale, the transaction fails with `StoreRejected`."""
         by_attempt: dict[int, list[int | str]] = defaultdict(list)
         for key, attempt in receipts:
             by_attempt[attempt].append(key)
-        deleted = 0
         for attempt, keys in by_attempt.items():
             for ids in batched(keys, BATCH_ROWS):
-                deleted += conn.execute(self._delete, {"ids": ids, "owner_id": owner, "held_attempt": attempt}).rowcount
-        return deleted == len(receipts)
+                values = {"ids": ids, "owner_id": owner, "held_attempt": attempt}
+                if self.claims_in_one_statement:
+                    submit(conn, self._delete_all, values | {"count": len(ids)})
+                elif conn.execute(self._delete, values).rowcount != len(ids):
+                    raise StoreRejected(_STALE)
 
     def apply(self, conn: sa.Connection, owner: str, verdicts: Sequence[tuple[Receipt, Verdict]]) -> list[bool]:
         """Apply verdicts, and return for each whether its receipt was still held."""
         held: dict[Receipt, Any] = {}
         for ids in batched([receipt.key for receipt, _ in verdicts], BATCH_ROWS):
-            for row in conn.execute(self._held, {"ids": ids, "owner_id": owner}):
+            for row in fetch(conn, self._held, {"ids": ids, "owner_id": owner}):
                 held[Receipt(row.id, row.attempt)] = row
         were_held: list[bool] = []
         acked: list[Receipt] = []

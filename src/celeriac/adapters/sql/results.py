@@ -20,9 +20,10 @@ from sqlalchemy.dialects import postgresql
 
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured
 from celeriac.adapters.sql import chords, schema
-from celeriac.adapters.sql.database import BATCH_ROWS, BulkInsert, Database, Row, column_parameter, delete_some
+from celeriac.adapters.sql.database import BATCH_ROWS, Database, Row, delete_some
 from celeriac.adapters.sql.dialects import BYTES, MOMENT, MYSQL, NEVER, POSTGRESQL, SECONDS, SERIAL, TEXT, name_type
 from celeriac.adapters.sql.rows import columns_of, record_of
+from celeriac.adapters.sql.statements import BulkInsert, column_parameter, fetch, notify
 from celeriac.model.errors import BackendRejected
 from celeriac.model.message import Record
 from celeriac.model.states import PENDING, READY_STATES, SUCCESS
@@ -39,6 +40,11 @@ _ADDRESS = re.compile(r"[0-9a-f-]{32,36}")
 def result_channel(reply_to: str) -> str:
     """Return the channel on which the process with this address receives the ids of its new results."""
     return f"celeriac_{reply_to}"
+
+
+def notify_senders(conn: sa.Connection, records: Sequence[Record]) -> None:
+    """Wake the processes that wait for these records, after the commit."""
+    notify(conn, [(result_channel(each.reply_to), each.id) for each in records if _ADDRESS.fullmatch(each.reply_to)])
 
 
 def task_table(name: str = "celery_taskmeta", schema_name: str | None = None) -> sa.Table:
@@ -111,18 +117,16 @@ class ResultTable:
         self._insert = BulkInsert(db.family, table, self._names, upsert)
 
     def write_after(self, source: sa.CTE) -> sa.CTE:
-        """Return PostgreSQL's clause that writes the row of `parameters_of` and notifies, if `source` has a row."""
+        """Return PostgreSQL's clause that writes the row of `parameters_of`, if `source` has a row."""
         values = sa.select(*(column_parameter(self.table.c[name]) for name in self._names)).select_from(source)
-        insert = self._upsert(postgresql.insert(self.table).from_select(self._names, values))
-        channel = sa.bindparam("channel", type_=sa.Text)
-        return insert.returning(sa.case((channel.is_not(None), sa.func.pg_notify(channel, self._key)))).cte("stored")
+        return self._upsert(postgresql.insert(self.table).inline().from_select(self._names, values)).cte("stored")
 
-    def parameters_of(self, key: str, row: Row, channel: str | None) -> Row:
-        """Return the parameters of `write_after`. The key is sent to `channel`."""
+    def parameters_of(self, key: str, row: Row) -> Row:
+        """Return the parameters of `write_after`."""
         values = {f"{name}_": row.get(name) for name in self._names}
-        return values | {f"{self._key.name}_": key, "channel": channel, "now": time.time()}
+        return values | {f"{self._key.name}_": key, "now": time.time()}
 
-    def write(self, conn: sa.Connection, rows: Mapping[str, Row], notifications: Sequence[tuple[str, str]]) -> None:
+    def write(self, conn: sa.Connection, rows: Mapping[str, Row]) -> None:
         """Insert or replace rows, which are given by their ids. A SUCCESS is not replaced."""
         now = time.time()
         # Sorted, so that concurrent writers lock in the same order.
@@ -138,15 +142,16 @@ class ResultTable:
                     conn.execute(self._touch, {"ids": kept, "now": now})
                 conn.execute(self._update, [new.pop(key) | {"record_id": key, "now": now} for key in found])
         if new:
-            self._insert(conn, list(new.values()), notifications, now=now)
+            self._insert(conn, list(new.values()), now=now)
 
-    def read(self, conn: sa.Connection, ids: Sequence[str]) -> dict[str, sa.RowMapping]:
+    def read(self, conn: sa.Connection, ids: Sequence[str]) -> dict[str, Row]:
         """Return the unexpired rows with these ids."""
         if len(ids) == 1:  # the usual case, for which an array costs more than the lookup
-            found = [conn.execute(self._read_one, {"key": ids[0], "now": time.time()})]
+            found = [fetch(conn, self._read_one, {"key": ids[0], "now": time.time()})]
         else:
-            found = [conn.execute(self._read, {"ids": some, "now": time.time()}) for some in batched(ids, BATCH_ROWS)]
-        return {row[self._key.name]: row for rows in found for row in rows.mappings().all()}
+            found = [fetch(conn, self._read, {"ids": some, "now": time.time()}) for some in batched(ids, BATCH_ROWS)]
+        rows = (dict(zip(self._names, row, strict=True)) for some in found for row in some)
+        return {row[self._key.name]: row for row in rows}
 
     def delete(self, conn: sa.Connection, ids: Sequence[str], keep_success: bool = False) -> None:
         """Delete the rows with these ids."""
@@ -212,15 +217,14 @@ class Results:
             if key not in rows or rows[key]["status"] != SUCCESS:
                 rows[key] = _row_of(record, now)
         if tasks:
-            addressed = [each for each in records if _ADDRESS.fullmatch(each.reply_to)]
-            self.tasks.write(conn, tasks, [(result_channel(each.reply_to), each.id) for each in addressed])
+            self.tasks.write(conn, tasks)
         if groups:
-            self.groups.write(conn, groups, ())
+            self.groups.write(conn, groups)
+        notify_senders(conn, records)
 
     def parameters_of(self, record: Record) -> Row:
         """Return the parameters with which ``tasks.write_after`` stores the record of a task."""
-        channel = result_channel(record.reply_to) if _ADDRESS.fullmatch(record.reply_to) else None
-        return self.tasks.parameters_of(record.id, _row_of(record, time.time()), channel)
+        return self.tasks.parameters_of(record.id, _row_of(record, time.time()))
 
     def record_rejection(self, records: Sequence[Record], error: Exception) -> None:
         """Store a FAILURE in place of final records that the database has refused, so that nobody waits for them."""

@@ -1,6 +1,6 @@
 """On PostgreSQL, one statement that acknowledges a task, stores its result and claims the next messages.
 
-A worker that is not busy settles each task alone. As a transaction, that would take five round trips.
+A worker that is not busy settles each task alone. A transaction costs more, and without a pipeline five round trips.
 """
 
 from __future__ import annotations
@@ -12,8 +12,9 @@ import sqlalchemy as sa
 
 from celeriac.adapters.sql.dialects import STALL_S
 from celeriac.adapters.sql.messages import Messages, claim_parameters, m
-from celeriac.adapters.sql.results import Results
+from celeriac.adapters.sql.results import Results, notify_senders
 from celeriac.adapters.sql.schema import message
+from celeriac.adapters.sql.statements import fetch_and_commit
 from celeriac.model.message import Ack, Claim, Settlement, SettleResult
 from celeriac.wire.records import SAVED_GROUP
 
@@ -80,10 +81,11 @@ class SingleAck:
         if self._results is not None and settlement.records:
             statements = self._with_result
             values |= self._results.parameters_of(settlement.records[0])
+            notify_senders(conn, settlement.records)
         if spans:
-            rows = conn.execute(statements.bounded, values | spans).all()
+            rows = fetch_and_commit(conn, statements.bounded, values | spans)
         else:
-            rows = conn.execute(statements.unbounded, values).all()
+            rows = fetch_and_commit(conn, statements.unbounded, values)
         stale = (receipt,) if rows[0].acked is None else ()
         deliveries = self._messages.claimed(values["source"], rows) or ()
         return SettleResult(stale, tuple(deliveries))

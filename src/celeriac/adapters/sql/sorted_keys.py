@@ -8,8 +8,9 @@ from functools import cached_property
 import sqlalchemy as sa
 
 from celeriac.adapters.sql import schema
-from celeriac.adapters.sql.database import BATCH_ROWS, BulkInsert, Database
+from celeriac.adapters.sql.database import BATCH_ROWS, Database
 from celeriac.adapters.sql.schema import task_history as table
+from celeriac.adapters.sql.statements import BulkInsert
 from celeriac.model.ports import KeyRange, SortedStore
 from celeriac.runtime.batches import batched
 
@@ -47,7 +48,7 @@ def _write(conn: sa.Connection, insert: BulkInsert, entries: Mapping[bytes, byte
     for some in batched([*entries, *delete], BATCH_ROWS):
         conn.execute(table.delete().where(table.c.name.in_(some)))
     for rows in batched([{"name": key, "data": value} for key, value in entries.items()], BATCH_ROWS):
-        insert(conn, rows, ())
+        insert(conn, rows)
 
 
 def _read(conn: sa.Connection, keys: Sequence[bytes]) -> list[bytes | None]:

@@ -17,7 +17,7 @@ from sqlalchemy.dialects import postgresql
 from celeriac.adapters.base.errors import STORE_ERRORS
 from celeriac.adapters.base.outages import OutageWatch
 from celeriac.adapters.sql.bounds import ScanBounds
-from celeriac.adapters.sql.database import Database, notify, put
+from celeriac.adapters.sql.database import Database, put
 from celeriac.adapters.sql.deadlines import Timeout
 from celeriac.adapters.sql.delays import DelayedMessages
 from celeriac.adapters.sql.dialects import NOW, POSTGRESQL, SECONDS
@@ -40,6 +40,7 @@ from celeriac.adapters.sql.schema import (
     subscription,
     versions,
 )
+from celeriac.adapters.sql.statements import notify
 from celeriac.model.ports import Wakeups
 from celeriac.model.server_clock import ServerClock
 from celeriac.system.fork import after_fork_each

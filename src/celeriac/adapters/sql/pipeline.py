@@ -1,0 +1,202 @@
+"""Several statements in one round trip to PostgreSQL, with libpq's pipeline mode on a connection of psycopg 3.
+
+Statements wait in a queue until one's rows are needed. They bypass the cursors of SQLAlchemy and psycopg, which take
+longer for a short statement than the server does. The caller's watchdog ends a wait by shutting the socket down.
+"""
+
+from __future__ import annotations
+
+from collections import namedtuple
+from collections.abc import Mapping, Sequence
+from functools import lru_cache
+from typing import Any, NamedTuple
+
+import psycopg
+import sqlalchemy as sa
+from psycopg.adapt import PyFormat, Transformer
+from psycopg.errors import error_from_result
+from psycopg.pq import ExecStatus, Format, TransactionStatus
+from psycopg.pq.abc import PGresult
+from sqlalchemy import exc as sa_exc
+
+from celeriac.system.sockets import wait_readable, wait_writable
+
+_PREPARED_MAX = 200
+"""For one connection. A statement is prepared once for each combination of the types of its values."""
+_PACKET_BYTES = 1000
+"""A request with fewer bytes of values reaches the server in one piece."""
+_READ_WAIT_S = 1.0
+_WRITE_WAIT_S = 0.01
+"""While its own output is full, the server reads nothing. Each attempt to write also reads that output."""
+_SUCCEEDED = (ExecStatus.COMMAND_OK, ExecStatus.TUPLES_OK)
+
+
+class _Compiled(NamedTuple):
+    text: str
+    defaults: Mapping[str, Any]
+    """By name, in the order of their numbers in the text, the parameters with the values that the statement gives them."""
+
+
+@lru_cache(maxsize=256)
+def _compile(statement: sa.ClauseElement, dialect: sa.Dialect, schema: str | None) -> _Compiled:
+    schemas = {None: schema} if schema else None
+    made: Any = statement.compile(dialect=dialect, schema_translate_map=schemas, render_schema_translate=bool(schemas))
+    numbers = {name: f"${number}" for number, name in enumerate(made.params, 1)}
+    return _Compiled(made.string % numbers, made.params)
+
+
+@lru_cache(maxsize=256)
+def _row_class(names: tuple[bytes, ...]) -> Any:
+    return namedtuple("Row", [name.decode() for name in names], rename=True)  # noqa: PYI024 - the names are the server's
+
+
+class QueuedStatement:
+    """A statement in a pipeline."""
+
+    __slots__ = ("_pipeline", "data", "formats", "is_optional", "keeps_locks", "result", "text", "types")
+
+    def __init__(self, pipeline: Pipeline, text: str, values: Sequence[Any]) -> None:
+        adapter = pipeline.adapter
+        self._pipeline = pipeline
+        self.text = text
+        self.data = adapter.dump_sequence(values, [PyFormat.AUTO] * len(values))
+        self.types = adapter.types
+        self.formats = adapter.formats
+        self.is_optional = False
+        """Whether the server may refuse it without an error for the caller."""
+        self.keeps_locks = False
+        """Whether it is in a transaction that goes on after it."""
+        self.result: PGresult | None = None
+
+    def all(self) -> Sequence[Any]:
+        """Return the rows as named tuples, after sending the queue if it still has this statement."""
+        if self.result is None:
+            self._pipeline.send()
+        result = self.result
+        assert result is not None, "the statement was discarded after an error"
+        adapter = self._pipeline.adapter
+        adapter.set_pgresult(result)
+        row_class = _row_class(tuple(map(result.fname, range(result.nfields))))
+        return adapter.load_rows(0, result.ntuples, row_class._make)
+
+
+class Pipeline:
+    """The queue of one connection. Its methods raise SQLAlchemy's errors."""
+
+    def __init__(self, connection: psycopg.Connection[Any], dialect: sa.Dialect, schema: str | None) -> None:
+        self._connection = connection
+        self._pgconn = connection.pgconn
+        self._dialect = dialect
+        self._schema = schema
+        self._encoding = connection.info.encoding
+        self._prepared: dict[object, bytes] = {}
+        self._prepared_count = 0
+        self.adapter = Transformer(connection)
+        self.queue: list[QueuedStatement] = []
+        self.is_interrupted = False
+        """Whether `send` has left replies unread, so that the connection cannot be used again."""
+
+    @property
+    def is_in_transaction(self) -> bool:
+        """Whether the statements that were sent have left a transaction open."""
+        return self._pgconn.transaction_status != TransactionStatus.IDLE
+
+    def add(self, statement: sa.ClauseElement, values: Mapping[str, Any], *, is_first: bool = False) -> QueuedStatement:
+        """Queue a statement. It is compiled once for each object, and must not have expanding parameters."""
+        text, defaults = _compile(statement, self._dialect, self._schema)
+        try:
+            request = QueuedStatement(self, text, [values.get(name, default) for name, default in defaults.items()])
+        except psycopg.Error as exc:
+            raise _wrapped(exc) from exc
+        self.queue.insert(0 if is_first else len(self.queue), request)
+        return request
+
+    def send(self) -> None:
+        """Run the queued statements in one round trip. Raises the error of the first that fails."""
+        if not self.queue:
+            return
+        queue = _with_syncs(self.queue)
+        self.queue = []
+        self.is_interrupted = True
+        try:
+            self._pgconn.enter_pipeline_mode()
+            are_new = [self._write(request) for request in queue]
+            while self._pgconn.flush():
+                wait_writable(self._pgconn.socket, _WRITE_WAIT_S)
+            failures = [self._read(request, is_new) for request, is_new in zip(queue, are_new, strict=True)]
+            self._pgconn.exit_pipeline_mode()
+        except psycopg.Error as exc:
+            raise _wrapped(exc, is_lost=True) from exc
+        self.is_interrupted = False
+        for failure in failures:
+            if failure is not None:
+                error = error_from_result(failure, encoding=self._encoding)
+                raise _wrapped(error) from error
+
+    def _write(self, request: QueuedStatement | None) -> bool:
+        """Pass a request to libpq, and return whether it is preceded by one that prepares its statement."""
+        pgconn = self._pgconn
+        if request is None:
+            pgconn.pipeline_sync()
+            return False
+        key = (request.text, request.types)
+        may_prepare = self._connection.prepare_threshold is not None and len(self._prepared) < _PREPARED_MAX
+        # BEGIN, COMMIT and ROLLBACK have no values. They must work even if the prepared statements are gone.
+        is_new = may_prepare and bool(request.data) and key not in self._prepared
+        if is_new:
+            self._prepared_count += 1
+            self._prepared[key] = b"celeriac_%d" % self._prepared_count
+            pgconn.send_prepare(self._prepared[key], request.text.encode(self._encoding), request.types)
+        if key in self._prepared:
+            pgconn.send_query_prepared(self._prepared[key], request.data, request.formats, Format.BINARY)
+        else:
+            text = request.text.encode(self._encoding)
+            pgconn.send_query_params(text, request.data, request.types, request.formats, Format.BINARY)
+        return is_new
+
+    def _read(self, request: QueuedStatement | None, is_new: bool) -> PGresult | None:
+        """Read the replies to a request, and return the one that reports its failure, if any."""
+        result = self._next_result()
+        if request is None:
+            if result.status == ExecStatus.PIPELINE_SYNC:
+                return None
+            self._next_result()  # the commit has failed, and the reply to the Sync follows
+            return result
+        if is_new:
+            preparation = result
+            result = self._next_result()
+            if preparation.status not in _SUCCEEDED:
+                del self._prepared[request.text, request.types]
+                result = preparation
+        request.result = result
+        return result if result.status == ExecStatus.FATAL_ERROR and not request.is_optional else None
+
+    def _next_result(self) -> PGresult:
+        pgconn = self._pgconn
+        for _ in range(2):  # None separates the results of two statements
+            while pgconn.is_busy():
+                wait_readable([pgconn.socket], _READ_WAIT_S)
+                pgconn.consume_input()
+            if (result := pgconn.get_result()) is not None:
+                return result
+        raise psycopg.OperationalError("the connection was lost")
+
+
+def _with_syncs(requests: Sequence[QueuedStatement]) -> list[QueuedStatement | None]:
+    """Return the requests with None for each Sync message.
+
+    The server's timeout for an idle transaction runs only after a Sync. Without one, a client that is lost halfway
+    through a long queue would keep its locks. Outside a transaction there is only the last, because a pooler
+    may then hand the session to another client.
+    """
+    size_bytes = sum(len(value) for request in requests for value in request.data if value is not None)
+    if size_bytes <= _PACKET_BYTES:
+        return [*requests, None]
+    queue: list[QueuedStatement | None] = []
+    for request in requests[:-1]:
+        queue += (request, None) if request.keeps_locks else (request,)
+    return [*queue, requests[-1], None]
+
+
+def _wrapped(error: psycopg.Error, *, is_lost: bool = False) -> Exception:
+    return sa_exc.DBAPIError.instance(None, None, error, psycopg.Error, connection_invalidated=is_lost)

@@ -1,0 +1,303 @@
+"""Statements that share a round trip where the driver allows it, and the notifications that follow a commit.
+
+A body that `Database` runs may mix `submit` with the methods of its connection; the statements run in the order of the
+calls. See docs/adr/0069.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+
+import sqlalchemy as sa
+from sqlalchemy import event
+from sqlalchemy import exc as sa_exc
+from sqlalchemy.dialects import postgresql
+
+from celeriac.adapters.sql import dialects
+from celeriac.adapters.sql.dialects import POSTGRESQL, STALL_S
+
+if TYPE_CHECKING:
+    from celeriac.adapters.sql.pipeline import Pipeline
+
+log = logging.getLogger("celeriac.sql")
+
+T = TypeVar("T")
+Notification = tuple[str, str]
+"""A channel and a payload."""
+
+LISTENER_LOCK = "SELECT pg_advisory_lock_shared(hashtextextended(%s, 0))"
+"""A session runs this for a channel before it listens. Notifications are sent only to channels that are locked."""
+_IS_HEARD = "NOT pg_try_advisory_xact_lock(hashtextextended(channel, 0))"
+_NOTIFY = "SELECT pg_notify(channel, payload) FROM {} AS given(channel, payload)"
+_ONE = _NOTIFY.format("(SELECT CAST(:channel AS text), CAST(:payload AS text))")
+_MANY = _NOTIFY.format("unnest(CAST(:channels AS text[]), CAST(:payloads AS text[]))")
+_NOTIFY_ONE = sa.text(f"{_ONE} WHERE {_IS_HEARD}")
+_NOTIFY_MANY = sa.text(f"{_MANY} WHERE {_IS_HEARD}")
+_NOTIFY_AT_COMMIT = sa.text(_MANY)
+"""For a caller's transaction, in which the test for listeners would keep a new one waiting."""
+_BEGIN = sa.text("BEGIN ISOLATION LEVEL READ COMMITTED")
+_SET_TIMEOUTS = sa.text(
+    f"SELECT set_config('idle_in_transaction_session_timeout', '{STALL_S}s', true), "
+    "set_config('lock_timeout', :timeout, true)"
+)
+"""With `_BEGIN`, the same as PostgreSQL's entry in `dialects.BEGIN`, which has several statements in one text."""
+_COMMIT = sa.text("COMMIT")
+_ROLLBACK = sa.text("ROLLBACK")
+_STATEMENT_EVENTS = ("before_execute", "after_execute", "before_cursor_execute", "after_cursor_execute")
+
+
+class StatementReply(Protocol):
+    """The answer to a submitted statement."""
+
+    def all(self) -> Sequence[Any]:
+        """Wait for the rows and return them as named tuples. Call it at most once."""
+        ...
+
+
+class SqlAttempt:
+    """One attempt to run a body on a connection, with or without a transaction.
+
+    Args:
+        is_write: Whether the body may change the database.
+        may_pipeline: Whether statements may be sent before the earlier ones have succeeded.
+    """
+
+    def __init__(self, conn: sa.Connection, family: str, *, is_write: bool, may_pipeline: bool) -> None:
+        self.conn = conn
+        self._begin = dialects.BEGIN.get(family)
+        self._is_write = is_write
+        self._is_transaction = False
+        """Whether `begin` was called, and `commit` has not succeeded."""
+        self.pipeline: Pipeline | None = conn.info.get("pipeline") if may_pipeline else None
+        if self.pipeline is not None and _is_observed(conn.engine):
+            self.pipeline = None
+        self.notifications: list[Notification] = []
+        self.may_have_committed = False
+        """Whether the body may have taken effect if the connection is lost now."""
+
+    def run(self, body: Callable[..., T], args: Sequence[Any], lock_timeout_s: float | None) -> T:
+        """Return ``body(connection, *args)`` after committing it. With `lock_timeout_s`, it is one transaction."""
+        token = _current_attempt.set(self)
+        try:
+            if lock_timeout_s is None:
+                self.may_have_committed = self._is_write
+            else:
+                self._begin_transaction(lock_timeout_s)
+            result = body(self.conn, *args)
+            self.commit()
+            return result
+        finally:
+            _current_attempt.reset(token)
+
+    def _begin_transaction(self, timeout_s: float) -> None:
+        self._is_transaction = True
+        if self.pipeline is not None:
+            self.pipeline.add(_BEGIN, {})
+            self.pipeline.add(_SET_TIMEOUTS, {"timeout": f"{timeout_s:.3f}s"})
+        elif self._begin:
+            self.conn.exec_driver_sql(self._begin.format(timeout_s=timeout_s))
+
+    def submit(self, statement: Any, values: Mapping[str, Any]) -> StatementReply:
+        """Queue a statement, or run it if there is no pipeline."""
+        if self.pipeline is None:
+            return self.conn.execute(statement, values)
+        if not self._is_transaction:
+            self.pipeline.send()  # each statement commits by itself
+        request = self.pipeline.add(statement, values)
+        request.keeps_locks = self._is_transaction
+        return request
+
+    def commit(self) -> None:
+        """Run the waiting statements, commit, and then notify. A further call sends only the new notifications."""
+        notifications = self.notifications
+        self.notifications = []
+        self.may_have_committed = self._is_write
+        if self.pipeline is None:
+            self._commit_in_steps(notifications)
+        else:
+            self._commit_at_once(self.pipeline, notifications)
+        self._is_transaction = False
+
+    def _commit_at_once(self, pipeline: Pipeline, notifications: Sequence[Notification]) -> None:
+        if self._is_transaction:
+            pipeline.add(_COMMIT, {})
+        elif pipeline.queue and notifications:  # or they would be part of the statement's transaction
+            pipeline.add(_BEGIN, {}, is_first=True)
+            pipeline.add(_COMMIT, {})
+        if notifications:
+            pipeline.add(*_notifying(notifications)).is_optional = True
+        pipeline.send()
+
+    def _commit_in_steps(self, notifications: Sequence[Notification]) -> None:
+        if not self._begin:
+            self.conn.commit()
+        elif self._is_transaction:
+            self.conn.exec_driver_sql("COMMIT")
+        if notifications:
+            try:
+                self.conn.execute(*_notifying(notifications))
+            except sa_exc.DBAPIError as exc:  # the commit has succeeded, and whoever waits also polls
+                log.debug("cannot notify: %s", exc)
+
+    def roll_back(self) -> None:
+        """Discard the waiting statements and end the transaction. Close the connection if that is not possible."""
+        conn = self.conn
+        pipeline = self.pipeline
+        if pipeline is not None and pipeline.is_interrupted:
+            conn.invalidate()
+        if conn.invalidated:
+            return
+        try:
+            if pipeline is not None:
+                pipeline.queue.clear()
+                if pipeline.is_in_transaction:
+                    pipeline.add(_ROLLBACK, {})
+                    pipeline.send()
+            elif self._is_transaction:
+                conn.exec_driver_sql("ROLLBACK")
+        except BaseException as exc:
+            conn.invalidate()
+            if not isinstance(exc, Exception):
+                raise
+
+
+_current_attempt: ContextVar[SqlAttempt | None] = ContextVar("celeriac_sql_attempt", default=None)
+
+
+def _attempt_on(conn: sa.Connection) -> SqlAttempt | None:
+    """Return the attempt that is running on a connection. There is none in the transaction of a caller."""
+    attempt = _current_attempt.get()
+    return attempt if attempt is not None and attempt.conn is conn else None
+
+
+def _is_observed(engine: sa.Engine) -> bool:
+    """Return whether the user logs or handles the statements of this engine, which would miss those of a pipeline."""
+    dispatch = engine.dispatch
+    return bool(engine.echo) or any(getattr(dispatch, name).listeners for name in _STATEMENT_EVENTS)
+
+
+def use_pipelines(engine: sa.Engine) -> None:
+    """Give each connection of a psycopg engine a pipeline, if its libpq has them."""
+    import psycopg
+
+    from celeriac.adapters.sql.pipeline import Pipeline
+
+    schema = (engine.get_execution_options().get("schema_translate_map") or {}).get(None)
+
+    def add_pipeline(connection: Any, record: Any) -> None:
+        record.info["pipeline"] = Pipeline(connection, engine.dialect, schema)
+
+    def send_waiting(*arguments: Any) -> None:
+        context = arguments[-1]
+        if context is not None and (attempt := _attempt_on(context.root_connection)) and attempt.pipeline:
+            attempt.pipeline.send()
+
+    if psycopg.Pipeline.is_supported():
+        event.listen(engine, "connect", add_pipeline)
+        for name in ("do_execute", "do_execute_no_params", "do_executemany"):
+            event.listen(engine, name, send_waiting)
+
+
+def submit(conn: sa.Connection, statement: Any, values: Mapping[str, Any]) -> StatementReply:
+    """Run a statement, on a pipeline only when a reply is needed or at the commit. Its error may be raised there.
+
+    The statement must be a long-lived object, and on PostgreSQL have no expanding parameters.
+    """
+    attempt = _attempt_on(conn)
+    return conn.execute(statement, values) if attempt is None else attempt.submit(statement, values)
+
+
+def fetch(conn: sa.Connection, statement: Any, values: Mapping[str, Any]) -> Sequence[Any]:
+    """Return the rows of a statement, which shares a round trip with those that were submitted before it."""
+    return submit(conn, statement, values).all()
+
+
+def fetch_and_commit(conn: sa.Connection, statement: Any, values: Mapping[str, Any]) -> Sequence[Any]:
+    """Return the rows of a body's last statement, which shares a round trip with the commit."""
+    reply = submit(conn, statement, values)
+    attempt = _attempt_on(conn)
+    if attempt is not None and attempt.pipeline is not None:
+        attempt.commit()
+    return reply.all()
+
+
+def notify(conn: sa.Connection, notifications: Iterable[Notification]) -> None:
+    """Send notifications after the commit. Only PostgreSQL has listeners.
+
+    Transactions that notify commit one at a time, each with its own wait for the disk. One that does nothing else has no
+    such wait.
+    """
+    if conn.dialect.name != POSTGRESQL:
+        return
+    attempt = _attempt_on(conn)
+    if attempt is not None:
+        attempt.notifications += notifications
+    elif listed := list(notifications):
+        conn.execute(_NOTIFY_AT_COMMIT, _arrays(listed))
+
+
+def _notifying(notifications: Sequence[Notification]) -> tuple[sa.TextClause, dict[str, Any]]:
+    """Return the statement that sends notifications to the channels that have a listener, and its values."""
+    if len(notifications) == 1:  # arrays would cost more than the statement
+        channel, payload = notifications[0]
+        return _NOTIFY_ONE, {"channel": channel, "payload": payload}
+    return _NOTIFY_MANY, _arrays(notifications)
+
+
+def _arrays(notifications: Sequence[Notification]) -> dict[str, Any]:
+    channels, payloads = zip(*notifications, strict=True)
+    return {"channels": list(channels), "payloads": list(payloads)}
+
+
+class BulkInsert:
+    """An INSERT of any number of rows. On PostgreSQL it is one submitted statement.
+
+    Args:
+        columns: The names of the values in each row.
+        finish: On PostgreSQL, adds clauses to the statement.
+    """
+
+    def __init__(
+        self,
+        family: str,
+        table: sa.Table,
+        columns: Sequence[str],
+        finish: Callable[[postgresql.Insert], postgresql.Insert] = lambda statement: statement,
+    ) -> None:
+        self._columns = columns
+        self._one: sa.Insert = table.insert().inline()
+        self._many: sa.Insert | None = None
+        if family == POSTGRESQL:
+            arrays = [array_parameter(table.c[name], f"{name}_") for name in columns]
+            source = sa.func.unnest(*arrays).table_valued(*columns).render_derived()
+            row = sa.select(*(column_parameter(table.c[name]) for name in columns))
+            insert = postgresql.insert(table).inline()
+            self._one = finish(insert.from_select(columns, row))
+            self._many = finish(insert.from_select(columns, sa.select(source)))
+
+    def __call__(self, conn: sa.Connection, rows: Sequence[Mapping[str, Any]], **parameters: Any) -> None:
+        """Insert the rows. `parameters` are for the added clauses."""
+        if self._many is None:
+            conn.execute(self._one, rows)
+        elif len(rows) == 1:  # arrays would cost more than the row
+            submit(conn, self._one, {f"{name}_": rows[0][name] for name in self._columns} | parameters)
+        else:
+            submit(conn, self._many, {f"{name}_": [row[name] for row in rows] for name in self._columns} | parameters)
+
+
+def column_parameter(column: sa.Column[Any]) -> sa.BindParameter[Any]:
+    """Return the parameter for a value of a column. Its name is the column's with an underscore."""
+    return sa.bindparam(f"{column.name}_", type_=_unbounded_type(column))
+
+
+def array_parameter(column: sa.Column[Any], name: str) -> sa.BindParameter[Any]:
+    """Return PostgreSQL's parameter for a list of values of a column."""
+    return sa.bindparam(name, type_=postgresql.ARRAY(_unbounded_type(column)))
+
+
+def _unbounded_type(column: sa.Column[Any]) -> Any:
+    """Return a column's type without its length, because a cast would silently truncate to it."""
+    return sa.Text() if isinstance(column.type, sa.String) else column.type
