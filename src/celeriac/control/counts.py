@@ -81,10 +81,32 @@ class _LaneSplit(NamedTuple):
     """What the lanes of a queue contribute to its counts."""
 
     blocked: int = 0
-    open_lanes: Sequence[_OpenLane] = ()
+    open_lanes: Mapping[str, _OpenLane] = {}
     known: Collection[str] = ()
     """The names of the lanes that were examined or are paused."""
     is_estimate: bool = False
+    examined_at: float = 0.0
+    """The POSIX time before the lanes were read."""
+
+    def after(self, earlier: _LaneSplit) -> _LaneSplit:
+        """Return this split with what an earlier one shows about when its lanes have opened.
+
+        Brokers do not record when a task gets its turn. Without this, the time for which it was blocked would count.
+        """
+        lanes = {
+            name: lane._replace(opened_at=max(lane.opened_at, earlier.blocked_until(name, lane.first.message)))
+            for name, lane in self.open_lanes.items()
+        }
+        return self._replace(open_lanes=lanes)
+
+    def blocked_until(self, name: str, message: Message) -> float:
+        """Return the last POSIX time at which a message of a lane is known to have been blocked, or 0."""
+        lane = self.open_lanes.get(name)
+        if lane is None:
+            return self.examined_at if name in self.known else 0.0
+        if message.ordered and message.id != lane.first.message.id:
+            return self.examined_at
+        return lane.opened_at
 
 
 class QueueCounter:
@@ -117,6 +139,8 @@ class QueueCounter:
         """By queue, the last examination of its lanes, and its monotonic time."""
         self._seen_at: dict[str, dict[str, float]] = {}
         """By queue and task id, when each first message that has no time was first seen."""
+        self._paused_at: dict[str, float] = {}
+        """By queue, the POSIX time at which it was last seen paused."""
 
     def count(self, depths: Sequence[Depth], workers: Sequence[WorkerRecord] | None = None) -> list[QueueCounts]:
         """Return the counts for each of `depths`. `workers` replaces those that the state store lists."""
@@ -126,6 +150,8 @@ class QueueCounter:
         return [self._count(depth, workers) for depth in depths]
 
     def _count(self, depth: Depth, workers: Sequence[WorkerRecord]) -> QueueCounts:
+        if depth.paused:
+            self._paused_at[depth.queue] = time.time()
         if depth.paused or not depth.ready:
             split = _LaneSplit(blocked=depth.ready)
         else:
@@ -163,7 +189,9 @@ class QueueCounter:
         if fronts is None:
             return None
         split = self._split_of(queue, self._live_workers, may_reuse=True)  # that of `counts`
-        firsts = [*split.open_lanes, *(_OpenLane(1, view) for view in fronts if _is_open(view.message.lane, split))]
+        firsts = [_OpenLane(1, view) for view in fronts if _is_open(view.message.lane, split)]
+        firsts += split.open_lanes.values()
+        paused_at = self._paused_at.get(queue, 0.0)
         now = time.time()
         seen_before = self._seen_at.get(queue, {})
         seen_at: dict[str, float] = {}
@@ -172,7 +200,7 @@ class QueueCounter:
             at = view_ready_at(view)
             if at is None:
                 at = seen_at[view.message.id] = seen_before.get(view.message.id, now)
-            oldest_at = min(oldest_at, max(at, opened_at))
+            oldest_at = min(oldest_at, max(at, opened_at, paused_at))
         self._seen_at[queue] = seen_at
         return ReadyAge(now - oldest_at, is_lower_bound=bool(seen_at))
 
@@ -185,7 +213,7 @@ class QueueCounter:
     def _split_of(self, queue: str, workers: Callable[[], Iterable[WorkerRecord]], *, may_reuse: bool) -> _LaneSplit:
         read_at, split = self._splits.get(queue, (-inf, _LaneSplit()))
         if not may_reuse or time.monotonic() > read_at + _REUSE_S:
-            split = self._split_lanes(queue, workers())
+            split = self._split_lanes(queue, workers()).after(split)
             self._splits[queue] = (time.monotonic(), split)
         return split
 
@@ -193,6 +221,7 @@ class QueueCounter:
         part = self._broker().lanes
         if part is None:
             return _LaneSplit()
+        examined_at = time.time()
         total, lanes = part.count_lanes(queue, LANES_MAX)
         if not total:
             return _LaneSplit()
@@ -210,9 +239,10 @@ class QueueCounter:
         shortest = lanes[-_SHORTEST_LANES:]
         return _LaneSplit(
             blocked=blocked_in(lanes) + rest * blocked_in(shortest) // max(1, sum(lane.due for lane in shortest)),
-            open_lanes=[each for each in opened.values() if each.starts],
+            open_lanes={name: each for name, each in opened.items() if each.starts},
             known={*paused, *(lane.name for lane in lanes)},
             is_estimate=rest > 0,
+            examined_at=examined_at,
         )
 
     def _gate(self, messages: Sequence[Message], is_paced: bool) -> _LimitGate:

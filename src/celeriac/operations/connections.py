@@ -16,7 +16,7 @@ from celeriac.client.protocols import AppLike
 from celeriac.client.results import ResultConsumer
 from celeriac.control.counts import QueueCounts
 from celeriac.control.messages import queue_of_task
-from celeriac.control.worker_registry import Holding, WorkerRecord
+from celeriac.control.worker_registry import Holding, WorkerRecord, WorkerRegistry
 from celeriac.core.search import Search
 from celeriac.history import TaskHistory, TaskRun
 from celeriac.model.blobs import BLOB
@@ -39,6 +39,7 @@ from celeriac.wire.result_formats import ResultFormats
 from celeriac.wire.serialization.serializers import RUNS_CODE
 
 _SCANNED_MAX = 200
+_BUILT_IN = ("celery.", "celeriac.")
 
 
 class Connections:
@@ -49,11 +50,33 @@ class Connections:
         self.make_broker = make_broker
         self._allow_pickle = allow_pickle
         # Not the app's producer: that one uses `broker_write_url`, and needs a valid result backend.
-        self._broker = MessageProducer(make_broker)
+        self._broker = MessageProducer(self._make_informed_broker)
         self._results_without_pickle = ResultConsumer(self._make_backend_without_pickle)
         self.depths = DepthCache(self.admin)
         """The counts of queues, for everything that a page or a listing repeats."""
         self.counter = make_counter(app, self.broker, data_formats, imports_tasks=True)
+
+    def _make_informed_broker(self) -> Broker:
+        broker = self.make_broker()
+        if broker.admin is not None:
+            broker.admin.expect_queues(self._expected_queues)
+        return broker
+
+    def _expected_queues(self) -> set[str]:
+        """Return the queues of the app, and those that its workers consume or have consumed."""
+        with suppress(Exception):  # queues can be listed although a task module cannot be imported
+            self.app.load_tasks()
+        names = self.configured_queues()
+        with suppress(ImproperlyConfigured, BackendError):  # or although there is no list of workers
+            records = WorkerRegistry(self.app.state_store.open("the list of workers")).read()
+            names.update(queue for each in records for queue in each.queues)
+        return names
+
+    def configured_queues(self) -> set[str]:
+        """Return the queues in the settings, and those to which the app's tasks are routed."""
+        router = self.app.router()
+        tasks = [task for name, task in list(self.app.tasks.items()) if not name.startswith(_BUILT_IN)]
+        return {*router.queues, *router.routed_queues(), *filter(None, (task.usual_queue() for task in tasks))}
 
     def counts(self, depths: Sequence[Depth]) -> Sequence[QueueCounts]:
         """Return the counts of queues, given those of the broker."""

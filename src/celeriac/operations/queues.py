@@ -43,7 +43,6 @@ _SAMPLE_SIZE = 1000
 _INTERVAL_MAX_S = 60
 _WATCHED_MIN_S = 10.0
 """A task without a send time has an age once this process has seen it waiting for this long."""
-_BUILT_IN = ("celery.", "celeriac.")
 _LANES_MAX = 1000
 _HISTORY_STEP_S = 5
 _HISTORY_STEPS = 6
@@ -165,18 +164,11 @@ class QueueOperations:
         admin = self._connections.admin()
         count = admin.depth if exact else self._connections.depths.get
         found = {depth.queue: depth for depth in count(one_or_many(names))}
-        if configured and (missing := [name for name in self._configured() if name not in found]):
+        if configured and (missing := sorted(self._connections.configured_queues() - found.keys())):
             found |= {depth.queue: depth for depth in admin.depth(missing)}
         if not names and found.get(DELETING_QUEUE) == Depth(DELETING_QUEUE):
             del found[DELETING_QUEUE]
         return [found[name] for name in sorted(found)]
-
-    def _configured(self) -> set[str]:
-        """Return the queues in the settings, and those to which the app's tasks are routed."""
-        app = self._connections.app
-        router = app.router()
-        of_tasks = {task.usual_queue() for name, task in list(app.tasks.items()) if not name.startswith(_BUILT_IN)}
-        return {*router.queues, *router.routed_queues(), *filter(None, of_tasks)}
 
     def get(self, queue: str) -> QueueCounts:
         """Count the tasks in one queue.

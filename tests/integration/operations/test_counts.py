@@ -103,6 +103,25 @@ def test_the_age_leaves_out_older_tasks_that_are_blocked(app):
     assert 0.01 <= age_s(app) <= time.time() - started_at + 0.01
 
 
+@pytest.mark.parametrize("blocked_by", ["order", "paused lane", "paused queue"])
+def test_the_age_leaves_out_the_time_for_which_a_task_was_seen_blocked(app, blocked_by):
+    queues = app.operations.queues
+    first, _ = send(app, "ordered", 2, "a")
+    lane = "account=a" if blocked_by == "paused lane" else None
+    if blocked_by != "order":
+        queues.pause("celery", lane=lane)
+    time.sleep(0.3)
+    blocked_at = time.time()
+    assert counts_of(app)["blocked"]
+    if blocked_by == "order":
+        queues.deleting("celery", [first]).run()
+    else:
+        queues.resume("celery", lane=lane)
+    for waited_s in (0.02, 0.04):
+        time.sleep(0.02)
+        assert waited_s <= age_s(app) <= time.time() - blocked_at
+
+
 def test_queues_that_tasks_and_routes_name_are_listed_while_they_are_empty(app):
     assert [each.queue for each in app.operations.queues.list(configured=True)] == ["celery", "mail", "reports"]
 
@@ -113,6 +132,23 @@ def test_on_rabbitmq_the_workers_tell_what_runs_and_what_a_limit_holds_back(rabb
         send(app, "plain", 1, None, str(tmp_path / "gate"))
         send(app, "paced", 5)
         eventually(lambda: counts_of(app) == {"blocked": 4, "running": 1}, WAIT_S)
+
+
+def test_on_rabbitmq_a_new_process_finds_the_queues_that_only_a_task_or_a_worker_names(rabbit_url, tmp_path):
+    store = f"sqlite:///{tmp_path}/state.db"
+    with make_app(rabbit_url, store) as sender:
+        with working(tmp_path, rabbit_url, "-c", "1", "-Q", "extra", state_store=store):
+            kept = sender.tasks["plain"].apply_async((None, str(tmp_path / "gate")), queue="extra").id
+            eventually(sender.operations.workers.running, WAIT_S)
+            sender.operations.tasks.terminate_and_keep(kept)
+            eventually(lambda: sender.operations.queues.list("extra")[0].dead, WAIT_S)
+        send(sender, "mail", 2)
+    with make_app(rabbit_url, store) as app:
+        assert ["mail"] in [each.names for each in app.operations.health.warnings() if each.kind == "no_consumer"]
+    with make_app(rabbit_url, store) as app:
+        assert app.start(["retry", kept]) == 0
+        ready = {each.queue: each.ready for each in app.operations.queues.list() if each.ready}
+        assert ready == {"extra": 1, "mail": 2}
 
 
 def test_on_rabbitmq_without_a_state_store_the_workers_are_asked_what_runs(rabbit_url, tmp_path):

@@ -101,8 +101,13 @@ class AmqpAdmin(BrokerAdmin):
         self._parked = _NEVER_SCANNED
         self._named: set[str] = set()
         """Task queues that were requested by name and have a dead-letter queue."""
+        self._expected: Callable[[], Iterable[str]] = tuple
 
     # ---------------------------------------------------------------- inspection
+
+    def expect_queues(self, names: Callable[[], Iterable[str]]) -> None:
+        """Count these queues among the known ones, if they exist. AMQP has no way to list queues."""
+        self._expected = names
 
     def depth(self, queues: Sequence[str] = ()) -> list[Depth]:
         """Return the counts of the named queues, or of all known queues, sorted by name."""
@@ -242,10 +247,12 @@ class AmqpAdmin(BrokerAdmin):
     # ---------------------------------------------------------------- internals
 
     def _known(self) -> list[str]:
-        """Return the app's queues and those used by this object, without internal queues such as hold queues."""
+        """Return the declared, used and expected queues, without internal queues such as hold queues."""
         entities = self._broker.consume_topology.entities
         names = {self._server_name(name) for name in self._broker.known_queues() if name}
-        return sorted(names.union(entities.names()))
+        names.update(entities.names())
+        expected = {self._server_name(name) for name in self._expected() if name}
+        return sorted(names.union(self._browser.counts(expected - names)))
 
     def _server_name(self, queue: str) -> str:
         """Resolve a queue alias to the name on the server."""

@@ -45,9 +45,10 @@ Examples:
   celeriac -A proj queues pause celery --lane tenant=acme
 
 \b
-ready    waiting for a worker, or in a lane for a limit or its turn
-delayed  not due yet, or held back by a limit on a broker without lanes
-claimed  held by a worker; running once it has started
+ready    could start now, and waits for a worker
+blocked  waits for a limit, for its turn or for the end of a pause
+delayed  waits for its ETA or its retry
+running  is run by a worker, or claimed for its next free slot
 failed   raised an exception and is kept; see `celeriac failures`
 dead     given up; `dead` shows the reason, `celeriac retry` runs it again
 parked   the task is not registered; runs when a worker registers it

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import ClassVar
 
 from celeriac.model.message import DeadLetter, Depth, MessageState, PeekedMessage
@@ -14,6 +14,9 @@ class BrokerAdmin(ABC):
 
     finds_delayed: ClassVar[bool] = False
     """Whether a broker without ``facts.admin_sees_all`` can tell by their ids which tasks are delayed."""
+
+    def expect_queues(self, names: Callable[[], Iterable[str]]) -> None:
+        """Tell a broker that cannot list its queues which ones may exist. It calls `names` when it needs all queues."""
 
     @abstractmethod
     def depth(self, queues: Sequence[str] = ()) -> Sequence[Depth]:
