@@ -81,6 +81,15 @@ def test_messages_never_expire(tmp_path):
         assert stored.expires_on.year == 9999
 
 
+def test_a_count_of_32_or_more_is_an_estimate_that_includes_running_tasks(tmp_path):
+    with opened(SYSTEM.fresh(tmp_path)) as broker:
+        broker.publish([message(str(number)) for number in range(33)])
+        for ready, is_estimate in ((33, True), (31, False)):
+            broker.take(["jobs"], 1, 0.0)
+            (depth,) = broker.admin.depth(["jobs"])
+            assert (depth.ready, depth.is_estimate) == (ready, is_estimate)
+
+
 def test_names_are_celerys_and_those_that_the_service_refuses_stay_apart(tmp_path):
     given = SYSTEM.fresh(tmp_path)
     queues = ["shop.mail_out", "Jobs", "jobs", "a__b", "a_b", "ü", "x" * 80, "x" * 81]

@@ -107,6 +107,7 @@ OPTIONAL = {
     ("couchbase", "celeriac.adapters.couchbase"),
     ("elastic_transport", "celeriac.adapters.elasticsearch"),
     ("google", "celeriac.adapters"),
+    ("grpc", "celeriac.adapters.pubsub"),
     ("httpx", "celeriac.adapters"),
     ("Pyro5", "celeriac.adapters.remote.pyro"),
     ("zmq", "celeriac.adapters.remote.zeromq"),

@@ -20,7 +20,8 @@ from support.paths import ROOT
 INVENTORY = ROOT / "tests/unit/inventory/celery_options.txt"
 _ADAPTERS = ROOT / "src/celeriac/adapters"
 _BASES = {
-    r"\((Simple|Document|Connection)Broker\)": ("base/simple_broker.py", "base/broker.py"),
+    r"\((Simple|Document|Connection|LongPoll)Broker\)": ("base/simple_broker.py", "base/broker.py"),
+    r"\(LongPollBroker\)": ("base/long_polls.py",),
     r"KeyValueBackend\)": ("base/key_value.py",),
 }
 """A pattern of a class statement, and the modules of those base classes that read options."""

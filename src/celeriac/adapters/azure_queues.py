@@ -134,7 +134,7 @@ class AzureQueuesBroker(SimpleBroker):
         try:
             ready = len(client.peek_messages(_BATCH))
             if ready == _BATCH:  # the service's count also includes delayed and claimed messages
-                ready = client.get_queue_properties().approximate_message_count
+                return Depth(queue, client.get_queue_properties().approximate_message_count, is_estimate=True)
         except exceptions.ResourceNotFoundError:
             return Depth(queue)
         return Depth(queue, ready)

@@ -134,6 +134,9 @@ _KAFKA = _SIMPLE | _names("""
     security_protocol sasl_mechanism num_partitions replication_factor topic_config kafka_common_config
     kafka_producer_config kafka_consumer_config kafka_admin_config queue_name_prefix
 """)
+_PUBSUB = _SIMPLE | _names("""
+    queue_name_prefix wait_time_seconds ack_deadline_seconds enable_exactly_once_delivery emulator_host
+""")
 _IN_STATE_STORE = "remote control and events go through state_backend"
 
 BROKER_OPTIONS: Mapping[str, AdapterOptions] = {
@@ -145,6 +148,15 @@ BROKER_OPTIONS: Mapping[str, AdapterOptions] = {
     "filesystem": AdapterOptions(
         _SIMPLE | _names("data_folder_in data_folder_out processed_folder store_processed"),
         advice={"control_folder": _IN_STATE_STORE},
+    ),
+    "gcpubsub": AdapterOptions(
+        _PUBSUB,
+        advice=_advice(
+            ("expiration_seconds", "new subscriptions never expire, and keep their messages for seven days"),
+            ("retry_timeout_seconds", "use broker_connection_timeout, and task_publish_retry_policy for senders"),
+            ("bulk_max_messages", "use worker_prefetch_multiplier"),
+            ("ack_modify_batch_size", "leases are renewed in batches of 1,000"),
+        ),
     ),
     "ironmq": AdapterOptions(_SIMPLE | {"is_secure", "iron_mq_timeout"}),
     "kafka": AdapterOptions(

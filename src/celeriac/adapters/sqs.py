@@ -16,7 +16,6 @@ import threading
 import time
 import uuid
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from http import HTTPStatus
 from typing import Any, NamedTuple, cast
@@ -27,24 +26,23 @@ from msgspec import structs
 
 from celeriac.adapters.base.aws import classify, error_code, make_session
 from celeriac.adapters.base.dead_letters import DEAD_QUEUE, PARKED_QUEUE
-from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.base.errors import StoreRejected, StoreUnavailable
+from celeriac.adapters.base.long_polls import LongPollBroker
 from celeriac.adapters.base.queues import QueueItem, Received, Traits, receive_in_batches
-from celeriac.adapters.base.simple_broker import HOLD_S_MAX, HeldMessage, SimpleBroker
+from celeriac.adapters.base.simple_broker import HOLD_S_MAX, HeldMessage
 from celeriac.adapters.base.tls import parse_tls_options
 from celeriac.model.errors import CeleriacError
 from celeriac.model.history import Cause, after
 from celeriac.model.message import Bury, Depth, Receipt, Release
 from celeriac.model.urls import netloc, parse_url
+from celeriac.runtime.batches import batched_by_size
 
 _BYTES_MAX = 1024 * 1024
 """The limit of one message, and of all messages in a batch."""
 _BATCH = 10
 _RETENTION_S = 14 * 86400
-_WAIT_S_MAX = 20
 _VISIBILITY_S = 1800
 _POLICY_CACHE_S = 60.0
-_UNWANTED_S = 1.0
-"""A long poll cannot be cancelled. A message that it brings is handed back if nobody takes it within this time."""
 _CONNECTIONS_MAX = 100
 _TRAITS = Traits(
     "sqs", "replicas", delay_max_s=900.0, message_bytes_max=_BYTES_MAX, poll_s=1.0, prefetch_scale=10.0, fair_lanes=True
@@ -71,7 +69,7 @@ class _Handle(str):
     group: str
 
 
-class SqsBroker(SimpleBroker):
+class SqsBroker(LongPollBroker):
     """Standard and FIFO queues, with Celery's queue names and transport options.
 
     Without keys in the URL, boto3 finds the credentials, such as those of an IAM role.
@@ -96,17 +94,13 @@ class SqsBroker(SimpleBroker):
         self._clients: dict[tuple[Any, ...], tuple[Any, float]] = {}
         self._creating = threading.Lock()
         self._policies: dict[str, _Policy] = {}
-        self._long_polls: dict[str, float] = {}
-        """For each queue with a thread that polls it, the monotonic time until which `take` waits for it."""
         self._unblocked: set[str] = set()
         """FIFO queues in which a group may have become free. A long poll that began earlier may miss that."""
-        self._wait_s = options.get("wait_time_seconds", 10)
-        if self._wait_s not in range(_WAIT_S_MAX + 1):
-            raise StoreMisconfigured(f"wait_time_seconds={self._wait_s!r}: use a whole number from 0 to {_WAIT_S_MAX}")
         super().__init__(url, options, _TRAITS, f"sqs://{parsed.host or ''}/{self._region}/{self._prefix}")
 
     def _connect(self) -> None:
-        self._clients, self._long_polls, self._creating = {}, {}, threading.Lock()
+        self._clients = {}
+        self._creating = threading.Lock()
         if not self._predefined:  # their policies often allow nothing but sending and receiving
             self._find(DEAD_QUEUE)
 
@@ -300,38 +294,6 @@ class SqsBroker(SimpleBroker):
             self._store_runs(claim, claim.lost_runs)
         return not self._renew(claim.source, [claim.received.handle], after_s)
 
-    # ---------------------------------------------------------------- long polls
-
-    def _on_idle(self, queues: Sequence[str], until: float) -> None:
-        with self._lock:
-            for queue in queues if self._wait_s else ():
-                for source in self._sources(queue):
-                    if source not in self._long_polls:
-                        arguments = queue, source, self._long_polls
-                        threading.Thread(target=self._long_poll, args=arguments, name="sqs-poll", daemon=True).start()
-                    self._long_polls[source] = until
-
-    def _long_poll(self, queue: str, source: str, polls: dict[str, float]) -> None:
-        """Receive one message, for as long as `take` waits for it. After an error, `take` polls and raises it."""
-        lease_s = self._lease_s + self._wait_s
-        got = list[Received]()
-        with suppress(*STORE_ERRORS), self._translating():
-            try:
-                while not got and self._is_open:
-                    began = time.monotonic()
-                    with self._lock:
-                        if began > polls[source] + _UNWANTED_S:
-                            return
-                    got = self._receive_batch(source, 1, lease_s, int(self._wait_s))
-                    for received in got:
-                        self._admit(queue, source, received, began + lease_s)
-            finally:
-                with self._lock:
-                    del polls[source]
-            self._wake()
-            time.sleep(_UNWANTED_S if self._is_open else 0.0)
-            self._return_undelivered(_UNWANTED_S if self._is_open else 0.0)
-
     # ---------------------------------------------------------------- messages
 
     def _send(self, queue: str, messages: Sequence[QueueItem]) -> None:
@@ -354,6 +316,9 @@ class SqsBroker(SimpleBroker):
         # count a receive for each of them whenever the first one fails.
         size = 1 if queue.endswith(".fifo") else _BATCH
         return receive_in_batches(lambda count: self._receive_batch(queue, count, lease_s), limit, size, lease_s)
+
+    def _receive_waiting(self, queue: str, lease_s: float, wait_s: int) -> Sequence[Received]:
+        return self._receive_batch(queue, 1, lease_s, wait_s)
 
     def _receive_batch(self, queue: str, limit: int, lease_s: float, wait_s: int = 0) -> list[Received]:
         reply = self._client(queue, wait_s).receive_message(
@@ -436,18 +401,8 @@ def _is_retry(outgoing: QueueItem) -> bool:
 
 def _batches(entries: Sequence[dict[str, Any]]) -> Iterator[list[dict[str, Any]]]:
     """Split entries into batches within the limits on number and size, and give them their ids."""
-    batch: list[dict[str, Any]] = []
-    total = 0
-    for entry in entries:
-        size = len(entry.get("MessageBody", "").encode())
-        if batch and (len(batch) == _BATCH or total + size > _BYTES_MAX):
-            yield batch
-            batch = []
-            total = 0
-        batch.append({**entry, "Id": str(len(batch))})
-        total += size
-    if batch:
-        yield batch
+    for batch in batched_by_size(entries, _BATCH, _BYTES_MAX, lambda entry: len(entry.get("MessageBody", "").encode())):
+        yield [{**entry, "Id": str(index)} for index, entry in enumerate(batch)]
 
 
 def _data_of(body: str) -> bytes:

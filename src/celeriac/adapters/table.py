@@ -80,6 +80,7 @@ BROKERS: tuple[Adapter, ...] = (
     Adapter("couchdb", _COUCHDB_SCHEMES, "couchdb.broker:CouchBroker", "couchdb", needs_state=True),
     Adapter("django", ("django",), "sql.django:DjangoBroker", "django,sqlalchemy", _LANE_SETTINGS, keeps_results=True),
     Adapter("filesystem", ("filesystem",), "filesystem.broker:FileBroker", needs_state=True),
+    Adapter("gcpubsub", ("gcpubsub",), "pubsub:PubSubBroker", "gcpubsub", needs_state=True, lease_s=30.0),
     Adapter("ironmq", ("ironmq",), "ironmq:IronMqBroker", "ironmq", needs_state=True),
     Adapter("kafka", _KAFKA_SCHEMES, "kafka.broker:KafkaBroker", "confluentkafka", several_urls=True, needs_state=True),
     Adapter("memory", ("memory",), "memory.broker:MemoryBroker", settings=_LANE_SETTINGS, keeps_results=True),

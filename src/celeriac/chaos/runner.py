@@ -60,7 +60,7 @@ _SQL = frozenset(
 _WITHOUT_RESULTS = frozenset(each for row in BROKERS if row.name in BROKERS_WITHOUT_RESULTS for each in row.schemes)
 SUPPORTED_SCHEMES = frozenset({"sqlite"}) | _SQL | _REDIS | frozenset(AMQP_SCHEMES) | _WITHOUT_RESULTS
 """URL schemes of the stores that have an audit log, which the chaos test needs."""
-SUPPORTED_NAMES = "SQLite, PostgreSQL, MySQL, Redis, RabbitMQ, Kafka or Azure Storage Queues"
+SUPPORTED_NAMES = "SQLite, PostgreSQL, MySQL, Redis, RabbitMQ, Kafka, Pub/Sub or Azure Storage Queues"
 _BATCH = 500
 """Tasks per `app.batch()`, typical of a busy client."""
 _READ = 500

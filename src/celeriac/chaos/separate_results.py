@@ -8,7 +8,7 @@ from celeriac.adapters.sqlite.audit import SqliteAuditLog
 from celeriac.adapters.table import broker_row
 from celeriac.app.base import Celeriac
 
-BROKERS_WITHOUT_RESULTS = frozenset({"azurestoragequeues", "kafka"})
+BROKERS_WITHOUT_RESULTS = frozenset({"azurestoragequeues", "gcpubsub", "kafka"})
 """Names in `celeriac.adapters.table.BROKERS`."""
 
 

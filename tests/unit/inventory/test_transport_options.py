@@ -22,6 +22,7 @@ URLS = {
     "azurestoragequeues": "azurestoragequeues://a2V5@https://account.queue.core.windows.net",
     "cache": "cache+memcached://host/",
     "file": "file:///results",
+    "gcpubsub": "gcpubsub://projects/shop",
     "slmq": "slmq://user:key@host/account",
     "sqlalchemy": "sqla+postgresql://host/db",
 }
@@ -30,6 +31,7 @@ OF_SENTINEL = ("master_name", "min_other_sentinels", "sentinel_kwargs")
 VALUES: dict[str, Any] = {
     "confirm_publish": False,
     "credential_provider": f"{__name__}.Provider",
+    "enable_exactly_once_delivery": True,
     "fanout_patterns": False,
     **{f"kafka_{role}_config": {"client.id": "shop"} for role in ("admin", "common", "consumer", "producer")},
     "login_method": "EXTERNAL",

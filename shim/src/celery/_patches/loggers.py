@@ -20,6 +20,7 @@ RENAMED = {
     "events": "celery.events",
     "kafka": "celery.kafka",
     "operations": "celery.operations",
+    "pubsub": "celery.pubsub",
     "redis": "celery.redis",
     "results": "celery.backends",
     "serve": "celery.serve",

@@ -72,6 +72,7 @@ class SimpleAdmin(BrokerAdmin):
             dead=are_parked.count(False),
             parked=are_parked.count(True),
             paused=is_paused,
+            is_estimate=any(count.is_estimate for count in counts),
         )
 
     def peek(self, queue: str, limit: int, state: MessageState | None = None) -> Sequence[PeekedMessage]:
