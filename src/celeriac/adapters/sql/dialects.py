@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 import math
+import os
 import re
 from collections.abc import Mapping
 from pathlib import Path
@@ -102,10 +103,24 @@ def is_in_memory(family: str, url: sa.URL) -> bool:
 
 def store_id(family: str, url: sa.URL, schema: str | None) -> str:
     """Return a text that is equal for URLs that reach the same tables with the same rights. It has no password."""
+    if family == POSTGRESQL:
+        url = _with_address_from_environment(url)
     where = {name: url.query[name] for name in ("host", "port", "options", "unix_socket") if name in url.query}
     port = None if "port" in where else url.port or _PORTS.get(family)
     same = sa.engine.URL.create(family, url.username, None, url.host, port, url.database, where)
     return f"{same}#{schema}" if schema else str(same)
+
+
+def _with_address_from_environment(url: sa.URL) -> sa.URL:
+    """Add the host and the port that libpq takes from ``PGHOST`` and ``PGPORT`` if the URL has none."""
+    host = os.environ.get("PGHOST")
+    if host and not url.host and "host" not in url.query:
+        is_plain_name = not host.startswith("/") and "," not in host
+        url = url.set(host=host) if is_plain_name else url.update_query_dict({"host": host})
+    port = os.environ.get("PGPORT")
+    if port and not url.port and "port" not in url.query:
+        url = url.set(port=int(port)) if port.isdigit() else url.update_query_dict({"port": port})
+    return url
 
 
 def connect_arguments(url: sa.URL, timeout_s: float) -> dict[str, Any]:
