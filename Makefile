@@ -66,6 +66,10 @@ demo: $(STAMP) ## a real job: digest, count, classify and parse the files below 
 console: $(STAMP) ## the web console on the demo's job, at http://127.0.0.1:5555 (PORT=...), until Ctrl-C
 	$(PY) examples/console_demo.py $(if $(PORT),--port $(PORT)) $(if $(FOLDER),'$(FOLDER)')
 
+.PHONY: shop
+shop: $(STAMP) ## the example Django site with PostgreSQL and workers, at http://127.0.0.1:8000 (PORT=...), until Ctrl-C
+	$(PY) examples/shop/run.py $(if $(PORT),--port $(PORT))
+
 # ---------------------------------------------------------------- documentation
 
 $(VENV)/.docs-installed: $(STAMP)

@@ -17,7 +17,7 @@ spec:
       containers:
         - name: worker
           image: registry.example.com/proj:1.0
-          # The default concurrency follows the machine's cores, not the pod's share of them.
+          # Without a CPU limit, the default concurrency would follow the machine's cores.
           command: ["celeriac", "-A", "proj", "worker", "--concurrency=2", "--loglevel=info", "--log-json", "--grace=60"]
           args: ["--http-host=0.0.0.0", "--http-port=9100"]
           ports:

@@ -181,7 +181,7 @@ def test_the_pytest_plugin_runs_tasks_in_the_sandbox_and_in_a_worker(project: Pr
 
 @pytest.mark.proof
 def test_a_worker_runs_the_tasks_of_a_django_site(project: Project):
-    shutil.copytree(ROOT / "examples" / "django", project.folder, dirs_exist_ok=True)
+    shutil.copytree(APPS / "django_site", project.folder, dirs_exist_ok=True)
     project.environment["CELERY_APP"] = "mysite"
     program = (
         "import django, mysite; django.setup()\n"

@@ -1,4 +1,4 @@
-"""The example site, with a worker that runs its Django tasks and its schedule."""
+"""A Django site, with a worker that runs its Django tasks and its schedule."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ import sys
 
 import pytest
 
-from support.paths import ROOT
+from support.paths import APPS
 
-pytest.importorskip("django_tasks", reason="the example needs django and django-tasks")
+pytest.importorskip("django_tasks", reason="the site needs django and django-tasks")
 
 CLIENT = """
 import time
@@ -42,7 +42,7 @@ assert count_words.get_result(far.id).status == "READY"
 
 @pytest.mark.parametrize("backend", ["", "django-cache"])
 def test_the_site_runs_its_task_and_its_schedule(tmp_path, backend):
-    site = shutil.copytree(ROOT / "examples" / "django", tmp_path / "site")
+    site = shutil.copytree(APPS / "django_site", tmp_path / "site")
     environment = {**os.environ, "CELERY_RESULT_BACKEND": backend}
     command = [sys.executable, "-m", "celeriac", "-A", "mysite", "worker", "-B", "-c", "1"]
     with subprocess.Popen(command, cwd=site, env=environment) as worker:

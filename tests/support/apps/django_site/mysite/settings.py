@@ -1,6 +1,6 @@
 """Settings for development. Messages and results are in the file celeriac.db."""
 
-SECRET_KEY = "for development only"  # noqa: S105 - an example
+SECRET_KEY = "for development only"
 DEBUG = True
 ALLOWED_HOSTS = ["localhost"]
 ROOT_URLCONF = "mysite.urls"

@@ -1,0 +1,14 @@
+# One image for the site, the workers, the scheduler and the migration.
+FROM python:3.13-slim
+
+ENV PYTHONUNBUFFERED=1
+RUN useradd --create-home --uid 1000 shop
+WORKDIR /srv/shop
+COPY requirements.txt .
+COPY vendor vendor
+RUN pip install --no-cache-dir -r requirements.txt
+COPY . .
+USER 1000
+
+# Give every command as a list. A shell would not pass SIGTERM on.
+CMD ["gunicorn", "--bind=0.0.0.0:8000"]
