@@ -67,6 +67,7 @@ Kind = Literal[
 
 _NEEDS_ACTION = frozenset({"no_worker", "paused", "unknown_task", "dead_letter"})
 """The reasons that last until somebody acts."""
+_UNCOMMITTED = "the caller is inside a transaction, and a task sent there starts only after the commit; wait after it"
 
 
 class Reason(Struct, frozen=True):
@@ -197,6 +198,7 @@ class Diagnosis:
         self._ids = ids
         self._before = before
         self._destination = destination
+        self._is_in_transaction = _is_in_transaction(app)
         self._thread: threading.Thread | None = None
         self._reason = ""
 
@@ -211,9 +213,23 @@ class Diagnosis:
 
     def _look_up(self) -> None:
         try:
-            self._reason = _explain(self._app, self._ids, self._before, self._destination).text
+            reason = _explain(self._app, self._ids, self._before, self._destination)
+            self._reason = _UNCOMMITTED if self._is_in_transaction and _is_unseen(reason) else reason.text
         except Exception as exc:  # noqa: BLE001 - nothing may replace the TimeoutError
             self._reason = f"the broker could not be asked why ({type(exc).__name__}: {exc})"
+
+
+def _is_in_transaction(app: AppLike) -> bool:
+    """Return whether the broker has joined a transaction of the calling thread. A lookup's thread cannot tell."""
+    try:
+        return app.producer.is_in_transaction()
+    except CeleriacError:  # the lookup reports a misconfigured broker
+        return False
+
+
+def _is_unseen(reason: Reason) -> bool:
+    """Return whether a lookup has found neither the message nor an obstacle, as before the sender's commit."""
+    return reason.message is None and reason.kind in ("queued", "not_found")
 
 
 def _explain(
@@ -228,18 +244,19 @@ def _explain(
 
 def warn_if_stuck(app: AppLike, ids: Collection[str]) -> None:
     """Log a warning, from another thread, if tasks that are waited for will not run until somebody acts."""
+    is_in_transaction = _is_in_transaction(app)
 
     def look_up() -> None:
         import logging  # a program that only sends may not have loaded it
 
         with suppress(Exception):  # the wait reports an outage itself
             reason = _explain(app, ids, (), (None, None))
-            if reason.kind in _NEEDS_ACTION:
+            is_uncommitted = is_in_transaction and _is_unseen(reason)
+            if is_uncommitted or reason.kind in _NEEDS_ACTION:
+                text = _UNCOMMITTED if is_uncommitted else reason.text
                 awaited = f"task {min(ids)}" if len(ids) == 1 else f"{len(ids)} tasks"
                 extra = {"action": "result.stuck"}
-                logging.getLogger("celeriac.client").warning(
-                    "Still waiting for %s: %s", awaited, reason.text, extra=extra
-                )
+                logging.getLogger("celeriac.client").warning("Still waiting for %s: %s", awaited, text, extra=extra)
 
     with suppress(RuntimeError):  # no thread can be started
         _warning_limits.setdefault(app, _RateLimit()).start(look_up)

@@ -112,6 +112,25 @@ if "SITE_AUDIT" in os.environ:
         getattr(signals, f"task_{name}").connect(audit)
 
 
+def check_that_a_wait_names_the_transaction(result):
+    """The timeout of a wait for an uncommitted task gives the cause, and so does the warning of a wait without one."""
+    import logging.handlers
+
+    import pytest
+
+    from celeriac.exceptions import TimeoutError as ResultTimeout
+    from celeriac.result.diagnosis import warn_if_stuck
+
+    with pytest.raises(ResultTimeout) as timeout:
+        result.get(0.01)
+    wait_until(lambda: "inside a transaction" in str(timeout.value))
+
+    log = logging.handlers.BufferingHandler(capacity=100)
+    logging.getLogger("celeriac.client").addHandler(log)
+    warn_if_stuck(app, [result.id])
+    wait_until(lambda: any("inside a transaction" in record.getMessage() for record in log.buffer))
+
+
 def transactions():
     from django.db import transaction
 
@@ -127,6 +146,7 @@ def transactions():
             note.delay("savepoint")
             transaction.set_rollback(True)
         joined = chord([note.s("a"), note.s("b")])(join.s())
+        check_that_a_wait_names_the_transaction(kept)
     assert (kept.get(WAIT_S), joined.get(WAIT_S)) == ("kept", "ab")
     assert app.AsyncResult(send_and_retry.delay().get(WAIT_S)).get(WAIT_S) == "try 1"
     assert sorted(query("SELECT note FROM notes")) == ["a", "b", "kept", "try 1"]
