@@ -8,6 +8,7 @@ app instance.
 from __future__ import annotations
 
 import importlib
+import inspect
 import os
 import sys
 import traceback
@@ -176,8 +177,8 @@ def _require_app(found: Any) -> Celeriac:
     if _is_celery_app(found):
         hint = "Change its import: from celeriac import Celery"
         raise AppNotFound("this is an app of the package `celery`", hint, celery_app=found)
-    hint = "Name the app itself, as in -A proj:app"
-    if callable(found):
+    hint = "Name the Celeriac app itself, as in -A proj:app, or only its module"
+    if inspect.isroutine(found) or inspect.isclass(found):  # a web application is callable too, but makes no app
         hint = "Call it in the module and name the result, as in: app = make_app()"
     raise AppNotFound(f"this is {kind.__module__}.{kind.__qualname__}, not a Celeriac app", hint)
 

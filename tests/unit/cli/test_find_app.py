@@ -81,6 +81,12 @@ def test_the_current_app_proxy_is_not_taken_for_an_app(project: Project):
     assert "contains no Celeriac app" in refusal("p8").message
 
 
+def test_only_a_factory_gets_the_advice_to_call_it(project: Project):
+    project(web="class Site:\n    def __call__(self): ...\napi = Site()\ndef make(): ...\n")
+    assert "Name the Celeriac app" in refusal("web:api").hint
+    assert "Call it" in refusal("web:make").hint
+
+
 def test_a_missing_module_says_where_it_was_looked_for(project: Project, tmp_path: Path):
     error = refusal("nowhere_to_be_found")
     assert "'nowhere_to_be_found'" in error.message

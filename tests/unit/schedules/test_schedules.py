@@ -82,6 +82,8 @@ def test_a_string_has_crons_order_and_positions_have_celerys():
     assert crontab_parser(7).parse("sat-sun") == {6, 0}
     with pytest.raises(ParseException, match="five fields"):
         crontab.from_string("1 2 3")
+    with pytest.raises(ParseException, match=r"use crontab\.from_string"):
+        crontab("0,30 9 * * *")
 
 
 def test_the_day_and_the_weekday_must_both_match():

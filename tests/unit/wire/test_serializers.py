@@ -117,6 +117,24 @@ def test_an_unserializable_part_is_named_by_its_place(value, message):
         JSON.dumps(value)
 
 
+def test_the_advice_for_a_database_row_is_to_pass_its_key():
+    django = pytest.importorskip("django.db.models", reason="needs Django")
+    sqlalchemy = pytest.importorskip("sqlalchemy", reason="needs SQLAlchemy")
+    orm = pytest.importorskip("sqlalchemy.orm")
+
+    class Base(orm.DeclarativeBase):
+        pass
+
+    class Order(Base):
+        __tablename__ = "orders"
+        id = orm.mapped_column(sqlalchemy.Integer, primary_key=True)
+
+    # Without a Django project, a model has no fields to initialize.
+    for rows in (Order(), object.__new__(django.Model), django.QuerySet()):
+        with pytest.raises(EncodeError, match=r"not JSON serializable; pass .* primary key"):
+            JSON.dumps([rows])
+
+
 def test_an_object_whose_hook_raises_is_named_with_the_reason():
     class Broken:
         def __json__(self):

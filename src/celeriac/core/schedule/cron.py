@@ -75,7 +75,10 @@ def expand_text(field: CronField, spec: str | int) -> frozenset[int]:
     for part in text.split(","):
         found = _PART.fullmatch(part.strip())
         if found is None or int(found["step"] or 1) == 0:
-            raise ParseException(f"{field.name}={text!r}: {part!r} is not of the form 5, 1-5, *, */15 or 8-17/2")
+            problem = f"{field.name}={text!r}: {part!r} is not of the form 5, 1-5, *, */15 or 8-17/2"
+            if " " in part.strip():
+                problem += "; for a whole line of cron, use crontab.from_string()"
+            raise ParseException(problem)
         if found["single"]:
             first = last = _number(field, text, found["single"])
         elif found["first"]:

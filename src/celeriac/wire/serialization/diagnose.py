@@ -34,10 +34,17 @@ def describe_encode_error(
         return f"{prefix}{_text(error)}; pass plain data or choose another serializer"
     name = type(part).__name__
     reason = "" if isinstance(error, TypeError) else f" ({_text(error)})"
-    return (
-        f"{prefix}object of type {name} is not {kind} serializable{reason}; "
-        "pass plain data or choose another serializer"
-    )
+    return f"{prefix}object of type {name} is not {kind} serializable{reason}; {_advice(part)}"
+
+
+def _advice(part: object) -> str:
+    """Return the fix for an unserializable object. Another serializer would deliver an outdated copy of a row."""
+    classes = {f"{cls.__module__}.{cls.__name__}" for cls in type(part).__mro__}
+    if "django.db.models.query.QuerySet" in classes:
+        return "pass a list of the primary keys, and read the rows where they are needed"
+    if "django.db.models.base.Model" in classes or hasattr(type(part), "__mapper__"):  # the latter is SQLAlchemy's
+        return "pass its primary key, and read the row where it is needed"
+    return "pass plain data or choose another serializer"
 
 
 def _text(error: BaseException) -> str:
