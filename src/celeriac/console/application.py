@@ -6,8 +6,10 @@ import asyncio
 import importlib
 import mimetypes
 import pkgutil
+import threading
+import weakref
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
@@ -22,6 +24,7 @@ from starlette.requests import Request
 from starlette.responses import FileResponse, PlainTextResponse, Response
 from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
+from starlette.types import ASGIApp, Receive, Scope, Send
 
 from celeriac import __version__
 from celeriac.app.base import Celeriac
@@ -76,6 +79,7 @@ def console_app(app: Celeriac, *, access: Access | None = None, authorize: Autho
     app.load_tasks()
     cluster = Cluster(app)
     warning_channels(app.conf)  # raises for an invalid destination, before the server starts
+    announcing = _Announcing(app)
 
     async def index(_request: Request) -> Response:
         return FileResponse(_STATIC / "index.html", headers=_PAGE_HEADERS)
@@ -107,9 +111,10 @@ def console_app(app: Celeriac, *, access: Access | None = None, authorize: Autho
     async def lifespan(_console: Starlette) -> AsyncGenerator[None]:
         sampling = asyncio.create_task(keep_sampling())
         try:
-            with app.monitor_warnings():
-                yield
+            announcing.start()
+            yield
         finally:
+            announcing.stop()
             sampling.cancel()
             await asyncio.wait([sampling])
             cluster.operations.close()
@@ -127,11 +132,50 @@ def console_app(app: Celeriac, *, access: Access | None = None, authorize: Autho
             Mount("/static", StaticFiles(directory=_STATIC)),
         ],
         middleware=[
+            Middleware(announcing.starting),
             Middleware(AccessMiddleware, access=access),
             Middleware(GrantMiddleware, authorize=authorize, actions=action_names()),
         ],
         lifespan=lifespan,
     )
+
+
+class _Announcing:
+    """The console's part in announcing warnings. Thread-safe.
+
+    A mounted application gets no lifespan events. It begins with its first request, and ends when it is collected or
+    the process exits.
+    """
+
+    def __init__(self, app: Celeriac) -> None:
+        self._app = app
+        self._lock = threading.Lock()
+        self._is_started = False
+        self._running = ExitStack()
+        weakref.finalize(self, self._running.close)
+
+    def start(self) -> None:
+        """Begin, unless that has been done. Raises as `Celeriac.monitor_warnings` does."""
+        with self._lock:
+            if not self._is_started:
+                self._running.enter_context(self._app.monitor_warnings())
+                self._is_started = True
+
+    def stop(self) -> None:
+        """Leave the work to other processes."""
+        with self._lock:
+            self._running.close()
+            self._is_started = False
+
+    def starting(self, app: ASGIApp) -> ASGIApp:
+        """Return `app` as a middleware that calls `start` before each request."""
+
+        async def call(scope: Scope, receive: Receive, send: Send) -> None:
+            if scope["type"] == "http":
+                self.start()
+            await app(scope, receive, send)
+
+        return call
 
 
 def _find_endpoints() -> Iterator[ApiEndpoint]:

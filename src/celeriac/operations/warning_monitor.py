@@ -220,7 +220,8 @@ class WarningMonitor:
     def __exit__(self, *_error: object) -> None:
         """Leave the work to another process, waiting at most `_STOP_S` seconds for a check that has begun."""
         self._stopping.set()
-        if self._thread.is_alive():
+        # The garbage collector may end a mounted console on any thread, including this one.
+        if self._thread.is_alive() and self._thread is not threading.current_thread():
             self._thread.join(_STOP_S)
 
     def check(self) -> None:

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import base64
+import gc
+import threading
 import time
 from contextlib import closing
 from datetime import timedelta
 
 import pytest
+from starlette.applications import Starlette
+from starlette.routing import Mount
 
 from celeriac.console import console_app
 from celeriac.exceptions import ImproperlyConfigured
@@ -93,6 +97,23 @@ def test_the_console_announces_without_any_worker(app, webhook):
     (body,) = (each for each in webhook.bodies if each["kind"] == "late_queue")
     assert body.keys() == {"id", "status", "kind", "names", "text", "app"}
     assert body["text"].startswith("[shop] Warning: Tasks wait too long in queues: celery (for ")
+
+
+def test_a_mounted_console_announces_from_its_first_request_until_it_is_collected(app, webhook):
+    def monitors() -> set[threading.Thread]:
+        gc.collect()
+        return {each for each in threading.enumerate() if each.name == "warnings"}
+
+    others = monitors()
+    app.conf.warning_check_interval_s = 0.05
+    app.send_task("add", (1, 2))
+    site = Starlette(routes=[Mount("/tasks", console_app(app))])
+    with serving(site) as client:
+        assert [client.get("/tasks/healthz").status_code for _ in range(2)] == [200, 200]
+        eventually(lambda: webhook.told("late_queue"), WAIT_S)
+        assert len(monitors() - others) == 1
+    site.routes.clear()
+    eventually(lambda: monitors() <= others, WAIT_S)
 
 
 def test_a_successor_repeats_nothing_and_announces_further_names_and_the_end(app, webhook):
