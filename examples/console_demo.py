@@ -1,12 +1,14 @@
 """The web console on the demo's job: `make console`, or `python examples/console_demo.py [FOLDER]`.
 
 It starts three workers and the console on a temporary SQLite file, and keeps sending them the files below a folder
-(Python's standard library unless you name another) until Ctrl-C. The tasks are in `survey_service.py`.
+(Python's standard library unless you name another) until Ctrl-C. The tasks are in `survey_service.py`. Warnings go to a
+webhook that prints them.
 """
 
 from __future__ import annotations
 
 import argparse
+import json
 import math
 import os
 import random
@@ -15,9 +17,11 @@ import signal
 import subprocess
 import sys
 import tempfile
+import threading
 import time
-from collections.abc import Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Generator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from itertools import count, cycle, groupby
 from pathlib import Path
 
@@ -31,6 +35,28 @@ WORKERS = (
     ("-n", "exports@demo", "-Q", "exports,slow", "-c", "1"),
     ("-n", "reports@demo", "-Q", "reports", "-P", "threads", "-c", "8", "-B"),
 )
+
+
+class Webhook(BaseHTTPRequestHandler):
+    """Stands in for a chat service."""
+
+    def do_POST(self) -> None:
+        """Print the text of a warning."""
+        warning = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        print(f"Webhook: {warning['text']}", flush=True)
+        self.send_response_only(204)
+        self.end_headers()
+
+
+@contextmanager
+def serve_webhook() -> Generator[str]:
+    """Serve `Webhook` on a free port, and yield its URL."""
+    with HTTPServer(("127.0.0.1", 0), Webhook) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        try:
+            yield f"http://127.0.0.1:{server.server_port}/"
+        finally:
+            server.shutdown()
 
 
 def cause_incidents(fixed_file: Path) -> None:
@@ -103,6 +129,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with tempfile.TemporaryDirectory(prefix="celeriac-demo-") as folder, ExitStack() as running:
         os.environ["SURVEY_STORE"] = f"sqlite:///{folder}/survey.db"
+        os.environ["SURVEY_WEBHOOK"] = running.enter_context(serve_webhook())
         environment = {
             **os.environ,
             "PYTHONPATH": str(HERE.parent / "src"),

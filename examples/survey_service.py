@@ -32,6 +32,8 @@ app.conf.update(
     worker_shutdown_grace_s=1,
     task_routes={"survey.file": {"queue": "files"}, "survey.count_functions": {"queue": "files"}},
     task_default_queue="reports",
+    warning_queue_age_s={"exports": 30},
+    warning_webhook_url=os.environ.get("SURVEY_WEBHOOK"),
     beat_schedule={
         "disk-usage": {"task": "survey.disk_usage", "schedule": 20},
         "hourly-digest": {"task": "survey.notify", "schedule": crontab(minute=0), "args": ("digest",)},

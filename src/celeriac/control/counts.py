@@ -139,8 +139,8 @@ class QueueCounter:
         """By queue, the last examination of its lanes, and its monotonic time."""
         self._seen_at: dict[str, dict[str, float]] = {}
         """By queue and task id, when each first message that has no time was first seen."""
-        self._paused_at: dict[str, float] = {}
-        """By queue, the POSIX time at which it was last seen paused."""
+        self._idle_at: dict[str, float] = {}
+        """By queue, the POSIX time at which it was last seen paused or empty. A retried failure keeps its older time."""
 
     def count(self, depths: Sequence[Depth], workers: Sequence[WorkerRecord] | None = None) -> list[QueueCounts]:
         """Return the counts for each of `depths`. `workers` replaces those that the state store lists."""
@@ -150,9 +150,8 @@ class QueueCounter:
         return [self._count(depth, workers) for depth in depths]
 
     def _count(self, depth: Depth, workers: Sequence[WorkerRecord]) -> QueueCounts:
-        if depth.paused:
-            self._paused_at[depth.queue] = time.time()
         if depth.paused or not depth.ready:
+            self._idle_at[depth.queue] = time.time()
             split = _LaneSplit(blocked=depth.ready)
         else:
             split = self._split_of(depth.queue, lambda: workers, may_reuse=depth.is_estimate)
@@ -191,7 +190,7 @@ class QueueCounter:
         split = self._split_of(queue, self._live_workers, may_reuse=True)  # that of `counts`
         firsts = [_OpenLane(1, view) for view in fronts if _is_open(view.message.lane, split)]
         firsts += split.open_lanes.values()
-        paused_at = self._paused_at.get(queue, 0.0)
+        idle_at = self._idle_at.get(queue, 0.0)
         now = time.time()
         seen_before = self._seen_at.get(queue, {})
         seen_at: dict[str, float] = {}
@@ -200,7 +199,7 @@ class QueueCounter:
             at = view_ready_at(view)
             if at is None:
                 at = seen_at[view.message.id] = seen_before.get(view.message.id, now)
-            oldest_at = min(oldest_at, max(at, opened_at, paused_at))
+            oldest_at = min(oldest_at, max(at, opened_at, idle_at))
         self._seen_at[queue] = seen_at
         return ReadyAge(now - oldest_at, is_lower_bound=bool(seen_at))
 

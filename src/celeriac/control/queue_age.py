@@ -33,7 +33,7 @@ def ready_at(message: Message, head: Head, known_sent_at: float | None = None) -
 
 def wait_of(delivery: Delivery, head: Head, started_at: float) -> float | None:
     """Return the seconds from when a task could run to a POSIX time, or None if that is unknown or it has run before."""
-    since = None if history_of(delivery) else ready_at(delivery.message, head)
+    since = None if history_of(delivery) else ready_at(delivery.message, head, delivery.stored_at)
     return None if since is None else max(0.0, started_at - since)
 
 

@@ -142,6 +142,8 @@ class Delivery(Struct, frozen=True, gc=False):
     history: int | None = None
     """Earlier starts of the task (see `celeriac.model.history`). None if the broker keeps no history: then every earlier delivery
     counts as a possible start."""
+    stored_at: float | None = None
+    """The POSIX time at which the message was stored, if the broker knows it."""
 
 
 def history_of(delivery: Delivery) -> int:

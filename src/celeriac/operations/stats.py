@@ -36,6 +36,10 @@ _OUTLIER_TASKS_MAX = 20
 _SLOW_FACTOR = 5
 _SLOW_MIN_S = 0.05
 _GROWTH_MIN_BYTES = 20 * 2**20
+_STEADY_SHARE = 0.5
+"""A task grows steadily if this share of its runs do."""
+_DISPLACED_FACTOR = 3
+"""Other tasks may be charged with that many times the growth of a task that leaks."""
 
 
 class RunStats(Struct, frozen=True, kw_only=True):
@@ -137,12 +141,13 @@ class StatsOperations:
         """Find the slowest value of each task, and the tasks that keep growing their processes.
 
         A value is slow if the median of at least five runs is five times that of the other values, and 50 ms more. A
-        task grows if five runs have, and its runs have kept 20 MB, not counting the first in each process.
+        task grows if five runs have, and its runs have kept 20 MB, not counting the first in each process. One
+        that grows in less than half of its runs is left out if tasks that grow steadily can account for that.
         """
         tasks = self._sum(period).rows
         split = [each.name for each in _sorted(tasks, "time") if each.split_by]
         found = [_slow_value(name, tasks[name], self._sum(period, name)) for name in split[:_OUTLIER_TASKS_MAX]]
-        growing = {name: summary for name, summary in tasks.items() if _keeps_growing(summary)}
+        growing = _growing(tasks)
         found += [Outlier(kind="memory_growth", task=each.name, stats=each) for each in _sorted(growing, "memory")]
         return [each for each in found if each is not None]
 
@@ -205,6 +210,14 @@ def _slow_value(task: str, total: Summary, values: SummaryTable) -> Outlier | No
         return None
     stats = _stats_of(slowest, values.rows[slowest])
     return Outlier(kind="slow_value", task=task, stats=stats, split_by=total.split_by, usual_p50_s=usual_s)
+
+
+def _growing(tasks: Mapping[str, Summary]) -> dict[str, Summary]:
+    # A leak first fills the memory that other tasks have freed. Those then grow the process when they next need it.
+    found = {name: each for name, each in tasks.items() if _keeps_growing(each)}
+    steady = {name for name, each in found.items() if each.grown_runs >= _STEADY_SHARE * each.memory_runs}
+    displaced_bytes = _DISPLACED_FACTOR * sum(found[name].growth_bytes for name in steady)
+    return {name: each for name, each in found.items() if name in steady or each.growth_bytes > displaced_bytes}
 
 
 def _keeps_growing(summary: Summary) -> bool:

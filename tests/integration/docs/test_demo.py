@@ -94,6 +94,8 @@ def test_the_console_demo_shows_runs_and_incidents_and_ends_cleanly(tmp_path: Pa
                     return [(each["task"], each["stats"]["name"]) for each in found]
 
                 eventually(lambda: set(expected) <= set(outliers()), RUN_S)
+                eventually(lambda: "late_queue" in api.get("/warnings").text, RUN_S)
+            assert any(line.startswith("Webhook: ") and "too long in queues: exports" in line for line in demo.stdout)
             shell = ["sh", "-c", "".join(pasted)]
             assert "survey.price" in subprocess.check_output(shell, cwd=tmp_path, text=True, timeout=RUN_S)
         finally:

@@ -122,6 +122,18 @@ def test_the_age_leaves_out_the_time_for_which_a_task_was_seen_blocked(app, bloc
         assert waited_s <= age_s(app) <= time.time() - blocked_at
 
 
+@pytest.mark.parametrize("url", ["sqlite"], indirect=True)
+def test_a_retried_failure_does_not_make_a_queue_old_that_was_seen_empty(app, url, tmp_path):
+    (failed,) = send(app, "fail", 1)
+    with working(tmp_path, url, "-c", "1") as worker:
+        eventually(lambda: app.operations.queues.get("celery").failed, WAIT_S)
+        assert worker.stop() == 0
+    empty_at = time.time()
+    assert counts_of(app) == {}
+    assert app.start(["retry", failed]) == 0
+    assert age_s(app) <= time.time() - empty_at
+
+
 def test_queues_that_tasks_and_routes_name_are_listed_while_they_are_empty(app):
     assert [each.queue for each in app.operations.queues.list(configured=True)] == ["celery", "mail", "reports"]
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import shutil
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -12,8 +13,10 @@ from pathlib import Path
 import httpx
 import pytest
 
-from celeriac import Celeriac
+from celeriac import Celeriac, chain
 from celeriac.cli import main
+from celeriac.core.stats import Summary, SummaryTable
+from celeriac.history.stats import StatsWriter
 from support.apps.stats_jobs import LEAK_BYTES
 from support.console import WAIT_S
 from support.databases import new_url
@@ -131,6 +134,40 @@ def test_statistics_are_on_by_default_and_threads_have_cpu_time_but_no_memory(re
         assert compute.cpu_s >= 0.2
         assert report.cpu_s < 0.1
         assert [(each.name, each.runs) for each in app.operations.stats.get("report").values] == [("acme", 2)]
+
+
+@pytest.mark.parametrize("server", ["sqlite", "redis", "postgres"])
+def test_the_wait_of_a_step_a_retry_and_an_own_id_counts_from_when_it_was_queued(request, tmp_path, server):
+    url = f"sqlite:///{tmp_path}/c.db" if server == "sqlite" else request.getfixturevalue(f"{server}_url")
+    with worker_on(tmp_path, url, "-c", "1", "--task-history") as (app, worker):
+        started_at = time.time()
+        steps = [app.signature(name, args, immutable=True) for name, *args in [("again", 0.5), ("leak", 1)]]
+        chain(*steps).delay().get(WAIT_S)
+        run_all(app, [("borrow",)], task_id="own-id")
+        queued_s = time.time() - started_at - 0.5
+        assert worker.stop() == 0
+        waits = {name: app.history.search(name=name).runs[0].wait_s for name in ("again", "leak", "borrow")}
+        assert all(wait_s is not None and wait_s < queued_s for wait_s in waits.values()), waits
+
+
+@pytest.mark.parametrize(
+    ("growth_mb", "expected"),
+    [
+        ({"steady": 50, "rare": 90}, ["steady"]),
+        ({"steady": 50, "rare": 900}, ["rare", "steady"]),
+        ({"steady": 1, "rare": 90}, ["rare"]),
+    ],
+)
+def test_a_task_that_only_replaces_the_memory_that_a_leak_has_taken_is_no_outlier(tmp_path, growth_mb, expected):
+    table = SummaryTable()
+    for name, runs in {"steady": 40, "rare": 1200}.items():
+        table.rows[name] = Summary(memory_runs=runs, grown_runs=30, growth_bytes=growth_mb[name] * 2**20)
+        table.rows[name].add_run_times([0.01] * runs)
+    with Celeriac(broker=f"sqlite:///{tmp_path}/c.db", set_as_current=False) as app:
+        writer = StatsWriter(app.state_store.open("this test"))
+        writer.add(time.time(), table)
+        writer.flush()
+        assert [each.task for each in app.operations.stats.outliers()] == expected
 
 
 @pytest.mark.parametrize(("pool", "is_measured"), [("solo", True), ("gevent", False)])

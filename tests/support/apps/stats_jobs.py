@@ -56,6 +56,14 @@ async def coroutine(tenant: str) -> None:
     await asyncio.sleep(0)
 
 
+@app.task(name="again", bind=True)
+def again(self, seconds: float) -> None:
+    """Sleep, and succeed in the second attempt."""
+    if not self.request.retries:
+        time.sleep(seconds)
+        raise self.retry(countdown=0)
+
+
 @app.task(name="empty", ignore_result=True)
 def empty() -> None:
     pass

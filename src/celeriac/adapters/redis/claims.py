@@ -18,7 +18,7 @@ from celeriac.adapters.redis.client.errors import ServerError, check_replies, co
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import Command
 from celeriac.adapters.redis.dead_letters import index_arguments
-from celeriac.adapters.redis.keys import RedisKeys, claim_tag, key_in_tag
+from celeriac.adapters.redis.keys import RedisKeys, claim_tag, key_in_tag, sent_at_of
 from celeriac.adapters.redis.lanes import RedisLanes, has_entry, stored_names
 from celeriac.adapters.redis.publish import RedisPublisher
 from celeriac.adapters.redis.replicas import await_replicas
@@ -543,6 +543,7 @@ class RedisClaims:
                     redelivered=attempts > 0,
                     cancelled=position in answer.cancelled,
                     history=history,
+                    stored_at=sent_at_of(raw),
                 )
                 deliveries.append(delivery)
         owner.last_key = max(owner.last_key, answer.key_before + position)

@@ -201,17 +201,20 @@ _DELIVERY_ORDER = attrgetter("precedence", "id")
 
 def _deliveries_of(rows: Iterable[Any]) -> list[Delivery]:
     """Return the deliveries for the rows of a claim."""
-    return [
-        Delivery(
-            message=decode_message(row.data),
-            receipt=Receipt(row.id, row.attempt),
-            crashes=row.crashes,
-            redelivered=row.attempt > 1,
-            cancelled=bool(row.is_cancelled),
-            history=row.history,
-        )
-        for row in rows
-    ]
+    return [_delivery_of(row) for row in rows]
+
+
+def _delivery_of(row: Any) -> Delivery:
+    message, stored_at = decode_stored(row.data)
+    return Delivery(
+        message=message,
+        receipt=Receipt(row.id, row.attempt),
+        crashes=row.crashes,
+        redelivered=row.attempt > 1,
+        cancelled=bool(row.is_cancelled),
+        history=row.history,
+        stored_at=stored_at,
+    )
 
 
 def claim_parameters(owner: str, lease_s: float, queue: str, limit: int) -> Row:

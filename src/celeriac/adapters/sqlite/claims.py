@@ -315,6 +315,7 @@ def decode_deliveries(claimed: ClaimedRows) -> tuple[list[Delivery], list[Damage
             redelivered=row.earlier_attempts > 0 and row.key not in claimed.retries,
             cancelled=row.key in claimed.cancelled,
             history=row.history,
+            stored_at=row.key / 1e6,
         )
         deliveries.append(delivery)
     return deliveries, damaged
