@@ -1,7 +1,5 @@
 """What counts the round trips of the embedded stores, without their knowledge."""
 
-import re
-
 
 class SqliteProbe:
     """Transactions of all connections of a store, as SQLite itself traces them: a statement outside of one is one."""
@@ -101,31 +99,6 @@ class AmqpBrokerProbe:
             return verb(*args, **kwargs)
 
         setattr(part, name, counted)
-
-    def count(self):
-        return self._count
-
-
-class SqlProbe:
-    """The transactions of a SQL store. A statement outside of a transaction counts as one.
-
-    The statements that a timer adds to any operation are left out: the test of a connection, and the lookup of the next
-    delayed message.
-    """
-
-    _TIMED = ("SELECT 1", "DO $$ BEGIN DISCARD PLANS", "SELECT min(celeriac_message.due_at)")
-
-    def __init__(self, adapter):
-        from sqlalchemy import event
-
-        self._count = 0
-        event.listen(adapter.database.check_open(), "before_cursor_execute", self._on_statement)
-
-    def _on_statement(self, conn, _cursor, statement, *_):
-        is_timed = re.sub(r"test_\w+\.", "", statement).startswith(self._TIMED)
-        self._count += not is_timed and not conn.info.get("in_transaction")
-        if statement.startswith(("BEGIN", "COMMIT", "ROLLBACK")):
-            conn.info["in_transaction"] = statement.startswith("BEGIN")
 
     def count(self):
         return self._count

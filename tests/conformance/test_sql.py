@@ -10,8 +10,8 @@ import pytest
 from celeriac.adapters.sql.backend import SqlBackend
 from celeriac.adapters.sql.broker import SqlBroker
 from celeriac_conformance import backend_suite, broker_suite, bus_suite, chord_suite, kv_suite
-from conformance.probes import SqlProbe
 from support.servers.sql import sql
+from support.sql_probe import SqlProbe
 
 _EMPTY = """
 DO $$ DECLARE name text; BEGIN

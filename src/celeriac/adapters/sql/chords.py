@@ -23,9 +23,10 @@ from celeriac.adapters.base.chords import (
     results_ttl_s,
 )
 from celeriac.adapters.sql.database import BATCH_ROWS, Database
-from celeriac.adapters.sql.dialects import NEVER, NOW, expiry
+from celeriac.adapters.sql.dialects import NEVER, NOW, POSTGRESQL, SECONDS, expiry
 from celeriac.adapters.sql.expiring import ExpiringTables
 from celeriac.adapters.sql.schema import chord, chord_part
+from celeriac.adapters.sql.statements import array_parameter, fetch, fetch_and_commit, submit
 from celeriac.model.chords import ChordFailures, ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.ports import ChordStore
 from celeriac.runtime.batches import batched
@@ -58,6 +59,7 @@ _LOCK = (
     .where(chord.c.id == sa.bindparam("group_id"))
     .with_for_update()
 )
+_INSERT = chord.insert().inline().values(id=sa.bindparam("group_id"), added=0, counted=0, expires_at=expiry(None))
 _UPDATE = chord.update().where(chord.c.id == sa.bindparam("group_id"))
 _HAS_PART = sa.select(1).where(*(column == sa.bindparam(column.name) for column in chord_part.primary_key))
 _OF_CHORD = chord_part.c.chord_id == sa.bindparam("group_id")
@@ -67,7 +69,51 @@ _KINDS = sa.select(chord_part.c.task_id, chord_part.c.kind).where(
 _FAILURES = sa.select(chord_part.c.task_id).where(_OF_CHORD, chord_part.c.kind == _FAILED)
 _IS_HOLD = _OF_CHORD & (chord_part.c.kind == _HELD)
 _KEEP_S = _FAILURES.with_only_columns(sa.func.max(chord_part.c.keep_s))
-_COMPLETE = _UPDATE.where(~_FAILURES.where(chord_part.c.keep_s > 0).exists())
+_KEPT_FAILURES = _FAILURES.where(chord_part.c.keep_s > 0)
+_COMPLETE = _UPDATE.where(~_KEPT_FAILURES.exists())
+
+
+def _counting_statement() -> sa.Select[Any]:
+    """Return PostgreSQL's statement for `_count_ordinary`. If it has counted the results, it returns ``completed_by``."""
+    names = ("task_id", "header_index", "entry")
+    arrays = (array_parameter(chord_part.c[name], f"{name}_") for name in names)
+    given = sa.select(sa.func.unnest(*arrays).table_valued(*names).render_derived()).cte("given")
+
+    def lacks(kind: int) -> sa.ColumnElement[bool]:
+        # For NOT EXISTS, a plan may read all rows of the chord.
+        row = sa.select(chord_part.c.kind).where(_OF_CHORD, chord_part.c.task_id == given.c.task_id)
+        return row.where(chord_part.c.kind == kind).correlate(given).scalar_subquery().is_(None)
+
+    new = sa.select(given).where(lacks(_RESULT)).cte("new_part")
+    counted = chord.c.counted + sa.select(sa.func.count()).select_from(new).scalar_subquery()
+    is_complete = counted >= chord.c.expected
+    last_id = sa.bindparam("last_id", type_=sa.Text)
+    is_ordinary = (
+        chord.c.expected.is_not(None),
+        chord.c.completed_by.is_(None),
+        chord.c.expires_at > NOW,
+        chord.c.added == 0,
+        ~is_complete | (last_id.is_not(None) & ~_KEPT_FAILURES.exists()),
+        ~sa.select(given.c.task_id).where(~lacks(_FAILED)).exists(),
+    )
+    ends_at = NOW + sa.bindparam("expires_s", type_=SECONDS)
+    is_extended = (ends_at > chord.c.expires_at) | (ends_at.is_not(None) & (chord.c.expires_at >= NEVER))
+    update = _UPDATE.where(*is_ordinary).values(
+        counted=counted,
+        completed_by=sa.case((is_complete, last_id)),
+        expires_at=sa.case(
+            (is_complete, NOW + sa.bindparam("results_ttl_s", type_=SECONDS)),
+            (is_extended, ends_at),
+            else_=chord.c.expires_at,
+        ),
+    )
+    updated = update.returning(chord.c.id, chord.c.completed_by).cte("updated")
+    rows = sa.select(updated.c.id, sa.literal(_RESULT), new).select_from(updated.join(new, sa.true()))
+    stored = chord_part.insert().from_select(("chord_id", "kind", *names), rows).cte("stored")
+    return sa.select(updated.c.completed_by).add_cte(stored)
+
+
+_COUNT = _counting_statement()
 
 
 class SqlChords(ChordStore):
@@ -90,14 +136,20 @@ class SqlChords(ChordStore):
 
     def add_result(self, part: HeaderResult) -> CompletedHeader | None:
         """Count a header result. Return all header results if this task completed the chord, else None."""
-        completed = self._tables.write(add_result, part)
+        completed: bool | CompletedHeader | None = None if part.is_failure else self._try_ordinary([part], part.task_id)
+        if completed is None:
+            completed = self._tables.write(add_result, part)
         if isinstance(completed, CompletedHeader):
             return completed
         return self._db.read(read_results, part.group_id) if completed else None
 
     def add_results(self, parts: Sequence[HeaderResult]) -> Sequence[str]:
         """Count header results of one chord. Return the ids of those that would complete it, without counting them."""
-        return self._tables.write(add_results, parts)
+        is_counted = self._try_ordinary(parts, last_id=None) is not None
+        return [] if is_counted else self._tables.write(add_results, parts)
+
+    def _try_ordinary(self, parts: Sequence[HeaderResult], last_id: str | None) -> bool | None:
+        return self._tables.write(_count_ordinary, parts, last_id) if self._db.family == POSTGRESQL else None
 
     def withdraw_failures(
         self, group_id: str, tasks: Mapping[str, int | None], dry_run: bool = False
@@ -118,6 +170,30 @@ def add_header_task(conn: sa.Connection, group_id: str, task_id: str, expires_s:
     state = _lock(conn, group_id)
     is_new = _add_part(conn, chord_id=group_id, task_id=task_id, kind=_ADDED)
     _update(conn, group_id, state, expires_s, added=state.added + is_new)
+
+
+def _count_ordinary(conn: sa.Connection, parts: Sequence[HeaderResult], last_id: str | None) -> bool | None:
+    """Count successes in one request, so that the chord is not locked for a round trip.
+
+    The chord must be registered and open, with no added task and no failure of these tasks. Only the task `last_id` may
+    complete it, and only if it then need not be kept.
+
+    Returns:
+        Whether the chord is now complete, or None if nothing has changed because these conditions do not hold.
+    """
+    chord_id = {"group_id": parts[0].group_id}
+    first_by_id = {part.task_id: part for part in reversed(parts)}
+    values = {
+        "task_id_": list(first_by_id),
+        "header_index_": [part.index for part in first_by_id.values()],
+        "entry_": [part.entry for part in first_by_id.values()],
+        "expires_s": parts[0].expires_s,
+        "last_id": last_id,
+        "results_ttl_s": results_ttl_s(parts[0].expires_s),
+    }
+    submit(conn, _LOCK, chord_id)  # by itself, so that the next statement sees the rows of the previous holder
+    rows = fetch_and_commit(conn, _COUNT, chord_id | values)
+    return rows[0].completed_by is not None if rows else None
 
 
 def add_result(conn: sa.Connection, part: HeaderResult) -> bool | CompletedHeader:
@@ -275,14 +351,15 @@ def delete_expired(conn: sa.Connection) -> int:
 
 def _lock(conn: sa.Connection, group_id: str) -> _Chord:
     """Lock and return a chord, which starts empty if it is missing or has expired."""
-    row = conn.execute(_LOCK, {"group_id": group_id}).first()
-    if row is not None and _Chord(*row).is_expired:
+    chord_id = {"group_id": group_id}
+    rows = fetch(conn, _LOCK, chord_id)
+    if rows and _Chord(*rows[0]).is_expired:
         _expire(conn, [group_id])
-        row = conn.execute(_LOCK, {"group_id": group_id}).first()
-    if row is not None:
-        return _Chord(*row)
-    conn.execute(chord.insert().values(id=group_id, added=0, counted=0, expires_at=expiry(None)))
-    return _Chord(*conn.execute(_LOCK, {"group_id": group_id}).one())
+        rows = fetch(conn, _LOCK, chord_id)
+    if not rows:
+        submit(conn, _INSERT, chord_id)
+        rows = fetch(conn, _LOCK, chord_id)
+    return _Chord(*rows[0])
 
 
 def _update(conn: sa.Connection, group_id: str, state: _Chord, expires_s: float | None, **values: Any) -> None:

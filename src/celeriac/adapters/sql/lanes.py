@@ -40,6 +40,7 @@ from celeriac.adapters.sql.schema import (
     paused_lane,
     paused_queue,
 )
+from celeriac.adapters.sql.statements import StatementReply, fetch, fetch_and_commit, is_pipelined, submit
 from celeriac.model.message import Priority
 from celeriac.runtime.batches import batched
 
@@ -125,6 +126,17 @@ class _Head(NamedTuple):
     name: str
     first_id: int | None
     """As in `_PAGE`."""
+
+
+class _PageStart(NamedTuple):
+    """The parameters that tell the pages of one queue apart."""
+
+    level: int
+    after: str
+    count_max: int
+
+    def values(self) -> Row:
+        return {"level": self.level, "after": self.after, "count": self.count_max}
 
 
 @dataclass
@@ -271,6 +283,9 @@ class LaneClaims:
         self._given_back: set[tuple[str, int]] = set()
         """The keys of `_last` in which a turn was given back since the last claim."""
         self._shortlists: dict[tuple[str, int], _Shortlist] = {}
+        self._paged: dict[str, set[int]] = {}
+        """By queue, the precedences whose lanes the last claim has read."""
+        self._read_ahead: dict[_PageStart, StatementReply] = {}
         self._ordered_level = LEVELS - 1 - priority_level(ordered_priority)
         self._is_postgresql = db.family == POSTGRESQL
         self._names = _names(db)
@@ -302,15 +317,19 @@ class LaneClaims:
     def _text(self, statement: str, **parts: str) -> sa.TextClause:
         return sa.text(statement.format(**self._names, **parts))
 
-    def claim(self, conn: sa.Connection, values: Row) -> list[Any] | None:
+    def claim(self, conn: sa.Connection, values: Row, *, is_last: bool) -> list[Any] | None:
         """Claim messages in the caller's transaction. Return their rows, or None if the queue has no lanes any more.
 
-        `values` are those of `messages.claim_parameters`.
+        `values` are those of `messages.claim_parameters`. With `is_last`, the caller runs no further statement, so that
+        the claim may commit.
         """
         rows: list[Any] = []
         level = 0
         while level < LEVELS and len(rows) < values["limit"]:
-            found = conn.execute(self._levels, values | {"level": level}).one()
+            reply = submit(conn, self._levels, values | {"level": level})
+            if level == 0:
+                self._submit_first_pages(conn, values)
+            (found,) = reply.all()
             if level == 0 and found.first_in_lanes is None and found.ordered is None:
                 self.queues.discard(values["source"])
                 return None
@@ -321,11 +340,21 @@ class LaneClaims:
                 break
             level = min(levels)
             at_level = values | {"level": level, "limit": values["limit"] - len(rows), "last_id": found.last_id or 0}
-            rows += self._claim_at_level(conn, at_level, found)
+            rows += self._claim_at_level(conn, at_level, found, is_last=is_last and level == max(levels))
             if level == max(levels):
                 break
             level += 1
         return rows
+
+    def _submit_first_pages(self, conn: sa.Connection, values: Row) -> None:
+        """Ask for the pages that a claim like the last one needs, if that takes no round trip."""
+        queue = values["source"]
+        levels = self._paged.pop(queue, ())
+        self._read_ahead = {}
+        for level in levels if is_pipelined(conn) else ():
+            limit = values["limit"] + (HEADS_COMPARED if level == ORDERED_PRECEDENCE else 0)
+            start = _first_page(level, self._last.get((queue, level), ""), limit)
+            self._read_ahead[start] = submit(conn, self._page, values | start.values())
 
     def note_freed(self, lanes: Iterable[tuple[str, str]]) -> None:
         """Make the next claims look at these ordered lanes, each given with its queue."""
@@ -342,7 +371,7 @@ class LaneClaims:
             self._given_back.add(key)
             self._last[key] = _just_before(_turn_of(precedence, lane))
 
-    def _claim_at_level(self, conn: sa.Connection, values: Row, found: Any) -> list[Any]:
+    def _claim_at_level(self, conn: sa.Connection, values: Row, found: Any, *, is_last: bool) -> list[Any]:
         """Claim messages of one precedence. `found` is the row of `_LEVELS`."""
         queue = values["source"]
         level = values["level"]
@@ -359,7 +388,8 @@ class LaneClaims:
             read_plain_ids=partial(conn.scalars, self._plain_ids, values) if has_plain else None,
         )
         turns = walk.turns(has_nameless=has_plain or has_ordered)
-        rows = _share_out(turns, values["limit"], nameless, partial(self._take, conn, values, nameless))
+        may_commit = is_last and not has_plain and found.first_in_lanes != level
+        rows = _share_out(turns, values["limit"], nameless, partial(self._take, conn, values, nameless, may_commit))
         if rows:
             self._last[queue, level] = _turn_of(rows[-1].precedence, rows[-1].lane)
             self._given_back.discard((queue, level))
@@ -390,20 +420,22 @@ class LaneClaims:
 
     def _all(self, conn: sa.Connection, values: Row, start: str) -> Iterator[_Head]:
         """Yield each lane that has a ready message, once around from `start`. The pages grow, so that there are few."""
+        self._paged.setdefault(values["source"], set()).add(values["level"])
+        wanted = _first_page(values["level"], start, values["limit"])
         after = start
         has_wrapped = False
-        count = min(values["limit"] + _PAGE_MIN, _PAGE_MAX)
         while True:
-            page = _read_page(conn, self._page, values | {"after": after, "count": count})[:count]
+            reply = self._read_ahead.pop(wanted, None) or submit(conn, self._page, values | wanted.values())
+            page = _in_turn_order(reply.all(), after)[: wanted.count_max]
             for name, first_id in _heads(page):
                 if (name <= start, name) <= (has_wrapped, after):
                     return
                 after = name
                 has_wrapped = name <= start
                 yield _Head(name, first_id)
-            if len(page) < count:
+            if len(page) < wanted.count_max:
                 return
-            count = min(count * _PAGE_GROWTH, _PAGE_MAX)
+            wanted = _PageStart(wanted.level, after, min(wanted.count_max * _PAGE_GROWTH, _PAGE_MAX))
 
     def _listed(self, conn: sa.Connection, values: Row, start: str, shortlist: _Shortlist) -> Iterator[_Head]:
         """Yield the lanes of a shortlist and those with new messages. Those that offer nothing leave the list."""
@@ -413,19 +445,22 @@ class LaneClaims:
                 shortlist.last_id = key
         names = sorted(shortlist.names - self.skipped, key=lambda name: (name <= start, name))
         for some in batched(names, max(values["limit"], _LISTED_MIN)):
-            heads = dict(_heads(_read_page(conn, self._named, values | {"after": start, "names": list(some)})))
+            page = fetch(conn, self._named, values | {"after": start, "names": list(some)})
+            heads = dict(_heads(_in_turn_order(page, start)))
             shortlist.names.difference_update([name for name in some if heads.get(name, 0) == 0])
             yield from starmap(_Head, heads.items())
 
     def _take(
-        self, conn: sa.Connection, values: Row, nameless: _NamelessTurn, shares: Mapping[str, int]
+        self, conn: sa.Connection, values: Row, nameless: _NamelessTurn, may_commit: bool, shares: Mapping[str, int]
     ) -> Sequence[Any]:
+        """Claim the shares. `may_commit` says that only ordered lanes are left, and nothing follows their last message."""
         named = {name: share for name, share in shares.items() if name}
         values = values | nameless.choose(shares.get("", 0))
         if not (named or values["first_ids"] or values["plain_share"]):
             return ()
         if self._is_postgresql:
-            return conn.execute(self._claim, values | {"names": list(named), "shares": list(named.values())}).all()
+            run = fetch_and_commit if may_commit and not nameless.waiting else fetch
+            return run(conn, self._claim, values | {"names": list(named), "shares": list(named.values())})
         ids = list(conn.scalars(self._firsts, values)) if values["first_ids"] else []
         for some in batched([*named.items(), ("", values["plain_share"])], _UNION_MAX):
             parts = [
@@ -459,10 +494,13 @@ def _names(db: Database) -> dict[str, str]:
     }
 
 
-def _read_page(conn: sa.Connection, statement: sa.TextClause, values: Row) -> list[Any]:
-    """Return the rows of `_PAGE` in the order of their turns: the lanes after ``after``, and then the others."""
-    after = values["after"]
-    return sorted(conn.execute(statement, values), key=lambda row: (row.lane <= after, row.lane, row.lane_rank))
+def _first_page(level: int, after: str, limit: int) -> _PageStart:
+    return _PageStart(level, after, min(limit + _PAGE_MIN, _PAGE_MAX))
+
+
+def _in_turn_order(page: Iterable[Any], after: str) -> list[Any]:
+    """Return the rows of `_PAGE` in the order of their turns: the lanes after `after`, and then the others."""
+    return sorted(page, key=lambda row: (row.lane <= after, row.lane, row.lane_rank))
 
 
 def _heads(page: Sequence[Any]) -> Iterator[_Head]:

@@ -299,25 +299,25 @@ class Messages:
         return tuple(filter(ready.__contains__, queues))
 
     def claim(self, conn: sa.Connection, owner: str, lease_s: float, claim: Claim) -> list[Delivery]:
-        """Claim messages from the queues in their given order, in the caller's transaction."""
+        """Claim messages from the queues in their given order, with the last statements of a transaction."""
         deliveries: list[Delivery] = []
-        for queue in claim.queues:
+        for number, queue in enumerate(claim.queues, 1):
             values = claim_parameters(owner, lease_s, queue, limit=claim.limit - len(deliveries))
-            deliveries += self._claim_from_queue(conn, values)
+            deliveries += self._claim_from_queue(conn, values, is_last=number == len(claim.queues))
             if len(deliveries) >= claim.limit:
                 break
         return deliveries
 
-    def _claim_from_queue(self, conn: sa.Connection, values: Row) -> list[Delivery]:
+    def _claim_from_queue(self, conn: sa.Connection, values: Row, *, is_last: bool) -> list[Delivery]:
         """Claim in the way that suited the queue last time, and in the other if it has gained or lost its lanes."""
         if values["source"] in self.lanes.queues:
-            rows = self.lanes.claim(conn, values)
+            rows = self.lanes.claim(conn, values, is_last=is_last)
             if rows is not None:
                 return _deliveries_of(rows)
         deliveries = self.claim_plain(conn, values)
         if deliveries is not None:
             return deliveries
-        return _deliveries_of(self.lanes.claim(conn, values) or ())
+        return _deliveries_of(self.lanes.claim(conn, values, is_last=is_last) or ())
 
     def claim_plain(self, conn: sa.Connection, values: Row, is_last: bool = False) -> list[Delivery] | None:
         """Claim from one queue, or return None if it has lanes. `values` are those of `claim_parameters`.

@@ -210,6 +210,12 @@ def submit(conn: sa.Connection, statement: Any, values: Mapping[str, Any]) -> St
     return conn.execute(statement, values) if attempt is None else attempt.submit(statement, values)
 
 
+def is_pipelined(conn: sa.Connection) -> bool:
+    """Return whether submitted statements share a round trip."""
+    attempt = _attempt_on(conn)
+    return attempt is not None and attempt.pipeline is not None
+
+
 def fetch(conn: sa.Connection, statement: Any, values: Mapping[str, Any]) -> Sequence[Any]:
     """Return the rows of a statement, which shares a round trip with those that were submitted before it."""
     return submit(conn, statement, values).all()

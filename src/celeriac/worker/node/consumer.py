@@ -319,7 +319,7 @@ class BrokerConsumer:
             self._delivered_at = now
             events.append(Arrived(tuple(deliveries), min(self._commit_times_s) + self._broker.push_delay_s()))
         if claim is not None:
-            self._note_claimed(claim, deliveries, now)
+            self._note_claimed(claim, deliveries)
 
     def _schedule(self) -> None:
         """Set `due_at` to the next time at which there is something to commit, claim or poll."""
@@ -427,7 +427,7 @@ class BrokerConsumer:
             self._listen()
         return self._broker.take(claim.queues, claim.limit, 0.0)
 
-    def _note_claimed(self, claim: Claim, deliveries: Sequence[Delivery], now: float) -> None:
+    def _note_claimed(self, claim: Claim, deliveries: Sequence[Delivery]) -> None:
         """Conclude from the number of deliveries whether the queues are drained."""
         if deliveries:
             self._size_next_take(deliveries)
@@ -435,7 +435,7 @@ class BrokerConsumer:
             self._state = QueueState.BUSY
             return
         if not isinstance(claim, _SelectiveClaim):  # a claim from all queues is as good as a poll
-            self._poll_at = now + _POLL_S
+            self._poll_at = self._clock.monotonic() + _POLL_S  # from its end, or a distant store is polled at once
         if self._is_listening:
             self._state = QueueState.DRAINED
         else:

@@ -176,7 +176,8 @@ def test_the_cost_of_a_claim_does_not_grow_with_a_backlog_whatever_the_statistic
         for _ in range(7):  # a statement is prepared after five runs
             broker.publish([message("b", ordered=ordered)])
             got, _, reads = cost_of(broker, lambda: take(broker, 4))
-            assert ("b" in names(got), 0 < reads < 300) == (True, True), reads
+            assert (len(got), 0 < reads < 300) == (4, True), reads
+            assert ("b" in names(got)) != ordered  # an ordered lane waits for the older messages
             broker.settle(acks(got))
 
     sql(url, analyze)
@@ -189,7 +190,8 @@ def test_the_cost_of_a_claim_does_not_grow_with_a_backlog_whatever_the_statistic
         check()
     sql(url, analyze)
     check()
-    (largest,) = broker.lanes.largest_lanes("q", 5)
+    largest, *others = broker.lanes.largest_lanes("q", 5)
+    assert [each.name for each in others] == (["b"] if ordered else [])
     assert (largest.name, largest.is_estimate, 20_000 < largest.waiting < 40_000) == ("a", True, True)
 
 

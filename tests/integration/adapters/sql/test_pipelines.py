@@ -1,0 +1,98 @@
+"""Round trips to PostgreSQL, notifications after the commit, and the failure of a statement in a pipeline."""
+
+from contextlib import ExitStack
+
+import psycopg
+import pytest
+from msgspec.structs import replace
+
+from celeriac.adapters.sql.backend import SqlBackend
+from celeriac.adapters.sql.results import result_channel
+from celeriac.adapters.sql.statements import LISTENER_LOCK
+from celeriac.model.chords import ChordHeader, HeaderResult
+from celeriac.model.ids import random_id
+from celeriac.model.message import Ack, Claim, Record, Settlement
+from integration.adapters.sql.test_faults import message
+from support.databases import WAIT_S
+from support.servers.sql import Pgpool, sql
+from support.sql_probe import SqlProbe
+
+NEXT = Claim(("q",), 4)
+
+
+def finished(delivery, *follow_ups):
+    record = Record(delivery.message.id, "SUCCESS", b"1", reply_to=random_id())
+    return Settlement(delivery.receipt, Ack(), (record,), follow_ups)
+
+
+def test_the_round_trips_of_the_usual_operations(postgres_server, opened):
+    url = postgres_server.new_schema()
+    broker, backend = opened(url), opened(url, SqlBackend)
+    probe = SqlProbe(broker)  # both share their connections
+
+    def within(trips, call, *args):
+        probe.requests.clear()
+        result = call(*args)
+        assert len(probe.requests) == trips, probe.requests
+        return result
+
+    within(1, broker.publish, [message("first")])
+    assert [each.split("(")[0] for each in probe.requests[0][-2:]] == ["COMMIT", "SELECT pg_notify"]
+    (first,) = within(1, broker.take, ["q"], 4, 0)
+    (second,) = within(1, broker.settle, [finished(first, message("second"))], NEXT).deliveries
+    assert second.message.id == "second"
+    within(1, broker.settle, [finished(second)], NEXT)
+
+    broker.publish([replace(message(name), lane="one", ordered=True) for name in "abc"])
+    (ordered,) = broker.take(["q"], 4, 0)
+    for name in "bc":
+        (ordered,) = within(2, broker.settle, [finished(ordered)], NEXT).deliveries
+        assert ordered.message.id == name
+
+    parts = [HeaderResult("g", f"t{index}", index, b"%d" % index) for index in range(4)]
+    backend.chords.register_chords([ChordHeader("g", len(parts))])
+    assert within(1, backend.chords.add_result, parts[0]) is None
+    assert within(1, backend.chords.add_results, parts[:3]) == []
+    assert within(2, backend.chords.add_result, parts[3]).entries == (b"0", b"1", b"2", b"3")
+
+
+def test_a_result_notifies_only_a_channel_whose_listener_has_its_lock(postgres_server, opened):
+    url = postgres_server.new_database()
+    backend, address = opened(url, SqlBackend), random_id()
+    with psycopg.connect(url, autocommit=True) as listener:
+        listener.execute(f'LISTEN "{result_channel(address)}"')
+        backend.write([Record("unheard", "SUCCESS", b"1", reply_to=address)])
+        listener.execute(LISTENER_LOCK, [result_channel(address)])
+        backend.write([Record("heard", "SUCCESS", b"1", reply_to=address)])
+        assert [each.payload for each in listener.notifies(timeout=WAIT_S, stop_after=1)] == ["heard"]
+
+
+@pytest.mark.parametrize("body_bytes", [10, 300_000])
+@pytest.mark.parametrize(
+    "way", ["direct", *(pytest.param(each, marks=pytest.mark.proof) for each in ("pgbouncer", "pgpool"))]
+)
+def test_a_stale_receipt_drops_only_its_own_settlement(request, postgres_server, opened, way, body_bytes):
+    """The statements that follow the acknowledgement have been sent before it fails."""
+    with ExitStack() as stack:
+        server = request.getfixturevalue("pgbouncer_server") if way == "pgbouncer" else postgres_server
+        url = (stack.enter_context(Pgpool(server)) if way == "pgpool" else server).new_database()
+        broker = opened(url)
+        broker.publish([message("held"), message("lost")])
+        held, lost = broker.take(["q"], 2, 0)
+        sql(url, "UPDATE celeriac_message SET owner = 'other' WHERE task_id = 'lost'")
+        after_held, after_lost = (replace(message(name), body=bytes(body_bytes)) for name in ("kept", "dropped"))
+        settled = broker.settle([finished(held, after_held), finished(lost, after_lost)], NEXT)
+        assert settled.stale == (lost.receipt,)
+        assert [each.message for each in settled.deliveries] == [after_held]
+        assert sql(url, "SELECT task_id FROM celery_taskmeta") == [("held",)]
+        assert not broker.settle([finished(*settled.deliveries, after_held)]).stale
+        assert sql(url, "SELECT task_id FROM celeriac_message ORDER BY id") == [("lost",), ("kept",)]
+        broker.close()
+
+
+def test_a_send_is_stored_once_after_the_session_has_lost_its_prepared_statements(postgres_server, opened):
+    broker = opened(postgres_server.new_schema())
+    broker.publish([message("a")])
+    broker.database.read(lambda conn: conn.exec_driver_sql("DEALLOCATE ALL"))
+    broker.publish([message("b")])
+    assert [each.message.id for each in broker.take(["q"], 9, 0)] == ["a", "b"]
