@@ -23,6 +23,7 @@ from celeriac.operations.connections import Connections
 from celeriac.operations.lateness import Lateness, LongRun
 from celeriac.operations.queues import QueueOperations
 from celeriac.operations.workers import ActiveTask, WorkerOperations
+from celeriac.result.diagnosis import REPLY_TIMEOUT_S, unconsumed
 
 _RECENT_S = 300
 _BASELINE_S = 3600
@@ -32,6 +33,8 @@ _FAILURES_MIN = 10
 _RISE_FACTOR = 3
 _SAMPLE_MAX = 100
 _NAMED_MAX = 5
+_LISTENS_MAX_S = 600
+"""How long a broker may go on counting a dead worker among those that should answer."""
 
 
 WarningKind = Literal[
@@ -122,9 +125,18 @@ class HealthOperations:
     def _of_queues(self, timeout_s: float | None) -> Sequence[HealthWarning]:
         ready = {depth.queue: depth.ready for depth in self._queues.list() if depth.ready}
         # A worker that has just shut down counts too, because in a deploy its successor is starting.
-        since_at = time.time() - LOST_S
-        served = {queue for each in self._workers.records() if each.seen_at > since_at for queue in each.queues}
-        names = self._workers.unconsumed([queue for queue in ready if queue not in served], timeout_s=timeout_s)
+        now = time.time()
+        records = self._workers.records()
+        served = {queue for each in records if each.seen_at > now - LOST_S for queue in each.queues}
+        app = self._connections.app
+        listening = [each.name for each in records if not each.has_stopped and each.seen_at > now - _LISTENS_MAX_S]
+        names = unconsumed(
+            app,
+            self._connections.broker(),
+            [queue for queue in ready if queue not in served],
+            REPLY_TIMEOUT_S if timeout_s is None else timeout_s,
+            known=listening if app.conf["worker_enable_remote_control"] else (),
+        )
         if not names:
             return []
         listed = _listed([f"{name} ({ready[name]:,} ready)" for name in names])

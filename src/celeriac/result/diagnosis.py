@@ -118,15 +118,20 @@ def ask_workers(
 
 
 def unconsumed(
-    app: AppLike, broker: Broker, queues: Iterable[str], timeout_s: float = REPLY_TIMEOUT_S
+    app: AppLike, broker: Broker, queues: Iterable[str], timeout_s: float = REPLY_TIMEOUT_S, known: Iterable[str] = ()
 ) -> list[str] | None:
-    """Return the queues that no worker consumes, or None if that cannot be known."""
+    """Return the queues that no worker consumes, or None if that cannot be known.
+
+    `known` names workers whose queues the caller has considered. If one is silent, that explains a missing answer.
+    """
     # No consumer proves nothing: a worker without a free slot may have cancelled its consumer.
     unsure = [queue for queue in queues if broker.admin is None or not broker.admin.count_consumers(queue)]
     if not unsure:
         return []
     answers, is_complete = ask_workers(app, broker, "active_queues", {}, timeout_s)
-    if not is_complete or not all(isinstance(answer, list) for answer in answers.values()):
+    if not is_complete and all(name in answers for name in known):
+        return None
+    if not all(isinstance(answer, list) for answer in answers.values()):
         return None
     consumed = {record.get("name") for records in answers.values() for record in records}
     return [queue for queue in unsure if queue not in consumed]

@@ -89,6 +89,14 @@ def test_a_run_is_long_beside_the_usual_time_of_its_task(tmp_path):
         assert warned(app, "long_run") == []
 
 
+def test_a_queue_stays_without_a_consumer_when_the_worker_of_another_is_killed(tmp_path, postgres_url):
+    with shop_on(tmp_path, postgres_url) as (app, worker):
+        app.send_task("add", (1, 2), queue="unserved")
+        eventually(lambda: app.operations.workers.records() and warned(app, "no_consumer") == ["unserved"], WAIT_S)
+        worker.kill_all()
+        assert warned(app, "no_consumer") == ["unserved"]
+
+
 def test_the_console_announces_without_any_worker(app, webhook):
     app.conf.warning_check_interval_s = 0.05
     app.send_task("add", (1, 2))
