@@ -51,7 +51,8 @@ watch:
 plugins:
   - search:
       # No stemmer: the theme looks a query up as a prefix, unstemmed, so "idempotent" would not find the stem "idempot".
-      pipeline: [stopWordFilter, trimmer]
+      # No stop words either: they would leave only "once" of "at least once".
+      pipeline: [trimmer]
   - mkdocstrings:
       handlers:
         python:

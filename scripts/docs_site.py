@@ -39,7 +39,7 @@ _ALERT = re.compile(r"^> \[!(\w+)\]\n((?:>.*\n)+)", re.MULTILINE)
 _SESSION = re.compile(r'(<div class="language-console highlight")(>.*?</div>)', re.DOTALL)
 _TAG = re.compile(r"<[^>]+>")
 
-_SEARCH_BOOSTS = {"recipes": 8.0, "learn": 3.0, "guides": 1.0, "reference": 0.5, "features.md": 0.3, "index.md": 0.5}
+_SEARCH_BOOSTS = {"recipes": 4.0, "learn": 3.0, "guides": 1.0, "reference": 0.5, "features.md": 0.3, "index.md": 0.5}
 """The weight of a page in the search, by its first folder. Other pages, such as source files, are not indexed."""
 
 # ---------------------------------------------------------------- pages

@@ -15,16 +15,21 @@ playwright = pytest.importorskip("playwright.sync_api", reason="needs Playwright
 
 pytestmark = [pytest.mark.proof, pytest.mark.timeout(1200)]
 
-RECIPES = {
-    "idempotent": "idempotent-tasks",
-    "exponential backoff": "exponential-backoff",
-    "cancel": "cancel-a-task",
-    "cancelling": "cancel-a-task",
-    "timeout": "timeouts",
-    "timeouts": "timeouts",
-    "progress": "progress",
-    "rate limit": "rate-limit",
-    "deploy": "deploy-without-loss",
+FIRST_PAGES = {
+    "idempotent": "recipes/idempotent-tasks",
+    "exponential backoff": "recipes/exponential-backoff",
+    "cancel": "recipes/cancel-a-task",
+    "cancelling": "recipes/cancel-a-task",
+    "timeout": "recipes/timeouts",
+    "timeouts": "recipes/timeouts",
+    "progress": "recipes/progress",
+    "rate limit": "recipes/rate-limit",
+    "deploy": "recipes/deploy-without-loss",
+    "cron": "learn/schedules",
+    "priority": "learn/calling",
+    "at least once": "learn/start",
+    "failed task": "learn/incidents",
+    "crontab": "learn/schedules",
 }
 """What people search for, and the page that they should find first."""
 
@@ -40,14 +45,14 @@ def documentation(tmp_path_factory) -> Iterator[str]:
         yield str(client.base_url)
 
 
-def test_a_search_finds_the_recipe_first(browser, documentation):
+def test_a_search_finds_the_recipe_or_the_main_path_first(browser, documentation):
     found = {}
     with browser.new_page() as page:
         page.set_default_timeout(WAIT_S * 1000)
         page.goto(f"{documentation}/contents.html")
         box = page.locator(".md-search__input")
         box.click()
-        for query in RECIPES:
+        for query in FIRST_PAGES:
             # The theme searches when a key is released.
             box.fill("")
             box.press("End")
@@ -56,7 +61,7 @@ def test_a_search_finds_the_recipe_first(browser, documentation):
             box.press("End")
             link = page.locator(".md-search-result__item > a").first.get_attribute("href")
             found[query] = link.removeprefix(documentation).partition(".html")[0]
-    assert found == {query: f"/recipes/{name}" for query, name in RECIPES.items()}
+    assert found == {query: f"/{name}" for query, name in FIRST_PAGES.items()}
 
 
 def test_the_main_path_and_the_recipes_fit_a_phone(browser, documentation):
