@@ -131,4 +131,4 @@ def test_a_retry_shows_its_progress_and_is_stopped_and_repeated(page, shop, monk
     expect(dialog).to_contain_text("Retry 30 tasks?")
     press(dialog, "Retry")
     expect(page.get_by_text("Retried 30 tasks.")).to_be_visible()
-    assert shop.operations.queues.get("celery").ready == 50
+    assert shop.operations.queues.get("celery").blocked == 50
