@@ -1,10 +1,12 @@
 """What a distant server and many senders cost.
 
-Usage: python -m bench.distance redis|rabbitmq|postgres [senders|slots|rate]...
+Usage: python -m bench.distance redis|rabbitmq|postgres [senders|slots|rate|trips]...
 
-- senders: `delay()` from 16 threads and from 16 greenlets, 2 ms from the server. Beside Celery if `make peers` has installed it.
+- senders: `delay()` from 16 threads and from 16 greenlets, 2 ms from the server. Beside Celery if `make peers` has installed it,
+  except on PostgreSQL.
 - slots: the share of four slots that is busy with a backlog of 250 ms tasks, at 2, 20 and 80 ms.
 - rate: the starts a second of empty tasks under a global rate limit of 1000/s, at 80 ms.
+- trips: the round trips of workflows and limits, as the growth of their time from 2 to 80 ms.
 
 A proxy in a process of its own adds the round-trip time. With RabbitMQ, results and limits are on an equally distant Redis.
 """
@@ -12,21 +14,24 @@ A proxy in a process of its own adds the round-trip time. With RabbitMQ, results
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import multiprocessing
 import os
 import signal
+import statistics
 import subprocess
 import sys
 import tempfile
 import time
+from functools import partial
 from pathlib import Path
 from urllib.parse import urlsplit
 
 from bench import ROOT
 from bench.rabbit_server import rabbit_server
 from bench.stores import empty_store
-from celeriac import Celeriac, group
+from celeriac import Celeriac, chain, chord, group
 from celeriac.testing.proxy import FaultyProxy
 
 SLOTS, TASK_S = 4, 0.25
@@ -54,7 +59,7 @@ print(json.dumps([sends_per_s(1, 300), sends_per_s(16, 300)]))
 """
 
 
-def note_start(path, seconds=0.0):
+def note_start(path, seconds=0.0, key=0):
     with Path(path).open("a") as starts:
         starts.write(f"{time.monotonic()}\n")
     time.sleep(seconds)
@@ -64,6 +69,8 @@ def make_app(broker, results):
     made = Celeriac(broker=broker, backend=results)
     made.task(name="plain", shared=False)(note_start)
     made.task(name="rated", shared=False, rate_limit="1000/s", rate_scope="global")(note_start)
+    made.task(name="ordered", shared=False, ordered_by="key")(note_start)
+    made.task(name="single", shared=False, max_concurrency=1)(note_start)
     return made
 
 
@@ -92,13 +99,10 @@ def distant(url, round_trip_s):
         proxy.join()
 
 
-def starts_per_s(urls, round_trip_s, task, count, seconds=0.0):
-    """Let a distant worker run a backlog, and return its rate after the first third."""
+@contextlib.contextmanager
+def distant_worker(urls, round_trip_s, queue):
+    """Run a worker at this distance, and yield its URLs."""
     with contextlib.ExitStack() as stack:
-        starts = Path(stack.enter_context(tempfile.NamedTemporaryFile()).name)
-        queue = starts.name
-        with make_app(*urls) as near:
-            group(near.tasks[task].s(str(starts), seconds) for _ in range(count)).apply_async(queue=queue)
         broker, results = (stack.enter_context(distant(url, round_trip_s)) for url in urls)
         results = broker if urls[0] == urls[1] else results
         worker = subprocess.Popen(
@@ -110,17 +114,51 @@ def starts_per_s(urls, round_trip_s, task, count, seconds=0.0):
         )
         stack.callback(worker.wait)
         stack.callback(os.killpg, worker.pid, signal.SIGTERM)
-        deadline = time.monotonic() + 90
-        while len(starts.read_text().split()) < count and time.monotonic() < deadline:
-            time.sleep(0.2)
-        times = sorted(map(float, starts.read_text().split()))
-    times = times[len(times) // 3 :]
+        yield broker, results
+
+
+def start_times(urls, round_trip_s, task, count, seconds=0.0, workflow=group):
+    """Let a distant worker run a backlog, and return when its tasks started, without the first third."""
+    with tempfile.NamedTemporaryFile() as file:
+        starts = Path(file.name)
+        queue = starts.name
+        with make_app(*urls) as near:
+            workflow([near.tasks[task].si(str(starts), seconds).set(queue=queue) for _ in range(count)]).delay()
+        with distant_worker(urls, round_trip_s, queue):
+            deadline = time.monotonic() + 90
+            while len(starts.read_text().split()) < count and time.monotonic() < deadline:
+                time.sleep(0.2)
+            times = sorted(map(float, starts.read_text().split()))
+    return times[len(times) // 3 :]
+
+
+def starts_per_s(urls, round_trip_s, task, count, seconds=0.0):
+    times = start_times(urls, round_trip_s, task, count, seconds)
     return (len(times) - SLOTS) / (times[-SLOTS] - times[0])
+
+
+def gaps_s(urls, round_trip_s, task, workflow=group):
+    """Return the seconds between the starts of tasks that run one after another."""
+    times = start_times(urls, round_trip_s, task, 30, workflow=workflow)
+    return [after - before for before, after in itertools.pairwise(times)]
+
+
+def chords_s(urls, round_trip_s):
+    """Return the seconds from sending a chord of 20 to its result, after one that opens the connections."""
+    spans = []
+    with distant_worker(urls, round_trip_s, "chords") as its_urls, make_app(*its_urls) as client:
+        step = client.tasks["plain"].si(os.devnull).set(queue="chords")
+        for _ in range(4):
+            began_at = time.monotonic()
+            chord([step.clone() for _ in range(20)], step.clone()).delay().get(90)
+            spans.append(time.monotonic() - began_at)
+    return spans[1:]
 
 
 def senders(urls):
     with distant(urls[0], 0.002) as url:
-        for library, python in (("celeriac", sys.executable), ("celery", CELERY)):
+        peers = () if url.startswith("postgresql") else (("celery", CELERY),)
+        for library, python in (("celeriac", sys.executable), *peers):
             for kind in ("threads", "greenlets") if Path(python).exists() else ():
                 command = [python, "-c", SENDERS, library, kind, url]
                 alone, together = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
@@ -136,7 +174,21 @@ def rate(urls):
     yield f"80 ms: {starts_per_s(urls, 0.08, 'rated', 150):.1f} starts/s"
 
 
-FIGURES = {"senders": senders, "slots": slots, "rate": rate}
+def trips(urls):
+    near_s, far_s = 0.002, 0.08
+    workloads = {
+        "a step of a chain": partial(gaps_s, task="plain", workflow=chain),
+        "an ordered task": partial(gaps_s, task="ordered"),
+        "a run under max_concurrency=1": partial(gaps_s, task="single"),
+        "a chord of 20": chords_s,
+    }
+    for name, measure in workloads.items():
+        near, far = measure(urls, near_s), measure(urls, far_s)
+        median, mean = ((of(far) - of(near)) / (far_s - near_s) for of in (statistics.median, statistics.mean))
+        yield f"{name}: {median:.1f} round trips, and {mean:.1f} on average, with the worker's periodic requests"
+
+
+FIGURES = {"senders": senders, "slots": slots, "rate": rate, "trips": trips}
 
 
 def main(kind, *figures):

@@ -288,7 +288,7 @@ class Database:
         # And a COMMIT that is sent ahead would leave the outcome of each timeout in doubt.
         may_be_locked = self.family == POSTGRESQL and pool.has_timed_out()
         in_transaction = mode == "write" or may_be_locked
-        with pool.engine.connect() as conn:
+        with pool.connect(call.limit_s) as conn:
             host = conn.info.get("host")
             attempt = SqlAttempt(conn, self.family, is_write=mode != "read", may_pipeline=not may_be_locked)
             try:

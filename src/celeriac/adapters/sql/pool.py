@@ -30,6 +30,8 @@ class SqlPool:
         """Changes when all connections are given up. Whoever is using an older one closes it afterwards."""
         self._key = key  # keeps the functions in it alive, so that no other gets the same address
         self._slots: threading.Semaphore | None = None
+        self._next_in_line = threading.Lock()
+        """Held by the caller that gets the next free connection."""
         self._timed_out_at = -math.inf
         self._inherited: list[object] = []
         _pools.add(self)
@@ -38,8 +40,24 @@ class SqlPool:
         """Start an empty pool. The parent's connections stay referenced, so that no finalizer closes them."""
         self.watchdog = Watchdog()
         self._slots = None
+        self._next_in_line = threading.Lock()
         self._inherited.append(self.engine.pool)
         self.engine.dispose(close=False)
+
+    def connect(self, timeout_s: float) -> sa.Connection:
+        """Take a connection. Raises TimeoutError if others have been first in line for `timeout_s`.
+
+        SQLAlchemy would give a free one back to the caller that has just returned it, while another waits in vain.
+        """
+        next_in_line = self._next_in_line
+        if _has_more_than(self.engine.pool, reserved=int(next_in_line.locked())):
+            return self.engine.connect()
+        if not next_in_line.acquire(timeout=max(timeout_s, 0.0)):
+            raise TimeoutError
+        try:
+            return self.engine.connect()
+        finally:
+            next_in_line.release()
 
     def leave(self, user: object) -> None:
         """Remove a user, and close the connections if it was the last."""
@@ -91,6 +109,14 @@ class SqlPool:
                     pool.dispose()
                 if has_slot:
                     slots.release()
+
+
+def _has_more_than(pool: sa.Pool, reserved: int) -> bool:
+    """Return whether a pool has more than so many free connections, or may open another."""
+    if not isinstance(pool, sa.pool.QueuePool):
+        return True
+    overflow_max = pool._max_overflow  # noqa: SLF001 - it has no public name
+    return overflow_max < 0 or pool.overflow() < overflow_max or pool.checkedin() > reserved
 
 
 _pools = after_fork_each(SqlPool.reset_after_fork)

@@ -1,5 +1,7 @@
 """Round trips to PostgreSQL, notifications after the commit, and the failure of a statement in a pipeline."""
 
+import subprocess
+import sys
 from contextlib import ExitStack
 
 import psycopg
@@ -96,3 +98,20 @@ def test_a_send_is_stored_once_after_the_session_has_lost_its_prepared_statement
     broker.database.read(lambda conn: conn.exec_driver_sql("DEALLOCATE ALL"))
     broker.publish([message("b")])
     assert [each.message.id for each in broker.take(["q"], 9, 0)] == ["a", "b"]
+
+
+def test_greenlets_take_turns_at_the_connections(postgres_server):
+    """A greenlet that returns a connection asks for the next one before any other can run."""
+    pytest.importorskip("gevent", reason="needs gevent")
+    program = """
+from gevent import joinall, monkey, spawn
+monkey.patch_all()
+import sys
+from celeriac import Celeriac
+app = Celeriac(broker=sys.argv[1], broker_transport_options={"pool_size": 1, "max_overflow": 0})
+app.send_task("add")
+order = []
+joinall([spawn(lambda name: [order.append(app.send_task("add") and name) for _ in range(20)], name) for name in "abc"])
+assert len(order) == 60 and set(order[:15]) == set("abc"), order
+"""
+    subprocess.run([sys.executable, "-c", program, postgres_server.new_schema()], check=True, timeout=WAIT_S)
