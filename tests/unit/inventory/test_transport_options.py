@@ -19,14 +19,19 @@ from support.inventory import Entry, differences, entries, named_by_source, stat
 from support.paths import ROOT
 
 URLS = {
+    "azureblockblob": "azureblockblob://DefaultEndpointsProtocol=https;AccountName=account;AccountKey=a2V5",
     "azurestoragequeues": "azurestoragequeues://a2V5@https://account.queue.core.windows.net",
     "cache": "cache+memcached://host/",
+    "cosmosdbsql": "cosmosdbsql://:a2V5@host:443",
     "file": "file:///results",
     "gcpubsub": "gcpubsub://projects/shop",
+    "gs": "gs://bucket/path",
     "slmq": "slmq://user:key@host/account",
     "sqlalchemy": "sqla+postgresql://host/db",
 }
 """The URLs that are not just the scheme."""
+SETTINGS = {"s3": {"s3_bucket": "results"}}
+"""What a result store needs besides its URL."""
 OF_SENTINEL = ("master_name", "min_other_sentinels", "sentinel_kwargs")
 VALUES: dict[str, Any] = {
     "confirm_publish": False,
@@ -43,11 +48,18 @@ VALUES: dict[str, Any] = {
     "ssl_cert_reqs": "none",
     "ssl_check_hostname": "false",
     "topic_config": {"retention.ms": -1},
+    "wait_time_seconds": 7,
 }
-"""The values other than 7."""
+"""The values other than the text 7."""
 NEEDS = {"processed_folder": {"store_processed": True}}
-READ_LATER = {"queue_tablename", "message_tablename"}
-"""Options that an adapter does not read when it is created. These are for ``celeriac migrate``."""
+READ_LATER = {
+    "sqlalchemy": {"queue_tablename", "message_tablename"},  # by `celeriac migrate`
+    "sqs": {
+        *("client-config", "is_secure", "port", "sts_role_arn", "sts_token_buffer_time", "sts_token_timeout"),
+        *("queue_tags", "sqs-creation-attributes", "visibility_timeout"),
+    },
+}
+"""By scheme, the options that an adapter does not read when it is created."""
 
 
 class Provider:
@@ -69,9 +81,8 @@ def settings_for(entry: Entry, *, is_given: bool) -> Settings:
         options[entry.name] = value
     if role == "broker":
         return Settings({"broker_url": url, "broker_transport_options": options}, dict)
-    return Settings(
-        {"broker_url": "memory://", "result_backend": url, "result_backend_transport_options": options}, dict
-    )
+    given = {"broker_url": "memory://", "result_backend": url, "result_backend_transport_options": options}
+    return Settings(given | SETTINGS.get(entry.scope, {}), dict)
 
 
 @cache
@@ -106,7 +117,7 @@ def outcome_of(entry: Entry) -> str:
     if not has_driver(entry.kind, entry.scope):
         # tests/adapters has the drivers, and tries the TLS options on each system.
         return "applied" if is_tls_option(entry.name) or entry.name in named_by_source(row) else "ignored"
-    if entry.name in READ_LATER:
+    if entry.name in READ_LATER.get(entry.scope, ()):
         return "applied" if entry.name in named_by_source(row) else "ignored"
     if row.name == "memory" and is_tls_option(entry.name):  # there is no connection to protect
         return "applied"
