@@ -2,6 +2,8 @@ import base64
 import json
 import logging
 import random
+import subprocess
+import sys
 from contextlib import closing
 from datetime import datetime, timedelta, timezone
 
@@ -9,7 +11,7 @@ import pytest
 
 from adapters import harness
 from adapters.test_azure_blob import KEY
-from celeriac.model.errors import BrokerMisconfigured, BrokerUnavailable
+from celeriac.model.errors import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
 from celeriac.model.message import Bury, Message, Release, Settlement
 from celeriac.testing.proxy import FaultyProxy
 from celeriac.wire.envelope import encode_envelope
@@ -111,6 +113,24 @@ def test_a_message_of_another_client_at_the_size_limit_can_be_released_and_burie
             (got,) = broker.take(["jobs"], 1, 5.0)
             assert not broker.settle([Settlement(got.receipt, verdict)]).stale
         assert [each.message.body for each in broker.admin.dead(None, 10)] == [body]
+
+
+@pytest.mark.parametrize("arguments", ["status", "control revoke some-id"])
+def test_a_command_that_needs_a_state_store_says_how_to_get_one(tmp_path, arguments):
+    command = [sys.executable, "-m", "celeriac", "-b", SYSTEM.fresh(tmp_path)["broker_url"], *arguments.split()]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=harness.WAIT_S, check=False)
+    assert "Next:  Give the workers and this command the same state_backend" in done.stderr
+
+
+def test_the_errors_for_a_large_argument_and_a_missing_result_store_name_settings_that_help(tmp_path):
+    with harness.staged(tmp_path, **SYSTEM.fresh(tmp_path) | {"result_backend": None}) as stage:
+        with pytest.raises(BrokerRejected, match="set task_blob_store and a task_blob_bytes_min below that limit"):
+            stage.task("add", "x" * 40_000, "").delay()
+        with pytest.raises(NotImplementedError, match="or unset on a broker that keeps none"):
+            stage.task("add", 1, 2).delay().get(1)
+    blobs = {"task_blob_store": str(tmp_path / "blobs"), "task_blob_bytes_min": 30_000}
+    with harness.staged(tmp_path, **SYSTEM.fresh(tmp_path) | blobs) as stage:
+        stage.task("add", "x" * 40_000, "").delay()
 
 
 def test_a_send_whose_reply_is_lost_is_not_repeated_and_a_refused_connection_may_be(tmp_path):

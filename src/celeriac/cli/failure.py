@@ -72,6 +72,7 @@ class CommandError(Exception):
             click.echo(f"{click.style('Next:', fg='yellow')}  {self.hint}", err=True, color=color)
 
 
+NO_REMOTE_CONTROL_HINT = "Give the workers and this command the same state_backend, such as a Redis URL."
 # An adapter that serves as broker and as result store does not know which of them it is.
 _EITHER_URL = "Correct that server's URL: broker_url (-b) or result_backend (--result-backend)."
 _HINTS: tuple[tuple[type[CeleriacError], int, str], ...] = (
@@ -87,8 +88,8 @@ _HINTS: tuple[tuple[type[CeleriacError], int, str], ...] = (
         "Correct the result backend URL: --result-backend, result_backend, or CELERY_RESULT_BACKEND.",
     ),
     (ImproperlyConfigured, EXIT_CONFIG, "Correct the setting; `celeriac -A APP report` prints the current settings."),
-    (BrokerRejected, EXIT_DATA, "Change the message; retrying will not help."),
-    (BackendRejected, EXIT_DATA, "Change the request; retrying will not help."),
+    (BrokerRejected, EXIT_DATA, "Retrying without a change will not help."),
+    (BackendRejected, EXIT_DATA, "Retrying without a change will not help."),
     (OperationalError, EXIT_UNAVAILABLE, "Try again; `celeriac -A APP report` shows which servers are reachable."),
     (EncodeError, EXIT_DATA, "Send values that the serializer supports, or choose another one with --serializer."),
     (NotRegistered, EXIT_USAGE, "`celeriac -A APP report` lists the registered tasks."),

@@ -14,7 +14,14 @@ from msgspec import Struct
 from celeriac.cli import params as cli_params
 from celeriac.cli.admin import check_shared
 from celeriac.cli.command import CliCommand, GlobalOptionHint, check_command
-from celeriac.cli.failure import EXIT_CONFIG, EXIT_FAILED, EXIT_UNAVAILABLE, EXIT_USAGE, CommandError
+from celeriac.cli.failure import (
+    EXIT_CONFIG,
+    EXIT_FAILED,
+    EXIT_UNAVAILABLE,
+    EXIT_USAGE,
+    NO_REMOTE_CONTROL_HINT,
+    CommandError,
+)
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, import_app, notice, suggest_command
 from celeriac.cli.output.text import counted
@@ -122,9 +129,7 @@ def broadcast_command(app: Celeriac, command: str, arguments: dict[str, Any], re
     try:
         answers: ControlReplies = app.control.ask(command, arguments, remote.destination, remote.timeout_s)
     except NotImplementedError as exc:
-        raise CommandError(
-            f"{exc}.", "Use a broker that supports remote control, such as sqlite:///celeriac.db.", EXIT_CONFIG
-        ) from exc
+        raise CommandError(f"{exc}.", NO_REMOTE_CONTROL_HINT, EXIT_CONFIG) from exc
     if not answers.replies and not (answers.listeners and command in _NO_REPLY_COMMANDS):
         raise no_replies_error(remote)
     found = {reply.node: reply.answer for reply in sorted(answers.replies, key=lambda reply: reply.node)}

@@ -182,7 +182,7 @@ class ResultConsumer:
             self._backend = self._make_backend()
         if self._backend is None:
             raise NotImplementedError(
-                "results are disabled for this app (result_backend='disabled'); "
+                "results are disabled for this app (result_backend is 'disabled', or unset on a broker that keeps none); "
                 "set result_backend, for instance to sqlite:///celeriac.db, to keep them"
             )
         return self._backend

@@ -195,7 +195,7 @@ class SimpleBroker(QueueHooks):
                 raise StoreRejected(
                     f"task {message.task}[{message.id}] is too large for {self.facts.name}: its body has "
                     f"{len(message.body):,} bytes (at most {body_limit:,}) and its headers {len(message.headers):,}; "
-                    "store the data elsewhere and pass a reference"
+                    "pass a reference to the data, or set task_blob_store and a task_blob_bytes_min below that limit"
                 )
             batches[target].append(outgoing._replace(is_new=True))
         with self._calling():

@@ -7,7 +7,14 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from celeriac.cli.failure import EXIT_CONFIG, EXIT_FAILED, EXIT_UNAVAILABLE, EXIT_USAGE, CommandError
+from celeriac.cli.failure import (
+    EXIT_CONFIG,
+    EXIT_FAILED,
+    EXIT_UNAVAILABLE,
+    EXIT_USAGE,
+    NO_REMOTE_CONTROL_HINT,
+    CommandError,
+)
 from celeriac.cli.invocation import Invocation, load_app
 from celeriac.cli.remote import (
     NodeReplies,
@@ -107,9 +114,7 @@ def _revoke(
     except ValueError as exc:
         raise CommandError(f"{exc}.", "Correct --signal.", EXIT_USAGE) from exc
     except NotImplementedError as exc:
-        raise CommandError(
-            f"{exc}.", "Use a broker that supports remote control, such as sqlite:///celeriac.db.", EXIT_CONFIG
-        ) from exc
+        raise CommandError(f"{exc}.", NO_REMOTE_CONTROL_HINT, EXIT_CONFIG) from exc
     if not (replies or terminate or remote.wants_json):
         click.echo("Marked as revoked. No nodes replied; workers that start later will see the revocation.", err=True)
     found = {node: answer for reply in replies or () for node, answer in reply.items()}
