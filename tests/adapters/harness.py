@@ -315,6 +315,12 @@ class BrokerEndToEnd(EndToEnd):
         assert running.task("now").apply_async(countdown=1.5).get(WAIT_S) >= sent_at + 1.5
         assert app.control.ping(timeout=WAIT_S, limit=1)
 
+    def test_a_queue_is_listed_once_and_under_the_name_that_the_app_uses(self, tmp_path):
+        with self.stage(tmp_path, task_routes={"jobs.add": {"queue": "Shop.mail"}}) as stage:
+            stage.task("add", 1, 2).delay()
+            listed = stage.app.operations.queues.list(configured=True)
+        assert [each.queue for each in listed] == ["Shop.mail", "celery"]
+
     def test_a_celery_client_reaches_our_worker(self, mixed):
         mixed.worker()
         assert mixed.celery(f"(add.s(1, 2) | add.s(4)).delay().get({WAIT_S}, interval=0.05)") == 7

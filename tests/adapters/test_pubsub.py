@@ -83,7 +83,8 @@ def test_queues_with_one_binding_and_prefixes_with_one_topic_get_only_their_own_
 @pytest.mark.parametrize(
     ("fields", "warning"),
     [
-        ({"filter": 'attributes.routing_key="another"'}, None),
+        ({"filter": 'attributes.routing_key="jobs"'}, None),
+        ({"filter": 'attributes.routing_key="another"'}, "drops the tasks that Celery sends to the queue 'jobs'"),
         ({"expiration_policy": {"ttl": timedelta(7)}}, "after 7 days, 0:00:00 without a worker"),
         ({"message_retention_duration": timedelta(1)}, "after 1 day, 0:00:00, even if they have not run"),
         ({"retry_policy": {"minimum_backoff": timedelta(seconds=10)}}, "cannot be counted"),

@@ -129,6 +129,9 @@ class AzureQueuesBroker(SimpleBroker):
         names = [each.name for each in self._service.list_queues(name_starts_with=prefix or None)]
         return [known.get(name, name.removeprefix(prefix)) for name in names]
 
+    def _listed_name(self, queue: str) -> str:
+        return _valid_name(self._prefix + queue).removeprefix(_simplified(self._prefix))
+
     def _count(self, queue: str) -> Depth:
         client = self._client(queue)
         try:

@@ -229,10 +229,16 @@ class PubSubBroker(LongPollBroker):
         bound_key = next((key for _, key, _ in declared.all_bindings), "")
         return declared.main_exchange.name or queue, declared.routing_key or bound_key or queue
 
-    def _risks(self, subscription: _Subscription) -> Iterator[str]:
-        """Yield the ways in which the settings of a subscription can lose or repeat tasks."""
+    def _risks(self, queue: str) -> Iterator[str]:
+        """Yield the ways in which the settings of a queue's subscription can lose or repeat tasks."""
+        subscription = self._subscription(queue)
         name = _id_of(subscription.path)
         found = subscription.description
+        if subscription.routing_key != queue:
+            yield (
+                f"{name} selects the routing key {subscription.routing_key!r}, so Pub/Sub drops the tasks that Celery sends "
+                f"to the queue {queue!r}; while Celery runs too, use a queue whose routing key is its name"
+            )
         if ttl := found.expiration_policy.ttl:
             yield f"Pub/Sub deletes {name} and its tasks after {ttl} without a worker; set its expiration to never"
         if found.message_retention_duration < _RETENTION:
@@ -257,6 +263,9 @@ class PubSubBroker(LongPollBroker):
         paths = [each.name for each in found if each.name.startswith(start) and _FILTER.fullmatch(each.filter)]
         return [known.get(path, path.removeprefix(start)) for path in paths]
 
+    def _listed_name(self, queue: str) -> str:
+        return _id_of(self._path(queue)).removeprefix(self._prefix.translate(_PUNCTUATION))
+
     # ---------------------------------------------------------------- messages
 
     def _send(self, queue: str, messages: Sequence[QueueItem]) -> None:
@@ -270,7 +279,7 @@ class PubSubBroker(LongPollBroker):
         if queue in self._long_polls:
             return ()
         if queue not in self._inspected and queue not in _LETTERS:
-            for risk in self._risks(self._subscription(queue)):
+            for risk in self._risks(queue):
                 log.warning("%s", risk, extra={"action": "broker_notice"})
             self._inspected.add(queue)
         return receive_in_batches(lambda count: self._claim(queue, count, lease_s), limit, _BATCH, lease_s)

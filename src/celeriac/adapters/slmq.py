@@ -123,6 +123,9 @@ class SlmqBroker(SimpleBroker):
         answer = self._request("GET", self._path(queue))
         return Depth(queue, 0 if answer.status_code == 404 else answer.json()["visible_message_count"])
 
+    def _listed_name(self, queue: str) -> str:
+        return self._name(queue).removeprefix(self._name(""))
+
     def _queues(self) -> Iterable[str]:
         prefix = self._name("")
         own = {self._name(queue) for queue in (DEAD_QUEUE, PARKED_QUEUE)}

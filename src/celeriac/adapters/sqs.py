@@ -217,6 +217,9 @@ class SqsBroker(LongPollBroker):
             names = [url.rpartition("/")[2] for page in pages for url in page.get("QueueUrls", ())]
         return [name.removeprefix(prefix) for name in names]
 
+    def _listed_name(self, queue: str) -> str:
+        return self._name(queue).removeprefix(self._name(""))
+
     def _delay_max_s(self, queue: str) -> float:
         return 0.0 if queue.endswith(".fifo") else math.inf
 

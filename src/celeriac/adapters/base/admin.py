@@ -28,6 +28,7 @@ class AdministeredBroker(Protocol):
     def _peek(self, queue: str, limit: int) -> Sequence[bytes] | None: ...
     def _purge(self, queue: str) -> int: ...
     def _queues(self) -> Iterable[str]: ...
+    def _listed_name(self, queue: str) -> str: ...
     def _sources(self, queue: str) -> tuple[str, ...]: ...
     def _outgoing(self, envelope: Envelope) -> tuple[str, QueueItem]: ...
     def _delivered(self, queue: str) -> list[Envelope]: ...
@@ -41,6 +42,11 @@ class SimpleAdmin(BrokerAdmin):
     def __init__(self, broker: AdministeredBroker, dead_letters: DeadLetterStore) -> None:
         self._broker = broker
         self._dead_letters = dead_letters
+        self._expected_queues: Callable[[], Iterable[str]] = tuple
+
+    def expect_queues(self, names: Callable[[], Iterable[str]]) -> None:
+        """List these queues under their own names, where the system has changed them."""
+        self._expected_queues = names
 
     def depth(self, queues: Sequence[str] = ()) -> Sequence[Depth]:
         """Count the messages of `queues`, or of all queues that the system can list."""
@@ -52,8 +58,12 @@ class SimpleAdmin(BrokerAdmin):
 
     def _all_queues(self, letters: Iterable[DeadLetter]) -> set[str]:
         """Return the task queues, without those that hold their priority levels or dead letters."""
-        listed = {*self._broker._queues(), *(letter.message.queue for letter in letters)}
-        levels = {source for queue in listed for source in self._broker._sources(queue) if source != queue}
+        broker = self._broker
+        with_letters = {letter.message.queue for letter in letters}
+        known = with_letters.union(self._expected_queues())
+        own_names = {broker._listed_name(source): queue for queue in sorted(known) for source in broker._sources(queue)}
+        listed = with_letters.union(name if name in known else own_names.get(name, name) for name in broker._queues())
+        levels = {source for queue in listed for source in broker._sources(queue) if source != queue}
         return listed - levels - {DEAD_QUEUE, PARKED_QUEUE}
 
     def _depth_of(self, queue: str, letters: Iterable[DeadLetter], is_paused: bool) -> Depth:

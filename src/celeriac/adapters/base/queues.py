@@ -152,6 +152,10 @@ class QueueHooks(BaseBroker):
         """Return the names of the existing queues, if they can be listed."""
         return ()
 
+    def _listed_name(self, queue: str) -> str:
+        """Return the name that `_queues` has for a queue, on a system that replaces characters in names."""
+        return queue
+
     def _delay_max_s(self, queue: str) -> float:
         """Return a limit below `Traits.delay_max_s` for a queue that has one."""
         return math.inf

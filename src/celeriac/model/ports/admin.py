@@ -16,7 +16,7 @@ class BrokerAdmin(ABC):
     """Whether a broker without ``facts.admin_sees_all`` can tell by their ids which tasks are delayed."""
 
     def expect_queues(self, names: Callable[[], Iterable[str]]) -> None:
-        """Tell a broker that cannot list its queues which ones may exist. It calls `names` when it needs all queues."""
+        """Tell a broker that cannot list its queues' names which may exist. It calls `names` when it needs them all."""
 
     @abstractmethod
     def depth(self, queues: Sequence[str] = ()) -> Sequence[Depth]:
