@@ -19,8 +19,8 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Generator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from itertools import count, cycle, groupby
 from pathlib import Path
@@ -48,15 +48,11 @@ class Webhook(BaseHTTPRequestHandler):
         self.end_headers()
 
 
-@contextmanager
-def serve_webhook() -> Generator[str]:
-    """Serve `Webhook` on a free port, and yield its URL."""
-    with HTTPServer(("127.0.0.1", 0), Webhook) as server:
-        threading.Thread(target=server.serve_forever, daemon=True).start()
-        try:
-            yield f"http://127.0.0.1:{server.server_port}/"
-        finally:
-            server.shutdown()
+def serve_webhook() -> str:
+    """Serve `Webhook` on a free port until the process exits, and return its URL."""
+    server = HTTPServer(("127.0.0.1", 0), Webhook)
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    return f"http://127.0.0.1:{server.server_port}/"
 
 
 def cause_incidents(fixed_file: Path) -> None:
@@ -129,7 +125,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with tempfile.TemporaryDirectory(prefix="celeriac-demo-") as folder, ExitStack() as running:
         os.environ["SURVEY_STORE"] = f"sqlite:///{folder}/survey.db"
-        os.environ["SURVEY_WEBHOOK"] = running.enter_context(serve_webhook())
+        os.environ["SURVEY_WEBHOOK"] = serve_webhook()
         environment = {
             **os.environ,
             "PYTHONPATH": str(HERE.parent / "src"),
