@@ -121,6 +121,17 @@ class BrokerLaneTests(BrokerTestBase):
         self.fair("b0")
         assert "b0" in self.order(3)
 
+    @pytest.mark.parametrize(("longer", "shorter"), ["ab", "ba"])
+    def test_what_a_short_lane_leaves_of_a_take_goes_to_another_lane_before_a_lower_priority(
+        self, longer: str, shorter: str
+    ) -> None:
+        urgent = [*_numbered(longer, 3), *_numbered(shorter, 2)]
+        self.fair(*urgent, priority="high")
+        self.fair("p0")
+        got = ids_of(self.broker.take(["q"], 5, 0.0))
+        assert got
+        assert set(got) <= set(urgent)
+
     def test_lanes_and_the_messages_without_one_get_equal_shares_of_small_claims(self) -> None:
         self.fair(*(name for lane in "abp" for name in _numbered(lane, 12)))
         got = self.order(18)

@@ -236,7 +236,7 @@ def _read_shares(
     shares: dict[float, list[TakenRow]] = {rank: [] for rank in ranks}
     while ranks and limit:
         size = max(1, limit // len(ranks))
-        unfinished: list[float] = []
+        unfinished = ranks[limit:]  # they get no turn in this round, and go first in the next
         for rank in ranks[:limit]:
             share = shares[rank]
             if rank in known:
