@@ -15,6 +15,8 @@ from celeriac_conformance.base import prompt_s
 from celeriac_conformance.broker.base import LONG_LEASE_S, PROMPT_S, SHORT_LEASE_S, BrokerTestBase, ids_of
 from celeriac_conformance.clients import ClientProcess, growing_durations, scale, wait_until
 
+_HANDOVER_S = 8.0
+"""Maximum time until a client gets a message that the system has assigned to an idle one, as with Kafka's partitions."""
 _RETURN_S = 2.0
 """Maximum time between the expiry of a dead owner's lease and the redelivery of its messages."""
 _BATCH = 5
@@ -29,7 +31,7 @@ class BrokerCrashTests(BrokerTestBase):
         self.publish(*names, queue=queue)
         got: list[Delivery] = []
         while len(got) < len(names):
-            more = client.call("take", [queue], len(names) - len(got), PROMPT_S)
+            more = client.call("take", [queue], len(names) - len(got), _HANDOVER_S * scale())
             assert more, f"the client got only {ids_of(got)} of {names}"
             got.extend(more)
         return got
