@@ -36,6 +36,11 @@ class SeparateResultsLog(SqliteAuditLog):
             backend.open()
         super().open()
 
+    def completed(self) -> int:
+        """Return the number of tasks with a result. A task that ran twice must not stand in for one that has not run."""
+        query = "select count(distinct id) from audit_record"
+        return self._connection.read(lambda conn: int(conn.execute(query).fetchone()[0]))
+
     def sees_claimed(self) -> bool:
         """Return whether `waiting` includes the messages that workers hold."""
         with closing(self._app.make_broker()) as broker:
