@@ -7,7 +7,6 @@ import sys
 from contextlib import asynccontextmanager, contextmanager
 
 import pytest
-from fastapi import Depends, Security
 
 from celeriac import Task
 from celeriac.exceptions import CeleriacError
@@ -268,8 +267,10 @@ def test_a_preload_that_cannot_be_called_is_refused(app, value, advice):
 
 
 @pytest.mark.parametrize("options", [{}, {"bind": True}, {"pydantic": True}])
-@pytest.mark.parametrize("marker", [Depends(generator), Security(generator)])
-def test_a_dependency_of_fastapi_is_refused_with_advice(app, marker, options):
+@pytest.mark.parametrize("name", ["Depends", "Security"])
+def test_a_dependency_of_fastapi_is_refused_with_advice(app, name, options):
+    marker = getattr(pytest.importorskip("fastapi"), name)(generator)
+
     def report(first, *, session=marker):
         return session
 
@@ -278,7 +279,9 @@ def test_a_dependency_of_fastapi_is_refused_with_advice(app, marker, options):
 
 
 def test_a_decorator_may_inject_a_dependency(app):
-    def report(session=Depends(generator)):  # noqa: B008 - FastAPI's style
+    marker = pytest.importorskip("fastapi").Depends(generator)
+
+    def report(session=marker):
         return session
 
     injected = functools.wraps(report)(lambda: report("injected"))
