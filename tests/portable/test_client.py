@@ -121,7 +121,8 @@ def test_sending_to_a_server_that_has_gone_silent_fails_and_works_again_later(st
         Celeriac(broker=store_url.replace(f":{url.port}", f":{proxy.port}")) as app,
     ):
         app.conf.update(broker_connection_timeout=2, task_publish_retry=False, result_backend="memory://")
-        app.conf.broker_transport_options = {"socket_timeout": 2}
+        if store_url.startswith("redis"):
+            app.conf.broker_transport_options = {"socket_timeout": 2}
         app.send_task("add", queue="silent")
         proxy.black_hole()
         with pytest.raises(OperationalError):
