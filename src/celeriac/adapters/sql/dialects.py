@@ -126,7 +126,12 @@ def _with_address_from_environment(url: sa.URL) -> sa.URL:
 def connect_arguments(url: sa.URL, timeout_s: float) -> dict[str, Any]:
     """Return driver arguments for connecting and for keeping a connection. Those that the URL sets are left out."""
     seconds = math.ceil(timeout_s)
-    libpq = {"connect_timeout": seconds, "keepalives_idle": STALL_S, "tcp_user_timeout": STALL_S * 1000}
+    libpq: dict[str, Any] = {
+        "connect_timeout": seconds,
+        "keepalives_idle": STALL_S,
+        "tcp_user_timeout": STALL_S * 1000,
+        "client_encoding": "utf8",  # from a database in SQL_ASCII, psycopg would otherwise return text as bytes
+    }
     if url.get_backend_name() == POSTGRESQL:
         libpq |= keepalives_for(url)
     of_mysql = {"connect_timeout": seconds, "read_timeout": 2 * STALL_S, "charset": "utf8mb4"}

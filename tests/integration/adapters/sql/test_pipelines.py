@@ -100,6 +100,18 @@ def test_a_send_is_stored_once_after_the_session_has_lost_its_prepared_statement
     assert [each.message.id for each in broker.take(["q"], 9, 0)] == ["a", "b"]
 
 
+def test_a_database_in_sql_ascii_stores_any_text(postgres_server, opened):
+    """It is what ``initdb`` creates in the C locale."""
+    server, _, name = postgres_server.new_database().rpartition("/")
+    with psycopg.connect(f"{server}/{name}", autocommit=True) as admin:
+        admin.execute(f"CREATE DATABASE {name}_ascii ENCODING 'SQL_ASCII' LOCALE 'C' TEMPLATE template0")
+    broker = opened(f"{server}/{name}_ascii")
+    broker.publish([message("é€")])
+    (delivery,) = broker.take(["q"], 1, 0)
+    assert not broker.settle([finished(delivery)]).stale
+    assert sql(f"{server}/{name}_ascii?client_encoding=utf8", "SELECT task_id FROM celery_taskmeta") == [("é€",)]
+
+
 def test_greenlets_take_turns_at_the_connections(postgres_server):
     """A greenlet that returns a connection asks for the next one before any other can run."""
     pytest.importorskip("gevent", reason="needs gevent")
