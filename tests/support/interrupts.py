@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import gc
+import inspect
 import os
 import sys
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from types import CodeType, FrameType
 from typing import Any
@@ -65,6 +67,34 @@ def broken_at(line: int, call: Callable[[], Any]) -> bool:
     assert shield.mine.inside == 0
     shield.mine.close()
     return breaker.lines >= line
+
+
+def interrupted_everywhere(call: Callable[[], Any], check: Callable[[], Any]) -> int:
+    """Repeat `call` with a KeyboardInterrupt at each place of an adapter where Python can raise one; return their number.
+
+    These are the beginning of a function and the return of a builtin. After each, another thread runs `check`.
+    """
+    seen: set[object] = set()
+
+    def interrupt(frame: FrameType, event: str, _arg: Any) -> None:
+        if frame.f_code.co_flags & inspect.CO_GENERATOR:  # closing one also counts as a call
+            return
+        place = (frame.f_code, frame.f_lasti, frame.f_back and frame.f_back.f_lineno)
+        if event in {"call", "c_return"} and frame.f_code.co_filename.startswith(ROOMS[0]) and place not in seen:
+            seen.add(place)
+            raise KeyboardInterrupt
+
+    while True:
+        count = len(seen)
+        sys.setprofile(interrupt)
+        try:
+            with suppress(KeyboardInterrupt):
+                call()
+        finally:
+            sys.setprofile(None)
+        if len(seen) == count:
+            return count
+        on_another_thread(check)
 
 
 def on_another_thread(call: Callable[[], Any]) -> Any:

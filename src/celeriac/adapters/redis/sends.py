@@ -93,25 +93,30 @@ class SendQueue:
         """Return once `send` is stored, or raise its own error."""
         try:
             self._sends[send] = None
-            while not send.is_done:
-                leader = self._roles.setdefault("leader", send)
-                if leader is send and len(self._sends) == 1:
-                    self._store((send,))
-                elif leader is send:
-                    self._lead()
-                elif leader.thread == send.thread:
-                    text = "the connection to Redis is in use by this thread (in a signal handler?); try again"
-                    raise connection_error(text, maybe_done=False)
-                elif send.wakeup is None:
-                    wakeup = threading.Lock()
-                    wakeup.acquire()
-                    send.wakeup = wakeup  # and look again, because the leader may have left meanwhile
-                else:
-                    send.wakeup.acquire(timeout=_RECHECK_S)
-        finally:
+            self._lead_or_wait(send)
             self._leave(send)
+        except BaseException:  # not `finally`, because the interrupt can also come while it is leaving
+            self._leave(send)
+            raise
         if send.error is not None:
             raise send.error
+
+    def _lead_or_wait(self, send: PendingSend) -> None:
+        while not send.is_done:
+            leader = self._roles.setdefault("leader", send)
+            if leader is send and len(self._sends) == 1:
+                self._store((send,))
+            elif leader is send:
+                self._lead()
+            elif leader.thread == send.thread:
+                text = "the connection to Redis is in use by this thread (in a signal handler?); try again"
+                raise connection_error(text, maybe_done=False)
+            elif send.wakeup is None:
+                wakeup = threading.Lock()
+                wakeup.acquire()
+                send.wakeup = wakeup  # and look again, because the leader may have left meanwhile
+            else:
+                send.wakeup.acquire(timeout=_RECHECK_S)
 
     def _lead(self) -> None:
         sends = _next_request([send for send in list(self._sends) if not send.is_done])

@@ -314,7 +314,7 @@ def test_a_call_times_out_while_another_thread_holds_the_shared_connection(line,
     line.call("PING")
     blocked = threading.Thread(target=lambda: line.call("BLPOP", "list", 20, timeout_s=30))
     blocked.start()
-    while not line._lock.locked():
+    while not line._lock.owner:
         pass
 
     with pytest.raises(StoreUnavailable, match="in use") as caught:
@@ -386,7 +386,7 @@ def test_a_child_that_was_forked_while_another_thread_was_waiting_is_free_to_ask
     line.call("PING")
     blocked = threading.Thread(target=lambda: line.call("BLPOP", "list", 20, timeout_s=30))
     blocked.start()
-    while not line._lock.locked():
+    while not line._lock.owner:
         pass
 
     assert in_child(lambda: line.call("LPUSH", "list", "from the child")) == "1"

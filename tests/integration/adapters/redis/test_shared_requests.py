@@ -15,6 +15,7 @@ from celeriac.adapters.redis import sends
 from celeriac.model.errors import BrokerRejected, BrokerUnavailable
 from celeriac.model.message import Message
 from support.forking import in_child
+from support.interrupts import interrupted_everywhere
 from support.waiting import eventually, limit_s
 
 
@@ -159,6 +160,12 @@ def test_the_others_are_stored_once_wherever_the_leader_is_interrupted(far, toge
         interrupts += isinstance(error, KeyboardInterrupt)
         far.publish([message("reconnects", "other")])
     assert interrupts > 30
+
+
+def test_a_send_that_is_interrupted_anywhere_does_not_block_later_ones(far, outside):
+    interrupted, later = (partial(far.publish, [message(queue, queue)]) for queue in ("other", "q"))
+    places = interrupted_everywhere(interrupted, later)
+    assert len(popped(outside)) == places > 30
 
 
 GREENLETS = """

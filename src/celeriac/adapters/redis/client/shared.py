@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import re
-import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Any
 
 from celeriac.adapters.base.errors import StoreUnavailable
+from celeriac.adapters.base.locks import ConnectionLock
 from celeriac.adapters.redis.client.cluster import parse_redirect
 from celeriac.adapters.redis.client.connection import NOT_SERVING, SLOW_S, RedisConnection
 from celeriac.adapters.redis.client.errors import ServerError, check_replies, connection_error
 from celeriac.adapters.redis.client.scripts import Script, script_by_sha
 from celeriac.adapters.redis.client.transport import Argument, Command, pack
 from celeriac.adapters.redis.client.url import RedisAddress
-from celeriac.model.shield import shield
+from celeriac.model.shield import shielded
 from celeriac.system.fork import after_fork_each
 
 # A connection used this recently is assumed alive, because checking costs as much as a small command.
@@ -46,8 +47,7 @@ class SharedRedisConnection:
         """Incremented on every connect, so that callers can invalidate per-connection caches."""
         self.is_enabled = True
         """Whether it may connect. A broker clears this while it is closed, so that every request fails."""
-        self._lock = threading.Lock()
-        self._owner = 0
+        self._lock = self._new_lock()
         self._used_at = 0.0
         self._trust_s = 0.0 if address.master_name or address.is_failover_list else _TRUST_S
         # Matched by text, because Redis 6.2 reports these errors under another code when a script raises them.
@@ -78,13 +78,11 @@ class SharedRedisConnection:
         if not self.is_enabled:
             raise StoreUnavailable("the Redis broker is closed; call open() first")
 
+    @shielded
     def open(self, timeout_s: float | None = None) -> None:
         """Connect unless already connected. Raises `StoreUnavailable` or `StoreMisconfigured`."""
-        self._acquire(timeout_s or self.address.connect_timeout_s)
-        try:
-            self._ensure_connected(time.monotonic() + (timeout_s or self.address.connect_timeout_s))
-        finally:
-            self._release()
+        bound_s = timeout_s or self.address.connect_timeout_s
+        self._lock.run(bound_s, lambda: self._ensure_connected(time.monotonic() + bound_s))
 
     def call(self, *args: Argument, timeout_s: float | None = None) -> Any:
         """Run one command and return its reply. An error reply raises the matching store exception."""
@@ -110,6 +108,7 @@ class SharedRedisConnection:
         seconds, micros = self.call("TIME")
         return int(seconds) + int(micros) / 1e6
 
+    @shielded
     def run(self, commands: Sequence[Command], timeout_s: float | None = None, data: bytes = b"") -> list[Any]:
         """Send commands in one write and return all replies, with a `ServerError` in place of each error reply.
 
@@ -121,74 +120,48 @@ class SharedRedisConnection:
         """
         bound_s = timeout_s or self.address.timeout_s
         data = data or pack(commands)  # before the clock starts: packing a huge batch is not the server's time
-        now = time.monotonic()
-        deadline = now + bound_s
-        self._acquire(bound_s)
-        try:
-            conn = self.conn
-            was_open = conn.is_open
-            if not was_open or now - self._used_at > self._trust_s or now >= self._check_at:
-                was_open = self._ensure_connected(deadline)
-            errors = conn.errors_seen
-            # Reuse the same timeout while it is nearly accurate, which avoids resetting the socket options.
-            left_s = bound_s if time.monotonic() - now < bound_s / 10 else _time_left(deadline)
-            try:
-                replies = conn.exchange(data, len(commands), left_s)
-            except StoreUnavailable as exc:
-                if exc.maybe_done or not was_open:
-                    raise
-                self._ensure_connected(deadline)
-                replies = conn.exchange(data, len(commands), _time_left(deadline))
-            if conn.errors_seen != errors:
-                replies = self._retry_recoverable(commands, replies, deadline)
-            done_at = time.monotonic()
-            self._used_at = done_at
-            if done_at - now > SLOW_S:
-                self._suspect_until = done_at + _SUSPECT_FOR_S
-                self._check_at = 0.0
-            return replies
-        finally:
-            self._release()
+        return self._lock.run(bound_s, self._exchange, commands, data, time.monotonic(), bound_s)
 
+    @shielded
     def close(self) -> None:
         """Close the connection; the next use opens it again. Idempotent."""
-        self._acquire(self.address.timeout_s)
-        try:
-            self.conn.close()
-        finally:
-            self._release()
+        self._lock.run(self.address.timeout_s, self.conn.close)
 
     def reset_after_fork(self) -> None:
         """Drop the parent's lock and socket in a forked child. Runs automatically after a fork."""
-        self._lock = threading.Lock()
-        self._owner = 0
+        self._lock = self._new_lock()
         self.conn.close()
 
     # ---------------------------------------------------------------- inside
 
-    def _acquire(self, timeout_s: float) -> None:
-        """Take the lock and shield this thread from time limits. Raises `StoreUnavailable` if the lock is busy."""
-        guard = shield.mine
-        guard.enter()
-        try:
-            me = threading.get_ident()
-            # A signal handler that interrupts its own thread's exchange would deadlock on the lock.
-            is_mine = self._owner == me
-            if is_mine or not (self._lock.acquire(False) or self._lock.acquire(timeout=timeout_s)):
-                why = "this thread (in a signal handler?)" if is_mine else "other threads for the whole timeout"
-                raise connection_error(
-                    f"the connection to {self.conn.where or 'Redis'} is in use by {why}; try again", maybe_done=False
-                )
-        except BaseException:
-            guard.leave()
-            raise
-        self._owner = me
+    def _new_lock(self) -> ConnectionLock:
+        return ConnectionLock(partial(_in_use_error, self.conn))
 
-    def _release(self) -> None:
-        if self._owner:  # after a fork the lock has been replaced by an unlocked one
-            self._owner = 0
-            self._lock.release()
-        shield.mine.leave()
+    def _exchange(self, commands: Sequence[Command], data: bytes, now: float, bound_s: float) -> list[Any]:
+        """Do the work of `run`, which was called at `now`, while holding the lock."""
+        deadline = now + bound_s
+        conn = self.conn
+        was_open = conn.is_open
+        if not was_open or now - self._used_at > self._trust_s or now >= self._check_at:
+            was_open = self._ensure_connected(deadline)
+        errors = conn.errors_seen
+        # Reuse the same timeout while it is nearly accurate, which avoids resetting the socket options.
+        left_s = bound_s if time.monotonic() - now < bound_s / 10 else _time_left(deadline)
+        try:
+            replies = conn.exchange(data, len(commands), left_s)
+        except StoreUnavailable as exc:
+            if exc.maybe_done or not was_open:
+                raise
+            self._ensure_connected(deadline)
+            replies = conn.exchange(data, len(commands), _time_left(deadline))
+        if conn.errors_seen != errors:
+            replies = self._retry_recoverable(commands, replies, deadline)
+        done_at = time.monotonic()
+        self._used_at = done_at
+        if done_at - now > SLOW_S:
+            self._suspect_until = done_at + _SUSPECT_FOR_S
+            self._check_at = 0.0
+        return replies
 
     def _ensure_connected(self, deadline: float) -> bool:
         """Connect if necessary. Return True if the existing connection was kept."""
@@ -276,6 +249,10 @@ class SharedRedisConnection:
         for index, reply in zip(again, answers, strict=True):
             replies[index] = reply
         return replies
+
+
+def _in_use_error(conn: RedisConnection, by: str) -> Exception:
+    return connection_error(f"the connection to {conn.where or 'Redis'} is in use by {by}; try again", maybe_done=False)
 
 
 def _time_left(deadline: float) -> float:
