@@ -126,7 +126,7 @@ class AzureQueuesBroker(SimpleBroker):
     def _queues(self) -> Iterable[str]:
         known = {client.queue_name: queue for queue, client in list(self._clients.items())}
         prefix = _simplified(self._prefix)
-        names = [each.name for each in self._service.list_queues(name_starts_with=prefix or None)]
+        names: list[str] = [each.name for each in self._service.list_queues(name_starts_with=prefix or None)]
         return [known.get(name, name.removeprefix(prefix)) for name in names]
 
     def _listed_name(self, queue: str) -> str:

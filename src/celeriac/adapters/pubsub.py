@@ -158,7 +158,9 @@ class PubSubBroker(LongPollBroker):
             return StoreUnavailable
         if isinstance(exc, DefaultCredentialsError):
             return StoreMisconfigured
-        return error_of_status(exc.code) if isinstance(exc, exceptions.GoogleAPICallError) else StoreUnavailable
+        if isinstance(exc, exceptions.GoogleAPICallError):
+            return error_of_status(getattr(exc, "code", None))
+        return StoreUnavailable
 
     def _was_not_sent(self, exc: BaseException) -> bool:
         if isinstance(exc, exceptions.ServiceUnavailable):
@@ -260,7 +262,7 @@ class PubSubBroker(LongPollBroker):
         known = {each.path: queue for queue, each in list(self._subscriptions.items())}
         start = f"{self._project}/subscriptions/{self._prefix.translate(_PUNCTUATION)}"
         found = self._subscriber.list_subscriptions(project=self._project, **self._limits)
-        paths = [each.name for each in found if each.name.startswith(start) and _FILTER.fullmatch(each.filter)]
+        paths = [str(each.name) for each in found if each.name.startswith(start) and _FILTER.fullmatch(each.filter)]
         return [known.get(path, path.removeprefix(start)) for path in paths]
 
     def _listed_name(self, queue: str) -> str:

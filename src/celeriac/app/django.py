@@ -20,7 +20,7 @@ from django.core import checks
 from django.core.cache import close_caches
 from django.db import Error, connections, reset_queries
 
-from celeriac.app import django_checks  # noqa: F401 - it registers itself
+from celeriac.app import django_checks  # noqa: F401 - it registers itself  # pyright: ignore[reportUnusedImport]
 from celeriac.client.protocols import TaskLike
 from celeriac.execution.batches import BODY_SCOPES
 from celeriac.model.context import get_current_run, is_batch_item

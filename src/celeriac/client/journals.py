@@ -242,7 +242,7 @@ class UnstoredJournal(StoredJournal):
         super().__init__(app, task_id, is_encrypted=False)
         self.outcomes: dict[tuple[str, int], Any] = {}
         """The outcomes of the members of its calls, by the id of the call and the number of the member."""
-        self._family = {(task, task_id): self}
+        self._family: dict[tuple[str, str], UnstoredJournal] = {(task, task_id): self}
 
     def of_task(self, task: str, task_id: str) -> UnstoredJournal:
         """Return the journal of a retry of this task, or of a task that it runs. Those resume as in a worker."""

@@ -6,7 +6,13 @@ import atexit
 import logging
 import threading
 from collections.abc import Callable, Coroutine, Generator
-from contextlib import AbstractAsyncContextManager, AsyncContextDecorator, ContextDecorator, contextmanager
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    AsyncContextDecorator,
+    ContextDecorator,
+    contextmanager,
+)
 from contextvars import Context
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -76,7 +82,7 @@ class Preloads:
             held = _HeldContext(function, value, on_error=partial(self._loaded.pop, function, None))
             CoroutineRunner()(held.enter(share_a_loop()))
             return held.leave
-        if not hasattr(value, "__enter__"):
+        if not isinstance(value, AbstractContextManager):
             return None
         value.__enter__()
         return partial(value.__exit__, None, None, None)

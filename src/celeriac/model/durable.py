@@ -51,8 +51,8 @@ def caller_of(options: Mapping[str, Any]) -> Caller | None:
     """Return the `CALLER_HEADER` in the options of a signature, or None."""
     headers = options.get("headers")
     match headers.get(CALLER_HEADER) if isinstance(headers, Mapping) else None:
-        case [str(), str(), str(), str(), int(), int(), int()] as values:
-            return Caller(*values)
+        case [str(task_id), str(task), str(key), str(call_id), int(member), int(size), int(attempt)]:
+            return Caller(task_id, task, key, call_id, member, size, attempt)
     return None
 
 

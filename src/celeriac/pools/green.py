@@ -80,14 +80,14 @@ class _GreenShield(Shield):
     """A `Shield` with one guard per greenlet, for a shield that was created before the patch."""
 
     @property
-    def mine(self) -> Guard:  # pyright: ignore[reportIncompatibleVariableOverride]
+    def mine(self) -> Guard:
         """The guard of the current greenlet."""
         attributes = getcurrent().__dict__
         guard: Guard = attributes.get("celeriac_guard") or attributes.setdefault("celeriac_guard", Guard())
         return guard
 
     @mine.setter
-    def mine(self, guard: Guard) -> None:  # pyright: ignore[reportIncompatibleVariableOverride]
+    def mine(self, guard: Guard) -> None:
         getcurrent().__dict__["celeriac_guard"] = guard
 
 

@@ -83,7 +83,7 @@ class SandboxResultConsumer(ResultConsumer):
         return self._loop_listeners.setdefault(loop, _LoopListener(self.watch))
 
     @listener.setter
-    def listener(self, listener: ResultListener) -> None:  # pyright: ignore[reportIncompatibleVariableOverride]
+    def listener(self, listener: ResultListener) -> None:
         self._listener = listener
         self._loop_listeners: WeakKeyDictionary[AbstractEventLoop, ResultListener] = WeakKeyDictionary()
 

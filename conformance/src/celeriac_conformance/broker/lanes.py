@@ -434,9 +434,9 @@ class BrokerLaneTests(BrokerTestBase):
         self.ordered("a0", "a1")
         (held,) = self.only("a0")
         other: Any = self.open_broker()
-        wakeup_fd = None if other.wakeups is None else other.wakeups.listen(["q"])
+        self.needs(other.wakeups is not None, "has no wakeup descriptor")
+        wakeup_fd = other.wakeups.listen(["q"])
         self.needs(wakeup_fd is not None, "has no wakeup descriptor")
-        assert wakeup_fd is not None
 
         def is_quiet() -> bool:
             other.wakeups.drain_wakeups()

@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
-from confluent_kafka import KafkaError, KafkaException, TopicPartition
+from confluent_kafka import KafkaError, KafkaException, TopicPartition  # pyright: ignore[reportMissingImports]
 
 from celeriac.adapters.base.dead_letters import DEAD_QUEUE, PARKED_QUEUE
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable

@@ -11,9 +11,9 @@ from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Any
 
-import confluent_kafka as kafka
-from confluent_kafka import KafkaError, KafkaException, TopicPartition
-from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic
+import confluent_kafka as kafka  # pyright: ignore[reportMissingImports]
+from confluent_kafka import KafkaError, KafkaException, TopicPartition  # pyright: ignore[reportMissingImports]
+from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic  # pyright: ignore[reportMissingImports]
 
 from celeriac.adapters.base.errors import StoreLoginRefused, StoreUnavailable, TlsError
 from celeriac.adapters.kafka.config import KafkaConfig
@@ -45,7 +45,7 @@ END_OF_PARTITION = KafkaError._PARTITION_EOF  # noqa: SLF001 - as above
 
 def error_code(exc: BaseException) -> int | None:
     """Return the code of the driver's exception, or None for any other."""
-    error = exc.args[0] if isinstance(exc, KafkaException) and exc.args else None
+    error: Any = exc.args[0] if isinstance(exc, KafkaException) and exc.args else None
     return error.code() if isinstance(error, KafkaError) else None
 
 

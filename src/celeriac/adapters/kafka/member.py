@@ -16,8 +16,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-import confluent_kafka as kafka
-from confluent_kafka import KafkaError, KafkaException, TopicPartition
+import confluent_kafka as kafka  # pyright: ignore[reportMissingImports]
+from confluent_kafka import KafkaError, KafkaException, TopicPartition  # pyright: ignore[reportMissingImports]
 
 from celeriac.adapters.base.errors import STORE_ERRORS
 from celeriac.adapters.base.queues import Received

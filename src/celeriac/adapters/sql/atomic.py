@@ -276,7 +276,7 @@ class AlchemyTransaction(SqlTaskTransaction):
             return
         self._tasks.open(lambda: None)
         self._pool = self._tasks.pool
-        self.connection = self._pool.engine.connect()  # pyright: ignore[reportIncompatibleVariableOverride]
+        self.connection = self._pool.engine.connect()
         self._driver: Any = self.connection.connection.dbapi_connection
         self._transaction = self.connection.begin()
         may_commit = [False]

@@ -333,7 +333,8 @@ class LaneClaims:
             if level == 0 and found.first_in_lanes is None and found.ordered is None:
                 self.queues.discard(values["source"])
                 return None
-            levels = {found.first_in_lanes, found.first_plain, found.last_in_lanes, found.last_plain} - {None}
+            ends = (found.first_in_lanes, found.first_plain, found.last_in_lanes, found.last_plain)
+            levels: set[int] = {each for each in ends if each is not None}
             if found.ordered is not None and level <= self._ordered_level:
                 levels.add(self._ordered_level)
             if found.is_paused or not levels:

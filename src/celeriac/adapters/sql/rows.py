@@ -145,7 +145,8 @@ def _join_json(plain: Mapping[str, Any], encoded: Mapping[str, bytes]) -> bytes:
 def _join_decoded(plain: Mapping[str, Any], values: dict[str, Any]) -> dict[str, Any]:
     """Return the fields of a record, given the decoded values of the binary columns."""
     stamps = values.pop("stamps", None) or {}
-    meta = {**stamps.get("stamps", {}), "stamped_headers": stamps.get("stamped_headers"), **plain, **values}
+    meta: dict[str, Any] = {**stamps.get("stamps", {}), "stamped_headers": stamps.get("stamped_headers")}
+    meta |= {**plain, **values}
     if "status" not in meta and hasattr(meta["result"], "as_tuple"):  # a group that was pickled as an object
         meta["result"] = meta["result"].as_tuple()
     return meta

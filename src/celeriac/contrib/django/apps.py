@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from django.apps import AppConfig
 
-from celeriac.app import django_checks  # noqa: F401 - it registers itself
+from celeriac.app import django_checks  # noqa: F401 - it registers itself  # pyright: ignore[reportUnusedImport]
 
 
 class CeleriacConfig(AppConfig):  # type: ignore[misc]
