@@ -8,6 +8,8 @@ from typing import Any, TypeVar
 
 T = TypeVar("T")
 
+NO_TIMEOUT = -1.0
+
 
 class ConnectionLock:
     """Lets one thread at a time use a connection.

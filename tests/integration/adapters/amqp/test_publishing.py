@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 
 import pytest
 
@@ -28,6 +29,7 @@ from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, Sto
 from celeriac.exceptions import BrokerRejected
 from celeriac.testing.proxy import FaultyProxy
 from celeriac_conformance.clients import scale
+from support.interrupts import interrupted_everywhere
 from support.servers.rabbit import PATIENT, Rabbit, RabbitServer, Vhost
 from support.waiting import eventually
 
@@ -107,6 +109,21 @@ def test_nothing_to_publish_needs_no_server() -> None:
     publisher.publish([])
 
     assert not publisher.connection.is_open
+
+
+def test_after_an_interrupt_anywhere_each_message_still_gets_its_own_confirm(
+    proxied: AmqpPublisher, rabbit_vhost: Vhost
+) -> None:
+    def later() -> bool:
+        with suppress(StoreUnavailable):  # an interrupt in the middle of a write ends the connection
+            proxied.connection.poll_events()
+        with pytest.raises(Unroutable):  # the confirm of an earlier message would end the call before the return
+            proxied.publish([to("missing")])
+        return True
+
+    rabbit_vhost.declare("q")
+    proxied.publish([to("q")])
+    assert interrupted_everywhere(lambda: proxied.publish([to("q", properties=TRANSIENT)]), later) > 30
 
 
 def test_more_than_a_window_is_stored_in_order(publisher: AmqpPublisher, rabbit_vhost: Vhost) -> None:

@@ -113,6 +113,8 @@ class AmqpChannel:
         """The error that closed the channel, unless its owner closed it."""
         self.awaited: deque[PendingReply] = deque()
         """Pending replies in arrival order. Changed under the connection's write lock, and by the reading thread."""
+        self.write_count = 0
+        """The number of complete writes, which tells an interrupted sender whether its frames have left."""
         self.on_event = on_event
 
     def call(self, frames: bytes, expects: Kind, timeout_s: float | None = None) -> MethodReply:

@@ -16,13 +16,14 @@ from celeriac.adapters.amqp.client.channel import AmqpChannel, PendingReply
 from celeriac.adapters.amqp.client.errors import AmqpError, connection_error, copy_error, error_from_reply
 from celeriac.adapters.amqp.client.handshake import OpenedConnection
 from celeriac.adapters.amqp.client.heartbeat import AdaptiveTimeout
-from celeriac.adapters.amqp.client.locks import ReadCoordinator, WriteLock
+from celeriac.adapters.amqp.client.locks import ReadCoordinator
 from celeriac.adapters.amqp.client.transport import AmqpSocket
 from celeriac.adapters.amqp.client.url import AmqpAddress, Endpoint
 from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.codec.errors import ProtocolError
 from celeriac.adapters.amqp.codec.frames import FRAME_MAX_DEFAULT, Event, FrameParser, Method
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
+from celeriac.adapters.base.locks import NO_TIMEOUT, ConnectionLock
 from celeriac.system.sockets import READABLE, Wakeup, new_poller
 
 
@@ -122,7 +123,7 @@ class AmqpConnection:
         """The time of the first request since the server last sent anything; 0 if there was none."""
         self._events: deque[Event] = deque()
         """Events that were parsed but not dispatched yet."""
-        self._writing = WriteLock()
+        self._writing = self.new_lock()
         self._reading = ReadCoordinator(self._read, self._writing)
         """Elects the one thread that may dispatch events and tear down the connection."""
         self._mutex = self._reading.mutex
@@ -130,6 +131,12 @@ class AmqpConnection:
         """The thread that waits on the descriptor. It needs no wakeup for events that it reads itself."""
         self._opening = threading.Lock()
         self._opener = 0
+
+    def new_lock(self) -> ConnectionLock:
+        """Return a lock to hold while waiting for the peer. A caller that does not get it gets StoreUnavailable."""
+        return ConnectionLock(
+            lambda by: connection_error(f"the connection to {self.peer} is in use by {by}; try again", maybe_done=False)
+        )
 
     @property
     def is_open(self) -> bool:
@@ -157,17 +164,15 @@ class AmqpConnection:
 
     def _read_available(self) -> bool:
         """Read without waiting, unless another thread is reading. Return True if a channel owner received an event."""
-        if not self._reading.try_acquire():
-            return False
+        return bool(self._reading.try_lead(self._drain))
+
+    def _drain(self) -> bool:
         dispatched = False
-        try:
-            for _ in range(_READS_MAX):
-                more = self._read(0.0)
-                if more is None:
-                    break
-                dispatched = dispatched or more
-        finally:
-            self._reading.release()
+        for _ in range(_READS_MAX):
+            more = self._read(0.0)
+            if more is None:
+                break
+            dispatched = dispatched or more
         return dispatched
 
     def _read(self, wait_s: float) -> bool | None:
@@ -298,19 +303,23 @@ class AmqpConnection:
         reason = self._fatal_error
         sock.shut()
         # The shutdown makes a blocked writer release the lock. Only then may the descriptor be closed and reused.
-        with self._writing:
-            with self._mutex:
-                channels = list(self._channels.values())
-                self._channels = {}
-                for channel in channels:
-                    channel.is_open = False
-                self._forget_socket()
-            sock.close()
+        channels = self._writing.run(NO_TIMEOUT, self._close_socket, sock)
         self._events.clear()
         self.blocked_by = ""
         for channel in channels:
             channel.end(reason)
         self._notify_watchers(reason)
+
+    def _close_socket(self, sock: AmqpSocket) -> list[AmqpChannel]:
+        """Close the socket and return the channels that it had. The caller holds the write lock."""
+        with self._mutex:
+            channels = list(self._channels.values())
+            self._channels = {}
+            for channel in channels:
+                channel.is_open = False
+            self._forget_socket()
+        sock.close()
+        return channels
 
     def _io_error(self, exc: BaseException) -> AmqpError:
         if isinstance(exc, (EOFError, ConnectionError)):
@@ -331,40 +340,47 @@ class AmqpConnection:
         sock = self._sock
         if sock is None:
             raise channel.closed_error()
-        self._writing.begin(self.peer, timeout_s)
-        try:
-            with self._mutex:
-                if not channel.is_open or self._sock is not sock:
-                    raise channel.closed_error()
-                channel.awaited.extend(awaited)
-                if last:
-                    channel.is_open = False
-            failed = self._write(sock, frames, timeout_s)
-        finally:
-            self._writing.end()
+        failed = self._writing.run(timeout_s, self._queue_and_write, sock, channel, frames, timeout_s, awaited, last)
         if failed is not None:
             self._fail(sock, failed)
             raise copy_error(failed)
+
+    def _queue_and_write(
+        self,
+        sock: AmqpSocket,
+        channel: AmqpChannel,
+        frames: bytes,
+        timeout_s: float,
+        awaited: Sequence[PendingReply],
+        last: bool,
+    ) -> AmqpError | None:
+        with self._mutex:
+            if not channel.is_open or self._sock is not sock:
+                raise channel.closed_error()
+            channel.awaited.extend(awaited)
+            if last:
+                channel.is_open = False
+        return self._write(sock, frames, timeout_s, channel)
 
     def _write_raw(self, sock: AmqpSocket, frames: bytes, timeout_s: float) -> None:
         """Write connection-level frames, or the last frame of a channel. Raises StoreUnavailable."""
-        self._writing.begin(self.peer, timeout_s)
-        try:
-            if self._sock is not sock:
-                raise self._not_open_error()
-            failed = self._write(sock, frames, timeout_s)
-        finally:
-            self._writing.end()
+        failed = self._writing.run(timeout_s, self._write, sock, frames, timeout_s, None)
         if failed is not None:
             self._fail(sock, failed)
             raise copy_error(failed)
 
-    def _write(self, sock: AmqpSocket, frames: bytes, timeout_s: float) -> AmqpError | None:
+    def _write(
+        self, sock: AmqpSocket, frames: bytes, timeout_s: float, channel: AmqpChannel | None
+    ) -> AmqpError | None:
         """Write frames and return the error, if any. The caller holds the write lock and calls `_fail` after releasing
         it.
         """
+        if self._sock is not sock:
+            raise self._not_open_error()
         try:
             sock.write(frames, timeout_s)
+            if channel is not None:
+                channel.write_count += 1
         except (OSError, EOFError) as exc:
             return self._write_error(sock, exc, timeout_s)
         except BaseException:
@@ -401,17 +417,14 @@ class AmqpConnection:
 
     def _finish_if_failed(self) -> None:
         """Tear down a failed connection, unless another thread is reading and will do so."""
-        if self._sock is None or self._fatal_error is None or not self._reading.try_acquire():
-            return
-        try:
-            # Dispatch the remaining input first, because it may contain the reason.
+        if self._sock is not None and self._fatal_error is not None:
+            self._reading.try_lead(self._drain_and_tear_down, self._sock, self._fatal_error)
+
+    def _drain_and_tear_down(self, sock: AmqpSocket, reason: AmqpError) -> None:
+        if self._sock is sock:
             with suppress(StoreUnavailable):
-                for _ in range(_READS_MAX):
-                    if self._read(0.0) is None:
-                        break
-            self._tear_down(self._fatal_error)
-        finally:
-            self._reading.release()
+                self._drain()  # the remaining input may contain the reason
+            self._tear_down(reason)
 
     def _await_teardown(self, deadline: float) -> None:
         """Tear down the failed connection, or wait briefly for the reading thread to. Raises StoreUnavailable at

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 from celeriac.adapters.amqp.client.errors import connection_error
 from celeriac.adapters.amqp.client.heartbeat import BATCH_TIMEOUT_FACTOR
-from celeriac.adapters.amqp.client.locks import WriteLock
+from celeriac.adapters.amqp.client.locks import TimedLock
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.base.errors import StoreUnavailable
 
@@ -23,7 +23,7 @@ class DeclarationLock:
 
     def __init__(self, connection: SharedAmqpConnection) -> None:
         self._connection = connection
-        self._lock = WriteLock()
+        self._lock = TimedLock()
         self._failures = 0
         self._last_failure = ""
 

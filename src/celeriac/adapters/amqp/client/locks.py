@@ -6,13 +6,17 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from typing import Any, TypeVar
 
 from celeriac.adapters.amqp.client.channel import PendingReply
 from celeriac.adapters.amqp.client.errors import AmqpError, connection_error
+from celeriac.adapters.base.locks import ConnectionLock
+
+T = TypeVar("T")
 
 
-class WriteLock:
-    """A lock that is held while writing to the socket, and so while waiting for the peer."""
+class TimedLock:
+    """A lock that is held while waiting for the peer, for a context manager, which cannot use `ConnectionLock`."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -23,7 +27,7 @@ class WriteLock:
         me = threading.get_ident()
         if self.owner == me or not self._lock.acquire(timeout=timeout_s):
             why = (
-                "this thread is already writing (in a signal handler?)"
+                "this thread already holds it (in a signal handler?)"
                 if self.owner == me
                 else "timed out waiting for other threads"
             )
@@ -37,17 +41,6 @@ class WriteLock:
         with suppress(RuntimeError):
             self._lock.release()
 
-    def is_taken(self) -> bool:
-        """Return whether a thread is writing."""
-        return self._lock.locked()
-
-    def __enter__(self) -> None:
-        self._lock.acquire()
-        self.owner = threading.get_ident()
-
-    def __exit__(self, *_: object) -> None:
-        self.end()
-
 
 class ReadCoordinator:
     """Leader/follower election among the threads that wait on a connection.
@@ -56,7 +49,7 @@ class ReadCoordinator:
     leader calls `read` with the longest time to wait, and only the leader receives its exceptions.
     """
 
-    def __init__(self, read: Callable[[float], bool | None], writing: WriteLock) -> None:
+    def __init__(self, read: Callable[[float], bool | None], writing: ConnectionLock) -> None:
         self._read = read
         self._writing = writing
         # Held only briefly. Reentrant, because a signal handler may enter on the same thread.
@@ -66,21 +59,26 @@ class ReadCoordinator:
         self._followers: list[PendingReply] = []
         self._watchers: list[PendingReply] = []
 
-    def try_acquire(self) -> bool:
-        """Become the reading thread. Return False if that is not possible now."""
-        me = threading.get_ident()
-        with self.mutex:
-            # A signal handler on the writing thread could not tear down the connection.
-            if self.owner or self._writing.owner == me:
-                return False
-            self.owner = me
-            return True
+    def try_lead(self, call: Callable[..., T], *args: Any) -> T | None:
+        """Return ``call(*args)`` as the reading thread, or None if this thread cannot become that now.
 
-    def release(self) -> None:
-        """Stop being the reading thread and wake the longest-waiting follower."""
-        with self.mutex:
-            self.owner = 0
-            self._wake_follower(None)
+        One function takes and gives up the role, for the reason given at `ConnectionLock`.
+        """
+        me = threading.get_ident()
+        # A signal handler on the writing thread could not tear down the connection.
+        if me in (self.owner, self._writing.owner):
+            return None
+        try:
+            with self.mutex:
+                if self.owner:
+                    return None
+                self.owner = me
+            return call(*args)
+        finally:
+            if self.owner == me:
+                with self.mutex:
+                    self.owner = 0
+                    self._wake_follower(None)
 
     def wait(self, awaited: PendingReply, deadline: float, peer: str, leads: bool = True) -> bool:
         """Wait for `awaited` until the monotonic `deadline` and return whether it is done.
@@ -96,18 +94,14 @@ class ReadCoordinator:
             left_s = deadline - time.monotonic()
             if left_s <= 0:
                 break
-            if leads and self.try_acquire():
-                try:
-                    self._lead(awaited, deadline)
-                finally:
-                    self.release()
-            else:
+            if not (leads and self.try_lead(self._lead, awaited, deadline)):
                 self._follow(awaited, left_s, leads)
         return awaited.done
 
-    def _lead(self, awaited: PendingReply, deadline: float) -> None:
+    def _lead(self, awaited: PendingReply, deadline: float) -> bool:
         while not awaited.done and (left_s := deadline - time.monotonic()) > 0:
             self._read(left_s)
+        return True
 
     def watch(self, deadline: float, peer: str, leads: bool = True) -> PendingReply:
         """Wait for the next `notify_watchers`. The result is done, with any error, if that came before `deadline`."""

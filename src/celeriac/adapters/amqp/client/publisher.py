@@ -17,7 +17,6 @@ from msgspec import Struct
 
 from celeriac.adapters.amqp.client.channel import AmqpChannel, ChannelEnded, ChannelEvent, PendingReply
 from celeriac.adapters.amqp.client.errors import AmqpError, ChannelRefused, connection_error, copy_error
-from celeriac.adapters.amqp.client.locks import WriteLock
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.client.url import AmqpAddress
 from celeriac.adapters.amqp.codec import methods, replies
@@ -113,7 +112,7 @@ class AmqpPublisher:
         _publishers.add(self)
 
     def _reset_state(self) -> None:
-        self._order = WriteLock()
+        self._order = self.connection.new_lock()
         """Held while messages are numbered and written, so that both orders match."""
         self._lock = threading.RLock()
         """Guards the attributes below and the counters of batches. Held only briefly."""
@@ -205,21 +204,17 @@ class AmqpPublisher:
             left_s = deadline - time.monotonic()
             if left_s <= 0:
                 raise connection_error(f"{self.connection.peer} was not reached in time", maybe_done=False)
-            self._open_channel(left_s)
+            self._order.run(left_s, self._open_channel, left_s)
 
     def _open_channel(self, timeout_s: float) -> None:
-        self._order.begin(self.connection.peer, timeout_s)
-        try:
-            current = self._channel
-            if current is not None and current.channel.is_open:
-                return
-            confirms = _ConfirmChannel()
-            channel = self.connection.open_channel(partial(self._on_event, confirms), timeout_s)
-            channel.call(methods.confirm_select(channel.number), replies.CONFIRM_SELECT_OK, timeout_s)
-            confirms.channel = channel
-            self._channel = confirms
-        finally:
-            self._order.end()
+        current = self._channel
+        if current is not None and current.channel.is_open:
+            return
+        confirms = _ConfirmChannel()
+        channel = self.connection.open_channel(partial(self._on_event, confirms), timeout_s)
+        channel.call(methods.confirm_select(channel.number), replies.CONFIRM_SELECT_OK, timeout_s)
+        confirms.channel = channel
+        self._channel = confirms
 
     def _release_channel(self, confirms: _ConfirmChannel, batch: _Batch) -> None:
         with self._lock:
@@ -279,31 +274,36 @@ class AmqpPublisher:
             size += len(piece)
             stop += 1
         left_s = max(deadline - time.monotonic(), 0.001)
-        self._order.begin(self.connection.peer, left_s)
-        try:
-            with self._lock:
-                if not channel.is_open:
-                    raise connection_error(f"the connection to {self.connection.peer} was lost", maybe_done=at > 0)
-                first = confirms.next_tag
-                confirms.next_tag = first + stop - at
-                batch.missing += stop - at
-                batch.enough = 0 if stop == len(items) else _WINDOW // 2
-                batch.awaited = PendingReply()
-                for position in range(at, stop):
-                    confirms.pending[first + position - at] = (batch, position)
-            try:
-                channel.send(b"".join(pieces), left_s)
-            except BaseException:
-                with self._lock:
-                    # Either nothing was written, or the connection has failed.
-                    confirms.next_tag = first
-                raise
-        finally:
-            self._order.end()
+        self._order.run(left_s, self._number_and_send, confirms, batch, range(at, stop), b"".join(pieces), left_s)
         with self._lock:
             if batch.missing <= batch.enough:
                 batch.awaited.resolve(error=batch.awaited.error)
         return stop
+
+    def _number_and_send(
+        self, confirms: _ConfirmChannel, batch: _Batch, positions: range, frames: bytes, timeout_s: float
+    ) -> None:
+        """Write the messages at these positions, and give them the tags that the server will. The caller holds `_order`."""
+        channel = confirms.channel
+        first = confirms.next_tag
+        write_count = channel.write_count
+        try:
+            with self._lock:
+                if not channel.is_open:
+                    text = f"the connection to {self.connection.peer} was lost"
+                    raise connection_error(text, maybe_done=positions.start > 0)
+                confirms.next_tag = first + len(positions)
+                batch.missing += len(positions)
+                batch.enough = 0 if positions.stop == len(batch.items) else _WINDOW // 2
+                batch.awaited = PendingReply()
+                for tag, position in enumerate(positions, first):
+                    confirms.pending[tag] = (batch, position)
+            channel.send(frames, timeout_s)
+        except BaseException:
+            # After an interrupt that follows the write, each later message would get the confirm of the one before it.
+            if channel.write_count == write_count:
+                confirms.next_tag = first
+            raise
 
     # ---------------------------------------------------------------- server events, on the reading thread
 

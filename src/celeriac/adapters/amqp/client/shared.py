@@ -28,6 +28,7 @@ from celeriac.adapters.amqp.client.url import AmqpAddress, Endpoint
 from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.codec.frames import Method
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
+from celeriac.adapters.base.locks import NO_TIMEOUT
 from celeriac.model.shield import shielded
 from celeriac.system.fork import after_fork_each
 
@@ -132,19 +133,17 @@ class SharedAmqpConnection(AmqpConnection):
 
     def _detach_unused(self) -> OpenedConnection | None:
         """Detach and return the established connection if it is unused, otherwise return None."""
-        if not self._reading.try_acquire():
-            return None
-        try:
-            with suppress(StoreUnavailable):
-                self._read(0.0)
-            opened = self._established
-            with self._writing, self._mutex:
-                if opened is None or not self.is_open or self._channels or self._events:
-                    return None
-                self._forget_socket()
-            return opened
-        finally:
-            self._reading.release()
+        with suppress(StoreUnavailable):
+            self._read_available()
+        return self._reading.try_lead(self._writing.run, NO_TIMEOUT, self._forget_if_unused)
+
+    def _forget_if_unused(self) -> OpenedConnection | None:
+        opened = self._established
+        with self._mutex:
+            if opened is None or not self.is_open or self._channels or self._events:
+                return None
+            self._forget_socket()
+        return opened
 
     @shielded
     def close(self) -> None:
@@ -300,7 +299,7 @@ class SharedAmqpConnection(AmqpConnection):
 
     def _probe_server(self) -> None:
         """Open and close a channel, to get some response from a server that is slow with another request."""
-        if self._writing.is_taken():
+        if self._writing.owner:
             return
         with suppress(*STORE_ERRORS):
             channel = self._new_channel(ignore_event)
@@ -412,7 +411,7 @@ class SharedAmqpConnection(AmqpConnection):
             elif (
                 self.agreed_heartbeat_s
                 and now - self._sent_at >= self.agreed_heartbeat_s / _HEARTBEATS_PER_INTERVAL
-                and not self._writing.is_taken()
+                and not self._writing.owner
             ):
                 self._write_raw(sock, methods.HEARTBEAT_FRAME, min(self.agreed_heartbeat_s, _HEARTBEAT_WRITE_S))
         except STORE_ERRORS:

@@ -10,7 +10,6 @@ from importlib import import_module
 from math import inf
 
 from celeriac.adapters.amqp.client.channel import AmqpChannel, ChannelEnded, ChannelEvent
-from celeriac.adapters.amqp.client.locks import WriteLock
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Outgoing, describe_destination
 from celeriac.adapters.amqp.codec.frames import BasicReturn
 from celeriac.adapters.amqp.codec.publishing import publish_frames
@@ -36,7 +35,7 @@ class UnconfirmedPublisher:
         _publishers.add(self)
 
     def _reset_state(self) -> None:
-        self._opening = WriteLock()
+        self._opening = self._connection.new_lock()
         self._channel: AmqpChannel | None = None
         self._polled_at = -inf
         self._has_exit_handler = False
@@ -52,14 +51,13 @@ class UnconfirmedPublisher:
         bound_s = self._connection.timeouts.reply_timeout_s(now)
         self._publisher.await_unblocked(now + bound_s, bound_s, began=False)
         self._polled_at = now
-        self._opening.begin(self._connection.peer, bound_s)
-        try:
-            if self._channel is None or not self._channel.is_open:
-                self._channel = self._connection.open_channel(self._on_event, bound_s)
-                self._flush_at_exit()
-            return self._channel
-        finally:
-            self._opening.end()
+        return self._opening.run(bound_s, self._open_channel, bound_s)
+
+    def _open_channel(self, timeout_s: float) -> AmqpChannel:
+        if self._channel is None or not self._channel.is_open:
+            self._channel = self._connection.open_channel(self._on_event, timeout_s)
+            self._flush_at_exit()
+        return self._channel
 
     def write(self, channel: AmqpChannel, items: Sequence[Outgoing]) -> None:
         """Write messages to the socket. Raises StoreUnavailable, with `maybe_sent` set if some may have left."""
