@@ -132,12 +132,19 @@ class _ThreadPoller:
     def _watch(self) -> None:
         while (changed := self._changed.fileno()) >= 0:
             self._changed.drain()
-            if not self._wait(self._IDLE_S, [changed]):
-                continue
-            self._ready.notify()
-            # No system call waits until a descriptor has been read.
-            pause_s = self._RECHECK_FIRST_S
+            try:
+                if self._wait(self._IDLE_S, [changed]):
+                    self._signal_until_read()
+            except RuntimeError:  # eventlet refuses to wait for a member while another greenlet does
+                time.sleep(self._RECHECK_MAX_S)
+
+    def _signal_until_read(self) -> None:
+        self._ready.notify()
+        # No system call waits until a descriptor has been read.
+        pause_s = self._RECHECK_FIRST_S
+        try:
             while not self.closed and self._wait(0.0, []):
                 time.sleep(pause_s)
                 pause_s = min(2 * pause_s, self._RECHECK_MAX_S)
+        finally:
             self._ready.drain()
