@@ -111,6 +111,10 @@ class Pipeline:
         self.queue.insert(0 if is_first else len(self.queue), request)
         return request
 
+    def forget_prepared(self) -> None:
+        """Prepare each statement again at its next use, under a new name."""
+        self._prepared.clear()
+
     def send(self) -> None:
         """Run the queued statements in one round trip. Raises the error of the first that fails."""
         if not self.queue:

@@ -46,6 +46,8 @@ _SET_TIMEOUTS = sa.text(
 """With `_BEGIN`, the same as PostgreSQL's entry in `dialects.BEGIN`, which has several statements in one text."""
 _COMMIT = sa.text("COMMIT")
 _ROLLBACK = sa.text("ROLLBACK")
+_DEALLOCATING = ("ALTER", "DROP", "ROLLBACK")
+"""After these, psycopg deallocates all prepared statements of the session, also those of the pipeline."""
 _STATEMENT_EVENTS = ("before_execute", "after_execute", "before_cursor_execute", "after_cursor_execute")
 
 
@@ -190,10 +192,12 @@ def use_pipelines(engine: sa.Engine) -> None:
     def add_pipeline(connection: Any, record: Any) -> None:
         record.info["pipeline"] = Pipeline(connection, engine.dialect, schema)
 
-    def send_waiting(*arguments: Any) -> None:
+    def send_waiting(_cursor: Any, text: str, *arguments: Any) -> None:
         context = arguments[-1]
         if context is not None and (attempt := _attempt_on(context.root_connection)) and attempt.pipeline:
             attempt.pipeline.send()
+        if context is not None and text.lstrip().startswith(_DEALLOCATING):
+            context.root_connection.info["pipeline"].forget_prepared()
 
     if psycopg.Pipeline.is_supported():
         event.listen(engine, "connect", add_pipeline)

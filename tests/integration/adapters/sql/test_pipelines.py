@@ -127,3 +127,17 @@ joinall([spawn(lambda name: [order.append(app.send_task("add") and name) for _ i
 assert len(order) == 60 and set(order[:15]) == set("abc"), order
 """
     subprocess.run([sys.executable, "-c", program, postgres_server.new_schema()], check=True, timeout=WAIT_S)
+
+
+@pytest.mark.parametrize("statement", ["ALTER TABLE celeriac_message SET (fillfactor = 90)", "ROLLBACK"])
+def test_no_statement_fails_after_psycopg_has_deallocated_all(postgres_server, opened, statement):
+    broker = opened(postgres_server.new_database())
+
+    def change(conn):
+        conn.connection.driver_connection.execute("SELECT 1", prepare=True)
+        conn.exec_driver_sql(statement)
+
+    broker.publish([message("a")])
+    broker.database.read(change)
+    broker.publish([message("b")])
+    assert broker.database.pool.generation == 0  # a failure would have replaced the connections
