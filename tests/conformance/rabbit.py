@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from support.servers.vhosts import vhosts_of
+from support.servers.vhosts import declare_delays, vhosts_of
 
 
 class OnRabbit:
@@ -27,4 +27,6 @@ class OnRabbit:
         self.lent.close()
 
     def new_url(self, folder: Path) -> str:
-        return self.lent.enter_context(self.vhosts.lent(has_delays=True)).url()
+        vhost = self.lent.enter_context(self.vhosts.lent(has_delays=True))
+        declare_delays(vhost)
+        return vhost.url()

@@ -12,12 +12,14 @@ from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.client.url import AmqpAddress
 from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.codec.fields import encode_short_string
-from celeriac.adapters.amqp.delays import LEVELS
+from celeriac.adapters.amqp.declare import Declarer, queue_names
+from celeriac.adapters.amqp.delays import LEVELS, level_declarations
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
 from support.servers.rabbit import PATIENT, Rabbit, RabbitError, Vhost
 
 _KEPT_MAX = 8
 _DELAYS = "celery_delayed"
+_DECLARING_S = 120.0
 
 
 class Vhosts:
@@ -64,6 +66,17 @@ class Vhosts:
 def vhosts_of(server: Rabbit) -> Vhosts:
     """Those that tests of this process share."""
     return Vhosts(server)
+
+
+def declare_delays(vhost: Vhost) -> None:
+    """Create the delay queues. A send would do without them if a busy server is slow to create them."""
+    declarations = level_declarations("quorum")
+    address = AmqpAddress.parse(vhost.url(), PATIENT | {"timeout_s": _DECLARING_S})
+    with closing(SharedAmqpConnection(address, "declares the delay queues")) as link:
+        declarer = Declarer(link)
+        if declarer.is_missing(queue_names(declarations)[-1]):
+            declarer.declare_all(declarations)
+            declarer.flush()
 
 
 def _exchange_delete(channel: int, name: str) -> tuple[bytes, replies.Kind]:
