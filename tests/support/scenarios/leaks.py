@@ -28,6 +28,8 @@ _CONSTANT = (
     "celeriac:1:leases",
     "celeriac:1:owner:",
     "celeriac:1:janitor",
+    "celeriac:1:swept",
+    "celeriac:1:grace",
     "celeriac:1:kv:workers:",
 )
 """Keys whose number does not grow with the calls."""
@@ -92,7 +94,7 @@ def calls_that_nobody_waits_for_leave_nothing(stage: Stage, *, calls: int, kept:
         assert after["rss_kib"] - before["rss_kib"] < growth_kib_max, (before, after)
         eventually(lambda: stage.waiting() == 0, calls / 500 + 30)
         if not kept:
-            eventually(lambda: not _left(server), _MARKER_S)
+            eventually(lambda: not _left(server), _MARKER_S, what="no key of a call is left")
         left = _left(server)
         with server.pipeline(transaction=False) as look:
             for key in left:
