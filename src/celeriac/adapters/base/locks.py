@@ -44,3 +44,11 @@ class ConnectionLock:
                 self._lock.release()
             except RuntimeError:  # it was not acquired
                 pass
+
+    def hold_for_fork(self, timeout_s: float) -> bool:
+        """Keep other threads out until `release_after_fork`. Return False if a thread stays in `run`, this one included."""
+        return self.owner != threading.get_ident() and self._lock.acquire(True, timeout_s)
+
+    def release_after_fork(self) -> None:
+        """Undo a successful `hold_for_fork`, in the parent. The child needs a new lock."""
+        self._lock.release()

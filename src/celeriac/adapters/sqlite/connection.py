@@ -19,10 +19,11 @@ from pathlib import Path
 from typing import Concatenate, ParamSpec, TypeVar
 
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.base.locks import ConnectionLock
 from celeriac.adapters.sqlite.driver import ClockedConnection, MachineClock
 from celeriac.adapters.sqlite.schema import MIGRATIONS, MigrationStep, check_version, migrate
 from celeriac.model.clock import Clock
-from celeriac.model.shield import shield
+from celeriac.model.shield import shield, shielded
 from celeriac.model.urls import mask_url, parse_url
 from celeriac.runtime.backoff import Backoff
 from celeriac.system.files import TRY_EXCLUSIVE, UNLOCK, lock_file, open_or_create
@@ -108,6 +109,11 @@ _MISCONFIGURED = {
 }
 
 
+def new_database_lock() -> ConnectionLock:
+    """Return a lock that raises StoreUnavailable in a thread that does not get it."""
+    return ConnectionLock(lambda holder: StoreUnavailable(f"the database is in use by {holder}; try again"))
+
+
 class SqliteConnection:
     """A thread-safe connection that opens on first use, closes before a fork and reopens afterwards.
 
@@ -132,20 +138,21 @@ class SqliteConnection:
         self.stalled_at = -inf
         """The monotonic time at which a write last failed or waited long for another writer."""
         self._migrations = migrations
-        self._lock = threading.RLock()
+        self._lock = new_database_lock()
         self._writer_lock = WriterLock(f"{path}-lock")
         self._conn: ClockedConnection | None = None
         self._file = (0, 0)
         self._recheck_at = 0.0
-        self._inside = False
         self._closed_permanently = False
 
+    @shielded
     def write(self, work: Callable[Concatenate[ClockedConnection, P], T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Run `work` as one write transaction. On a database error, roll back and raise one of `STORE_ERRORS`."""
-        # Helper calls are inlined here, because every message takes this path.
-        now = time.monotonic()
+        result: T = self._lock.run(self.timeout_s, self._write, time.monotonic(), work, args, kwargs)
+        return result
+
+    def _write(self, now: float, work: Callable[..., T], args: tuple[object, ...], kwargs: dict[str, object]) -> T:
         deadline = now + self.timeout_s
-        self._enter()
         try:
             conn = self._conn if now < self._recheck_at else self._connected(now, deadline)
             assert conn is not None
@@ -176,8 +183,6 @@ class SqliteConnection:
             if isinstance(exc, sqlite3.OperationalError):
                 self.stalled_at = time.monotonic()
             raise self._translate_error(exc) from exc
-        finally:
-            self._leave()
 
     def _wait(self, since: float, lock: Callable[P, object], *args: P.args, **kwargs: P.kwargs) -> None:
         """Call `lock`, which waits for another writer, and note if that takes long."""
@@ -187,11 +192,14 @@ class SqliteConnection:
             if (now := time.monotonic()) - since >= _STALLED_S:
                 self.stalled_at = now
 
+    @shielded
     def read(self, work: Callable[Concatenate[ClockedConnection, P], T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Run `work`, which must only read. Raises one of `STORE_ERRORS`."""
-        now = time.monotonic()
+        result: T = self._lock.run(self.timeout_s, self._read, time.monotonic(), work, args, kwargs)
+        return result
+
+    def _read(self, now: float, work: Callable[..., T], args: tuple[object, ...], kwargs: dict[str, object]) -> T:
         deadline = now + self.timeout_s
-        self._enter()
         try:
             while True:
                 conn = self._conn if now < self._recheck_at else self._connected(now, deadline)
@@ -205,27 +213,6 @@ class SqliteConnection:
                 time.sleep(_BUSY_SLEEP_S)
         except (sqlite3.Error, OverflowError, UnicodeError) as exc:
             raise self._translate_error(exc) from exc
-        finally:
-            self._leave()
-
-    def _enter(self) -> None:
-        """Take the thread lock and defer time-limit exceptions. Raises StoreUnavailable."""
-        guard = shield.mine
-        guard.enter()
-        if not self._lock.acquire(timeout=self.timeout_s):
-            guard.leave()
-            raise StoreUnavailable("timed out waiting for other threads to release the database; try again")
-        if self._inside:
-            self._lock.release()
-            guard.leave()
-            raise StoreUnavailable("this thread is already using the database (in a signal handler?); try again")
-        self._inside = True
-
-    def _leave(self) -> None:
-        """Release the thread lock and raise any deferred exception."""
-        self._inside = False
-        self._lock.release()
-        shield.mine.leave()
 
     def _connected(self, now: float, deadline: float) -> ClockedConnection:
         """Return the connection, opening it if needed and checking that the file was not replaced or upgraded (cached briefly)."""
@@ -243,8 +230,8 @@ class SqliteConnection:
         if self._closed_permanently:
             raise StoreUnavailable(f"{self.path!r} was closed by another thread; call open() first")
         self._writer_lock.open()
-        self._writer_lock.acquire(deadline)
         try:
+            self._writer_lock.acquire(deadline)
             conn = self._connect(deadline)
         finally:
             self._writer_lock.release()
@@ -336,29 +323,23 @@ class SqliteConnection:
         Closing the last connection to a database merges the WAL and leaves a single file.
         """
         self._closed_permanently = permanently or self._closed_permanently
-        if not self._lock.acquire(timeout=self.timeout_s):
-            raise StoreUnavailable("timed out waiting for other threads to release the database; close it again later")
-        try:
-            if not self._inside:
-                self._disconnect()
-                self._writer_lock.close()
-        finally:
-            self._lock.release()
+        if self._lock.owner != threading.get_ident():  # a finalizer or a signal handler must not end a transaction
+            self._lock.run(self.timeout_s, self._close_files)
+
+    def _close_files(self) -> None:
+        self._disconnect()
+        self._writer_lock.close()
 
     def before_fork(self) -> bool:
         """Close the connection and hold its lock until `after_fork_in_parent`. Return False if it is in use."""
-        if not self._lock.acquire(timeout=_FORK_WAIT_S):
+        if not self._lock.hold_for_fork(_FORK_WAIT_S):
             return False
-        if self._inside:
-            self._lock.release()
-            return False
-        self._disconnect()
-        self._writer_lock.close()
+        self._close_files()
         return True
 
     def after_fork_in_parent(self) -> None:
         """Release the lock taken by `before_fork`."""
-        self._lock.release()
+        self._lock.release_after_fork()
 
     def after_fork_in_child(self) -> None:
         """Reset all state in a forked child, regardless of what the parent's threads were doing."""
@@ -367,9 +348,8 @@ class SqliteConnection:
             self._conn = None
         self._recheck_at = 0.0
         self._writer_lock.close()
-        self._inside = False
         shield.mine.inside = 0
-        self._lock = threading.RLock()
+        self._lock = new_database_lock()
 
 
 def _execute_with_retry(

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import threading
 from collections import deque
+from contextlib import suppress
 
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
-from celeriac.adapters.sqlite.connection import SqliteConnection
+from celeriac.adapters.sqlite.connection import SqliteConnection, new_database_lock
 from celeriac.adapters.sqlite.messages import PackedMessage, QueueIds, insert
 
 # Maximum number of messages in a group commit, so that no thread waits for a huge transaction.
@@ -31,75 +31,72 @@ class GroupCommit:
         self._connection = connection
         self._queues = queues
         self._waiting: deque[_Batch] = deque()
-        self._leader_lock = threading.Lock()
+        self._leader_lock = new_database_lock()
 
     def insert(self, packed_messages: list[PackedMessage]) -> None:
         """Store all of the messages or none. Raises one of `STORE_ERRORS`."""
-        if not self._waiting and self._leader_lock.acquire(blocking=False):
-            try:
-                self._connection.write(insert, self._queues, packed_messages)
-            finally:
-                self._leader_lock.release()
-        else:
+        if self._waiting or self._leader_lock.owner:
             self._insert_grouped(_Batch(packed_messages))
+        else:
+            self._leader_lock.run(self._connection.timeout_s, self._write, packed_messages)
 
     def _insert_grouped(self, batch: _Batch) -> None:
         """Wait for the current leader, then commit all waiting batches unless it has already committed this one."""
         self._waiting.append(batch)
-        timeout_s = self._connection.timeout_s
-        if not self._leader_lock.acquire(timeout=timeout_s):
+        if not self._lead_until_done(batch):
             try:
                 self._waiting.remove(batch)
             except ValueError:
-                # A leader has taken the batch, and the leader's own wait is bounded too.
-                if not self._leader_lock.acquire(timeout=timeout_s):
-                    raise StoreUnavailable("the database is too busy; the messages may have been stored") from None
+                self._lead_until_done(batch)  # a leader has taken the batch, and its own wait is bounded too
             else:
                 raise StoreUnavailable("timed out waiting for other threads to release the database; try again")
-        try:
-            while not batch.done:  # earlier batches may fill several transactions
-                self._commit_group()
-        finally:
-            self._leader_lock.release()
+        if not batch.done:
+            raise StoreUnavailable("the thread that took the messages is stuck or was interrupted; they may be stored")
         if batch.error is not None:
             raise batch.error
 
-    def _commit_group(self) -> None:
-        """Commit the batches of the waiting threads, up to `_GROUP_COMMIT_MAX` messages."""
+    def _lead_until_done(self, batch: _Batch) -> bool:
+        """Become the leader and commit until `batch` waits no more. Return False if the lock stays busy."""
+
+        def lead() -> None:
+            while self._waiting and not batch.done:  # earlier batches may fill several transactions
+                self._commit(self._take_group())
+
+        try:
+            self._leader_lock.run(self._connection.timeout_s, lead)
+        except StoreUnavailable:
+            return False
+        return True
+
+    def _take_group(self) -> list[_Batch]:
+        """Remove the first waiting batches, up to `_GROUP_COMMIT_MAX` messages."""
         batches: list[_Batch] = []
         count = 0
-        while self._waiting and count < _GROUP_COMMIT_MAX:
-            batches.append(self._waiting.popleft())
-            count += len(batches[-1].packed_messages)
-        error: Exception = StoreUnavailable("publishing was interrupted; try again")
+        with suppress(IndexError):  # none is left
+            while count < _GROUP_COMMIT_MAX:
+                batches.append(self._waiting.popleft())
+                count += len(batches[-1].packed_messages)
+        return batches
+
+    def _commit(self, batches: list[_Batch]) -> None:
+        """Store the batches in one transaction, and record the outcome in each."""
+        error: Exception | None = None
         try:
-            if len(batches) > 1:
-                try:
-                    self._connection.write(
-                        insert, self._queues, [packed for batch in batches for packed in batch.packed_messages]
-                    )
-                except StoreUnavailable as exc:
-                    error = exc
-                    return
-                except STORE_ERRORS:
-                    pass  # one message was rejected: retry each batch on its own
-                else:
-                    for batch in batches:
-                        batch.done = True
-                    return
-            for batch in batches:
-                try:
-                    self._connection.write(insert, self._queues, batch.packed_messages)
-                except STORE_ERRORS as exc:
-                    batch.error = exc
+            self._write([packed for batch in batches for packed in batch.packed_messages])
+        except STORE_ERRORS as exc:
+            error = exc
+        is_one_rejected = len(batches) > 1 and error is not None and not isinstance(error, StoreUnavailable)
+        for batch in batches:
+            if is_one_rejected:
+                self._commit([batch])
+            else:
+                batch.error = error
                 batch.done = True
-        finally:
-            for batch in batches:
-                if not batch.done:
-                    batch.error = error
-                    batch.done = True
+
+    def _write(self, packed_messages: list[PackedMessage]) -> None:
+        self._connection.write(insert, self._queues, packed_messages)
 
     def after_fork_in_child(self) -> None:
         """Forget the batches and the leader of the parent."""
-        self._leader_lock = threading.Lock()
+        self._leader_lock = new_database_lock()
         self._waiting.clear()

@@ -17,7 +17,9 @@ import pytest
 from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.adapters.sqlite.broker import SqliteBroker
 from celeriac.adapters.sqlite.channels import FileChannels, remove_orphaned_dirs, runtime_dir
+from celeriac.adapters.sqlite.group_commit import _Batch
 from celeriac.model.message import Ack, Claim, Message, Record, Settlement
+from support.interrupts import interrupted_everywhere
 from support.waiting import SCALE, eventually
 
 Output = Callable[..., str]
@@ -290,12 +292,15 @@ def test_threads_that_publish_at_once_share_transactions_and_get_their_own_error
 
     sizes = {f"m{number}": 200_000 if number == 5 and hasattr(os, "fork") else 10 for number in range(20)}
     threads = [threading.Thread(target=publish, args=pair) for pair in sizes.items()]
-    # While the leader's place is taken, all others gather behind it.
-    with broker._store.group_commit._leader_lock:
+
+    def gather() -> None:
         for thread in threads:
             thread.start()
         while len(broker._store.group_commit._waiting) < len(threads):
             time.sleep(0.001)
+
+    # While the leader's place is taken, all others gather behind it.
+    broker._store.group_commit._leader_lock.run(SCALE, gather)
     for thread in threads:
         thread.join(10 * SCALE)
     stored = {view.message.id for view in broker.admin.peek("q", 99)}
@@ -304,6 +309,26 @@ def test_threads_that_publish_at_once_share_transactions_and_get_their_own_error
         assert outcomes.pop("m5") == "StoreRejected"
     assert set(outcomes.values()) == {"stored"}
     assert commits[0] == 20, "all went together first"
+
+
+@pytest.mark.parametrize("is_grouped", [False, True])
+def test_a_keyboard_interrupt_anywhere_in_a_publish_leaves_no_lock_behind(
+    broker: SqliteBroker, is_grouped: bool
+) -> None:
+    def publish() -> None:
+        if is_grouped:  # as if another thread were waiting
+            broker._store.group_commit._waiting.append(_Batch([]))
+        broker.publish([message("interrupted")])
+
+    def later() -> bool:
+        broker.publish([message("later")])
+        return True
+
+    later()
+    places = interrupted_everywhere(publish, later)
+
+    assert places > 20
+    assert [view.message.id for view in broker.admin.peek("q", 999)].count("later") == places + 1
 
 
 def test_a_delayed_release_is_promoted_in_time_for_a_waiting_take(broker: SqliteBroker) -> None:

@@ -167,13 +167,17 @@ def test_a_closed_backend_says_so(backend: MemoryBackend) -> None:
 @pytest.mark.posix("needs fork")
 def test_a_forked_child_starts_empty_with_free_locks(broker: MemoryBroker) -> None:
     broker.publish([message("a")])
-    with broker._store.main._lock:
+
+    def fork() -> int:
         pid = os.fork()
         if pid == 0:
             thread = threading.Thread(target=lambda: os._exit(len(broker.take(["q"], 9, 0))))
             thread.start()
             thread.join(10)
             os._exit(99)
+        return pid
+
+    pid = broker._store.main._lock.run(10, fork)
     assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 0
     assert [d.message.id for d in broker.take(["q"], 9, 0)] == ["a"]
 

@@ -5,7 +5,6 @@ The socket changes on reconnection and may be read by other threads, so callers 
 
 from __future__ import annotations
 
-import threading
 import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
@@ -129,8 +128,7 @@ class AmqpConnection:
         self._mutex = self._reading.mutex
         self._reader_thread = 0
         """The thread that waits on the descriptor. It needs no wakeup for events that it reads itself."""
-        self._opening = threading.Lock()
-        self._opener = 0
+        self._opening = self.new_lock()
 
     def new_lock(self) -> ConnectionLock:
         """Return a lock to hold while waiting for the peer. A caller that does not get it gets StoreUnavailable."""

@@ -105,31 +105,24 @@ class SharedAmqpConnection(AmqpConnection):
         if self.is_open:
             return
         bound_s = min(timeout_s or self.timeouts.handshake_timeout_s, self.timeouts.handshake_timeout_s)
-        deadline = time.monotonic() + bound_s
-        me = threading.get_ident()
-        if self._opener == me or not self._opening.acquire(timeout=bound_s):
-            raise connection_error(
-                f"the connection to {self.peer} is already being opened; try again", maybe_done=False
-            )
-        self._opener = me
+        self._opening.run(bound_s, self._connect_by, time.monotonic() + bound_s)
+
+    def _connect_by(self, deadline: float) -> None:
+        while self._sock is not None and not self.is_open:
+            # The previous connection must be torn down, and its channels notified, first.
+            self._await_teardown(deadline)
+        if self._sock is not None:
+            return
+        identity = ClientIdentity(self.name, self.heartbeat_s)
+        unused = self.spare._detach_unused() if self.spare is not None else None  # noqa: SLF001 - same class
         try:
-            while self._sock is not None and not self.is_open:
-                # The previous connection must be torn down, and its channels notified, first.
-                self._await_teardown(deadline)
-            if self._sock is None:
-                identity = ClientIdentity(self.name, self.heartbeat_s)
-                unused = self.spare._detach_unused() if self.spare is not None else None  # noqa: SLF001 - same class
-                try:
-                    order = self.cluster.order(self._endpoint)
-                    self._install(unused or connect(self.address, order, identity, deadline, self.cluster.avoid))
-                finally:
-                    self.timeouts.record_handshake(time.monotonic() < deadline)
-                self.cluster.register(self)
-                if self.agreed_heartbeat_s:
-                    heartbeat_sender.register(self)
+            order = self.cluster.order(self._endpoint)
+            self._install(unused or connect(self.address, order, identity, deadline, self.cluster.avoid))
         finally:
-            self._opener = 0
-            self._opening.release()
+            self.timeouts.record_handshake(time.monotonic() < deadline)
+        self.cluster.register(self)
+        if self.agreed_heartbeat_s:
+            heartbeat_sender.register(self)
 
     def _detach_unused(self) -> OpenedConnection | None:
         """Detach and return the established connection if it is unused, otherwise return None."""
