@@ -18,7 +18,6 @@ store's audit log and the tasks' own run logs.
 from __future__ import annotations
 
 import heapq
-import json
 import random
 import secrets
 import shutil
@@ -30,6 +29,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
+import msgspec
 from msgspec import Struct
 
 from celeriac.adapters.base.audit import AuditLog, RecordEntry
@@ -478,14 +478,7 @@ class _Producer(threading.Thread):
 
 
 def as_json(outcome: ChaosOutcome, plan: ChaosPlan) -> str:
-    """Return the report, the seed and the folder as one JSON object."""
+    """Return the report, the seed and the folder as one JSON object. The time of a recovery that never came is null."""
     report = outcome.report
-    return json.dumps(
-        {
-            "passed": report.passed,
-            **{name: getattr(report, name) for name in report.__struct_fields__},
-            "seed": plan.seed,
-            "folder": outcome.folder,
-        },
-        indent=2,
-    )
+    fields = {"passed": report.passed, **msgspec.structs.asdict(report), "seed": plan.seed, "folder": outcome.folder}
+    return msgspec.json.format(msgspec.json.encode(fields), indent=2).decode()

@@ -24,6 +24,7 @@ from celeriac.cli.failure import (
 )
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, import_app, notice, suggest_command
+from celeriac.cli.output.as_data import dump
 from celeriac.cli.output.text import counted
 from celeriac.control.client import ControlReplies
 from celeriac.control.commands import Argument, BadArguments, Command, Kind, check_argument, commands_of, find_command
@@ -151,7 +152,7 @@ def warn_missing_replies(invocation: Invocation, received: NodeReplies, remote: 
 
 def print_json(received: NodeReplies) -> None:
     """Print the replies as a JSON object keyed by node name."""
-    click.echo(json.dumps(received.answers, ensure_ascii=False, indent=2, default=repr))
+    click.echo(dump(received.answers))
 
 
 def is_for_scripts() -> bool:

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import io
+import json
+import math
 
 import pytest
 from rich.console import Console
 
 from celeriac.cli.output.fitting import UncroppedConsole
 from celeriac.cli.output.nodes import show_tasks
+from celeriac.cli.output.outcome import ResultSnapshot, as_json
 from celeriac.cli.output.tables import Display, show_depths
 from celeriac.control.counts import QueueCounts
 
@@ -32,3 +35,8 @@ def test_an_id_and_the_end_of_a_task_name_are_whole_at_every_width(task_id):
         show_tasks(Display(UncroppedConsole(file=out, width=width), 9.0), [task, task], running=True)
         assert out.getvalue().split().count(task_id) == 2, width
         assert out.getvalue().count(".export_catalog") == 2, width
+
+
+def test_numbers_that_json_lacks_are_printed_as_null():
+    answer = ResultSnapshot("a", "SUCCESS", {"mean": math.nan, "max": math.inf, "text": "NaN"}, None, None)
+    assert json.loads(as_json(answer))["result"] == {"mean": None, "max": None, "text": "NaN"}

@@ -8,15 +8,14 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import asdict
 
-from celeriac.operations import QueueCounts, QueueStats
-
 if TYPE_CHECKING:
-    from celeriac.operations import DeadTask, FailureGroup, QueueLane, WaitingTask
+    from celeriac.operations import DeadTask, FailureGroup, QueueCounts, QueueLane, QueueStats, WaitingTask
 
 
-def dump(value: Any) -> str:
-    """Format a value as one indented JSON document."""
-    return json.dumps(value, ensure_ascii=False, indent=2)
+def dump(value: Any, *, indent: int | None = 2) -> str:
+    """Format a value as one document of standard JSON (RFC 8259): NaN and infinity as null, other objects by `repr`."""
+    plain = json.loads(json.dumps(value, default=repr), parse_constant=lambda _name: None)
+    return json.dumps(plain, ensure_ascii=False, indent=indent)
 
 
 def depth_to_dict(depth: QueueCounts) -> dict[str, Any]:

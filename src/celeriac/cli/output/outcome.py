@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from contextlib import suppress
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
@@ -12,6 +11,7 @@ from msgspec import Struct
 
 from celeriac.cli.failure import EXIT_FAILED, EXIT_NOT_YET
 from celeriac.cli.invocation import suggest_command
+from celeriac.cli.output.as_data import dump
 from celeriac.model.errors import TimeoutError as ResultTimeoutError
 from celeriac.model.progress import Progress
 from celeriac.model.states import PENDING, READY_STATES, SUCCESS
@@ -114,7 +114,7 @@ def _format_error(error: Any) -> str:
 def as_json(answer: ResultSnapshot) -> str:
     """Format a result as one JSON object, using `repr` for values that JSON cannot represent."""
     failed = isinstance(answer.value, BaseException)
-    return json.dumps(
+    return dump(
         {
             "id": answer.id,
             "state": answer.state,
@@ -123,6 +123,5 @@ def as_json(answer: ResultSnapshot) -> str:
             "traceback": answer.traceback,
             "date_done": None if answer.date_done is None else answer.date_done.isoformat(),
         },
-        default=repr,
-        ensure_ascii=False,
+        indent=None,
     )
