@@ -29,4 +29,7 @@ def test_long_chains_and_wide_chords_complete_and_leave_no_stored_plan(flows, st
     broken = chain(flows.add.s(0, 1), flows.fail.s(), *(flows.add.s(1) for _ in range(39))).delay()
     with pytest.raises(ValueError, match="1"):
         broken.get(timeout=WAIT_S)
-    assert bool(plans()) == (os.environ["FLOWS_FORM"] == "stored"), "a retry of the failure needs them"
+    if flows.app.conf.broker_url.startswith("amqp"):  # RabbitMQ keeps no failures
+        eventually(lambda: not plans())
+    else:
+        assert bool(plans()) == (os.environ["FLOWS_FORM"] == "stored"), "a retry of the failure needs them"

@@ -54,7 +54,7 @@ class Chaos:
         finally:
             process.kill()
         assert out, errors
-        report: dict[str, Any] = json.loads(out)
+        report: dict[str, Any] = json.loads(out, parse_constant=pytest.fail)  # Infinity is not JSON
         return process.returncode, report
 
     def folders(self) -> list[Path]:
@@ -278,15 +278,15 @@ def test_a_worker_that_keeps_its_promises_passes_on_redis_and_leaves_nothing_of_
 def test_chaos_detects_broken_workers_on_redis(tmp_path: Path, make_redis: Callable[..., RedisServer]):
     url = make_redis().url()
 
-    def found(fault: str, what: str) -> bool:
+    def found(fault: str, what: str, *patience: str) -> bool:
         command = shlex.join([sys.executable, str(BROKEN_WORKER), fault])
-        words = ("--tasks", "150", "--stall-timeout", "3s", "--worker-command", command)
+        words = ("--tasks", "150", *patience, "--worker-command", command)
         code, report = Chaos(tmp_path).prove(*words, globals_=("-b", url))
         return code == 1 and bool(report[what])
 
-    assert found("forgets_results_on_redis", "lost")
-    # Some kill must fall into the moment between the two steps.
-    assert any(found("stores_before_it_acknowledges_on_redis", "doubled") for _ in range(4))
+    assert found("forgets_results_on_redis", "lost", "--stall-timeout", "3s")
+    # Some kill must fall into the moment between the two steps. The task runs again only when its lease has ended.
+    assert any(found("stores_before_it_acknowledges_on_redis", "doubled", *_ALL_DONE) for _ in range(4))
 
 
 def test_the_backlog_option_bounds_the_number_of_unfinished_tasks() -> None:

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from celeriac import Celeriac
+from celeriac.operations import workers
 from celeriac.result import diagnosis
 from support.console import WAIT_S, shop_on
 from support.waiting import SCALE
@@ -23,4 +24,5 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Celeriac]:
 @pytest.fixture(autouse=True)
 def generous_wait(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> None:
     """What workers answer must not depend on the speed of the machine. On RabbitMQ the whole time is waited out."""
-    monkeypatch.setattr(diagnosis, "REPLY_TIMEOUT_S", SCALE if "rabbit" in request.node.name else WAIT_S)
+    for module in (diagnosis, workers):
+        monkeypatch.setattr(module, "REPLY_TIMEOUT_S", SCALE if "rabbit" in request.node.name else WAIT_S)

@@ -20,7 +20,6 @@ from celeriac import Celeriac, chain, chord
 from celeriac.cli import main
 from celeriac.console import Access, cluster, console_app
 from celeriac.model.message import Record
-from celeriac.operations import workers
 from support.console import NODE, WAIT_S, runs_of, serving, shop_on
 from support.waiting import eventually
 
@@ -58,7 +57,6 @@ class Api:
 @pytest.fixture(scope="module")
 def api(shop: Celeriac) -> Iterator[Api]:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(workers, "REPLY_TIMEOUT_S", WAIT_S)
         patch.setattr(cluster, "CACHE_S", 0)
         with serving(console_app(shop)) as client:
             yield Api(client)
@@ -340,6 +338,6 @@ def test_every_endpoint_works_on_each_server(store, request, tmp_path):
 
         app.send_task("add", (1, 2), queue="other")
         api.post("queues/pause", queue="other")
-        eventually(lambda: api.queue("other")["paused"] and api.queue("other")["ready"] == 1, WAIT_S)
+        eventually(lambda: api.queue("other")["paused"] and api.queue("other")["blocked"] == 1, WAIT_S)
         assert client.get("/api/messages?queue=other").status_code == (501 if store == "rabbit" else 200)
         assert api.post("queues/purge", queue="other") == {"count": 1}
