@@ -148,8 +148,12 @@ def unwrap_interrupt(error: BaseException) -> BaseException:
 
 
 def is_wrapper_frame(frame: FrameType | None) -> bool:
-    """Return whether a signal has arrived in this module's code, where an exception would miss the coroutine."""
-    return frame is not None and frame.f_globals is globals()
+    """Return whether a signal has arrived in this module or what it calls, where an exception would miss the coroutine."""
+    while frame is not None and not frame.f_code.co_flags & inspect.CO_COROUTINE:
+        if frame.f_globals is globals():
+            return True
+        frame = frame.f_back
+    return False
 
 
 def is_finished(coroutine: Coroutine[Any, Any, Any]) -> bool:

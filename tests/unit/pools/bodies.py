@@ -11,10 +11,12 @@ import faulthandler
 import mmap
 import os
 import signal
+import sys
 import threading
 import time
 from collections.abc import Callable
 from contextvars import ContextVar
+from types import FrameType
 from typing import Any
 
 from celeriac import Celeriac, Task
@@ -372,6 +374,23 @@ async def inner_tasks(number: int) -> None:
             raise
 
     await asyncio.wait_for(inner(), BOUND_S)
+
+
+@app.task(name="slow_cancellation")
+async def slow_cancellation(number: int) -> None:
+    """Blocks the loop while its cancellation is on the way in, in a function that the pool calls then."""
+
+    def block(frame: FrameType, event: str, _arg: object) -> None:
+        if event == "call" and frame.f_back is not None and frame.f_back.f_code.co_name == "throw":
+            sys.setprofile(None)
+            board[INNER] += 1
+            until = time.monotonic() + BOUND_S
+            while not is_over(until):
+                time.sleep(0.001)
+
+    sys.setprofile(block)
+    board[number] += 1
+    await asyncio.sleep(BOUND_S)
 
 
 _background: set[Any] = set()

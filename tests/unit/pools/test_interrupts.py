@@ -153,6 +153,20 @@ def test_interrupting_a_coroutine_cancels_the_tasks_that_it_awaits(host):
         hosting.until(lambda: board[INNER] == 1)
 
 
+def test_a_second_interrupt_during_the_delivery_of_the_first_does_not_strand_the_coroutine(host):
+    hosting = host(MODES["asyncio"])
+    seq = hosting.job("slow_cancellation")
+    hosting.begun(seq)
+    assert hosting.ended(later := hosting.job("note")) == [later]  # so the first job has reached its await
+    hosting.break_in(seq)
+    hosting.until(lambda: board[INNER] == 1)
+    hosting.break_in(seq, "terminate")
+    time.sleep(0.1)  # a blocked loop gets a signal after 20 ms
+    hosting.go()
+    (error,) = hosting.ended(seq)
+    assert type(error) in (SoftTimeLimitExceeded, Terminated)
+
+
 class Volley:
     """Gives many short jobs and breaks into some of them at random times, many of them too late."""
 
