@@ -29,7 +29,7 @@ from celeriac.testing import start_worker
 from support.console import WAIT_S, runs_of, serving
 from support.deploy import url_of
 from support.paths import APPS
-from support.waiting import eventually
+from support.waiting import SCALE, eventually
 from support.workers import Worker, stands_still
 
 proof = pytest.mark.proof
@@ -38,14 +38,14 @@ POOLS = ["prefork", "asyncio", "gevent", *(pytest.param(name, marks=proof) for n
 
 
 @pytest.fixture(autouse=True)
-def patient(monkeypatch):
-    """Wait for a busy machine. The waits end with the worker's answer."""
+def patient(monkeypatch, request):
+    """Wait for a busy machine. The waits end with the worker's answer, except on RabbitMQ, which counts no listeners."""
     for module, name in (
         (workers, "REPLY_TIMEOUT_S"),
         (diagnosis, "REPLY_TIMEOUT_S"),
         (running, "_LOG_TIMEOUT_S"),
     ):
-        monkeypatch.setattr(module, name, WAIT_S)
+        monkeypatch.setattr(module, name, SCALE if "rabbit" in request.node.name else WAIT_S)
 
 
 class Site:

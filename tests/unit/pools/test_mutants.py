@@ -21,6 +21,7 @@ from celeriac.pools.channel import NodeChannel
 from celeriac.pools.executor import ThreadExecutor
 from celeriac.pools.slot_table import SlotTable
 from celeriac.pools.slots import SlotRegistry
+from celeriac.runtime.event_loop import ProcessLoop
 from celeriac.wire.ipc import ReturnedFrame
 from celeriac.worker.child.env import ExecutionSlot
 from celeriac.worker.child.main import run_child
@@ -47,6 +48,7 @@ class Fault(Struct, frozen=True):
 
 
 def _set(owner: type, name: str, value: object) -> Callable[[], None]:
+    assert hasattr(owner, name), f"{owner.__name__}.{name} is gone, so this fault would change nothing"
     return lambda: setattr(owner, name, value)
 
 
@@ -219,7 +221,7 @@ FAULTS = [
     ),
     Fault(
         "cleans nothing up",
-        _set(AsyncioHost, "_clean_up", _nothing),
+        _set(ProcessLoop, "close", _nothing),
         test_running.test_background_tasks_are_cleaned_up_when_the_child_exits,
         "asyncio",
         ("task",),

@@ -15,7 +15,8 @@ from django_tasks import task  # noqa: E402 - it reads the settings
 
 app = Celeriac("shop")
 app.conf.task_queue_max_priority = 10
-app.conf.task_annotations = {"shop.post": {"ordered_by": "account"}}
+if not app.conf.broker_url.startswith("amqp"):  # RabbitMQ keeps no order by key
+    app.conf.task_annotations = {"shop.post": {"ordered_by": "account"}}
 app.conf.beat_schedule = {"report": {"task": "shop.report", "schedule": 0.2}}
 
 
