@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import runpy
 import shutil
 from types import SimpleNamespace
@@ -120,7 +121,9 @@ def test_a_backlog_delays_no_other_tenant_and_a_deleted_one_leaves_no_delay(clus
     for result in (*posts, *small):
         result.get(WAIT_S)
     assert lines(tmp_path / "ann") == in_turn(range(10))
-    assert lines(tmp_path / "export").index("small") < 20
+    # The order of the runs says less: a task that was given to the blocked child starts only after its recall.
+    taken = re.findall(r"export\[(.+)\] received", worker.output())
+    assert taken.index(small[0].id) < 20
     assert sorted(lines(tmp_path / "sync")) == ["big", "small"]
     assert worker.output().count(f"{posts[0].id}] received") == 1
 
