@@ -20,4 +20,6 @@ FAILED = {
     1005209: "children for suspects that were no longer needed when they were up stayed for ever",
     3783: "a task cut off at the end of the grace period gets its final state",
     1000336: "children for suspects that waited used up the room of their pool, which then had no other child",
+    25065: "a terminated task that ignored the signal outlived its hard limit",
+    14597: "a task that ignored the interrupt of a shutdown outlived its hard limit",
 }

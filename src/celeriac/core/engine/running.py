@@ -193,7 +193,7 @@ def fire_alarms(state: EngineState, now: Now, out: StepOutput) -> None:
 
 def _enforce_time_limit(state: EngineState, child: ChildState, alarm: Alarm, now: Now, out: StepOutput) -> None:
     job = child.in_flight[alarm.seq]
-    if job.started_at is None or job.interrupted:
+    if job.started_at is None or (job.interrupted and alarm.kind == SOFT):
         return
     soft_s, hard_s = limits_of(state, job)
     limit_s = soft_s if alarm.kind == SOFT else hard_s
@@ -202,6 +202,8 @@ def _enforce_time_limit(state: EngineState, child: ChildState, alarm: Alarm, now
         return
     if alarm.kind == SOFT:
         out.effects.append(InterruptJob(child.id, job.seq, "soft"))
+    elif job.interrupted:  # it keeps the outcome of its termination, but its time to unwind ends with the limit
+        state.alarm(now.monotonic + state.policy.interrupt_wait_s, KILL, child.id, job.seq)
     else:
         enforce_hard_limit(state, child, job, limit_s, now, out)
 
