@@ -1,5 +1,6 @@
 """A Django project in one module, with tasks of Django's task API."""
 
+import os
 from pathlib import Path
 
 import django
@@ -15,7 +16,7 @@ from django_tasks import task  # noqa: E402 - it reads the settings
 
 app = Celeriac("shop")
 app.conf.task_queue_max_priority = 10
-if not app.conf.broker_url.startswith("amqp"):  # RabbitMQ keeps no order by key
+if "amqp" not in os.environ.get("CELERY_BROKER_URL", ""):  # RabbitMQ keeps no order by key
     app.conf.task_annotations = {"shop.post": {"ordered_by": "account"}}
 app.conf.beat_schedule = {"report": {"task": "shop.report", "schedule": 0.2}}
 
