@@ -22,4 +22,5 @@ FAILED = {
     1000336: "children for suspects that waited used up the room of their pool, which then had no other child",
     25065: "a terminated task that ignored the signal outlived its hard limit",
     14597: "a task that ignored the interrupt of a shutdown outlived its hard limit",
+    1000246: "with a fixed prefetch, a node held the tasks that it skipped for half a second, and searched that much later",
 }
