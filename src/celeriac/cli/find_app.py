@@ -14,6 +14,7 @@ import sys
 import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from types import ModuleType, TracebackType
 from typing import Any
 
@@ -202,8 +203,17 @@ def _in_module(module: ModuleType) -> Celeriac:
             return _require_app(value)
     raise AppNotFound(
         f"module {module.__name__!r} contains no Celeriac app; it has {_listing(module)}",
-        f"Write `app = Celeriac({module.__name__!r})` in it, or name the app's module and attribute: -A module:name",
+        _advice_without_app(module.__name__),
     )
+
+
+def _advice_without_app(name: str) -> str:
+    """Point to a ``celery.py`` in the project, such as a Django site has, before suggesting a second app."""
+    for path in sorted(Path().glob("*/celery.py")):
+        package = path.parent.name
+        if name != f"{package}.celery":
+            return f"If the app is in {path}, use -A {package}"
+    return f"Write `app = Celeriac({name!r})` in it, or name the app's module and attribute: -A module:name"
 
 
 def _app_in_celery_submodule(module: ModuleType) -> Celeriac | None:

@@ -81,6 +81,17 @@ def test_the_current_app_proxy_is_not_taken_for_an_app(project: Project):
     assert "contains no Celeriac app" in refusal("p8").message
 
 
+@pytest.mark.parametrize("path", ["mysite.settings", "accounts", "accounts.tasks"])
+def test_another_module_of_a_django_project_gets_the_name_of_its_app(project: Project, path: str):
+    project(mysite__celery=APP + "app = Celeriac('mysite')\n", mysite__settings="", accounts__tasks="")
+    assert refusal(path).hint.endswith("use -A mysite")
+
+
+def test_an_empty_celery_module_gets_the_advice_to_create_the_app(project: Project):
+    project(mysite__celery="")
+    assert refusal("mysite").hint.startswith("Write `app = ")
+
+
 def test_only_a_factory_gets_the_advice_to_call_it(project: Project):
     project(web="class Site:\n    def __call__(self): ...\napi = Site()\ndef make(): ...\n")
     assert "Name the Celeriac app" in refusal("web:api").hint
