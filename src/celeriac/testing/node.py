@@ -22,6 +22,7 @@ from celeriac.core.engine import effects as fx
 from celeriac.core.engine import events as ev
 from celeriac.core.engine.step import new_state, start, step
 from celeriac.execution.batches import BatchItems, limits_of_batch
+from celeriac.execution.coroutines import CoroutineRunner
 from celeriac.execution.failures import final_record
 from celeriac.execution.step_limits import StepLimits
 from celeriac.logs.errors import log_server_error
@@ -52,13 +53,15 @@ _Perform = Callable[[Sequence[JobFrame]], Sequence[JobResult]]
 
 
 class SandboxResources(NamedTuple):
-    """The broker, backend, clock and queues that a sandbox node uses."""
+    """What a sandbox node gets from its sandbox."""
 
     broker: MemoryBroker
     backend: StateBackend
     clock: Clock
     queues: Callable[[], Sequence[str]]
     """Returns the current names of the queues to consume from."""
+    runner_class: type[CoroutineRunner]
+    """Runs the coroutine tasks of a child."""
 
 
 class _TimeLimit(NamedTuple):
@@ -417,6 +420,7 @@ class SandboxNode:
         env.on_record = self._crashes.on_record
         env.propagates = (SandboxKill, KeyboardInterrupt)  # Ctrl-C must stop the test
         child = _Child(number, JobSlot(self._tasks, env, waiting=waiting))
+        child.slot.run_coroutine = self._resources.runner_class()
         self._children[number] = child
         if pool.startswith(BATCH_POOL):
             child.batch = Batching(1, 0.0) if is_alone else self._tasks[pool.removeprefix(BATCH_POOL)].policy.batch

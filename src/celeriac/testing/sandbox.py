@@ -7,8 +7,9 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, nullcontext
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from contextvars import copy_context
+from functools import partial
 from math import inf
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
@@ -26,12 +27,14 @@ from celeriac.client.state import StateConnection
 from celeriac.client.unique import forget_calls
 from celeriac.control.messages import control_topic, decode_request
 from celeriac.core.durations import Duration, seconds_of
+from celeriac.execution.coroutines import CoroutineRunner
 from celeriac.execution.preloads import preloads
 from celeriac.model.message import DeadLetter, Message
 from celeriac.model.run import Runnable
 from celeriac.model.states import FAILURE
 from celeriac.operations import Operations
 from celeriac.result import AsyncResult
+from celeriac.runtime.django_tests import is_testing
 from celeriac.runtime.event_loop import running_loop
 from celeriac.runtime.signals import task_failure
 from celeriac.settings.serializers import accepted_content
@@ -83,7 +86,8 @@ class Sandbox:
     Inside the block, all messages of the app stay in memory, regardless of its settings and the environment, and any
     other app that uses its broker gets a RuntimeError. Tasks run only on request: `drain` runs the ready tasks, `advance`
     moves the clock, and `result.get()` runs tasks until the result is available. With the broker ``django://``, a task
-    that is sent inside ``atomic()`` arrives when that block commits, and never after a rollback.
+    that is sent inside ``atomic()`` arrives when that block commits, and never after a rollback. `delay_on_commit` does
+    so with every broker. In a Django test, tasks use the test's database connections.
 
     Args:
         app: The app under test.
@@ -113,6 +117,8 @@ class Sandbox:
             on_messages=self._record_sent, on_topic=self._on_control, hold=self._hold, lock=threading.RLock()
         )
         self._transactions: SandboxTransactions | None = None
+        self._with_test_connections: Callable[[], AbstractContextManager[None]] = nullcontext
+        self._runner_class = CoroutineRunner
         self._crashes = CrashInjector()
         self._lock = threading.RLock()
         self._helper = threading.local()
@@ -161,11 +167,21 @@ class Sandbox:
             undo.enter_context(preloads.for_sandbox())
             if self._transactions is not None:
                 undo.enter_context(self._transactions.watching())
+            if is_testing():
+                self._join_django_test(undo)
             if self._propagates:
                 task_failure.connect(self._note_failure)
                 undo.callback(task_failure.disconnect, self._note_failure)
             self._undo = undo.pop_all()
         return self
+
+    def _join_django_test(self, undo: ExitStack) -> None:
+        """Run tasks in the transaction of the Django test that opens the sandbox."""
+        from celeriac.testing import django_test_case  # imported lazily: an optional dependency
+
+        self._with_test_connections = django_test_case.SharedConnections().used_here
+        self._runner_class = django_test_case.ConnectedCoroutineRunner
+        undo.enter_context(django_test_case.sending_on_commit())
 
     def _make_transactions(self) -> SandboxTransactions | None:
         """Return a stand-in for the transactions that the app's own broker would join, if there are such."""
@@ -370,7 +386,10 @@ class Sandbox:
         Raises:
             RuntimeError: The wait has no timeout and no message is left that could end it.
         """
-        found = self._call_exclusively(lambda: self._run_until(poll, wait_s, mode))
+        run = partial(self._run_until, poll, wait_s, mode)
+        if mode is WaitMode.SHARED:  # on the thread of the result listener
+            run = partial(self._call_for_test, run)
+        found = self._call_exclusively(run)
         if not found and wait_s > 0 and mode is WaitMode.SHARED:
             time.sleep(_OTHERS_S)
         return found
@@ -414,7 +433,12 @@ class Sandbox:
             if running_loop() is None:
                 return call()
             with ThreadPoolExecutor(1, initializer=lambda: setattr(self._helper, "lock", threading.RLock())) as pool:
-                return pool.submit(copy_context().run, call).result()
+                return pool.submit(copy_context().run, self._call_for_test, call).result()
+
+    def _call_for_test(self, call: Callable[[], R]) -> R:
+        """Return `call()`, on a thread of ours that acts for the test's coroutine."""
+        with self._with_test_connections():
+            return call()
 
     def _send_periodic(self) -> float:
         """Send the periodic tasks that are due. Return the monotonic time at which to do so again, or infinity."""
@@ -524,6 +548,7 @@ class Sandbox:
                 backend=backend,
                 clock=self.clock,
                 queues=broker.queue_names if queues is None else lambda: queues,
+                runner_class=self._runner_class,
             )
             self._node = SandboxNode(config, tasks, resources, self._crashes, self._record_run)
         return self._node

@@ -78,6 +78,27 @@ class Isolation:
     test_second = test_first
 
 
+on_redis = Celeriac(broker="redis://broker.invalid", set_as_current=False)
+
+
+@on_redis.task(name="count", shared=False)
+def count_rows():
+    return stored()
+
+
+@on_redis.task(name="awaited count", shared=False)
+async def await_count():
+    return await sync_to_async(stored)()
+
+
+@on_redis.task(name="delegated count", shared=False)
+async def delegate_count():
+    return await (await count_rows.adelay())
+
+
+COUNTS = (count_rows, await_count, delegate_count)
+
+
 class InSandbox:
     """The sandbox commits and rolls back what the broker would."""
 
@@ -98,8 +119,42 @@ class InSandbox:
                 assert len(sandbox.sent) == count, name
         assert stored() == 0
 
+    def test_delay_on_commit_with_another_broker(self):
+        with Sandbox(on_redis) as sandbox:
+            with rolled_back():
+                count_rows.delay_on_commit()
+            with transaction.atomic():
+                with rolled_back():
+                    count_rows.delay_on_commit()
+                with transaction.atomic():
+                    count_rows.delay_on_commit()
+                assert sandbox.sent == []
+            assert len(sandbox.sent) == 1
+            count_rows.delay_on_commit()
+            assert len(sandbox.sent) == 2
+
+    def test_tasks_see_the_rows_of_the_test(self):
+        note.delay("a row")
+        with Sandbox(on_redis):
+            assert [task.delay().get() for task in COUNTS] == [1, 1, 1]
+
+    async def test_tasks_see_the_rows_of_an_async_test(self):
+        await note.adelay("a row")
+        with Sandbox(on_redis) as sandbox:
+            for task in COUNTS:
+                drained = await task.adelay()
+                sandbox.drain()
+                assert drained.result == 1
+            for task in COUNTS:
+                assert await (await task.adelay()) == 1
+
 
 class InTestCase(Isolation, InSandbox, TestCase):
+    def test_a_captured_callback_does_not_send_again(self):
+        with Sandbox(on_redis) as sandbox, self.captureOnCommitCallbacks(execute=True) as callbacks:
+            count_rows.delay_on_commit()
+        assert (len(callbacks), len(sandbox.sent)) == (1, 1)
+
     async def test_coroutine(self):
         await in_a_coroutine()
         assert await sync_to_async(stored)() == 2

@@ -1,0 +1,98 @@
+"""What a sandbox needs inside a Django test, on any broker.
+
+A `TestCase` runs in one transaction that never commits. Only its own connections see its rows, and Django never calls
+the callbacks of ``on_commit``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import Any
+from unittest import mock
+
+from asgiref.sync import AsyncToSync, SyncToAsync
+from django.db import connections, transaction
+
+from celeriac.app.django import with_connections
+from celeriac.app.task import Task
+from celeriac.execution.coroutines import CoroutineRunner
+from celeriac.runtime.event_loop import running_loop
+
+_ORM_THREAD_WAIT_S = 60.0
+
+
+class SharedConnections:
+    """The database connections of the test that creates this object."""
+
+    def __init__(self) -> None:
+        self._connections = _connections_of_caller()
+
+    @contextmanager
+    def used_here(self) -> Iterator[None]:
+        """Make them the connections of this thread."""
+        with ExitStack() as undo:
+            for connection in self._connections:
+                connection.inc_thread_sharing()
+                undo.callback(connection.dec_thread_sharing)
+                undo.callback(connections.__setitem__, connection.alias, connections[connection.alias])
+                connections[connection.alias] = connection
+            yield
+
+
+def _connections_of_caller() -> Sequence[Any]:
+    """Return the connections that the caller's queries use. Those of a coroutine belong to another thread."""
+    if running_loop() is None:
+        return list(connections.all())
+    orm_thread = getattr(AsyncToSync.executors, "current", None) or SyncToAsync.single_thread_executor
+    return list(orm_thread.submit(connections.all).result(_ORM_THREAD_WAIT_S))
+
+
+class ConnectedCoroutineRunner(CoroutineRunner):
+    """Runs coroutines whose queries use the connections of the calling thread."""
+
+    def __call__(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
+        """Run the coroutine and return its result, or raise its exception."""
+        return super().__call__(with_connections(connections.all(), coroutine))
+
+
+class _PendingSend:
+    """A callback that sends once, even if ``captureOnCommitCallbacks`` calls it too."""
+
+    def __init__(self, send: Callable[[], object]) -> None:
+        self._send = send
+        self._is_sent = False
+
+    def __call__(self) -> None:
+        if not self._is_sent:
+            self._is_sent = True
+            self._send()
+
+
+@contextmanager
+def sending_on_commit() -> Iterator[None]:
+    """Make `Task.delay_on_commit` send when only the ``atomic()`` blocks of the `TestCase` itself are still open."""
+    exit_block = transaction.Atomic.__exit__
+
+    def on_exit(atomic: Any, kind: object, error: object, trace: object) -> None:
+        exit_block(atomic, kind, error, trace)
+        send_if_committed()
+
+    def on_commit(_task: object, send: Callable[[], object]) -> None:
+        transaction.on_commit(_PendingSend(send))  # Django drops it if its block is rolled back
+        send_if_committed()
+
+    def send_if_committed() -> None:
+        connection = transaction.get_connection()
+        is_in_own_block = any(not block._from_testcase for block in connection.atomic_blocks)  # noqa: SLF001 - Django's only sign
+        if is_in_own_block or connection.needs_rollback:
+            return
+        for _savepoints, callback, _is_robust in tuple(connection.run_on_commit):
+            if isinstance(callback, _PendingSend):
+                callback()
+
+    with (
+        mock.patch.object(transaction.Atomic, "__exit__", on_exit),
+        mock.patch.object(Task, "_on_django_commit", on_commit),
+    ):
+        yield
