@@ -19,7 +19,8 @@ from typing import Any, NamedTuple
 from celeriac.execution.coroutine_interrupts import INTERRUPT_ERRORS, InterruptibleCoroutine, unwrap_interrupt
 from celeriac.execution.thread_calls import ThreadCall
 from celeriac.model.context import Context, Run, awaited_in, time_limits_of
-from celeriac.model.errors import Retry, SoftTimeLimitExceeded, TimeLimitExceeded
+from celeriac.model.errors import Retry, SoftTimeLimitExceeded
+from celeriac.model.task_exit import TimeLimitExit, reported_error
 
 _POLL_S = 0.2
 """How often a buffer with messages checks whether the worker is shutting down."""
@@ -84,7 +85,7 @@ def limits_of_batch(runs: Iterable[Run]) -> list[tuple[float, BaseException]]:
         soft_s = min(soft_s, soft or inf)
         hard_s = min(hard_s, hard or inf)
     limits: list[tuple[float, BaseException]] = [(soft_s, SoftTimeLimitExceeded())] if soft_s < hard_s else []
-    return [*limits, (hard_s, TimeLimitExceeded(hard_s))] if hard_s < inf else limits
+    return [*limits, (hard_s, TimeLimitExit(hard_s))] if hard_s < inf else limits
 
 
 class _Member(NamedTuple):
@@ -188,7 +189,7 @@ class BatchBuffer:
             await asyncio.wait([call], timeout=began_at + limit_s - loop.time())
             if not call.done():
                 interrupt(error)
-                hard_limit = error if isinstance(error, TimeLimitExceeded) else None
+                hard_limit = error if isinstance(error, TimeLimitExit) else None
         await asyncio.wait([call], timeout=None if hard_limit is None else _UNWIND_S)
         if not call.done():
             assert hard_limit is not None
@@ -198,11 +199,13 @@ class BatchBuffer:
                 for member in islice(self._running.values(), 1):  # its outcome has the process replaced
                     member.run.thread_calls = {call}
                     member.run.interrupted_by = hard_limit
-            return Raised(hard_limit, None)
+            return Raised(reported_error(hard_limit), None)
         # An interrupt can also arrive just before or after the body.
         failure = asyncio.CancelledError() if call.cancelled() else call.exception()
         returned = call.result() if failure is None else Raised(failure, None)
-        return Raised(hard_limit, returned.trace) if hard_limit and isinstance(returned, Raised) else returned
+        if hard_limit is not None and isinstance(returned, Raised):
+            return Raised(reported_error(hard_limit), returned.trace)
+        return returned
 
     def _scopes(self) -> ExitStack:
         with ExitStack() as scopes:

@@ -12,13 +12,14 @@ from collections.abc import Callable, Coroutine
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
-from celeriac.model.errors import SoftTimeLimitExceeded, TaskError, Terminated, TimeLimitExceeded, WorkerTerminate
+from celeriac.model.errors import SoftTimeLimitExceeded, TaskError, WorkerTerminate
 from celeriac.model.shield import Guard
+from celeriac.model.task_exit import TerminateExit, TimeLimitExit
 
 if TYPE_CHECKING:
     import asyncio
 
-INTERRUPT_ERRORS = (SoftTimeLimitExceeded, TimeLimitExceeded, Terminated, WorkerTerminate)
+INTERRUPT_ERRORS = (SoftTimeLimitExceeded, TimeLimitExit, TerminateExit, WorkerTerminate)
 """The exceptions that may be raised in a task body from outside."""
 
 

@@ -18,6 +18,7 @@ from celeriac.execution.coroutine_interrupts import INTERRUPT_ERRORS
 from celeriac.execution.thread_interrupts import ThreadGuard
 from celeriac.model.run import JobResult
 from celeriac.model.shield import Guard, shield
+from celeriac.model.task_exit import reported_error
 from celeriac.pools.channel import NodeChannel
 from celeriac.pools.hosts import Performer, error_of, pack_done
 from celeriac.pools.slots import SlotRegistry
@@ -291,7 +292,8 @@ class ThreadExecutor:
         except INTERRUPT_ERRORS as error:
             # A second, late interrupt escaped all handlers.
             slot.guard.close()
-            performed = slot.runner.perform(replace(job, final_state=("FAILURE", type(error).__name__, error.args, ())))
+            name = type(reported_error(error)).__name__
+            performed = slot.runner.perform(replace(job, final_state=("FAILURE", name, error.args, ())))
         if os.getpid() != self._pid:
             # The task forked and this is the forked process. Only the original reports the outcome.
             os._exit(0)

@@ -11,9 +11,10 @@ from typing import NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac.model.errors import SoftTimeLimitExceeded, Terminated, TimeLimitExceeded, WorkerTerminate
+from celeriac.model.errors import SoftTimeLimitExceeded, WorkerTerminate
 from celeriac.model.message import Bury
 from celeriac.model.run import JobResult
+from celeriac.model.task_exit import TerminateExit, TimeLimitExit
 from celeriac.system.processes import resident_bytes
 from celeriac.system.signals import Signals
 from celeriac.wire.ipc import (
@@ -101,8 +102,8 @@ def error_of(order: InterruptFrame) -> BaseException:
     if order.how == "shutdown":
         return WorkerTerminate()
     if order.how == "hard":
-        return TimeLimitExceeded()
-    return SoftTimeLimitExceeded() if order.signum == SOFT_SIGNAL else Terminated(order.signum)
+        return TimeLimitExit()
+    return SoftTimeLimitExceeded() if order.signum == SOFT_SIGNAL else TerminateExit(order.signum)
 
 
 def remove_jobs(waiting: deque[JobFrame], seqs: frozenset[int] | None) -> list[JobFrame]:

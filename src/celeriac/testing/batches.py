@@ -10,6 +10,7 @@ from typing import Any
 from celeriac.execution.batches import BatchItems, Raised, collector, outcomes_of, value_of
 from celeriac.model.context import Run
 from celeriac.model.run import JobResult
+from celeriac.model.task_exit import reported_error
 from celeriac.wire.ipc import JobFrame
 from celeriac.worker.child.execute import JobSlot
 
@@ -48,7 +49,7 @@ def perform_batch(
             try:
                 returned = call_body(runs, BatchItems(items))
             except BaseException as error:  # noqa: BLE001 - each item raises it
-                returned = Raised(error, error.__traceback__)
+                returned = Raised(reported_error(error), error.__traceback__)
             for done, outcome in zip(futures, outcomes_of(runs[0].task.name, len(runs), returned), strict=True):
                 done.set_result(outcome)
         loop.run_until_complete(asyncio.wait(tasks))

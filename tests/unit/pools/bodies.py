@@ -15,6 +15,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from contextvars import ContextVar
 from types import FrameType
 from typing import Any
@@ -130,6 +131,18 @@ def retry_sync(self: Any, number: int) -> int:
 @app.task(name="retry_async", bind=True, autoretry_for=(Exception,))
 async def retry_async(self: Any, number: int) -> int:
     return await hold_async.run(number)
+
+
+@app.task(name="handle_errors_sync")
+def handle_errors_sync(number: int, body: str) -> None:
+    with suppress(Exception):
+        app.tasks[f"{body}_sync"].run(number)
+
+
+@app.task(name="handle_errors_async")
+async def handle_errors_async(number: int, body: str) -> None:
+    with suppress(Exception):
+        await app.tasks[f"{body}_async"].run(number)
 
 
 def _short(until: float) -> None:

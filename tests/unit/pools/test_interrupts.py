@@ -48,11 +48,11 @@ def test_a_shutdown_ends_the_body_and_no_neighbour(host, many, body):
 
 
 @pytest.mark.parametrize("how", ["hard", "terminate"])
-def test_a_hard_interrupt_fails_the_job_and_spares_its_neighbours(host, many, body, how):
+def test_a_hard_interrupt_fails_a_job_that_handles_its_errors_and_spares_its_neighbours(host, many, body, how):
     hosting = host(many)
     neighbours = hosting.jobs(2, "hold")
     hosting.begun(*neighbours)
-    seq = hosting.job(body)
+    seq = hosting.job("handle_errors", body)
     hosting.begun(seq)
     hosting.break_in(seq, how)
     (error,) = hosting.ended(seq)

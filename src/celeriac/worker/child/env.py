@@ -18,12 +18,13 @@ from celeriac.execution.timer_thread import timer_thread
 from celeriac.model.clock import SystemClock
 from celeriac.model.context import Run, RunEnvironment
 from celeriac.model.durable import OnRecord
-from celeriac.model.errors import SoftTimeLimitExceeded, TimeLimitExceeded
+from celeriac.model.errors import SoftTimeLimitExceeded
 from celeriac.model.inspection import LogTail
 from celeriac.model.message import Record
 from celeriac.model.ports import Clock
 from celeriac.model.run import ChordCounter, ResultPolicy, Runnable
 from celeriac.model.shield import Guard, shield
+from celeriac.model.task_exit import TimeLimitExit
 from celeriac.pools.inspection import Inspector
 from celeriac.wire.ipc import JobFrame
 from celeriac.wire.serialization.encryption import key_ring_in
@@ -194,7 +195,7 @@ class ExecutionSlot:
 
 def _record_interrupt(error: BaseException, run: Run) -> None:
     run.interrupted_by = error
-    if isinstance(error, TimeLimitExceeded) and not error.args and run.context.time_limit is not None:
+    if isinstance(error, TimeLimitExit) and not error.args and run.context.time_limit is not None:
         error.args = (run.context.time_limit,)  # interrupt frames do not carry the limit
     if not isinstance(error, SoftTimeLimitExceeded):
         run.ended_by = error

@@ -67,6 +67,7 @@ from celeriac.model.message import Bury, Head, Message, Receipt, Record, Release
 from celeriac.model.policy import TaskPolicy
 from celeriac.model.run import ExceptionInfo, JobResult, Outcome, Runnable
 from celeriac.model.shield import Guard
+from celeriac.model.task_exit import reported_error
 from celeriac.pools.meters import ThreadMeter
 from celeriac.wire.exceptions import format_exception, shown_error
 from celeriac.wire.ipc import JobFrame
@@ -485,7 +486,7 @@ def _fail_after_body(
         builder.run.in_body = False
         if slot.guard is not None:
             slot.guard.close()
-        final = FinalState(states.FAILURE, type(error).__name__, error.args)
+        final = FinalState(states.FAILURE, type(reported_error(error)).__name__, error.args)
     else:
         log_tasks.outcome_failed(builder.fields, error)
         if builder.signals is not None:

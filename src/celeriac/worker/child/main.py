@@ -20,13 +20,12 @@ from celeriac.logs.setup import level_of, setup_logs
 from celeriac.model.context import RunEnvironment
 from celeriac.model.errors import (
     SoftTimeLimitExceeded,
-    Terminated,
-    TimeLimitExceeded,
     WorkerTerminate,
 )
 from celeriac.model.policy import GREEN_POOLS, PoolPolicy
 from celeriac.model.ports import Clock
 from celeriac.model.run import Runnable
+from celeriac.model.task_exit import TerminateExit, TimeLimitExit
 from celeriac.pools.custom import BasePool, PoolRunner, perform_in
 from celeriac.pools.executor import MakeRunner
 from celeriac.pools.hosts import SOFT_SIGNAL, ChildLimits, Sockets
@@ -180,7 +179,7 @@ def error_of_signal(signum: int) -> BaseException:
         return SoftTimeLimitExceeded()
     if signum == SHUTDOWN_SIGNAL:
         return WorkerTerminate()
-    return TimeLimitExceeded() if signum == Signals.SIGKILL else Terminated(signum)
+    return TimeLimitExit() if signum == Signals.SIGKILL else TerminateExit(signum)
 
 
 def _no_waiting() -> NoReturn:

@@ -51,6 +51,7 @@ from celeriac.model.message import Ack, Bury, ErrorSummary, Message, Record, Rel
 from celeriac.model.policy import KeyArgument, TaskPolicy
 from celeriac.model.result_handle import ResultHandle, tuple_if_handle
 from celeriac.model.run import JobResult, Outcome, OutcomeSummary
+from celeriac.model.task_exit import reported_error
 from celeriac.system.fork import after_fork
 from celeriac.system.processes import exit_forked_task
 from celeriac.wire.exceptions import format_exception, shown_error
@@ -505,9 +506,10 @@ def interrupted_outcome(outcome: Outcome, error: BaseException) -> Outcome:
     if isinstance(raised, type(error)):
         if not raised.args:
             raised.args = error.args  # lost when the exception was sent across threads
-        return outcome
-    release(outcome.raised)
-    return raised_outcome(error, outcome.runtime_s)
+        error = raised  # its traceback shows where the task was
+    else:
+        release(raised)
+    return raised_outcome(reported_error(error), outcome.runtime_s)
 
 
 def _encoding_failure(error: Exception, runtime_s: float) -> Outcome:
