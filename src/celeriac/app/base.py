@@ -101,7 +101,7 @@ from celeriac.settings.adapters import (
 )
 from celeriac.settings.default_store import Doubt, django_settings, doubt_default_store, uses_default_store
 from celeriac.settings.near_misses import find_unread
-from celeriac.settings.sources import read_source, resolve
+from celeriac.settings.sources import outside_namespace, read_source, resolve
 from celeriac.system.fork import after_fork_each
 from celeriac.wire.arguments import with_pydantic_validation
 from celeriac.wire.records import ResultMeta, decode_record
@@ -851,6 +851,11 @@ class Celeriac(MissingAttributeHints):
             return None
         fix = "call app.config_from_object('django.conf:settings', namespace='CELERY')"
         return f"Django's settings have {', '.join(unread)}, which the app does not read; {fix}"
+
+    def settings_outside_namespace(self) -> list[tuple[str, str]]:
+        """Return the name and the advice for each setting that is not read, because it lacks the namespace's prefix."""
+        len(self.conf)  # reads the configuration
+        return outside_namespace(self._resolved_source, self.namespace, self.conf.without_defaults())
 
     def _check_default_store(self) -> None:
         """Raise BrokerMisconfigured, or warn once, if tasks are about to go to a file that probably nobody reads."""

@@ -37,6 +37,14 @@ def resolve(source: Any) -> Any:
         return getattr(module, attribute)
 
 
+def outside_namespace(source: Any, namespace: str | None, given: Mapping[str, Any]) -> list[tuple[str, str]]:
+    """Return the name and the advice for each setting of `source` that lacks the prefix, and is not among `given`."""
+    if not namespace:
+        return []
+    names = source if isinstance(source, Mapping) else dir(source)
+    return list(find_outside_namespace(names, namespace.rstrip("_") + "_", given))
+
+
 def read_source(source: Any, namespace: str | None = None) -> dict[str, Any]:
     """Return the validated settings of `source` by their canonical names.
 
@@ -53,10 +61,8 @@ def read_source(source: Any, namespace: str | None = None) -> dict[str, Any]:
         if name not in SETTINGS:
             check_name(name)
         settings[name] = checked_value(name, value)
-    if namespace:
-        names = source if isinstance(source, Mapping) else dir(source)
-        if unread := list(find_outside_namespace(names, namespace.rstrip("_") + "_", settings)):
-            warn_no_effect(describe_ineffective(unread))
+    if unread := outside_namespace(source, namespace, settings):
+        warn_no_effect(describe_ineffective(unread))
     if settings.get("timezone") is None:
         zone = getattr(source, "TIME_ZONE", None)  # from Django's settings
         if isinstance(zone, str):

@@ -17,7 +17,7 @@ from celeriac.settings.adapters import find_ineffective_options
 def check_options(app: Celeriac, tasks: Mapping[str, Any], source: Source) -> Iterator[Finding]:
     """Report the options that a worker would warn of. It does not connect."""
     with suppress(CeleriacError):  # a wrong URL, which the check of the settings reports
-        for what, advice in find_ineffective_options(app.conf):
+        for what, advice in (*app.settings_outside_namespace(), *find_ineffective_options(app.conf)):
             yield Finding("warning", "setting", f"{what} has no effect: {advice}", source.place_of(what.split()[-1]))
     for task in tasks.values():
         cls = task.__class__
