@@ -31,7 +31,7 @@ from celeriac.model.inspection import TaskStack
 from celeriac.model.message import Depth, Message, Record
 from celeriac.model.ports import Broker, BrokerAdmin
 from celeriac.model.progress import Progress
-from celeriac.model.states import FAILURE, PENDING, READY_STATES, REVOKED, SUSPENDED
+from celeriac.model.states import FAILURE, PENDING, READY_STATES, REVOKED, SUCCESS, SUSPENDED
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import TaskMessage, describe_message
 from celeriac.operations.running import (
@@ -197,9 +197,9 @@ class TaskOperations:
             return reason
         state = state or self._final_state(task_id)  # it may have finished during the search
         if state == REVOKED and (later := successor_of(self._connections.app, task_id, has_run=True)):
-            return Reason("finished", f"it is not waiting: it was superseded by the later call {later} (debounce)")
+            return Reason("finished", f"it was superseded by the later call {later} (debounce)")
         if state is not None:
-            return Reason("finished", f"it is not waiting: it has finished with the state {state}")
+            return Reason("finished", f"it has finished with the state {state}")
         if reason.text:
             return reason
         text = (
@@ -264,6 +264,8 @@ class TaskOperations:
             return _call_of(describe_message(self._connections.app, reason.message))
         if known is not None:
             return _call_of(known)
+        if record is not None and record.state == SUCCESS:
+            return None  # a dead letter with this id is that of another call
         if record is not None and record.state == REVOKED:
             message = self._revoked_message(task_id)
         else:
