@@ -133,6 +133,8 @@ def _import_failed_error(name: str, exc: BaseException) -> AppNotFound:
     else:
         why = f"importing it raised {type(exc).__name__}: {exc}"
         hint = "Correct the module; the traceback above shows the line."
+        if type(exc).__module__ == "django.core.exceptions":  # a module with models, imported before Django's setup
+            hint = _advice_of_other_app(name.partition(".")[0]) or hint
     return AppNotFound(f"module {name!r} was found, but {why}", hint, user_traceback(exc))
 
 
@@ -201,19 +203,22 @@ def _in_module(module: ModuleType) -> Celeriac:
     for value in (*(getattr(module, name, None) for name in _NAMES), *vars(module).values()):
         if _is_celery_app(value):
             return _require_app(value)
+    create = (
+        f"Write `app = Celeriac({module.__name__!r})` in it, or name the app's module and attribute: -A module:name"
+    )
     raise AppNotFound(
         f"module {module.__name__!r} contains no Celeriac app; it has {_listing(module)}",
-        _advice_without_app(module.__name__),
+        _advice_of_other_app(module.__name__.removesuffix(".celery")) or create,
     )
 
 
-def _advice_without_app(name: str) -> str:
-    """Point to a ``celery.py`` in the project, such as a Django site has, before suggesting a second app."""
+def _advice_of_other_app(tried: str) -> str | None:
+    """Return a hint if a package other than `tried` has a ``celery.py``, as that of a Django site has."""
     for path in sorted(Path().glob("*/celery.py")):
         package = path.parent.name
-        if name != f"{package}.celery":
+        if package != tried:
             return f"If the app is in {path}, use -A {package}"
-    return f"Write `app = Celeriac({name!r})` in it, or name the app's module and attribute: -A module:name"
+    return None
 
 
 def _app_in_celery_submodule(module: ModuleType) -> Celeriac | None:

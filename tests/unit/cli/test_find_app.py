@@ -83,7 +83,9 @@ def test_the_current_app_proxy_is_not_taken_for_an_app(project: Project):
 
 @pytest.mark.parametrize("path", ["mysite.settings", "accounts", "accounts.tasks"])
 def test_another_module_of_a_django_project_gets_the_name_of_its_app(project: Project, path: str):
-    project(mysite__celery=APP + "app = Celeriac('mysite')\n", mysite__settings="", accounts__tasks="")
+    pytest.importorskip("django", reason="the project needs Django")
+    too_early = "from django.core.exceptions import AppRegistryNotReady\nraise AppRegistryNotReady\n"
+    project(mysite__celery=APP + "app = Celeriac('mysite')\n", mysite__settings="", accounts__tasks=too_early)
     assert refusal(path).hint.endswith("use -A mysite")
 
 
