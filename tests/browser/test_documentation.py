@@ -27,6 +27,8 @@ FIRST_PAGES = {
     "deploy": "recipes/deploy-without-loss",
     "cron": "learn/schedules",
     "priority": "learn/calling",
+    "urgent tasks first": "learn/calling",
+    "reload on code change": "learn/start",
     "at least once": "learn/start",
     "failed task": "learn/incidents",
     "crontab": "learn/schedules",
