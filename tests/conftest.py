@@ -108,7 +108,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker(pytest.mark.skip(reason=f"not on Windows: {posix.args[0]}"))
         item.add_marker(pytest.mark.xdist_group(_group_of(item)))
     if tier := config.getoption("tier"):
-        _keep_only({item for item in items if tier_of(item.path, item.nodeid) == tier}, items, config)
+        _keep_only({item for item in items if tier_of(item) == tier}, items, config)
     if IS_QUICK:
         _keep_only(quick_sample(items), items, config)
 

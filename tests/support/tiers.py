@@ -9,6 +9,8 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+import pytest
+
 from support.paths import ROOT
 
 FAST_PATHS = tuple(
@@ -51,6 +53,7 @@ def may_be_fast(path: Path) -> bool:
     return any(path.is_relative_to(fast) or fast.is_relative_to(path) for fast in FAST_PATHS)
 
 
-def tier_of(path: Path, node_id: str) -> str:
-    """Return ``fast`` or ``slow`` for the test in this file with this pytest node id."""
-    return "fast" if may_be_fast(path) and not _NEEDS_MORE.search(node_id) else "slow"
+def tier_of(item: pytest.Item) -> str:
+    """Return ``fast`` or ``slow`` for a test."""
+    needs_more = "rabbit_server" in item.fixturenames or _NEEDS_MORE.search(item.nodeid)
+    return "fast" if may_be_fast(item.path) and not needs_more else "slow"

@@ -357,6 +357,7 @@ def test_with_a_state_store_follow_ups_that_were_published_twice_run_once(
         assert len(set(site.runs("retried"))) == len(site.runs("retried"))
 
 
+@pytest.mark.usefixtures("rabbit_server")
 def test_with_a_state_store_a_workflow_that_is_sent_again_with_its_ids_runs_again(
     request: pytest.FixtureRequest, tmp_path: Path
 ):
