@@ -149,11 +149,12 @@ def test_on_rabbitmq_the_workers_tell_what_runs_and_what_a_limit_holds_back(rabb
 def test_on_rabbitmq_a_new_process_finds_the_queues_that_only_a_task_or_a_worker_names(rabbit_url, tmp_path):
     store = f"sqlite:///{tmp_path}/state.db"
     with make_app(rabbit_url, store) as sender:
-        with working(tmp_path, rabbit_url, "-c", "1", "-Q", "extra", state_store=store):
+        with working(tmp_path, rabbit_url, "-c", "1", "-Q", "extra", state_store=store) as worker:
             kept = sender.tasks["plain"].apply_async((None, str(tmp_path / "gate")), queue="extra").id
             eventually(sender.operations.workers.running, WAIT_S)
             sender.operations.tasks.terminate_and_keep(kept)
             eventually(lambda: sender.operations.queues.list("extra")[0].dead, WAIT_S)
+            assert worker.stop() == 0  # a kill could come between the dead letter and the acknowledgement
         send(sender, "mail", 2)
     with make_app(rabbit_url, store) as app:
         assert ["mail"] in [each.names for each in app.operations.health.warnings() if each.kind == "no_consumer"]
