@@ -43,6 +43,7 @@ _VARIANTS = {
     "test_every_way_to_send_is_committed_and_rolled_back_with_its_atomic_block": "sqlite",
     "test_a_projects_tests_leave_nothing_for_each_other_or_in_the_real_database": "sqlite-(django|simple|pytest)|postgres-(django|parallel)",
     "test_limits_hold_and_other_tasks_pass": "rabbit",
+    "test_the_tables_of_a_development_version_are_refused_and_migrate_replaces_dropped_ones": "sqlite",
     "test_hostile_messages_are_dead_letters_with_their_reason_and_others_are_run": "sqlite",
     "test_running_tasks_of_a_killed_node_complete": "options1",
     "test_a_poisonous_task_is_a_dead_letter_and_its_neighbours_complete": "options0",
@@ -75,6 +76,13 @@ _VARIANTS = {
     "test_routing_by_topic_headers_and_key_brings_a_task_where_it_belongs": "ours-theirs",
     "test_routing_by_topic_and_key_brings_a_task_where_it_belongs": "theirs-ours",
     "test_a_distant_eta_waits_on_the_server_and_not_in_a_worker": "theirs",
+    # The same simulation with further sizes, rates and seeds.
+    "test_a_busy_worker_does_not_waste_the_turns_of_a_global_rate": r"two pools-[37]",
+    "test_a_limit_for_each_customer_holds_together_with_one_for_all": r"^20-total(1-each1-(3|1-False)|2-each2-(1|3-False))",
+    "test_a_limited_backlog_stays_in_the_store_and_another_key_starts_at_once": r"^one pool.*-3\]|^two pools.*-1\]",
+    "test_an_order_survives_limits_prefetch_and_killed_nodes": r"-([3-57]|1\d)\]",
+    "test_many_keys_cost_fewer_than_two_deliveries_per_start": "two pools-300-limits0",
+    "test_two_tasks_share_one_limit_and_use_all_of_it": "1-False|3-True",
     # test_delayed_tasks_stay_in_the_store_and_survive_restarts kills at a chosen point.
     "test_future_tasks_survive_rolling_kills_and_fire_once": _ALL,
     # The other direction, or the other broker, between Celery and Celeriac.

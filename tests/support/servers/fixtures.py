@@ -155,9 +155,9 @@ def rabbit_of_stages(tmp_path_factory: pytest.TempPathFactory, pytestconfig: pyt
 @pytest.fixture(scope="session")
 def postgres_server() -> Iterator[Any]:
     """A PostgreSQL for this test process. Leave it running."""
-    from support.servers.sql import PostgresServer
+    from support.servers.sql import PostgresServer, memory_folder
 
-    with PostgresServer() as server:
+    with PostgresServer(parent=memory_folder()) as server:
         yield server
 
 

@@ -25,6 +25,9 @@ _AS_NOBODY = (
     else []
 )
 """These servers refuse to run as root."""
+_MEMORY = Path("/dev/shm")
+_MEMORY_FREE_BYTES_MIN = 12 << 30
+"""A whole test run creates about 5 GB of databases."""
 
 
 def sql(url: str, statement: str, **parameters: Any) -> list[tuple[Any, ...]]:
@@ -43,9 +46,15 @@ def _program(name: str) -> str:
     return str(found[-1]) if found else needs(name)
 
 
-def _folder() -> Path:
+def memory_folder() -> Path | None:
+    """Return a folder in memory, if there is ample room. Deleting the databases of a test run from a disk takes a minute."""
+    has_room = _MEMORY.is_dir() and shutil.disk_usage(_MEMORY).free >= _MEMORY_FREE_BYTES_MIN
+    return _MEMORY if has_room else None
+
+
+def _folder(parent: Path | None = None) -> Path:
     """Return a folder that the server's user can reach, which those of pytest are not."""
-    folder = Path(tempfile.mkdtemp(prefix="celeriac-sql-"))
+    folder = Path(tempfile.mkdtemp(prefix="celeriac-sql-", dir=parent))
     if _AS_NOBODY:
         os.chown(folder, _NOBODY, _NOBODY)
     return folder
@@ -91,11 +100,12 @@ class PostgresServer(SqlServer):
     Args:
         durable: Whether commits wait for the disk.
         tls: Offer TLS, with a certificate of this authority. The user ``certified`` then needs one too.
+        parent: Where to make its folder, in place of the system's temporary directory.
     """
 
-    def __init__(self, durable: bool = False, tls: Authority | None = None) -> None:
+    def __init__(self, durable: bool = False, tls: Authority | None = None, parent: Path | None = None) -> None:
         server, initdb = _program("postgres"), _program("initdb")
-        folder, self.port = _folder(), free_port()
+        folder, self.port = _folder(parent), free_port()
         self.root = f"postgresql://test@127.0.0.1:{self.port}/postgres"
         (folder / "hba.conf").write_text("host all guarded,rotated all scram-sha-256\nhost all all all trust\n")
         settings = [f"fsync={'on' if durable else 'off'}", f"hba_file={folder}/hba.conf", "unix_socket_directories="]
