@@ -147,3 +147,10 @@ def test_of_racing_debounced_calls_only_the_last_runs_and_nothing_is_reported(jo
     assert {type(value) for value in values(racing)} == {TaskRevokedError}
     assert "superseded by the later call" in jobs.app.operations.tasks.why(racing[0].id).text
     assert not re.findall("WARNING|ERROR", worker.output().partition(" ready.")[2])
+
+
+def test_time_limits_apply_to_a_batch_of_one_in_the_solo_pool(jobs):
+    jobs.start("-P", "solo")
+    assert values(send(jobs.slow, "a", soft_time_limit=0.3 * SCALE)) == ["soft"]
+    (error,) = values(send(jobs.slow, "a", time_limit=0.3))
+    assert (type(error), error.args) == (TimeLimitExceeded, (0.3,))

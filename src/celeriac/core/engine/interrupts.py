@@ -37,7 +37,7 @@ def limits_of(state: EngineState, job: InFlightJob) -> tuple[float | None, float
     # Celery's clients send 0 for "not set".
     soft = head.soft_time_limit_s or task.soft_time_limit_s or policy.soft_time_limit_s
     hard = head.time_limit_s or task.time_limit_s or policy.time_limit_s
-    if task.batch is not None:
+    if task.batch is not None and task.pool in state.pools:  # without its pool, each call runs alone
         # The child limits the body itself. This limit covers the wait and three batches: a small one that is
         # running, a full one that waits in front of the job, and the job's own.
         return None, hard and task.batch.wait_s + 3 * (hard + _BATCH_SLACK_S)
