@@ -139,6 +139,7 @@ def test_a_running_task_is_terminated(played: Played) -> None:
     result.revoke(terminate=True)
     ends_as(TaskRevokedError, result, "REVOKED")
     are_intact(neighbours, played)
+    assert f"{result.id}] raised unexpected" not in played.workers[0].output()
 
 
 def test_terminating_with_sigusr1_raises_the_error_of_the_soft_limit(played: Played) -> None:

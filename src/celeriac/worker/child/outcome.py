@@ -51,7 +51,7 @@ from celeriac.model.message import Ack, Bury, ErrorSummary, Message, Record, Rel
 from celeriac.model.policy import KeyArgument, TaskPolicy
 from celeriac.model.result_handle import ResultHandle, tuple_if_handle
 from celeriac.model.run import JobResult, Outcome, OutcomeSummary
-from celeriac.model.task_exit import reported_error
+from celeriac.model.task_exit import TerminateExit, reported_error
 from celeriac.system.fork import after_fork
 from celeriac.system.processes import exit_forked_task
 from celeriac.wire.exceptions import format_exception, shown_error
@@ -351,7 +351,7 @@ class OutcomeBuilder(Struct, eq=False):
                 if log_tasks.logger.isEnabledFor(logging.INFO):
                     self._log(outcome, None if summary is None else summary.text)
             else:
-                if not self._is_shut_down():
+                if not self._is_stopped_on_request():
                     self._log(outcome, None)
                 if self.wants_summary:
                     summary = self._summarize(outcome)
@@ -370,9 +370,9 @@ class OutcomeBuilder(Struct, eq=False):
             text = ENCRYPTED_TEXT
         log_tasks.task_ended(task, fields, outcome, bool(self.follow_ups), text, is_expected)
 
-    def _is_shut_down(self) -> bool:
-        """Return whether a shutdown has interrupted the body. That is no error of the task, and the node logs it."""
-        return isinstance(self.run.ended_by, WorkerTerminate)
+    def _is_stopped_on_request(self) -> bool:
+        """Return whether a shutdown or a termination has ended the body. That is no error of the task, and the node logs it."""
+        return isinstance(self.run.ended_by, (WorkerTerminate, TerminateExit))
 
     def send_postrun(self, outcome: Outcome) -> None:
         """Send the last signals of the run, then release the frames held by its exception."""
