@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import threading
 import time
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, nullcontext
@@ -29,6 +30,7 @@ from celeriac.control.messages import control_topic, decode_request
 from celeriac.core.durations import Duration, seconds_of
 from celeriac.execution.coroutines import CoroutineRunner
 from celeriac.execution.preloads import preloads
+from celeriac.model.context import get_worker_run
 from celeriac.model.message import DeadLetter, Message
 from celeriac.model.run import Runnable
 from celeriac.model.states import FAILURE
@@ -121,6 +123,7 @@ class Sandbox:
         self._runner_class = CoroutineRunner
         self._crashes = CrashInjector()
         self._lock = threading.RLock()
+        self._task_locks: defaultdict[int, threading.RLock] = defaultdict(threading.RLock)
         self._helper = threading.local()
         """Has the attribute `lock` on the threads of `_call_exclusively`."""
         self._depth = 0
@@ -429,11 +432,18 @@ class Sandbox:
         holder of the lock, so it gets a lock of its own.
         """
         as_worker = nullcontext() if self._transactions is None else self._transactions.as_worker()
-        with getattr(self._helper, "lock", self._lock), as_worker:
+        with self._lock_of_caller(), as_worker:
             if running_loop() is None:
                 return call()
             with ThreadPoolExecutor(1, initializer=lambda: setattr(self._helper, "lock", threading.RLock())) as pool:
                 return pool.submit(copy_context().run, self._call_for_test, call).result()
+
+    def _lock_of_caller(self) -> AbstractContextManager[object]:
+        """Return the lock for this thread. Those of a task share one, because the task runs under the sandbox's."""
+        run = get_worker_run()
+        is_in_task = run is not None and self._depth
+        lock = self._task_locks[id(run)] if is_in_task else self._lock
+        return getattr(self._helper, "lock", lock)
 
     def _call_for_test(self, call: Callable[[], R]) -> R:
         """Return `call()`, on a thread of ours that acts for the test's coroutine."""

@@ -300,6 +300,14 @@ def test_a_task_over_its_soft_limit_gets_the_exception_where_time_passes(app, sa
     assert seen == [60]
 
 
+def test_a_coroutine_can_wait_for_a_result_on_another_thread(app, sandbox):
+    @app.task
+    async def count_down(number):
+        return number and 1 + await asyncio.to_thread(count_down.delay(number - 1).get, disable_sync_subtasks=False)
+
+    assert count_down.delay(2).get() == 2
+
+
 def test_a_task_over_its_hard_limit_fails(app, sandbox):
     @app.task(time_limit=60)
     def slow():
