@@ -314,21 +314,17 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
 
     def _on_commit(self, send: Callable[[], object]) -> None:
         if self.app.integration is None:
+            from celeriac.app.django_commit import send_on_commit  # imported lazily: it imports Django
+
             transactions = self.app.producer.transactions()
             if transactions is not None and transactions.is_default and can_roll_back(self, transactions):
                 send()
             else:
-                self._on_django_commit(send)
+                send_on_commit(send)
         elif self.resolved().always_eager:
             send()  # the task runs in the caller's transaction, because none can begin while that one commits
         else:
             self.app.integration.on_commit(send)
-
-    def _on_django_commit(self, send: Callable[[], object]) -> None:
-        """Leave `send` to Django. A sandbox replaces this method, because a `TestCase` never commits."""
-        from django.db import transaction  # imported lazily: an optional dependency
-
-        transaction.on_commit(send)
 
     def apply(
         self,

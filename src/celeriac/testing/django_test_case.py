@@ -14,8 +14,8 @@ from unittest import mock
 from asgiref.sync import AsyncToSync, SyncToAsync
 from django.db import connections, transaction
 
+from celeriac.app import django_commit
 from celeriac.app.django import with_connections
-from celeriac.app.task import Task
 from celeriac.execution.coroutines import CoroutineRunner
 from celeriac.runtime.event_loop import running_loop
 
@@ -73,26 +73,29 @@ class _PendingSend:
 def sending_on_commit() -> Iterator[None]:
     """Make `Task.delay_on_commit` send when only the ``atomic()`` blocks of the `TestCase` itself are still open."""
     exit_block = transaction.Atomic.__exit__
+    defer_to_commit = django_commit.defer_to_commit
 
     def on_exit(atomic: Any, kind: object, error: object, trace: object) -> None:
         exit_block(atomic, kind, error, trace)
-        send_if_committed()
+        _send_if_committed()
 
-    def on_commit(_task: object, send: Callable[[], object]) -> None:
-        transaction.on_commit(_PendingSend(send))  # Django drops it if its block is rolled back
-        send_if_committed()
-
-    def send_if_committed() -> None:
-        connection = transaction.get_connection()
-        is_in_own_block = any(not block._from_testcase for block in connection.atomic_blocks)  # noqa: SLF001 - Django's only sign
-        if is_in_own_block or connection.needs_rollback:
-            return
-        for _savepoints, callback, _is_robust in tuple(connection.run_on_commit):
-            if isinstance(callback, _PendingSend):
-                callback()
+    def defer_in_test(send: Callable[[], object]) -> bool:
+        is_deferred = defer_to_commit(_PendingSend(send))  # Django drops it if its block is rolled back
+        _send_if_committed()
+        return is_deferred
 
     with (
         mock.patch.object(transaction.Atomic, "__exit__", on_exit),
-        mock.patch.object(Task, "_on_django_commit", on_commit),
+        mock.patch.object(django_commit, "defer_to_commit", defer_in_test),
     ):
         yield
+
+
+def _send_if_committed() -> None:
+    connection = transaction.get_connection()
+    is_in_own_block = any(not block._from_testcase for block in connection.atomic_blocks)  # noqa: SLF001 - Django's only sign
+    if is_in_own_block or connection.needs_rollback:
+        return
+    for _savepoints, callback, _is_robust in tuple(connection.run_on_commit):
+        if isinstance(callback, _PendingSend):
+            callback()

@@ -1,5 +1,6 @@
 """The tests of the project in `django_jobs`, for Django's runner and for pytest-django."""
 
+import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
@@ -96,6 +97,10 @@ async def delegate_count():
     return await (await count_rows.adelay())
 
 
+async def count_on_commit():
+    count_rows.delay_on_commit()
+
+
 COUNTS = (count_rows, await_count, delegate_count)
 
 
@@ -131,6 +136,16 @@ class InSandbox:
                 assert sandbox.sent == []
             assert len(sandbox.sent) == 1
             count_rows.delay_on_commit()
+            assert len(sandbox.sent) == 2
+
+    def test_delay_on_commit_in_a_coroutine_follows_the_transaction_of_its_caller(self):
+        with Sandbox(on_redis) as sandbox:
+            with rolled_back():
+                async_to_sync(count_on_commit)()
+            with transaction.atomic():
+                async_to_sync(count_on_commit)()
+                assert sandbox.sent == []
+            async_to_sync(count_on_commit)()
             assert len(sandbox.sent) == 2
 
     def test_tasks_see_the_rows_of_the_test(self):
@@ -180,6 +195,12 @@ class WithWorker(TransactionTestCase):
 
 
 class WithoutDatabase(SimpleTestCase):
+    def test_delay_on_commit_needs_no_database_outside_a_transaction(self):
+        with Sandbox(on_redis) as sandbox:
+            count_rows.delay_on_commit()
+            asyncio.run(count_on_commit())
+            assert len(sandbox.sent) == 2
+
     def test_sending_is_refused(self):
         for send in (note.delay, async_to_sync(note.adelay)):
             with pytest.raises(BrokerUnavailable, match="not allowed"):
