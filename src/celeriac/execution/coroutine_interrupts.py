@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
 INTERRUPT_ERRORS = (SoftTimeLimitExceeded, TimeLimitExit, TerminateExit, WorkerTerminate)
 """The exceptions that may be raised in a task body from outside."""
+_STEPPING_MODULES = (__name__, "asyncio.events")
 
 
 class InterruptibleCoroutine:
@@ -148,10 +149,13 @@ def unwrap_interrupt(error: BaseException) -> BaseException:
     return original.with_traceback(error.__traceback__)
 
 
-def is_wrapper_frame(frame: FrameType | None) -> bool:
-    """Return whether a signal has arrived in this module or what it calls, where an exception would miss the coroutine."""
+def is_between_steps(frame: FrameType | None) -> bool:
+    """Return whether a signal has arrived in the code that resumes or reschedules the current task's coroutine.
+
+    An exception there would miss the coroutine, which would then never run again.
+    """
     while frame is not None and not frame.f_code.co_flags & inspect.CO_COROUTINE:
-        if frame.f_globals is globals():
+        if frame.f_globals.get("__name__") in _STEPPING_MODULES:
             return True
         frame = frame.f_back
     return False

@@ -17,6 +17,7 @@ from celeriac.execution.coroutine_interrupts import (
     INTERRUPT_ERRORS,
     GuardedCoroutine,
     InterruptibleCoroutine,
+    is_between_steps,
     unwrap_interrupt,
 )
 from celeriac.model.context import get_current_run, get_worker_run
@@ -98,7 +99,10 @@ class CoroutineRunner:
 
         interruptible = self.interruptible
         task = None if interruptible is None else interruptible.task
-        if interruptible is None or task is None or task.done() or (running_loop() and asyncio.current_task() is task):
+        if interruptible is None or task is None or task.done():
+            return False
+        is_current = running_loop() is not None and asyncio.current_task() is task
+        if is_current and not is_between_steps(inspect.currentframe()):
             return False
         task.get_loop().call_soon_threadsafe(interruptible.break_in, error)
         return True

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 from celeriac.execution.coroutine_interrupts import (
     INTERRUPT_ERRORS,
     GuardedCoroutine,
-    is_wrapper_frame,
+    is_between_steps,
     unwrap_interrupt,
 )
 from celeriac.execution.coroutines import CoroutineRunner
@@ -212,7 +212,7 @@ class _Limit:
         """Raise the error if the caller is the code in the block. A signal handler passes the frame that it interrupts."""
         if not self._may_interrupt() or shield.mine is not self._guard:
             return
-        if self._task is not None and (_current_task() is not self._task or is_wrapper_frame(frame)):
+        if self._task is not None and (_current_task() is not self._task or is_between_steps(frame)):
             return
         if not self._defer_if_shielded():
             self._disarm()

@@ -19,7 +19,7 @@ from contextlib import AbstractContextManager
 from types import FrameType
 from typing import Any, NamedTuple, Protocol
 
-from celeriac.execution.coroutine_interrupts import InterruptibleCoroutine, is_wrapper_frame
+from celeriac.execution.coroutine_interrupts import InterruptibleCoroutine, is_between_steps
 from celeriac.execution.thread_calls import renew_asgiref_executor, track_thread_calls
 from celeriac.model.message import Record
 from celeriac.model.run import JobResult
@@ -231,7 +231,7 @@ class AsyncioHost:
         if not self._interrupts or self._is_copy or not self._loop.is_running():
             return
         task = asyncio.current_task(self._loop)
-        if task is None or is_wrapper_frame(frame):
+        if task is None or is_between_steps(frame):
             return
         for pending in self._interrupts:
             loop_slot = pending.loop_slot

@@ -406,6 +406,23 @@ async def slow_cancellation(number: int) -> None:
     await asyncio.sleep(BOUND_S)
 
 
+@app.task(name="slow_rescheduling")
+async def slow_rescheduling(number: int) -> None:
+    """Blocks the loop after it has yielded, while asyncio schedules its next step."""
+
+    def block(frame: FrameType, event: str, _arg: object) -> None:
+        if event == "call" and frame.f_code.co_name == "call_soon":
+            sys.setprofile(None)
+            board[number] += 1
+            until = time.monotonic() + BOUND_S
+            while not is_over(until):
+                time.sleep(0.001)
+
+    sys.setprofile(block)
+    await asyncio.sleep(0)
+    await asyncio.sleep(BOUND_S)
+
+
 _background: set[Any] = set()
 
 

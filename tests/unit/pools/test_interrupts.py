@@ -167,6 +167,18 @@ def test_a_second_interrupt_during_the_delivery_of_the_first_does_not_strand_the
     assert type(error) in (SoftTimeLimitExceeded, Terminated)
 
 
+@pytest.mark.parametrize("name", ["asyncio", "prefork, coroutines", "threads, coroutines"])
+def test_an_interrupt_between_two_steps_does_not_strand_the_coroutine(host, name):
+    hosting = host(MODES[name])
+    seq = hosting.job("slow_rescheduling")
+    hosting.begun(seq)
+    hosting.break_in(seq)
+    time.sleep(0.1)  # a blocked loop gets a signal after 20 ms
+    hosting.go()
+    (error,) = hosting.ended(seq)
+    assert type(error) is SoftTimeLimitExceeded
+
+
 class Volley:
     """Gives many short jobs and breaks into some of them at random times, many of them too late."""
 
