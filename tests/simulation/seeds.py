@@ -22,5 +22,6 @@ FAILED = {
     1000336: "children for suspects that waited used up the room of their pool, which then had no other child",
     25065: "a terminated task that ignored the signal outlived its hard limit",
     14597: "a task that ignored the interrupt of a shutdown outlived its hard limit",
-    1000246: "with a fixed prefetch, a node held the tasks that it skipped for half a second, and searched that much later",
+    1000246: "with a fixed prefetch, the time for which skipped tasks were held was added to the pause between searches",
+    1010703: "with a fixed prefetch, returning skipped tasks at once used up the budget on a short queue",
 }

@@ -63,8 +63,6 @@ def on_delivered(state: EngineState, event: Delivered, now: Now, out: StepOutput
     if state.mixed:
         for pool in state.pools.values():
             _learn_once_mixed(state, pool, first_seq)
-            if state.pinned:
-                _shorten_hold_of_skipped(state, pool, first_seq, now)
         if state.lane_search is not None or (event.arrivals and event.arrivals[-1].delivery.message.lane):
             learn_lanes(state, event.arrivals)
     elif once_count or state.default_pool.once_share:
@@ -74,20 +72,8 @@ def on_delivered(state: EngineState, event: Delivered, now: Now, out: StepOutput
 def _release_time(state: EngineState, now: Now) -> float:
     """Return when a job that arrives now is handed back if it has found no slot."""
     if not state.pinned:
-        return now.monotonic + _brief_hold_s(state)
+        return now.monotonic + state.policy.hand_back_s - state.policy.overrun_s
     return now.monotonic + _PINNED_HOLD_S if state.mixed else inf
-
-
-def _brief_hold_s(state: EngineState) -> float:
-    return state.policy.hand_back_s - state.policy.overrun_s
-
-
-def _shorten_hold_of_skipped(state: EngineState, pool: PoolState, first_seq: int, now: Now) -> None:
-    """Hold the new jobs beyond a fixed prefetch only briefly: they were claimed to reach those of another pool."""
-    new = [job for job in pool.backlog if job.seq >= first_seq and not job.is_failure_path]
-    prefetched = max(0, pool.capacity)
-    for job in new[prefetched:]:
-        job.release_at = now.monotonic + _brief_hold_s(state)
 
 
 def _accept(state: EngineState, arrival: Arrival, release_at: float, now: Now, out: StepOutput) -> InFlightJob | None:

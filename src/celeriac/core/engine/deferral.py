@@ -26,6 +26,8 @@ from celeriac.model.message import Release
 
 _REST_S = 0.2
 """The minimum pause between setting a message aside and the next search, so that other nodes can take it."""
+_PINNED_COST = 0.5
+"""What a message costs of the budget under a fixed prefetch. Holding it has taken half of the second between two searches."""
 _LANE_REST_S = 1.0
 """The same for a search through lanes, which is too small for the budget to space it out."""
 _NEW_LANES = 4
@@ -183,8 +185,9 @@ def _release(state: EngineState, job: InFlightJob, now: Now, out: StepOutput, *,
         # Delay it, or it would come straight back to wait behind the same suspects.
         pause_s = min(_ALONE_AFTER_MAX_S, state.policy.alone_s * job.arrival.delivery.receipt.attempt)
     elif state.mixed:
+        cost = _PINNED_COST if state.pinned else 1.0
         # Jobs that lost their capacity also end up here. A negative budget would block searches for a long time.
-        state.deferral_budget = max(0.0, refill_budget(state, now) - 1)
+        state.deferral_budget = max(0.0, refill_budget(state, now) - cost)
         rest_s = _REST_S if state.lane_search is None else _LANE_REST_S
         state.rest_at = max(state.rest_at, now.monotonic + rest_s)
     if job.is_failure_path:

@@ -308,18 +308,6 @@ def test_jobs_beyond_a_pinned_prefetch_are_deferred_too(driver):
     assert released(node)
 
 
-def test_a_fixed_prefetch_keeps_its_own_jobs_and_returns_the_skipped_ones_at_once(driver):
-    node = driver(pools=BOTH, prefetch_multiplier=2)
-    node.up(1, 2)
-    node.up(3, slots=20)
-    fill_prefork(node)
-    node.deliver(*["once"] * 5)
-    while not node.items():
-        node.tick_when_due()
-    assert [item.receipt.key for item in node.items()] == [5, 6, 7]
-    assert node.t < 1000.1
-
-
 def test_a_node_with_one_pool_releases_surplus_jobs_without_a_delay(driver):
     node = driver()
     node.up()
