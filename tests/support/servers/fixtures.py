@@ -19,13 +19,15 @@ from support.servers.vhosts import vhosts_of
 OF_STAGES = pytest.StashKey[RabbitServer]()
 
 
-@pytest.fixture(scope="session")
-def redis_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisServer]:
+def plain_redis(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisServer]:
     """A plain Redis for this test process. Leave it running and configured as it was."""
     server = RedisServer(tmp_path_factory.mktemp("redis"))
     server.start()
     yield server
     server.kill()
+
+
+redis_server = pytest.fixture(scope="session", name="redis_server")(plain_redis)
 
 
 @pytest.fixture

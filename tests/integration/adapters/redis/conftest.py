@@ -10,6 +10,10 @@ import pytest
 from celeriac.adapters.redis.broker import RedisBroker
 from celeriac.testing.proxy import FaultyProxy
 from support.brokers import opener
+from support.servers.fixtures import plain_redis
+
+redis_server = pytest.fixture(scope="module", name="redis_server")(plain_redis)
+"""These tests count the server's clients, channels and commands, so the apps of other modules must not know it."""
 
 
 @pytest.fixture
