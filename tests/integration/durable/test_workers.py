@@ -191,6 +191,7 @@ def test_an_id_that_is_sent_twice_at_once_runs_and_continues_once(cluster, store
         jobs.app.conf.result_backend = "rpc://"
     worker = start()
     with Celeriac("sender", set_as_current=False) as stranger:
+        stranger.conf.state_backend = jobs.app.conf.state_backend
         for name, app in [("known", jobs.app), ("by name", stranger)]:
             send = partial(app.send_task, jobs.gated.name, [name], task_id=name, link=jobs.write.s(name))
             send()

@@ -14,6 +14,9 @@ that token as its base. A consumer that receives either one tries to claim it, a
 Of a message whose outcome is not known, there is always one that will not be dropped: the one recorded, or a copy that
 names its token. Where nothing is known of a base, a copy is run: twice rather than never.
 
+A sender with a store gives each message a root of its own (`original_copy`). Without one, a message that is sent again
+with the same id and content cannot be told from a leftover of the first.
+
 Follow-ups (the next step of a chain, callbacks, a retry) are published before their parent is acknowledged, so a parent that
 runs again publishes them again. Their root derives from the parent (`Deduplicator.lineages`) and is the same each time, which
 makes them copies of one generation: the first that is claimed is run.
@@ -64,6 +67,7 @@ class CopyId(NamedTuple):
 
 
 _FIRST = CopyId()
+_AFTER_ORIGINAL_ROOT = _FIRST.text()
 
 
 class CopyClaim(NamedTuple):
@@ -108,6 +112,16 @@ def should_run(recorded: CopyClaim | None, copy: CopyId) -> bool:
     return not copy.base or copy.base == recorded.token or recorded.generation < copy.generation - 1
 
 
+def original_copy() -> str:
+    """Return the name of a newly sent message."""
+    return _nonce() + _AFTER_ORIGINAL_ROOT
+
+
+def is_original_copy(text: str) -> bool:
+    """Return whether a name comes from `original_copy`. Such a message has no duplicate at its first delivery."""
+    return text.endswith(_AFTER_ORIGINAL_ROOT)
+
+
 def follow_copy(ordinal: int, lineage: str = "") -> str:
     """Return the name of a follow-up: the same root if its parent is repeated, with another nonce.
 
@@ -150,6 +164,11 @@ class Deduplicator:
         self._store = store
         self._owner_id = _nonce()
         self._numbers = count(1)
+
+    @property
+    def has_store(self) -> bool:
+        """Whether duplicates are detected."""
+        return self._store is not None
 
     def claim(self, pairs: Sequence[tuple[Message, str]]) -> list[bool]:
         """Claim (message, copy id) pairs and return whether each one should run. Acknowledge those that should not."""

@@ -13,7 +13,7 @@ from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.model.clock import SystemClock
 from celeriac.model.entities import Entities, Exchange, Queue
 from celeriac.model.errors import BackendUnavailable, BrokerUnavailable
-from celeriac.model.message import Ack, Message, Settlement
+from celeriac.model.message import Ack, Message, Release, Settlement
 from celeriac.worker.node import consumer
 from celeriac.worker.node.committer import Committer
 from support.waiting import eventually
@@ -123,6 +123,36 @@ def test_parents_that_are_sent_again_on_purpose_have_their_follow_ups_run_again(
         committer_of(broker).commit(finish_parents(broker), None)
         broker.close()
     assert runs(open_broker(rabbit_url, state=make_state())) == Counter(CHILDREN * 2)
+
+
+@pytest.mark.parametrize("confirm_publish", [True, False])
+@pytest.mark.parametrize("interruption", ["release", "lost consumer"])
+@pytest.mark.parametrize("make_state", ["sqlite"], indirect=True)
+def test_a_message_that_is_sent_again_is_not_taken_for_a_copy_of_the_first(
+    rabbit_url, make_state, open_broker, interruption, confirm_publish
+):
+    same = message("report", "q", confirm_publish=confirm_publish)
+    broker = open_broker(rabbit_url, state=make_state())
+    broker.publish([same])
+    for action in (Release(0.01), Ack()):  # the release makes a copy, whose claim stays in the state store
+        (first,) = take(broker, "q", bool)
+        broker.settle([Settlement(first.receipt, action)])
+
+    broker.publish([same])
+    (second,) = take(broker, "q", bool)
+    if interruption == "release":
+        broker.settle([Settlement(second.receipt, Release(0.01))])
+    else:
+        broker.close()
+        broker = open_broker(rabbit_url, state=make_state())
+    assert [each.message.id for each in take(broker, "q", bool)] == ["report"]
+
+
+def test_a_callers_app_id_is_sent_as_given_with_a_state_store(rabbit_vhost, state, open_broker):
+    broker = open_broker(rabbit_vhost.url(), state=state)
+    headers = b'{"task":"t","id":"report"}'
+    broker.publish([Message("report", "t", "q", headers, b"[]", properties=b'{"app_id":"shop"}')])
+    assert [each.properties["app_id"] for each in rabbit_vhost.look("q")] == ["shop"]
 
 
 @pytest.mark.parametrize("has_store", [True, False])

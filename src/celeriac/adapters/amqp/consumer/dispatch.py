@@ -44,6 +44,7 @@ from celeriac.adapters.amqp.consumer.unacked import (
     UnackedDelivery,
     UnackedTable,
 )
+from celeriac.adapters.amqp.dedupe import is_original_copy
 from celeriac.adapters.amqp.delays import PREFIX, key_before_delay
 from celeriac.adapters.amqp.messages.marks import NO_MARKS, DeliveryMarks
 from celeriac.adapters.amqp.messages.tasks import DecodedDelivery, decode_message
@@ -223,7 +224,7 @@ class DeliveryDispatcher:
                 continue
             held = self._add(arrival, inbound, consumer, event, now)
             if (
-                arrival.marks is NO_MARKS
+                (arrival.marks is NO_MARKS or is_original_copy(arrival.marks.copy))
                 and not event.redelivered
                 and arrival.message.eta_at is None
                 and not arrival.deaths
@@ -514,7 +515,8 @@ def _needs_claim(held: UnackedDelivery, disposition: Disposition, owner: str | N
         return True
     if disposition in (Disposition.KEEP, Disposition.DELAY):
         return False
-    return held.redelivered or owner is not None or bool(held.marks.copy)
+    is_copy = bool(held.marks.copy) and not is_original_copy(held.marks.copy)
+    return held.redelivered or owner is not None or is_copy
 
 
 def _insert_ready(held: UnackedDelivery) -> None:

@@ -19,7 +19,7 @@ from celeriac.adapters.amqp.client.unconfirmed import UnconfirmedPublisher
 from celeriac.adapters.amqp.consumer.dispatch import EARLY_S, front_queue_name
 from celeriac.adapters.amqp.consumer.unacked import UnackedDelivery
 from celeriac.adapters.amqp.dead_letters import DeadLetterInfo, DeadLetterQueues, dead_copy
-from celeriac.adapters.amqp.dedupe import Deduplicator, Parent, follow_copies
+from celeriac.adapters.amqp.dedupe import Deduplicator, Parent, follow_copies, original_copy
 from celeriac.adapters.amqp.delayed_ids import DelayedIds
 from celeriac.adapters.amqp.header_limit import fit_headers
 from celeriac.adapters.amqp.messages.marks import DeliveryMarks
@@ -109,6 +109,8 @@ class Republisher:
                 # Validate the priority before anything is declared for the message.
                 amqp_priority(message.priority, 0)
         routes = self._topology.routes(messages, now)
+        if not marks and self._deduplicator.has_store:
+            marks = list(map(_original_marks, messages))
         return list(map(_encode_outgoing, messages, routes, marks or repeat(None)))
 
     def publish_follow_ups(self, parents: Sequence[tuple[UnackedDelivery, list[Message]]]) -> None:
@@ -257,6 +259,11 @@ class Republisher:
             # The original properties are unusable, so encode them from the decoded message.
             properties, _ = encode_message(replace(message, eta_at=eta_at), marks)
         return Outgoing(route.exchange, route.routing_key, properties, message.body)
+
+
+def _original_marks(message: Message) -> DeliveryMarks | None:
+    """Return the marks that tell a new message from earlier ones, unless its caller uses the property that holds them."""
+    return None if b'"app_id"' in message.properties else DeliveryMarks(copy=original_copy())
 
 
 def _may_have_published(history: int) -> bool:
