@@ -370,6 +370,25 @@ def test_with_a_state_store_a_workflow_that_is_sent_again_with_its_ids_runs_agai
             eventually(lambda count=count: len(site.runs("third")) == count, WAIT_S)
 
 
+@pytest.mark.proof
+@pytest.mark.usefixtures("rabbit_server")
+@pytest.mark.parametrize("kind", ["classic", "quorum"])
+def test_with_a_state_store_a_task_that_is_sent_again_with_its_id_survives_a_shutdown(
+    request: pytest.FixtureRequest, tmp_path: Path, kind: str
+):
+    with open_site(request, tmp_path, kind) as site:
+        for runs_before in (0, 2):
+            worker = site.start()
+            result = site.app.send_task("hold", ["report"], task_id="report")
+            eventually(lambda runs_before=runs_before: len(site.runs("report")) > runs_before, WAIT_S)
+            worker.stop(signal.SIGQUIT)  # hands the task back as a copy
+            successor = site.start()
+            assert result_of(result) == 2
+            assert successor.stop() == 0
+            result.forget()
+        assert [attempt for attempt, _ in site.runs("report")] == [1, 2, 1, 2]
+
+
 def test_without_a_state_store_the_rest_of_a_chain_runs_twice_and_is_logged(
     request: pytest.FixtureRequest, tmp_path: Path, rabbit_server: Any
 ):
