@@ -12,6 +12,7 @@ import redis
 from celeriac import Celeriac, chain
 from celeriac.console import console_app
 from celeriac.control import counts
+from celeriac.control.worker_registry import Holding, WorkerRegistry
 from support.apps.counted_jobs import make_app
 from support.console import WAIT_S, serving
 from support.counted import counts_of, send, working
@@ -83,6 +84,10 @@ def test_a_worker_has_only_what_it_runs_and_the_age_is_that_of_a_ready_workflow_
     send(app, "ordered", 3, "a", gate)
     assert counts_of(app) == {"ready": 9, "blocked": 7}, "a plain rate limit holds nothing back without a worker"
     with working(tmp_path, url, "-P", "threads", "-c", "6"):
+        # The counts come from several readings, which disagree if the worker claims a task between them.
+        settled = {"celery": Holding(claimed=5, limited=2, deferred=0)}
+        registry = WorkerRegistry(app.state_store.open("test"))
+        eventually(lambda: [each.holdings for each in registry.read()] == [settled], WAIT_S)
         eventually(lambda: counts_of(app) == {"blocked": 12, "running": 3}, WAIT_S)
         assert age_s(app) is None
 

@@ -68,6 +68,8 @@ def apply_limits(state: EngineState, now: Now, out: StepOutput) -> None:
             kept_slots[pool] += min(limiter.asked, max(0, _idle_slots(pool) - kept_slots[pool]))
         if bucket := limiter.awaited_bucket(now.monotonic):
             state.limits.crowds[bucket] += 1
+    for pool in state.pools.values():
+        pool.awaits_slot = pool.limited_ready > 0
     for pool, count in kept_slots.items():
         pool.limited_ready += count
         pool.is_reserved = count > 0 and len(pool.backlog) > _idle_slots(pool) - count

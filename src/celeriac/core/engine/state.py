@@ -228,6 +228,7 @@ class PoolState:
 
     __slots__ = (
         "alone",
+        "awaits_slot",
         "backlog",
         "capacity",
         "dormant",
@@ -279,6 +280,8 @@ class PoolState:
         """How many more jobs fitted at the last request for messages."""
         self.limited_ready = 0
         """The number of limited jobs that need an idle slot now. No job is prefetched into a child meanwhile."""
+        self.awaits_slot = False
+        """Whether one of those jobs has found no idle slot. The others have one, and wait for their permits."""
         self.is_reserved = False
         """Whether the idle slots are kept for limited jobs whose permits are about to arrive."""
         self.once_share = 0.0

@@ -78,7 +78,7 @@ class NodeContext:
 
     def record(self, queues: tuple[str, ...]) -> WorkerRecord:
         """Return what the list of workers keeps about a node that consumes `queues`. Any thread may call this."""
-        awaits_slot = any(pool.limited_ready and not pool.is_reserved for pool in list(self.state.pools.values()))
+        awaits_slot = any(pool.awaits_slot for pool in list(self.state.pools.values()))
         return WorkerRecord(
             self.config.hostname, queues, time.time(), holdings=self._holdings(), awaits_slot=awaits_slot
         )

@@ -237,6 +237,17 @@ def test_a_reserved_time_that_passes_without_a_slot_is_not_used_later(make):
     assert node.of(RequestPermits)
 
 
+@pytest.mark.parametrize("task", ["1/m", "global", "two"])
+def test_a_limited_job_awaits_a_slot_only_while_none_is_idle(make, task):
+    node = make(prefetch_multiplier=2)
+    pool = node.state.pool_of(node.state.tasks[task])
+    (slow,) = node.deliver("late")
+    node.deliver(task)
+    assert pool.awaits_slot
+    node.finished(slow)
+    assert not pool.awaits_slot, "it runs, or its slot is kept until the state store answers"
+
+
 def test_a_state_store_that_does_not_answer_delays_other_tasks_only_briefly(make):
     node = make(prefetch_multiplier=2)
     assert not node.deliver("two", "late")
