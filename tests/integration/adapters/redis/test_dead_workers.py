@@ -25,7 +25,10 @@ RETURN_S = 2.0
 
 @pytest.fixture
 def opened(open_broker):
-    """Of those who live: they keep what they have, however slow the machine is."""
+    """Of those who live: they keep what they have, however slow the machine is.
+
+    Start the clients first. A broker that has not swept for half its lease assumes an outage, and waits a whole lease.
+    """
     return partial(open_broker, lease_s=LONG_S)
 
 
@@ -62,7 +65,8 @@ def gathered(broker, count, within_s=LEASE_S + RETURN_S):
 
 
 def test_messages_handed_to_a_blocked_consumer_survive_its_kill(opened, client):
-    broker, worker = opened(), client()
+    worker = client()
+    broker = opened()
     worker.ask("take", ["q"], 10, 20.0)
     # It waits now, or it finds the messages at once: both must hold.
     time.sleep(0.2 * scale())
@@ -74,7 +78,8 @@ def test_messages_handed_to_a_blocked_consumer_survive_its_kill(opened, client):
 
 
 def test_only_the_running_message_of_a_killed_worker_counts_a_crash(opened, client):
-    broker, worker = opened(), client()
+    worker = client()
+    broker = opened()
     broker.publish([message("ran"), message("waited")])
     held = {each.message.id: each.receipt for each in worker.call("take", ["q"], 10, 2.0)}
     worker.call("report_running", [held["ran"].key])
@@ -97,10 +102,10 @@ def test_claims_of_a_killed_janitor_are_recovered_within_the_usual_time(opened, 
 
 
 def test_all_claims_of_several_killed_workers_are_recovered(opened, client):
+    workers = [client() for _ in range(3)]
     broker = opened()
     names = [f"m{number:03}" for number in range(300)]
     broker.publish([message(name) for name in names])
-    workers = [client() for _ in range(3)]
     for worker in workers:
         assert worker.call("take", ["q"], 80, 2.0)
     for worker in workers:
