@@ -49,7 +49,7 @@ $(PY):
 	@.ci/make-venv $(VENV)
 
 $(STAMP): $(PY) pyproject.toml
-	.ci/install $(VENV) -e '.[dev]'
+	.ci/install $(VENV) -e '.[dev]' -e conformance
 	@touch $@
 
 .PHONY: setup

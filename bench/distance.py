@@ -32,7 +32,7 @@ from bench import ROOT
 from bench.rabbit_server import rabbit_server
 from bench.stores import empty_store
 from celeriac import Celeriac, chain, chord, group
-from celeriac.testing.proxy import FaultyProxy
+from celeriac_conformance.proxy import FaultyProxy
 
 SLOTS, TASK_S = 4, 0.25
 CELERY = ROOT / ".venvs/celery/bin/python"

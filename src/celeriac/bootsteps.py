@@ -1,7 +1,7 @@
 """Bootsteps: components of your own that start and stop with a worker. See docs/guides/extending.md."""
 
-from celeriac.worker.steps.blueprint import CLOSE, RUN, TERMINATE, Blueprint, StartStopStep, Step
-from celeriac.worker.steps.messages import ConsumerStep, MessageConsumer, ReceivedMessage
+from celeriac.worker.bootsteps.blueprint import CLOSE, RUN, TERMINATE, Blueprint, StartStopStep, Step
+from celeriac.worker.bootsteps.messages import ConsumerStep, MessageConsumer, ReceivedMessage
 
 __all__ = [
     "CLOSE",

@@ -13,8 +13,8 @@ from adapters import harness
 from adapters.test_azure_blob import KEY
 from celeriac.model.errors import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
 from celeriac.model.message import Bury, Message, Release, Settlement
-from celeriac.testing.proxy import FaultyProxy
 from celeriac.wire.envelope import encode_envelope
+from celeriac_conformance.proxy import FaultyProxy
 from support.servers import catalog
 
 

@@ -16,7 +16,7 @@ from celeriac.adapters.filesystem.broker import FileBroker
 from celeriac.model.chords import SIZE_UNKNOWN, ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.message import Message, Record
-from celeriac.testing.proxy import FaultyProxy
+from celeriac_conformance.proxy import FaultyProxy
 from support.brokers import opened
 from support.waiting import eventually
 

@@ -15,7 +15,7 @@ from adapters import test_qpid, test_stomp
 from celeriac.model.errors import BrokerMisconfigured, BrokerUnavailable
 from celeriac.model.message import Ack, Message, Settlement
 from celeriac.model.urls import parse_url
-from celeriac.testing.proxy import FaultyProxy
+from celeriac_conformance.proxy import FaultyProxy
 from support.servers.ports import free_port
 from support.servers.tls import Authority
 from support.waiting import SCALE, eventually

@@ -5,7 +5,7 @@ import pytest
 from adapters import harness
 from celeriac.model.errors import BackendRejected, BackendUnavailable
 from celeriac.model.message import Record
-from celeriac.testing.proxy import FaultyProxy
+from celeriac_conformance.proxy import FaultyProxy
 from support.servers import catalog
 from support.waiting import SCALE, eventually
 

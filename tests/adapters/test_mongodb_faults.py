@@ -14,8 +14,8 @@ from celeriac.adapters.mongodb.backend import MongoBackend
 from celeriac.adapters.mongodb.broker import MongoBroker
 from celeriac.exceptions import OperationalError
 from celeriac.model.message import Ack, Message, Record, Settlement
-from celeriac.testing.proxy import FaultyProxy
 from celeriac_conformance import fault_suite
+from celeriac_conformance.proxy import FaultyProxy
 from support.servers import catalog
 from support.waiting import SCALE, eventually, limit_s
 

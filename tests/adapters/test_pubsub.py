@@ -11,7 +11,7 @@ from adapters import harness
 from celeriac import Queue
 from celeriac.model.errors import BrokerMisconfigured, BrokerUnavailable
 from celeriac.model.message import Depth, Message, Release, Settlement
-from celeriac.testing.proxy import FaultyProxy
+from celeriac_conformance.proxy import FaultyProxy
 from support.servers import catalog
 
 

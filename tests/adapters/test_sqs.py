@@ -7,11 +7,11 @@ import pytest
 
 from adapters import harness, test_s3
 from celeriac import Celeriac
+from celeriac.model.attempts import Cause
 from celeriac.model.errors import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
-from celeriac.model.history import Cause
 from celeriac.model.message import Ack, Bury, Message, Release, Settlement
 from celeriac.settings.adapters import worker_lease_s
-from celeriac.testing.proxy import FaultyProxy
+from celeriac_conformance.proxy import FaultyProxy
 from support.waiting import eventually
 
 

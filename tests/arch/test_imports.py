@@ -71,7 +71,7 @@ NAME_PUBLIC_TYPES = {
         "schedules",
         "worker.control.custom",
         "worker.request",
-        "worker.steps.controller",
+        "worker.bootsteps.controller",
     )
 }
 """The one exception for types: these modules have such an attribute, and import its class under ``TYPE_CHECKING``."""

@@ -38,7 +38,7 @@ CELERY_NAMED_PACKAGES = {
 SHARED_CLASS_NAMES = {
     "Command": {"celeriac.contrib.django.management.commands.flush", "celeriac.control.commands"},
     "Request": {"celeriac.control.messages", "celeriac.worker.request"},
-    "Step": {"celeriac.app.durable.options", "celeriac.worker.steps.blueprint"},
+    "Step": {"celeriac.app.durable.options", "celeriac.worker.bootsteps.blueprint"},
     "Task": {"celeriac.app.task", "celeriac.events.task_state"},
     **{
         name: {f"celeriac.system.posix.{subject}", f"celeriac.system.windows.{subject}"}

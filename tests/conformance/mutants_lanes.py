@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from celeriac.adapters.sqlite.lane_views import SqliteLanes
 from celeriac.adapters.sqlite.lanes import LaneTurns
-from celeriac.model.history import Cause
+from celeriac.model.attempts import Cause
 from celeriac.model.message import Ack, Bury, Release, Settlement
 from conformance.mutants import Admin, Broker, caught_by
 

@@ -19,7 +19,7 @@ from celeriac.exceptions import OperationalError
 from celeriac.model.urls import parse_url
 from celeriac.system.processes import CAN_FORK, send_signal
 from celeriac.system.signals import Signals
-from celeriac.testing.proxy import FaultyProxy
+from celeriac_conformance.proxy import FaultyProxy
 from support.paths import APPS, ROOT
 from support.servers.ports import free_port
 from support.waiting import SCALE, eventually

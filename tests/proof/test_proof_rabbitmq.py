@@ -7,7 +7,7 @@ import random
 import pytest
 
 from celeriac.chaos.runner import ChaosPlan, as_json, run
-from celeriac.testing.proxy import FaultyProxy
+from celeriac_conformance.proxy import FaultyProxy
 from support.proof_size import sized
 from support.scenarios import (
     clients,

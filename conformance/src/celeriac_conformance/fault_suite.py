@@ -37,11 +37,11 @@ from celeriac.model.errors import (
 )
 from celeriac.model.message import Ack, Delivery, Record, Settlement
 from celeriac.model.ports import Broker
-from celeriac.testing.proxy import FaultyProxy
 from celeriac_conformance.backend.base import BackendTestBase
 from celeriac_conformance.base import LONG_LEASE_S, LONG_WAIT_S, NEVER_S, StoreTestBase
 from celeriac_conformance.broker.base import BrokerTestBase, ids_of
 from celeriac_conformance.clients import BackgroundCall, growing_durations, scale, sleep_for, wait_until
+from celeriac_conformance.proxy import FaultyProxy
 
 T = TypeVar("T")
 

@@ -20,7 +20,7 @@ from celery._refused import RULES, Rule, first_rule, rule_for
 
 _IMPORTED_AFTER = {
     "celeriac.logs.tasks": "celery._patches.task_lines",
-    "celeriac.worker.steps.controller": "celery._patches.worker",
+    "celeriac.worker.bootsteps.controller": "celery._patches.worker",
     "kombu.serialization": "celery._integrations.kombu_serializers",
     "sentry_sdk.integrations.celery": "celery._integrations.sentry",
 }

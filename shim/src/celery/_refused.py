@@ -142,18 +142,18 @@ RULES = (
     ),
     # The worker
     Rule(
-        "celeriac.worker.steps.controller:WorkController",
+        "celeriac.worker.bootsteps.controller:WorkController",
         """Blueprint consumer_cls on_*_init on_close on_init_blueprint on_start on_stopped prepare_args ready_callback
         register_with_event_loop setup_defaults setup_includes setup_instance setup_queues signal_consumer_close""",
         "add a bootstep to app.steps['worker'], or connect to a signal of the worker",
     ),
     Rule(
-        "celeriac.worker.steps.controller:WorkController",
+        "celeriac.worker.bootsteps.controller:WorkController",
         "exitcode reload start terminate wait_for_soft_shutdown",
         "use app.worker_main(), the worker's stop(), or app.control",
     ),
     Rule(
-        "celeriac.worker.steps.controller:WorkController",
+        "celeriac.worker.bootsteps.controller:WorkController",
         "include pidlock pool_putlocks pool_start_method semaphore timer_cls timer_precision *use_eventloop worker_lost_wait",
         "read the worker's options and app.conf",
     ),
@@ -161,18 +161,18 @@ RULES = (
         "celery.apps.worker celery.apps.worker:Worker", "*", "use the worker's options, and the signals of the worker"
     ),
     Rule(
-        "celeriac.worker.steps.controller:WorkerConsumer",
+        "celeriac.worker.bootsteps.controller:WorkerConsumer",
         """?trategies update_strategies apply_eta_task create_task_handler on_*_message on_*_task on_decode_error
         on_task_request""",
         "use Task.Request, or the signals task_received, task_unknown and task_rejected",
     ),
     Rule(
-        "celeriac.worker.steps.controller:WorkerConsumer",
+        "celeriac.worker.bootsteps.controller:WorkerConsumer",
         "bucket_for_task reset_rate_limits task_buckets cancel_active_requests",
         "use app.control.rate_limit() and app.control.revoke()",
     ),
     Rule(
-        "celeriac.worker.steps.controller:WorkerConsumer",
+        "celeriac.worker.bootsteps.controller:WorkerConsumer",
         """Blueprint amqheartbeat* *_connection_*attempt call_soon_ack init_callback loop loop_args max_prefetch_count
         on_close on_connection_error_* on_ready on_send_event_buffered perform_pending_operations qos_global
         register_with_event_loop shutdown start stop timer_entries_* first_connection_attempt""",
@@ -283,7 +283,7 @@ RULES = (
         "pass this argument by position",
     ),
     Rule(
-        "celeriac.result.backend:ResultStore celeriac.worker.steps.controller:WorkerConsumer celery.bin.base:CLIContext",
+        "celeriac.result.backend:ResultStore celeriac.worker.bootsteps.controller:WorkerConsumer celery.bin.base:CLIContext",
         "(*)",
         "use the object that the app or the worker creates; a subclass passes *args and **kwargs on",
     ),

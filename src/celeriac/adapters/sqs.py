@@ -31,8 +31,8 @@ from celeriac.adapters.base.long_polls import LongPollBroker
 from celeriac.adapters.base.queues import QueueItem, Received, Traits, receive_in_batches
 from celeriac.adapters.base.simple_broker import HOLD_S_MAX, HeldMessage
 from celeriac.adapters.base.tls import parse_tls_options
+from celeriac.model.attempts import Cause, after
 from celeriac.model.errors import CeleriacError
-from celeriac.model.history import Cause, after
 from celeriac.model.message import Bury, Depth, Receipt, Release
 from celeriac.model.urls import netloc, parse_url
 from celeriac.runtime.batches import batched_by_size

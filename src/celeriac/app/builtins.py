@@ -134,8 +134,8 @@ def _notify(self: Task[Any, Any], value: Any = None, has_failed: bool = False, e
 
     A Celery worker reports a failure by the id of its task.
     """
-    from celeriac.client.call_outcomes import deliver_outcome  # imported lazily: rarely needed
-    from celeriac.client.durable_events import deliver_event
+    from celeriac.client.journals.call_outcomes import deliver_outcome  # imported lazily: rarely needed
+    from celeriac.client.journals.events import deliver_event
 
     if event is not None:
         deliver_event(self.app, event)

@@ -724,7 +724,10 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
 
     def revoke_journals(self, task_ids: Sequence[str], running: Mapping[str, str], *, terminate: bool) -> set[str]:
         """See `Runnable.revoke_journals`."""
-        from celeriac.client.journals import revoke_durable_tasks, revoke_running  # imported lazily: rarely needed
+        from celeriac.client.journals.store import (  # imported lazily: rarely needed
+            revoke_durable_tasks,
+            revoke_running,
+        )
 
         for task_id, name in running.items():
             revoke_running(self.app, name, task_id, terminate=terminate)

@@ -22,7 +22,7 @@ from celeriac.runtime.signals import celeryd_after_setup, celeryd_init, worker_i
 from celeriac.system.processes import exit_now, send_signal
 from celeriac.system.signals import Signals
 from celeriac.worker.agents import warn_of_unconnected_agents
-from celeriac.worker.steps.controller import WorkController
+from celeriac.worker.bootsteps.controller import WorkController
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac

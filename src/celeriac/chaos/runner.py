@@ -41,7 +41,7 @@ from celeriac.chaos.separate_results import BROKERS_WITHOUT_RESULTS, SeparateRes
 from celeriac.chaos.tasks import TASKS_OF_POOL, Workload, make_app, read_run_logs
 from celeriac.chaos.verdict import ChaosReport, ClaimInterval, Completion, Evidence, FinalResult, judge
 from celeriac.chaos.workers import COMMAND, ChaosCluster, ChaosError, ChaosWorkerConfig
-from celeriac.client.journals import journal_key
+from celeriac.client.journals.store import journal_key
 from celeriac.model.errors import CeleriacError
 from celeriac.model.message import Record
 from celeriac.model.states import READY_STATES

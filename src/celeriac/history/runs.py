@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct, field
 
-from celeriac.model.history import Cause
+from celeriac.model.attempts import Cause
 from celeriac.model.inspection import LogLine
 
 INTERRUPTED = "INTERRUPTED"
@@ -56,7 +56,7 @@ class TaskRun(Struct, frozen=True, gc=False, array_like=True):
     traceback: str | None = None
     retries: int = 0
     starts: int = 0
-    """Earlier starts of the same message that had no outcome (see `celeriac.model.history`)."""
+    """Earlier starts of the same message that had no outcome (see `celeriac.model.attempts`)."""
     root_id: str | None = None
     parent_id: str | None = None
     group_id: str | None = None

@@ -14,8 +14,8 @@ from celeriac.core.retry import missed_by_name
 from celeriac.logs.format import on_one_line
 from celeriac.logs.setup import write_info
 from celeriac.model import states
+from celeriac.model.attempts import Cause
 from celeriac.model.call import RequestFields
-from celeriac.model.history import Cause
 from celeriac.model.message import Head, Message
 from celeriac.model.run import Outcome, Runnable
 from celeriac.wire.exceptions import format_exception, shown_error

@@ -14,7 +14,7 @@ from typing import Any, Literal, NamedTuple, Union
 
 from msgspec import Struct, structs
 
-from celeriac.model.history import CAUSES, Cause
+from celeriac.model.attempts import CAUSES, Cause
 
 PriorityName = Literal["high", "normal", "low"]
 """A named priority. Names mean the same on every broker, whereas the meaning of numbers depends on the broker."""
@@ -140,7 +140,7 @@ class Delivery(Struct, frozen=True, gc=False):
     If so, call `Broker.record_start` once it has a slot, before its body runs.
     """
     history: int | None = None
-    """Earlier starts of the task (see `celeriac.model.history`). None if the broker keeps no history: then every earlier delivery
+    """Earlier starts of the task (see `celeriac.model.attempts`). None if the broker keeps no history: then every earlier delivery
     counts as a possible start."""
     stored_at: float | None = None
     """The POSIX time at which the message was stored, if the broker knows it."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import cached_property
 
-from celeriac.client.journal_views import JournalEntry, JournalEvent, JournalView
+from celeriac.client.journals.views import JournalEntry, JournalEvent, JournalView
 from celeriac.client.protocols import AppLike
 from celeriac.control.counts import QueueCounts, ReadyAge
 from celeriac.control.worker_registry import WorkerRecord

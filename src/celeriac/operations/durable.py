@@ -7,8 +7,8 @@ from typing import Literal
 
 from msgspec import Struct
 
-from celeriac.client.journal_index import INDEX_PREFIX, index_key, read_journals, scan_index
-from celeriac.client.journals import StoredJournal, journals_of
+from celeriac.client.journals.index import INDEX_PREFIX, index_key, read_journals, scan_index
+from celeriac.client.journals.store import StoredJournal, journals_of
 from celeriac.core import durable as rules
 from celeriac.core.durable import Journal, Wait, WaitKind
 from celeriac.model.errors import InvalidArgument

@@ -11,9 +11,9 @@ from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
-from celeriac.client.call_outcomes import deliver_outcome
-from celeriac.client.journal_index import remove_from_index, scan_index
-from celeriac.client.journals import StoredJournal, journals_of
+from celeriac.client.journals.call_outcomes import deliver_outcome
+from celeriac.client.journals.index import remove_from_index, scan_index
+from celeriac.client.journals.store import StoredJournal, journals_of
 from celeriac.client.protocols import AppLike
 from celeriac.core import durable as rules
 from celeriac.core.durable import Admission, Claimant

@@ -13,7 +13,7 @@ from typing import Union
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac.client.journals import journals_of
+from celeriac.client.journals.store import journals_of
 from celeriac.model.errors import BackendError, BackendUnavailable, ImproperlyConfigured
 from celeriac.model.ids import random_id
 from celeriac.model.message import DeadLetter

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 from msgspec import Struct, field
 
 from celeriac.client.blobs import make_blobs
-from celeriac.client.call_outcomes import resume_member
+from celeriac.client.journals.call_outcomes import resume_member
 from celeriac.client.plans import StoredPlans
 from celeriac.core.workflow.chords import first_tasks
 from celeriac.execution.chords import ChordPosition, chord_position, resolve_next_step, skipped_positions

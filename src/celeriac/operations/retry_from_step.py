@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac.client.journals import StoredJournal, find_stored
+from celeriac.client.journals.store import StoredJournal, find_stored
 from celeriac.core import durable as rules
 from celeriac.core.durable import Journal, RecordedStep
 from celeriac.model.errors import InvalidArgument, NotFound

@@ -14,18 +14,18 @@ from msgspec.structs import replace
 
 from celeriac.client.control import make_control_channel
 from celeriac.client.debounce import successor_of
-from celeriac.client.durable_events import Recipient, notify
 from celeriac.client.hidden import hidden_of
-from celeriac.client.journal_views import JournalView, find_journal
-from celeriac.client.journals import revoke_durable_tasks
+from celeriac.client.journals.events import Recipient, notify
+from celeriac.client.journals.store import revoke_durable_tasks
+from celeriac.client.journals.views import JournalView, find_journal
 from celeriac.control.client import NO_REPLY_TTL_S, request_replies, send_request
 from celeriac.control.messages import Request
 from celeriac.control.revocation import can_revoke_waiting, depths_for_revoking, free_lanes, unclaimed_unfinished_ids
 from celeriac.history import TaskRun
 from celeriac.history.runs import CAUSE_TEXTS
+from celeriac.model.attempts import attempt_of, cause_of
 from celeriac.model.errors import CeleriacError, DecodeError, InvalidArgument, NotFound, SecurityError, TaskRevokedError
 from celeriac.model.hidden import HiddenArguments
-from celeriac.model.history import attempt_of, cause_of
 from celeriac.model.ids import created_at, is_cut_off, one_or_many
 from celeriac.model.inspection import TaskStack
 from celeriac.model.message import Depth, Message, Record

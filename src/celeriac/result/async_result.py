@@ -475,7 +475,7 @@ class AsyncResult(ResultBase, Generic[R_co]):
             BackendUnavailable: The state store cannot be reached.
             BrokerUnavailable: The event is kept, but the task could not be woken.
         """
-        from celeriac.client.durable_events import Recipient, notify  # imported lazily: rarely needed
+        from celeriac.client.journals.events import Recipient, notify  # imported lazily: rarely needed
 
         target = self._durable_target()
         queue, _ = target.destination

@@ -34,7 +34,7 @@ from celeriac.wire.protocol2 import decode_head, decode_request
 from celeriac.wire.serialization.serializers import RUNS_CODE
 
 if TYPE_CHECKING:
-    from celeriac.client.journal_views import JournalView
+    from celeriac.client.journals.views import JournalView
     from celeriac.control.counts import QueueCounts
     from celeriac.history import WorkflowStep
 
@@ -402,7 +402,7 @@ class Explainer:
         return replace(reason, text=f"{subject} {reason.text}", message=message)
 
     def _journal(self, task_id: str) -> JournalView | None:
-        from celeriac.client.journal_views import find_journal  # few programs need it
+        from celeriac.client.journals.views import find_journal  # few programs need it
 
         return find_journal(self._app, task_id)
 

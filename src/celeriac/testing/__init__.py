@@ -4,7 +4,7 @@
 test process, and `TestApp` is an app with a private in-memory broker. None of them needs pytest; the fixtures that
 provide them are declared in `celeriac_pytest`.
 
-Authors of adapters use the suites in `celeriac_conformance`, and the faulty network of `celeriac.testing.proxy`.
+Authors of adapters use the suites in `celeriac_conformance`, and the faulty network of `celeriac_conformance.proxy`.
 """
 
 from __future__ import annotations

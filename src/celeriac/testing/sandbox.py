@@ -22,7 +22,7 @@ from celeriac.adapters.memory.store import discard_memory_store, get_memory_stor
 from celeriac.adapters.table import broker_row
 from celeriac.beat.store_scheduler import StoreScheduler
 from celeriac.client.control import make_control_channel
-from celeriac.client.journal_views import read_journal
+from celeriac.client.journals.views import read_journal
 from celeriac.client.producer import MessageProducer
 from celeriac.client.state import StateConnection
 from celeriac.client.unique import forget_calls

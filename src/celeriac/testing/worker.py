@@ -14,8 +14,8 @@ from celeriac.result.in_tasks import allow_join_result
 from celeriac.runtime import logger_names
 from celeriac.runtime.dispatch import Signal
 from celeriac.runtime.signals import worker_init, worker_process_init
+from celeriac.worker.bootsteps.controller import WorkController
 from celeriac.worker.embedded import EmbeddedWorker
-from celeriac.worker.steps.controller import WorkController
 
 test_worker_starting = Signal(name="test_worker_starting")
 """A test worker is about to be created. The sender of all three signals is the app."""

@@ -25,8 +25,8 @@ import msgspec
 from msgspec import Meta, Raw, Struct
 from msgspec.structs import replace
 
+from celeriac.model.attempts import Cause, after
 from celeriac.model.errors import BrokerRejected, DecodeError
-from celeriac.model.history import Cause, after
 from celeriac.model.message import LANE_CHARS_MAX, Message, Priority, Routing, routing_of
 from celeriac.wire.envelope_parts import (
     COUNT_MAX,
@@ -77,7 +77,7 @@ class Envelope(NamedTuple):
     """The number of previous deliveries."""
     crashes: int
     history: int
-    """Earlier starts of the task (see `celeriac.model.history`)."""
+    """Earlier starts of the task (see `celeriac.model.attempts`)."""
     exchange: str
     routing_key: str
 

@@ -36,7 +36,7 @@ class JobFrame(Struct, frozen=True, gc=False, array_like=True):
     message: Message
     attempt: int
     history: int
-    """Earlier starts of the task (see `celeriac.model.history`)."""
+    """Earlier starts of the task (see `celeriac.model.attempts`)."""
     final_state: tuple[str, str, tuple[Any, ...], tuple[Message, ...]] | None = None
     wants_summary: bool = False
     """Whether the outcome should also be reported as text, for monitors."""

@@ -33,6 +33,8 @@ from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
 from celeriac.pools.spawner import ABANDON, Exited, Signalled, Spawned, SpawnerEvent
 from celeriac.runtime.signals import task_received
 from celeriac.system.channels import socket_pair
+from celeriac.worker.bootsteps.controller import WorkController
+from celeriac.worker.bootsteps.hub import Hub
 from celeriac.worker.child.execute import JobSlot
 from celeriac.worker.child.inspection import start_inspector
 from celeriac.worker.child.main import error_of_signal, make_env
@@ -41,8 +43,6 @@ from celeriac.worker.log import warn_of_single_items
 from celeriac.worker.node.build import NodeHost, build_node
 from celeriac.worker.node.threads import EventQueue
 from celeriac.worker.preloads import load_preloads, with_preloads
-from celeriac.worker.steps.controller import WorkController
-from celeriac.worker.steps.hub import Hub
 
 log = logging.getLogger("celeriac.worker")
 

@@ -42,6 +42,8 @@ from celeriac.system.processes import (
     run_and_exit,
 )
 from celeriac.system.signals import Signals, set_handler
+from celeriac.worker.bootsteps.controller import NodeAccess, WorkController
+from celeriac.worker.bootsteps.remote import RemoteNode
 from celeriac.worker.child.main import map_slot_table, serve_in_main
 from celeriac.worker.ipc import (
     AttachMain,
@@ -60,8 +62,6 @@ from celeriac.worker.launcher import Rendezvous, find_rendezvous, keep_rendezvou
 from celeriac.worker.main_signals import MainSignals, warm_stop_signal
 from celeriac.worker.process import release_descriptors, reset_signals_in_forks
 from celeriac.worker.stacks import CHILD_STACKS_SIGNAL, log_stacks
-from celeriac.worker.steps.controller import NodeAccess, WorkController
-from celeriac.worker.steps.remote import RemoteNode
 
 log = logging.getLogger("celeriac.worker")
 

@@ -14,8 +14,8 @@ from celeriac.model.message import Delivery, Head, history_of
 from celeriac.model.run import ExceptionInfo, Runnable
 from celeriac.wire.protocol2 import decode_request
 from celeriac.wire.serialization.serializers import RUNS_CODE
+from celeriac.worker.bootsteps.messages import ReceivedMessage
 from celeriac.worker.config import WorkerConfig
-from celeriac.worker.steps.messages import ReceivedMessage
 
 if TYPE_CHECKING:
     from celeriac.app.task import Task

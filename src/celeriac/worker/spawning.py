@@ -22,10 +22,10 @@ from msgspec.structs import replace
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.pools.hosts import Sockets
 from celeriac.system.processes import CAN_FORK, spawn
+from celeriac.worker.bootsteps.controller import WorkController
 from celeriac.worker.child.main import ChildPosition, connect_child
 from celeriac.worker.config import WorkerConfig
 from celeriac.worker.ipc import FromNode, ProcessChannel, ShareSlotTable, SlotTableRegion, StartProcess
-from celeriac.worker.steps.controller import WorkController
 
 _PROGRAM = (
     "import sys; "

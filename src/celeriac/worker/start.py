@@ -18,6 +18,7 @@ from celeriac.runtime.signals import worker_process_init
 from celeriac.system.processes import CAN_FORK, listening_descriptors, name_process
 from celeriac.system.signals import Signals, set_handler
 from celeriac.worker.autoreload import Reloader
+from celeriac.worker.bootsteps.controller import WorkController
 from celeriac.worker.config import WorkerConfig, with_pools_of
 from celeriac.worker.ipc import WorkerEnded
 from celeriac.worker.launcher import Rendezvous
@@ -26,7 +27,6 @@ from celeriac.worker.main_process import run_in_main
 from celeriac.worker.main_signals import MainSignals
 from celeriac.worker.preloads import with_preloads
 from celeriac.worker.process import require_descriptors, reset_signals_in_forks
-from celeriac.worker.steps.controller import WorkController
 from celeriac.worker.supervisor import Supervisor, starts_by_exec
 
 if TYPE_CHECKING:

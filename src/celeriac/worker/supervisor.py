@@ -52,6 +52,7 @@ from celeriac.system.processes import (
     try_reap,
 )
 from celeriac.system.signals import Signals, report_signals, set_handler
+from celeriac.worker.bootsteps.controller import WorkController
 from celeriac.worker.child.main import ChildPosition, connect_child, map_slot_table, run_child
 from celeriac.worker.config import WorkerConfig
 from celeriac.worker.ipc import (
@@ -76,7 +77,6 @@ from celeriac.worker.main_signals import MainSignals
 from celeriac.worker.node.main import EXIT_FATAL, EXIT_GIVEN_UP, node_main
 from celeriac.worker.process import thread_names
 from celeriac.worker.stacks import CHILD_STACKS_SIGNAL, log_stacks
-from celeriac.worker.steps.controller import WorkController
 
 if TYPE_CHECKING:
     from celeriac.worker.spawning import ProcessStarter

@@ -11,7 +11,7 @@ from contextlib import closing
 import pytest
 import sqlalchemy as sa
 
-from celeriac.testing.proxy import FaultyProxy
+from celeriac_conformance.proxy import FaultyProxy
 from integration.atomic.bank import Bank, signal_all
 from support.proof_size import SIZE, sized
 from support.waiting import SCALE

@@ -12,8 +12,8 @@ import pytest
 from celeriac.canvas import chord
 from celeriac.exceptions import BackendRejected, ChordError
 from celeriac.execution.chords import DeferredParts
+from celeriac.model.attempts import Cause
 from celeriac.model.chords import ChordHeader, HeaderResult
-from celeriac.model.history import Cause
 from celeriac.model.message import Ack, Receipt, Release, Settlement
 from celeriac.worker.node.chords import PendingHeaderResults
 from support.waiting import eventually

@@ -16,7 +16,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
 from celeriac import Celeriac, group
-from celeriac.client.journal_views import read_journal
+from celeriac.client.journals.views import read_journal
 from celeriac.exceptions import TaskRevokedError, TimeLimitExceeded
 from support.databases import new_url
 from support.events import Listener

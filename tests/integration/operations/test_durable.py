@@ -11,8 +11,8 @@ from cryptography.fernet import Fernet
 
 from celeriac import Celeriac, chord, durable, group
 from celeriac.cli import main
-from celeriac.client.journal_index import add_to_index, scan_index
-from celeriac.client.journals import find_stored
+from celeriac.client.journals.index import add_to_index, scan_index
+from celeriac.client.journals.store import find_stored
 from celeriac.console import console_app
 from celeriac.exceptions import TaskRevokedError
 from celeriac.exceptions import TimeoutError as ResultTimeout

@@ -10,7 +10,7 @@ import pytest
 
 from celeriac import Celeriac
 from celeriac.cli import main
-from celeriac.testing.proxy import FaultyProxy
+from celeriac_conformance.proxy import FaultyProxy
 from support.apps.deploy_jobs import make_app
 from support.deploy import seed_failures, url_of
 from support.memory_app import plain_environment

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from celeriac.testing.proxy import FaultyProxy
+from celeriac_conformance.proxy import FaultyProxy
 from support.waiting import eventually
 from support.workers import Worker, folder, jobs
 

@@ -20,7 +20,7 @@ import pytest
 
 from celeriac import Celeriac, chord
 from celeriac.exceptions import WorkerLostError
-from celeriac.testing.proxy import FaultyProxy
+from celeriac_conformance.proxy import FaultyProxy
 from support.paths import APPS
 from support.servers.vhosts import vhosts_of
 from support.waiting import SCALE, eventually

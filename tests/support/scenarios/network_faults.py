@@ -18,7 +18,7 @@ import pytest
 from celeriac import Celeriac
 from celeriac.exceptions import CeleriacError, OperationalError
 from celeriac.exceptions import TimeoutError as ResultTimeout
-from celeriac.testing.proxy import FaultyProxy
+from celeriac_conformance.proxy import FaultyProxy
 from support.scenarios.inspectors import RedisInspector
 from support.scenarios.rabbit import RabbitInspector
 from support.scenarios.stage import Background, Stage

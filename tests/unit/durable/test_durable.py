@@ -13,7 +13,7 @@ import pytest
 
 from celeriac import chain, chord, durable, group, signals
 from celeriac.app.integration import Integration
-from celeriac.client.journal_views import read_journal
+from celeriac.client.journals.views import read_journal
 from celeriac.exceptions import ChordError, DecodeError, EncodeError, Ignore, JournalLost, TaskRevokedError
 from celeriac.operations import FailureFilter
 from celeriac.testing import Sandbox

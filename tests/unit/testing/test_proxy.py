@@ -8,7 +8,7 @@ from contextlib import suppress
 
 import pytest
 
-from celeriac.testing.proxy import FaultyProxy
+from celeriac_conformance.proxy import FaultyProxy
 from support.waiting import eventually
 
 pytestmark = pytest.mark.posix("Wine does not reset a connection that is closed without lingering")

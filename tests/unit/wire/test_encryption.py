@@ -13,7 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from celeriac import Celeriac, chain, chord, durable, group, uuid
-from celeriac.client.journals import StoredJournal
+from celeriac.client.journals.store import StoredJournal
 from celeriac.exceptions import ChordError, DecodeError, EncodeError, ImproperlyConfigured
 from celeriac.model.errors import SignatureError
 from celeriac.settings.serializers import accepted_content

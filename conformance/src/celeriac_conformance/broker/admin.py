@@ -7,8 +7,8 @@ import time
 
 import pytest
 
+from celeriac.model.attempts import attempt_of
 from celeriac.model.errors import BrokerRejected
-from celeriac.model.history import attempt_of
 from celeriac.model.message import Bury, Depth, MessageState, Release, Settlement, Verdict
 from celeriac_conformance.broker.base import NEVER_S, PROMPT_S, BrokerTestBase, ids_of, record
 from celeriac_conformance.clients import scale, sleep_for

@@ -16,9 +16,9 @@ from celeriac.pools.custom import BasePool
 from celeriac.result.backend import STORE_CLASSES, ResultStore
 from celeriac.settings.pools import POOL_ALIASES
 from celeriac.settings.serializers import result_serializer_name
+from celeriac.worker.bootsteps.notifier import request_classes
 from celeriac.worker.config import WorkerConfig
 from celeriac.worker.request import Request
-from celeriac.worker.steps.notifier import request_classes
 from celery._overrides import inventory, results
 from celery._overrides.origin import function_of, is_foreign
 from celery._refused import rule_for

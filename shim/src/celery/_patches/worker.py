@@ -19,9 +19,9 @@ from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.message import Delivery
 from celeriac.runtime.signals import worker_process_init
 from celeriac.worker.autoscale import PoolSize
+from celeriac.worker.bootsteps.controller import WorkController, WorkerConsumer
 from celeriac.worker.control.handlers import CommandHandlers
 from celeriac.worker.request import Request
-from celeriac.worker.steps.controller import WorkController, WorkerConsumer
 from celery._attributes import derived, extends
 from celery._state import get_current_app
 from celery.utils.time import maybe_iso8601

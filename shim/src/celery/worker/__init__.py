@@ -1,5 +1,5 @@
 """The parts of a worker that applications extend."""
 
-from celeriac.worker.steps.controller import WorkController
+from celeriac.worker.bootsteps.controller import WorkController
 
 __all__ = ["WorkController"]

@@ -1,5 +1,5 @@
 """The worker object that bootsteps get."""
 
-from celeriac.worker.steps.controller import WorkController
+from celeriac.worker.bootsteps.controller import WorkController
 
 __all__ = ["WorkController"]

@@ -29,8 +29,8 @@ from celeriac.adapters.base.options import parse_seconds_option
 from celeriac.adapters.base.outages import OutageWatch
 from celeriac.adapters.base.priorities import LEVELS, NORMAL, priority_level, rotated, validate_message
 from celeriac.adapters.base.queues import QueueHooks, QueueItem, Received, Traits
+from celeriac.model.attempts import Cause, after
 from celeriac.model.facts import BrokerFacts
-from celeriac.model.history import Cause, after
 from celeriac.model.message import (
     Ack,
     Bury,

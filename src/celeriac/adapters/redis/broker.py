@@ -30,6 +30,7 @@ from celeriac.adapters.redis.diagnostics import check_layout, fetch_notices
 from celeriac.adapters.redis.exchanges import RedisExchanges
 from celeriac.adapters.redis.failures import RedisFailures
 from celeriac.adapters.redis.lanes import RedisLanes
+from celeriac.adapters.redis.lease_scripts import NO_DEMAND, ClaimDemand, LeaseScripts
 from celeriac.adapters.redis.leases import RedisLeases
 from celeriac.adapters.redis.listening import ListenerPool, RedisWakeups
 from celeriac.adapters.redis.options import (
@@ -40,7 +41,6 @@ from celeriac.adapters.redis.options import (
     parse_visibility_timeout,
 )
 from celeriac.adapters.redis.publish import RedisPublisher
-from celeriac.adapters.redis.step import NO_DEMAND, ClaimDemand, LeaseScripts
 from celeriac.adapters.redis.sweep import RedisJanitor
 from celeriac.model.entities import Entities
 from celeriac.model.errors import BrokerUnavailable

@@ -20,10 +20,7 @@ from celeriac.adapters.redis.client.transport import Command
 from celeriac.adapters.redis.dead_letters import index_arguments
 from celeriac.adapters.redis.keys import RedisKeys, claim_tag, key_in_tag, sent_at_of
 from celeriac.adapters.redis.lanes import RedisLanes, has_entry, stored_names
-from celeriac.adapters.redis.publish import RedisPublisher
-from celeriac.adapters.redis.replicas import await_replicas
-from celeriac.adapters.redis.results import RecordLayout
-from celeriac.adapters.redis.step import (
+from celeriac.adapters.redis.lease_scripts import (
     LOST,
     NO_CLAIM,
     NO_DEMAND,
@@ -47,7 +44,10 @@ from celeriac.adapters.redis.step import (
     StepVerdict,
     parse_step_reply,
 )
-from celeriac.model.history import after
+from celeriac.adapters.redis.publish import RedisPublisher
+from celeriac.adapters.redis.replicas import await_replicas
+from celeriac.adapters.redis.results import RecordLayout
+from celeriac.model.attempts import after
 from celeriac.model.message import Ack, Bury, Delivery, Message, Receipt, Record, Release, Settlement, SettleResult
 from celeriac.wire.envelope import decode_envelope, priority_step
 

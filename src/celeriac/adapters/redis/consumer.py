@@ -29,8 +29,7 @@ from celeriac.adapters.redis.client.transport import NOTHING
 from celeriac.adapters.redis.client.url import RedisAddress
 from celeriac.adapters.redis.diagnostics import log
 from celeriac.adapters.redis.keys import RedisKeys
-from celeriac.adapters.redis.replicas import await_replicas
-from celeriac.adapters.redis.step import (
+from celeriac.adapters.redis.lease_scripts import (
     AWAIT_WAKEUPS,
     EMPTY,
     LOST,
@@ -41,6 +40,7 @@ from celeriac.adapters.redis.step import (
     RedisLeaseOwner,
     parse_step_reply,
 )
+from celeriac.adapters.redis.replicas import await_replicas
 from celeriac.adapters.redis.wakeups import RedisWakeupSubscriber
 from celeriac.model.message import Delivery
 from celeriac.system.sockets import READABLE, Wakeup, new_poller

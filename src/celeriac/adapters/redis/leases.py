@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from celeriac.adapters.redis.claims import RedisClaims
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
-from celeriac.adapters.redis.step import LOST, SHORT, HeldClaim, RedisLeaseOwner
+from celeriac.adapters.redis.lease_scripts import LOST, SHORT, HeldClaim, RedisLeaseOwner
 from celeriac.model.message import Receipt
 
 _SCORE_S = 100.0

@@ -18,7 +18,7 @@ from celeriac.adapters.sql.database import BATCH_ROWS, Database, delete_some, pu
 from celeriac.adapters.sql.dialects import NOW
 from celeriac.adapters.sql.messages import in_state, m, release_or_bury
 from celeriac.adapters.sql.schema import CLAIMED, DEAD, broadcast, cancellation, lease, subscription
-from celeriac.model.history import Cause
+from celeriac.model.attempts import Cause
 from celeriac.model.message import Receipt, Release
 
 log = logging.getLogger("celeriac.sql")

@@ -43,8 +43,8 @@ from celeriac.adapters.sql.schema import (
     paused_queue,
 )
 from celeriac.adapters.sql.statements import BulkInsert, fetch, fetch_and_commit, notify, submit
+from celeriac.model.attempts import after
 from celeriac.model.errors import BrokerRejected
-from celeriac.model.history import after
 from celeriac.model.message import (
     LANE_CHARS_MAX,
     Ack,

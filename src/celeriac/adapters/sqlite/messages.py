@@ -19,8 +19,8 @@ from celeriac.adapters.sqlite import lanes
 from celeriac.adapters.sqlite.connection import SqliteConnection
 from celeriac.adapters.sqlite.driver import ClockedConnection
 from celeriac.adapters.sqlite.schema import StateRow
+from celeriac.model.attempts import Cause, after
 from celeriac.model.failures import GROUPS_MAX
-from celeriac.model.history import Cause, after
 from celeriac.model.message import Ack, Bury, Message, Receipt, Verdict
 
 _encode = msgspec.msgpack.Encoder().encode

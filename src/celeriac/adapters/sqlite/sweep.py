@@ -28,7 +28,7 @@ from celeriac.adapters.sqlite.leases import (
 from celeriac.adapters.sqlite.results import expire_results
 from celeriac.adapters.sqlite.schema import StateRow
 from celeriac.adapters.sqlite.store import SqliteStore
-from celeriac.model.history import Cause
+from celeriac.model.attempts import Cause
 from celeriac.system.notifications import is_bound
 
 # Rows of each kind removed per transaction, few enough not to keep workers from the writer lock.

@@ -12,9 +12,9 @@ from msgspec.structs import replace
 
 from celeriac.app.durable.children import revoke_children
 from celeriac.app.durable.run import DurableRun
-from celeriac.client.call_outcomes import recover_call
-from celeriac.client.journal_index import remove_from_index
-from celeriac.client.journals import StoredJournal, UnstoredJournal, new_copy
+from celeriac.client.journals.call_outcomes import recover_call
+from celeriac.client.journals.index import remove_from_index
+from celeriac.client.journals.store import StoredJournal, UnstoredJournal, new_copy
 from celeriac.client.protocols import TaskLike
 from celeriac.core import durable as rules
 from celeriac.core.durable import Admission, Claimant, Journal

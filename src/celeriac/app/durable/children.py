@@ -14,8 +14,8 @@ from celeriac.app.durable.run import DurableRun, Suspension
 from celeriac.app.durable.waits import WaitCall, When
 from celeriac.canvas import children as workflows
 from celeriac.canvas.sending import apply_node
-from celeriac.client.call_outcomes import GROUP_WAIT_S_MAX, MemberOutcome, delete_outcomes, read_outcomes
-from celeriac.client.journals import UnstoredJournal
+from celeriac.client.journals.call_outcomes import GROUP_WAIT_S_MAX, MemberOutcome, delete_outcomes, read_outcomes
+from celeriac.client.journals.store import UnstoredJournal
 from celeriac.client.protocols import AppLike
 from celeriac.core import durable as rules
 from celeriac.core.durable import OpenStep, RecordedStep, SentCall

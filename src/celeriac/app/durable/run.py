@@ -25,8 +25,8 @@ from celeriac.app.durable.writer import JournalWriter, describe
 from celeriac.app.open_transactions import TransactionCheck
 from celeriac.app.retry import collect_retry
 from celeriac.canvas.children import Children
-from celeriac.client.journal_index import add_to_index, remove_from_index
-from celeriac.client.journals import StoredJournal, UnstoredJournal
+from celeriac.client.journals.index import add_to_index, remove_from_index
+from celeriac.client.journals.store import StoredJournal, UnstoredJournal
 from celeriac.client.protocols import TaskLike
 from celeriac.core import durable as rules
 from celeriac.core.durable import CHECK_PREFIX, Payload, Wait, WaitKind

@@ -10,7 +10,7 @@ from typing import Any, NoReturn
 
 from msgspec.structs import replace
 
-from celeriac.client.journals import StoredJournal
+from celeriac.client.journals.store import StoredJournal
 from celeriac.core import durable as rules
 from celeriac.core.durable import Journal, OpenStep, Payload, RecordedStep
 from celeriac.execution.chords import retry_backend_call

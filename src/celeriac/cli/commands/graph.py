@@ -15,7 +15,7 @@ from celeriac.cli.remote import DEFAULT_TIMEOUT_S, RemoteOptions, broadcast_comm
 from celeriac.model.urls import mask_url
 from celeriac.settings.adapters import backend_url, broker_url
 from celeriac.utils.graph import Arrow, Drawing
-from celeriac.worker.steps.blueprint import built_in_name, label_of, requirements_of, resolve_steps
+from celeriac.worker.bootsteps.blueprint import built_in_name, label_of, requirements_of, resolve_steps
 
 _EPILOG = """
 \b

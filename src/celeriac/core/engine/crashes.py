@@ -27,7 +27,7 @@ from celeriac.core.engine.state import (
     PendingSpawn,
     StepOutput,
 )
-from celeriac.model.history import Cause
+from celeriac.model.attempts import Cause
 from celeriac.model.message import Bury, Release, Verdict
 from celeriac.model.states import FAILURE
 

@@ -17,7 +17,7 @@ from celeriac.core.engine.state import (
     StepOutput,
 )
 from celeriac.core.lanes import ORDER
-from celeriac.model.history import Cause
+from celeriac.model.attempts import Cause
 from celeriac.model.message import Ack, Bury, Delivery, ErrorSummary, Head, Receipt, Release, Verdict
 from celeriac.model.policy import TaskPolicy
 from celeriac.model.states import FAILURE, REVOKED

@@ -47,6 +47,7 @@ from celeriac.execution.signals import RUN_SIGNALS, RunSignals, get_receivers
 from celeriac.execution.workflow import fallback_workflow, read_workflow
 from celeriac.logs import tasks as log_tasks
 from celeriac.model import states
+from celeriac.model.attempts import Cause, attempt_of, cause_of
 from celeriac.model.blobs import BLOB
 from celeriac.model.call import RequestFields
 from celeriac.model.context import TASK_SCOPED, Run, context_of, enter_run, leave_run
@@ -62,7 +63,6 @@ from celeriac.model.errors import (
     OperationalError,
 )
 from celeriac.model.hidden import hides_all
-from celeriac.model.history import Cause, attempt_of, cause_of
 from celeriac.model.message import Bury, Head, Message, Receipt, Record, Release
 from celeriac.model.policy import TaskPolicy
 from celeriac.model.run import ExceptionInfo, JobResult, Outcome, Runnable

@@ -22,6 +22,7 @@ from celeriac.execution.signals import RunSignals
 from celeriac.execution.workflow import Workflow, read_workflow
 from celeriac.logs import tasks as log_tasks
 from celeriac.model import states
+from celeriac.model.attempts import Cause
 from celeriac.model.call import RequestFields
 from celeriac.model.context import (
     LINKS,
@@ -46,7 +47,6 @@ from celeriac.model.errors import (
     WorkerTerminate,
 )
 from celeriac.model.hidden import ENCRYPTED_TEXT, hides_all
-from celeriac.model.history import Cause
 from celeriac.model.message import Ack, Bury, ErrorSummary, Message, Record, Release, Verdict
 from celeriac.model.policy import KeyArgument, TaskPolicy
 from celeriac.model.result_handle import ResultHandle, tuple_if_handle

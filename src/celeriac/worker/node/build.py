@@ -27,6 +27,8 @@ from celeriac.model.run import Runnable
 from celeriac.pools.pool import HostedPool
 from celeriac.wire.serialization.serializers import RUNS_CODE
 from celeriac.worker.autoscale import PoolScaling, PoolSize
+from celeriac.worker.bootsteps.controller import WorkController
+from celeriac.worker.bootsteps.lifecycle import UserComponents
 from celeriac.worker.child.atomic import require_atomic_broker
 from celeriac.worker.config import UNREACHABLE, UNREACHABLE_HINT, ProbeOptions, WorkerConfig
 from celeriac.worker.control.handlers import CommandHandlers, ControlTargets
@@ -60,8 +62,6 @@ from celeriac.worker.observers.mail import make_mailer
 from celeriac.worker.observers.presence import make_presence
 from celeriac.worker.observers.signals import SignalObserver
 from celeriac.worker.observers.stats import make_stats_recorder
-from celeriac.worker.steps.controller import WorkController
-from celeriac.worker.steps.lifecycle import UserComponents
 
 if TYPE_CHECKING:
     from celeriac.worker.probes import ProbeServer

@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 
+from celeriac.model.attempts import Cause
 from celeriac.model.chords import HeaderResult
 from celeriac.model.errors import BackendError, BackendUnavailable
-from celeriac.model.history import Cause
 from celeriac.model.message import Receipt, Release, Settlement
 from celeriac.model.ports import ChordStore
 

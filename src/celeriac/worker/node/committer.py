@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from celeriac.core.engine.effects import FinalState
 from celeriac.logs import tasks
+from celeriac.model.attempts import Cause
 from celeriac.model.errors import (
     BackendRejected,
     BrokerMisconfigured,
@@ -20,7 +21,6 @@ from celeriac.model.errors import (
     ImproperlyConfigured,
     OperationalError,
 )
-from celeriac.model.history import Cause
 from celeriac.model.message import (
     Ack,
     Bury,

@@ -20,6 +20,8 @@ from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
 from celeriac.system.files import anonymous_file
 from celeriac.system.processes import EXIT_UNAVAILABLE, die_with_parent, name_process, raise_descriptor_limit
 from celeriac.system.signals import Signals, set_handler
+from celeriac.worker.bootsteps.controller import WorkController
+from celeriac.worker.bootsteps.remote import answer_call
 from celeriac.worker.child.main import map_slot_table
 from celeriac.worker.config import WorkerConfig
 from celeriac.worker.ipc import SupervisorSpawner
@@ -27,8 +29,6 @@ from celeriac.worker.main_signals import request_warm_stop
 from celeriac.worker.node.build import NodeHost, build_node
 from celeriac.worker.process import adopt_multiprocessing, reset_signals_in_forks
 from celeriac.worker.stacks import log_stacks
-from celeriac.worker.steps.controller import WorkController
-from celeriac.worker.steps.remote import answer_call
 
 log = logging.getLogger("celeriac.worker")
 

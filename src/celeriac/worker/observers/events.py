@@ -7,7 +7,7 @@ from typing import Any
 from celeriac.core.engine.effects import FinalState, InterruptJob, SettleItem
 from celeriac.core.engine.state import InFlightJob
 from celeriac.execution.failures import exception_of
-from celeriac.model.history import Cause
+from celeriac.model.attempts import Cause
 from celeriac.model.iso import utc_iso
 from celeriac.model.message import Bury, Delivery, Head, Release
 from celeriac.model.run import OutcomeSummary

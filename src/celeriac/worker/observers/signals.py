@@ -12,9 +12,9 @@ from celeriac.model.message import Delivery, Head, Message, Receipt
 from celeriac.model.states import REVOKED
 from celeriac.runtime.signals import task_received, task_rejected, task_revoked, task_unknown
 from celeriac.wire.ipc import DoneFrame
+from celeriac.worker.bootsteps.hub import Hub
+from celeriac.worker.bootsteps.notifier import TaskNotifier
 from celeriac.worker.observers.base import NodeObserver
-from celeriac.worker.steps.hub import Hub
-from celeriac.worker.steps.notifier import TaskNotifier
 
 _SIGNALS = (task_received, task_revoked, task_unknown, task_rejected)
 

@@ -10,7 +10,7 @@ import pytest
 
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.adapters.amqp.consumer import front_queues, hold_queues
-from celeriac.testing.proxy import FaultyProxy
+from celeriac_conformance.proxy import FaultyProxy
 from support.brokers import opener
 from support.servers.fixtures import OF_STAGES
 from support.servers.rabbit import PATIENT, Rabbit, RabbitServer, Vhost

@@ -19,8 +19,8 @@ from celeriac.control.messages import Request, decode_request, encode_request
 from celeriac.events.messages import decode_events, encode_events
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.ports import Subscription
-from celeriac.testing.proxy import FaultyProxy
 from celeriac_conformance.clients import BackgroundCall
+from celeriac_conformance.proxy import FaultyProxy
 from support.servers.rabbit import PATIENT, Vhost
 from support.waiting import SCALE, eventually
 

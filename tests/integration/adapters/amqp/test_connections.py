@@ -25,7 +25,7 @@ from celeriac.adapters.amqp.codec.properties import Properties, encode_propertie
 from celeriac.adapters.amqp.codec.publishing import publish_frames
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.model.shield import shield
-from celeriac.testing.proxy import FaultyProxy
+from celeriac_conformance.proxy import FaultyProxy
 from support.forking import in_child
 from support.servers.ports import free_port
 from support.servers.rabbit import PATIENT, Rabbit, Vhost

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from celeriac.exceptions import CeleriacError, OperationalError
-from celeriac.testing.proxy import FaultyProxy
+from celeriac_conformance.proxy import FaultyProxy
 from support.scenarios.rabbit import RabbitInspector
 from support.scenarios.stage import (
     Background,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from celeriac.testing.proxy import FaultyProxy
+from celeriac_conformance.proxy import FaultyProxy
 from support.scenarios import network_faults
 from support.scenarios.network_faults import proxy
 from support.scenarios.stage import (

@@ -27,8 +27,8 @@ from celeriac.adapters.amqp.codec.frames import Method
 from celeriac.adapters.amqp.codec.properties import Properties, encode_properties
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.exceptions import BrokerRejected
-from celeriac.testing.proxy import FaultyProxy
 from celeriac_conformance.clients import scale
+from celeriac_conformance.proxy import FaultyProxy
 from support.interrupts import interrupted_everywhere
 from support.servers.rabbit import PATIENT, Rabbit, RabbitServer, Vhost
 from support.waiting import eventually

@@ -24,11 +24,11 @@ from celeriac.model.context import RunEnvironment
 from celeriac.model.errors import BackendMisconfigured, BackendUnavailable, Ignore
 from celeriac.model.message import Record
 from celeriac.result import GroupResult
-from celeriac.testing.proxy import FaultyProxy
 from celeriac.wire.records import RecordHead, encode_success
 from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
 from celeriac.worker.child.execute import perform
 from celeriac_conformance.clients import BackgroundCall
+from celeriac_conformance.proxy import FaultyProxy
 from support.servers.rabbit import PATIENT, Vhost
 from support.waiting import SCALE, eventually, limit_s
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from celeriac.adapters.redis.broker import RedisBroker
-from celeriac.testing.proxy import FaultyProxy
+from celeriac_conformance.proxy import FaultyProxy
 from support.brokers import opener
 from support.servers.fixtures import plain_redis
 

@@ -20,13 +20,13 @@ from celeriac.adapters.redis import broker as redis_broker
 from celeriac.adapters.redis import leases, writer
 from celeriac.adapters.redis.backend import RedisBackend
 from celeriac.adapters.redis.broker import RedisBroker
-from celeriac.adapters.redis.step import StepBatch
-from celeriac.model import history
+from celeriac.adapters.redis.lease_scripts import StepBatch
+from celeriac.model import attempts
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.message import Ack, Claim, Delivery, Message, Record, Release, Settlement
-from celeriac.testing.proxy import FaultyProxy
 from celeriac.wire.records import RecordHead, encode_state, encode_success
 from celeriac_conformance.clients import growing_durations, scale, wait_until
+from celeriac_conformance.proxy import FaultyProxy
 from support.waiting import eventually, limit_s
 
 SOON_S = 5.0 * scale()
@@ -169,7 +169,7 @@ class TestClaims:
         broker.settle([Settlement(take(broker, 1)[0].receipt, Release(crashed=True))])
         (back,) = outside.lrange("q", 0, -1)
         told = json.loads(back)
-        assert told.pop("celeriac") == [1, None, 1, 1, history.after(0, history.Cause.PROCESS_DIED)]
+        assert told.pop("celeriac") == [1, None, 1, 1, attempts.after(0, attempts.Cause.PROCESS_DIED)]
         assert told.pop("celeriac_place") > 0
         assert told == json.loads(raw)
         (again,) = take(broker, 1)

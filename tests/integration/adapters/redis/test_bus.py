@@ -22,9 +22,9 @@ from celeriac.control.client import ControlChannel, request_replies, send_reques
 from celeriac.control.messages import CONTROL_TOPIC, Reply, Request, decode_request, encode_reply, reply_topic
 from celeriac.model.clock import SystemClock
 from celeriac.model.logical_clock import LogicalClock
-from celeriac.testing.proxy import FaultyProxy
 from celeriac.wire.broadcast import encode_broadcast_envelope
 from celeriac.worker.node.threads import ControlListener, EventQueue
+from celeriac_conformance.proxy import FaultyProxy
 from support.servers.redis import RedisServer
 from support.waiting import SCALE, eventually
 

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from celeriac.testing.proxy import FaultyProxy
+from celeriac_conformance.proxy import FaultyProxy
 from support.scenarios import leaks, network_faults
 from support.scenarios.inspectors import RedisInspector
 from support.scenarios.network_faults import proxy

@@ -19,9 +19,9 @@ from celeriac.adapters.redis.backend import RedisBackend
 from celeriac.model.errors import BackendUnavailable
 from celeriac.model.message import Ack, Record, Settlement
 from celeriac.serialization import register, unregister
-from celeriac.testing.proxy import FaultyProxy
 from celeriac.wire.records import RecordHead, encode_state, encode_success
 from celeriac.wire.serialization.serializers import serializer_named
+from celeriac_conformance.proxy import FaultyProxy
 from support.waiting import eventually
 
 KEY = "celery-task-meta-"

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from celeriac import chain
-from celeriac.testing.proxy import FaultyProxy
+from celeriac_conformance.proxy import FaultyProxy
 from support.servers.redis import HOST, RedisServer
 from support.waiting import eventually
 from support.workers import Worker, folder, jobs, lines

@@ -12,7 +12,7 @@ from celeriac.adapters.sql.dialects import MYSQL_IDLE_S, parse_database_url
 from celeriac.adapters.sql.hosts import hosts_in
 from celeriac.exceptions import BackendUnavailable, BrokerMisconfigured, BrokerUnavailable
 from celeriac.model.message import Record
-from celeriac.testing.proxy import FaultyProxy
+from celeriac_conformance.proxy import FaultyProxy
 from integration.adapters.sql.test_faults import message
 from support.databases import WAIT_S, new_url
 from support.servers.ports import free_port

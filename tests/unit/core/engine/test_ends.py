@@ -16,7 +16,7 @@ from celeriac.core.engine.events import (
     TasksCancelled,
 )
 from celeriac.core.engine.state import FAILURE_PATH_TRIES_MAX
-from celeriac.model.history import Cause
+from celeriac.model.attempts import Cause
 from celeriac.model.message import Ack, Bury, ErrorSummary, Receipt, Release
 from celeriac.model.states import FAILURE, RETRY, REVOKED, SUCCESS
 

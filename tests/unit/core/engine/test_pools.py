@@ -15,7 +15,7 @@ from celeriac.core.engine.events import (
     StopRequested,
 )
 from celeriac.core.engine.step import wake_at
-from celeriac.model.history import Cause
+from celeriac.model.attempts import Cause
 from celeriac.model.message import Receipt, Release
 from celeriac.model.policy import PoolPolicy
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from celeriac.core.engine.effects import OutcomeDropped
 from celeriac.core.engine.events import ChildDied, LeaseLost
-from celeriac.model.history import Cause
+from celeriac.model.attempts import Cause
 from celeriac.model.message import Release
 
 

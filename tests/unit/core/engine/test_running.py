@@ -25,7 +25,7 @@ from celeriac.core.engine.events import (
     TimeLimitsChanged,
 )
 from celeriac.core.engine.step import wake_at
-from celeriac.model.history import Cause
+from celeriac.model.attempts import Cause
 from celeriac.model.message import Ack, Receipt, Release
 from celeriac.model.states import FAILURE, REVOKED
 

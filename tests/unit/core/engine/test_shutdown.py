@@ -7,7 +7,7 @@ import pytest
 from celeriac.core.engine.effects import ExitNode, InterruptJob, KillChild, LogMessage, RecallJobs, SpawnChild
 from celeriac.core.engine.events import ChildDied, Confirmed, JobsReturned, StopRequested
 from celeriac.core.engine.state import EXIT_WAIT_S, FAILURE_PATH_TRIES_MAX, UNWIND_WAIT_S
-from celeriac.model.history import Cause
+from celeriac.model.attempts import Cause
 from celeriac.model.message import Ack, Receipt, Release
 from celeriac.model.states import FAILURE, RETRY, SUCCESS
 

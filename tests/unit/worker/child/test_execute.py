@@ -13,6 +13,7 @@ import msgspec
 import pytest
 
 from celeriac.core.engine.effects import FinalState
+from celeriac.model.attempts import Cause
 from celeriac.model.call import Call
 from celeriac.model.context import get_current_run
 from celeriac.model.errors import (
@@ -27,7 +28,6 @@ from celeriac.model.errors import (
     TaskRevokedError,
     WorkerLostError,
 )
-from celeriac.model.history import Cause
 from celeriac.model.message import Ack, Bury, ErrorSummary, Message, Release
 from celeriac.model.result_handle import ResultHandle
 from celeriac.wire.protocol2 import decode_request

@@ -1,7 +1,7 @@
 """The consumer object that bootsteps get, and Celery's consumer steps for use in `requires`."""
 
 from celeriac.bootsteps import Step
-from celeriac.worker.steps.controller import WorkerConsumer as Consumer
+from celeriac.worker.bootsteps.controller import WorkerConsumer as Consumer
 
 __all__ = ["Agent", "Connection", "Consumer", "Control", "Events", "Gossip", "Heart", "Mingle", "Tasks"]
 

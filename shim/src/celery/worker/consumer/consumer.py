@@ -1,5 +1,5 @@
 """The consumer object that bootsteps get."""
 
-from celeriac.worker.steps.controller import WorkerConsumer as Consumer
+from celeriac.worker.bootsteps.controller import WorkerConsumer as Consumer
 
 __all__ = ["Consumer"]

@@ -48,8 +48,8 @@ from celeriac.adapters.amqp.dedupe import is_original_copy
 from celeriac.adapters.amqp.delays import PREFIX, key_before_delay
 from celeriac.adapters.amqp.messages.marks import NO_MARKS, DeliveryMarks
 from celeriac.adapters.amqp.messages.tasks import DecodedDelivery, decode_message
+from celeriac.model.attempts import CAUSES, Cause, after
 from celeriac.model.entities import NAME_BYTES_MAX
-from celeriac.model.history import CAUSES, Cause, after
 from celeriac.model.message import Message, Routing
 
 HOLD_PREFIX = "celeriac.hold."

@@ -26,8 +26,8 @@ from celeriac.adapters.amqp.messages.marks import DeliveryMarks
 from celeriac.adapters.amqp.messages.tasks import amqp_priority, copy_properties, encode_message
 from celeriac.adapters.amqp.topology import AmqpTopology, Route
 from celeriac.adapters.base.errors import StoreUnavailable
+from celeriac.model.attempts import Cause, after, attempt_of, cause_of
 from celeriac.model.errors import BrokerRejected, DecodeError, EncodeError
-from celeriac.model.history import Cause, after, attempt_of, cause_of
 from celeriac.model.message import Message
 
 _PRIORITY_MAX = 9

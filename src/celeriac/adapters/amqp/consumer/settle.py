@@ -28,8 +28,8 @@ from celeriac.adapters.amqp.consumer.unacked import (
 from celeriac.adapters.amqp.dead_letters import DeadLetterInfo
 from celeriac.adapters.amqp.topology import DelaysRefused
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreRejected
+from celeriac.model.attempts import after
 from celeriac.model.errors import BackendUnavailable, BrokerUnavailable
-from celeriac.model.history import after
 from celeriac.model.message import Ack, Bury, Receipt, Release, Settlement, SettleResult, Verdict
 
 log = logging.getLogger("celeriac.amqp")

@@ -1,6 +1,6 @@
 -- One step of a lease owner: settle messages, store result records, publish follow-ups and claim the next messages.
 --
--- celeriac.adapters.redis.step prepends PREFIX, SEP, STEPS, UNACKED, INDEX, RESULT_DB, BROKER_DB, IS_CLUSTER and
+-- celeriac.adapters.redis.lease_scripts prepends PREFIX, SEP, STEPS, UNACKED, INDEX, RESULT_DB, BROKER_DB, IS_CLUSTER and
 -- ORDERED_STEP: the step of the turns, as text, in which this owner serves ordered lanes.
 -- ARGV[1] is the request, a msgpack array whose fields are named below. The records follow it, each as four arguments:
 -- position, key, value, lifetime in milliseconds. Then come the follow-ups without a lane, each as three: position, list,

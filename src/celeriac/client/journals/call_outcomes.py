@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
-from celeriac.client.journals import StoredJournal, find_stored, wake_if_due
+from celeriac.client.journals.store import StoredJournal, find_stored, wake_if_due
 from celeriac.client.protocols import AppLike
 from celeriac.core import durable as rules
 from celeriac.core.durable import Payload, SentCall

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from celeriac.client.journals import StoredJournal, journals_of
+from celeriac.client.journals.store import StoredJournal, journals_of
 from celeriac.client.protocols import AppLike
 from celeriac.model.errors import BackendError
 from celeriac.model.ports import SortedStore

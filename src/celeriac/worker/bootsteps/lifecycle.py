@@ -19,6 +19,7 @@ from celeriac.control.messages import Request
 from celeriac.core.engine.events import StopRequested
 from celeriac.runtime.signals import worker_ready, worker_shutdown, worker_shutting_down
 from celeriac.worker.autoscale import PoolScaling
+from celeriac.worker.bootsteps.controller import WorkController
 from celeriac.worker.control.custom import CommandState, CustomCommand
 from celeriac.worker.control.handlers import CommandHandlers
 from celeriac.worker.control.snapshot import NodeSnapshot
@@ -26,7 +27,6 @@ from celeriac.worker.events.emitter import EventEmitter
 from celeriac.worker.node.context import NodeContext
 from celeriac.worker.node.threads import cancelled_by
 from celeriac.worker.observers.base import NodeObserver
-from celeriac.worker.steps.controller import WorkController
 
 log = logging.getLogger("celeriac.worker")
 

@@ -23,7 +23,7 @@ from celeriac.model.ports import Broker
 from celeriac.runtime.throttle import LogOnce
 from celeriac.wire.headers import decode_mapping
 from celeriac.wire.serialization.serializers import load_body
-from celeriac.worker.steps.blueprint import StartStopStep
+from celeriac.worker.bootsteps.blueprint import StartStopStep
 
 log = logging.getLogger("celeriac.worker")
 

@@ -9,7 +9,7 @@ from typing import Any
 from msgspec import Struct
 
 from celeriac.client.hidden import hidden_of
-from celeriac.client.journals import find_stored
+from celeriac.client.journals.store import find_stored
 from celeriac.client.protocols import AppLike
 from celeriac.core import durable as rules
 from celeriac.core.durable import Journal, OpenStep, Payload, RecordedStep, StepKind, StepOutcome

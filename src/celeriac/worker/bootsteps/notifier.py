@@ -23,10 +23,10 @@ from celeriac.runtime.signals import task_received, task_rejected, task_revoked,
 from celeriac.system.signals import Signals, signal_number
 from celeriac.wire.ipc import DoneFrame
 from celeriac.wire.records import decode_record
+from celeriac.worker.bootsteps.messages import ReceivedMessage
 from celeriac.worker.config import WorkerConfig
 from celeriac.worker.control.snapshot import HeldTask
 from celeriac.worker.request import Request, has_replaced_hooks, safe_formats
-from celeriac.worker.steps.messages import ReceivedMessage
 
 _REQUESTS_MAX = 10_000
 """The most requests that are kept between their hooks. Those of tasks that went to another worker are never ended."""

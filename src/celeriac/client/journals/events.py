@@ -11,7 +11,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac.client.calls import make_call
-from celeriac.client.journals import StoredJournal, find_stored, wake_if_due
+from celeriac.client.journals.store import StoredJournal, find_stored, wake_if_due
 from celeriac.client.options import resolve_options_by_name
 from celeriac.client.protocols import AppLike
 from celeriac.core import durable as rules

@@ -14,12 +14,12 @@ from celeriac.runtime.signals import heartbeat_sent
 from celeriac.system.processes import resource_usage
 from celeriac.worker.autoreload import Reloader
 from celeriac.worker.autoscale import Autoscaler, PoolScaling, PoolSize
+from celeriac.worker.bootsteps.blueprint import Blueprint, built_in_name, requirements_of
+from celeriac.worker.bootsteps.hub import Hub
+from celeriac.worker.bootsteps.notifier import TaskNotifier
 from celeriac.worker.config import WorkerApp, WorkerConfig
 from celeriac.worker.control.snapshot import HeldTask, NodeSnapshot
 from celeriac.worker.request import Request
-from celeriac.worker.steps.blueprint import Blueprint, built_in_name, requirements_of
-from celeriac.worker.steps.hub import Hub
-from celeriac.worker.steps.notifier import TaskNotifier
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac

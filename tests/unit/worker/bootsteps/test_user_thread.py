@@ -12,7 +12,7 @@ import pytest
 from celeriac import Celeriac
 from celeriac.bootsteps import ConsumerStep, MessageConsumer, StartStopStep
 from celeriac.testing import start_worker
-from celeriac.worker.steps.hub import NOTIFICATIONS_MAX, Hub
+from celeriac.worker.bootsteps.hub import NOTIFICATIONS_MAX, Hub
 from support.waiting import eventually
 
 
