@@ -1,0 +1,223 @@
+"""Starting Python processes, and keeping their logs for the report of a failed test.
+
+Importing Celeriac is most of the cost of a test's worker or command. On Linux, ``python -m celeriac`` is therefore forked
+from `fork_server.py`, which has imported it already. With ``CELERIAC_TEST_FORK=0`` every process is a new interpreter.
+"""
+
+from __future__ import annotations
+
+import atexit
+import json
+import os
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Mapping, Sequence
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from support.waiting import SCALE
+
+_CAN_FORK = sys.platform == "linux" and os.environ.get("CELERIAC_TEST_FORK") != "0"
+_TIMEOUT_S = 60 * SCALE
+_POLL_S = 0.02
+_PRELOADED = (
+    "celeriac.adapters.amqp.broker",
+    "celeriac.adapters.redis.backend",
+    "celeriac.adapters.redis.broker",
+    "celeriac.adapters.sqlite.backend",
+    "celeriac.adapters.sqlite.broker",
+    "celeriac.app.base",
+    "celeriac.app.control",
+    "celeriac.app.worker",
+    "celeriac.app.worker_options",
+    "celeriac.cli.commands.worker",
+    "celeriac.cli.program",
+    "celeriac.operations",
+    "celeriac.worker.child.main",
+    "celeriac.worker.node.build",
+    "celeriac.worker.start",
+)
+"""None of these may import asyncio, since a worker looks whether the app has done that."""
+_READ_AT_STARTUP = ("PYTHON", "LANG", "LC_", "LD_", "AUTOSCALE_KEEPALIVE")
+"""Prefixes of the variables that the interpreter or a preloaded module reads only once."""
+_GREEN_POOLS = ("gevent", "eventlet")
+
+logs: list[Path] = []
+"""The logs of the processes that were started, oldest first."""
+
+
+class _ForkServer:
+    """The connection to one fork server, which ends with this process."""
+
+    def __init__(self, python: str) -> None:
+        self._lock = threading.Lock()
+        self._socket, server_socket = socket.socketpair()
+        self._socket.settimeout(_TIMEOUT_S)
+        program = Path(__file__).with_name("fork_server.py")
+        with server_socket:
+            self._process = subprocess.Popen(
+                [python, program, str(server_socket.fileno()), *_PRELOADED],
+                env=_SERVER_ENVIRONMENT,
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.DEVNULL,
+                pass_fds=[server_socket.fileno()],
+                start_new_session=True,
+            )
+        atexit.register(self._close)
+
+    def request(self, **fields: Any) -> Any:
+        with self._lock:
+            self._socket.sendall(f"{json.dumps(fields, default=os.fspath)}\n".encode())
+            reply = self._socket.recv(64)
+        assert reply, "the fork server has ended; its error is in the captured stderr"
+        return json.loads(reply)
+
+    def _close(self) -> None:
+        self._socket.close()
+        self._process.kill()
+        self._process.wait(_TIMEOUT_S)
+
+
+_fork_server = cache(_ForkServer)
+
+
+class ForkedProcess:
+    """A child of a fork server, with the methods of `subprocess.Popen` that do not concern pipes."""
+
+    def __init__(self, server: _ForkServer, pid: int) -> None:
+        self._server = server
+        self._lock = threading.Lock()
+        self.pid = pid
+        self.returncode: int | None = None
+
+    def poll(self) -> int | None:
+        with self._lock:
+            if self.returncode is None:
+                self.returncode = self._server.request(poll=self.pid)
+        return self.returncode
+
+    def wait(self, timeout: float = _TIMEOUT_S) -> int:
+        deadline = time.monotonic() + timeout
+        while (code := self.poll()) is None:
+            if time.monotonic() > deadline:
+                raise subprocess.TimeoutExpired(f"process {self.pid}", timeout)
+            time.sleep(_POLL_S)
+        return code
+
+    def send_signal(self, signum: int) -> None:
+        if self.poll() is None:
+            os.kill(self.pid, signum)
+
+    def terminate(self) -> None:
+        self.send_signal(signal.SIGTERM)
+
+    def kill(self) -> None:
+        self.send_signal(signal.SIGKILL)
+
+
+Process = ForkedProcess | subprocess.Popen
+
+
+def start_python(
+    arguments: Sequence[str],
+    *,
+    cwd: Path,
+    log: Path,
+    env: Mapping[str, str] | None = None,
+    python: str | Path = sys.executable,
+    new_interpreter: bool = False,
+) -> Process:
+    """Start Python in a new session, or on Windows in a new process group. The caller has to end it.
+
+    Args:
+        arguments: The command line after ``python``.
+        cwd: The working directory.
+        log: The file to which stdout and stderr are appended.
+        env: The whole environment. Defaults to that of this process.
+        python: The interpreter.
+        new_interpreter: Do not fork. Tests of startup, imports and memory need that.
+    """
+    logs.append(log)
+    return _start([python, *arguments], cwd, env, (Path(os.devnull), log, log), new_interpreter)
+
+
+def run_python(
+    arguments: Sequence[str],
+    *,
+    cwd: Path,
+    env: Mapping[str, str] | None = None,
+    python: str | Path = sys.executable,
+    input: str = "",  # noqa: A002 - as in `subprocess.run`
+    timeout_s: float = _TIMEOUT_S,
+    new_interpreter: bool = False,
+) -> subprocess.CompletedProcess[str]:
+    """Run Python to its end with `input` as its stdin. The other arguments are those of `start_python`.
+
+    Raises:
+        subprocess.TimeoutExpired: It ran for longer than `timeout_s`, and was killed.
+    """
+    command = [python, *arguments]
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
+        stdin, stdout, stderr = (Path(folder, name) for name in ("stdin", "stdout", "stderr"))
+        stdin.write_text(input)
+        process = _start(command, cwd, env, (stdin, stdout, stderr), new_interpreter)
+        try:
+            code = process.wait(timeout_s)
+        except BaseException:
+            process.kill()
+            process.wait(_TIMEOUT_S)
+            print(stdout.read_text(), stderr.read_text())
+            raise
+        return subprocess.CompletedProcess(command, code, stdout.read_text(), stderr.read_text())
+
+
+def _start(
+    command: Sequence[str | Path],
+    cwd: Path,
+    env: Mapping[str, str] | None,
+    streams: tuple[Path, Path, Path],
+    new_interpreter: bool,
+) -> Process:
+    python, *arguments = map(str, command)
+    env = dict(os.environ if env is None else env)
+    with streams[0].open("rb") as stdin, streams[1].open("ab") as stdout, streams[2].open("ab") as stderr:
+        if new_interpreter or not _may_fork(python, arguments, env):
+            return subprocess.Popen(
+                command,
+                cwd=cwd,
+                env=env,
+                stdin=stdin,
+                stdout=stdout,
+                stderr=stderr,
+                start_new_session=True,
+                creationflags=getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0),
+            )
+    server = _fork_server(python)
+    paths = [stream.absolute() for stream in streams]
+    pid = server.request(arguments=arguments, cwd=Path(cwd).absolute(), env=env, streams=paths)
+    return ForkedProcess(server, pid)
+
+
+def _may_fork(python: str, arguments: list[str], env: Mapping[str, str]) -> bool:
+    """Return whether a forked process would behave like a new interpreter."""
+    if not _CAN_FORK or python != sys.executable or arguments[:2] != ["-m", "celeriac"]:
+        return False
+    # A green pool patches the standard library before anything imports it.
+    if any(word.endswith(_GREEN_POOLS) for word in (*arguments, *env.values())):
+        return False
+    if any(Path(folder, "sitecustomize.py").exists() for folder in env.get("PYTHONPATH", "").split(os.pathsep)):
+        return False
+    return _startup_variables(env) == _SERVER_ENVIRONMENT
+
+
+def _startup_variables(env: Mapping[str, str]) -> dict[str, str]:
+    return {name: value for name, value in env.items() if name.startswith(_READ_AT_STARTUP) and name != "PYTHONPATH"}
+
+
+_SERVER_ENVIRONMENT = _startup_variables(os.environ)
