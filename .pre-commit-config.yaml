@@ -1,5 +1,5 @@
 # The fast half of `make check`, on what is about to be committed. Set up with: .venv/bin/pre-commit install
-# All hooks run from .venv, so that there is one version of each tool: the one in pyproject.toml.
+# All hooks run from .venv, so that there is one version of each tool: the one in constraints/dev.txt.
 repos:
   - repo: local
     hooks:

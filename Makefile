@@ -39,7 +39,7 @@ RUN_INTEGRATION := $(PYTEST) -n $(INTEGRATION_JOBS) --dist loadgroup --no-loadsc
 
 .PHONY: help
 help: ## this list
-	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /  \1\t/' | expand -t 18
+	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /  \1\t/' | expand -t 22
 
 # ---------------------------------------------------------------- setting up
 
@@ -48,12 +48,17 @@ help: ## this list
 $(PY):
 	@.ci/make-venv $(VENV)
 
-$(STAMP): $(PY) pyproject.toml
-	.ci/install $(VENV) -e '.[dev]' -e conformance
+$(STAMP): $(PY) pyproject.toml conformance/pyproject.toml constraints/dev.txt
+	.ci/install $(VENV) -e . -e conformance --group dev
 	@touch $@
 
 .PHONY: setup
 setup: $(STAMP) ## make .venv and install the project with its tools
+
+.PHONY: upgrade
+upgrade: $(PY) ## pin the newest versions in constraints/ (ONLY=package for one, and for a changed requirement)
+	.ci/install $(VENV) uv
+	scripts/pin-versions $(if $(ONLY),--upgrade-package '$(ONLY)',--upgrade)
 
 # ---------------------------------------------------------------- the job
 
@@ -73,7 +78,7 @@ shop: $(STAMP) ## the example Django site with PostgreSQL and workers, at http:/
 # ---------------------------------------------------------------- documentation
 
 $(VENV)/.docs-installed: $(STAMP)
-	.ci/install $(VENV) -e '.[docs]'
+	.ci/install $(VENV) --group docs
 	@touch $@
 
 SITE ?= out/site
@@ -90,7 +95,7 @@ docs-serve: docs ## build the site and serve it on this machine; its search need
 # ---------------------------------------------------------------- distributions
 
 $(VENV)/.dist-installed: $(STAMP)
-	.ci/install $(VENV) 'build>=1.2' 'twine>=6' uv
+	.ci/install $(VENV) --group dist
 	@touch $@
 
 # Each wheel is built from its sdist, which shows that the sdist is complete.
@@ -221,6 +226,10 @@ endif
 bench-ordinary: $(STAMP) ## ordinary workloads beside other task queues, for the performance guide; or beside BASELINE=commit
 	$(PY) -m bench.ordinary --store redis --store sqlite --store postgres --store rabbitmq \
 		$(if $(BASELINE),--baseline '$(BASELINE)' --peer none,--publish)
+
+.PHONY: bench-instructions
+bench-instructions: $(STAMP) ## instructions per task beside BASELINE=commit; fails if a row grows by over 3%; needs Valgrind (ONLY=usual for some)
+	$(PY) -m bench.instructions --baseline '$(BASELINE)' $(if $(ONLY),--only '$(ONLY)')
 
 .PHONY: clean
 clean: ## remove what was built and cached, the environments too

@@ -50,7 +50,8 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: ${{ matrix.python }}
-      - run: python -m pip install -e ".[test]"
+      - run: python -m pip install -c constraints/dev.txt pip
+      - run: python -m pip install -c constraints/dev.txt -e . -e conformance --group test
       - run: python -m pytest -q tests/portable
       - if: runner.os == 'Windows'
         run: python -m pytest -q tests/unit
