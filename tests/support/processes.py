@@ -47,9 +47,9 @@ _PRELOADED = (
 _READ_AT_STARTUP = ("PYTHON", "LANG", "LC_", "LD_", "AUTOSCALE_KEEPALIVE")
 """Prefixes of the variables that the interpreter or a preloaded module reads only once."""
 _GREEN_POOLS = ("gevent", "eventlet")
+_LOG_LINES_MAX = 100
 
-logs: list[Path] = []
-"""The logs of the processes that were started, oldest first."""
+_logs: dict[Process, Path] = {}
 
 
 class _ForkServer:
@@ -143,8 +143,9 @@ def start_python(
         python: The interpreter.
         new_interpreter: Do not fork. Tests of startup, imports and memory need that.
     """
-    logs.append(log)
-    return _start([python, *arguments], cwd, env, (Path(os.devnull), log, log), new_interpreter)
+    process = _start([python, *arguments], cwd, env, (Path(os.devnull), log, log), new_interpreter)
+    _logs[process] = log
+    return process
 
 
 def run_python(
@@ -175,6 +176,19 @@ def run_python(
             print(stdout.read_text(), stderr.read_text())
             raise
         return subprocess.CompletedProcess(command, code, stdout.read_text(), stderr.read_text())
+
+
+def log_tails() -> dict[Path, str]:
+    """Return the last lines of the log of each process that `start_python` has started."""
+    lines = {log: log.read_text(errors="replace").splitlines() for log in _logs.values() if log.exists()}
+    return {log: "\n".join(lines[log][-_LOG_LINES_MAX:]) for log in lines}
+
+
+def forget_ended() -> None:
+    """Leave the processes that have ended out of `log_tails` from now on."""
+    for process in list(_logs):
+        if process.returncode is not None:
+            del _logs[process]
 
 
 def _start(
