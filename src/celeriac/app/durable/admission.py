@@ -113,29 +113,29 @@ def begin_run(task: TaskLike, fields: RequestFields, job: DurableJob) -> Durable
     if claim.admission is Admission.DUPLICATE:
         return _settle_duplicate(stored, claim, fields)
     if claim.admission is Admission.LOST:
-        lost = JournalLost(f"the journal of task {fields.task}[{fields.id}] is missing from the state store")
-        return _REVOKE if job.is_cancelled and job.final_state is None else _failing_run(task, run, stored, job, lost)
+        loss = JournalLost(f"the journal of task {fields.task}[{fields.id}] is missing from the state store")
+        return _REVOKE if job.is_cancelled and job.final_state is None else _failing_run(task, run, stored, job, loss)
     if job.final_state is not None:
         _clean_up(stored, fields)
         return None
     if claim.admission is not Admission.RUN:
-        return _go_on_waiting(stored, claim)
+        return _keep_waiting(stored, claim)
     return _REVOKE if stored.journal.token != claim.token else DurableRun(task, run, stored, job.on_record)
 
 
 def _claimant_of(fields: RequestFields, job: DurableJob) -> Claimant:
     copy = str(fields.properties.get(COPY_PROPERTY, ""))
-    sent = str(fields.properties.get(SENT_PROPERTY, ""))
+    send_stamp = str(fields.properties.get(SENT_PROPERTY, ""))
     sent_at = None
     with suppress(ValueError):  # its sender does not know the task
-        sent_at = float(sent.partition(":")[0])
+        sent_at = float(send_stamp.partition(":")[0])
     return Claimant(
         task=fields.task,
         queue=fields.queue,
         nesting=fields.replaced_task_nesting,
         copy=copy,
         ticket=str(fields.headers.get(TICKET_HEADER)) if copy else "",
-        sent=sent,
+        sent=send_stamp,
         sent_at=sent_at,
         is_redelivered=job.is_redelivered or job.final_state is not None,
         workflow=_workflow_of(fields),
@@ -176,18 +176,18 @@ def _failing_run(
 ) -> DurableRun | None:
     if job.final_state is not None:
         return None
-    failing = DurableRun(task, run, stored)
-    failing.writer.abort(error)
-    return failing
+    failing_run = DurableRun(task, run, stored)
+    failing_run.writer.abort(error)
+    return failing_run
 
 
-def _go_on_waiting(stored: StoredJournal, claim: _Claim) -> JobResult:
+def _keep_waiting(stored: StoredJournal, claim: _Claim) -> JobResult:
     wait = stored.journal.wait
     assert wait is not None
     if claim.admission is Admission.WAIT:
         return JobResult(states.SKIPPED, Release(rules.delay_s(stored.journal, wait, claim.now)))
-    wakeup, *sent = wait.messages
-    return JobResult(states.SKIPPED, Ack(), follow_ups=(new_copy(wakeup), *sent))
+    wakeup, *child_messages = wait.messages
+    return JobResult(states.SKIPPED, Ack(), follow_ups=(new_copy(wakeup), *child_messages))
 
 
 def _clean_up(stored: StoredJournal, fields: RequestFields) -> None:
@@ -229,10 +229,10 @@ def _error_of_ended(journal: Journal, fields: RequestFields) -> Exception | None
     return TaskError(f"task {fields.task}[{fields.id}] was sent twice, and its one run has ended in {journal.end}")
 
 
-def begin_eager_run(task: TaskLike, run: Run, earlier: Run | None) -> DurableRun:
+def begin_eager_run(task: TaskLike, run: Run, earlier_run: Run | None) -> DurableRun:
     """Implement `TaskLike.open_eager_journal`."""
     caller = get_current_run()
-    relative = None if earlier is None else earlier.durable
+    related_run = None if earlier_run is None else earlier_run.durable
     while caller is not None:
         context = caller.context
         if not (context.is_eager or context.called_directly):
@@ -240,10 +240,10 @@ def begin_eager_run(task: TaskLike, run: Run, earlier: Run | None) -> DurableRun
                 f"task {task.name} is durable, but task {caller.task.name} runs it in its own process, where its steps "
                 "would not be recorded; send it with delay(), or from a durable task with durable.call(name, task.s())"
             )
-        relative = relative or caller.durable
+        related_run = related_run or caller.durable
         caller = caller.parent
     task_id = run.context.id or new_id()
-    stored = relative.writer.stored if isinstance(relative, DurableRun) else None
+    stored = related_run.writer.stored if isinstance(related_run, DurableRun) else None
     if isinstance(stored, UnstoredJournal):
         return DurableRun(task, run, stored.of_task(task.name, task_id))
     return DurableRun(task, run, UnstoredJournal(task.app, task.name, task_id))

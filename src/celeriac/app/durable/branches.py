@@ -33,22 +33,22 @@ class Branch(Struct, eq=False):
     caller: Any
     """The thread or the asyncio task."""
     parent: Branch | None = None
-    began: int = 0
+    start_moment: int = 0
     """The moment of its first durable call."""
-    ended: int | None = None
+    end_moment: int | None = None
     """The moment at which its asyncio task was seen to be done."""
     is_cleanup: bool = False
     """Whether it has begun while an exception was being handled."""
 
-    def descends_from(self, other: Branch) -> bool:
-        """Return whether `other` has started this branch, directly or not."""
-        return self.parent is not None and (self.parent is other or self.parent.descends_from(other))
+    def descends_from(self, ancestor: Branch) -> bool:
+        """Return whether `ancestor` has started this branch, directly or not."""
+        return self.parent is not None and (self.parent is ancestor or self.parent.descends_from(ancestor))
 
     def has_ended_before(self, moment: int) -> bool:
         """Return whether it was over at that moment. For a thread, only the present is known."""
         if isinstance(self.caller, threading.Thread):
             return self.caller not in threading.enumerate()
-        return self.caller.done() if self.ended is None else self.ended < moment
+        return self.caller.done() if self.end_moment is None else self.end_moment < moment
 
 
 class Use(Struct, eq=False):
@@ -58,7 +58,7 @@ class Use(Struct, eq=False):
     occurrence: int
     key: str
     branch: Branch
-    ended: int | None = None
+    end_moment: int | None = None
     """The moment at which it has returned or raised."""
 
 
@@ -78,7 +78,7 @@ class Branches:
         self._coroutine: Coroutine[Any, Any, Any] | None = None
         self._outer_error: BaseException | None = None
         self._moments = itertools.count(1)
-        self._body_called = 0
+        self._body_call_moment = 0
         self._last_uses: dict[str, Use] = {}
         self._lock = threading.Lock()
 
@@ -93,14 +93,14 @@ class Branches:
         caller = current_caller()
         if self.body.caller is None or self.body.caller is caller:
             return self.body
-        inherited = _branch.get()
-        parent = inherited if inherited is not None and inherited.run_id is self._id else self.body
+        context_branch = _branch.get()
+        parent = context_branch if context_branch is not None and context_branch.run_id is self._id else self.body
         if parent.caller is caller:
             return parent
         is_cleanup = parent.is_cleanup or self._is_body_handling_error()
-        branch = Branch(self._id, caller, parent, began=next(self._moments), is_cleanup=is_cleanup)
+        branch = Branch(self._id, caller, parent, start_moment=next(self._moments), is_cleanup=is_cleanup)
         if not isinstance(caller, threading.Thread):
-            caller.add_done_callback(lambda _: setattr(branch, "ended", next(self._moments)))
+            caller.add_done_callback(lambda _: setattr(branch, "end_moment", next(self._moments)))
         self.has_others = True
         _branch.set(branch)
         return branch
@@ -109,19 +109,19 @@ class Branches:
 
     def occurrences(self, name: str) -> int:
         """Return how many calls have had this name."""
-        last = self._last_uses.get(name)
-        return 0 if last is None else last.occurrence
+        last_use = self._last_uses.get(name)
+        return 0 if last_use is None else last_use.occurrence
 
     def begin_use(self, branch: Branch, name: str) -> Use:
         """Give a call its key. Raises ValueError if a concurrent branch has used its name."""
         with self._lock:
-            last = self._last_uses.get(name)
-            if last is not None and not self._is_in_sequence(last, branch):
+            last_use = self._last_uses.get(name)
+            if last_use is not None and not self._is_in_sequence(last_use, branch):
                 raise ValueError(
                     "two concurrent branches use this name; add what tells them apart, such as an item's id"
                 )
             if branch is self.body:
-                self._body_called = next(self._moments)
+                self._body_call_moment = next(self._moments)
             occurrence = self.occurrences(name) + 1
             use = Use(name, occurrence, key_of(name, occurrence), branch)
             self._last_uses[name] = use
@@ -136,36 +136,36 @@ class Branches:
 
     def end_use(self, use: Use) -> None:
         """Note that a call has returned or raised."""
-        use.ended = next(self._moments)
+        use.end_moment = next(self._moments)
 
     def has_used(self, key: str) -> bool:
         """Return whether this run has reached the entry with this key."""
         name, _, number = key.rpartition("#")
         return key in self._last_uses or (number.isdecimal() and int(number) <= self.occurrences(name))
 
-    def _is_in_sequence(self, last: Use, branch: Branch) -> bool:
-        if last.ended is None:
+    def _is_in_sequence(self, last_use: Use, branch: Branch) -> bool:
+        if last_use.end_moment is None:
             return False
-        return self.precedes(last, branch) or last.ended < self._body_called < branch.began
+        return self.precedes(last_use, branch) or last_use.end_moment < self._body_call_moment < branch.start_moment
 
     def precedes(self, use: Use, branch: Branch) -> bool:
         """Return whether the structure of the body puts the end of a call before what `branch` does now."""
-        other = use.branch
-        if use.ended is None:
+        call_branch = use.branch
+        if use.end_moment is None:
             return False
-        if other is branch or other.descends_from(branch):
+        if call_branch is branch or call_branch.descends_from(branch):
             return True
-        if branch.descends_from(other):
-            return use.ended < branch.began
-        return other.has_ended_before(branch.began)
+        if branch.descends_from(call_branch):
+            return use.end_moment < branch.start_moment
+        return call_branch.has_ended_before(branch.start_moment)
 
     def surely_precedes(self, use: Use, branch: Branch) -> bool:
         """Like `precedes`, but a thread that has ended does not count: the others of its pool may merely be slower."""
-        other = use.branch
-        is_related = other is branch or other.descends_from(branch) or branch.descends_from(other)
-        if is_related or not isinstance(other.caller, threading.Thread):
+        call_branch = use.branch
+        is_related = call_branch is branch or call_branch.descends_from(branch) or branch.descends_from(call_branch)
+        if is_related or not isinstance(call_branch.caller, threading.Thread):
             return self.precedes(use, branch)
-        return use.ended is not None and use.ended < self._body_called < branch.began
+        return use.end_moment is not None and use.end_moment < self._body_call_moment < branch.start_moment
 
     # Exceptions
 
@@ -176,8 +176,8 @@ class Branches:
     def _is_body_handling_error(self) -> bool:
         if self._coroutine is not None:
             return _is_handling_error(self._coroutine)
-        handled: Any = sys._current_exceptions().get(getattr(self.body.caller, "ident", 0))  # noqa: SLF001 - documented
-        return self._is_own(handled[1] if isinstance(handled, tuple) else handled)  # a tuple before Python 3.12
+        error: Any = sys._current_exceptions().get(getattr(self.body.caller, "ident", 0))  # noqa: SLF001 - documented
+        return self._is_own(error[1] if isinstance(error, tuple) else error)  # a tuple before Python 3.12
 
     def _is_own(self, error: BaseException | None) -> bool:
         return error is not None and error is not self._outer_error
@@ -190,7 +190,7 @@ def _is_handling_error(coroutine: Any) -> bool:
     """
     count = 1 if sys.version_info >= (3, 11) else 3
     while hasattr(coroutine, "cr_await"):
-        if any(isinstance(each, BaseException) for each in gc.get_referents(coroutine)[-count:]):
+        if any(isinstance(referent, BaseException) for referent in gc.get_referents(coroutine)[-count:]):
             return True
         coroutine = coroutine.cr_await
     return False
@@ -208,16 +208,16 @@ class EndOrder:
     def __init__(self) -> None:
         self.last_key: str | None = None
         """The entry that this run has recorded last."""
-        self._returned: set[str] = set()
-        self._awaited: dict[str, Future[None]] = {}
+        self._returned_keys: set[str] = set()
+        self._waiters: dict[str, Future[None]] = {}
         self._is_given_up = False
         self._lock = threading.Lock()
 
-    async def wait_for_turn(self, driver: Driver, after: str) -> None:
-        """Wait until the call with the key `after` has returned, and the body has had time to see that."""
+    async def wait_for_turn(self, driver: Driver, previous_key: str) -> None:
+        """Wait until the call with `previous_key` has returned, and the body has had time to see that."""
         with self._lock:
-            is_due = not after or after in self._returned or self._is_given_up
-            future = None if is_due else self._awaited.setdefault(after, Future())
+            is_due = not previous_key or previous_key in self._returned_keys or self._is_given_up
+            future = None if is_due else self._waiters.setdefault(previous_key, Future())
         if future is not None and not await driver.wait_for(future, GRACE_S):
             self.give_up()  # the code has changed
         await driver.settle()
@@ -226,14 +226,14 @@ class EndOrder:
         """Let all calls return in any order."""
         with self._lock:
             self._is_given_up = True
-            keys = [*self._awaited]
+            keys = [*self._waiters]
         for key in keys:
             self.note_return(key)
 
     def note_return(self, key: str) -> None:
         """Let the call go on that has ended after this one."""
         with self._lock:
-            self._returned.add(key)
-            future = self._awaited.pop(key, None)
+            self._returned_keys.add(key)
+            future = self._waiters.pop(key, None)
         if future is not None:
             future.set_result(None)

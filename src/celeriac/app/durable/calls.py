@@ -106,11 +106,11 @@ class DurableCall(ABC):
             raise RuntimeError(self.describe("a step cannot make durable calls; make them in the task's body"))
         await self._check_earlier_calls_awaited()
         branch = run.branches.current()
-        if branch is not run.branches.body and (run.uncaught or run.cancelled):
+        if branch is not run.branches.body and (run.uncaught_calls or run.cancelled_calls):
             await self._driver.settle()  # that error may be about to leave the body
         if run.is_ending:
             await run.stop(self._driver)
-        if self.is_wait and (run.running or branch is not run.branches.body):
+        if self.is_wait and (run.running_keys or branch is not run.branches.body):
             text = "only the body's own thread or asyncio task can wait, and only while no step is running"
             raise RuntimeError(self.describe(text))
         if (transaction := transactions.opened_since()) is not None:
@@ -123,37 +123,37 @@ class DurableCall(ABC):
 
     async def _check_earlier_calls_awaited(self) -> None:
         unawaited = self.run.unawaited
-        earlier = unawaited.note_start()
-        if not earlier:
+        earlier_calls = unawaited.note_start()
+        if not earlier_calls:
             return
         await self._driver.settle()  # a call that was given to `create_task` starts now
-        forgotten = next((each for each in unawaited.waiting() if each in earlier), None)
-        if forgotten is not None and not self.run.is_ending:
-            forgotten.coroutine.close()  # or Python would warn of it too
-            self._writer.fail(RuntimeError, forgotten.name, forgotten.problem)
+        forgotten_call = next((call for call in unawaited.waiting() if call in earlier_calls), None)
+        if forgotten_call is not None and not self.run.is_ending:
+            forgotten_call.coroutine.close()  # or Python would warn of it too
+            self._writer.fail(RuntimeError, forgotten_call.name, forgotten_call.problem)
 
     def _leave(self) -> None:
         run = self.run
         run.branches.end_use(self._use)
         run.order.note_return(self.key)
         if self._writer.step(self.key) is None and self._outcome() is not None:
-            run.uncaught[self.key] = self._use
+            run.uncaught_calls[self.key] = self._use
 
     def _outcome(self) -> RecordedStep | None:
         step = self._writer.step(self.key)
-        begun = None if step is not None else self._writer.open_step(self.key)
-        return step if begun is None else begun.raised
+        progress = None if step is not None else self._writer.open_step(self.key)
+        return step if progress is None else progress.raised
 
     async def _reach_outcome(self) -> RecordedStep:
         self._check_entry()
         step = self._outcome()
-        abandoned = None
+        abandoned_step = None
         if step is not None and step.outcome == "abandoned":
             # The body has cancelled this call before, and does so again unless its code has changed.
             await self._driver.sleep(step.ended_at - step.started_at + GRACE_S)
-            abandoned = step
+            abandoned_step = step
         try:
-            while step is None or step is abandoned:
+            while step is None or step is abandoned_step:
                 await self._advance()
                 step = self._outcome()
         except BaseException as error:
@@ -164,40 +164,40 @@ class DurableCall(ABC):
         return step
 
     def _check_entry(self) -> None:
-        known = self._writer.step(self.key) or self._writer.open_step(self.key)
-        if known is None and self._writer.step_count >= rules.STEPS_MAX:
+        entry = self._writer.step(self.key) or self._writer.open_step(self.key)
+        if entry is None and self._writer.step_count >= rules.STEPS_MAX:
             raise ValueError(self.describe(f"a task has at most {rules.STEPS_MAX:,} steps; use durable.loop"))
-        if known is not None and known.kind != self.kind:
-            text = f"it was recorded by durable.{known.kind}; give durable.{self.kind} another name"
+        if entry is not None and entry.kind != self.kind:
+            text = f"it was recorded by durable.{entry.kind}; give durable.{self.kind} another name"
             self._writer.fail(DecodeError, self.key, text)
-        if known is not None:
-            self._started_at = known.started_at
+        if entry is not None:
+            self._started_at = entry.started_at
 
     def _error_of(self, step: RecordedStep) -> BaseException:
         if step.outcome == "cancelled":
-            self.run.cancelled.append(self._use)
+            self.run.cancelled_calls.append(self._use)
             return Cancelled(self.describe("the task was revoked"))
         error: BaseException
         if step.outcome == "timeout":
-            awaited = "its tasks have not ended" if self.kind == "call" else "no event has arrived"
-            error = WaitTimeout(self.describe(f"{awaited} in time"))
+            problem = "its tasks have not ended" if self.kind == "call" else "no event has arrived"
+            error = WaitTimeout(self.describe(f"{problem} in time"))
         else:
             error = caught_error_from(self._writer.decode(self.key, step.payload))
-        original = self._original_error
-        self.run.note_raised(error, original)
-        return error if original is None else BaseException.with_traceback(error, original.__traceback__)
+        original_error = self._original_error
+        self.run.note_raised(error, original_error)
+        return error if original_error is None else BaseException.with_traceback(error, original_error.__traceback__)
 
     # For `_advance`
 
-    def _begun(self) -> OpenStep:
+    def _progress(self) -> OpenStep:
         """Return the progress of this call."""
         return self._writer.open_step(self.key) or OpenStep(self.kind, self._started_at)
 
     def _keep_open(self, **changes: Any) -> OpenStep:
         """Change the progress of this call, with the next write."""
-        begun = replace(self._begun(), **changes)
-        self._writer.keep_open(self.key, begun)
-        return begun
+        progress = replace(self._progress(), **changes)
+        self._writer.keep_open(self.key, progress)
+        return progress
 
     async def _is_cancelled(self) -> bool:
         """Look for a revocation, and return whether this call has to raise `Cancelled`. A termination stops the run."""
@@ -214,15 +214,15 @@ class DurableCall(ABC):
         branch = self._use.branch
         if not journal.revocation or run.branches.is_handling_error(branch):
             return False
-        return not any(run.branches.surely_precedes(use, branch) for use in run.cancelled)
+        return not any(run.branches.surely_precedes(use, branch) for use in run.cancelled_calls)
 
-    def _ended(self, outcome: StepOutcome, payload: Payload | None = None, **more: Any) -> RecordedStep:
+    def _ended(self, outcome: StepOutcome, payload: Payload | None = None, **fields: Any) -> RecordedStep:
         """Return the record of this call, as the latest of the run."""
         run = self.run
-        after = self._latest_key() if run.branches.has_others else ""
+        previous_key = self._latest_key() if run.branches.has_others else ""
         run.order.last_key = self.key
         run.note_step_end(self.key)
-        return RecordedStep(self.kind, self._started_at, run.now(), outcome, payload, after, **more)
+        return RecordedStep(self.kind, self._started_at, run.now(), outcome, payload, previous_key, **fields)
 
     def _latest_key(self) -> str:
         if self.run.order.last_key is not None:
@@ -230,9 +230,9 @@ class DurableCall(ABC):
         steps = reversed(self._writer.steps().items())
         return next((key for key, step in steps if step.kind != "done" and step.outcome != "abandoned"), "")
 
-    async def _record(self, outcome: StepOutcome, payload: Payload | None = None, **more: Any) -> None:
+    async def _record(self, outcome: StepOutcome, payload: Payload | None = None, **fields: Any) -> None:
         """Record the outcome for good."""
-        step = self._ended(outcome, payload, **more)
+        step = self._ended(outcome, payload, **fields)
         self._writer.record(self.key, step)
         self.run.note_recorded(self.key, step.ended_at - step.started_at)
         await self._driver.do_io(self._writer.save)
@@ -250,7 +250,7 @@ class DurableCall(ABC):
 
     async def _retry(self, error: BaseException, retries: StepRetries, until_at: float | None = None) -> None:
         """Count a failed attempt, and suspend the run until the next one or `until_at`. An eager run goes on at once."""
-        count = self._begun().retries
+        count = self._progress().retries
         retry_at = self.run.now() + (0.0 if self.run.is_eager else retries.delay_s(count))
         self._keep_open(retries=count + 1, retry_at=retry_at, raised=None, is_reopened=False)
         if not self.run.is_eager:

@@ -59,68 +59,71 @@ class WorkflowCall(WaitCall):
 
     async def _advance(self) -> None:
         is_cancelled = await self._is_cancelled()
-        begun = self._begun()
-        sent = begun.sent
-        if sent is None:
+        progress = self._progress()
+        sent_call = progress.sent
+        if sent_call is None:
             await (self._record("cancelled") if is_cancelled else self._send_all())
             return
-        outcomes = await self._read_outcomes(sent, begun.until_at)
-        errors = {member: self._error_in(each) for member, each in enumerate(outcomes) if each and each.is_error}
-        pending = [member for member, each in enumerate(outcomes) if each is None]
-        if not pending and not errors:  # even after a revocation, so that the body knows what it has to undo
-            await self._record_values(sent, outcomes, errors)
+        outcomes = await self._read_outcomes(sent_call, progress.until_at)
+        errors = {
+            member: self._error_in(outcome) for member, outcome in enumerate(outcomes) if outcome and outcome.is_error
+        }
+        pending_members = [member for member, outcome in enumerate(outcomes) if outcome is None]
+        if not pending_members and not errors:  # even after a revocation, so that the body knows what it has to undo
+            await self._record_values(sent_call, outcomes, errors)
         elif is_cancelled:
-            await self._give_up(sent, pending, "cancelled")
-        elif begun.is_reopened and errors:
+            await self._give_up(sent_call, pending_members, "cancelled")
+        elif progress.is_reopened and errors:
             await self._send(errors)
-        elif pending or begun.retry_at is not None:
-            await self._go_on_waiting(begun, sent, pending, errors)
+        elif pending_members or progress.retry_at is not None:
+            await self._keep_waiting(progress, sent_call, pending_members, errors)
         else:
-            await self._handle_errors(begun, sent, outcomes, errors)
+            await self._handle_errors(progress, sent_call, outcomes, errors)
 
-    async def _go_on_waiting(
-        self, begun: OpenStep, sent: SentCall, pending: Sequence[int], errors: Mapping[int, Exception]
+    async def _keep_waiting(
+        self, progress: OpenStep, sent_call: SentCall, pending_members: Sequence[int], errors: Mapping[int, Exception]
     ) -> None:
         now = self.run.now()
-        if rules.is_due(begun.until_at, now) and not self.run.is_eager:
-            await self._give_up(sent, pending, "timeout")
-        elif pending:
+        if rules.is_due(progress.until_at, now) and not self.run.is_eager:
+            await self._give_up(sent_call, pending_members, "timeout")
+        elif pending_members:
             self._keep_open(is_reopened=False, retry_at=None)
-            await self.run.suspend(self._driver, Suspension("call", self.key, begun.until_at))
-        elif rules.is_due(begun.retry_at, now):
-            await self._send(self._to_retry(errors, begun.retries - 1) or errors)
+            await self.run.suspend(self._driver, Suspension("call", self.key, progress.until_at))
+        elif rules.is_due(progress.retry_at, now):
+            await self._send(self._to_retry(errors, progress.retries - 1) or errors)
         else:
-            await self._wait_for_retry(min(at for at in (begun.retry_at, begun.until_at) if at is not None))
+            deadlines = [deadline for deadline in (progress.retry_at, progress.until_at) if deadline is not None]
+            await self._wait_for_retry(min(deadlines))
 
     async def _handle_errors(
         self,
-        begun: OpenStep,
-        sent: SentCall,
+        progress: OpenStep,
+        sent_call: SentCall,
         outcomes: Sequence[MemberOutcome | None],
         errors: Mapping[int, Exception],
     ) -> None:
-        if retried := self._to_retry(errors, begun.retries):
-            error = self._error_of_call(sent, retried)
-            await self._retry(error, retries_of(self.run.task, self._options), begun.until_at)
+        if retryable_errors := self._to_retry(errors, progress.retries):
+            error = self._error_of_call(sent_call, retryable_errors)
+            await self._retry(error, retries_of(self.run.task, self._options), progress.until_at)
         elif self._propagates:
-            await self._record_error(self._error_of_call(sent, errors))
+            await self._record_error(self._error_of_call(sent_call, errors))
         else:
-            await self._record_values(sent, outcomes, errors)
+            await self._record_values(sent_call, outcomes, errors)
 
     def _to_retry(self, errors: Mapping[int, Exception], count: int) -> Mapping[int, Exception]:
         """Return the errors of the members that are to be sent again, after `count` retries."""
         retries = retries_of(self.run.task, self._options)
         if self._is_group and retries.allows(ChordError(), count):
             return errors
-        covered = {member: error for member, error in errors.items() if retries.allows(error, count)}
-        is_in_vain = self._propagates and len(covered) < len(errors)
-        return {} if is_in_vain else covered
+        retryable_errors = {member: error for member, error in errors.items() if retries.allows(error, count)}
+        fails_anyway = self._propagates and len(retryable_errors) < len(errors)
+        return {} if fails_anyway else retryable_errors
 
-    def _error_of_call(self, sent: SentCall, errors: Mapping[int, Exception]) -> Exception:
+    def _error_of_call(self, sent_call: SentCall, errors: Mapping[int, Exception]) -> Exception:
         member, error = next(iter(errors.items()))
         if not self._is_group:
             return error
-        failure = ChordError(f"Dependency {', '.join(sent.task_ids[member][-1:])} raised {error!r}")
+        failure = ChordError(f"Dependency {', '.join(sent_call.task_ids[member][-1:])} raised {error!r}")
         failure.__cause__ = error
         return failure
 
@@ -128,10 +131,11 @@ class WorkflowCall(WaitCall):
 
     async def _send_all(self) -> None:
         workflows.check_call(self._app, self._node)
-        begun = self._begun()
-        limits = [at for at in (begun.until_at, self._implicit_deadline()) if at is not None]
-        sent = SentCall(new_id() + new_seed(), task_ids=((),) * len(self._members))
-        await self._send(range(len(self._members)), replace(begun, until_at=min(limits, default=None), sent=sent))
+        progress = self._progress()
+        deadlines = [deadline for deadline in (progress.until_at, self._implicit_deadline()) if deadline is not None]
+        sent_call = SentCall(new_id() + new_seed(), task_ids=((),) * len(self._members))
+        progress = replace(progress, until_at=min(deadlines, default=None), sent=sent_call)
+        await self._send(range(len(self._members)), progress)
 
     def _implicit_deadline(self) -> float | None:
         """Return the time at which the stores forget the members that have ended first."""
@@ -139,31 +143,30 @@ class WorkflowCall(WaitCall):
             return self.run.now() + max(rules.JOURNAL_S, self._app.conf.seconds("result_expires") or 0.0)
         return self.run.now() + GROUP_WAIT_S_MAX if len(self._members) > 1 else None
 
-    async def _send(self, members: Iterable[int], first: OpenStep | None = None) -> None:
+    async def _send(self, members: Iterable[int], first_progress: OpenStep | None = None) -> None:
         """Send members for the first time, or else again, and wait for them."""
-        begun = first or self._begun()
-        sent = begun.sent
-        assert sent is not None
-        if len(sent.task_ids) != len(self._members):
-            text = (
-                f"it had {len(sent.task_ids)} members and now has {len(self._members)}; retry the task --from this call"
-            )
+        progress = first_progress or self._progress()
+        sent_call = progress.sent
+        assert sent_call is not None
+        sent_count = len(sent_call.task_ids)
+        if sent_count != len(self._members):
+            text = f"it had {sent_count} members and now has {len(self._members)}; retry the task --from this call"
             self._writer.fail(DecodeError, self.key, text)
         children = workflows.Children()
-        task_ids = [*sent.task_ids]
-        attempts = dict(sent.attempts)
+        task_ids = [*sent_call.task_ids]
+        attempts = dict(sent_call.attempts)
         for member in members:
-            if first is None:
+            if first_progress is None:
                 attempts[member] = attempts.get(member, 0) + 1
-            task_ids[member] = await self._start(children, self._caller(sent, member, attempts.get(member, 0)))
-        sent = SentCall(sent.id, tuple(task_ids), attempts)
-        self._writer.keep_open(self.key, replace(begun, sent=sent, retry_at=None, is_reopened=False))
+            task_ids[member] = await self._start(children, self._caller(sent_call, member, attempts.get(member, 0)))
+        sent_call = SentCall(sent_call.id, tuple(task_ids), attempts)
+        self._writer.keep_open(self.key, replace(progress, sent=sent_call, retry_at=None, is_reopened=False))
         if children.messages:
-            await self.run.suspend(self._driver, Suspension("call", self.key, begun.until_at, children=children))
+            await self.run.suspend(self._driver, Suspension("call", self.key, progress.until_at, children=children))
 
-    def _caller(self, sent: SentCall, member: int, attempt: int) -> Caller:
+    def _caller(self, sent_call: SentCall, member: int, attempt: int) -> Caller:
         task_id = self._writer.stored.task_id
-        return Caller(task_id, self.run.task.name, self.key, sent.id, member, len(self._members), attempt)
+        return Caller(task_id, self.run.task.name, self.key, sent_call.id, member, len(self._members), attempt)
 
     async def _start(self, children: workflows.Children, caller: Caller) -> tuple[str, ...]:
         """Add the messages of one member to `children`, and return the ids of its tasks. An eager run runs it."""
@@ -194,38 +197,38 @@ class WorkflowCall(WaitCall):
 
     # Ending
 
-    async def _read_outcomes(self, sent: SentCall, until_at: float | None) -> Sequence[MemberOutcome | None]:
+    async def _read_outcomes(self, sent_call: SentCall, until_at: float | None) -> Sequence[MemberOutcome | None]:
         """Return the outcome of each member, or None if it has none or has ended too late."""
         if self.run.is_eager:
-            return [self._eager_outcomes()[sent.id, member] for member in range(len(sent.task_ids))]
-        read = partial(self._writer.use_store, partial(read_outcomes, self._app, sent))
+            return [self._eager_outcomes()[sent_call.id, member] for member in range(len(sent_call.task_ids))]
+        read = partial(self._writer.use_store, partial(read_outcomes, self._app, sent_call))
         outcomes: list[MemberOutcome | None] = await self._driver.do_io(read)
         if until_at is None or not rules.is_due(until_at, self.run.now()):
             return outcomes
-        return [each if each is not None and each.at <= until_at else None for each in outcomes]
+        return [outcome if outcome is not None and outcome.at <= until_at else None for outcome in outcomes]
 
     def _error_in(self, outcome: MemberOutcome) -> Exception:
         return caught_error_from(self._writer.decode(self.key, outcome.payload))
 
-    async def _give_up(self, sent: SentCall, pending: Sequence[int], outcome: rules.StepOutcome) -> None:
+    async def _give_up(self, sent_call: SentCall, pending_members: Sequence[int], outcome: rules.StepOutcome) -> None:
         """Revoke the members that have not ended. That comes first, so that a kill cannot leave them running."""
-        task_ids = [task_id for member in pending for task_id in sent.task_ids[member]]
+        task_ids = [task_id for member in pending_members for task_id in sent_call.task_ids[member]]
         revoke = partial(revoke_children, self._app, self.run.fields, task_ids)
         await self._driver.do_io(partial(self._writer.use_store, revoke))
         await self._record(outcome)
-        await self._delete_outcomes(sent)
+        await self._delete_outcomes(sent_call)
 
     async def _record_values(
-        self, sent: SentCall, outcomes: Sequence[MemberOutcome | None], errors: Mapping[int, Exception]
+        self, sent_call: SentCall, outcomes: Sequence[MemberOutcome | None], errors: Mapping[int, Exception]
     ) -> None:
-        values = [self._writer.decode(self.key, each.payload) for each in outcomes if each is not None]
+        values = [self._writer.decode(self.key, outcome.payload) for outcome in outcomes if outcome is not None]
         payload = self._writer.encode(self.key, values if self._is_group else values[0])
         await self._record("value", payload, failed_members=tuple(errors))
-        await self._delete_outcomes(sent)
+        await self._delete_outcomes(sent_call)
 
-    async def _delete_outcomes(self, sent: SentCall) -> None:
+    async def _delete_outcomes(self, sent_call: SentCall) -> None:
         if not self.run.is_eager:
-            await self._driver.do_io(partial(delete_outcomes, self._app, sent))
+            await self._driver.do_io(partial(delete_outcomes, self._app, sent_call))
 
     def _value_of(self, step: RecordedStep) -> Any:
         if not step.failed_members:
@@ -240,9 +243,9 @@ class WorkflowCall(WaitCall):
         return values
 
     def _with_types(self, failed_members: Sequence[int], values: list[Any]) -> list[Any]:
-        failed = set(failed_members)
+        failures = set(failed_members)
         for member, node in enumerate(self._members[: len(values)]):
-            if member not in failed:
+            if member not in failures:
                 values[member] = workflows.result_as_annotated(self._app, node, values[member])
         return values
 

@@ -78,10 +78,12 @@ class Step:
         try:
             if unknown:
                 raise TypeError(f"it has no option {next(iter(unknown))}; its options are {', '.join(options)}")
-            checked = {option: _checked(option, value) for option, value in options.items() if value is not _OF_TASK}
+            valid_options = {
+                option: _checked(option, value) for option, value in options.items() if value is not _OF_TASK
+            }
         except (TypeError, ValueError) as error:
             raise type(error)(f"step {name!r:.220}: {error}") from None
-        self.options: Mapping[str, Any] = MappingProxyType(checked)
+        self.options: Mapping[str, Any] = MappingProxyType(valid_options)
 
     def __repr__(self) -> str:
         options = "".join(f", {option}={value!r}" for option, value in self.options.items())
@@ -122,8 +124,8 @@ class StepRetries(Struct, frozen=True):
 
     def allows(self, error: BaseException, retries: int) -> bool:
         """Return whether a step that has had `retries` retries gets another one after this error."""
-        is_left = self.max_retries is None or retries < self.max_retries
-        return is_left and retries_automatically(error, self.autoretry_for, self.dont_autoretry_for)
+        has_retries_left = self.max_retries is None or retries < self.max_retries
+        return has_retries_left and retries_automatically(error, self.autoretry_for, self.dont_autoretry_for)
 
     def delay_s(self, retries: int) -> float:
         """Return the delay before the next attempt of a step that has had `retries` retries."""
@@ -166,6 +168,7 @@ def warn_of_unused_retries(task: Any, name: str, options: Mapping[str, Any]) -> 
     """Warn if a step has retry options, but no error that they could apply to."""
     if "autoretry_for" in options or task.autoretry_for or options.get("max_retries") == 0:
         return
-    if unused := [option for option in options if option != "soft_time_limit"]:
-        text = f"task {task.name}, step {name!r}: {unused[0]} has no effect; name the errors to retry in autoretry_for"
+    if unused_options := [option for option in options if option != "soft_time_limit"]:
+        option = unused_options[0]
+        text = f"task {task.name}, step {name!r}: {option} has no effect; name the errors to retry in autoretry_for"
         warnings.warn(text, NoEffectWarning, stacklevel=1)

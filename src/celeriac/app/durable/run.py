@@ -86,11 +86,11 @@ class DurableRun:
         self.order = EndOrder()
         self.unawaited = UnawaitedCalls()
         self.new_steps: list[tuple[str, float]] = []
-        self.running: set[str] = set()
+        self.running_keys: set[str] = set()
         """The keys of the steps whose functions are running."""
-        self.uncaught: dict[str, Use] = {}
+        self.uncaught_calls: dict[str, Use] = {}
         """The calls whose errors may yet leave the body, by key."""
-        self.cancelled: list[Use] = []
+        self.cancelled_calls: list[Use] = []
         """The calls that have raised `Cancelled`."""
         self.signals = stored.journal.signals
         """`Journal.signals` when a call last looked for a revocation."""
@@ -99,7 +99,7 @@ class DurableRun:
         self.transactions: TransactionCheck | None = None
         """None outside the body."""
         self._on_record = on_record
-        self._raised: dict[int, tuple[BaseException, BaseException]] = {}
+        self._raised_errors: dict[int, tuple[BaseException, BaseException]] = {}
         """Each error that a call has raised, by its id, with the error that it was rebuilt from."""
         self._suspension: Suspension | None = None
         self._has_progress = False
@@ -131,8 +131,8 @@ class DurableRun:
 
     def perform(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Run the body like `Runnable.perform`, and record how it has ended."""
-        copied_args = [_copied(each) for each in args]
-        copied_kwargs = {name: _copied(each) for name, each in kwargs.items()}
+        copied_args = [_copied(argument) for argument in args]
+        copied_kwargs = {name: _copied(argument) for name, argument in kwargs.items()}
         return self.enclose(partial(self.task.perform, copied_args, copied_kwargs))
 
     def enclose(self, body: Callable[[], Any]) -> Any:
@@ -159,7 +159,7 @@ class DurableRun:
         return value
 
     async def _enclose_async(self, value: Coroutine[Any, Any, Any] | Any) -> Any:
-        raised = None
+        body_error = None
         try:
             try:
                 if type(value) is CoroutineType:
@@ -173,9 +173,9 @@ class DurableRun:
         except self.run.propagates:
             raise
         except BaseException as error:  # noqa: BLE001 - raised again
-            raised = error
+            body_error = error
         self.run.in_body = False
-        ending = await run_in_thread(partial(self._finish, value), raised)
+        ending = await run_in_thread(partial(self._finish, value), body_error)
         if ending is not None:
             raise ending
         return value
@@ -186,7 +186,7 @@ class DurableRun:
             self.branches.begin_body(coroutine)
 
     async def _wait_for_steps(self, driver: Driver) -> None:
-        while self.running and self.writer.may_write and self.run.interrupted_by is None:
+        while self.running_keys and self.writer.may_write and self.run.interrupted_by is None:
             await driver.sleep(_STEPS_POLL_S)
 
     # For the calls
@@ -215,7 +215,7 @@ class DurableRun:
     def should_pause(self) -> bool:
         """Whether to continue in a new message: the worker is stopping, or progress has reset the crash count."""
         context = self.run.context
-        if self.is_eager or self.running or self.repeats_lost_steps:
+        if self.is_eager or self.running_keys or self.repeats_lost_steps:
             return False
         return context.is_stopping or (self._has_progress and context.attempt > 1)
 
@@ -226,7 +226,7 @@ class DurableRun:
 
     def note_step_end(self, key: str) -> None:
         """Note that a call or an item has ended. If no other is running, a revocation need not wait for any."""
-        if self.running <= {key}:
+        if self.running_keys <= {key}:
             self.repeats_lost_steps = False
             self.writer.add(rules.between_steps)
 
@@ -237,21 +237,21 @@ class DurableRun:
 
     def record_caught_errors(self, branch: Branch) -> None:
         """Record for good the errors that must have been caught, since `branch` makes another call after them."""
-        for key, use in [*self.uncaught.items()]:
-            begun = self.writer.open_step(key)
-            is_caught = self.branches.precedes(use, branch) and self.uncaught.pop(key, None) is not None
-            if is_caught and begun is not None and begun.raised is not None:
-                self.writer.record(key, begun.raised)
-                self.note_recorded(key, begun.raised.ended_at - begun.started_at)
+        for key, use in [*self.uncaught_calls.items()]:
+            progress = self.writer.open_step(key)
+            is_caught = self.branches.precedes(use, branch) and self.uncaught_calls.pop(key, None) is not None
+            if is_caught and progress is not None and progress.raised is not None:
+                self.writer.record(key, progress.raised)
+                self.note_recorded(key, progress.raised.ended_at - progress.started_at)
 
-    def note_raised(self, error: BaseException, original: BaseException | None) -> None:
-        """Remember an error that a call raises. If it leaves the body, the task fails with `original`."""
-        self._raised[id(error)] = (error, error if original is None else original)
+    def note_raised(self, error: BaseException, original_error: BaseException | None) -> None:
+        """Remember an error that a call raises. If it leaves the body, the task fails with `original_error`."""
+        self._raised_errors[id(error)] = (error, error if original_error is None else original_error)
 
     def has_raised(self, error: BaseException) -> bool:
         """See `DurableControl`."""
         members = _members_of(error)
-        return id(error) in self._raised or (bool(members) and all(map(self.has_raised, members)))
+        return id(error) in self._raised_errors or (bool(members) and all(map(self.has_raised, members)))
 
     def reach_point(self, point: RecordPoint, key: str) -> None:
         """Let the sandbox kill the run."""
@@ -264,7 +264,7 @@ class DurableRun:
 
     # The end
 
-    def _finish(self, value: Any, raised: BaseException | None) -> BaseException | None:
+    def _finish(self, value: Any, body_error: BaseException | None) -> BaseException | None:
         """Write the suspension or the end of the task. Return the exception that ends the run, if any."""
         run = self.run
         writer = self.writer
@@ -272,7 +272,7 @@ class DurableRun:
         self._has_returned = True
         if writer.ending is not None:
             run.retry_calls.clear()
-        ending = writer.ending or self._ending_of_body(raised)
+        ending = writer.ending or self._ending_of_body(body_error)
         try:
             if run.ended_by is not None and ending is not None:  # the node decides how the task ends
                 ending = ending if isinstance(ending, type(run.ended_by)) else run.ended_by
@@ -286,22 +286,22 @@ class DurableRun:
             writer.ending = None
             writer.may_write = False
             self.transactions = None
-            self._raised.clear()
+            self._raised_errors.clear()
         return ending
 
-    def _ending_of_body(self, raised: BaseException | None) -> BaseException | None:
-        if raised is None and (waiting := self.unawaited.waiting()):
-            forgotten = waiting[0]
+    def _ending_of_body(self, error: BaseException | None) -> BaseException | None:
+        if error is None and (unawaited_calls := self.unawaited.waiting()):
+            call = unawaited_calls[0]
             self.run.retry_calls.clear()
-            forgotten.coroutine.close()  # or Python would warn of it too
-            return RuntimeError(describe(self.task.name, forgotten.name, forgotten.problem))
-        if raised is None:
-            return Revoked() if self.cancelled and not self.run.retry_calls else None
-        if _is_cancellation(raised):
+            call.coroutine.close()  # or Python would warn of it too
+            return RuntimeError(describe(self.task.name, call.name, call.problem))
+        if error is None:
+            return Revoked() if self.cancelled_calls and not self.run.retry_calls else None
+        if _is_cancellation(error):
             self.run.retry_calls.clear()
             return Revoked()
-        _, original = self._raised.get(id(raised), (None, raised))
-        return BaseException.with_traceback(original, raised.__traceback__)  # that also has the body's frames
+        _, original_error = self._raised_errors.get(id(error), (None, error))
+        return BaseException.with_traceback(original_error, error.__traceback__)  # that also has the body's frames
 
     def _write_end(self, value: Any, ending: BaseException | None) -> BaseException | None:
         suspension = self._suspension
@@ -335,8 +335,8 @@ class DurableRun:
 
     def _warn_of_missed_steps(self) -> None:
         keys = (key for key in self.writer.stored.steps if not key.startswith(CHECK_PREFIX))
-        if missed := [key for key in keys if not self.branches.has_used(key)]:
-            text = f"has not reached the recorded steps {missed!r:.1000}; a step that is renamed runs again"
+        if missed_keys := [key for key in keys if not self.branches.has_used(key)]:
+            text = f"has not reached the recorded steps {missed_keys!r:.1000}; a step that is renamed runs again"
             log_tasks.durable_note(self.fields, text)
 
     def _write_suspension(self, suspension: Suspension, ending: Suspended) -> BaseException:

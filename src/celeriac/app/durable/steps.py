@@ -23,14 +23,14 @@ from celeriac.wire.step_values import converters_of
 _CURSOR_EACH_S = 1.0
 
 
-def _require_function(name: str, given: object) -> None:
-    if callable(given):
+def _require_function(name: str, function: object) -> None:
+    if callable(function):
         return
-    if inspect.iscoroutine(given):
-        given.close()  # or Python would warn that it was never awaited
+    if inspect.iscoroutine(function):
+        function.close()  # or Python would warn that it was never awaited
     raise TypeError(
-        f"the step {name!r} was given a {type(given).__name__} instead of a function, which was probably called outside "
-        f"the step; pass the function and its arguments, as in step({name!r}, charge, order)"
+        f"the step {name!r} was given a {type(function).__name__} instead of a function, which was probably called "
+        f"outside the step; pass the function and its arguments, as in step({name!r}, charge, order)"
     )
 
 
@@ -68,12 +68,12 @@ class _Work(DurableCall):
                 await self._record("cancelled")
                 return
             run.signals -= 1  # the revocation counts as unseen, so it ends the wait for a retry
-        retry_at = self._begun().retry_at
+        retry_at = self._progress().retry_at
         if retry_at is not None and not rules.is_due(retry_at, run.now()):
             await self._wait_for_retry(retry_at)
         if run.should_pause:
             await run.suspend(self._driver, Suspension())
-        run.running.add(self.key)
+        run.running_keys.add(self.key)
         self._has_attempted = True
         try:
             await self._attempt()
@@ -89,12 +89,12 @@ class _Work(DurableCall):
         else:
             return
         finally:
-            run.running.discard(self.key)
+            run.running_keys.discard(self.key)
         await self._handle(failure)
 
     async def _handle(self, error: BaseException) -> None:
         retries = retries_of(self.run.task, self._options)
-        if retries.allows(error, self._begun().retries):
+        if retries.allows(error, self._progress().retries):
             await self._retry(error, retries)
         else:
             await self._record_error(error)
@@ -160,25 +160,25 @@ class LoopCall(_Work):
     def _next_item(self) -> Any:
         # The iterator starts again at the cursor if a framework rolls an item back and repeats it.
         if self._iterator is None or self._is_in_item:
-            cursor = self._writer.decode(self.key, self._begun().cursor, self._converters.cursor)
+            cursor = self._writer.decode(self.key, self._progress().cursor, self._converters.cursor)
             self._iterator = self._driver.iterate(self._function(cursor, *self._args, **self._kwargs))
         self._is_in_item = True
         return self._driver.next_item(self._iterator)
 
     def _note_cursor(self, cursor: Any) -> None:
         payload = self._writer.encode(self.key, cursor)
-        if payload != self._begun().cursor:
+        if payload != self._progress().cursor:
             self._keep_open(cursor=payload, retries=0, retry_at=None)
             self.run.note_progress()
 
     async def _must_stop(self) -> bool:
         """Return whether `_advance` has to act between two items, where the loop does not count as running."""
-        running = self.run.running
-        running.discard(self.key)
+        running_keys = self.run.running_keys
+        running_keys.discard(self.key)
         if self.run.repeats_lost_steps:
             self.run.note_step_end(self.key)
         must_stop = await self._is_cancelled() or self.run.should_pause
-        running.add(self.key)
+        running_keys.add(self.key)
         return must_stop
 
     def _value_of(self, step: RecordedStep) -> None:

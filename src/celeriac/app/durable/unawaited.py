@@ -50,18 +50,18 @@ class UnawaitedCalls:
         caller = current_caller()
         with self._lock:
             calls = self._calls
-            index = next((at for at, each in enumerate(calls) if _is_running(each)), len(calls))
-            earlier = [each for each in calls[:index] if each.is_waiting]
-            later = calls[index + 1 :]
+            index = next((position for position, call in enumerate(calls) if _is_running(call)), len(calls))
+            earlier_calls = [call for call in calls[:index] if call.is_waiting]
+            later_calls = calls[index + 1 :]
             if index < len(calls) and calls[index].caller is not caller:
                 # It was handed to another task, as by `gather`. Those after it may be waiting for a semaphore.
-                later = [each for each in later if each.caller is not calls[index].caller]
-            self._calls = earlier + later
-        return [each for each in earlier if each.caller is caller]
+                later_calls = [call for call in later_calls if call.caller is not calls[index].caller]
+            self._calls = earlier_calls + later_calls
+        return [call for call in earlier_calls if call.caller is caller]
 
     def waiting(self) -> list[UnawaitedCall]:
         """Return the calls that still wait, and that no other task is likely to start."""
-        return [each for each in self._calls if each.is_waiting]
+        return [call for call in self._calls if call.is_waiting]
 
 
 def _is_running(call: UnawaitedCall) -> bool:

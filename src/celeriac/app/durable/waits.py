@@ -50,7 +50,7 @@ class WaitCall(DurableCall):
             raise ValueError(self.describe(error)) from None
         return None if wait_s is None else self._started_at + wait_s
 
-    def _begun(self) -> OpenStep:
+    def _progress(self) -> OpenStep:
         return self._writer.open_step(self.key) or OpenStep(self.kind, self._started_at, self._until_at)
 
 
@@ -62,7 +62,7 @@ class SleepCall(WaitCall):
     async def _advance(self) -> None:
         if await self._is_cancelled():
             await self._record("cancelled")
-        elif self.run.is_eager or rules.is_due(self._begun().until_at, self.run.now()):
+        elif self.run.is_eager or rules.is_due(self._progress().until_at, self.run.now()):
             await self._record("value")
         else:
             await self.run.suspend(self._driver, Suspension("sleep", self.key, self._keep_open().until_at))
@@ -88,7 +88,7 @@ class EventCall(WaitCall):
         if await self._is_cancelled():
             await self._record("cancelled")
             return
-        until_at = self._begun().until_at
+        until_at = self._progress().until_at
         is_due = rules.is_due(until_at, run.now())
         # Before the deadline every event counts, even if its sender's clock is ahead.
         events = rules.events_for(self._writer.journal, self._converters, until_at if is_due else None)

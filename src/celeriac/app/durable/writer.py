@@ -89,8 +89,8 @@ class JournalWriter:
 
     def steps(self) -> dict[str, RecordedStep]:
         """Return all recorded steps, in order."""
-        unwritten = dict(self._steps)  # first, because a write moves them
-        return self.stored.steps | unwritten
+        unwritten_steps = dict(self._steps)  # first, because a write moves them
+        return self.stored.steps | unwritten_steps
 
     def open_step(self, key: str) -> OpenStep | None:
         """Return the progress of a step that is not recorded for good."""
@@ -103,9 +103,9 @@ class JournalWriter:
         self._open_steps.pop(key, None)
         self._steps[key] = step
 
-    def keep_open(self, key: str, begun: OpenStep) -> None:
+    def keep_open(self, key: str, progress: OpenStep) -> None:
         """Record the progress of a step, with the next write."""
-        self._open_steps[key] = begun
+        self._open_steps[key] = progress
 
     def add(self, transition: Callable[[Journal], Journal]) -> None:
         """Apply a transition with the next write, after the steps. It may be applied twice."""
@@ -139,8 +139,8 @@ class JournalWriter:
             def apply(journal: Journal) -> Journal:
                 self._check_token()
                 self.stored.read_pages()  # a write whose reply was lost may have made one
-                for key, begun in open_steps.items():
-                    journal = rules.with_open_step(journal, key, begun)
+                for key, progress in open_steps.items():
+                    journal = rules.with_open_step(journal, key, progress)
                 for key, step in steps.items():
                     if self.stored.steps.get(key) != step:
                         journal = rules.with_step(journal, key, step)
@@ -241,8 +241,8 @@ class JournalWriter:
         return value if convert is None or is_exact else convert(value)
 
 
-def _forget_written(unwritten: dict[str, Any], written: dict[str, Any]) -> None:
+def _forget_written(changes: dict[str, Any], written_changes: dict[str, Any]) -> None:
     """Remove what a write has stored, unless another thread has changed it meanwhile."""
-    for key, value in written.items():
-        if unwritten.get(key) is value:
-            unwritten.pop(key, None)
+    for key, value in written_changes.items():
+        if changes.get(key) is value:
+            changes.pop(key, None)

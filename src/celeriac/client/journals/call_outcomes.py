@@ -66,11 +66,13 @@ def deliver_outcome(app: AppLike, caller: Caller, value: Any, *, is_error: bool,
 def _put(store: AtomicKvStore, key: str, outcome: MemberOutcome) -> None:
     """Store an outcome, unless the member has a value or an error of this or a later attempt."""
     data = msgspec.msgpack.encode(outcome)
-    known_data = None
-    while not store.compare_and_set(key, known_data, data, _OUTCOME_S):
-        (known_data,) = store.get_many([key])
-        known = _decode(known_data)
-        if known is not None and (not known.is_error or (outcome.is_error and known.attempt >= outcome.attempt)):
+    old_data = None
+    while not store.compare_and_set(key, old_data, data, _OUTCOME_S):
+        (old_data,) = store.get_many([key])
+        old_outcome = _decode(old_data)
+        if old_outcome is not None and (
+            not old_outcome.is_error or (outcome.is_error and old_outcome.attempt >= outcome.attempt)
+        ):
             return
 
 
@@ -79,32 +81,32 @@ def _are_all_present(store: AtomicKvStore, caller: Caller) -> bool:
     count = _SAMPLE_FIRST
     while True:
         members = random.sample(range(caller.size), min(count, caller.size))
-        for some in batched(members, _KEYS_PER_READ):
-            if None in store.get_many([_key(caller.call_id, member) for member in some]):
+        for batch in batched(members, _KEYS_PER_READ):
+            if None in store.get_many([_key(caller.call_id, member) for member in batch]):
                 return False
         if count >= caller.size:
             return True
         count *= _SAMPLE_FIRST
 
 
-def read_outcomes(app: AppLike, sent: SentCall) -> list[MemberOutcome | None]:
+def read_outcomes(app: AppLike, sent_call: SentCall) -> list[MemberOutcome | None]:
     """Return the outcome of each member, or None while its latest attempt has not ended. Raises BackendUnavailable."""
     store = _store_of(app)
     outcomes: list[MemberOutcome | None] = []
-    for some in batched(_keys(sent), _KEYS_PER_READ):
-        outcomes += map(_decode, store.get_many(some))
-    for member, attempt in sent.attempts.items():
+    for batch in batched(_keys(sent_call), _KEYS_PER_READ):
+        outcomes += map(_decode, store.get_many(batch))
+    for member, attempt in sent_call.attempts.items():
         outcome = outcomes[member]
         if outcome is not None and outcome.is_error and outcome.attempt < attempt:
             outcomes[member] = None
     return outcomes
 
 
-def delete_outcomes(app: AppLike, sent: SentCall) -> None:
+def delete_outcomes(app: AppLike, sent_call: SentCall) -> None:
     """Delete the outcomes of a call that is recorded. Never raises a store's error."""
     with suppress(BackendError):  # they expire
-        for some in batched(_keys(sent), _KEYS_PER_READ):
-            _store_of(app).delete_many(some)
+        for batch in batched(_keys(sent_call), _KEYS_PER_READ):
+            _store_of(app).delete_many(batch)
 
 
 def resume_member(app: AppLike, caller: Caller) -> None:
@@ -112,8 +114,8 @@ def resume_member(app: AppLike, caller: Caller) -> None:
     store = _store_of(app)
     key = _key(caller.call_id, caller.member)
     (data,) = store.get_many([key])
-    known = _decode(data)
-    if known is not None and known.is_error and known.attempt == caller.attempt:
+    old_outcome = _decode(data)
+    if old_outcome is not None and old_outcome.is_error and old_outcome.attempt == caller.attempt:
         store.compare_and_set(key, data, None, None)
 
 
@@ -123,16 +125,16 @@ def recover_call(stored: StoredJournal, key: str) -> None:
     A signal may have been lost with its task, and a revoked task that is deleted from its queue never sends one.
     """
     app = stored.app
-    sent = stored.journal.open_steps[key].sent
-    assert sent is not None
-    for member, outcome in enumerate(read_outcomes(app, sent)):
-        if outcome is None and _has_revoked_task(app, sent.task_ids[member]):
+    sent_call = stored.journal.open_steps[key].sent
+    assert sent_call is not None
+    for member, outcome in enumerate(read_outcomes(app, sent_call)):
+        if outcome is None and _has_revoked_task(app, sent_call.task_ids[member]):
             payload = stored.encode_error(TaskRevokedError("revoked"))
-            outcome = MemberOutcome(app.times.wall(), sent.attempts.get(member, 0), payload, is_error=True)  # noqa: PLW2901
-            _put(_store_of(app), _key(sent.id, member), outcome)
+            outcome = MemberOutcome(app.times.wall(), sent_call.attempts.get(member, 0), payload, is_error=True)  # noqa: PLW2901
+            _put(_store_of(app), _key(sent_call.id, member), outcome)
         if outcome is None:
             return
-    stored.change(partial(rules.with_call_ended, key=key, call_id=sent.id))
+    stored.change(partial(rules.with_call_ended, key=key, call_id=sent_call.id))
 
 
 def _has_revoked_task(app: AppLike, task_ids: Sequence[str]) -> bool:
@@ -150,8 +152,8 @@ def _key(call_id: str, member: int) -> str:
     return f"durable-call:{call_id}:{member}"
 
 
-def _keys(sent: SentCall) -> list[str]:
-    return [_key(sent.id, member) for member in range(len(sent.task_ids))]
+def _keys(sent_call: SentCall) -> list[str]:
+    return [_key(sent_call.id, member) for member in range(len(sent_call.task_ids))]
 
 
 def _decode(data: bytes | None) -> MemberOutcome | None:

@@ -55,9 +55,9 @@ def _add(stored: StoredJournal, recipient: Recipient, event: Event) -> bool:
 
     def add(journal: Journal) -> Journal | None:
         nonlocal is_added
-        added = rules.with_event(journal, event)
-        is_added = added is not None or event in journal.events  # a write whose reply was lost
-        return None if added is None else replace(added, task=journal.task or recipient.task or "")
+        new_journal = rules.with_event(journal, event)
+        is_added = new_journal is not None or event in journal.events  # a write whose reply was lost
+        return None if new_journal is None else replace(new_journal, task=journal.task or recipient.task or "")
 
     stored.change(add)
     wake_if_due(stored)
@@ -72,23 +72,25 @@ def _send_as_message(stored: StoredJournal, recipient: Recipient, event: Event) 
     if rules.with_event(stored.journal, event) is None:
         return False
     app = stored.app
-    encoded = base64.b64encode(msgspec.msgpack.encode((recipient, event))).decode("ascii")
+    event_text = base64.b64encode(msgspec.msgpack.encode((recipient, event))).decode("ascii")
     options: dict[str, Any] = {"queue": stored.journal.queue or recipient.queue or _queue_of(app, recipient.task)}
     if app.producer.facts().lanes == "ordered":  # or two children could add a task's events in either order
         options["order_key"] = {"durable_task": recipient.task_id}
-    call = make_call(app, resolve_options_by_name(app, NOTIFY_TASK), (), {"event": encoded}, options, None)
+    call = make_call(app, resolve_options_by_name(app, NOTIFY_TASK), (), {"event": event_text}, options, None)
     app.producer.send(call.message, call.retries, call.on_published)
     return True
 
 
 def _queue_of(app: AppLike, task: str | None) -> str:
     """Return the queue that a task is routed to. Its workers are those that know durable tasks."""
-    known = None if task is None else app.tasks.get(task)
-    resolved = resolve_options_by_name(app, task or NOTIFY_TASK) if known is None else known.resolved()
-    return resolved.send.router.address_of(resolved.send.options).queue
+    registered_task = None if task is None else app.tasks.get(task)
+    options = (
+        resolve_options_by_name(app, task or NOTIFY_TASK) if registered_task is None else registered_task.resolved()
+    )
+    return options.send.router.address_of(options.send.options).queue
 
 
-def deliver_event(app: AppLike, encoded: str) -> None:
+def deliver_event(app: AppLike, event_text: str) -> None:
     """Add an event that was sent in a transaction. Idempotent."""
-    recipient, event = msgspec.msgpack.decode(base64.b64decode(encoded), type=tuple[Recipient, Event])
+    recipient, event = msgspec.msgpack.decode(base64.b64decode(event_text), type=tuple[Recipient, Event])
     _add(find_stored(app, recipient.task_id, recipient.task), recipient, event)

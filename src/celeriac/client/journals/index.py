@@ -72,22 +72,22 @@ def scan_index(app: AppLike, after: bytes = INDEX_PREFIX, limit: int = 500) -> l
 
 def read_journals(app: AppLike, entries: Sequence[IndexEntry]) -> dict[bytes, StoredJournal]:
     """Return the journals of the unfinished tasks by key, and remove the other entries. Raises like `scan_index`."""
-    found = _unfinished(app, entries)
-    stale = [entry for entry in entries if entry.key not in found]
-    if stale:
+    journals = _unfinished(app, entries)
+    stale_entries = [entry for entry in entries if entry.key not in journals]
+    if stale_entries:
         with suppress(BackendError):  # the store may be read-only for this process
-            _required_index(app).write_sorted({}, delete=[entry.key for entry in stale])
+            _required_index(app).write_sorted({}, delete=[entry.key for entry in stale_entries])
         # A failed task may have been retried, and have added its entry again, since its journal was read.
-        for stored in _unfinished(app, stale).values():
+        for stored in _unfinished(app, stale_entries).values():
             add_to_index(stored)
-    return found
+    return journals
 
 
 def _unfinished(app: AppLike, entries: Sequence[IndexEntry]) -> dict[bytes, StoredJournal]:
     keys = {entry.key for entry in entries}
     journals = journals_of(app, [*{entry.task_id for entry in entries}])
-    by_key = {index_key(stored): stored for stored in journals if stored.journal.is_unfinished}
-    return {key: stored for key, stored in by_key.items() if key in keys}
+    journals_by_key = {index_key(stored): stored for stored in journals if stored.journal.is_unfinished}
+    return {key: stored for key, stored in journals_by_key.items() if key in keys}
 
 
 def _required_index(app: AppLike) -> SortedStore:

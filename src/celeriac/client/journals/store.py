@@ -128,9 +128,9 @@ class StoredJournal:
         if not self.journal.pages:
             return
         pages = [page for page in self.journal.pages if page not in self._known_pages]
-        earlier = [self._decoded(_decode_page, data) for data in self._read_pages(pages)]
-        if earlier:
-            self.steps = {name: step for steps in (*earlier, self.steps) for name, step in steps.items()}
+        page_steps = [self._decoded(_decode_page, data) for data in self._read_pages(pages)]
+        if page_steps:
+            self.steps = {name: step for steps in (*page_steps, self.steps) for name, step in steps.items()}
         self._known_pages.update(pages)
 
     @shielded
@@ -151,7 +151,7 @@ class StoredJournal:
 
     def _write(self, journal: Journal) -> bool:
         """Replace the journal, unless another process has changed it. Return whether it was replaced."""
-        before = self.journal
+        old_journal = self.journal
         steps = journal.steps
         journal = self._paged(journal)
         data = _encode(journal)
@@ -160,18 +160,18 @@ class StoredJournal:
             return False
         self._remember(journal, data)
         self.steps.update(steps)
-        if before.pages or journal.pages:
-            self._known_pages.update(journal.pages[len(before.pages) :])
+        if old_journal.pages or journal.pages:
+            self._known_pages.update(journal.pages[len(old_journal.pages) :])
             with suppress(BackendError, JournalLost):  # pages expire by themselves
-                self._tidy_pages(before, result_expires_s)
+                self._tidy_pages(old_journal, result_expires_s)
         return True
 
-    def _tidy_pages(self, before: Journal, result_expires_s: float | None) -> None:
+    def _tidy_pages(self, old_journal: Journal, result_expires_s: float | None) -> None:
         """Delete the pages that the journal has dropped. After a success, keep the others as long as the result."""
-        dropped = set(before.pages) - set(self.journal.pages)
-        if dropped:
-            self._store.delete_many([self._page_key(page) for page in dropped])
-        if self.journal.result is not None and before.result is None:
+        dropped_pages = set(old_journal.pages) - set(self.journal.pages)
+        if dropped_pages:
+            self._store.delete_many([self._page_key(page) for page in dropped_pages])
+        if self.journal.result is not None and old_journal.result is None:
             self._renew_pages(self.journal.pages, result_expires_s or rules.JOURNAL_S)
 
     def _renew_pages(self, pages: Sequence[str], keep_s: float) -> None:
@@ -192,10 +192,10 @@ class StoredJournal:
         return rules.with_page(journal, page, now)
 
     def _read_pages(self, pages: Sequence[str]) -> list[bytes]:
-        found = self._store.get_many([self._page_key(page) for page in pages]) if pages else ()
-        if None in found:
+        contents = self._store.get_many([self._page_key(page) for page in pages]) if pages else ()
+        if None in contents:
             raise JournalLost(f"a page of {self._key} is missing from the state store, so its steps cannot be replayed")
-        return [data for data in found if data is not None]
+        return [data for data in contents if data is not None]
 
     def _page_key(self, page: str) -> str:
         return f"page:{page}:{self._key}"
@@ -229,10 +229,10 @@ class StoredJournal:
         """Decode a value, accepting the formats of results. Raises DecodeError."""
         if payload is None:
             return None
-        found = load_body(payload.data, payload.content_type, accept=self._settings.accepted)
-        if not isinstance(found, (list, tuple)) or len(found) != 1:
+        values = load_body(payload.data, payload.content_type, accept=self._settings.accepted)
+        if not isinstance(values, (list, tuple)) or len(values) != 1:
             raise DecodeError("the recorded value is malformed")
-        return found[0]
+        return values[0]
 
 
 class UnstoredJournal(StoredJournal):
@@ -246,9 +246,9 @@ class UnstoredJournal(StoredJournal):
 
     def of_task(self, task: str, task_id: str) -> UnstoredJournal:
         """Return the journal of a retry of this task, or of a task that it runs. Those resume as in a worker."""
-        found = self._family.setdefault((task, task_id), UnstoredJournal(self.app, task, task_id))
-        found._family = self._family  # noqa: SLF001 - same class
-        return found
+        journal = self._family.setdefault((task, task_id), UnstoredJournal(self.app, task, task_id))
+        journal._family = self._family  # noqa: SLF001 - same class
+        return journal
 
     def read(self) -> bool:
         """Return True, because nobody else can have changed it."""
@@ -275,23 +275,23 @@ def find_stored(app: AppLike, task_id: str, task: str | None = None, *, is_encry
         BackendUnavailable: The store cannot be reached.
         JournalLost: The journal is malformed.
     """
-    first = StoredJournal(app, task_id, is_encrypted=is_encrypted)
-    first.read()
-    journal = first.journal
+    first_journal = StoredJournal(app, task_id, is_encrypted=is_encrypted)
+    first_journal.read()
+    journal = first_journal.journal
     if task is None:
-        found = [first, *_further_journals(first)]
-        return next((each for each in reversed(found) if not each.journal.end), found[-1])
+        candidates = [first_journal, *_further_journals(first_journal)]
+        return next((candidate for candidate in reversed(candidates) if not candidate.journal.end), candidates[-1])
     is_replaced = journal.nesting > 0 and task not in journal.others
     if journal.task in ("", task) or is_replaced:
-        return first
-    further = first.of_further_task(task)
-    further.read()
-    return further
+        return first_journal
+    further_journal = first_journal.of_further_task(task)
+    further_journal.read()
+    return further_journal
 
 
-def _further_journals(first: StoredJournal) -> list[StoredJournal]:
-    further = map(first.of_further_task, first.journal.others)
-    return [each for each in further if each.read()]
+def _further_journals(first_journal: StoredJournal) -> list[StoredJournal]:
+    candidates = map(first_journal.of_further_task, first_journal.journal.others)
+    return [candidate for candidate in candidates if candidate.read()]
 
 
 def journals_of(app: AppLike, task_ids: Sequence[str]) -> Iterator[StoredJournal]:
@@ -302,15 +302,16 @@ def journals_of(app: AppLike, task_ids: Sequence[str]) -> Iterator[StoredJournal
         raise
     except ImproperlyConfigured:  # no task is durable
         return
-    for some in batched(task_ids, _KEYS_PER_READ):
-        for task_id, data in zip(some, store.get_many([journal_key(each) for each in some]), strict=True):
+    for batch in batched(task_ids, _KEYS_PER_READ):
+        keys = [journal_key(task_id) for task_id in batch]
+        for task_id, data in zip(batch, store.get_many(keys), strict=True):
             if data is None:
                 continue
             with suppress(JournalLost):  # the next run reports it
-                first = StoredJournal(app, task_id)
-                first.adopt(data)
-                yield first
-                yield from _further_journals(first)
+                first_journal = StoredJournal(app, task_id)
+                first_journal.adopt(data)
+                yield first_journal
+                yield from _further_journals(first_journal)
 
 
 def new_copy(continuation: Message) -> Message:
@@ -350,9 +351,9 @@ def revoke_durable_tasks(app: AppLike, task_ids: Sequence[str], *, terminate: bo
         BackendUnavailable: The state store cannot be reached.
         BrokerUnavailable: A task could not be woken. Its timer does that within 12 hours.
     """
-    begun: set[str] = set()
+    unfinished_ids: set[str] = set()
     for stored in journals_of(app, task_ids):
         revoke_journal(stored, "terminate" if terminate else "cancel")
         if stored.journal.owner is not None and not stored.journal.end:
-            begun.add(stored.task_id)
-    return begun
+            unfinished_ids.add(stored.task_id)
+    return unfinished_ids

@@ -174,7 +174,7 @@ def read_journal(app: AppLike, task_id: str, *, with_texts: bool = False) -> Jou
         stored.read_pages()
     texts = _texts_of(app, journal.task, is_wanted=with_texts)
     entries = {key: _recorded_entry(key, step, texts) for key, step in stored.steps.items() if step.kind != "done"}
-    entries |= {key: _open_entry(journal, key, begun, texts) for key, begun in journal.open_steps.items()}
+    entries |= {key: _open_entry(journal, key, progress, texts) for key, progress in journal.open_steps.items()}
     wait = journal.wait
     is_waiting = wait is not None and rules.delay_s(journal, wait, app.times.wall()) > 0
     return JournalView(
@@ -204,23 +204,23 @@ def _recorded_entry(key: str, step: RecordedStep, texts: _Texts) -> JournalEntry
     )
 
 
-def _open_entry(journal: Journal, key: str, begun: OpenStep, texts: _Texts) -> JournalEntry:
-    task_ids = () if begun.sent is None else tuple(islice(chain(*begun.sent.task_ids), _SHOWN_IDS_MAX))
+def _open_entry(journal: Journal, key: str, progress: OpenStep, texts: _Texts) -> JournalEntry:
+    task_ids = () if progress.sent is None else tuple(islice(chain(*progress.sent.task_ids), _SHOWN_IDS_MAX))
     wait = journal.wait
     return JournalEntry(
         key,
-        begun.kind,
-        begun.started_at,
-        outcome=None if begun.raised is None else begun.raised.outcome,
-        until_at=begun.retry_at or begun.until_at,
+        progress.kind,
+        progress.started_at,
+        outcome=None if progress.raised is None else progress.raised.outcome,
+        until_at=progress.retry_at or progress.until_at,
         task_ids=task_ids,
         events=wait.events if wait is not None and wait.key == key else (),
-        retry=0 if begun.retry_at is None else begun.retries,
-        retries=begun.retries,
-        has_failed=begun.is_reopened,
-        text=texts.of_value(rules.name_of(key), begun.cursor)
-        if begun.raised is None
-        else texts.of_step(key, begun.raised),
+        retry=0 if progress.retry_at is None else progress.retries,
+        retries=progress.retries,
+        has_failed=progress.is_reopened,
+        text=texts.of_value(rules.name_of(key), progress.cursor)
+        if progress.raised is None
+        else texts.of_step(key, progress.raised),
     )
 
 

@@ -112,18 +112,18 @@ def hold_queue_owner(deaths: Sequence[tuple[str, str, int]]) -> str | None:
         deaths: The message's ``x-death`` entries as (queue, reason, count).
     """
     for queue, _, _ in deaths:
-        found = _OWNER_PATTERN.match(queue)
-        if found is not None:
-            return found["owner"]
+        match = _OWNER_PATTERN.match(queue)
+        if match is not None:
+            return match["owner"]
     return None
 
 
-def count_crashes(counted: int, was_running: bool, owner: str | None, instance: str) -> int:
+def count_crashes(crashes: int, was_running: bool, owner: str | None, instance: str) -> int:
     """Return how many runs of a message ended with the death of their process.
 
     A node that receives a message from its own hold queue only lost its connection, so that does not count.
     """
-    return counted + (was_running and owner is not None and owner != instance)
+    return crashes + (was_running and owner is not None and owner != instance)
 
 
 def history_after(marks: DeliveryMarks, was_held: bool, returns: int) -> int:
@@ -175,7 +175,7 @@ class DeliveryDispatcher:
     def __init__(self, table: UnackedTable, instance: str) -> None:
         self.table = table
         self.instance = instance
-        self._former: set[str] = set()
+        self._former_ids: set[str] = set()
         """This process's earlier owner ids."""
         self.is_node = False
         """Whether this process is a worker node. Only nodes run tasks, so only they record the start of suspects."""
@@ -194,21 +194,21 @@ class DeliveryDispatcher:
         self.error: AmqpError | None = None
         """The error that last closed a channel."""
         self._active_isolated: UnackedDelivery | None = None
-        self._early: list[_KeptDelivery] = []
+        self._kept_deliveries: list[_KeptDelivery] = []
         """A heap of the deliveries that wait in the process."""
 
     def rename(self) -> str:
         """Switch to a new owner id and return it. Messages from earlier ids are still recognized as this process's."""
-        self._former.add(self.instance)
+        self._former_ids.add(self.instance)
         self.instance = secrets.token_hex(6)
         return self.instance
 
     def process_incoming(self, inbound: InboundChannel) -> None:
         """Process all events that a channel has received."""
-        incoming = inbound.incoming
+        events = inbound.incoming
         now = time.monotonic()
-        while incoming:
-            event = incoming.popleft()
+        while events:
+            event = events.popleft()
             if type(event) is not Deliver:
                 self._handle_event(inbound, event)
                 continue
@@ -222,7 +222,7 @@ class DeliveryDispatcher:
             may_be_relayed = feed.is_hold or arrival.marks.copy
             if may_be_relayed and self._adopt_relayed_copy(arrival.marks, inbound, consumer, event):
                 continue
-            held = self._add(arrival, inbound, consumer, event, now)
+            delivery = self._add(arrival, inbound, consumer, event, now)
             if (
                 (arrival.marks is NO_MARKS or is_original_copy(arrival.marks.copy))
                 and not event.redelivered
@@ -230,206 +230,211 @@ class DeliveryDispatcher:
                 and not arrival.deaths
                 and not arrival.delivery_count
             ):
-                feed.ready.append(held)
+                feed.ready.append(delivery)
             else:
-                self._classify(held, arrival, event.exchange)
+                self._classify(delivery, arrival, event.exchange)
 
-    def admit(self, inbound: InboundChannel, consumer: AmqpConsumer, got: GetOk, is_fetched: bool = False) -> None:
+    def admit(self, inbound: InboundChannel, consumer: AmqpConsumer, frame: GetOk, is_fetched: bool = False) -> None:
         """Process a message fetched with basic.get."""
-        arrival = decode_message(got.header, got.body, consumer.feed.queue)
-        if self._adopt_relayed_copy(arrival.marks, inbound, consumer, got):
+        arrival = decode_message(frame.header, frame.body, consumer.feed.queue)
+        if self._adopt_relayed_copy(arrival.marks, inbound, consumer, frame):
             return
-        held = self._add(arrival, inbound, consumer, got, time.monotonic())
-        held.is_fetched = is_fetched
-        self._classify(held, arrival, got.exchange)
+        delivery = self._add(arrival, inbound, consumer, frame, time.monotonic())
+        delivery.is_fetched = is_fetched
+        self._classify(delivery, arrival, frame.exchange)
 
     def _add(
         self,
         arrival: DecodedDelivery,
         inbound: InboundChannel,
         consumer: AmqpConsumer,
-        delivery: Deliver | GetOk,
+        frame: Deliver | GetOk,
         now: float,
     ) -> UnackedDelivery:
         """Add a delivery to the table, as a first attempt."""
         consumer.unacked += 1
         consumer.feed.unacked += 1
-        held = UnackedDelivery(
+        delivery = UnackedDelivery(
             key=self.table.new_key(),
             attempt=1,
-            message=_with_routing(arrival.message, delivery, consumer.feed) if delivery.exchange else arrival.message,
+            message=_with_routing(arrival.message, frame, consumer.feed) if frame.exchange else arrival.message,
             marks=arrival.marks,
-            header=delivery.header,
+            header=frame.header,
             inbound=inbound,
-            tag=delivery.delivery_tag,
+            tag=frame.delivery_tag,
             consumer=consumer,
-            redelivered=delivery.redelivered,
+            redelivered=frame.redelivered,
             crashes=0,
             received_at=now,
         )
-        self.table.held[held.key] = held
-        return held
+        self.table.held[delivery.key] = delivery
+        return delivery
 
-    def _classify(self, held: UnackedDelivery, arrival: DecodedDelivery, exchange: str) -> None:
+    def _classify(self, delivery: UnackedDelivery, arrival: DecodedDelivery, exchange: str) -> None:
         """Classify a delivery that needs more than the fast path: a copy, a redelivery, or one with an ETA."""
         # A classic queue only sets the flag; a quorum queue also counts.
-        requeues = max(int(held.redelivered), arrival.delivery_count)
+        requeues = max(int(delivery.redelivered), arrival.delivery_count)
         was_dead_lettered = bool(arrival.deaths)
-        owner = self._previous_owner(held, arrival)
-        is_suspect = self._count_earlier_deliveries(held, requeues, owner)
+        owner = self._previous_owner(delivery, arrival)
+        is_suspect = self._count_earlier_deliveries(delivery, requeues, owner)
         came_back = requeues > 0 or was_dead_lettered
-        eta_at = held.message.eta_at
+        eta_at = delivery.message.eta_at
         disposition = choose_disposition(
-            is_done=came_back and self.table.was_done(held.fingerprint),
+            is_done=came_back and self.table.was_done(delivery.fingerprint),
             left_s=0.0 if eta_at is None else eta_at - time.time(),
             was_delayed=was_dead_lettered or exchange.startswith(PREFIX),
-            crashes=held.crashes,
+            crashes=delivery.crashes,
             is_suspect=is_suspect,
         )
-        held.needs_claim = self.must_claim and _needs_claim(held, disposition, owner)
+        delivery.needs_claim = self.must_claim and _needs_claim(delivery, disposition, owner)
         if self.is_node:
-            held.is_suspect = is_suspect or held.crashes > 0
-            if owner is not None and held.crashes > held.marks.crashes:
-                held.owner = owner
-            is_urgent = held.is_fetched or arrival.delivery_count >= DELIVERY_COUNT_LIMIT
-            if is_urgent and not held.consumer.feed.is_hold:
-                self.urgent.append((held, held.inbound))
-        self._dispatch(disposition, held)
+            delivery.is_suspect = is_suspect or delivery.crashes > 0
+            if owner is not None and delivery.crashes > delivery.marks.crashes:
+                delivery.owner = owner
+            is_urgent = delivery.is_fetched or arrival.delivery_count >= DELIVERY_COUNT_LIMIT
+            if is_urgent and not delivery.consumer.feed.is_hold:
+                self.urgent.append((delivery, delivery.inbound))
+        self._dispatch(disposition, delivery)
 
-    def _previous_owner(self, held: UnackedDelivery, arrival: DecodedDelivery) -> str | None:
+    def _previous_owner(self, delivery: UnackedDelivery, arrival: DecodedDelivery) -> str | None:
         """Return the owner of the hold queue that a delivery was in, or None. This process has its current id."""
-        if held.consumer.feed.is_hold:
+        if delivery.consumer.feed.is_hold:
             return self.instance
         owner = hold_queue_owner(arrival.deaths)
-        return self.instance if owner in self._former else owner
+        return self.instance if owner in self._former_ids else owner
 
-    def _count_earlier_deliveries(self, held: UnackedDelivery, requeues: int, owner: str | None) -> bool:
+    def _count_earlier_deliveries(self, delivery: UnackedDelivery, requeues: int, owner: str | None) -> bool:
         """Set the attempt, the crash count and the run history of a delivery, and return whether it may have run.
 
         Args:
-            held: A delivery that has just arrived.
+            delivery: A delivery that has just arrived.
             requeues: How often the server has requeued this copy of the message.
             owner: The result of `_previous_owner`.
         """
-        marks = held.marks
+        marks = delivery.marks
         # If this process requeued the message itself, it is known not to have run.
-        returned_in_attempt = self.table.returned(held.message, marks) if requeues else 0
+        returned_in_attempt = self.table.returned(delivery.message, marks) if requeues else 0
         unexplained_requeues = 0 if returned_in_attempt else requeues
-        is_from_unknown_consumer = held.redelivered and not returned_in_attempt and owner is None
-        delivered = max(marks.attempts + requeues, returned_in_attempt)
-        held.attempt = delivered + 1
-        held.redelivered = delivered > 0
-        held.crashes = count_crashes(marks.crashes, marks.running, owner, self.instance)
-        held.history = history_after(marks, was_held=owner is not None, returns=unexplained_requeues)
+        is_from_unknown_consumer = delivery.redelivered and not returned_in_attempt and owner is None
+        earlier_attempts = max(marks.attempts + requeues, returned_in_attempt)
+        delivery.attempt = earlier_attempts + 1
+        delivery.redelivered = earlier_attempts > 0
+        delivery.crashes = count_crashes(marks.crashes, marks.running, owner, self.instance)
+        delivery.history = history_after(marks, was_held=owner is not None, returns=unexplained_requeues)
         # Only a copy in the hold queue shows the next owner that the task was running.
-        held.is_running = marks.running and held.consumer.feed.is_hold
+        delivery.is_running = marks.running and delivery.consumer.feed.is_hold
         return marks.suspect or marks.running or is_from_unknown_consumer
 
-    def _dispatch(self, disposition: Disposition, held: UnackedDelivery) -> None:
+    def _dispatch(self, disposition: Disposition, delivery: UnackedDelivery) -> None:
         if disposition is Disposition.DROP:
-            self.drop(held)
+            self.drop(delivery)
         elif disposition is Disposition.KEEP:
-            self.keep(held)
-        elif disposition is Disposition.DELAY or held.needs_claim or held.owner:
-            self.pending_work.append((disposition, held))
+            self.keep(delivery)
+        elif disposition is Disposition.DELAY or delivery.needs_claim or delivery.owner:
+            self.pending_work.append((disposition, delivery))
         elif disposition is Disposition.ISOLATE and self.is_node:
-            self.isolated.append(held)
+            self.isolated.append(delivery)
             self.release_next_isolated()
         else:
-            _insert_ready(held)
+            _insert_ready(delivery)
 
-    def resolve_claim(self, disposition: Disposition, held: UnackedDelivery, yes: bool) -> None:
-        """Apply the result of a claim: dispatch the delivery if `yes`, otherwise drop it as a duplicate."""
-        if self.table.held.get(held.key) is not held:
+    def resolve_claim(self, disposition: Disposition, delivery: UnackedDelivery, *, is_granted: bool) -> None:
+        """Apply the result of a claim: dispatch the delivery if it was granted, otherwise drop it as a duplicate."""
+        if self.table.held.get(delivery.key) is not delivery:
             return
-        held.needs_claim = False
-        if yes:
-            self._dispatch(disposition, held)
+        delivery.needs_claim = False
+        if is_granted:
+            self._dispatch(disposition, delivery)
         else:
-            self.drop(held)
+            self.drop(delivery)
 
-    def resolve_owner(self, held: UnackedDelivery, yes: bool) -> None:
-        """Apply the result of an owner check: count the crash if `yes` (the owner died), then dispatch the delivery."""
-        if self.table.held.get(held.key) is not held:
+    def resolve_owner(self, delivery: UnackedDelivery, *, owner_died: bool) -> None:
+        """Apply the result of an owner check: count the crash if the owner died, then dispatch the delivery."""
+        if self.table.held.get(delivery.key) is not delivery:
             return
-        held.owner = ""
-        if not yes:
-            held.crashes = held.marks.crashes
-        self._dispatch(Disposition.ISOLATE if held.crashes else Disposition.DELIVER, held)
+        delivery.owner = ""
+        if not owner_died:
+            delivery.crashes = delivery.marks.crashes
+        self._dispatch(Disposition.ISOLATE if delivery.crashes else Disposition.DELIVER, delivery)
 
-    def drop(self, held: UnackedDelivery) -> None:
+    def drop(self, delivery: UnackedDelivery) -> None:
         """Remove a delivery and queue its acknowledgement, without running it."""
-        self.table.remove(held)
-        self.done.append((held.inbound, held.tag))
+        self.table.remove(delivery)
+        self.done.append((delivery.inbound, delivery.tag))
 
     def release_next_isolated(self) -> None:
         """Make the next delivery with a crash ready, unless another one is still held."""
-        held_now = self.table.held
-        if self._active_isolated is not None and held_now.get(self._active_isolated.key) is self._active_isolated:
+        deliveries = self.table.held
+        if self._active_isolated is not None and deliveries.get(self._active_isolated.key) is self._active_isolated:
             return
         self._active_isolated = None
         while self.isolated and self._active_isolated is None:
-            held = self.isolated.popleft()
-            if held_now.get(held.key) is held:
-                self._active_isolated = held
-                held.consumer.feed.ready.appendleft(held)
+            delivery = self.isolated.popleft()
+            if deliveries.get(delivery.key) is delivery:
+                self._active_isolated = delivery
+                delivery.consumer.feed.ready.appendleft(delivery)
 
-    def keep(self, held: UnackedDelivery) -> None:
+    def keep(self, delivery: UnackedDelivery) -> None:
         """Keep a delivery in the process until it is due."""
-        assert held.message.eta_at is not None
-        heappush(self._early, _KeptDelivery(held.message.eta_at, held.key))
+        assert delivery.message.eta_at is not None
+        heappush(self._kept_deliveries, _KeptDelivery(delivery.message.eta_at, delivery.key))
 
     def take_ready(
-        self, queues: Sequence[str], limit: int, first: int, paused: Container[str] = ()
+        self, queues: Sequence[str], limit: int, first_position: int, paused_queues: Container[str] = ()
     ) -> list[UnackedDelivery]:
         """Hand out up to `limit` ready deliveries.
 
         Args:
             queues: The queues to take from, in turn.
             limit: The most deliveries to return.
-            first: The position in `queues` to start at, modulo their number. Vary it, so that no queue starves.
-            paused: The queues to skip.
+            first_position: Where to start in `queues`, modulo their number. Vary it, so that no queue starves.
+            paused_queues: The queues to skip.
         """
-        if self._early:
+        if self._kept_deliveries:
             self._dispatch_due(time.time())
         if self.isolated:
             self.release_next_isolated()
-        taken: list[UnackedDelivery] = []
+        deliveries: list[UnackedDelivery] = []
         for offset in range(len(queues)):
-            queue = queues[(first + offset) % len(queues)]
-            ready = self.table.ready.get(queue)
-            if not ready or queue in paused:
+            queue = queues[(first_position + offset) % len(queues)]
+            ready_queue = self.table.ready.get(queue)
+            if not ready_queue or queue in paused_queues:
                 continue
-            available = self._count_in_turn(ready) if ready[0].consumer.feed.is_single_active else len(ready)
-            for _ in range(min(limit - len(taken), available)):
-                held = ready.popleft()
-                held.is_handed_out = True
-                taken.append(held)
-        return taken
+            is_single_active = ready_queue[0].consumer.feed.is_single_active
+            available_count = self._count_in_turn(ready_queue) if is_single_active else len(ready_queue)
+            for _ in range(min(limit - len(deliveries), available_count)):
+                delivery = ready_queue.popleft()
+                delivery.is_handed_out = True
+                deliveries.append(delivery)
+        return deliveries
 
-    def _count_in_turn(self, ready: deque[UnackedDelivery]) -> int:
+    def _count_in_turn(self, ready_queue: deque[UnackedDelivery]) -> int:
         """Return how many ready deliveries of a queue have arrived before the first that still waits for its claim."""
-        queue = ready[0].message.queue
-        unclaimed = [held.key for held in self.table.held.values() if held.needs_claim and held.message.queue == queue]
-        if not unclaimed:
-            return len(ready)
-        first = min(unclaimed)
-        return sum(1 for _ in takewhile(lambda held: held.key < first, ready))
+        queue = ready_queue[0].message.queue
+        unclaimed_keys = [
+            delivery.key
+            for delivery in self.table.held.values()
+            if delivery.needs_claim and delivery.message.queue == queue
+        ]
+        if not unclaimed_keys:
+            return len(ready_queue)
+        first_key = min(unclaimed_keys)
+        return sum(1 for _ in takewhile(lambda delivery: delivery.key < first_key, ready_queue))
 
-    def _dispatch_due(self, wall: float) -> None:
-        """Dispatch the kept deliveries that are due at the Unix time `wall`."""
-        early = self._early
-        while early and early[0].due_at <= wall:
-            held = self.table.held.get(heappop(early).key)
-            if held is not None:
-                self._dispatch(Disposition.ISOLATE if held.crashes else Disposition.DELIVER, held)
+    def _dispatch_due(self, now: float) -> None:
+        """Dispatch the kept deliveries that are due at the Unix time `now`."""
+        heap = self._kept_deliveries
+        while heap and heap[0].due_at <= now:
+            delivery = self.table.held.get(heappop(heap).key)
+            if delivery is not None:
+                self._dispatch(Disposition.ISOLATE if delivery.crashes else Disposition.DELIVER, delivery)
 
     @property
     def next_due_at(self) -> float | None:
         """The Unix time at which the next kept delivery is due, or None."""
-        while self._early and self._early[0].key not in self.table.held:
-            heappop(self._early)
-        return self._early[0].due_at if self._early else None
+        while self._kept_deliveries and self._kept_deliveries[0].key not in self.table.held:
+            heappop(self._kept_deliveries)
+        return self._kept_deliveries[0].due_at if self._kept_deliveries else None
 
     # ---------------------------------------------------------------- relayed copies and channel events
 
@@ -438,7 +443,7 @@ class DeliveryDispatcher:
         marks: DeliveryMarks,
         inbound: InboundChannel,
         consumer: AmqpConsumer,
-        delivery: Deliver | GetOk,
+        frame: Deliver | GetOk,
     ) -> bool:
         """Return whether the message is a copy that this node relayed, and if so hold it in place of its original.
 
@@ -447,29 +452,29 @@ class DeliveryDispatcher:
         table = self.table
         if marks.copy in table.orphans:
             table.orphans.discard(marks.copy)
-            self.done.append((inbound, delivery.delivery_tag))
+            self.done.append((inbound, frame.delivery_tag))
             return True
         key = table.copies.pop(marks.copy, None)
         if key is None:
             return False
-        held = table.held.pop(key)
+        delivery = table.held.pop(key)
         if marks.copy not in table.unconfirmed:
-            self.done.append((held.inbound, held.tag))
+            self.done.append((delivery.inbound, delivery.tag))
         else:
-            table.unconfirmed[marks.copy] = (held.inbound, held.tag)
-        held.consumer.unacked -= 1
-        held.consumer.feed.unacked -= 1
+            table.unconfirmed[marks.copy] = (delivery.inbound, delivery.tag)
+        delivery.consumer.unacked -= 1
+        delivery.consumer.feed.unacked -= 1
         consumer.unacked += 1
         consumer.feed.unacked += 1
-        held.inbound = inbound
-        held.tag = delivery.delivery_tag
-        held.consumer = consumer
-        held.marks = marks
-        held.header = delivery.header
-        held.copy = ""
-        held.received_at = time.monotonic()
-        held.is_running = marks.running and consumer.feed.is_hold
-        table.held[key] = held
+        delivery.inbound = inbound
+        delivery.tag = frame.delivery_tag
+        delivery.consumer = consumer
+        delivery.marks = marks
+        delivery.header = frame.header
+        delivery.copy = ""
+        delivery.received_at = time.monotonic()
+        delivery.is_running = marks.running and consumer.feed.is_hold
+        table.held[key] = delivery
         return True
 
     def _handle_event(self, inbound: InboundChannel, event: object) -> None:
@@ -497,35 +502,40 @@ def _update_consumer(inbound: InboundChannel, reply: object) -> None:
         consumer.feed.was_cancelled = True
 
 
-def _with_routing(message: Message, delivery: Deliver | GetOk, feed: QueueFeed) -> Message:
+def _with_routing(message: Message, frame: Deliver | GetOk, feed: QueueFeed) -> Message:
     """Return a message that has come through an exchange, with the routing that its sender has used."""
-    if not delivery.exchange.startswith(PREFIX):
-        return replace(message, routing=Routing(delivery.exchange, delivery.routing_key))
-    key = key_before_delay(delivery.routing_key, feed.task_queue)
+    if not frame.exchange.startswith(PREFIX):
+        return replace(message, routing=Routing(frame.exchange, frame.routing_key))
+    key = key_before_delay(frame.routing_key, feed.task_queue)
     if key is None or message.routing is not None:
         return message
     return replace(message, routing=Routing(feed.exchange, key))
 
 
-def _needs_claim(held: UnackedDelivery, disposition: Disposition, owner: str | None) -> bool:
+def _needs_claim(delivery: UnackedDelivery, disposition: Disposition, owner: str | None) -> bool:
     """Return whether a delivery may be a duplicate that has to be claimed in the state store now."""
     if disposition is Disposition.DROP:
         return False
-    if held.marks.follows:
+    if delivery.marks.follows:
         return True
     if disposition in (Disposition.KEEP, Disposition.DELAY):
         return False
-    is_copy = bool(held.marks.copy) and not is_original_copy(held.marks.copy)
-    return held.redelivered or owner is not None or is_copy
+    is_copy = bool(delivery.marks.copy) and not is_original_copy(delivery.marks.copy)
+    return delivery.redelivered or owner is not None or is_copy
 
 
-def _insert_ready(held: UnackedDelivery) -> None:
+def _insert_ready(delivery: UnackedDelivery) -> None:
     """Insert a delivery in order into the ready queue. Checks may have delayed it, and front queue messages go first."""
-    ready = held.consumer.feed.ready
-    if held.is_fetched:
-        ready.insert(sum(1 for _ in takewhile(lambda other: other.sort_key < held.sort_key, ready)), held)
+    ready_queue = delivery.consumer.feed.ready
+    if delivery.is_fetched:
+        position = sum(1 for _ in takewhile(lambda neighbor: neighbor.sort_key < delivery.sort_key, ready_queue))
+        ready_queue.insert(position, delivery)
         return
-    at = len(ready)
-    while at and ready[at - 1].inbound is held.inbound and ready[at - 1].tag > held.tag:
-        at -= 1
-    ready.insert(at, held)
+    position = len(ready_queue)
+    while (
+        position
+        and ready_queue[position - 1].inbound is delivery.inbound
+        and ready_queue[position - 1].tag > delivery.tag
+    ):
+        position -= 1
+    ready_queue.insert(position, delivery)

@@ -113,10 +113,10 @@ class HoldRelay:
         if needs_claim:
             answers = self._deduplicator.claim([held.identity for _, held in needs_claim])
             with self._table.lock:
-                for (disposition, held), yes in zip(needs_claim, answers, strict=True):
-                    self._dispatcher.resolve_claim(disposition, held, yes)
-            for (_, held), yes in zip(needs_claim, answers, strict=True):
-                if not yes:
+                for (disposition, held), is_granted in zip(needs_claim, answers, strict=True):
+                    self._dispatcher.resolve_claim(disposition, held, is_granted=is_granted)
+            for (_, held), is_granted in zip(needs_claim, answers, strict=True):
+                if not is_granted:
                     log.info(_DISCARDED, held.message.task, held.message.id, extra={"action": "amqp_duplicate"})
             batch[:] = [item for item in batch if item not in needs_claim]
         needs_owner_check = [
@@ -139,7 +139,7 @@ class HoldRelay:
             self.missing.append(held)
             return
         with self._table.lock:
-            self._dispatcher.resolve_owner(held, not lives)
+            self._dispatcher.resolve_owner(held, owner_died=not lives)
 
     def _is_consumed(self, queue: str) -> bool:
         try:

@@ -81,10 +81,10 @@ def translate_error(
     error: ServerError, where: str = "the Redis server"
 ) -> StoreUnavailable | StoreRejected | StoreMisconfigured:
     """Return the store exception for an error reply. Unknown errors count as permanent (`StoreRejected`)."""
-    made = _classify(error, where)
-    if isinstance(made, StoreMisconfigured):
-        made.is_queue_denied = _KEY_DENIED.search(error.text) is not None
-    return made
+    store_error = _classify(error, where)
+    if isinstance(store_error, StoreMisconfigured):
+        store_error.is_queue_denied = _KEY_DENIED.search(error.text) is not None
+    return store_error
 
 
 def _classify(error: ServerError, where: str) -> StoreUnavailable | StoreRejected | StoreMisconfigured:
@@ -100,11 +100,11 @@ def _classify(error: ServerError, where: str) -> StoreUnavailable | StoreRejecte
     for code in (*_UNAVAILABLE, *_MISCONFIGURED, *_REJECTED):
         if f"-{code} ".lower() in text or f": {code} ".lower() in text:
             return translate_error(ServerError(f"{code} {error.text}"), where)
-    for sign, kind, meaning in _BY_TEXT:
-        if sign in text:
-            made = kind(_format_error(where, meaning, error))
-            assert isinstance(made, (StoreUnavailable, StoreRejected, StoreMisconfigured))
-            return made
+    for fragment, kind, meaning in _BY_TEXT:
+        if fragment in text:
+            store_error = kind(_format_error(where, meaning, error))
+            assert isinstance(store_error, (StoreUnavailable, StoreRejected, StoreMisconfigured))
+            return store_error
     return StoreRejected(f"{where} rejected the request: {error.text}")
 
 
@@ -122,6 +122,6 @@ def _format_error(where: str, meaning: str, error: ServerError) -> str:
 
 def connection_error(text: str, *, maybe_done: bool) -> StoreUnavailable:
     """Return the exception for a failed connection. Set `maybe_done` if the server may have run the request."""
-    made = StoreUnavailable(text)
-    made.maybe_done = maybe_done
-    return made
+    error = StoreUnavailable(text)
+    error.maybe_done = maybe_done
+    return error
