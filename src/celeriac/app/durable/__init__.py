@@ -1,9 +1,9 @@
-"""The runs of durable tasks. `celeriac.durable` has their public calls, and `celeriac.core.durable` their journal.
+"""Execution of durable tasks. The public API is `celeriac.durable`; the journal's rules are in `celeriac.core.durable`.
 
 - `admission` decides whether a message may run, and claims the journal for it.
-- `run` encloses the body, and writes how it has ended: with a suspension, a retry or a final state.
-- `calls` has the course that every durable call takes, and `steps` and `waits` have the work of each kind.
-- `branches` names the calls of concurrent threads and asyncio tasks, and keeps the order in which they end.
+- `run` wraps the task's body, and records how it ended: with a suspension, a retry or a final state.
+- `calls` has the base class of durable calls; `steps`, `waits` and `children` have its subclasses.
+- `branches` assigns keys to the calls of concurrent threads and asyncio tasks, and replays the order of their returns.
 - `writer` collects the changes of the journal and writes them.
-- `drivers` let functions and coroutines share all of that.
+- `drivers` lets functions and coroutines share one implementation.
 """

@@ -1,4 +1,4 @@
-"""The decision whether a message of a durable task runs, and the claim of its journal."""
+"""Deciding whether a message of a durable task may run, and claiming the journal for it."""
 
 from __future__ import annotations
 
@@ -58,14 +58,14 @@ class _Claim(Struct):
     """Whether the first journal of the id belongs to a task of another name."""
 
     def apply_to_first(self, journal: Journal) -> Journal | None:
-        """Like `apply`, for the first journal of the id. If that is another task's, list this task in it."""
+        """Like `apply`, for the id's first journal. If another task owns it, add this task to its `others`."""
         self.is_of_other_task = not rules.is_journal_of(journal, self.claimant)
         if not self.is_of_other_task:
             return self.apply(journal)
         return replace(journal, others=tuple(dict.fromkeys((*journal.others, self.claimant.task))))
 
     def apply(self, journal: Journal) -> Journal | None:
-        """Decide, and return the journal with the claim, or with the final state that the node has given the task."""
+        """Set `admission`, and return the journal to write, if any: claimed, renewed, or with the final state."""
         claimant = self.claimant
         final_state = self.job.final_state
         if self.job.is_cancelled:
@@ -76,7 +76,7 @@ class _Claim(Struct):
             and claimant.copy != journal.ended_by
             and self.admission is not Admission.DUPLICATE
         ):
-            self.admission = Admission.DISCARD  # the end has reached both the timer and a wakeup
+            self.admission = Admission.DISCARD  # another message, the timer or a wakeup, has recorded this state
         if self.admission in (Admission.DISCARD, Admission.DUPLICATE, Admission.LOST):
             return None
         if final_state is not None:
@@ -88,7 +88,7 @@ class _Claim(Struct):
         return None if self.ends_unrun(journal) else rules.claimed(journal, claimant, self.token, self.now)
 
     def ends_unrun(self, journal: Journal) -> bool:
-        """Return whether the task is revoked or expired, and has nothing to clean up or must not."""
+        """Return whether the task is revoked or expired, and ends without running its body for cleanup."""
         if journal.owner is None:
             return self.is_expired or self.job.is_cancelled or bool(journal.revocation)
         if journal.end == states.REVOKED and (journal.is_over or (self.is_expired and not journal.steps)):
@@ -148,14 +148,14 @@ def _is_notification(errback: object) -> bool:
 
 
 def _workflow_of(fields: RequestFields) -> str:
-    """Return a digest of the steps whose results somebody may be waiting for, or an empty string."""
+    """Return a digest of the message's chain and chord, or an empty string if it has neither."""
     if not (fields.chain or fields.chord):
         return ""
     return hashlib.blake2b(repr((fields.chain, fields.chord, fields.group)).encode(), digest_size=8).hexdigest()
 
 
 def _make_claim(stored: StoredJournal, claim: _Claim) -> StoredJournal:
-    """Apply a claim to the task's journal, and return that."""
+    """Apply a claim to the task's journal, and return the journal."""
     if claim.claimant.copy:  # otherwise there is usually no journal yet
         stored.read()
     stored.change(claim.apply_to_first)
@@ -191,7 +191,7 @@ def _keep_waiting(stored: StoredJournal, claim: _Claim) -> JobResult:
 
 
 def _clean_up(stored: StoredJournal, fields: RequestFields) -> None:
-    """Deal with a task that the node has ended."""
+    """Remove a task that the node has ended from the index. If it was revoked, revoke the tasks that it called."""
     remove_from_index(stored)
     if stored.journal.end == states.REVOKED:
         is_terminated = stored.journal.revocation == "terminate"
@@ -199,7 +199,7 @@ def _clean_up(stored: StoredJournal, fields: RequestFields) -> None:
 
 
 def _settle_duplicate(stored: StoredJournal, claim: _Claim, fields: RequestFields) -> JobResult | Duplicate:
-    """Drop a second call, or keep it until the first has an outcome that its sender or its workflow needs."""
+    """Drop or answer a duplicate call. Delay it while it awaits the first call's outcome or may be that call itself."""
     journal = stored.journal
     claimant = claim.claimant
     is_same_workflow = claimant.workflow in ("", journal.workflow)

@@ -1,7 +1,7 @@
 """The threads and asyncio tasks of one run that make durable calls.
 
-A *branch* is one of them; the body is the first. A replay has to give each call of each branch the entry that it had
-before, and has to end concurrent calls in their earlier order.
+Each of them is a *branch*, and the task's body is the first. A replay must match each call to the same journal entry
+as before, and concurrent calls must return in the same order.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from celeriac.model.context import TASK_SCOPED
 from celeriac.runtime.event_loop import running_loop
 
 GRACE_S = 2.0
-"""For how long a replay waits for something that changed code may never do."""
+"""How long a replay waits for a recorded call or cancellation, which may never happen if the code has changed."""
 
 
 class Branch(Struct, eq=False):
-    """A thread or an asyncio task. Moments are values of a counter of the run."""
+    """A thread or an asyncio task. A *moment* is a value of a counter that orders the events of a run."""
 
     run_id: object
     caller: Any
@@ -38,28 +38,28 @@ class Branch(Struct, eq=False):
     end_moment: int | None = None
     """The moment at which its asyncio task was seen to be done."""
     is_cleanup: bool = False
-    """Whether it has begun while an exception was being handled."""
+    """Whether it started while an exception was being handled."""
 
     def descends_from(self, ancestor: Branch) -> bool:
         """Return whether `ancestor` has started this branch, directly or not."""
         return self.parent is not None and (self.parent is ancestor or self.parent.descends_from(ancestor))
 
     def has_ended_before(self, moment: int) -> bool:
-        """Return whether it was over at that moment. For a thread, only the present is known."""
+        """Return whether the branch ended before `moment`. For a thread, return whether it has ended by now."""
         if isinstance(self.caller, threading.Thread):
             return self.caller not in threading.enumerate()
         return self.caller.done() if self.end_moment is None else self.end_moment < moment
 
 
 class Use(Struct, eq=False):
-    """One durable call."""
+    """One use of a name by a durable call."""
 
     name: str
     occurrence: int
     key: str
     branch: Branch
     end_moment: int | None = None
-    """The moment at which it has returned or raised."""
+    """The moment at which the call returned or raised."""
 
 
 _branch: ContextVar[Branch | None] = ContextVar("celeriac_branch", default=None)
@@ -72,7 +72,7 @@ class Branches:
     def __init__(self) -> None:
         self._id = object()
         self.body = Branch(self._id, caller=None)
-        """If its caller stays None, because a custom `__call__` has started it, every caller counts as the body."""
+        """The body's branch. With a custom `__call__`, its `caller` stays None and every caller counts as the body."""
         self.has_others = False
         """Whether any branch but the body has made a call."""
         self._coroutine: Coroutine[Any, Any, Any] | None = None
@@ -83,7 +83,7 @@ class Branches:
         self._lock = threading.Lock()
 
     def begin_body(self, coroutine: Coroutine[Any, Any, Any] | None = None) -> None:
-        """Take the caller for the body. `coroutine` is the body of a coroutine task."""
+        """Register the current thread or asyncio task as the body. `coroutine` is the body of a coroutine task."""
         self.body.caller = current_caller()
         self._coroutine = coroutine
         self._outer_error = sys.exc_info()[1]
@@ -128,7 +128,7 @@ class Branches:
             return use
 
     def next_key(self, name: str) -> str:
-        """Return the key of a use that has no duration, and so may come from any branch."""
+        """Allocate the next key for a name, without checking for concurrent use. For calls that return at once."""
         with self._lock:
             occurrence = self.occurrences(name) + 1
             self._last_uses[name] = Use(name, occurrence, key_of(name, occurrence), self.body)
@@ -149,7 +149,7 @@ class Branches:
         return self.precedes(last_use, branch) or last_use.end_moment < self._body_call_moment < branch.start_moment
 
     def precedes(self, use: Use, branch: Branch) -> bool:
-        """Return whether the structure of the body puts the end of a call before what `branch` does now."""
+        """Return whether the body's control flow puts the end of `use` before the current call of `branch`."""
         call_branch = use.branch
         if use.end_moment is None:
             return False
@@ -160,7 +160,7 @@ class Branches:
         return call_branch.has_ended_before(branch.start_moment)
 
     def surely_precedes(self, use: Use, branch: Branch) -> bool:
-        """Like `precedes`, but a thread that has ended does not count: the others of its pool may merely be slower."""
+        """Like `precedes`, but ignore that a thread has ended: other threads of its pool may just be slower."""
         call_branch = use.branch
         is_related = call_branch is branch or call_branch.descends_from(branch) or branch.descends_from(call_branch)
         if is_related or not isinstance(call_branch.caller, threading.Thread):
@@ -203,11 +203,11 @@ def current_caller() -> Any:
 
 
 class EndOrder:
-    """The order in which concurrent calls return to the body. It is that of their records, in every run."""
+    """Makes concurrent calls return in the order in which they were recorded, in the first run and in replays."""
 
     def __init__(self) -> None:
         self.last_key: str | None = None
-        """The entry that this run has recorded last."""
+        """The key of the last entry that this run recorded."""
         self._returned_keys: set[str] = set()
         self._waiters: dict[str, Future[None]] = {}
         self._is_given_up = False
@@ -231,7 +231,7 @@ class EndOrder:
             self.note_return(key)
 
     def note_return(self, key: str) -> None:
-        """Let the call go on that has ended after this one."""
+        """Wake the next call in the recorded order."""
         with self._lock:
             self._returned_keys.add(key)
             future = self._waiters.pop(key, None)

@@ -1,7 +1,7 @@
-"""The course of every durable call.
+"""The base class of durable calls.
 
-A call gets its key, works until the journal has an outcome for that key, and then returns or raises what the journal has.
-A replay only leaves out the work. That is why the body cannot tell the two apart.
+A call gets a key, runs until the journal has an outcome for that key, and then returns or raises the recorded outcome.
+A replay finds the outcome already there, so the body sees the same values as in the first run.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from celeriac.model.errors import DecodeError, WaitTimeout
 from celeriac.wire.exceptions import caught_error_from
 
 running_step: ContextVar[DurableCall | None] = ContextVar("celeriac_step", default=None)
-"""The step whose function the caller is in."""
+"""The step whose function is running in the current context."""
 
 
 class DurableCall(ABC):
@@ -37,7 +37,7 @@ class DurableCall(ABC):
     Args:
         run: The run that makes it.
         driver: The driver of its caller.
-        name: Its name, which is valid.
+        name: Its name, already validated.
         options: The options of its `Step`.
     """
 
@@ -61,7 +61,7 @@ class DurableCall(ABC):
 
     @abstractmethod
     def _value_of(self, step: RecordedStep) -> Any:
-        """Return what the call returns."""
+        """Decode the call's return value from its record."""
 
     async def perform(self) -> Any:
         """Make the call, and return or raise its outcome."""
@@ -84,12 +84,12 @@ class DurableCall(ABC):
 
     @property
     def key(self) -> str:
-        """The key of its entry."""
+        """The key of the call's journal entry."""
         return self._use.key
 
     @property
     def occurrence(self) -> int:
-        """Which use of its name it is, from 1."""
+        """The number of this call among those with the same name, starting at 1."""
         return self._use.occurrence
 
     def describe(self, problem: object) -> str:
@@ -97,7 +97,7 @@ class DurableCall(ABC):
         return describe(self.run.task.name, self.name, problem)
 
     async def _enter(self) -> Branch:
-        """Refuse a call that cannot be made safe, and return the caller's branch."""
+        """Check that a durable call is allowed here, and return the caller's branch."""
         run = self.run
         transactions = run.transactions
         if transactions is None:
@@ -107,7 +107,7 @@ class DurableCall(ABC):
         await self._check_earlier_calls_awaited()
         branch = run.branches.current()
         if branch is not run.branches.body and (run.uncaught_calls or run.cancelled_calls):
-            await self._driver.settle()  # that error may be about to leave the body
+            await self._driver.settle()  # an earlier call's error may be about to end the body
         if run.is_ending:
             await run.stop(self._driver)
         if self.is_wait and (run.running_keys or branch is not run.branches.body):
@@ -129,7 +129,7 @@ class DurableCall(ABC):
         await self._driver.settle()  # a call that was given to `create_task` starts now
         forgotten_call = next((call for call in unawaited.waiting() if call in earlier_calls), None)
         if forgotten_call is not None and not self.run.is_ending:
-            forgotten_call.coroutine.close()  # or Python would warn of it too
+            forgotten_call.coroutine.close()  # avoids Python's "never awaited" warning
             self._writer.fail(RuntimeError, forgotten_call.name, forgotten_call.problem)
 
     def _leave(self) -> None:
@@ -149,7 +149,7 @@ class DurableCall(ABC):
         step = self._outcome()
         abandoned_step = None
         if step is not None and step.outcome == "abandoned":
-            # The body has cancelled this call before, and does so again unless its code has changed.
+            # An earlier run cancelled this call. Wait for the body to do so again, unless its code has changed.
             await self._driver.sleep(step.ended_at - step.started_at + GRACE_S)
             abandoned_step = step
         try:
@@ -187,14 +187,14 @@ class DurableCall(ABC):
         self.run.note_raised(error, original_error)
         return error if original_error is None else BaseException.with_traceback(error, original_error.__traceback__)
 
-    # For `_advance`
+    # Used by subclasses in `_advance`
 
     def _progress(self) -> OpenStep:
         """Return the progress of this call."""
         return self._writer.open_step(self.key) or OpenStep(self.kind, self._started_at)
 
     def _keep_open(self, **changes: Any) -> OpenStep:
-        """Change the progress of this call, with the next write."""
+        """Update this call's progress, and queue it for the next write."""
         progress = replace(self._progress(), **changes)
         self._writer.keep_open(self.key, progress)
         return progress
@@ -217,7 +217,7 @@ class DurableCall(ABC):
         return not any(run.branches.surely_precedes(use, branch) for use in run.cancelled_calls)
 
     def _ended(self, outcome: StepOutcome, payload: Payload | None = None, **fields: Any) -> RecordedStep:
-        """Return the record of this call, as the latest of the run."""
+        """Mark this call as the latest to end, and return its record."""
         run = self.run
         previous_key = self._latest_key() if run.branches.has_others else ""
         run.order.last_key = self.key
@@ -231,7 +231,7 @@ class DurableCall(ABC):
         return next((key for key, step in steps if step.kind != "done" and step.outcome != "abandoned"), "")
 
     async def _record(self, outcome: StepOutcome, payload: Payload | None = None, **fields: Any) -> None:
-        """Record the outcome for good."""
+        """Write the call's final outcome to the journal."""
         step = self._ended(outcome, payload, **fields)
         self._writer.record(self.key, step)
         self.run.note_recorded(self.key, step.ended_at - step.started_at)
@@ -239,17 +239,17 @@ class DurableCall(ABC):
         self._writer.discount_loop_delay()
 
     async def _record_error(self, error: BaseException) -> None:
-        """Record an error, until it is known whether the body catches it."""
+        """Record an error provisionally. It becomes final if the body catches it."""
         self._original_error = error
         step = self._ended("error", self._writer.encode_error(self.key, error))
         if self._writer.step(self.key) is None:
             self._keep_open(raised=step, retry_at=None)
-        else:  # it takes the place of an abandoned call
+        else:  # replace the record of an abandoned call
             self._writer.record(self.key, step)
         await self._driver.do_io(self._writer.save)
 
     async def _retry(self, error: BaseException, retries: StepRetries, until_at: float | None = None) -> None:
-        """Count a failed attempt, and suspend the run until the next one or `until_at`. An eager run goes on at once."""
+        """Count a failed attempt, and suspend until the retry or `until_at`. An eager run retries at once."""
         count = self._progress().retries
         retry_at = self.run.now() + (0.0 if self.run.is_eager else retries.delay_s(count))
         self._keep_open(retries=count + 1, retry_at=retry_at, raised=None, is_reopened=False)
@@ -261,18 +261,18 @@ class DurableCall(ABC):
 
 
 def current_step(run: DurableRun) -> DurableCall | None:
-    """Return the step of this run whose function the caller is in."""
+    """Return this run's step whose function is running in the current context, or None."""
     step = running_step.get()
     return step if step is not None and step.run is run else None
 
 
 def is_done(run: DurableRun, name: str) -> bool:
-    """Implement `durable.done`. The answer is written with the next change: until then, a replay gets the same."""
+    """Implement `durable.done`. The answer is saved with the next write; until then, a replay computes the same one."""
     writer = run.writer
     if run.transactions is None or current_step(run) is not None or run.is_ending:
         return _is_recorded(run, name)
     branch = run.branches.current()
-    # Concurrent branches may ask the same question, so this is not checked like a name.
+    # Concurrent branches may ask about the same name, so skip the check in `begin_use`.
     key = run.branches.next_key(CHECK_PREFIX + name)
     step = writer.step(key)
     if step is None:

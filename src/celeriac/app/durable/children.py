@@ -31,7 +31,7 @@ from celeriac.wire.exceptions import caught_error_from
 
 
 class WorkflowCall(WaitCall):
-    """`durable.call`. The members of a group are sent, awaited and retried one by one."""
+    """`durable.call`. Each member of a group is sent, tracked and retried separately."""
 
     kind = "call"
 
@@ -138,13 +138,13 @@ class WorkflowCall(WaitCall):
         await self._send(range(len(self._members)), progress)
 
     def _implicit_deadline(self) -> float | None:
-        """Return the time at which the stores forget the members that have ended first."""
+        """Return the time after which the earliest results of a group or chord may expire, or None."""
         if any(map(workflows.needs_chord, self._members)):
             return self.run.now() + max(rules.JOURNAL_S, self._app.conf.seconds("result_expires") or 0.0)
         return self.run.now() + GROUP_WAIT_S_MAX if len(self._members) > 1 else None
 
     async def _send(self, members: Iterable[int], first_progress: OpenStep | None = None) -> None:
-        """Send members for the first time, or else again, and wait for them."""
+        """Send members and wait for them. `first_progress` is None for a retry."""
         progress = first_progress or self._progress()
         sent_call = progress.sent
         assert sent_call is not None
@@ -169,7 +169,7 @@ class WorkflowCall(WaitCall):
         return Caller(task_id, self.run.task.name, self.key, sent_call.id, member, len(self._members), attempt)
 
     async def _start(self, children: workflows.Children, caller: Caller) -> tuple[str, ...]:
-        """Add the messages of one member to `children`, and return the ids of its tasks. An eager run runs it."""
+        """Add a member's messages to `children` and return its task ids. In eager mode, run the member instead."""
         node = self._members[caller.member]
         if not self.run.is_eager:
             return workflows.add_member(children, self.run.task, self.run.fields, node, caller)
@@ -198,7 +198,7 @@ class WorkflowCall(WaitCall):
     # Ending
 
     async def _read_outcomes(self, sent_call: SentCall, until_at: float | None) -> Sequence[MemberOutcome | None]:
-        """Return the outcome of each member, or None if it has none or has ended too late."""
+        """Return the outcome of each member, or None if it is unfinished or missed the deadline."""
         if self.run.is_eager:
             return [self._eager_outcomes()[sent_call.id, member] for member in range(len(sent_call.task_ids))]
         read = partial(self._writer.use_store, partial(read_outcomes, self._app, sent_call))
@@ -211,7 +211,7 @@ class WorkflowCall(WaitCall):
         return caught_error_from(self._writer.decode(self.key, outcome.payload))
 
     async def _give_up(self, sent_call: SentCall, pending_members: Sequence[int], outcome: rules.StepOutcome) -> None:
-        """Revoke the members that have not ended. That comes first, so that a kill cannot leave them running."""
+        """Revoke the unfinished members before recording the outcome, so that a crash cannot leave them running."""
         task_ids = [task_id for member in pending_members for task_id in sent_call.task_ids[member]]
         revoke = partial(revoke_children, self._app, self.run.fields, task_ids)
         await self._driver.do_io(partial(self._writer.use_store, revoke))

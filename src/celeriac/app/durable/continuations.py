@@ -22,7 +22,7 @@ from celeriac.wire.serialization.serializers import by_content_type
 
 
 def next_run_of(task: TaskLike, fields: RequestFields) -> Call:
-    """Return the call of a run again. Unlike a retry, it is not counted and causes no publish signal."""
+    """Return a call that runs the task again. Unlike a retry, it is not counted and sends no publish signal."""
     fields = replace(fields, expires=None)
     serializer = by_content_type(fields.content_type).name
     call = prepare_retry(fields, task.app.router(), serializer, {}, fields.args, fields.kwargs, task.app.times.wall())
@@ -36,7 +36,7 @@ def next_run_of(task: TaskLike, fields: RequestFields) -> Call:
 def as_continuation(call: Call, ticket: str) -> Call:
     """Return a call as the continuation of the wait with this ticket. It is due at once, and never expires."""
     headers = {**call.headers, TICKET_HEADER: ticket}
-    if call.ordered:  # from a sender that does not know the task; a wakeup would wait behind its timer
+    if call.ordered:  # set by a sender that does not know the task; the timer would block wakeups in the lane
         del headers[LANE_HEADER]
         call = replace(call, lane="", ordered=False)
     properties = {**call.properties, COPY_PROPERTY: new_id()}
@@ -44,7 +44,7 @@ def as_continuation(call: Call, ticket: str) -> Call:
 
 
 def delayed(continuation: Call, now: float, delay_s: float) -> Call:
-    """Return a continuation as a timer."""
+    """Return the continuation with an ETA of `delay_s` after `now`, so that it serves as the wait's timer."""
     if not delay_s:
         return continuation
     return replace(continuation, eta=datetime.fromtimestamp(now + delay_s, timezone.utc))

@@ -1,6 +1,6 @@
-"""The two ways to make a durable call.
+"""Drivers, which let functions and coroutines share one implementation of durable calls.
 
-Each call is written once, as a coroutine that does everything that blocks through a driver. `ON_LOOP` really awaits.
+Each call is a coroutine that delegates blocking operations to a driver. `ON_LOOP` awaits them on the event loop.
 `BLOCKING` never yields, so `run_blocking` can run the same coroutine in a plain function.
 """
 
@@ -19,10 +19,10 @@ from celeriac.result.base import ResultBase
 T = TypeVar("T")
 
 END: Any = object()
-"""What `Driver.next_item` gives after the last item."""
+"""The sentinel that `Driver.next_item` returns after the last item."""
 
 _SETTLE_TURNS = 10
-"""Enough turns of a loop for the end of a task to pass through a few levels of `gather` or `wait`."""
+"""Enough event loop iterations for a task's outcome to pass through a few levels of `gather` or `wait`."""
 _SETTLE_S = 0.001
 
 
@@ -34,7 +34,7 @@ class Driver(Protocol):
         ...
 
     async def perform(self, task: Any, work: Callable[[], Any]) -> Any:
-        """Do the user's work in the framework's context. Its transaction commits before the work is recorded."""
+        """Run user code in the web framework's context. Its transaction commits before the step is recorded."""
         ...
 
     def iterate(self, items: Any) -> Any:
@@ -42,11 +42,11 @@ class Driver(Protocol):
         ...
 
     def next_item(self, iterator: Any) -> Any:
-        """Return the next item or `END`, in the form that the work of `perform` has to return."""
+        """Return the next item or `END`. On an event loop, return an awaitable of it for `perform` to await."""
         ...
 
     async def close(self, iterator: Any) -> None:
-        """Let a generator run its clean-up."""
+        """Close the iterator if it is a generator."""
         ...
 
     async def sleep(self, duration_s: float) -> None:
@@ -54,7 +54,7 @@ class Driver(Protocol):
         ...
 
     async def settle(self) -> None:
-        """Let the other branches of the body react to what has just happened."""
+        """Pause briefly, so that the other branches can run."""
         ...
 
     async def wait_for(self, future: Future[None], timeout_s: float) -> bool:
@@ -102,9 +102,9 @@ class _OnLoop:
         integration = task.app.integration
 
         async def finish() -> Any:
-            # A plain function has had its effect when it returns. An error here would make a retry repeat it.
+            # Accept plain functions too. They have already run, so an error here would make a retry repeat them.
             value = work()
-            is_pending = inspect.isawaitable(value) and not isinstance(value, ResultBase)  # as from `delay`
+            is_pending = inspect.isawaitable(value) and not isinstance(value, ResultBase)  # returned by `delay`
             return await value if is_pending else value
 
         return await (finish() if integration is None else integration.arun(task.request, finish))
@@ -147,6 +147,6 @@ def run_blocking(call: Coroutine[Any, Any, T]) -> T:
 
 
 def is_asyncio_cancellation(error: BaseException) -> bool:
-    """Return whether an error is asyncio's `CancelledError`, without importing that."""
+    """Return whether an error is `asyncio.CancelledError`, without importing asyncio."""
     asyncio = sys.modules.get("asyncio")
     return asyncio is not None and isinstance(error, asyncio.CancelledError)

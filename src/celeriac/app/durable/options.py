@@ -20,22 +20,22 @@ _TIMING_KEYS = ("countdown", "eta", "max_retries")
 
 
 _OF_TASK: Any = object()
-"""Stands for an option that a step leaves to its task."""
+"""The sentinel for an option that a step inherits from its task."""
 
 
 class Step:
-    """The name of a step, a loop or a call, with options that take the place of the task's.
+    """The name of a step, a loop or a call, with options that override the task's.
 
     Args:
         name: The name under which it is recorded.
-        autoretry_for: Like every further option, it has the meaning of the task option with its name. The task's own
-            value applies to each that is left out.
+        autoretry_for: Exceptions that cause a retry. This and the following retry options have the same meaning as
+            the task's options, and default to them.
         dont_autoretry_for: Exceptions excluded from `autoretry_for`.
-        max_retries: The most retries, or None for no limit.
+        max_retries: The maximum number of retries, or None for no limit.
         default_retry_delay: The seconds before a retry. Without `retry_backoff`, it turns the task's backoff off.
         retry_backoff: The first delay in seconds of an exponential backoff.
         retry_backoff_max: The longest delay in seconds of that backoff.
-        retry_jitter: Whether to randomize it.
+        retry_jitter: Whether to randomize the backoff.
         retry_kwargs: Options of the retry's message.
         soft_time_limit: The seconds for one attempt of a step, or for one item of a loop.
         **unknown: Always refused.
@@ -140,7 +140,7 @@ def retries_of(task: Any, options: Mapping[str, Any]) -> StepRetries:
 
     arguments = dict(option("retry_kwargs") or {})
     retry_backoff = option("retry_backoff")
-    # What the step says must not lose against another option of the task.
+    # A step's option also overrides any task option that would normally take precedence over it.
     if "retry_kwargs" not in options and "max_retries" in options:
         arguments.pop("max_retries", None)
     if "retry_kwargs" not in options and "default_retry_delay" in options:

@@ -1,4 +1,4 @@
-"""One run of a durable task: its body, and the record of how that ends.
+"""One run of a durable task: calling its body and recording how it ended.
 
 A suspension is written after the body has unwound.
 """
@@ -55,7 +55,7 @@ class StepRetry(NamedTuple):
 
 
 class Suspension(Struct, frozen=True):
-    """What a run stops for. See `Wait`."""
+    """The reason for suspending a run. See `Wait` for the fields."""
 
     kind: WaitKind = "pause"
     key: str = ""
@@ -89,18 +89,18 @@ class DurableRun:
         self.running_keys: set[str] = set()
         """The keys of the steps whose functions are running."""
         self.uncaught_calls: dict[str, Use] = {}
-        """The calls whose errors may yet leave the body, by key."""
+        """The calls whose errors are not yet known to have been caught, by key."""
         self.cancelled_calls: list[Use] = []
         """The calls that have raised `Cancelled`."""
         self.signals = stored.journal.signals
-        """`Journal.signals` when a call last looked for a revocation."""
+        """The value of `Journal.signals` at the last check for a revocation."""
         self.repeats_lost_steps = stored.journal.may_be_in_step
-        """Whether an earlier run is lost, and this one has not yet ended the steps that it may have been in."""
+        """Whether an earlier run was lost, and this one has yet to finish the steps that may have been interrupted."""
         self.transactions: TransactionCheck | None = None
         """None outside the body."""
         self._on_record = on_record
         self._raised_errors: dict[int, tuple[BaseException, BaseException]] = {}
-        """Each error that a call has raised, by its id, with the error that it was rebuilt from."""
+        """Maps the `id` of each error that a call raised to that error and the original that it was rebuilt from."""
         self._suspension: Suspension | None = None
         self._has_progress = False
         self._has_returned = False
@@ -118,7 +118,7 @@ class DurableRun:
 
     @property
     def fields(self) -> RequestFields:
-        """The message of the run. A plain call has none."""
+        """The fields of the run's message. Not available if the task was called directly."""
         fields = self.run.context.fields
         assert fields is not None
         return fields
@@ -167,7 +167,7 @@ class DurableRun:
                     self.writer.discount_loop_delay()
                     value = await value
             finally:
-                # `gather` does not wait for its other steps when one has failed. Unrecorded, they would run again.
+                # `gather` leaves its other steps running when one fails. Wait for their records, or they would repeat.
                 self._has_returned = True
                 await self._wait_for_steps(ON_LOOP)
         except self.run.propagates:
@@ -189,7 +189,7 @@ class DurableRun:
         while self.running_keys and self.writer.may_write and self.run.interrupted_by is None:
             await driver.sleep(_STEPS_POLL_S)
 
-    # For the calls
+    # Used by durable calls
 
     @property
     def is_ending(self) -> bool:
@@ -197,14 +197,14 @@ class DurableRun:
         return self.writer.ending is not None or self._has_returned or self.run.ended_by is not None
 
     async def stop(self, driver: Driver) -> NoReturn:
-        """Unwind the caller once no step is running, because a task group would cancel those."""
+        """Raise `Suspended` once no step is running. Raising earlier would make a task group cancel those steps."""
         self.order.give_up()
         if self.run.ended_by is None:
             await self._wait_for_steps(driver)
         raise Suspended
 
     async def suspend(self, driver: Driver, suspension: Suspension) -> NoReturn:
-        """End the run for a wait, unless something else ends it already."""
+        """Suspend the run, unless it is already ending for another reason."""
         if self.writer.ending is None:
             self._suspension = suspension
             reason = f"at {suspension.kind} {suspension.key!r}" if suspension.key else "to continue in another run"
@@ -213,30 +213,30 @@ class DurableRun:
 
     @property
     def should_pause(self) -> bool:
-        """Whether to continue in a new message: the worker is stopping, or progress has reset the crash count."""
+        """Whether to continue in a new message, because the worker is stopping or to reset the crash count."""
         context = self.run.context
         if self.is_eager or self.running_keys or self.repeats_lost_steps:
             return False
         return context.is_stopping or (self._has_progress and context.attempt > 1)
 
     def note_progress(self) -> None:
-        """Give the task its retries and its crashes anew."""
+        """Reset the retry count, and allow `should_pause` to reset the crash count."""
         self._has_progress = True
         self.run.context.retries = 0
 
     def note_step_end(self, key: str) -> None:
-        """Note that a call or an item has ended. If no other is running, a revocation need not wait for any."""
+        """Note the end of a call or a loop item. If no other step is running, clear `Journal.may_be_in_step`."""
         if self.running_keys <= {key}:
             self.repeats_lost_steps = False
             self.writer.add(rules.between_steps)
 
     def note_recorded(self, key: str, duration_s: float) -> None:
-        """Count a call that has ended for good."""
+        """Add a call with a final outcome to `new_steps`, and count it as progress."""
         self.new_steps.append((key, duration_s))
         self.note_progress()
 
     def record_caught_errors(self, branch: Branch) -> None:
-        """Record for good the errors that must have been caught, since `branch` makes another call after them."""
+        """Make earlier errors final. `branch` is making another call after them, so they must have been caught."""
         for key, use in [*self.uncaught_calls.items()]:
             progress = self.writer.open_step(key)
             is_caught = self.branches.precedes(use, branch) and self.uncaught_calls.pop(key, None) is not None
@@ -245,7 +245,7 @@ class DurableRun:
                 self.note_recorded(key, progress.raised.ended_at - progress.started_at)
 
     def note_raised(self, error: BaseException, original_error: BaseException | None) -> None:
-        """Remember an error that a call raises. If it leaves the body, the task fails with `original_error`."""
+        """Remember an error that a call raises. If the body does not catch it, the task fails with `original_error`."""
         self._raised_errors[id(error)] = (error, error if original_error is None else original_error)
 
     def has_raised(self, error: BaseException) -> bool:
@@ -254,7 +254,7 @@ class DurableRun:
         return id(error) in self._raised_errors or (bool(members) and all(map(self.has_raised, members)))
 
     def reach_point(self, point: RecordPoint, key: str) -> None:
-        """Let the sandbox kill the run."""
+        """Call the `on_record` hook, with which the sandbox simulates a crash."""
         if self._on_record is not None:
             try:
                 self._on_record(point, key)
@@ -262,7 +262,7 @@ class DurableRun:
                 self.writer.abort(error)
                 raise
 
-    # The end
+    # Ending the run
 
     def _finish(self, value: Any, body_error: BaseException | None) -> BaseException | None:
         """Write the suspension or the end of the task. Return the exception that ends the run, if any."""
@@ -293,7 +293,7 @@ class DurableRun:
         if error is None and (unawaited_calls := self.unawaited.waiting()):
             call = unawaited_calls[0]
             self.run.retry_calls.clear()
-            call.coroutine.close()  # or Python would warn of it too
+            call.coroutine.close()  # avoids Python's "never awaited" warning
             return RuntimeError(describe(self.task.name, call.name, call.problem))
         if error is None:
             return Revoked() if self.cancelled_calls and not self.run.retry_calls else None
@@ -301,7 +301,7 @@ class DurableRun:
             self.run.retry_calls.clear()
             return Revoked()
         _, original_error = self._raised_errors.get(id(error), (None, error))
-        return BaseException.with_traceback(original_error, error.__traceback__)  # that also has the body's frames
+        return BaseException.with_traceback(original_error, error.__traceback__)  # includes the body's frames
 
     def _write_end(self, value: Any, ending: BaseException | None) -> BaseException | None:
         suspension = self._suspension
@@ -399,6 +399,6 @@ def _is_cancellation(error: BaseException) -> bool:
 
 def _copied(argument: Any) -> Any:
     """Copy an argument for the body, whose changes would otherwise reach the next run through the message."""
-    with suppress(Exception):  # a hook or a custom serializer may have made anything
+    with suppress(Exception):  # a hook or a custom serializer may produce objects that cannot be copied
         return deepcopy(argument)
     return argument

@@ -27,7 +27,7 @@ def _require_function(name: str, function: object) -> None:
     if callable(function):
         return
     if inspect.iscoroutine(function):
-        function.close()  # or Python would warn that it was never awaited
+        function.close()  # avoids Python's "never awaited" warning
     raise TypeError(
         f"the step {name!r} was given a {type(function).__name__} instead of a function, which was probably called "
         f"outside the step; pass the function and its arguments, as in step({name!r}, charge, order)"
@@ -35,7 +35,7 @@ def _require_function(name: str, function: object) -> None:
 
 
 class _Work(DurableCall):
-    """A call that runs a function of the user, with retries."""
+    """A call that runs a user's function, with retries."""
 
     def __init__(
         self,
@@ -67,7 +67,7 @@ class _Work(DurableCall):
             if self._has_attempted or not run.repeats_lost_steps:
                 await self._record("cancelled")
                 return
-            run.signals -= 1  # the revocation counts as unseen, so it ends the wait for a retry
+            run.signals -= 1  # treat the revocation as unseen, so that it ends any wait for a retry
         retry_at = self._progress().retry_at
         if retry_at is not None and not rules.is_due(retry_at, run.now()):
             await self._wait_for_retry(retry_at)
@@ -83,7 +83,7 @@ class _Work(DurableCall):
         except TaskPredicate:
             raise
         except Exception as error:
-            if run.run.ended_by is not None or self._outcome() is not None:  # it is no error of the step
+            if run.run.ended_by is not None or self._outcome() is not None:  # the step itself did not fail
                 raise
             failure = unwrap_interrupt(error)
         else:
@@ -172,7 +172,7 @@ class LoopCall(_Work):
             self.run.note_progress()
 
     async def _must_stop(self) -> bool:
-        """Return whether `_advance` has to act between two items, where the loop does not count as running."""
+        """Return whether to stop for a revocation or a pause. Between items, the loop does not count as running."""
         running_keys = self.run.running_keys
         running_keys.discard(self.key)
         if self.run.repeats_lost_steps:

@@ -1,6 +1,6 @@
-"""The durable calls of a coroutine that were made, and are not yet awaited.
+"""Detection of durable calls that are never awaited.
 
-Python only warns of a coroutine that nobody awaits. The task would go on, and succeed without that step.
+Python only warns about such a coroutine, so the task would succeed without running the step.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from celeriac.app.durable.branches import current_caller
 
 
 class UnawaitedCall(NamedTuple):
-    """The result of a function such as `durable.astep`."""
+    """The coroutine that a function such as `durable.astep` returned."""
 
     coroutine: CoroutineType[Any, Any, Any]
     name: object
     caller: object
-    """The thread or the asyncio task that has made it."""
+    """The thread or the asyncio task that created it."""
 
     @property
     def is_waiting(self) -> bool:
@@ -28,25 +28,25 @@ class UnawaitedCall(NamedTuple):
 
     @property
     def problem(self) -> str:
-        """The text of the error for it."""
+        """The error message for the missing ``await``."""
         function = f"durable.{self.coroutine.__name__}"
         return f"{function} was called but not awaited, so it has not run; write `await {function}(...)`"
 
 
 class UnawaitedCalls:
-    """Those of one run, in the order in which they were made."""
+    """The calls of one run that have not been awaited yet, in order of creation."""
 
     def __init__(self) -> None:
         self._calls: list[UnawaitedCall] = []
         self._lock = threading.Lock()
 
     def add(self, coroutine: CoroutineType[Any, Any, Any], name: object) -> None:
-        """Note a call that the caller has just made."""
+        """Register a call that the current thread or asyncio task has just created."""
         with self._lock:
             self._calls.append(UnawaitedCall(coroutine, name, current_caller()))
 
     def note_start(self) -> list[UnawaitedCall]:
-        """Note that the caller starts a call, and return its earlier calls that still wait."""
+        """Note that the caller starts a call, and return its earlier calls that have not started."""
         caller = current_caller()
         with self._lock:
             calls = self._calls
@@ -54,13 +54,13 @@ class UnawaitedCalls:
             earlier_calls = [call for call in calls[:index] if call.is_waiting]
             later_calls = calls[index + 1 :]
             if index < len(calls) and calls[index].caller is not caller:
-                # It was handed to another task, as by `gather`. Those after it may be waiting for a semaphore.
+                # Another asyncio task runs this call, as with `gather`. Later calls may be waiting for a semaphore.
                 later_calls = [call for call in later_calls if call.caller is not calls[index].caller]
             self._calls = earlier_calls + later_calls
         return [call for call in earlier_calls if call.caller is caller]
 
     def waiting(self) -> list[UnawaitedCall]:
-        """Return the calls that still wait, and that no other task is likely to start."""
+        """Return the calls that have not started, and that no other asyncio task is likely to start."""
         return [call for call in self._calls if call.is_waiting]
 
 

@@ -35,7 +35,7 @@ class WaitCall(DurableCall):
     ) -> None:
         super().__init__(run, driver, name, options)
         key = rules.key_of(name, run.branches.occurrences(name) + 1)
-        # In a replay it is not used, and a duration such as `due - now` may have become negative.
+        # A replay ignores `until`, because a duration such as `due - now` may have become negative.
         has_begun = run.writer.step(key) or run.writer.open_step(key)
         self._until_at = None if has_begun else self._deadline_of(until)
 
@@ -103,7 +103,7 @@ class EventCall(WaitCall):
             await run.suspend(self._driver, Suspension("wait_for", self.key, until_at, tuple(self._converters)))
 
     def _accepts(self, event: Event) -> bool:
-        """Return whether the value of an event fits. If it does not, note and log that once."""
+        """Return whether an event's value has the expected type. If not, record and log the reason once."""
         try:
             self._writer.try_decode(event.payload, self._converters[event.name])
         except (DecodeError, SecurityError, ValueError) as error:

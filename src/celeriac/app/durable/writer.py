@@ -1,4 +1,4 @@
-"""The journal as one run sees it: what is stored, together with the changes that it has not written yet."""
+"""One run's view of its journal: the stored state plus the changes that are not written yet."""
 
 from __future__ import annotations
 
@@ -46,18 +46,18 @@ def describe(task: str, name: object, problem: object) -> str:
 class JournalWriter:
     """Collects the changes of one run and writes them. Several threads may use it.
 
-    A method that cannot go on sets `ending` and raises `Suspended`, so that the body cannot take another way.
+    A method that fails sets `ending` and raises `Suspended`, so that the body cannot catch the error and continue.
 
     Args:
         stored: The journal, which this run has claimed.
         task: The task's name.
-        fresh_s: For how long a journal that was read or written is taken to be current.
+        fresh_s: How long the journal counts as current after a read or a write.
     """
 
     def __init__(self, stored: StoredJournal, task: str, fresh_s: float) -> None:
         self.stored = stored
         self.ending: BaseException | None = None
-        """What ends this run, whatever the body does next."""
+        """The exception that ends this run, whatever the body does next."""
         self.may_write = True
         self.release_after_s = 0.0
         self._task = task
@@ -84,31 +84,31 @@ class JournalWriter:
         return len(self.stored.steps) + len(self._steps)
 
     def step(self, key: str) -> RecordedStep | None:
-        """Return a step that is recorded for good."""
+        """Return a step's final record, or None."""
         return self._steps.get(key) or self.stored.steps.get(key)
 
     def steps(self) -> dict[str, RecordedStep]:
         """Return all recorded steps, in order."""
-        unwritten_steps = dict(self._steps)  # first, because a write moves them
+        unwritten_steps = dict(self._steps)  # copy first: a concurrent write moves them to `stored`
         return self.stored.steps | unwritten_steps
 
     def open_step(self, key: str) -> OpenStep | None:
-        """Return the progress of a step that is not recorded for good."""
+        """Return the progress of a step that has no final record, or None."""
         return self._open_steps.get(key) or self.journal.open_steps.get(key)
 
     # Changing
 
     def record(self, key: str, step: RecordedStep) -> None:
-        """Record a step for good, with the next write."""
+        """Queue a step's final record for the next write."""
         self._open_steps.pop(key, None)
         self._steps[key] = step
 
     def keep_open(self, key: str, progress: OpenStep) -> None:
-        """Record the progress of a step, with the next write."""
+        """Queue a step's progress for the next write."""
         self._open_steps[key] = progress
 
     def add(self, transition: Callable[[Journal], Journal]) -> None:
-        """Apply a transition with the next write, after the steps. It may be applied twice."""
+        """Queue a transition for the next write, after the steps. It may be applied twice."""
         self._transitions.append(transition)
 
     @property
@@ -117,7 +117,7 @@ class JournalWriter:
         return time.monotonic() - self._seen_at >= self._fresh_s
 
     def discount_loop_delay(self) -> None:
-        """Count the journal's age from now, when its caller has got the event loop back. A read would wait as long."""
+        """Exclude a short wait for the event loop from the journal's age. A new read would be delayed just as much."""
         now = time.monotonic()
         if now - self._synced_at < _LOOP_DELAY_S_MAX:
             self._seen_at = now
@@ -138,7 +138,7 @@ class JournalWriter:
 
             def apply(journal: Journal) -> Journal:
                 self._check_token()
-                self.stored.read_pages()  # a write whose reply was lost may have made one
+                self.stored.read_pages()  # a write whose reply was lost may have created a page
                 for key, progress in open_steps.items():
                     journal = rules.with_open_step(journal, key, progress)
                 for key, step in steps.items():
@@ -154,7 +154,7 @@ class JournalWriter:
             _forget_written(self._steps, steps)
 
     def use_store(self, call: Callable[[], Any]) -> Any:
-        """Make a call that needs a server. During an outage, try again and finally return the message."""
+        """Call the state store or the broker. During an outage, retry, and eventually requeue the message."""
         try:
             return retry_backend_call(call)
         except (BackendUnavailable, BrokerUnavailable) as error:
@@ -195,7 +195,7 @@ class JournalWriter:
         self.may_write = False
 
     def release(self, reason: str) -> NoReturn:
-        """Give up and return the message. It is never acknowledged, because the other run may have lost its lease."""
+        """End the run and requeue its message. Acknowledging is unsafe: a run that took over may have no lease."""
         # The delay keeps two copies of a message from displacing each other for ever.
         self.release_after_s = max(_RELEASE_S_MIN, 2 * (self.stored.app.times.monotonic() - self._began_at))
         self.abort(Reject(reason, requeue=True))

@@ -1,7 +1,7 @@
 """The outcomes of the workflows that durable tasks have called.
 
 Each member of a call has a key of its own in the state store, so that the members of a large group do not all rewrite
-the journal. The member that finds all others present signals the journal. The calling task then reads them.
+the journal. The member that finds all outcomes stored updates the journal and wakes the calling task, which reads them.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from celeriac.model.states import REVOKED
 from celeriac.runtime.batches import batched
 
 GROUP_WAIT_S_MAX = 3 * rules.JOURNAL_S
-"""The longest wait for a group, whose first outcomes must be kept until its last."""
+"""The longest wait for a group. Its first outcome must not expire before its last one arrives."""
 _OUTCOME_S = GROUP_WAIT_S_MAX + rules.JOURNAL_S
 _KEYS_PER_READ = 500
 _SAMPLE_FIRST = 8
@@ -39,7 +39,7 @@ class MemberOutcome(Struct, frozen=True, gc=False, array_like=True):
     attempt: int
     payload: Payload
     is_error: bool
-    """Whether `payload` is an error record. It counts only for its own attempt, and a value for any."""
+    """Whether `payload` is an error record. An error applies only to its own attempt; a value applies to all."""
 
 
 def deliver_outcome(app: AppLike, caller: Caller, value: Any, *, is_error: bool, is_encrypted: bool) -> None:
@@ -77,7 +77,7 @@ def _put(store: AtomicKvStore, key: str, outcome: MemberOutcome) -> None:
 
 
 def _are_all_present(store: AtomicKvStore, caller: Caller) -> bool:
-    """Look at growing samples first, so that a member reads few keys while many are missing."""
+    """Return whether every member has an outcome. Growing random samples keep this cheap while many are missing."""
     count = _SAMPLE_FIRST
     while True:
         members = random.sample(range(caller.size), min(count, caller.size))
@@ -120,9 +120,9 @@ def resume_member(app: AppLike, caller: Caller) -> None:
 
 
 def recover_call(stored: StoredJournal, key: str) -> None:
-    """End the wait of a call whose signal will not come. Raises BackendUnavailable.
+    """End the wait for a call whose members have all ended without notifying the task. Raises BackendUnavailable.
 
-    A signal may have been lost with its task, and a revoked task that is deleted from its queue never sends one.
+    A notification may have been lost, and a revoked task that is deleted from its queue never sends one.
     """
     app = stored.app
     sent_call = stored.journal.open_steps[key].sent

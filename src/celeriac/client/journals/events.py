@@ -22,7 +22,7 @@ from celeriac.model.ids import new_id
 
 
 class Recipient(Struct, frozen=True, array_like=True):
-    """A durable task, as far as the sender of an event knows it."""
+    """The durable task that an event is for. The sender may not know its name or queue."""
 
     task_id: str
     task: str | None = None
@@ -67,7 +67,7 @@ def _add(stored: StoredJournal, recipient: Recipient, event: Event) -> bool:
 def _send_as_message(stored: StoredJournal, recipient: Recipient, event: Event) -> bool:
     """Send the event in the caller's transaction, to a worker that adds it. Return whether it would be new now.
 
-    The journal itself is not written in that transaction: the task could not record a step until its end.
+    Writing the journal in that transaction would block the task from recording steps until the transaction ends.
     """
     if rules.with_event(stored.journal, event) is None:
         return False
@@ -82,7 +82,7 @@ def _send_as_message(stored: StoredJournal, recipient: Recipient, event: Event) 
 
 
 def _queue_of(app: AppLike, task: str | None) -> str:
-    """Return the queue that a task is routed to. Its workers are those that know durable tasks."""
+    """Return the queue that a task is routed to. The workers of that queue support durable tasks."""
     registered_task = None if task is None else app.tasks.get(task)
     options = (
         resolve_options_by_name(app, task or NOTIFY_TASK) if registered_task is None else registered_task.resolved()

@@ -1,7 +1,7 @@
-"""The index of the durable tasks that have waited and not ended, in the sorted keys of the state store.
+"""The index of unfinished durable tasks that have been suspended, in the sorted keys of the state store.
 
-A task is added before each of its suspensions is written, and removed after its end. So the index may have a task too
-many, but none too few. A task that never waits costs no write here.
+A task is added before each suspension is written, and removed after it ends. The index may therefore have stale
+entries, but never misses a suspended task. A task that never waits causes no write here.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class IndexEntry(NamedTuple):
 
 
 def add_to_index(stored: StoredJournal) -> None:
-    """List a task, if the state store has sorted keys. Idempotent. Raises BackendUnavailable."""
+    """Add a task to the index, if the state store has sorted keys. Idempotent. Raises BackendUnavailable."""
     index = _index(stored)
     if index is not None:
         index.write_sorted({index_key(stored): msgspec.msgpack.encode((stored.task_id, stored.journal.task))})
@@ -42,7 +42,7 @@ def add_to_index(stored: StoredJournal) -> None:
 def remove_from_index(stored: StoredJournal) -> None:
     """Remove a task that has ended. Never raises a store's error."""
     if stored.journal.has_timers:
-        with suppress(BackendError):  # a listing leaves it out
+        with suppress(BackendError):  # listings skip stale entries
             index = _index(stored)
             if index is not None:
                 index.write_sorted({}, delete=[index_key(stored)])
@@ -105,7 +105,7 @@ def _index(stored: StoredJournal) -> SortedStore | None:
 
 
 def index_key(stored: StoredJournal) -> bytes:
-    """Return a key that sorts by the task's start. An id may be longer than a key."""
+    """Return a key that sorts by the task's start time. The id is hashed, because it may be too long for a key."""
     journal = stored.journal
     digest = hashlib.blake2b(msgspec.msgpack.encode((stored.task_id, journal.task)), digest_size=12).digest()
     return INDEX_PREFIX + struct.pack(">Q", int(journal.started_at * 1e6)) + digest

@@ -53,7 +53,7 @@ class _JournalSettings(NamedTuple):
     result_expires_s: float | None
     value_bytes_max: int | None
     accepted: frozenset[str]
-    """The formats of values."""
+    """The formats that recorded values may have."""
 
 
 def _journal_settings(conf: Settings) -> _JournalSettings:
@@ -120,11 +120,11 @@ class StoredJournal:
         return data is not None
 
     def adopt(self, data: bytes | None) -> None:
-        """Take the stored value from somebody who has read it. Raises JournalLost if it is malformed."""
+        """Load the journal from data that was already read. Raises JournalLost if it is malformed."""
         self._remember(Journal() if data is None else self._decoded(_decode_journal, data), data)
 
     def read_pages(self) -> None:
-        """Complete `steps`. Raises JournalLost if a page is missing."""
+        """Add the steps of unread pages to `steps`. Raises JournalLost if a page is missing."""
         if not self.journal.pages:
             return
         pages = [page for page in self.journal.pages if page not in self._known_pages]
@@ -222,7 +222,7 @@ class StoredJournal:
         return Payload(serializer.content_type, data)
 
     def encode_error(self, error: BaseException) -> Payload:
-        """Encode an error with what an ``except`` clause may depend on. Raises like `encode`."""
+        """Encode an error with the details that an ``except`` clause may use. Raises like `encode`."""
         return self.encode(caught_error_record(error, self.encode))
 
     def decode(self, payload: Payload | None) -> Any:
@@ -245,7 +245,7 @@ class UnstoredJournal(StoredJournal):
         self._family: dict[tuple[str, str], UnstoredJournal] = {(task, task_id): self}
 
     def of_task(self, task: str, task_id: str) -> UnstoredJournal:
-        """Return the journal of a retry of this task, or of a task that it runs. Those resume as in a worker."""
+        """Return the journal for a retry of this task or for a task that it calls, so that retries replay its steps."""
         journal = self._family.setdefault((task, task_id), UnstoredJournal(self.app, task, task_id))
         journal._family = self._family  # noqa: SLF001 - same class
         return journal
@@ -267,7 +267,7 @@ def find_stored(app: AppLike, task_id: str, task: str | None = None, *, is_encry
     Args:
         app: The app whose state store has it.
         task_id: The task's id.
-        task: Its name, if that is known. Otherwise, of several tasks with this id, the latest unfinished one is meant.
+        task: Its name, if known. If it is None and several tasks share the id, the latest unfinished one is used.
         is_encrypted: See `StoredJournal`.
 
     Raises:
@@ -295,7 +295,7 @@ def _further_journals(first_journal: StoredJournal) -> list[StoredJournal]:
 
 
 def journals_of(app: AppLike, task_ids: Sequence[str]) -> Iterator[StoredJournal]:
-    """Yield the readable journals of any tasks, without their pages. Raises BackendUnavailable."""
+    """Yield the readable journals that exist for these ids, without their pages. Raises BackendUnavailable."""
     try:
         store = app.state_store.open("a durable task")
     except BackendUnavailable:
@@ -323,7 +323,7 @@ def new_copy(continuation: Message) -> Message:
 def wake_if_due(stored: StoredJournal) -> None:
     """Publish the continuation of a task whose wait is over, without a delay. Raises BrokerUnavailable.
 
-    Call it also if an earlier attempt has ended the wait, because that may have failed before it got here.
+    Call it even if an earlier attempt ended the wait, because that attempt may have failed before publishing.
     """
     app = stored.app
     journal = stored.journal
@@ -334,7 +334,7 @@ def wake_if_due(stored: StoredJournal) -> None:
 
 
 def revoke_journal(stored: StoredJournal, revocation: Revocation) -> None:
-    """Record a revocation in a journal, and wake its task if that waits. Raises BackendUnavailable or BrokerUnavailable."""
+    """Record a revocation, and wake the task if it is waiting. Raises BackendUnavailable or BrokerUnavailable."""
     stored.change(partial(rules.revoked, revocation=revocation))
     wake_if_due(stored)
 
@@ -345,7 +345,7 @@ def revoke_running(app: AppLike, task: str, task_id: str, *, terminate: bool) ->
 
 
 def revoke_durable_tasks(app: AppLike, task_ids: Sequence[str], *, terminate: bool) -> set[str]:
-    """Revoke those of any tasks that have a journal. Return the ids of those that have begun, and so end in a worker.
+    """Revoke the tasks that have a journal. Return the ids of the started, unfinished ones, which a worker must end.
 
     Raises:
         BackendUnavailable: The state store cannot be reached.

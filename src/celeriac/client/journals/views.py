@@ -25,7 +25,7 @@ _SHOWN_IDS_MAX = 100
 _TEXT_CHARS_MAX = 500
 _DEPTH_MAX = 8
 _SHOWN_FORMATS = frozenset({"json", "msgpack"})
-"""Decoding other formats may run the code of whoever has written the value."""
+"""Decoding other formats may run arbitrary code."""
 _HIDDEN_TEXT = "<hidden>"
 
 
@@ -36,9 +36,9 @@ class JournalEntry(Struct, frozen=True):
     kind: StepKind
     started_at: float
     ended_at: float | None = None
-    """None until it is recorded for good."""
+    """None until the outcome is final."""
     outcome: StepOutcome | None = None
-    """Without `ended_at` it is provisional: it is recorded once the body goes on, and forgotten if the task fails."""
+    """Provisional without `ended_at`: it becomes final if the body continues, and is dropped if the task fails."""
     until_at: float | None = None
     """The deadline of a wait that has not ended, if it has one."""
     task_ids: tuple[str, ...] = ()
@@ -48,7 +48,7 @@ class JournalEntry(Struct, frozen=True):
     retry: int = 0
     """The number of the retry that it waits for, or 0."""
     retries: int = 0
-    """How many attempts of a step that has not ended have failed and been retried."""
+    """The number of retries so far, for an unfinished step."""
     has_failed: bool = False
     """Whether its error has ended the last run, so that a retry of the task repeats it."""
     text: str | None = None
@@ -67,14 +67,14 @@ class JournalEvent(Struct, frozen=True):
     text: str | None
     """Its value, like `JournalEntry.text`."""
     refusal: str | None
-    """Why a wait has passed over it, if one has."""
+    """The reason why a wait rejected its value, or None."""
 
 
 class JournalView(Struct, frozen=True):
     """The progress of a durable task."""
 
     steps: list[JournalEntry]
-    """In the order of their starts. A task that has succeeded keeps them for as long as its result."""
+    """The steps by start time. After a success, they are kept as long as the result."""
     wait: JournalEntry | None
     """The step at which the task is suspended, if it is."""
     events: list[JournalEvent]
@@ -84,7 +84,7 @@ class JournalView(Struct, frozen=True):
     owner: str | None
     """The copy id of the message that has run the task last, or None before its first run."""
     retry_ticket: str | None = None
-    """Identifies the message that the task waits for if it is retried as a whole, and not at a step."""
+    """The ticket of the pending retry, if the whole task is being retried instead of one step."""
 
     def is_retried_by(self, continuation: Message) -> bool:
         """Return whether a continuation is the pending retry of the whole task."""
@@ -100,7 +100,7 @@ class _Texts(Struct, frozen=True):
 
     is_wanted: bool
     placeholder: str | None = None
-    """Stands for every value of the task."""
+    """If set, the text shown in place of every value."""
     hidden: HiddenArguments | None = None
     """The names of the steps, events and keys whose values are not shown."""
 
@@ -225,7 +225,7 @@ def _open_entry(journal: Journal, key: str, progress: OpenStep, texts: _Texts) -
 
 
 def find_journal(app: AppLike, task_id: str, *, with_texts: bool = False) -> JournalView | None:
-    """Like `read_journal`, but also return None if the journal cannot be read. For callers that only explain."""
+    """Like `read_journal`, but also return None if the journal cannot be read. For use in diagnostics."""
     with suppress(CeleriacError):
         return read_journal(app, task_id, with_texts=with_texts)
     return None

@@ -1,5 +1,34 @@
 """Dispatch of incoming deliveries: each is recorded, classified and routed to the ready queue or elsewhere.
 
+The states of a delivery in a worker node are in capitals. The arrows to the right margin remove it from the table::
+
+    arrival
+       |
+       +-- already settled here --------------------------------------> acknowledged
+       |
+       +-- due very soon ------------> KEPT
+       |<------------- due -------------+
+       |
+       +-- due later, or needs a ----> PENDING --+-- a duplicate -----> acknowledged
+       |   claim or an owner check      |        +-- due later -------> moved to a delay queue
+       |<----------- checked -----------+
+       |
+       +-- has a crash count --------> ISOLATED ---- not taken -------> returned to the server
+       |<-------- one at a time --------+
+       v
+     READY ----------------------------------------- not taken -------> returned to the server
+       |  ^
+  take |  | released without a delay or a crash
+       v  |
+    HANDED OUT ------------------------------------- other verdicts --> settled
+
+KEPT, PENDING and ISOLATED are the dispatcher's `_kept_deliveries`, `pending_work` and `isolated`. READY is
+`QueueFeed.ready`. The diagram omits these transitions:
+
+- If the server refuses the copy that would delay a delivery or record its release, the delivery becomes KEPT.
+- A relay replaces a delivery with its copy from the hold queue, in the same state.
+- A closed channel removes its deliveries in every state, and the server requeues them.
+
 Three cases need special handling: the message was already settled but the acknowledgement was lost with a connection;
 it is not due yet; or a process may have died while holding it. A death shows in one of two ways. A message that was
 relayed to a hold queue comes back with marks that record whether it was running, which counts as a crash. Any other
@@ -130,9 +159,9 @@ def history_after(marks: DeliveryMarks, was_held: bool, returns: int) -> int:
     """Return the run history of a message that has just arrived.
 
     Args:
-        marks: What its last copy recorded.
+        marks: The marks of the copy that arrived.
         was_held: It comes back from a hold queue, so its worker was lost.
-        returns: How often the server has taken it back from others since that copy was made.
+        returns: How often the server has requeued this copy, unless this process requested it.
     """
     history = marks.history
     if was_held:
@@ -297,7 +326,7 @@ class DeliveryDispatcher:
         self._dispatch(disposition, delivery)
 
     def _previous_owner(self, delivery: UnackedDelivery, arrival: DecodedDelivery) -> str | None:
-        """Return the owner of the hold queue that a delivery was in, or None. This process has its current id."""
+        """Return the owner of the hold queue that a delivery was in, or None. Former ids map to `instance`."""
         if delivery.consumer.feed.is_hold:
             return self.instance
         owner = hold_queue_owner(arrival.deaths)
@@ -409,7 +438,7 @@ class DeliveryDispatcher:
         return deliveries
 
     def _count_in_turn(self, ready_queue: deque[UnackedDelivery]) -> int:
-        """Return how many ready deliveries of a queue have arrived before the first that still waits for its claim."""
+        """Count the ready deliveries that arrived before the queue's oldest delivery that still needs a claim."""
         queue = ready_queue[0].message.queue
         unclaimed_keys = [
             delivery.key
@@ -503,7 +532,7 @@ def _update_consumer(inbound: InboundChannel, reply: object) -> None:
 
 
 def _with_routing(message: Message, frame: Deliver | GetOk, feed: QueueFeed) -> Message:
-    """Return a message that has come through an exchange, with the routing that its sender has used."""
+    """Return the message with the exchange and routing key that its sender used."""
     if not frame.exchange.startswith(PREFIX):
         return replace(message, routing=Routing(frame.exchange, frame.routing_key))
     key = key_before_delay(frame.routing_key, feed.task_queue)
