@@ -1,7 +1,7 @@
-"""The course of every durable call.
+"""The base class of durable calls.
 
-A call gets its key, works until the journal has an outcome for that key, and then returns or raises what the journal has.
-A replay only leaves out the work. That is why the body cannot tell the two apart.
+A call gets a key, runs until the journal has an outcome for that key, and then returns or raises the recorded outcome.
+A replay finds the outcome already there, so the body sees the same values as in the first run.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from celeriac.model.errors import DecodeError, WaitTimeout
 from celeriac.wire.exceptions import caught_error_from
 
 running_step: ContextVar[DurableCall | None] = ContextVar("celeriac_step", default=None)
-"""The step whose function the caller is in."""
+"""The step whose function is running in the current context."""
 
 
 class DurableCall(ABC):
@@ -37,7 +37,7 @@ class DurableCall(ABC):
     Args:
         run: The run that makes it.
         driver: The driver of its caller.
-        name: Its name, which is valid.
+        name: Its name, already validated.
         options: The options of its `Step`.
     """
 
@@ -61,7 +61,7 @@ class DurableCall(ABC):
 
     @abstractmethod
     def _value_of(self, step: RecordedStep) -> Any:
-        """Return what the call returns."""
+        """Decode the call's return value from its record."""
 
     async def perform(self) -> Any:
         """Make the call, and return or raise its outcome."""
@@ -84,12 +84,12 @@ class DurableCall(ABC):
 
     @property
     def key(self) -> str:
-        """The key of its entry."""
+        """The key of the call's journal entry."""
         return self._use.key
 
     @property
     def occurrence(self) -> int:
-        """Which use of its name it is, from 1."""
+        """The number of this call among those with the same name, starting at 1."""
         return self._use.occurrence
 
     def describe(self, problem: object) -> str:
@@ -97,7 +97,7 @@ class DurableCall(ABC):
         return describe(self.run.task.name, self.name, problem)
 
     async def _enter(self) -> Branch:
-        """Refuse a call that cannot be made safe, and return the caller's branch."""
+        """Check that a durable call is allowed here, and return the caller's branch."""
         run = self.run
         transactions = run.transactions
         if transactions is None:
@@ -106,11 +106,11 @@ class DurableCall(ABC):
             raise RuntimeError(self.describe("a step cannot make durable calls; make them in the task's body"))
         await self._check_earlier_calls_awaited()
         branch = run.branches.current()
-        if branch is not run.branches.body and (run.uncaught or run.cancelled):
-            await self._driver.settle()  # that error may be about to leave the body
+        if branch is not run.branches.body and (run.uncaught_calls or run.cancelled_calls):
+            await self._driver.settle()  # an earlier call's error may be about to end the body
         if run.is_ending:
             await run.stop(self._driver)
-        if self.is_wait and (run.running or branch is not run.branches.body):
+        if self.is_wait and (run.running_keys or branch is not run.branches.body):
             text = "only the body's own thread or asyncio task can wait, and only while no step is running"
             raise RuntimeError(self.describe(text))
         if (transaction := transactions.opened_since()) is not None:
@@ -123,37 +123,37 @@ class DurableCall(ABC):
 
     async def _check_earlier_calls_awaited(self) -> None:
         unawaited = self.run.unawaited
-        earlier = unawaited.note_start()
-        if not earlier:
+        earlier_calls = unawaited.note_start()
+        if not earlier_calls:
             return
         await self._driver.settle()  # a call that was given to `create_task` starts now
-        forgotten = next((each for each in unawaited.waiting() if each in earlier), None)
-        if forgotten is not None and not self.run.is_ending:
-            forgotten.coroutine.close()  # or Python would warn of it too
-            self._writer.fail(RuntimeError, forgotten.name, forgotten.problem)
+        forgotten_call = next((call for call in unawaited.waiting() if call in earlier_calls), None)
+        if forgotten_call is not None and not self.run.is_ending:
+            forgotten_call.coroutine.close()  # avoids Python's "never awaited" warning
+            self._writer.fail(RuntimeError, forgotten_call.name, forgotten_call.problem)
 
     def _leave(self) -> None:
         run = self.run
         run.branches.end_use(self._use)
         run.order.note_return(self.key)
         if self._writer.step(self.key) is None and self._outcome() is not None:
-            run.uncaught[self.key] = self._use
+            run.uncaught_calls[self.key] = self._use
 
     def _outcome(self) -> RecordedStep | None:
         step = self._writer.step(self.key)
-        begun = None if step is not None else self._writer.open_step(self.key)
-        return step if begun is None else begun.raised
+        progress = None if step is not None else self._writer.open_step(self.key)
+        return step if progress is None else progress.raised
 
     async def _reach_outcome(self) -> RecordedStep:
         self._check_entry()
         step = self._outcome()
-        abandoned = None
+        abandoned_step = None
         if step is not None and step.outcome == "abandoned":
-            # The body has cancelled this call before, and does so again unless its code has changed.
+            # An earlier run cancelled this call. Wait for the body to do so again, unless its code has changed.
             await self._driver.sleep(step.ended_at - step.started_at + GRACE_S)
-            abandoned = step
+            abandoned_step = step
         try:
-            while step is None or step is abandoned:
+            while step is None or step is abandoned_step:
                 await self._advance()
                 step = self._outcome()
         except BaseException as error:
@@ -164,40 +164,40 @@ class DurableCall(ABC):
         return step
 
     def _check_entry(self) -> None:
-        known = self._writer.step(self.key) or self._writer.open_step(self.key)
-        if known is None and self._writer.step_count >= rules.STEPS_MAX:
+        entry = self._writer.step(self.key) or self._writer.open_step(self.key)
+        if entry is None and self._writer.step_count >= rules.STEPS_MAX:
             raise ValueError(self.describe(f"a task has at most {rules.STEPS_MAX:,} steps; use durable.loop"))
-        if known is not None and known.kind != self.kind:
-            text = f"it was recorded by durable.{known.kind}; give durable.{self.kind} another name"
+        if entry is not None and entry.kind != self.kind:
+            text = f"it was recorded by durable.{entry.kind}; give durable.{self.kind} another name"
             self._writer.fail(DecodeError, self.key, text)
-        if known is not None:
-            self._started_at = known.started_at
+        if entry is not None:
+            self._started_at = entry.started_at
 
     def _error_of(self, step: RecordedStep) -> BaseException:
         if step.outcome == "cancelled":
-            self.run.cancelled.append(self._use)
+            self.run.cancelled_calls.append(self._use)
             return Cancelled(self.describe("the task was revoked"))
         error: BaseException
         if step.outcome == "timeout":
-            awaited = "its tasks have not ended" if self.kind == "call" else "no event has arrived"
-            error = WaitTimeout(self.describe(f"{awaited} in time"))
+            problem = "its tasks have not ended" if self.kind == "call" else "no event has arrived"
+            error = WaitTimeout(self.describe(f"{problem} in time"))
         else:
             error = caught_error_from(self._writer.decode(self.key, step.payload))
-        original = self._original_error
-        self.run.note_raised(error, original)
-        return error if original is None else BaseException.with_traceback(error, original.__traceback__)
+        original_error = self._original_error
+        self.run.note_raised(error, original_error)
+        return error if original_error is None else BaseException.with_traceback(error, original_error.__traceback__)
 
-    # For `_advance`
+    # Used by subclasses in `_advance`
 
-    def _begun(self) -> OpenStep:
+    def _progress(self) -> OpenStep:
         """Return the progress of this call."""
         return self._writer.open_step(self.key) or OpenStep(self.kind, self._started_at)
 
     def _keep_open(self, **changes: Any) -> OpenStep:
-        """Change the progress of this call, with the next write."""
-        begun = replace(self._begun(), **changes)
-        self._writer.keep_open(self.key, begun)
-        return begun
+        """Update this call's progress, and queue it for the next write."""
+        progress = replace(self._progress(), **changes)
+        self._writer.keep_open(self.key, progress)
+        return progress
 
     async def _is_cancelled(self) -> bool:
         """Look for a revocation, and return whether this call has to raise `Cancelled`. A termination stops the run."""
@@ -214,15 +214,15 @@ class DurableCall(ABC):
         branch = self._use.branch
         if not journal.revocation or run.branches.is_handling_error(branch):
             return False
-        return not any(run.branches.surely_precedes(use, branch) for use in run.cancelled)
+        return not any(run.branches.surely_precedes(use, branch) for use in run.cancelled_calls)
 
-    def _ended(self, outcome: StepOutcome, payload: Payload | None = None, **more: Any) -> RecordedStep:
-        """Return the record of this call, as the latest of the run."""
+    def _ended(self, outcome: StepOutcome, payload: Payload | None = None, **fields: Any) -> RecordedStep:
+        """Mark this call as the latest to end, and return its record."""
         run = self.run
-        after = self._latest_key() if run.branches.has_others else ""
+        previous_key = self._latest_key() if run.branches.has_others else ""
         run.order.last_key = self.key
         run.note_step_end(self.key)
-        return RecordedStep(self.kind, self._started_at, run.now(), outcome, payload, after, **more)
+        return RecordedStep(self.kind, self._started_at, run.now(), outcome, payload, previous_key, **fields)
 
     def _latest_key(self) -> str:
         if self.run.order.last_key is not None:
@@ -230,27 +230,27 @@ class DurableCall(ABC):
         steps = reversed(self._writer.steps().items())
         return next((key for key, step in steps if step.kind != "done" and step.outcome != "abandoned"), "")
 
-    async def _record(self, outcome: StepOutcome, payload: Payload | None = None, **more: Any) -> None:
-        """Record the outcome for good."""
-        step = self._ended(outcome, payload, **more)
+    async def _record(self, outcome: StepOutcome, payload: Payload | None = None, **fields: Any) -> None:
+        """Write the call's final outcome to the journal."""
+        step = self._ended(outcome, payload, **fields)
         self._writer.record(self.key, step)
         self.run.note_recorded(self.key, step.ended_at - step.started_at)
         await self._driver.do_io(self._writer.save)
         self._writer.discount_loop_delay()
 
     async def _record_error(self, error: BaseException) -> None:
-        """Record an error, until it is known whether the body catches it."""
+        """Record an error provisionally. It becomes final if the body catches it."""
         self._original_error = error
         step = self._ended("error", self._writer.encode_error(self.key, error))
         if self._writer.step(self.key) is None:
             self._keep_open(raised=step, retry_at=None)
-        else:  # it takes the place of an abandoned call
+        else:  # replace the record of an abandoned call
             self._writer.record(self.key, step)
         await self._driver.do_io(self._writer.save)
 
     async def _retry(self, error: BaseException, retries: StepRetries, until_at: float | None = None) -> None:
-        """Count a failed attempt, and suspend the run until the next one or `until_at`. An eager run goes on at once."""
-        count = self._begun().retries
+        """Count a failed attempt, and suspend until the retry or `until_at`. An eager run retries at once."""
+        count = self._progress().retries
         retry_at = self.run.now() + (0.0 if self.run.is_eager else retries.delay_s(count))
         self._keep_open(retries=count + 1, retry_at=retry_at, raised=None, is_reopened=False)
         if not self.run.is_eager:
@@ -261,18 +261,18 @@ class DurableCall(ABC):
 
 
 def current_step(run: DurableRun) -> DurableCall | None:
-    """Return the step of this run whose function the caller is in."""
+    """Return this run's step whose function is running in the current context, or None."""
     step = running_step.get()
     return step if step is not None and step.run is run else None
 
 
 def is_done(run: DurableRun, name: str) -> bool:
-    """Implement `durable.done`. The answer is written with the next change: until then, a replay gets the same."""
+    """Implement `durable.done`. The answer is saved with the next write; until then, a replay computes the same one."""
     writer = run.writer
     if run.transactions is None or current_step(run) is not None or run.is_ending:
         return _is_recorded(run, name)
     branch = run.branches.current()
-    # Concurrent branches may ask the same question, so this is not checked like a name.
+    # Concurrent branches may ask about the same name, so skip the check in `begin_use`.
     key = run.branches.next_key(CHECK_PREFIX + name)
     step = writer.step(key)
     if step is None:
