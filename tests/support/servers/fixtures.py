@@ -1,5 +1,7 @@
-"""Servers as fixtures. One plain Redis per test process, one plain RabbitMQ for all; the others are made by the tests
-that want them."""
+"""Server fixtures.
+
+Each test process has its own Redis, and all share one RabbitMQ. Tests that need another configuration start their own.
+"""
 
 from __future__ import annotations
 
@@ -40,17 +42,17 @@ def redis_url(redis_server: RedisServer) -> str:
 
 @pytest.fixture
 def make_redis(tmp_path: Path) -> Iterator[Callable[..., RedisServer]]:
-    """Start a Redis of one's own: ``make_redis({"appendonly": "yes"}, password="secret")``; ended after the test."""
-    made: list[RedisServer] = []
+    """A factory of Redis servers that are killed after the test: ``make_redis({"appendonly": "yes"})``."""
+    servers: list[RedisServer] = []
 
     def make(options: Mapping[str, Any] | None = None, **kwargs: Any) -> RedisServer:
-        server = RedisServer(tmp_path / f"redis-{len(made)}", options, **kwargs)
-        made.append(server)
+        server = RedisServer(tmp_path / f"redis-{len(servers)}", options, **kwargs)
+        servers.append(server)
         server.start()
         return server
 
     yield make
-    for server in made:
+    for server in servers:
         server.kill()
 
 
@@ -64,8 +66,7 @@ def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
 def sentinels(tmp_path: Path) -> Iterator[SentinelTrio]:
     """A master, its replica and three sentinels.
 
-    Both keep a log on disk: one that was killed comes back with what it had, and when sentinels depose the other one
-    too soon, nothing is gone.
+    Both servers use an append-only file, so a killed server restarts with its data and an early failover loses nothing.
     """
     trio = SentinelTrio(tmp_path / "sentinels", {"appendonly": "yes"})
     try:
@@ -77,7 +78,7 @@ def sentinels(tmp_path: Path) -> Iterator[SentinelTrio]:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterTrio]:
-    """Three masters."""
+    """A Redis Cluster of three masters."""
     trio = ClusterTrio(tmp_path_factory.mktemp("cluster"))
     try:
         trio.start()
@@ -88,16 +89,15 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterTrio]:
 
 @pytest.fixture(scope="session")
 def rabbit_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Rabbit]:
-    """A plain RabbitMQ, one for all processes of a test run, and as long as one of them lives. Leave it running and
-    configured as it was.
+    """The RabbitMQ that all test processes share. Leave it running and configured as it was.
 
-    The one that CELERIAC_TEST_RABBITMQ names, else one is started.
+    A server is started unless CELERIAC_TEST_RABBITMQ names one.
     """
-    given = running()
-    if given is not None:
-        yield given
-        # It goes on without us; one of ours ends with all that is in it.
-        vhosts_of(given).drop()
+    external_server = running()
+    if external_server is not None:
+        yield external_server
+        # An external server outlives the test run, so its virtual hosts need cleaning up.
+        vhosts_of(external_server).drop()
         return
     base = tmp_path_factory.getbasetemp()
     folder = (base.parent if "PYTEST_XDIST_WORKER" in os.environ else base) / "rabbitmq-of-all"
@@ -107,7 +107,7 @@ def rabbit_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Rabbit]:
 
 @pytest.fixture
 def rabbit_vhost(rabbit_server: Rabbit, request: pytest.FixtureRequest) -> Iterator[Vhost]:
-    """An empty virtual host of this test alone. With the mark `delays`, what delays messages may be there already."""
+    """An empty virtual host for this test. With the `delays` mark, the delay queues may already exist."""
     with vhosts_of(rabbit_server).lent(request.node.get_closest_marker("delays") is not None) as vhost:
         yield vhost
 
@@ -120,26 +120,30 @@ def rabbit_url(rabbit_vhost: Vhost) -> str:
 
 @pytest.fixture
 def make_rabbit(tmp_path: Path) -> Iterator[Callable[..., RabbitServer]]:
-    """Start a RabbitMQ of one's own, which takes 6 s: ``make_rabbit({"consumer_timeout": 6000})``; ended after the
-    test."""
-    made: list[RabbitServer] = []
+    """A factory of RabbitMQ servers that are killed after the test: ``make_rabbit({"consumer_timeout": 6000})``.
+
+    A server takes about 6 s to start.
+    """
+    servers: list[RabbitServer] = []
 
     def make(options: Mapping[str, object] | None = None, **kwargs: Any) -> RabbitServer:
-        server = RabbitServer(tmp_path / f"rabbitmq-{len(made)}", options, **kwargs)
-        made.append(server)
+        server = RabbitServer(tmp_path / f"rabbitmq-{len(servers)}", options, **kwargs)
+        servers.append(server)
         server.start()
         return server
 
     yield make
-    for server in made:
+    for server in servers:
         server.kill()
 
 
 @pytest.fixture(scope="session")
 def rabbit_of_stages(tmp_path_factory: pytest.TempPathFactory, pytestconfig: pytest.Config) -> Iterator[RabbitServer]:
-    """A RabbitMQ of this test process alone, whose tests may restart it, and which counts five times a second. Each
-    leaves it running and configured as it was. It rests while other tests run than those on RabbitMQ."""
-    # Quorum queues count at a beat of their own.
+    """A RabbitMQ for this test process, which updates its statistics every 200 ms.
+
+    Tests may restart it, but must leave it running and configured as it was. It is killed after the AMQP tests.
+    """
+    # Quorum queues have a separate interval for statistics.
     server = RabbitServer(
         tmp_path_factory.mktemp("rabbitmq-of-stages"),
         {"collect_statistics_interval": 200},

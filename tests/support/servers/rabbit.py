@@ -1,4 +1,4 @@
-"""RabbitMQ servers: one that runs already, one of a test's own, and virtual hosts in them."""
+"""Start RabbitMQ servers, and manage them and their virtual hosts."""
 
 from __future__ import annotations
 
@@ -27,25 +27,27 @@ from support.waiting import eventually
 
 HOST = "127.0.0.1"
 START_S = 60.0 * SCALE
-"""How long it may take to answer after its start: 6 s on an idle machine of two cores."""
+"""The startup timeout. Startup takes 6 s on an idle machine with two cores."""
 PATIENT = {"timeout_s": 5.0 * SCALE, "connect_timeout": 4.0 * SCALE}
-"""Options of clients whose bounds are not on trial: those that they have anyway, where nothing else takes the time."""
+"""The default client timeouts, scaled for a busy machine. For tests that are not about timeouts."""
 _HTTP_S = 20.0 * SCALE
 _CLOSE_S = 2.0 * SCALE
 _CTL_S = 60.0 * SCALE
 _PROGRAMS = os.environ.get("CELERIAC_TEST_RABBITMQ_PATH") or "/usr/lib/rabbitmq/bin"
-"""Folders in which its programs and Erlang's are looked for first. By default where Debian and Ubuntu keep the programs
-themselves; those in the path become another user first."""
+"""Folders that are searched first for the RabbitMQ and Erlang programs.
+
+The default is where Debian and Ubuntu keep the real programs. Their wrappers on PATH switch to another user.
+"""
 
 
 class RabbitError(RuntimeError):
-    """The management interface refused; the text has its answer."""
+    """A management request or command failed. The message includes the server's response."""
 
 
 class Rabbit:
-    """What one can ask of a running server. The management interface is asked, over HTTP.
+    """A client for the HTTP management API of a running server.
 
-    Its counts of messages, connections and consumers are up to 5 s old; what it is told to do is done at its answer.
+    Counts of messages, connections and consumers are up to 5 s old. Changes take effect before the call returns.
     """
 
     def __init__(self, port: int, management_port: int, user: str = "guest", password: str = "guest") -> None:
@@ -56,7 +58,7 @@ class Rabbit:
         self.scheme = "amqp"
 
     def url(self, vhost: str = "/", user: str = "", password: str = "", port: int = 0, **parameters: object) -> str:
-        """The address of a virtual host, as `user` or as the one who may do everything; `port` is that of a proxy."""
+        """Return the URL of a virtual host, by default for the administrator. Pass `port` to use a proxy."""
         login = f"{user or self.user}:{password or (user and 'secret') or self.password}"
         path = "" if vhost == "/" else urllib.parse.quote(vhost, safe="")
         query = "&".join(f"{name}={value}" for name, value in parameters.items())
@@ -68,7 +70,7 @@ class Rabbit:
         return f"http://{self.user}:{self.password}@{HOST}:{self.management_port}"
 
     def answers(self) -> bool:
-        """Whether it lives."""
+        """Return whether the management API responds."""
         try:
             self.http("GET", "whoami")
         except (OSError, RabbitError, http.client.HTTPException):
@@ -77,16 +79,17 @@ class Rabbit:
 
     def is_version_3(self) -> bool:
         """Return whether this is RabbitMQ 3."""
-        # From its greeting: the overview of a server that has just started may be an error.
-        with socket.create_connection((HOST, self.port), timeout=_HTTP_S) as sock, sock.makefile("rb") as said:
+        # Read connection.start, because /api/overview may fail on a server that has just started.
+        with socket.create_connection((HOST, self.port), timeout=_HTTP_S) as sock, sock.makefile("rb") as stream:
             sock.sendall(b"AMQP\0\0\x09\x01")
-            greeting = said.read(int.from_bytes(said.read(7)[3:], "big"))
+            greeting = stream.read(int.from_bytes(stream.read(7)[3:], "big"))
         return greeting.partition(b"\x07versionS")[2][4:].startswith(b"3.")
 
     def http(self, method: str, path: str, content: object = None, *, headers: Mapping[str, str] | None = None) -> Any:
-        """What the management interface gives for a path behind ``/api/``, such as ``http("GET", "queues")``, or None.
+        """Request a path under ``/api/`` and return the decoded response, or None if it is empty.
 
-        :raises RabbitError: it refused
+        Raises:
+            RabbitError: The server refused the request.
         """
         login = base64.b64encode(f"{self.user}:{self.password}".encode()).decode()
         connection = http.client.HTTPConnection(HOST, self.management_port, timeout=_HTTP_S)
@@ -106,54 +109,54 @@ class Rabbit:
         return json.loads(body) if body else None
 
     def make_vhost(self, name: str = "") -> Vhost:
-        """An empty virtual host, with a name of its own unless told."""
+        """Create an empty virtual host, by default with a random name."""
         vhost = Vhost(self, name or f"t-{uuid.uuid4().hex[:12]}")
         self.http("PUT", f"vhosts/{vhost.quoted}")
         self.allow(self.user, vhost.name)
         return vhost
 
     def drop_vhost(self, name: str) -> None:
-        """Forget a virtual host, its queues and its connections. Idempotent.
+        """Delete a virtual host with its queues and connections. Idempotent.
 
-        First whoever declares is gone, then the queues one by one: of a virtual host that is deleted while a quorum
-        queue in it is being made, RabbitMQ may lose, until its next start, what dead-letters at least once.
+        Connections and queues are removed first. Deleting a virtual host while a quorum queue is being declared in it
+        can break at-least-once dead-lettering until RabbitMQ restarts.
         """
         vhost = Vhost(self, name)
         with suppress(RabbitError):
             vhost.disconnect()
-            for each in vhost.names():
+            for queue in vhost.names():
                 with suppress(RabbitError):
-                    vhost.delete(each)
+                    vhost.delete(queue)
             self.http("DELETE", f"vhosts/{vhost.quoted}")
 
     def make_user(self, name: str, password: str = "secret", tags: str = "") -> None:
-        """A user without any right: `allow` gives some."""
+        """Create a user without permissions. Grant them with `allow`."""
         self.http("PUT", f"users/{_quoted(name)}", {"password": password, "tags": tags})
 
     def drop_user(self, name: str) -> None:
-        """Forget a user. Idempotent."""
+        """Delete a user. Idempotent."""
         with suppress(RabbitError):
             self.http("DELETE", f"users/{_quoted(name)}")
 
     def allow(self, user: str, vhost: str, configure: str = ".*", write: str = ".*", read: str = ".*") -> None:
-        """Give a user rights in a virtual host, as patterns of names."""
+        """Set a user's permissions in a virtual host, as regular expressions for resource names."""
         rights = {"configure": configure, "write": write, "read": read}
         self.http("PUT", f"permissions/{_quoted(vhost)}/{_quoted(user)}", rights)
 
 
 class Message(NamedTuple):
-    """One that lies in a queue, as an outsider sees it."""
+    """A queued message, as the management API reports it."""
 
     body: bytes
     properties: dict[str, Any]
-    """By their names in the protocol; ``headers`` is one of them."""
+    """The AMQP properties by name, including ``headers``."""
     exchange: str
     routing_key: str
     redelivered: bool
 
 
 class Vhost:
-    """A virtual host of a server, looked at and changed from outside."""
+    """A virtual host, inspected and changed through the management API."""
 
     def __init__(self, server: Rabbit, name: str) -> None:
         self.server = server
@@ -161,24 +164,28 @@ class Vhost:
 
     @property
     def quoted(self) -> str:
-        """The name, as paths of the management interface have it."""
+        """The name, quoted for use in a URL path."""
         return _quoted(self.name)
 
     def url(self, **kwargs: Any) -> str:
-        """Its address; the arguments are those of `Rabbit.url`."""
+        """Return the URL. Takes the arguments of `Rabbit.url`."""
         return self.server.url(self.name, **kwargs)
 
     def drop(self) -> None:
-        """Forget it. Idempotent."""
+        """Delete the virtual host. Idempotent."""
         self.server.drop_vhost(self.name)
 
     def names(self, kind: str = "queues") -> set[str]:
-        """The names of its queues or exchanges, those of the server itself left out."""
-        found = self.server.http("GET", f"{kind}/{self.quoted}?columns=name")
-        return {each["name"] for each in found if each["name"] and not each["name"].startswith("amq.rabbitmq.")}
+        """Return the names of the queues or exchanges, except the default exchange and ``amq.rabbitmq.*``."""
+        resources = self.server.http("GET", f"{kind}/{self.quoted}?columns=name")
+        return {
+            resource["name"]
+            for resource in resources
+            if resource["name"] and not resource["name"].startswith("amq.rabbitmq.")
+        }
 
     def declare(self, queue: str, *, durable: bool = True, auto_delete: bool = False, **arguments: object) -> None:
-        """Make a queue; underscores in the names of arguments stand for ``-``: ``x_max_priority=10``."""
+        """Declare a queue. Underscores in argument names become hyphens: ``x_max_priority=10``."""
         content = {
             "durable": durable,
             "auto_delete": auto_delete,
@@ -187,24 +194,25 @@ class Vhost:
         self.server.http("PUT", f"queues/{self.quoted}/{_quoted(queue)}", content)
 
     def queue(self, name: str) -> dict[str, Any]:
-        """What is known of a queue: ``durable``, ``arguments``, ``type``; counts are up to 5 s old.
+        """Return a queue's details, such as ``durable``, ``arguments`` and ``type``. Counts are up to 5 s old.
 
-        :raises RabbitError: there is none
+        Raises:
+            RabbitError: The queue does not exist.
         """
-        found: dict[str, Any] = self.server.http("GET", f"queues/{self.quoted}/{_quoted(name)}")
-        return found
+        details: dict[str, Any] = self.server.http("GET", f"queues/{self.quoted}/{_quoted(name)}")
+        return details
 
     def filled_in(self, arguments: Mapping[str, object]) -> dict[str, object]:
-        """What a queue has that was declared with these: RabbitMQ 4 writes its type down."""
+        """Return the arguments that the server reports for a queue declared with these. RabbitMQ 4 adds the type."""
         return dict(arguments) if self.server.is_version_3() else {"x-queue-type": "classic", **arguments}
 
     def bindings(self, queue: str) -> list[dict[str, Any]]:
         """All bindings of a queue: ``source``, ``routing_key``, ``arguments``."""
-        found: list[dict[str, Any]] = self.server.http("GET", f"queues/{self.quoted}/{_quoted(queue)}/bindings")
-        return found
+        bindings: list[dict[str, Any]] = self.server.http("GET", f"queues/{self.quoted}/{_quoted(queue)}/bindings")
+        return bindings
 
     def delete(self, queue: str) -> None:
-        """Delete a queue with what lies in it."""
+        """Delete a queue and its messages."""
         self.server.http("DELETE", f"queues/{self.quoted}/{_quoted(queue)}")
 
     def put(
@@ -214,7 +222,7 @@ class Vhost:
         properties: Mapping[str, Any] | None = None,
         exchange: str = "amq.default",
     ) -> bool:
-        """Publish, by default to the queue named `routing_key`; whether it came to a queue."""
+        """Publish a message, by default to the queue named `routing_key`, and return whether it was routed."""
         content = {
             "properties": dict(properties or {}),
             "routing_key": routing_key,
@@ -225,24 +233,24 @@ class Vhost:
         return bool(answer["routed"])
 
     def look(self, queue: str, limit: int = 1000) -> list[Message]:
-        """The messages that lie ready in a queue, which keep their places but come ``redelivered`` afterwards."""
+        """Return a queue's ready messages and requeue them, which marks them as redelivered."""
         return self._get(queue, limit, "ack_requeue_true")
 
     def take(self, queue: str, limit: int = 1000) -> list[Message]:
-        """The messages that lie ready in a queue, which are gone from it."""
+        """Remove and return a queue's ready messages."""
         return self._get(queue, limit, "ack_requeue_false")
 
     def connections(self) -> list[dict[str, Any]]:
-        """The connections of clients: ``name``, ``client_properties``; known up to 5 s after they came."""
-        found: list[dict[str, Any]] = self.server.http("GET", f"vhosts/{self.quoted}/connections")
-        return found
+        """Return the client connections. A new connection can take 5 s to be listed."""
+        connections: list[dict[str, Any]] = self.server.http("GET", f"vhosts/{self.quoted}/connections")
+        return connections
 
     def close_connections(self, reason: str = "closed by a test") -> int:
-        """Close all connections that are known, as an administrator does; how many."""
+        """Force all listed connections to close, and return how many were closed."""
         closed = 0
-        for each in self.connections():
+        for connection in self.connections():
             with suppress(RabbitError):
-                self.server.http("DELETE", f"connections/{_quoted(each['name'])}", headers={"X-Reason": reason})
+                self.server.http("DELETE", f"connections/{_quoted(connection['name'])}", headers={"X-Reason": reason})
                 closed += 1
         return closed
 
@@ -255,35 +263,38 @@ class Vhost:
         ends_at = time.monotonic() + _HTTP_S
         seen_at: dict[str, float] = {}
         while (now := time.monotonic()) < ends_at:
-            if all(now - seen_at.setdefault(each["name"], now) > _CLOSE_S for each in self.connections()):
+            if all(now - seen_at.setdefault(connection["name"], now) > _CLOSE_S for connection in self.connections()):
                 return
             self.close_connections()
             time.sleep(0.05)
 
     def _get(self, queue: str, limit: int, mode: str) -> list[Message]:
-        wish = {"count": limit, "ackmode": mode, "encoding": "base64"}
-        found = self.server.http("POST", f"queues/{self.quoted}/{_quoted(queue)}/get", wish)
+        request = {"count": limit, "ackmode": mode, "encoding": "base64"}
+        messages = self.server.http("POST", f"queues/{self.quoted}/{_quoted(queue)}/get", request)
         return [
             Message(
-                base64.b64decode(each["payload"]),
-                each["properties"] if isinstance(each["properties"], dict) else {},
-                each["exchange"],
-                each["routing_key"],
-                each["redelivered"],
+                base64.b64decode(message["payload"]),
+                message["properties"] if isinstance(message["properties"], dict) else {},
+                message["exchange"],
+                message["routing_key"],
+                message["redelivered"],
             )
-            for each in found
+            for message in messages
         ]
 
 
 class RabbitServer(Process, Rabbit):
-    """One RabbitMQ on free ports, which it keeps, with its node name and what it stores, through restarts.
+    """A RabbitMQ process that keeps its ports, node name and data across restarts.
 
-    Starting takes some seconds and 140 MB. It has a port mapper of its own, so that node names never meet.
+    It takes several seconds to start and uses 140 MB. Each server has its own epmd, so node names cannot collide.
 
-    :param options: lines of its configuration, such as ``{"consumer_timeout": 6000}``
-    :param advanced: Erlang terms for what has no line, such as ``[{rabbit, [{channel_tick_interval, 1000}]}].``
-    :param plugins: beside the management interface
-    :param tls: speak TLS alone, with a certificate of this authority; clients must show one, too, if `client_certs`
+    Args:
+        folder: The directory for configuration, data and logs.
+        options: Settings for rabbitmq.conf, such as ``{"consumer_timeout": 6000}``.
+        advanced: The content of advanced.config, such as ``[{rabbit, [{channel_tick_interval, 1000}]}].``
+        plugins: Plugins to enable in addition to the management plugin.
+        tls: Accept only TLS, with a certificate from this authority.
+        client_certs: Require a client certificate.
     """
 
     def __init__(
@@ -334,24 +345,24 @@ class RabbitServer(Process, Rabbit):
         self.start_s = START_S
 
     def start(self, wait: bool = True) -> None:
-        """Start it, and return when it answers."""
+        """Start the server and, by default, wait until it responds."""
         self._epmd.start()
         super().start(wait)
 
     def kill(self) -> None:
-        """End it at once. Idempotent."""
+        """Kill the server. Idempotent."""
         super().kill()
-        # In the making there may be none yet.
+        # The attribute is missing if `__init__` has not finished.
         if hasattr(self, "_epmd"):
             self._epmd.kill()
 
     def stop(self) -> None:
-        """Ask it to end, as an administrator does. Idempotent."""
+        """Shut the server down gracefully. Idempotent."""
         super().stop()
         self._epmd.kill()
 
     def restart(self, kill: bool = False) -> None:
-        """End it and start it again with what it stored; with `kill`, as if it had crashed."""
+        """Restart the server with its data. Pass `kill` to simulate a crash."""
         if kill:
             self.kill()
         else:
@@ -359,7 +370,7 @@ class RabbitServer(Process, Rabbit):
         self.start()
 
     def ctl(self, *words: str) -> str:
-        """What an administrator's command prints, such as ``ctl("set_vm_memory_high_watermark", "0.4")``; takes 1 s."""
+        """Run rabbitmqctl, which takes about 1 s, and return its output."""
         done = subprocess.run(
             [program("rabbitmqctl"), "-n", self.node, *words],
             env=self.environment,
@@ -374,7 +385,7 @@ class RabbitServer(Process, Rabbit):
         return done.stdout
 
     def evaluate(self, terms: str) -> str:
-        """What the node gives for Erlang terms, such as ``rabbit_alarm:get_alarms().``; takes no time."""
+        """Evaluate Erlang expressions on the node and return the result. Much faster than `ctl`."""
         cookie = (self.folder / ".erlang.cookie").read_text().strip()
         done = subprocess.run(
             [program("erl_call"), "-c", cookie, "-sname", self.node, "-e"],
@@ -390,12 +401,12 @@ class RabbitServer(Process, Rabbit):
         return done.stdout.removeprefix("{ok, ").removesuffix("}")
 
     def alarms(self) -> str:
-        """What it is short of."""
+        """Return the active resource alarms."""
         return self.evaluate("rabbit_alarm:get_alarms().")
 
     @contextmanager
     def short_of_memory(self) -> Iterator[None]:
-        """For a while it takes nothing from who publishes."""
+        """Raise the memory alarm, which blocks publishers, until the context exits."""
         self.evaluate("vm_memory_monitor:set_vm_memory_high_watermark(0.00001).")
         try:
             eventually(lambda: "memory" in self.alarms(), 20)
@@ -404,7 +415,7 @@ class RabbitServer(Process, Rabbit):
             self.evaluate("vm_memory_monitor:set_vm_memory_high_watermark(0.6).")
 
     def orphan(self, vhost: str, queue: str) -> None:
-        """Leave an empty quorum queue as a server does that died while it made it: it is there, and nobody leads it."""
+        """Leave an empty quorum queue without a leader, as a crash during its declaration does."""
         self.evaluate(
             f'{{ok, Q}} = rabbit_amqqueue:lookup(rabbit_misc:r(<<"{vhost}">>, queue, <<"{queue}">>)), '
             "ok = ra:force_delete_server(quorum_queues, amqqueue:get_pid(Q)), "
@@ -416,7 +427,7 @@ class RabbitServer(Process, Rabbit):
         return {
             **ours,
             "PATH": os.pathsep.join([_PROGRAMS, *os.get_exec_path()]),
-            # The cookie, which nodes and their administrator share, is made there.
+            # Erlang writes the cookie that the node shares with rabbitmqctl here.
             "HOME": str(folder),
             "ERL_EPMD_PORT": str(self._epmd_port),
             "RABBITMQ_NODENAME": self.node,
@@ -428,11 +439,11 @@ class RabbitServer(Process, Rabbit):
             "RABBITMQ_MNESIA_BASE": str(folder / "data"),
             "RABBITMQ_LOG_BASE": str(folder / "log"),
             "RABBITMQ_GENERATED_CONFIG_DIR": str(folder / "generated"),
-            # Else the first threads of all servers are bound to the same processor, and the others have nothing to do.
+            # Otherwise every server binds its first scheduler to the same CPU.
             "RABBITMQ_SCHEDULER_BIND_TYPE": "u",
             # One scheduler needs less processor time for the same work, and tests share the processors.
             "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": "+S 1:1",
-            # The script then becomes the server: whom we signal is the server itself.
+            # Makes the start script exec the server, so that signals reach the server itself.
             "RUNNING_UNDER_SYSTEMD": "true",
         }
 
@@ -454,7 +465,7 @@ class RabbitServer(Process, Rabbit):
             return context.wrap_socket(plain, server_hostname=HOST)
         except BaseException as exc:
             plain.close()
-            # A reset at this very moment leaves an encrypted socket that only the frames of the fault know.
+            # A reset during the handshake leaves an open TLS socket that only the traceback references.
             with warnings.catch_warnings():
                 warnings.simplefilter("ignore", ResourceWarning)
                 traceback.clear_frames(exc.__traceback__)
@@ -465,12 +476,11 @@ class RabbitServer(Process, Rabbit):
 
 
 def running() -> Rabbit | None:
-    """The server that the environment names for tests, if it does, by CELERIAC_TEST_RABBITMQ and, for its management
-    interface, CELERIAC_TEST_RABBITMQ_MANAGEMENT."""
-    given = os.environ.get("CELERIAC_TEST_RABBITMQ")
-    if not given:
+    """Return the server named by CELERIAC_TEST_RABBITMQ and CELERIAC_TEST_RABBITMQ_MANAGEMENT, if any."""
+    url = os.environ.get("CELERIAC_TEST_RABBITMQ")
+    if not url:
         return None
-    amqp = urllib.parse.urlsplit(given)
+    amqp = urllib.parse.urlsplit(url)
     management = urllib.parse.urlsplit(os.environ["CELERIAC_TEST_RABBITMQ_MANAGEMENT"])
     assert amqp.hostname == management.hostname == HOST, "tests use a RabbitMQ on this machine"
     return Rabbit(
@@ -479,12 +489,12 @@ def running() -> Rabbit | None:
 
 
 def is_installed() -> bool:
-    """Whether a server can be had at all."""
+    """Return whether RabbitMQ is installed or an external server is configured."""
     return running() is not None or any(shutil.which("rabbitmq-server", path=path) for path in (_PROGRAMS, None))
 
 
 def program(name: str) -> str:
-    """The path of one of its programs; without it, as `needs`."""
+    """Return the path of a RabbitMQ or Erlang program, falling back to `needs`."""
     return shutil.which(name, path=_PROGRAMS) or needs(name)
 
 

@@ -1,4 +1,4 @@
-"""One RabbitMQ for all processes of a test run. It lives as long as one of them does, whoever asked for it first."""
+"""One RabbitMQ that all processes of a test run share. It runs until the last of them is done."""
 
 from __future__ import annotations
 
@@ -14,37 +14,37 @@ from pathlib import Path
 from celeriac.system.files import EXCLUSIVE, lock_file
 from support.servers.rabbit import START_S, Rabbit, RabbitServer, program
 
-_LOOK_S = 0.5
+_POLL_INTERVAL_S = 0.5
 _START_S = START_S + 15.0
-"""Of the server and of the process that keeps it."""
+"""The startup timeout for the server and its keeper process together."""
 
 
 @contextmanager
 def of_all(folder: Path) -> Iterator[Rabbit]:
-    """The server that others with the same folder use, too; started by the first, and by whoever finds it dead."""
+    """Yield the server shared by all processes that pass this folder, starting it if it is not running."""
     program("rabbitmq-server")
     users, known = folder / "users", folder / "known"
     users.mkdir(parents=True, exist_ok=True)
-    mine = users / str(os.getpid())
+    user_file = users / str(os.getpid())
     with _locked(folder):
-        mine.touch()
+        user_file.touch()
         server = _read(known)
         if server is None or not server.answers():
             known.unlink(missing_ok=True)
-            server = _started(folder, known)
+            server = _start_keeper(folder, known)
     try:
         yield server
     finally:
-        mine.unlink()
+        user_file.unlink()
 
 
 def _read(known: Path) -> Rabbit | None:
     return Rabbit(*json.loads(known.read_text())) if known.exists() else None
 
 
-def _started(folder: Path, known: Path) -> Rabbit:
+def _start_keeper(folder: Path, known: Path) -> Rabbit:
     log = folder / "keeper.log"
-    # Nobody's child: whoever asked first may be killed at any time, and the others go on.
+    # Detach the keeper, so that the server survives if the process that started it is killed.
     with log.open("ab") as out:
         subprocess.run(
             ["/bin/sh", "-c", '"$@" &', "sh", sys.executable, __file__, str(folder)],
@@ -64,16 +64,16 @@ def _started(folder: Path, known: Path) -> Rabbit:
 
 
 def _keep(folder: Path) -> None:
-    """Run a server until nobody is left who uses it."""
+    """Run a server until no process uses it."""
     known = folder / "known"
     server = RabbitServer(folder / f"server-{os.getpid()}", {"collect_statistics_interval": 1000})
     server.start()
-    told = folder / f"told-{os.getpid()}"
-    told.write_text(json.dumps([server.port, server.management_port]))
-    told.rename(known)
+    temporary_file = folder / f"told-{os.getpid()}"
+    temporary_file.write_text(json.dumps([server.port, server.management_port]))
+    temporary_file.rename(known)
     try:
         while True:
-            time.sleep(_LOOK_S)
+            time.sleep(_POLL_INTERVAL_S)
             if _is_used(folder):
                 continue
             with _locked(folder):
@@ -86,7 +86,7 @@ def _keep(folder: Path) -> None:
 
 
 def _is_used(folder: Path) -> bool:
-    return any(Path("/proc", each.name).exists() for each in (folder / "users").iterdir())
+    return any(Path("/proc", user_file.name).exists() for user_file in (folder / "users").iterdir())
 
 
 @contextmanager

@@ -1,5 +1,4 @@
-"""Virtual hosts that tests use one after the other: to make one, and all that delays messages in it, takes the server
-longer than most tests."""
+"""A pool of reusable virtual hosts. Creating one with its delay queues takes longer than most tests."""
 
 from __future__ import annotations
 
@@ -17,13 +16,13 @@ from celeriac.adapters.amqp.delays import LEVELS, level_declarations
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
 from support.servers.rabbit import PATIENT, Rabbit, RabbitError, Vhost
 
-_KEPT_MAX = 8
-_DELAYS = "celery_delayed"
-_DECLARING_S = 120.0
+_POOL_SIZE_MAX = 8
+_DELAY_PREFIX = "celery_delayed"
+_DECLARE_TIMEOUT_S = 120.0
 
 
 class Vhosts:
-    """Those of one server."""
+    """The pool of virtual hosts on one server."""
 
     def __init__(self, server: Rabbit) -> None:
         self._server = server
@@ -31,8 +30,7 @@ class Vhosts:
 
     @contextmanager
     def lent(self, has_delays: bool = False) -> Iterator[Vhost]:
-        """One for a while, in which there is nothing; or, if wished, nothing but what delays messages, if that was
-        needed before."""
+        """Lend an empty virtual host. With `has_delays`, it may have the delay queues of an earlier test."""
         vhost = self.take(has_delays)
         try:
             yield vhost
@@ -40,8 +38,8 @@ class Vhosts:
             self.give_back(vhost)
 
     def take(self, has_delays: bool) -> Vhost:
-        """One that `give_back` gets."""
-        fit = [each for each in self._empty if each[1] <= has_delays]
+        """Take a virtual host from the pool, or create one. Return it with `give_back`."""
+        fit = [entry for entry in self._empty if entry[1] <= has_delays]
         if not fit:
             return self._server.make_vhost()
         best = max(fit, key=itemgetter(1))
@@ -49,29 +47,29 @@ class Vhosts:
         return best[0]
 
     def give_back(self, vhost: Vhost) -> None:
-        """Nobody needs it any more; whoever is connected is not from now on."""
-        has_delays = _cleared(vhost) if len(self._empty) < _KEPT_MAX else None
+        """Disconnect a virtual host's clients, then empty it for reuse or delete it."""
+        has_delays = _cleared(vhost) if len(self._empty) < _POOL_SIZE_MAX else None
         if has_delays is None:
             vhost.drop()
         else:
             self._empty.append((vhost, has_delays))
 
     def drop(self) -> None:
-        """Leave none behind."""
+        """Delete all virtual hosts in the pool."""
         while self._empty:
             self._empty.pop()[0].drop()
 
 
 @cache
 def vhosts_of(server: Rabbit) -> Vhosts:
-    """Those that tests of this process share."""
+    """Return this process's pool for a server."""
     return Vhosts(server)
 
 
 def declare_delays(vhost: Vhost) -> None:
     """Create the delay queues. A send would do without them if a busy server is slow to create them."""
     declarations = level_declarations("quorum")
-    address = AmqpAddress.parse(vhost.url(), PATIENT | {"timeout_s": _DECLARING_S})
+    address = AmqpAddress.parse(vhost.url(), PATIENT | {"timeout_s": _DECLARE_TIMEOUT_S})
     with closing(SharedAmqpConnection(address, "declares the delay queues")) as link:
         declarer = Declarer(link)
         if declarer.is_missing(queue_names(declarations)[-1]):
@@ -85,30 +83,31 @@ def _exchange_delete(channel: int, name: str) -> tuple[bytes, replies.Kind]:
 
 
 def _cleared(vhost: Vhost) -> bool | None:
-    """Forget its queues and exchanges; whether what delays messages is there still, and None if it is not as good as
-    new."""
+    """Empty a virtual host. Return whether it still has delay queues, or None if it cannot be reused."""
     try:
         vhost.disconnect()
         queues = vhost.server.http("GET", f"queues/{vhost.quoted}?columns=name,arguments")
-        exchanges = [each for each in vhost.names("exchanges") if not each.startswith("amq.")]
-        delays = [each["name"] for each in queues if each["name"].startswith(_DELAYS)]
-        # From above, as messages pass them: what leaves one before its turn is found in the next.
+        exchanges = [name for name in vhost.names("exchanges") if not name.startswith("amq.")]
+        delays = [queue["name"] for queue in queues if queue["name"].startswith(_DELAY_PREFIX)]
+        # Purge from the highest level down, as messages move, so that one that moves meanwhile is purged too.
         delays.sort(key=lambda name: (len(name), name), reverse=True)
-        kinds = {each["arguments"].get("x-queue-type") for each in queues if each["name"] in delays}
+        kinds = {queue["arguments"].get("x-queue-type") for queue in queues if queue["name"] in delays}
         if len(delays) not in (0, LEVELS) or kinds - {"quorum"}:
             return None
         with closing(SharedAmqpConnection(AmqpAddress.parse(vhost.url(), PATIENT), "clears a virtual host")) as link:
             channel = link.open_channel(lambda _: None)
-            # What waits there would come to the queue of the next test that has its name.
-            asks = [(methods.queue_purge(channel.number, name), replies.QUEUE_PURGE_OK) for name in delays]
-            asks += [
-                (methods.queue_delete(channel.number, each["name"]), replies.QUEUE_DELETE_OK)
-                for each in queues
-                if each["name"] not in delays
+            # A leftover delayed message would reach a later test's queue of the same name.
+            requests = [(methods.queue_purge(channel.number, name), replies.QUEUE_PURGE_OK) for name in delays]
+            requests += [
+                (methods.queue_delete(channel.number, queue["name"]), replies.QUEUE_DELETE_OK)
+                for queue in queues
+                if queue["name"] not in delays
             ]
-            asks += [_exchange_delete(channel.number, name) for name in exchanges if not name.startswith(_DELAYS)]
-            if asks:
-                channel.calls(asks)
+            requests += [
+                _exchange_delete(channel.number, name) for name in exchanges if not name.startswith(_DELAY_PREFIX)
+            ]
+            if requests:
+                channel.calls(requests)
     except (RabbitError, StoreUnavailable, StoreRejected, StoreMisconfigured):
         return None
     return bool(delays)
