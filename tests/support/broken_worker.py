@@ -1,4 +1,7 @@
-"""A worker with one planted fault, for the proof to find: ``python broken_worker.py FAULT [SETTING=VALUE] -A ... worker ...``."""
+"""A worker with a planted bug, to show that the proof tests detect it.
+
+Usage: ``python broken_worker.py FAULT [SETTING=VALUE] -A ... worker ...``
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ from celeriac.adapters.sqlite.sweep import SqliteSweeper
 from celeriac.model.message import Ack, Claim, Receipt, Record, Settlement, SettleResult
 
 _EACH = 10
-"""So many tasks there are for one that meets the fault. Which ones does not depend on how long a process lives."""
+"""The bug affects one in this many tasks, chosen by id or key so that restarts do not change the choice."""
 _BETWEEN_S = 0.05
 
 
@@ -35,7 +38,7 @@ def forgets_results() -> None:
 
 
 def forgets_acknowledgements() -> None:
-    """Stores a result without acknowledging its task; whoever comes by the task again runs it again."""
+    """Stores a result without acknowledging its task, which then runs again when it is redelivered."""
     whole = sqlite_settle.settle_acks
 
     def settle_acks(conn: Any, node: int, receipts: Sequence[Receipt], any_cancelled: bool) -> None:
@@ -47,8 +50,7 @@ def forgets_acknowledgements() -> None:
 
 
 def stores_before_it_acknowledges() -> None:
-    """Stores results in one transaction and acknowledges in the next: who dies in between leaves a task that is done
-    and comes again."""
+    """Stores results and acknowledges in separate transactions. A crash between them repeats a finished task."""
     whole = SqliteBroker.settle
 
     def settle(self: SqliteBroker, settlements: Sequence[Settlement], then_take: Claim | None = None) -> SettleResult:
@@ -62,7 +64,7 @@ def stores_before_it_acknowledges() -> None:
 
 
 def sweeps_nothing() -> None:
-    """What dead nodes held never comes back."""
+    """Never requeues the messages of dead nodes."""
     SqliteSweeper.sweep = lambda self: 0  # type: ignore[method-assign]
 
 

@@ -17,7 +17,7 @@ def opened(adapter: Any) -> closing[Any]:
 
 @contextmanager
 def opener(make: Callable[..., B]) -> Iterator[Callable[..., B]]:
-    """Opens what `make` makes, as often as it is called; all of it is closed at the end."""
+    """Yield a function that creates and opens a broker with `make`. All are closed on exit."""
     made: list[Any] = []
 
     def open_one(*args: Any, **options: Any) -> B:

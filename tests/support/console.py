@@ -66,7 +66,7 @@ def runs_of(app: Celeriac, task_id: str, count: int = 1) -> list[TaskRun]:
 
 
 def look(page: Any, name: str) -> None:
-    """Check that the page fits a phone, and leave pictures of it if they are wanted."""
+    """Check that the page fits a phone and a desktop, and save screenshots if SCREENSHOTS is set."""
     for width in (390, 1280):
         page.set_viewport_size({"width": width, "height": 1000})
         assert page.evaluate("document.documentElement.scrollWidth") <= width

@@ -1,4 +1,4 @@
-"""Listening to workers in tests."""
+"""Collect worker events in tests."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from support.waiting import eventually
 
 
 class Listener:
-    """Collects all events of an app's workers, on a thread, from the start of its block on."""
+    """A context manager that collects the events of an app's workers on a thread."""
 
     def __init__(self, app: Celeriac, routing_key: str = "#") -> None:
         self.events: list[dict[str, Any]] = []
@@ -22,21 +22,21 @@ class Listener:
         self._thread = threading.Thread(target=self.receiver.capture, daemon=True)
 
     def _heard(self, event: dict[str, Any]) -> None:
-        # In this order: who sees an event here asks next what the state knows of it.
+        # Update the state first, because a test queries it as soon as it sees the event.
         self.state.event(event)
         self.events.append(event)
 
     def of(self, kind: str, uuid: str | None = None) -> list[dict[str, Any]]:
-        """The events of this type, and of this task."""
+        """Return the events of this type, optionally for one task only."""
         return [e for e in list(self.events) if e["type"] == kind and (uuid is None or e.get("uuid") == uuid)]
 
     def kinds(self, uuid: str) -> list[str]:
-        """What was told of a task, in the order of the logical clock."""
+        """Return the types of a task's events, ordered by the logical clock."""
         its = [event for event in list(self.events) if event.get("uuid") == uuid]
         return [event["type"].removeprefix("task-") for event in sorted(its, key=lambda event: event["clock"])]
 
     def the(self, kind: str, uuid: str | None = None) -> dict[str, Any]:
-        """The first event of this type, when it has come."""
+        """Wait for the first event of this type, and return it."""
         found: list[dict[str, Any]] = eventually(lambda: self.of(kind, uuid))
         return found[0]
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 
 def in_child(work: Callable[[], object]) -> str:
-    """What `work` returns in a forked child, as text."""
+    """Call `work` in a forked child, and return the repr of its result or exception."""
     reading, writing = os.pipe()
     pid = os.fork()
     if pid == 0:

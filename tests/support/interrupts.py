@@ -25,7 +25,7 @@ WAIT_S = 10
 
 
 class Breaker:
-    """Breaks into what this thread does, as the signal of a soft limit would, at the beginning of one line."""
+    """A trace function that raises SoftTimeLimitExceeded at the start of the nth traced line."""
 
     def __init__(self, at: int) -> None:
         self.lines = 0
@@ -44,15 +44,15 @@ class Breaker:
 
 
 def is_first_of_line(code: CodeType, line: int, offset: int) -> bool:
-    """False where a ``with`` is left: a line begins there for a debugger, but the interpreter raises nothing."""
+    """Return False on exit from a ``with`` block, where a line event fires but no signal handler can run."""
     return offset == min(start for start, _, number in code.co_lines() if number == line)
 
 
 def broken_at(line: int, call: Callable[[], Any]) -> bool:
-    """Break into `call` at this line; False if it has no so many."""
+    """Interrupt `call` at its nth traced line. Return False if it runs fewer lines."""
     breaker = Breaker(line)
     before = sys.gettrace()
-    gc.disable()  # what other tests have left is finalized by whoever comes along, and no part of this call
+    gc.disable()  # finalizers of other tests' garbage must not be traced as part of this call
     sys.settrace(breaker)
     try:
         # A trace function that raises in an `except` clause leaves that exception as the one being handled, and later
@@ -98,7 +98,7 @@ def interrupted_everywhere(call: Callable[[], Any], check: Callable[[], Any]) ->
 
 
 def on_another_thread(call: Callable[[], Any]) -> Any:
-    """What it returns; fails if it does not in time."""
+    """Run `call` on another thread and return its result. Fail after `WAIT_S`."""
     found: list[Any] = []
     thread = threading.Thread(target=lambda: found.append(call()), daemon=True)
     thread.start()

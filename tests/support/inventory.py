@@ -51,9 +51,10 @@ def warnings_of(action: Callable[[], object]) -> list[str]:
 
 
 def state_of(value: Any, raw_key: str = "") -> dict[str, str]:
-    """Return the plain values in an object and in all that it refers to, by their paths.
+    """Return the plain values reachable from an object, keyed by path.
 
-    The settings, and a mapping of options (with `raw_key` or ``base_dir``), are left out: to keep is not to apply.
+    Settings and raw option mappings (with `raw_key` or ``base_dir``) are skipped, because storing an option does not
+    show that it takes effect.
     """
     return dict(_leaves(value, "", raw_key, {}))
 

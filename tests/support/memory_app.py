@@ -32,7 +32,7 @@ def app() -> Iterator[Celeriac]:
 
 @pytest.fixture
 def drain() -> Drain:
-    """Run what waits in the queues of an app until nothing is ready, as a worker would; return what became of each."""
+    """A function that runs an app's ready messages as a worker would, and returns their outcomes."""
 
     def run(app: Celeriac, *queues: str) -> list[JobResult]:
         config = app.worker_config()

@@ -53,7 +53,7 @@ def smtp_server(**options: Any) -> Iterator[tuple[int, Inbox]]:
 
 
 class Webhook:
-    """What a webhook has received. It answers with `status`, and only what it has accepted is in `bodies`."""
+    """The requests that a webhook received. It responds with `status`; `bodies` has the accepted requests only."""
 
     def __init__(self) -> None:
         self.url = ""

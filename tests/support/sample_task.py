@@ -1,4 +1,4 @@
-"""A task and a worker's surroundings, for unit tests."""
+"""A task and an execution slot for unit tests."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ class SampleTask:
 
     @property
     def hooks(self):
-        """Names of what was called, in order."""
+        """The names of the calls, in order."""
         return [call if isinstance(call, str) else call[0] for call in self.calls]
 
 
@@ -73,7 +73,7 @@ def message_of(task="sample", args=(), kwargs=None, **more):
 
 
 def run(body, *args, seat=None, options=None, **more):
-    """Perform a call of `body`; return the task, what came of it, and the decoded record (or None)."""
+    """Run `body` as a task. Return the task, its outcome, and the decoded result record or None."""
     task = SampleTask(body, **(options or {}))
     performed = perform({"sample": task}, message_of(args=args, **more), seat or seat_of())
     meta = decode_record(performed.records[0], ("json", "pickle")) if performed.records else None

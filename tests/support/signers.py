@@ -10,14 +10,14 @@ from typing import Any
 
 @dataclass(frozen=True)
 class Signer:
-    """Files of one who signs, and the folder of those he trusts."""
+    """A signer's key, certificate and folder of trusted certificates."""
 
     key: Path
     certificate: Path
     store: Path
 
     def settings(self, **others: Any) -> dict[str, Any]:
-        """What an app that signs is configured with."""
+        """Return the settings of an app that signs with this key."""
         return {
             "task_serializer": "auth",
             "accept_content": ["auth"],
@@ -28,12 +28,12 @@ class Signer:
         }
 
     def trusts(self, other: Signer) -> None:
-        """Put the certificate of another one into the store."""
+        """Add another signer's certificate to the trust store."""
         (self.store / f"{other.certificate.parent.name}.pem").write_bytes(other.certificate.read_bytes())
 
 
 def make_signer(folder: Path, name: str, days: float = 1, password: bytes | None = None) -> Signer:
-    """A new key with its own certificate, which ends in so many days, and a store that trusts it."""
+    """Create a key, a self-signed certificate that expires in `days`, and a store that trusts it."""
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes, serialization
     from cryptography.hazmat.primitives.asymmetric import rsa

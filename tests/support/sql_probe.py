@@ -1,4 +1,4 @@
-"""What counts the requests and transactions of a SQL store."""
+"""Count the requests and transactions of a SQL store."""
 
 import re
 

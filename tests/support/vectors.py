@@ -1,7 +1,4 @@
-"""Captured messages and records of real Celery, as the model's values.
-
-What an adapter of AMQP would do (pick the parts of a message out of its frames) is done here.
-"""
+"""Messages and records captured from Celery, converted to model values without an adapter."""
 
 from __future__ import annotations
 
@@ -69,7 +66,7 @@ def from_amqp(raw, properties):
 
 
 def plain(value):
-    """A value as the vectors tell it: tuples as lists, bytes as base64."""
+    """Convert a value to the vectors' notation: tuples as lists, bytes as base64."""
     if isinstance(value, bytes):
         return {"bytes_base64": base64.b64encode(value).decode()}
     if isinstance(value, dict):

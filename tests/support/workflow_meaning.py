@@ -1,5 +1,4 @@
-"""What workflows mean: a small language for them, random sentences in it, and an interpreter that has no messages, no
-workers and no store."""
+"""A reference model of workflows: a syntax tree, a random generator, and an interpreter that needs no broker."""
 
 from __future__ import annotations
 
@@ -8,15 +7,15 @@ from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from typing import Any
 
-# ---------------------------------------------------------------- what there is
+# ---------------------------------------------------------------- syntax
 
 
 @dataclass
 class Leaf:
-    """One task, by its kind:
+    """One task, whose behaviour depends on `kind`.
 
-    ``add`` returns the sum of its arguments, ``fail`` raises, ``flaky`` first asks for retries, ``kill`` kills its process
-    each time, ``late`` expires before it is due, ``map`` is one message for two items, ``swap`` lets `by` take its place.
+    ``add`` sums its arguments, ``fail`` raises, ``flaky`` retries first, ``kill`` kills its process on every run,
+    ``late`` expires before it is due, ``map`` is one message for two items, and ``swap`` replaces itself with `by`.
     """
 
     kind: str
@@ -25,12 +24,12 @@ class Leaf:
     errors: list[str] = field(default_factory=list)
     by: Any = None
     number: int = 0
-    """Of its own, so that runs can be told apart."""
+    """Identifies the task within its workflow."""
 
 
 @dataclass
 class Chain:
-    """Parts one after the other; `piped`: put together by ``|``."""
+    """Sequential parts. `piped` means that the chain is built with the pipe operator."""
 
     parts: list[Any]
     links: list[Any] = field(default_factory=list)
@@ -40,7 +39,7 @@ class Chain:
 
 @dataclass
 class Group:
-    """Parts side by side; `chunked`: they are maps that were made at once."""
+    """Parallel parts. `chunked` means that the group is built with ``chunks``."""
 
     parts: list[Any]
     links: list[Any] = field(default_factory=list)
@@ -50,7 +49,7 @@ class Group:
 
 @dataclass
 class Chord:
-    """Parts side by side, and what gets their results."""
+    """A header of parallel parts, and a body that receives their results."""
 
     parts: list[Any]
     body: Any
@@ -63,12 +62,12 @@ _SHAPES = ["chain"] * 4 + ["group"] * 3 + ["chord"] * 3 + ["leaf"] * 2 + ["chunk
 
 
 def grown(chance, size):
-    """A random workflow of so many tasks."""
+    """Return a random workflow of `size` tasks."""
     return numbered(_grown(chance, size))
 
 
 def numbered(workflow):
-    """The workflow, each of its tasks with a number."""
+    """Number the tasks of a workflow, and return it."""
     for number, leaf in enumerate(leaves(workflow), 1):
         leaf.number = number
     return workflow
@@ -98,14 +97,14 @@ def _grown(chance, size):
 
 
 def _parts(chance, size, most=6):
-    """Workflows of so many tasks together."""
+    """Return up to `most` workflows with `size` tasks in total."""
     cuts = sorted(chance.sample(range(1, size), min(size - 1, chance.randint(0, most - 1)))) if size > 1 else []
     edges = [0, *cuts, size]
     return [_grown(chance, end - begin) for begin, end in pairwise(edges) if end > begin]
 
 
 def leaves(node):
-    """All tasks in it, those of callbacks and replacements too."""
+    """Yield all tasks of a node, including callbacks and replacements."""
     if isinstance(node, Leaf):
         yield node
         inner = [node.by] if node.by is not None else []
@@ -115,12 +114,12 @@ def leaves(node):
         yield from leaves(part)
 
 
-# ---------------------------------------------------------------- what it means
+# ---------------------------------------------------------------- semantics
 
 
 @dataclass(frozen=True)
 class Task:
-    """A task with its callbacks, each with whether it gets the result."""
+    """A task with its callbacks. Each link is a pair of a callback and whether it receives the result."""
 
     leaf: Leaf
     links: tuple[Any, ...] = ()
@@ -140,9 +139,9 @@ class Members:
 
 
 def meaning(node, on_headers=False):
-    """The node with nested chains and groups made one, and its callbacks where they belong.
+    """Flatten nested chains and groups, and attach each callback to the task that triggers it.
 
-    :param on_headers: error callbacks of a chord are those of its header, too
+    With `on_headers`, a chord's errbacks also apply to its header tasks.
     """
     if isinstance(node, Leaf):
         links = tuple((meaning(link, on_headers), True) for link in node.links)
@@ -156,7 +155,7 @@ def meaning(node, on_headers=False):
     for part, its_meaning in zip(node.parts, meant, strict=True):
         found = inside(kept(its_meaning) if is_told else its_meaning, kind)
         if is_told and found:
-            parts += (Members((), is_kept=True),)  # what follows is told that there was nothing
+            parts += (Members((), is_kept=True),)  # the next step receives an empty list
         parts += found
         is_told = is_piped(node) and (ends_in_nothing(part) or (is_told and not found))
     whole = Steps(parts) if kind is Chain else Members(parts)
@@ -187,7 +186,7 @@ def is_piped(node):
 
 
 def ends_in_nothing(node):
-    """True if an empty group is the last of what was put together by ``|``."""
+    """Return whether the node is an empty group, or a piped chain that ends in one."""
     if isinstance(node, Group):
         return not node.parts
     parts = [part for part in node.parts if part != Chain([])] if is_piped(node) else []
@@ -195,7 +194,7 @@ def ends_in_nothing(node):
 
 
 def inside(part, kind):
-    """What a part comes to in a chain or group."""
+    """Return the flattened parts that `part` contributes to a chain or group."""
     if isinstance(part, Task) or (isinstance(part, Members) and part.is_kept):
         return (part,)
     if isinstance(part, Members) and kind is Group:
@@ -214,7 +213,7 @@ def with_link(whole, link, gets_result):
 
 
 def with_errors(whole, errors, on_headers):
-    """The error callbacks on every task, but for those of headers, whose failure is that of the body."""
+    """Attach errbacks to every task. Chord headers get them only with `on_headers`."""
     if isinstance(whole, Task):
         return replace(whole, errors=whole.errors | errors)
     last = len(whole.parts) - 1
@@ -230,25 +229,25 @@ def with_errors(whole, errors, on_headers):
 
 
 def total(value):
-    """The sum of all numbers in it."""
+    """Return the sum of the numbers in a nested list."""
     return sum(map(total, value)) if isinstance(value, (list, tuple)) else value
 
 
 def frozen(value):
-    """The value as a key."""
+    """Convert nested lists to tuples, so that the value is hashable."""
     return tuple(map(frozen, value)) if isinstance(value, (list, tuple)) else value
 
 
 BY_CHORD = ("FAILURE", "by chord")
-"""What is shown of what waits for a group in which a task has failed."""
+"""The outcome of a task that follows a group with a failed member."""
 REVOKED = ("REVOKED", None)
-"""What is shown of a task that has expired, and of what waits for it."""
+"""The outcome of an expired task, and of the tasks that follow it."""
 LOST = ("FAILURE", "lost")
-"""What is shown of a task whose processes have died, and of what waits for it."""
+"""The outcome of a task whose process always dies, and of the tasks that follow it."""
 
 
 def plain(shown):
-    """What a group gives to what follows it; None if one of its tasks has failed."""
+    """Return the values that a group passes to the next step, or None if a member failed."""
     if isinstance(shown, list):
         values = [plain(each) for each in shown]
         return None if None in values else values
@@ -256,9 +255,9 @@ def plain(shown):
 
 
 class Interpreter:
-    """Runs a workflow at once; counts what is run, and with what.
+    """Evaluates a workflow, and counts the runs of each task by arguments.
 
-    :param on_worker: tasks run there, so that they can expire and be killed; else in place
+    With `on_worker`, tasks can expire and be killed. Without it, the interpreter models eager mode.
     """
 
     def __init__(self, on_headers=False, on_worker=True):
@@ -267,7 +266,7 @@ class Interpreter:
         self.runs = Counter()
 
     def run(self, what, given=()):
-        """What the handle of it will show."""
+        """Return the outcome that the workflow's result should show."""
         if isinstance(what, Members):
             return [self.run(member, given) for member in what.parts]
         if isinstance(what, Task):
@@ -289,7 +288,7 @@ class Interpreter:
         return ended
 
     def blame(self, steps):
-        """The task that cannot begin has failed, or all of a group at the end."""
+        """Count the errbacks for a failed header: those of the next task, or of every member of a final group."""
         step = next((step for step in steps if not isinstance(step, Members)), steps[-1])
         waiting = [step]
         while waiting:
@@ -328,7 +327,7 @@ class Interpreter:
         return ("SUCCESS", value)
 
     def replacement(self, task):
-        """What takes the place of a task, with all that belongs to it; a group gives the list of its results."""
+        """Return a task's replacement, with the task's callbacks. A final group yields the list of its results."""
         whole = meaning(task.leaf.by, self.on_headers)
         if isinstance(whole, Members) or (isinstance(whole, Steps) and isinstance(whole.parts[-1], Members)):
             whole = Steps((*inside(kept(whole), Chain), Task(Leaf("gather", number=task.leaf.number))))
@@ -337,7 +336,7 @@ class Interpreter:
         return with_errors(whole, task.errors, on_headers=False)
 
     def told(self, what, failed):
-        """What is shown of tasks that do not run."""
+        """Return the outcomes of tasks that are skipped after a failure."""
         if isinstance(what, Task):
             return failed
         shown = [self.told(part, failed) for part in what.parts]
@@ -345,5 +344,5 @@ class Interpreter:
 
 
 def mapped(leaf):
-    """The arguments of each item of one message for several."""
+    """Return the arguments for each item of a map or chunk."""
     return [(index, leaf.number) for index in range(2)]

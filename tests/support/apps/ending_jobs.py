@@ -67,7 +67,7 @@ for each in ("prerun", "success", "failure", "retry", "postrun", "revoked", "int
 
 @contextmanager
 def body(task, how, key):
-    """End the first run with this key as `how` says. Yield what the run has found, and a test of whether it must wait."""
+    """End the first run with this key as `how` says. Yield the state that the run saw, and a predicate for waiting."""
     request, process = task.request, f"{os.getpid()} {IMPORTED_AT}"
     found = {
         "process": process,

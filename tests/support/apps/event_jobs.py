@@ -1,4 +1,4 @@
-"""Tasks whose events are looked at; where its store is, the environment says."""
+"""Tasks for the tests of events. The broker's URL is in EVENT_STORE."""
 
 from __future__ import annotations
 

@@ -18,11 +18,11 @@ app = Celeriac(
 app.conf.workflow_form = os.environ.get("FLOWS_FORM")
 
 LIMIT_S = 0.5 * float(os.environ.get("CELERIAC_TEST_SCALE", "1"))
-"""A hard limit. It holds for what runs on the task's failure path, too, which has to begin within it."""
+"""A hard time limit. It also applies to the task's errbacks, so it must leave them time to start."""
 
 
 def note(name: str, text: object) -> None:
-    """Append one line to a file that the test reads; one write call, so that lines stay whole."""
+    """Append a line to a file for the test. A single write keeps concurrent lines from interleaving."""
     fd = os.open(name, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
     try:
         os.write(fd, f"{text}\n".encode())
@@ -42,7 +42,7 @@ def mul(x: int, y: int) -> int:
 
 @app.task
 def step(path: list[int], number: int, seconds: float = 0.0) -> list[int]:
-    """One step of a numbered walk."""
+    """Record this step of a chain, and append its number to `path`."""
     note("steps", f"{path[0]} {number} {os.getpid()}")
     if seconds:
         time.sleep(seconds)
@@ -65,7 +65,7 @@ def fail(*args: Any) -> None:
 
 @app.task
 def die(*args: Any) -> None:
-    """Be killed at each run."""
+    """Kill this process on every run."""
     note("died", os.getpid())
     os.kill(os.getpid(), signal.SIGKILL)
 
@@ -81,7 +81,7 @@ def until_fixed(value: int, dies: bool = False) -> int:
 
 @app.task
 def die_once(value: int, name: str) -> int:
-    """Be killed at the first run."""
+    """Kill this process on the first run."""
     first = not Path(name).exists()
     note(name, os.getpid())
     if first:
@@ -145,14 +145,14 @@ def on_error3(request: Any, exc: BaseException, traceback: str) -> None:
 
 @app.task
 def on_error3_late(request: Any, exc: BaseException, traceback: str) -> None:
-    """Takes longer than the task may, whose failure path it is part of."""
+    """An errback that exceeds the time limit of the failed task."""
     note("late", request.id)
     time.sleep(30)
 
 
 @app.task
 def spawn() -> list[str]:
-    """Send workflows from within."""
+    """Send workflows from inside a task."""
     line = chain(add.s(1, 1), mul.s(5)).delay()
     many = group(add.s(i, i) for i in range(3)).delay()
     return [line.id, many.id]
@@ -164,13 +164,13 @@ async def later(value: int) -> int:
 
 
 def asks_for_a_retry(index: int) -> bool:
-    """Whether the part of a chord with this index is run twice."""
+    """Return whether the header task with this index retries once."""
     return index % 7 == 3
 
 
 @app.task(bind=True, max_retries=2)
 def part(self: Task[..., list[int]], number: int, index: int, fails: bool) -> list[int]:
-    """A part of a chord; some ask for a retry first."""
+    """A header task of a chord. Some retry once first."""
     note("parts", f"{number} {index}")
     if asks_for_a_retry(index) and not self.request.retries:
         raise self.retry(countdown=0)

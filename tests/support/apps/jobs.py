@@ -17,11 +17,11 @@ from celeriac.exceptions import Ignore, SoftTimeLimitExceeded
 app = Celeriac("jobs")
 
 _SCALE = float(os.environ.get("CELERIAC_TEST_SCALE", "1"))
-"""A limit that is to be met in the body must not be over before a busy machine has begun that."""
+"""Scales the time limits, so that they do not expire before the body starts on a busy machine."""
 
 
 def note(name: str, text: object = "") -> None:
-    """Append one line to a file that the test reads; one write call, so that lines stay whole."""
+    """Append a line to a file for the test. A single write keeps concurrent lines from interleaving."""
     line = f"{text}\n".encode()
     fd = os.open(name, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
     try:
@@ -42,14 +42,14 @@ def noop() -> None:
 
 @app.task
 def record(name: str, text: str = "") -> str:
-    """Leave a trace of having run."""
+    """Append `text` to the file `name`."""
     note(name, text)
     return text
 
 
 @app.task
 def sleep(seconds: float, name: str = "") -> float:
-    """Sleep; leaves traces of beginning and end."""
+    """Sleep, and record the start and the end in the file `name`."""
     if name:
         note(name, "begin")
     time.sleep(seconds)
@@ -60,7 +60,7 @@ def sleep(seconds: float, name: str = "") -> float:
 
 @app.task
 def hold(name: str) -> str:
-    """Run until the test calls `let_go`, however slow the machine is; leaves traces of beginning and end."""
+    """Run until the test calls `let_go`, and record the start and the end in the file `name`."""
     note(name, "begin")
     _await_end(name)
     note(name, "end")
@@ -73,13 +73,13 @@ def _await_end(name: str) -> None:
 
 
 def let_go(name: str | Path) -> None:
-    """End each `hold` and `trace_held` of that name, those too that begin later."""
+    """Release all current and future `hold` and `trace_held` tasks that wait on this name."""
     Path(f"{name}.end").touch()
 
 
 @app.task
 def kill_self(name: str = "") -> None:
-    """Die as the kernel's out-of-memory killer would have it."""
+    """Die by SIGKILL, as if killed by the OOM killer."""
     if name:
         note(name, "begin")
     os.kill(os.getpid(), signal.SIGKILL)
@@ -87,7 +87,7 @@ def kill_self(name: str = "") -> None:
 
 @app.task
 def kill_self_once(name: str) -> str:
-    """Die at the first run, end well at the second."""
+    """Die on the first run and succeed on the second."""
     first = not Path(name).exists()
     note(name, "begin")
     if first:
@@ -97,7 +97,7 @@ def kill_self_once(name: str) -> str:
 
 @app.task(acks_late=False)
 def at_most_once(name: str) -> None:
-    """Die; acknowledged at its start, it must not run again."""
+    """Die after an early acknowledgement. The task must not run again."""
     note(name, "begin")
     os.kill(os.getpid(), signal.SIGKILL)
 
@@ -109,7 +109,7 @@ def exit_with(code: int) -> None:
 
 @app.task
 def crash_in_c() -> None:
-    """Read address zero."""
+    """Cause a segmentation fault."""
     ctypes.string_at(0)
 
 
@@ -179,7 +179,7 @@ def soft_limited_at_once(seconds: float) -> str:
 
 @app.task(soft_time_limit=0.3 * _SCALE)
 def send_until_limited() -> str:
-    """Be broken into while sending."""
+    """Send tasks until the soft time limit interrupts."""
     try:
         while True:
             noop.delay()
@@ -198,7 +198,7 @@ def ignore_term(seconds: float, name: str) -> None:
 
 @app.task
 def busy(seconds: float, name: str) -> None:
-    """Hold the interpreter without a pause."""
+    """Run a busy loop."""
     note(name, f"{os.getpid()}")
     deadline = time.monotonic() + seconds
     while time.monotonic() < deadline:
@@ -271,7 +271,7 @@ def request_of(self: Task[..., dict[str, object]]) -> dict[str, object]:
 
 @app.task(bind=True)
 def trace(self: Task[..., str], seconds: float = 0.0, name: str = "runs") -> str:
-    """Note beginning and end of each run, with id, time and process."""
+    """Record the start and the end of each run, with the task id, time and pid."""
     note(name, f"begin {self.request.id} {time.time():.6f} {os.getpid()}")
     if seconds:
         time.sleep(seconds)
@@ -281,7 +281,7 @@ def trace(self: Task[..., str], seconds: float = 0.0, name: str = "runs") -> str
 
 @app.task(bind=True)
 def trace_held(self: Task[..., None], held: str, name: str = "runs") -> None:
-    """The same, until the test calls `let_go` with `held`."""
+    """Like `trace`, but run until the test calls `let_go` with `held`."""
     note(name, f"begin {self.request.id} {time.time():.6f} {os.getpid()}")
     _await_end(held)
     note(name, f"end {self.request.id} {time.time():.6f} {os.getpid()}")
@@ -289,7 +289,7 @@ def trace_held(self: Task[..., None], held: str, name: str = "runs") -> None:
 
 @app.task(bind=True)
 def large_trace(self: Task[..., str], seconds: float, size: int) -> str:
-    """The same with a large result."""
+    """Like `trace`, but return a large result."""
     note("runs", f"begin {self.request.id} {time.time():.6f} {os.getpid()}")
     time.sleep(seconds)
     note("runs", f"end {self.request.id} {time.time():.6f} {os.getpid()}")
@@ -298,13 +298,13 @@ def large_trace(self: Task[..., str], seconds: float, size: int) -> str:
 
 @app.task(ignore_result=True)
 def tick() -> None:
-    """A task that takes a little of the processor, so that who runs it is seen to move."""
+    """Use a little CPU, so that a working child's CPU time visibly grows."""
     sum(range(2000))
 
 
 @app.task
 def fatal_unless(repaired: str, text: str) -> str:
-    """Die, until somebody has put a file there."""
+    """Kill this process unless the file `repaired` exists."""
     note("fatal", text)
     if not Path(repaired).exists():
         os.kill(os.getpid(), signal.SIGKILL)
@@ -313,7 +313,7 @@ def fatal_unless(repaired: str, text: str) -> str:
 
 @app.task
 def leak(bytes_max: int, name: str) -> int:
-    """Take memory, up to a bound, and keep it until somebody does something about it."""
+    """Allocate `bytes_max` bytes and wait to be killed."""
     note(name, os.getpid())
     held: list[bytearray] = []
     while len(held) < bytes_max >> 20:

@@ -1,4 +1,4 @@
-"""An app that does at import what does not survive a fork, and notes in which process each of its signals arrives."""
+"""An app that creates fork-unsafe state at import, and records which process receives each signal."""
 
 import contextlib
 import ctypes

@@ -1,4 +1,4 @@
-"""The app of workers whose pools are under test: the same bodies as functions and as coroutines."""
+"""The app for the tests of pools. Most tasks exist both as a function and as a coroutine."""
 
 # Bodies that poll files and clocks, because the test is another process.
 # ruff: noqa: ASYNC110, ASYNC240
@@ -20,11 +20,11 @@ from celeriac.result import allow_join_result
 app = Celeriac("pool_jobs")
 
 _BOUND_S = 60.0
-"""What is to be broken off ends by itself after this time, long after its test has failed."""
+"""A task that should have been interrupted ends after this time, long after its test has failed."""
 
 
 def note(name: str, text: object = "") -> None:
-    """Append one line to a file that the test reads; one write call, so that lines stay whole."""
+    """Append a line to a file for the test. A single write keeps concurrent lines from interleaving."""
     fd = os.open(name, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
     try:
         os.write(fd, f"{text}\n".encode())
@@ -66,7 +66,7 @@ async def where_in_process() -> dict[str, Any]:
     return _where()
 
 
-# A body of each kind, to be broken off.
+# Tasks for the tests to interrupt.
 
 
 @app.task
@@ -112,7 +112,7 @@ async def short_sleeps_async(name: str) -> str:
 
 @app.task
 def sleeping_sync(name: str) -> str:
-    """One long call of C code."""
+    """Block in one long C call."""
     note(name, "begin")
     time.sleep(_BOUND_S)
     return "not broken"
@@ -136,7 +136,7 @@ def busy_sync(name: str) -> str:
 
 @app.task
 async def busy_async(name: str) -> str:
-    """Holds the loop."""
+    """Block the event loop."""
     note(name, "begin")
     ends_at = time.monotonic() + _BOUND_S
     while time.monotonic() < ends_at:
@@ -170,7 +170,7 @@ async def stubborn_async(name: str) -> str:
     return "not broken"
 
 
-# Neighbours.
+# Tasks that run alongside the task under test.
 
 
 @app.task(bind=True)
@@ -193,7 +193,7 @@ async def neighbour_async(self: Task[..., Any], number: int, seconds: float, nam
 
 @app.task(bind=True)
 def held_sync(self: Task[..., Any], number: int, name: str) -> list[Any]:
-    """A neighbour that ends when a file says go, however slow the machine is."""
+    """Run until the file `go` exists."""
     note(name, f"{number} begin")
     ends_at = time.monotonic() + _BOUND_S
     while not Path("go").exists() and time.monotonic() < ends_at:
@@ -219,7 +219,7 @@ async def held_async(self: Task[..., Any], number: int, name: str) -> list[Any]:
 
 @app.task
 def long_once_sync(name: str) -> str:
-    """Runs for long the first time, and ends at once when it runs again."""
+    """Block on the first run, and return immediately on the second."""
     is_first = not Path(name).exists()
     note(name, "begin")
     if is_first:
@@ -236,7 +236,7 @@ async def long_once_async(name: str) -> str:
     return "first" if is_first else "second"
 
 
-# What ends its process.
+# Tasks that kill their process.
 
 
 @app.task
@@ -255,7 +255,7 @@ def exits_sync(name: str) -> None:
 
 @app.task
 async def gather_async(number: int, name: str) -> list[int]:
-    """Note the beginning, and wait until a file says go."""
+    """Record the start, and wait until the file `go` exists."""
     note(name, os.getpid())
     ends_at = time.monotonic() + _BOUND_S
     while not Path("go").exists() and time.monotonic() < ends_at:
@@ -263,12 +263,12 @@ async def gather_async(number: int, name: str) -> list[int]:
     return [number, os.getpid()]
 
 
-# What they know of themselves.
+# Tasks that use their request context.
 
 
 @app.task(bind=True)
 async def interleaved(self: Task[..., Any], rounds: int) -> bool:
-    """True if every look at request and current task showed this very run."""
+    """Return whether `request` and `current_task` referred to this run in every round."""
     mine = self.request.id
     seen = True
     for _ in range(rounds):
@@ -327,7 +327,7 @@ async def progress_async(self: Task[..., str], name: str) -> str:
 
 @app.task(bind=True)
 async def sends_async(self: Task[..., Any], number: int) -> list[str]:
-    """Send from inside a coroutine: the id of what was sent, and that of the sender."""
+    """Send a task from a coroutine. Return the ids of the new task and of this one."""
     return [add.delay(number, 1).id, self.request.id]
 
 
@@ -346,7 +346,7 @@ def parent_of(self: Task[..., Any]) -> str | None:
 
 @app.task
 def tree_sync(depth: int) -> int:
-    """One more than the child that it waits for returns."""
+    """Wait for a subtask, and return its result plus one."""
     if not depth:
         return 1
     return int(tree_sync.delay(depth - 1).get(timeout=30, disable_sync_subtasks=False)) + 1
@@ -368,7 +368,7 @@ def many_children(count: int) -> int:
 
 @app.task
 def waits_for_sync(queue: str, name: str) -> int:
-    """Wait for a task in a queue that perhaps nobody takes from."""
+    """Wait for a subtask in a queue that may have no consumer."""
     result = add.apply_async((1, 1), queue=queue)
     note(name, os.getpid())
     return int(result.get(timeout=_BOUND_S, disable_sync_subtasks=False))

@@ -93,7 +93,7 @@ class ExitsWhenShown(Exception):
 
 
 class Unprocessable(list):
-    """Children of a request that cannot be put into a record."""
+    """A value for `request.children` that cannot be serialized."""
 
     def __iter__(self):
         sys.exit(5)

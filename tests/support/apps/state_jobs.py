@@ -51,7 +51,7 @@ def swap_user(user):
 
 
 def _look_from_first_context(task):
-    """Return the request as a thread or coroutine sees it that has inherited the context of the task's first run."""
+    """Return the request as seen by a thread that inherited the context of the task's first run."""
     context = kept.setdefault(task.name, contextvars.copy_context())
     with ThreadPoolExecutor(1) as helper:
         return helper.submit(context.run, lambda: [task.request.id, bool(current_task)]).result()
@@ -141,7 +141,7 @@ class Bypasses(Task):
 
 
 class Drops(Task):
-    """A wrapper that looks like a bridge, and has no use for the result."""
+    """A wrapper that runs an event loop, but discards the task's coroutine."""
 
     def __call__(self, name):
         self.run(name)

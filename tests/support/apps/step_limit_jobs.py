@@ -1,4 +1,4 @@
-"""Tasks whose steps have time limits. What is to be interrupted would take longer than any test waits."""
+"""Tasks whose steps have time limits. Unless interrupted, their work outlasts every test timeout."""
 
 import asyncio
 import signal

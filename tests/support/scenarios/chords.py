@@ -1,4 +1,4 @@
-"""Chords whose workers are killed: each body is begun once, whatever has become of the parts."""
+"""Chord scenarios: workers that are killed during the header, and very wide headers."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ from support.waiting import eventually
 from support.workers import Worker, children_of, lines, stop_well
 
 FAILS_EACH = 5
-"""Every so many chords one has a part that fails."""
+"""One in this many chords has a header task that fails."""
 WAIT_S = 60.0
 _PER_PART_S = 0.01
-"""No part takes longer, however busy the machine is."""
+"""The time allowed for each header task, enough for a busy machine."""
 _MB_MIN = 8.0
-"""What the memory of processes grows by in any case."""
+"""Memory growth below this is noise."""
 
 
 def every_chord_fires_once(
     flows: Any, start: Callable[..., Worker], folder: Path, chords: int, width: int, kills: int
 ) -> None:
-    """Parts retry, fail, and are killed with their workers; all bodies complete, or fail and say whose fault it was."""
+    """Header tasks retry, fail and are killed. Every body completes, or fails with the id of the failed task."""
     workers = [start("-c", "2"), start("-c", "2")]
     chance = random.Random(7)
     bodies = []
@@ -41,13 +41,13 @@ def every_chord_fires_once(
         wanted = kill * chords * width // (kills + 1)
         eventually(lambda wanted=wanted: _noted(folder / "parts") >= wanted, WAIT_S)
         worker = workers[kill % 2]
-        if kill % 4 == 0:  # all of a worker at once, and another in its place
+        if kill % 4 == 0:  # kill a whole worker and replace it
             worker.kill_all()
             workers[kill % 2] = start("-c", "2")
         elif pids := children_of(worker.process.pid):  # its node, or one of its children
             with suppress(ProcessLookupError):
                 os.kill(chance.choice(pids), signal.SIGKILL)
-    # What asked for a retry runs behind all others, and the bodies behind that: no share of it takes longer than before.
+    # Retries queue behind the other header tasks, and bodies behind those. Wait in steps, each with its own timeout.
     share = chords * width // (kills + 1)
     runs = chords * (width + sum(map(flows.asks_for_a_retry, range(width))))
     for wanted in (*range((kills + 1) * share, runs, share), runs):
@@ -65,17 +65,17 @@ def every_chord_fires_once(
     stop_well(workers)
     begun = Counter(lines(folder / "bodies"))
     assert begun.keys() == {str(number) for number in range(chords) if number % FAILS_EACH}
-    # What was killed before its end was committed has run again; nothing else has.
+    # Only a body that was killed before its commit may run again.
     assert sum(begun.values()) - len(begun) <= kills * 2
 
 
 def _noted(path: Path) -> int:
-    """How many lines there are. Counted while tasks run, so it must cost little, however many they are."""
+    """Count a file's lines cheaply, because this is polled while tasks run."""
     return path.read_bytes().count(b"\n") if path.exists() else 0
 
 
 def a_wide_chord_costs_as_much_per_task_as_a_narrow_one(flows: Any, worker: Worker, width: int) -> None:
-    """Ten times the parts take no more than twenty times the time, and of memory in any process of the worker."""
+    """A header ten times as wide takes less than twenty times the time, and the memory in any worker process."""
 
     def spent(parts: int) -> tuple[float, float]:
         before, began = _peaks_mb(worker), time.monotonic()
@@ -92,7 +92,7 @@ def a_wide_chord_costs_as_much_per_task_as_a_narrow_one(flows: Any, worker: Work
 
 
 def _peaks_mb(worker: Worker) -> dict[int, float]:
-    """The most memory that each process has had."""
+    """Return the peak RSS of each worker process."""
     found = {}
     for pid in (worker.process.pid, *children_of(worker.process.pid)):
         with suppress(OSError):

@@ -1,4 +1,4 @@
-"""Clients: what they were told is sent is sent; what they wait for comes, or they are told in time."""
+"""Client scenarios: a confirmed task is stored, and a wait returns its result or times out."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ while True:
 
 
 def confirmed_is_stored(stage: Stage, *, clients: int, chance: random.Random) -> None:
-    """Clients are killed in mid-burst: whatever id they printed after `delay` is in the store."""
+    """Kill clients while they send. Every id that they printed after `delay` is in the store."""
     stage.jobs.noop.delay()
     confirmed: set[str] = set()
     for number in range(clients):
@@ -46,7 +46,7 @@ def confirmed_is_stored(stage: Stage, *, clients: int, chance: random.Random) ->
         finally:
             client.kill()
             client.wait()
-        # The last line may be cut: then the client was not told by us, either.
+        # Ignore the last line, which the kill may have truncated.
         confirmed.update(line for line in path.read_text().split("\n")[:-1])
     stored = set(_stored(stage))
     assert confirmed <= stored, f"{len(confirmed - stored)} of {len(confirmed)} confirmed tasks are not stored"
@@ -87,18 +87,18 @@ class Locker:
 
 
 class Mover:
-    """An operator who takes the directory of the database away."""
+    """Simulates an operator who moves the database's directory."""
 
     def __init__(self, database: Path) -> None:
         self._here = database.parent
         self._away = database.parent.with_name("moved-away")
 
     def take(self) -> None:
-        """Away."""
+        """Move the directory away."""
         self._here.rename(self._away)
 
     def drop(self) -> None:
-        """Back again. Idempotent."""
+        """Move the directory back. Idempotent."""
         if self._away.exists():
             self._here.rmdir() if self._here.exists() else None
             self._away.rename(self._here)
@@ -108,8 +108,10 @@ FAULTS = {"locked": Locker, "moved": Mover}
 
 
 def sending_without_a_store_fails_in_time(stage: Stage, *, fault: str, calls: int, absent_s: float) -> None:
-    """With `broker_connection_timeout=1` the first and every later call raises a typed error within 1.2 s; when the
-    store is back, all is well again. A worker survives the same, and resumes within 5 s."""
+    """While the store is unavailable, every send raises CeleriacError soon after `broker_connection_timeout`.
+
+    Sends succeed again when the store returns. A worker survives the outage and resumes within 5 s.
+    """
     database = stage.folder / "store" / "celeriac.db"
     database.parent.mkdir()
     stage.database = database
@@ -125,7 +127,7 @@ def sending_without_a_store_fails_in_time(stage: Stage, *, fault: str, calls: in
     absence = FAULTS[fault](database)
     absence.take()
     jobs.let_go(stage.folder / "during")
-    # A store looks each 50 ms whether its file is still there; what it accepts before, it accepts into the old one.
+    # The store checks every 50 ms that its file exists. Until then, it writes to the moved file.
     time.sleep(0.06)
     began_at = time.monotonic()
     try:
@@ -150,7 +152,7 @@ def sending_without_a_store_fails_in_time(stage: Stage, *, fault: str, calls: in
 
 
 def every_wait_ends(stage: Stage, *, waits: int, threads: int, seed: int) -> None:
-    """While the database is locked at random, each `get` returns its result or raises TimeoutError when asked to."""
+    """While the database is locked at random, each `get` returns its result or times out on schedule."""
     jobs = stage.jobs
     chance = random.Random(seed)
     stage.start("-c", "2")
@@ -214,7 +216,7 @@ while True:
 
 
 def clients_die_anywhere(stage: Stage, *, rounds: int, chance: random.Random) -> None:
-    """Clients are killed while they send and wait: what they had sent is done, others send and wait as before."""
+    """Kill clients while they send and wait. Their tasks run once, and other clients are unaffected."""
     stage.start("-c", "2")
     for _ in range(rounds):
         crowd = [

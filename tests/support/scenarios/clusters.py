@@ -1,4 +1,4 @@
-"""A RabbitMQ of three servers, of which one after the other is away."""
+"""A RabbitMQ cluster of three nodes that go down in turn."""
 
 from __future__ import annotations
 
@@ -16,14 +16,16 @@ from support.servers.rabbit_cluster import Member
 from support.waiting import SCALE, eventually
 
 _RESUME_S = 15.0
-"""The servers that are left choose new leaders for all queues."""
+"""The time allowed for the remaining nodes to elect new leaders for all queues."""
 
 
 def work_goes_on_without_each_server(
     stage: Stage, members: Sequence[Member], *, losses: int, kills: bool, delay_s: float | None
 ) -> None:
-    """On quorum queues, with results by rpc. While a server is away, the first being that which all were connected to: calls
-    are answered, also those with `delay_s`, and so are commands. What was confirmed at any time runs, and no worker ends."""
+    """Take the nodes down in turn, starting with the one that all clients use. Uses quorum queues and rpc results.
+
+    Tasks, delayed tasks and control commands keep working. Every confirmed task runs, and no worker exits.
+    """
     app, trace = stage.jobs.app, stage.jobs.trace
     url = ";".join(member.url() for member in members)
     options = {"amqp_relay_s": 1.0}
@@ -45,7 +47,7 @@ def work_goes_on_without_each_server(
             raise
 
     def send() -> None:
-        # Some are long enough to lie in a hold queue.
+        # Some tasks run long enough to be moved to a hold queue.
         run_s, countdown = (0.01 if len(confirmed) % 30 else 3.0), (None if len(confirmed) % 7 else delay_s)
         with suppress(OperationalError):
             confirmed.append(trace.apply_async((run_s,), countdown=countdown, retry=False, ignore_result=True).id)

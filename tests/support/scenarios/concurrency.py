@@ -23,8 +23,7 @@ async def nap(seconds: float) -> float:
 
 
 def many_waits_at_once(stage: Stage, *, tasks: int, wait_s: float, within_s: float) -> float:
-    """So many coroutines, each waiting for a while, are done by one worker within `within_s`, each once and with its
-    result. Returns how long it took, from the first send."""
+    """One worker completes `tasks` sleeping coroutines within `within_s`. Return the seconds since the first send."""
     (stage.folder / "crowd.py").write_text(_TASKS)
     sys.modules.pop("crowd", None)
     nap = importlib.import_module("crowd").nap

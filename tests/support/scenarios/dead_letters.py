@@ -1,4 +1,4 @@
-"""Dead letters and cancellations: state in the store, which any client changes, with or without workers."""
+"""Dead letters and revocations are kept in the store, so clients can change them without a worker."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def dead_letters_are_found_and_revived(stage: Stage, *, letters: int) -> None:
 
 
 def cancelled_tasks_never_run(stage: Stage, *, tasks: int, workers: int) -> None:
-    """Revoked while no worker is up: whoever comes later does not run them, and their state says so."""
+    """Tasks that are revoked while no worker is up never run, and end as REVOKED."""
     jobs = stage.jobs
     with jobs.app.batch():
         doomed = [jobs.trace.delay() for _ in range(tasks)]

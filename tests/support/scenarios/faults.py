@@ -1,4 +1,4 @@
-"""Faults of the machine: memory that ends, clocks that jump, disks that fill, files that break."""
+"""Host faults: exhausted memory, clock jumps, full disks and corrupt files."""
 
 from __future__ import annotations
 
@@ -28,8 +28,10 @@ _MEGABYTE = 1 << 20
 
 
 def the_kernel_kills_the_leaking_child(stage: Stage, *, room_mb: int) -> None:
-    """In a control group with little memory a task leaks until the kernel kills: it takes the child, three times,
-    then the task is a dead letter; node and main process live, other tasks run."""
+    """A task leaks memory in a small cgroup until the OOM killer kills its child process.
+
+    After three kills the task is a dead letter. The node and the main process survive, and other tasks run.
+    """
     with _memory_group(room_mb) as group:
         worker = stage.start("-c", "1")
         for pid in worker.tree():
@@ -40,7 +42,7 @@ def the_kernel_kills_the_leaking_child(stage: Stage, *, room_mb: int) -> None:
 
 
 def a_watcher_kills_the_leaking_child(stage: Stage, *, size_mb: int) -> None:
-    """The same with a watcher in the kernel's place: it kills a child that has outgrown a size."""
+    """Like `the_kernel_kills_the_leaking_child`, but a thread kills any child whose RSS exceeds `size_mb`."""
     worker = stage.start("-c", "1")
 
     def look() -> None:
@@ -60,7 +62,7 @@ def a_watcher_kills_the_leaking_child(stage: Stage, *, size_mb: int) -> None:
 def _leak_is_buried(stage: Stage, worker: Worker, leak_mb: int) -> None:
     jobs = stage.jobs
     node, main = worker.node, worker.process.pid
-    # No more than that: a watcher may be late, and others need memory, too.
+    # Bound the leak, so that a late kill does not exhaust the machine's memory.
     leaking = jobs.leak.delay(leak_mb * _MEGABYTE, "leaks")
     innocent = [jobs.add.delay(number, 1) for number in range(20)]
     with pytest.raises(WorkerLostError, match="SIGKILL"):
@@ -73,7 +75,7 @@ def _leak_is_buried(stage: Stage, worker: Worker, leak_mb: int) -> None:
 
 @contextmanager
 def _memory_group(room_mb: int) -> Iterator[Path]:
-    """A control group of either version with this much memory; skips the test where none can be made."""
+    """Yield a cgroup (v1 or v2) with this memory limit. Skip the test if none can be created."""
     for root, limit in (
         (Path("/sys/fs/cgroup/memory"), "memory.limit_in_bytes"),
         (Path("/sys/fs/cgroup"), "memory.max"),
@@ -106,8 +108,7 @@ def _removed(group: Path) -> bool:
 
 
 def a_task_over_the_memory_limit_is_buried(stage: Stage, *, room_mb: int) -> None:
-    """Where the limit is on the address space of each process, the task that outgrows it fails with MemoryError after
-    one run, and others run."""
+    """A task that exceeds RLIMIT_AS fails with MemoryError after one run, and other tasks still run."""
     worker = stage.start("-c", "1")
     (child,) = eventually(lambda: worker.children)
     for pid in (worker.process.pid, child):
@@ -200,7 +201,7 @@ def clock_jumps_do_no_harm(stage: Stage, *, jumps: list[int], lease_s: float, ta
 
 
 def _clock_library(folder: Path) -> Path:
-    """A library that lies about the wall clock to whoever preloads it; skips the test where none can be built."""
+    """Build an LD_PRELOAD library that offsets the wall clock. Skip the test if it cannot be built."""
     compiler = shutil.which("cc") or shutil.which("gcc")
     if compiler is None:
         pytest.skip("no C compiler to build a clock that jumps; the store's and engine's own tests inject theirs")
@@ -222,7 +223,7 @@ def _clock_library(folder: Path) -> Path:
 
 
 def any_death_at_any_moment(stage: Stage, *, victim: str, loaded: bool) -> None:
-    """One victim, idle or under load: afterwards everything sent is done, once but for what was running."""
+    """Kill `victim` in an idle or busy worker. All tasks complete, and only those that were running are repeated."""
     jobs = stage.jobs
     jobs.noop.delay()
     stage.open_audit_log()
@@ -256,7 +257,7 @@ def any_death_at_any_moment(stage: Stage, *, victim: str, loaded: bool) -> None:
 
 @contextmanager
 def small_disk(room_kib: int) -> Iterator[Path]:
-    """A file system of its own with little room; skips the test where none can be mounted."""
+    """Mount a small tmpfs. Skip the test if it cannot be mounted."""
     folder = Path(tempfile.mkdtemp(prefix="celeriac-disk-"))
     done = subprocess.run(
         ["mount", "-t", "tmpfs", "-o", f"size={room_kib}k", "celeriac-test", str(folder)],
@@ -276,8 +277,10 @@ def small_disk(room_kib: int) -> Iterator[Path]:
 
 
 def a_full_disk_is_waited_out(stage: Stage, *, room_kib: int, tasks: int) -> None:
-    """The disk of the database fills up under a running worker: senders get typed errors, the worker says so; when
-    there is room again it goes on, and nothing is lost."""
+    """Fill the database's disk under a running worker.
+
+    Sends raise CeleriacError and the worker logs the cause. When space is freed, it resumes and no task is lost.
+    """
     with small_disk(room_kib) as disk:
         worker = _worker_at(stage, disk / "celeriac.db")
         jobs = stage.jobs
@@ -309,7 +312,7 @@ def a_full_disk_is_waited_out(stage: Stage, *, room_kib: int, tasks: int) -> Non
 
 
 def _fill(path: Path) -> None:
-    """Take what room there is, to the last byte."""
+    """Write to a file until the disk is full."""
     size = _MEGABYTE
     with path.open("wb", buffering=0) as file:
         while size:
@@ -320,7 +323,7 @@ def _fill(path: Path) -> None:
 
 
 def a_file_size_limit_is_waited_out(stage: Stage, *, tasks: int) -> None:
-    """The same by a limit on the size of files, which the kernel reports as another error."""
+    """Like `a_full_disk_is_waited_out`, but with RLIMIT_FSIZE, which causes a different error."""
     worker = _worker_at(stage, stage.folder / "celeriac.db")
     jobs = stage.jobs
     assert jobs.trace.delay().get(timeout=10 * SCALE)
@@ -330,7 +333,7 @@ def a_file_size_limit_is_waited_out(stage: Stage, *, tasks: int) -> None:
     pids = worker.tree()
     for pid in pids:
         resource.prlimit(pid, resource.RLIMIT_FSIZE, (16, resource.RLIM_INFINITY))
-    # Children may leave no notes under the limit, and the log is a file too: only the node's fate is looked at.
+    # The limit also blocks the log and the tasks' files, so there is no output to wait for.
     threading.Event().wait(2.0)
     for pid in pids:
         with suppress(ProcessLookupError):
@@ -342,7 +345,7 @@ def a_file_size_limit_is_waited_out(stage: Stage, *, tasks: int) -> None:
 
 
 def _worker_at(stage: Stage, database: Path) -> Worker:
-    """A worker on a database at another place; stage and client follow."""
+    """Start a worker on another database, and point the stage and the client at it."""
     url = f"sqlite:///{database}"
     stage.database = database
     stage.jobs.app.conf.update(broker_url=url, result_backend=url, broker_connection_timeout=1)
@@ -350,8 +353,10 @@ def _worker_at(stage: Stage, database: Path) -> Worker:
 
 
 def damage_under_a_running_worker_is_logged(stage: Stage) -> None:
-    """Somebody overwrites the database of a running worker: client and worker say that it is damaged, nobody hangs,
-    and when a sound file is put there the worker goes on by itself."""
+    """Overwrite the database of a running worker.
+
+    The client and the worker report the damage without hanging. The worker resumes when the file is restored.
+    """
     database = stage.folder / "store" / "celeriac.db"
     database.parent.mkdir()
     worker = _worker_at(stage, database)
@@ -359,7 +364,7 @@ def damage_under_a_running_worker_is_logged(stage: Stage) -> None:
     assert jobs.trace.delay().get(timeout=10 * SCALE)
     jobs.app.close()
     with closing(sqlite3.connect(database, isolation_level=None)) as connection:
-        # Else the copy would be half of a database.
+        # Checkpoint first, or the copy would lack the data in the WAL.
         eventually(lambda: connection.execute("pragma wal_checkpoint(truncate)").fetchone()[0] == 0)
     sound = stage.folder / "sound.db"
     shutil.copy(database, sound)
@@ -370,7 +375,7 @@ def damage_under_a_running_worker_is_logged(stage: Stage) -> None:
         _send_some(stage)
     eventually(lambda: "damaged" in worker.output() or "not a SQLite database" in worker.output(), 15)
     assert worker.process.poll() is None, stage.logs()
-    # In one step: a worker that looks in between would else make a new file, which a copy would then write over.
+    # Replace the file atomically. Otherwise the worker could create a new one, which the copy would overwrite.
     for suffix in ("-wal", "-shm"):
         database.with_name(database.name + suffix).unlink(missing_ok=True)
     sound.replace(database)
@@ -392,7 +397,7 @@ def _sent(stage: Stage) -> object:
 
 
 def a_damaged_file_at_start_is_reported(stage: Stage) -> None:
-    """A worker that is started on a file that is no database ends with the reason, soon, and leaves the file alone."""
+    """A worker started on a file that is not a database exits with a clear error, and leaves the file unchanged."""
     stage.database.write_bytes(b"these are no pages" * 4000)
     worker = stage.begin("-c", "1")
     assert worker.process.wait(15 * SCALE) != 0

@@ -1,4 +1,4 @@
-"""What much to do, or a slow start, costs a worker."""
+"""The effect of many delayed tasks, or of slow imports, on a worker."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ _WEEK_S = 7 * 86400.0
 
 
 def delayed_tasks_use_no_worker_memory(stage: Stage, *, tasks: int, watched_s: float, growth_kib_max: int) -> None:
-    """Many tasks are due next week: the worker's memory stays flat, its start is not slower, none leaves the store."""
+    """Many tasks that are due next week stay in the store, and affect neither a worker's memory nor its startup."""
     jobs = stage.jobs
     before_s = _start_s(stage)
     for start in range(0, tasks, 20_000):
         with jobs.app.batch():
             for number in range(start, min(start + 20_000, tasks)):
                 jobs.noop.apply_async(countdown=_WEEK_S + number / 100)
-    # Where senders of another kind are read, too, the first worker sets them aside.
+    # On a broker that Celery clients can share, they may count as ready until a worker moves them to the delayed set.
     assert stage.waiting() == tasks
     after_s = _start_s(stage)
     assert after_s < before_s * 2 + 1.0 * SCALE, f"start took {before_s:.2f} s, then {after_s:.2f} s"
@@ -41,7 +41,7 @@ def delayed_tasks_use_no_worker_memory(stage: Stage, *, tasks: int, watched_s: f
 
 
 def _start_s(stage: Stage) -> float:
-    """The shorter of two starts: from the command to a worker that takes work."""
+    """Start a worker twice, and return the shorter time until it was ready."""
     took: list[float] = []
     for _ in range(2):
         began_at = time.monotonic()
@@ -52,7 +52,7 @@ def _start_s(stage: Stage) -> float:
 
 
 def _anonymous_kib(pid: int) -> int:
-    """Memory of a process that is no file's: what its own data take."""
+    """Return the anonymous resident memory of a process."""
     for line in Path(f"/proc/{pid}/status").read_text().splitlines():
         if line.startswith("RssAnon:"):
             return int(line.split()[1])
@@ -60,7 +60,7 @@ def _anonymous_kib(pid: int) -> int:
 
 
 def slow_imports_start_fine(stage: Stage, *, import_s: float) -> None:
-    """An app that takes its time to import is waited for, by main process and children, with no setting."""
+    """With default timeouts, a worker starts even if its app is slow to import."""
     jobs = stage.jobs
     for start in ("fork", "exec"):
         began_at = time.monotonic()

@@ -1,4 +1,4 @@
-"""Idle workers: what they ask of their server, and what that costs it."""
+"""The load that idle workers put on their server."""
 
 from __future__ import annotations
 
@@ -16,15 +16,14 @@ from support.servers.redis import RedisServer
 from support.waiting import eventually
 
 _CROWD_MAX = 100
-"""So many idlers share a process."""
+"""The number of idle workers in one process."""
 _SETTLE_S = 5.0
-"""What each does at its start is over then."""
+"""The time for startup traffic to end."""
 
 
 @contextmanager
 def idle_workers(url: str, count: int, *options: str) -> Iterator[None]:
-    """So many workers wait for work there, with all the connections that each has, past what each does at its start.
-    `options` are those of `bench.crowd`."""
+    """Run `count` idle workers, and yield when their startup traffic has ended. `options` go to `bench.crowd`."""
     with ExitStack() as stack:
         crowds: list[subprocess.Popen[str]] = []
         for first in range(0, count, _CROWD_MAX):
@@ -47,16 +46,16 @@ def idle_workers(url: str, count: int, *options: str) -> Iterator[None]:
 
 
 class Cost(NamedTuple):
-    """Of all idlers together."""
+    """The server load of all idle workers together."""
 
     asks_per_s: float
-    """Requests of clients; each is a wake-up of the server."""
+    """Client requests, each of which wakes the server."""
     cpu: float
-    """Of one core."""
+    """CPU use, as a fraction of one core."""
 
 
 def cost_of_idle_workers(server: RedisServer, url: str, *, workers: int, watched_s: float) -> Cost:
-    """What a Redis has to do for so many."""
+    """Measure the load that idle workers put on Redis."""
     with idle_workers(url, workers), server.client() as outsider:
         before = _look(outsider)
         threading.Event().wait(watched_s)
@@ -65,17 +64,17 @@ def cost_of_idle_workers(server: RedisServer, url: str, *, workers: int, watched
 
 
 def _look(outsider: Any) -> tuple[float, float]:
-    """Requests so far, and seconds of work. The counts of commands would include those that scripts call."""
+    """Return the server's total reads and CPU seconds. Command counts would include calls made by scripts."""
     used = outsider.info("cpu")
     return outsider.info("stats")["total_reads_processed"], used["used_cpu_sys"] + used["used_cpu_user"]
 
 
 def idle_workers_send_almost_nothing(vhost: Vhost, *, workers: int, watched_s: float, each_max_per_s: float) -> None:
-    """What a RabbitMQ receives from each of them, without events: a heartbeat now and then."""
+    """With events off, an idle worker sends RabbitMQ little more than AMQP heartbeats."""
     with idle_workers(vhost.url(), workers, "--without-heartbeat"):
 
         def is_calm() -> bool:
-            """What they said at their start is in the server's counts, which are a moment old."""
+            """Return whether the server's statistics, which lag, have caught up with the startup traffic."""
             seen = _received(vhost)
             threading.Event().wait(2.0)
             return seen > 0 and _received(vhost) - seen < workers * 2.0 * each_max_per_s

@@ -1,4 +1,4 @@
-"""What a store shows to an outsider: where messages stand, and each result record as it was written."""
+"""Inspect a store without the adapter: message counts, and an audit log of result writes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ FINAL = ("SUCCESS", "FAILURE", "REVOKED")
 
 
 class Entry(NamedTuple):
-    """A record as it was written: whose, which state, when (wall clock)."""
+    """One write of a result record: the task id, the state and the wall-clock time."""
 
     id: str
     state: str
@@ -29,7 +29,7 @@ class Entry(NamedTuple):
 
 
 class Counts(NamedTuple):
-    """Messages by what they wait for."""
+    """The number of messages in each state."""
 
     ready: int = 0
     due: int = 0
@@ -38,41 +38,41 @@ class Counts(NamedTuple):
 
     @property
     def waiting(self) -> int:
-        """Those that are not done with, dead ones apart."""
+        """The number of unfinished messages, excluding dead letters."""
         return self.ready + self.due + self.claimed
 
 
 class StoreInspector(Protocol):
-    """One store, seen from outside."""
+    """Direct access to one store."""
 
     has_audit_log: bool
-    """False where records are seen by nobody but who waits for them."""
+    """False if only the sending client can see results, as with rpc."""
     may_repeat: bool
-    """Whether a task whose worker is killed between its record and its acknowledgement is recorded again."""
+    """Whether a kill between storing a result and acknowledging the task can store the result twice."""
 
     def open_audit_log(self) -> None:
-        """From now on every record that is written leaves an entry."""
+        """Start logging every write of a result record."""
 
     def entries(self) -> list[Entry]:
         """All entries, in order."""
 
     def counts(self) -> Counts:
-        """Where the messages of the queue `celery` stand."""
+        """Count the messages of the queue `celery`."""
 
     def states(self) -> Counter[str]:
-        """How many results are in which state."""
+        """Count the results by state."""
 
     def without_final(self, ids: Iterable[str]) -> set[str]:
-        """Those of these tasks that have no final record."""
+        """Return the ids that have no final result."""
 
     def crashes_waiting(self) -> int:
-        """How many crashes are counted on messages that wait."""
+        """Return the sum of the crash counts of waiting messages."""
 
     def assert_sound(self) -> None:
-        """The store is whole."""
+        """Assert that the store is consistent."""
 
     def close(self) -> None:
-        """Look no more."""
+        """Release connections and threads."""
 
 
 _AUDIT_LOG = """
@@ -85,7 +85,7 @@ create trigger if not exists book_update after update on result begin
 
 
 class SqliteInspector:
-    """A file."""
+    """Inspects a SQLite database. Triggers write the audit log."""
 
     has_audit_log = True
     may_repeat = False
@@ -95,7 +95,7 @@ class SqliteInspector:
 
     @contextmanager
     def look(self) -> Iterator[sqlite3.Connection]:
-        """A connection of our own."""
+        """Open a separate connection."""
         with closing(sqlite3.connect(self.database, timeout=20, isolation_level=None)) as connection:
             yield connection
 
@@ -142,24 +142,24 @@ _OWN = "celeriac:1:"
 
 
 class RedisInspector:
-    """A server, with the queue `celery` and results in one database. Records are seen as they are told to waiters."""
+    """Inspects a Redis database that holds the queue and the results. The audit log comes from pub/sub."""
 
     has_audit_log = True
     may_repeat = False
 
     def __init__(self, url: str, server: RedisServer) -> None:
         self.server = server
-        """For what is done to servers."""
+        """For scenarios that kill, freeze or restart the server."""
         self._client = redis.Redis.from_url(url)
         self._entries: list[Entry] = []
         self._finals: set[str] = set()
         self._heard = ""
-        """The last mark."""
+        """The last marker that the listener received."""
         self._stopping = threading.Event()
         self._thread: threading.Thread | None = None
 
     def urls(self, port: int = 0) -> tuple[str, str]:
-        """The addresses of broker and results; at the port of a proxy, if told."""
+        """Return the broker and result URLs. Pass `port` to use a proxy."""
         url = f"redis://127.0.0.1:{port}/0" if port else self.server.url()
         return url, url
 
@@ -178,7 +178,7 @@ class RedisInspector:
             try:
                 message = listener.get_message(timeout=0.2)
             except redis.RedisError:
-                # The server was killed; what it says before it is heard again is missed.
+                # The server was killed. Results published before we resubscribe are missed.
                 with suppress(redis.RedisError, AssertionError):
                     listener = self._subscribed()
                 self._stopping.wait(0.05)
@@ -193,7 +193,7 @@ class RedisInspector:
 
     def entries(self) -> list[Entry]:
         if self._thread is not None:
-            # A record is there before we hear of it. What is said now is heard after all that was said before.
+            # Notifications lag behind writes but arrive in order, so publish a marker and wait for it.
             mark = f"{_MARK}{time.monotonic_ns()}"
             eventually(lambda: self._client.publish(_RESULT + mark, "") and self._heard == mark)
         return list(self._entries)
@@ -202,7 +202,7 @@ class RedisInspector:
         with self._client.pipeline() as look:
             for name in _LISTS:
                 look.llen(name)
-            # What a dead worker was handed while it waited.
+            # Delayed, claimed and dead messages. Those in a worker's inbox are added to the claimed ones below.
             look.zcard(f"{_OWN}due:celery")
             look.zcard("unacked_index")
             look.zcard(f"{_OWN}dead:celery")

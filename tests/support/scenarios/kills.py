@@ -1,4 +1,4 @@
-"""Deaths by SIGKILL, in every place and at any moment."""
+"""Scenarios that send SIGKILL to any worker process at any moment."""
 
 from __future__ import annotations
 
@@ -20,8 +20,11 @@ _CRASHES_MAX = 3
 
 
 def random_kills_lose_nothing(stage: Stage, *, tasks: int, kills: int, run_s: float, seed: int) -> None:
-    """Children, nodes, main processes and whole workers are killed while they work, and started again: every task
-    is final, an interrupted one goes on within the lease and a slack, no completion is recorded twice."""
+    """Kill children, nodes, main processes and whole workers at random under load, and restart them.
+
+    Every task reaches a final state, and an interrupted one restarts within the lease plus a margin. No completion is
+    recorded twice, unless the store's inspector has `may_repeat`.
+    """
     jobs = stage.jobs
     jobs.noop.delay()
     stage.open_audit_log()
@@ -32,11 +35,11 @@ def random_kills_lose_nothing(stage: Stage, *, tasks: int, kills: int, run_s: fl
 
     def send(count: int) -> None:
         with jobs.app.batch():
-            # Every fortieth is long enough to be seen if it went on beside its repetition.
+            # Every fortieth task is long enough to reveal an overlap with its own redelivery.
             ids.extend(jobs.trace.delay(run_s if number % 40 else run_s * 40).id for number in range(count))
 
     def is_over() -> bool:
-        """The storm is. Until then there is work, however long workers take to start."""
+        """Return whether all kills are done, and keep the queue filled until then."""
         if stage.waiting() < tasks // 10:
             send(tasks // 10)
         return len(stage.kills) >= kills
@@ -72,7 +75,7 @@ def _judge(stage: Stage, ids: Sequence[str]) -> None:
         entries, repeats = finals[task_id], stage.inspector.may_repeat
         final = entries[-1]
         assert len(entries) == 1 or (repeats and len(entries) <= len(of_one)), entries
-        # Who dies soon after a first delivery may leave no word of what was running.
+        # A crash soon after the first delivery may go uncounted, which allows extra runs.
         buried = len(of_one) == _CRASHES_MAX or (repeats and len(of_one) > _CRASHES_MAX)
         assert final.state == "SUCCESS" or buried, (final, of_one)
         assert final.at - of_one[-1].at < (_LEASE_S + _SLACK_S) * SCALE, (final, of_one)
@@ -105,7 +108,7 @@ def unstarted_tasks_of_the_dead_start_elsewhere(stage: Stage, *, tasks: int, wit
     elif victim == "main":
         stage.kill(first.process.pid)
     else:
-        # Its next node would reserve them anew, if it were the first to be there.
+        # Stop the main process, or its replacement node could reserve the tasks again.
         os.kill(first.process.pid, signal.SIGSTOP)
         stage.kill(first.node)
     # The long one may now hold the only slot of the second worker; a third one has slots to spare.
@@ -117,7 +120,7 @@ def unstarted_tasks_of_the_dead_start_elsewhere(stage: Stage, *, tasks: int, wit
 
 
 def future_tasks_fire_once(stage: Stage, *, tasks: int, kills: int, due_in_s: float) -> None:
-    """Tasks wait for their time while workers are killed one after the other: each fires once, none early."""
+    """Kill workers in turn while delayed tasks wait. Each task completes once, and none starts early."""
     jobs = stage.jobs
     jobs.noop.delay()
     stage.open_audit_log()
@@ -130,7 +133,7 @@ def future_tasks_fire_once(stage: Stage, *, tasks: int, kills: int, due_in_s: fl
                 ids[jobs.trace.apply_async(countdown=eta - time.time()).id] = eta
     stage.start("-c", "2")
     for _ in range(kills):
-        # Rolling: the next one is there before the last one goes.
+        # Start the replacement before killing the old worker.
         stage.start("-c", "2")
         old = next(worker for worker in stage.workers if worker.process.poll() is None)
         stage.kills.append(time.time())
@@ -149,7 +152,7 @@ def future_tasks_fire_once(stage: Stage, *, tasks: int, kills: int, due_in_s: fl
 def no_child_idles_while_work_waits(
     stage: Stage, *, tasks: int, kills: int, import_s: float, idle_max_s: float, seed: int
 ) -> None:
-    """Children die at random and their imports take their time: work goes on on every slot."""
+    """Every slot keeps working while children that are slow to import are killed at random."""
     jobs = stage.jobs
     chance = random.Random(seed)
     for start in range(0, tasks, 10_000):
@@ -176,13 +179,13 @@ def no_child_idles_while_work_waits(
         assert now - moved_at < idle_max_s * SCALE, f"nothing moved while {left} waited\n{stage.logs()}"
         _watch_children(worker.children, busy_at, now)
         for pid, (_, since) in busy_at.items():
-            # So much that there is some for everybody.
+            # A child counts as idle only if the backlog is large enough for all children.
             idles = left > 500 and now - since > idle_max_s * SCALE
             assert not idles, f"child {pid} idles while {left} wait\n{stage.logs()}"
         if tasks - left >= (len(stage.kills) + 1) * share:
             stage.kill_one(chance, ["child"])
         if left < share and len(stage.kills) < kills:
-            # We were slower than the worker: there is work until all kills are done.
+            # The queue is running out before all kills are done, so refill it.
             with jobs.app.batch():
                 for _ in range(share):
                     jobs.tick.delay()
@@ -193,7 +196,7 @@ def no_child_idles_while_work_waits(
 
 
 def _watch_children(pids: Sequence[int], seen: dict[int, tuple[int, float]], now: float) -> None:
-    """Keep, for each child that lives, its processor time and since when that has not grown."""
+    """Record each live child's CPU time, and when it last changed."""
     for pid in list(seen):
         if pid not in pids:
             del seen[pid]

@@ -1,4 +1,4 @@
-"""What clients leave on a server: nothing that grows."""
+"""Clients do not leak keys, queues, connections or memory."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ _CONSTANT = (
 
 
 def server_of(stage: Stage) -> redis.Redis:
-    """An outsider's connection to the stage's server."""
+    """Return a direct connection to the stage's Redis."""
     assert isinstance(stage.inspector, RedisInspector)
     return stage.inspector.server.client()
 
@@ -69,8 +69,11 @@ sys.stdin.readline()
 
 
 def calls_that_nobody_waits_for_leave_nothing(stage: Stage, *, calls: int, kept: bool, growth_kib_max: int) -> None:
-    """Many calls from one process whose results nobody reads: connections, channels, memory and threads of the client
-    stay, and no key is left without a lifetime; where results are ignored, no key at all."""
+    """Send many tasks from one process without reading their results.
+
+    The client's connections, subscriptions, memory and threads do not grow. Every per-task key has a TTL, and none
+    remains if results are ignored.
+    """
     with closing(server_of(stage)) as server:
         stage.start("-c", "2")
         with subprocess.Popen(
@@ -105,13 +108,15 @@ def calls_that_nobody_waits_for_leave_nothing(stage: Stage, *, calls: int, kept:
 
 
 def _left(server: redis.Redis) -> list[str]:
-    """The keys of calls."""
+    """Return the per-task keys."""
     return [key.decode() for key in server.scan_iter("*", count=1000) if not key.decode().startswith(_CONSTANT)]
 
 
 def calls_leave_nothing_on_rabbitmq(stage: Stage, *, calls: int, kept: bool, growth_kib_max: int) -> None:
-    """Many calls from one process whose results nobody reads: its connections, channels, memory and threads stay, and
-    when it has ended so have its queues."""
+    """Send many tasks from one process without reading their results.
+
+    The client's connections, channels, memory and threads do not grow, and its queues are deleted when it exits.
+    """
     inspector = stage.inspector
     assert isinstance(inspector, RabbitInspector)
     stage.start("-c", "2")
@@ -143,7 +148,7 @@ def calls_leave_nothing_on_rabbitmq(stage: Stage, *, calls: int, kept: bool, gro
 
 
 def _steady(look: Callable[[], tuple[int, int]], each_s: float) -> tuple[int, int]:
-    """Connections and channels, when those that were opened or lost lately are counted."""
+    """Poll the connection and channel counts until they are stable, and return them."""
     seen: list[tuple[int, int]] = []
 
     def is_steady() -> bool:
@@ -156,7 +161,7 @@ def _steady(look: Callable[[], tuple[int, int]], each_s: float) -> tuple[int, in
 
 
 def _attached(server: redis.Redis) -> tuple[int, int]:
-    """Connections, and channels that somebody listens to."""
+    """Return the numbers of connections and of pub/sub subscriptions."""
 
     def look() -> tuple[int, int]:
         return len(server.client_list()), len(server.pubsub_channels("*")) + int(server.pubsub_numpat())
@@ -165,8 +170,7 @@ def _attached(server: redis.Redis) -> tuple[int, int]:
 
 
 def requesters_that_die_leave_nothing(stage: Stage, *, askers: int, within_s: float, chance: random.Random) -> None:
-    """Programs that ask the workers are killed while they ask: when a while has passed, the server has the keys that
-    it had before, and the sets of bindings are as they were."""
+    """Kill `inspect` commands while they run. The server's keys and binding sets return to their earlier state."""
     worker = stage.start("-c", "1")
     with closing(server_of(stage)) as server:
         assert stage.command_json("inspect", "ping")
@@ -188,7 +192,7 @@ def requesters_that_die_leave_nothing(stage: Stage, *, askers: int, within_s: fl
             ]
             running.append(subprocess.Popen(words, cwd=stage.folder, stdout=subprocess.DEVNULL))
             if len(running) >= 8 or number == askers - 1:
-                # Some are killed before they have asked, most while they wait for an answer.
+                # Some are killed before they send the request, most while they wait for the reply.
                 threading.Event().wait(chance.uniform(0.2, 0.9))
                 for each in running:
                     each.kill()
@@ -202,7 +206,7 @@ def requesters_that_die_leave_nothing(stage: Stage, *, askers: int, within_s: fl
 
 
 def _weights(server: redis.Redis) -> dict[str, int]:
-    """Every key, with how much is in a set."""
+    """Map each key to its cardinality if it is a set, and otherwise to 1."""
     found: dict[str, int] = {}
     for key in server.scan_iter("*", count=1000):
         name = key.decode()

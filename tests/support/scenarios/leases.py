@@ -1,4 +1,4 @@
-"""Leases: who holds a task keeps it while it lives, and nobody's late word counts."""
+"""A live worker keeps its leases, and an outcome reported after a lease expired is dropped."""
 
 from __future__ import annotations
 
@@ -13,11 +13,10 @@ from support.workers import name_of, stop_between_writes
 
 
 def long_tasks_run_once(stage: Stage, *, lease_s: float, task_s: float) -> None:
-    """Two workers, a lease much shorter than the tasks: started at once, started from the future, and prefetched
-    behind another one. Each runs exactly once while its worker lives."""
+    """Tasks that outlast their lease run once on two live workers, whether immediate, delayed or prefetched."""
     stage.jobs.noop.delay()
     stage.open_audit_log()
-    # Who stands still for longer than a lease loses it, rightly: a busy machine gets more, as far as tasks outlast it.
+    # A stalled worker loses its lease, so lengthen it on a busy machine, but keep it shorter than the tasks.
     lease_s = min(lease_s * SCALE, max(lease_s, task_s / 2))
     settings = [f"worker_lease_s={lease_s}", "worker_prefetch_multiplier=2"]
     for _ in range(2):
@@ -33,8 +32,10 @@ def long_tasks_run_once(stage: Stage, *, lease_s: float, task_s: float) -> None:
 
 
 def late_outcomes_of_a_stopped_node_are_dropped(stage: Stage, *, rounds: int, lease_s: float, seed: int) -> None:
-    """A node is stopped between the end of its tasks and their acknowledgement, others take over, the node goes on:
-    each completion is recorded once, by one of the two."""
+    """Suspend a node before it acknowledges its tasks, and resume it after another worker has taken them over.
+
+    Each completion is recorded once.
+    """
     stage.jobs.noop.delay()
     stage.open_audit_log()
     settings = [f"worker_lease_s={lease_s}"]
@@ -49,10 +50,10 @@ def late_outcomes_of_a_stopped_node_are_dropped(stage: Stage, *, rounds: int, le
         with stage.jobs.app.batch():
             mine = [stage.jobs.trace_held.delay(held).id for _ in range(8)]
         ids += mine
-        # On all slots, so that the victim has some of them.
+        # Wait until all slots are busy, so that the victim runs some of the tasks.
         eventually(lambda ids=mine: sum(run.ended_at is None for run in _runs_of(stage, ids)) >= 4)
         stop_between_writes(node, stage.folder)
-        # Its children finish what they run; the node cannot hear them.
+        # The children finish their tasks, but the suspended node cannot read the outcomes.
         stage.jobs.let_go(stage.folder / held)
         wakes_at = time.monotonic() + (lease_s * 2.5 + 1) * SCALE
         stage.await_final(mine, lease_s + 10)

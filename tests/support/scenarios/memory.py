@@ -1,4 +1,4 @@
-"""What millions of tasks leave behind in the memory of a worker: nothing."""
+"""A worker's memory does not grow over millions of tasks."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from support.waiting import SCALE, eventually
 
 _BATCH = 2_000
 _BACKLOG = 10_000
-"""So many wait at most: the store stays small, and what it costs stays the same."""
+"""The limit on waiting tasks, which keeps the store's own memory use constant."""
 _FAILING_EACH = 10
 _SAMPLES = 60
 _LEAK = """
@@ -37,10 +37,9 @@ Sample = tuple[float, float]
 def the_node_stays_as_it_is(
     stage: Stage, *, tasks: int, warm_up: int, slope_mb_max: float, leak_bytes: int = 0
 ) -> float:
-    """Many tasks, a tenth failing: after the warm-up the node's own memory grows by less than `slope_mb_max` MB per
-    million. Returns the slope.
+    """Run many tasks, of which a tenth fail, and return the node's memory growth in MB per million tasks.
 
-    :param leak_bytes: planted: the node keeps so much of every task
+    After the warm-up, the growth must be below `slope_mb_max`. `leak_bytes` plants a leak of that size per task.
     """
     options = ["-c", "1", "-l", "critical"]
     if leak_bytes:
@@ -73,7 +72,7 @@ def the_node_stays_as_it_is(
     for name, samples in seen.items():
         print(f"{name}, MB:", " ".join(f"{megabytes:.1f}" for _, megabytes in samples))
         print(f"{name}: {samples[0][1]:.1f} MB, then {samples[-1][1]:.1f} MB: {slopes[name]:+.2f} MB per million tasks")
-    # The same processes from the beginning to the end, or the samples tell nothing.
+    # The samples are comparable only if no process was replaced.
     assert (worker.node, worker.children) == (node, [child]), stage.logs()
     assert not jobs.app.operations.dead_letters.list()  # the kept failures are not among them
     assert slopes["node"] < slope_mb_max, f"the node grows by {slopes['node']:.2f} MB per million tasks"
@@ -81,8 +80,7 @@ def the_node_stays_as_it_is(
 
 
 def anonymous_mb(pid: int) -> float:
-    """Memory of a process that is no file's: what its own data take. To the page, not in batches per thread as in
-    ``status``."""
+    """Return the anonymous memory of a process. ``smaps_rollup`` is exact, unlike the counters in ``status``."""
     for line in Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines():
         if line.startswith("Anonymous:"):
             return int(line.split()[1]) / 1024
@@ -90,11 +88,11 @@ def anonymous_mb(pid: int) -> float:
 
 
 def slope(samples: Sequence[Sample]) -> float:
-    """Theil and Sen's: the median of the slopes between all pairs, which no single jump can move."""
+    """Return the Theil-Sen slope: the median over all pairs of samples, which resists outliers."""
     assert len(samples) > 5, "too few samples for a slope"
     return statistics.median((y2 - y1) / (x2 - x1) for (x1, y1), (x2, y2) in combinations(samples, 2))
 
 
 def slope_mb_max(tasks: int, warm_up: int) -> float:
-    """1 MB per million; over a short way, what a few pages of chance come to, well below 100 bytes per task (100 MB)."""
+    """Return the allowed growth: 1 MB per million tasks, or more on a short run, where noise dominates."""
     return max(1.0, 2.0 * SCALE / ((tasks - warm_up) / 1e6))

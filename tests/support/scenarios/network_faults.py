@@ -1,4 +1,4 @@
-"""Links to a server that break, stall and swallow what is sent; servers that die and come back."""
+"""Network faults (resets, stalls and black holes) and server restarts."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from support.waiting import SCALE, eventually
 from support.workers import lines
 
 _WORKED_OFF_PER_S = 50
-"""At least: each task takes a hundredth of a second, in one of four slots."""
+"""A lower bound on throughput, for tasks of 10 ms on four slots."""
 RESUME_S = 5.0
 
 
@@ -46,7 +46,7 @@ def served(stage: Stage) -> RedisInspector | RabbitInspector:
 
 
 class FaultInjection:
-    """A stage whose workers and client reach the server through a link that can be troubled."""
+    """A stage whose workers and client reach the server through a fault proxy."""
 
     def __init__(self, stage: Stage, proxy: FaultyProxy) -> None:
         inspector = served(stage)
@@ -58,7 +58,7 @@ class FaultInjection:
         stage.jobs.app.conf.update(broker_url=broker, result_backend=backend, broker_connection_timeout=2)
 
     def faults(self, chance: random.Random, longest_s: float) -> dict[str, Callable[[], float]]:
-        """Each troubles the link for a while; how long."""
+        """Return functions by name, each of which injects a fault and returns its duration in seconds."""
 
         def lasting() -> float:
             return chance.uniform(0.1, 1.0) * longest_s
@@ -111,15 +111,17 @@ def _let_pass(seconds: float) -> None:
 
 
 def network_faults_lose_nothing(stage: Stage, proxy: FaultyProxy, *, faults: int, longest_s: float, seed: int) -> None:
-    """Restarts of the server, resets, stalls and black holes, one after another, while tasks are sent and run:
-    workers take up work within five seconds of the end of each; what was confirmed runs; nothing is recorded twice."""
+    """Inject restarts, resets, stalls, black holes and freezes in turn while tasks are sent and run.
+
+    Workers resume within `RESUME_S` of each fault. Every confirmed task runs, and no result is recorded twice.
+    """
     scene = FaultInjection(stage, proxy)
     stage.open_audit_log()
     for _ in range(2):
         stage.start("-c", "2", settings=["broker_connection_timeout=2"], environment=scene.environment)
     chance = random.Random(seed)
     kinds = scene.faults(chance, longest_s)
-    # Each kind once before any comes again.
+    # Use every kind of fault before repeating any.
     order = [name for _ in range(0, faults, len(kinds)) for name in chance.sample(sorted(kinds), len(kinds))][:faults]
     confirmed: list[str] = []
     refused: list[BaseException] = []
@@ -138,7 +140,7 @@ def network_faults_lose_nothing(stage: Stage, proxy: FaultyProxy, *, faults: int
         for number, name in enumerate(order):
             lasted_s = kinds[name]()
             ended_at = time.time()
-            # A task that is sent now, past the trouble.
+            # Wait for a run that starts after the fault has ended.
             eventually(
                 lambda at=ended_at: any(run.at > at for of_one in stage.runs().values() for run in of_one[-1:]),
                 RESUME_S + 20,
@@ -151,18 +153,18 @@ def network_faults_lose_nothing(stage: Stage, proxy: FaultyProxy, *, faults: int
         background.stop()
     print(f"work went on after a median of {median(pauses_s):.1f} s, after {max(pauses_s):.1f} s at worst")
     assert not late, "work was taken up late: " + "; ".join(late)
-    # Much was sent while nothing could run.
+    # Allow time for the backlog that built up during the faults.
     within_s = 60 + stage.waiting() / _WORKED_OFF_PER_S
     if stage.inspector.has_audit_log:
         stage.await_final(confirmed, within_s)
     else:
-        # Records on their way to who waits for them are gone with a server that dies.
+        # An rpc result in transit is lost when the server dies, so check the runs instead.
         eventually(lambda: stage.waiting() == 0 and set(confirmed) <= set(stage.runs()), within_s)
     runs, finals = stage.runs(), stage.finals()
     assert set(confirmed) <= set(runs)
-    # The book hears nothing while its own connection is cut by a restart, so it may miss an entry, but never has two.
+    # The audit log misses writes while it reconnects after a restart, so a task may have no entry.
     assert all(len(finals[task_id]) <= 1 for task_id in confirmed)
-    # Where a lost connection gives back at once what it held, another worker may run it beside who has lost it.
+    # RabbitMQ requeues a lost connection's deliveries immediately, so two runs may overlap there.
     for of_one in () if stage.inspector.may_repeat else runs.values():
         for run, following in pairwise(of_one):
             assert run.ended_at is None or run.ended_at <= following.at, (run, following)
@@ -173,8 +175,10 @@ def network_faults_lose_nothing(stage: Stage, proxy: FaultyProxy, *, faults: int
 def sending_to_a_dead_server_fails_in_time(
     stage: Stage, *, calls: int, timeout_s: float, late_s: float | None = None
 ) -> None:
-    """The first call and every later one raise a typed error within the timeout, and never speak of results; another
-    process that has never been connected likewise; when the server is back, all is well."""
+    """While the server is down, every send raises OperationalError in time, without mentioning results.
+
+    This also holds for an app that has never connected. Sends succeed again after a restart.
+    """
     server, jobs = served(stage).server, stage.jobs
     broker, backend = served(stage).urls()
     within_s = timeout_s + (0.2 * timeout_s + 0.3 if late_s is None else late_s) * SCALE
@@ -190,7 +194,7 @@ def sending_to_a_dead_server_fails_in_time(
             assert time.monotonic() - began_at < within_s, f"call {number}"
             assert "result" not in str(caught.value).lower(), caught.value
     _start_again(server)
-    # One that has just started may need longer than the short timeout.
+    # A server that has just started may need longer than the short timeout.
     again = _sent(lambda: jobs.trace.delay(0.0))
     stage.start("-c", "1")
     stage.await_final([again.id], 20)
@@ -217,7 +221,7 @@ def confirmed_tasks_survive_the_death_of_the_server(stage: Stage, *, rounds: int
             with suppress(OperationalError):
                 confirmed.add(jobs.noop.apply_async(retry=False).id)
         _start_again(server)
-    # The short timeout was for who sends; a server that has just started may need longer.
+    # The short timeout was for the sends. A server that has just started may need longer.
     jobs.app.conf.update(broker_connection_timeout=20 * SCALE)
     broker = jobs.app.make_broker()
     broker.open()
@@ -231,8 +235,10 @@ def confirmed_tasks_survive_the_death_of_the_server(stage: Stage, *, rounds: int
 def a_cut_between_the_end_of_a_task_and_its_acknowledgement_counts_once(
     stage: Stage, proxy: FaultyProxy, *, rounds: int
 ) -> None:
-    """The link breaks when a task has ended and before the store has said that it knows: one completion is recorded,
-    and its effect happened as often as runs were begun, one at a time."""
+    """Cut the connection between a task's end and its acknowledgement.
+
+    One completion is recorded, and runs do not overlap.
+    """
     scene = FaultInjection(stage, proxy)
     stage.open_audit_log()
     worker = stage.start("-c", "1", settings=["worker_lease_s=2"], environment=scene.environment)
@@ -241,7 +247,7 @@ def a_cut_between_the_end_of_a_task_and_its_acknowledgement_counts_once(
         sent = stage.jobs.trace.delay(0.3)
         ids.append(sent.id)
         eventually(lambda task_id=sent.id: task_id in stage.runs(), 20)
-        # What is sent still arrives; what is answered does not.
+        # Block traffic in both directions, so that the task ends unacknowledged.
         proxy.stall() if number % 2 else proxy.black_hole()
         eventually(lambda task_id=sent.id: stage.runs()[task_id][0].ended_at, 20)
         _let_pass(0.1 * number)
@@ -255,7 +261,7 @@ def a_cut_between_the_end_of_a_task_and_its_acknowledgement_counts_once(
 
 
 def every_wait_ends(stage: Stage, proxy: FaultyProxy, *, waits: int, threads: int, seed: int) -> None:
-    """While connections are dropped at random, each `get` returns its result, or raises TimeoutError when asked to."""
+    """While connections are reset at random, each `get` returns its result or times out on schedule."""
     scene = FaultInjection(stage, proxy)
     stage.start("-c", "2", environment=scene.environment)
     jobs, chance = stage.jobs, random.Random(seed)
@@ -298,7 +304,7 @@ def every_wait_ends(stage: Stage, proxy: FaultyProxy, *, waits: int, threads: in
 
 
 def _sent(send: Callable[[], Any]) -> Any:
-    """Until the broker has it: here something else is on trial."""
+    """Retry a send until the broker accepts it, where sending is not under test."""
     deadline = time.monotonic() + 20 * SCALE
     while True:
         try:
@@ -310,8 +316,7 @@ def _sent(send: Callable[[], Any]) -> Any:
 def a_node_that_dies_with_its_task_again_and_again_is_given_up(
     stage: Stage, *, lease_s: float, deaths: int = 3
 ) -> None:
-    """A task takes its whole worker down each time it runs: after so many `deaths` it is a dead letter, and what stood
-    beside it is done."""
+    """A task whose worker is killed on every run is a dead letter after `deaths` kills. Other tasks run once."""
     jobs = stage.jobs
     settings = [f"worker_lease_s={lease_s}", "worker_prefetch_multiplier=8"]
     poison = jobs.trace.delay(120.0, "poison")
@@ -319,7 +324,7 @@ def a_node_that_dies_with_its_task_again_and_again_is_given_up(
     for number in range(deaths):
         worker = stage.start("-c", "1", settings=settings)
         eventually(lambda count=number: len(lines(stage.folder / "poison")) > count, 30)
-        # Long enough to have been told as running.
+        # Give the node time to record the task as started.
         _let_pass(1.0 * SCALE)
         for pid in worker.tree():
             os.kill(pid, signal.SIGKILL)

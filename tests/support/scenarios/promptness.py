@@ -1,4 +1,4 @@
-"""Fairness with the default configuration: nobody waits while somebody is free."""
+"""With the default configuration, no task waits while a slot is free."""
 
 from __future__ import annotations
 
@@ -12,17 +12,16 @@ from support.waiting import SCALE, eventually
 
 _FREE_WAIT_S = 0.1
 _NOISE_S = 0.15
-"""What the machine itself may add: notes are written by tasks, on processors that others use too."""
+"""A margin for scheduling delays, because tasks record their own times on shared CPUs."""
 
 
 def nobody_waits_while_a_slot_is_free(stage: Stage, *, rounds: int, seed: int) -> None:
-    """Two workers of two slots, long and short tasks mixed: at no time does a task wait longer than 100 ms while
-    fewer tasks run than there are slots."""
+    """With long and short tasks on two workers of two slots, no task waits over 100 ms while a slot is free."""
     jobs = stage.jobs
     chance = random.Random(seed)
     for _ in range(2):
         stage.start("-c", "2")
-    # The workers learn from short tasks first, as they do in life.
+    # Warm up with short tasks, so that the workers adapt their prefetch to them.
     with jobs.app.batch():
         warm = [jobs.noop.delay() for _ in range(200)]
     assert warm
@@ -42,7 +41,7 @@ def nobody_waits_while_a_slot_is_free(stage: Stage, *, rounds: int, seed: int) -
 
 
 def _longest_idle_wait(stage: Stage, sent: dict[str, float], slots: int) -> tuple[float, str]:
-    """The longest unbroken time in which a task waited and a slot was free, and the time line around it."""
+    """Return the longest interval in which a task waited while a slot was free, and the task that ended it."""
     changes: list[tuple[float, int, int, str]] = [(at, 0, 1, task_id) for task_id, at in sent.items()]
     for line in (stage.folder / "runs").read_text().splitlines():
         word, task_id, at, _ = line.split()
@@ -52,7 +51,7 @@ def _longest_idle_wait(stage: Stage, sent: dict[str, float], slots: int) -> tupl
     free_since: float | None = None
     worst_s, worst = 0.0, ""
     for at, started, queued, task_id in changes:
-        # A wait that a start ends counts until that start: something moved then.
+        # Measure the interval whenever a task starts or ends.
         if free_since is not None and (started or queued < 0) and at - free_since > worst_s:
             worst_s, worst = at - free_since, task_id
         running += started
@@ -67,7 +66,7 @@ def _longest_idle_wait(stage: Stage, sent: dict[str, float], slots: int) -> tupl
 
 
 def an_urgent_task_is_the_next_one(stage: Stage, *, others: int) -> None:
-    """Behind very many that are not urgent, which a worker is at: only what it has in hand already comes before it."""
+    """A high-priority task overtakes a large backlog, except for the tasks that the worker has prefetched."""
     if isinstance(stage.inspector, RabbitInspector):
         stage.inspector.vhost.declare("celery", x_max_priority=10)
     jobs = stage.jobs
@@ -75,7 +74,7 @@ def an_urgent_task_is_the_next_one(stage: Stage, *, others: int) -> None:
         with jobs.app.batch():
             for _ in range(start, min(start + 10_000, others)):
                 jobs.trace.apply_async((0.05,), priority="low")
-    # A worker that has coroutines beside functions looks a few tasks ahead, to find some for either.
+    # Use one pool, because a worker with several prefetches extra tasks to find work for each.
     stage.start("-P", "prefork", "-c", "1", settings=["worker_prefetch_multiplier=1"])
     for _ in range(3):
         begun = len(stage.runs())
@@ -85,5 +84,5 @@ def an_urgent_task_is_the_next_one(stage: Stage, *, others: int) -> None:
         sent_s = time.time() - sent_at
         run = eventually(lambda task_id=urgent.id: stage.runs().get(task_id), 10)[0]
         before = [each.at for of_one in stage.runs().values() for each in of_one if sent_at < each.at < run.at]
-        # One that it has begun to take, one in hand, and those that began while it was being sent.
+        # Allow one task being claimed, one prefetched, and those that started during the send.
         assert len(before) <= 2 + sent_s / 0.05, f"{len(before)} of {others} came before an urgent task"

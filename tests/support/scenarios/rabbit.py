@@ -1,4 +1,4 @@
-"""What RabbitMQ shows to an outsider, with results on a Redis beside it or in the hands of the client alone."""
+"""Inspect RabbitMQ through its management API, with results in Redis or sent by rpc."""
 
 from __future__ import annotations
 
@@ -19,31 +19,33 @@ _HOLD = "celeriac.hold."
 _FRONT = f"celeriac.front.{_QUEUE}"
 _DELAYS = "celery_delayed_"
 _SETTLE_S = 0.5
-"""What was done so long ago is in the counts of a server of stages."""
+"""The longest lag of the statistics of `rabbit_of_stages`."""
 
 
 class RabbitInspector:
-    """The queue `celery` of a virtual host.
+    """Inspects the queue `celery` of a virtual host.
 
-    :param vhost: of a server that counts several times a second
-    :param kept: shows the results where Redis keeps them; without, only who sent a task hears of its end
+    Args:
+        server: A server that updates its statistics several times a second.
+        vhost: The virtual host.
+        kept: The inspector of the Redis result store. Without it, results go to the sender by rpc.
     """
 
     may_repeat = True
 
     def __init__(self, server: RabbitServer, vhost: Vhost, kept: RedisInspector | None = None) -> None:
         self.server = server
-        """For what is done to servers."""
+        """For scenarios that kill, freeze or restart the server."""
         self.vhost = vhost
         self.kept = kept
         self.has_audit_log = kept is not None
         self.app: Any = None
-        """The client, which is asked for results where nobody else knows them."""
+        """The sending app, which alone can read rpc results."""
         self._finals: set[str] = set()
         self._asked: Counter[str] = Counter()
 
     def urls(self, port: int = 0, **options: object) -> tuple[str, str]:
-        """The addresses of the broker, at the port of a proxy perhaps and with options, and of the results."""
+        """Return the broker and result URLs. `port` and `options` apply to the broker."""
         return self.vhost.url(port=port, **options), self.kept.urls()[1] if self.kept else "rpc://"
 
     def open_audit_log(self) -> None:
@@ -54,12 +56,12 @@ class RabbitInspector:
         return self.kept.entries() if self.kept else []
 
     def queues(self) -> dict[str, dict[str, Any]]:
-        """What the server says of each queue, by name: the counts of messages of a moment ago."""
+        """Return each queue's details by name. The message counts lag slightly."""
         found = self.server.http("GET", f"queues/{self.vhost.quoted}?disable_stats=true&enable_queue_totals=true")
         return {each["name"]: each for each in found}
 
     def counts(self) -> Counts:
-        # Counts of the server are those of a moment ago.
+        # Wait for the server's statistics to catch up.
         threading.Event().wait(_SETTLE_S)
         ready = due = claimed = dead = 0
         for name, told in self.queues().items():
@@ -85,7 +87,7 @@ class RabbitInspector:
             try:
                 state = self.app.AsyncResult(task_id).state
             except BackendUnavailable:
-                # A busy server, or one that has just started: whoever waits asks again.
+                # The server is busy or has just started. The caller polls again.
                 break
             if state in FINAL:
                 self._finals.add(task_id)
@@ -93,7 +95,7 @@ class RabbitInspector:
         return left - self._finals
 
     def crashes_waiting(self) -> int:
-        """How many deaths of nodes the server itself has counted on messages that wait in their queue."""
+        """Return how often the waiting messages were dead-lettered from a hold queue, according to ``x-death``."""
         looked = self.vhost.look(_QUEUE)
         deaths = [each.properties.get("headers", {}).get("x-death", []) for each in looked]
         return sum(int(death["count"]) for death in itertools.chain(*deaths) if death["queue"].startswith(_HOLD))
@@ -102,7 +104,7 @@ class RabbitInspector:
         assert _QUEUE in self.queues()
 
     def names_left(self) -> set[str]:
-        """The queues that are not there for ever: of nodes, of who asked, of who waits."""
+        """Return the names of the temporary queues: those of nodes, control clients and result consumers."""
         return {
             name
             for name in self.vhost.names()
@@ -115,7 +117,7 @@ class RabbitInspector:
         return len(connections), sum(int(each.get("channels", 0)) for each in connections)
 
     def close_channels(self) -> None:
-        """Have the server close every channel that consumes, with the error of a fault that its client made."""
+        """Make the server close every consumer channel with PRECONDITION_FAILED."""
         self.server.evaluate(
             '[C ! {channel_exit, N, rabbit_misc:amqp_error(precondition_failed, "forced by a test", [], none)} '
             "|| P <- rabbit_channel:list(), [{_, C}, {_, N}, {_, V}, {_, K}] <- "
@@ -124,7 +126,7 @@ class RabbitInspector:
         )
 
     def await_consumers(self, count: int, within_s: float) -> None:
-        """Wait until so many consumers are on `celery`, as the server sees it."""
+        """Wait until the server reports at least `count` consumers on `celery`."""
         ends_at = time.monotonic() + within_s
         while True:
             with suppress(RabbitError):

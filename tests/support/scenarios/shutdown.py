@@ -1,4 +1,4 @@
-"""Workers that are asked to end."""
+"""Graceful shutdown scenarios."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from support.workers import Worker, lines
 
 
 def stop_storm_repeats_nothing(stage: Stage, *, tasks: int, stops: int, run_s: float, seed: int) -> None:
-    """Workers are started and stopped all the time while there is load: what was started was finished, once."""
+    """Start and stop workers continually under load. Every task starts once and finishes."""
     jobs = stage.jobs
     jobs.noop.delay()
     stage.open_audit_log()
@@ -26,7 +26,7 @@ def stop_storm_repeats_nothing(stage: Stage, *, tasks: int, stops: int, run_s: f
         following = stage.begin("-c", "2")
         current = stage.workers[-2]
         if number % 3:
-            # Otherwise the old one goes while the new one is still on its way.
+            # In the other rounds, the old worker stops while the new one is still starting.
             stage.await_ready(following)
         current.process.send_signal(signal.SIGTERM)
         if number % 2:
@@ -44,13 +44,16 @@ def stop_storm_repeats_nothing(stage: Stage, *, tasks: int, stops: int, run_s: f
 
 
 def _assert_ended_well(worker: Worker) -> None:
-    """Exit code 0; or dead by the signal, if it came while the interpreter was still importing and had no task."""
+    """Assert exit code 0, or death by SIGTERM if the worker was not yet ready."""
     code = worker.process.wait(30 * SCALE)
     assert code == 0 or (code == -signal.SIGTERM and " ready" not in worker.output()), (code, worker.output())
 
 
 def stopping_finishes_what_fits(stage: Stage, *, grace_s: float, rounds: int) -> None:
-    """At TERM short tasks finish, long ones and what has not begun are handed back un-penalised, in time, exit 0."""
+    """On SIGTERM, short tasks finish and the worker exits with 0 in time.
+
+    Long and unstarted tasks are requeued without counting a crash.
+    """
     jobs = stage.jobs
     task_s = grace_s / 4
     grace_s *= SCALE
@@ -60,7 +63,7 @@ def stopping_finishes_what_fits(stage: Stage, *, grace_s: float, rounds: int) ->
         worker = stage.start("-c", "2", "--grace", str(grace_s))
         eventually(lambda count=number: len(lines(stage.folder / "long")) == count + 1)
         with jobs.app.batch():
-            # Before what earlier rounds have left over.
+            # Use a different priority from the tasks left over from earlier rounds, to run ahead of them.
             call = {"args": (task_s, f"short-{number}"), "priority": min(number, 9)}
             mine = [jobs.trace.apply_async(**call).id for _ in range(8)]
         short += mine

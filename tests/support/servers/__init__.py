@@ -1,1 +1,1 @@
-"""Real servers for tests: started on free ports in folders of their own, stopped, killed, frozen and brought back."""
+"""Real servers for tests, on free ports and in separate folders. Tests can stop, kill, freeze and restart them."""

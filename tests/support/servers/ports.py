@@ -9,14 +9,13 @@ import socket
 
 _EACH = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % 10
 _PORTS = range(10_000 + 2_000 * _EACH, 12_000 + 2_000 * _EACH)
-"""Below those that the kernel gives to outgoing connections, and others for each process that runs tests beside us: a server
-that is restarted finds its port free."""
+"""A separate range for each test process, below the ephemeral ports, so a restarted server finds its port free."""
 _IN_TURN = itertools.cycle(random.sample(_PORTS, len(_PORTS)))
-"""Servers that get their ports before any of them starts must not draw the same."""
+"""Ports are handed out in turn, so that servers that have not started yet get different ones."""
 
 
 def free_port(*, and_above: int = 0) -> int:
-    """A port that nobody listens on now, nor on the one that is `and_above` higher."""
+    """Return a free port for which ``port + and_above`` is also free."""
     while True:
         port = next(_IN_TURN)
         if all(_is_free(each) for each in {port, port + and_above}):

@@ -1,4 +1,4 @@
-"""One server process: started until it answers, ended in any way, and never left behind."""
+"""Start and stop a server process, and make sure that it does not outlive the tests."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from pathlib import Path
 import pytest
 
 REQUIRED = os.environ.get("CELERIAC_REQUIRE_SERVERS") == "1"
-"""Set where a missing server is a failure and no reason to skip."""
+"""Whether a missing server fails a test instead of skipping it."""
 
 SCALE = float(os.environ.get("CELERIAC_TEST_SCALE", "1"))
-"""Stretches every bound in seconds, for slow machines."""
+"""The factor for all timeouts, for slow machines."""
 START_S = 15.0 * SCALE
-"""How long a server may take to answer after its start, unless it says otherwise."""
+"""The default startup timeout."""
 _STOP_S = 10.0 * SCALE
 
-# Told of each server we start; when our end of its pipe is gone, however we died, it kills those that are left.
+# Reads the pid of each server from a pipe. When this process exits for any reason, it kills the remaining servers.
 _GUARD = """
 all=""
 while read -r pid; do all="$all $pid"; done
@@ -35,7 +35,7 @@ _guard: subprocess.Popen[bytes] | None = None
 
 
 def needs(program: str) -> str:
-    """The path of a program that tests need: skips the test when it is missing, fails it where servers are required."""
+    """Return the path of a program. If it is missing, skip the test, or fail it if servers are required."""
     path = shutil.which(program)
     if path is None:
         text = f"{program} is not installed (.ci/servers says how to get it)"
@@ -46,10 +46,13 @@ def needs(program: str) -> str:
 
 
 class Process:
-    """A server program with its folder, log and life.
+    """A server process.
 
-    :param command: what to run
-    :param answers: returns when the server answers; raises while it does not
+    Args:
+        folder: The working directory.
+        name: The name of the log file, without its suffix.
+        command: The command line.
+        answers: A readiness check, which raises until the server responds.
     """
 
     def __init__(self, folder: Path, name: str, command: Sequence[str], answers: Callable[[], object]) -> None:
@@ -59,15 +62,15 @@ class Process:
         self._answers = answers
         self._process: subprocess.Popen[bytes] | None = None
         self.environment: Mapping[str, str] | None = None
-        """Of the server; by default that of the tests."""
+        """The server's environment variables. None inherits those of the tests."""
         self.start_s = START_S
-        """How long it may take to answer."""
+        """The startup timeout."""
         folder.mkdir(parents=True, exist_ok=True)
         atexit.register(self.kill)
 
     @property
     def pid(self) -> int:
-        """Of the running server."""
+        """The pid of the running server."""
         assert self._process is not None, "the server is not running"
         return self._process.pid
 
@@ -76,7 +79,7 @@ class Process:
         return self._process is not None and self._process.poll() is None
 
     def start(self, wait: bool = True) -> None:
-        """Start it, and return when it answers."""
+        """Start the server and, by default, wait until it responds."""
         if self.is_running:
             return
         with self.log.open("ab") as log:
@@ -94,7 +97,7 @@ class Process:
             self.wait_ready()
 
     def wait_ready(self) -> None:
-        """Return when it answers; fail when it ended or never does."""
+        """Wait until the server responds. Raise RuntimeError if it exits or the startup timeout expires."""
         ends_at = time.monotonic() + self.start_s
         while True:
             try:
@@ -107,19 +110,19 @@ class Process:
                 time.sleep(0.02)
 
     def stop(self) -> None:
-        """Ask it to end, as an administrator does. Idempotent."""
+        """Shut the server down gracefully. Idempotent."""
         self._end(signal.SIGTERM)
 
     def kill(self) -> None:
-        """End it at once. Idempotent."""
+        """Kill the server. Idempotent."""
         self._end(signal.SIGKILL)
 
     def freeze(self) -> None:
-        """It goes on living and says nothing."""
+        """Suspend the server. Its connections stay open."""
         os.kill(self.pid, signal.SIGSTOP)
 
     def thaw(self) -> None:
-        """It goes on where it was frozen."""
+        """Resume a frozen server."""
         os.kill(self.pid, signal.SIGCONT)
 
     def _end(self, number: signal.Signals) -> None:
@@ -127,7 +130,7 @@ class Process:
         if process is None or process.poll() is not None:
             return
         process.send_signal(number)
-        # A frozen one hears nothing else.
+        # A frozen process must resume to handle the signal.
         process.send_signal(signal.SIGCONT)
         try:
             process.wait(_STOP_S)

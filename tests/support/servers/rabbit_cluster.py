@@ -1,4 +1,4 @@
-"""Several RabbitMQs that are one."""
+"""A RabbitMQ cluster."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from support.servers.rabbit import RabbitServer
 
 
 class Member(RabbitServer):
-    """One of a cluster. They find each other by the port mapper of the first, which outlives each of them."""
+    """A cluster node. All nodes share the first node's epmd, which keeps running when a node stops."""
 
     def __init__(self, folder: Path, first: Member | None = None) -> None:
         super().__init__(folder)
@@ -22,17 +22,17 @@ class Member(RabbitServer):
             shutil.copy(first.folder / ".erlang.cookie", folder)
 
     def kill(self) -> None:
-        """End it at once. Idempotent."""
+        """Kill the node, but not epmd. Idempotent."""
         Process.kill(self)
 
     def stop(self) -> None:
-        """Ask it to end, as an administrator does. Idempotent."""
+        """Shut the node down gracefully, but not epmd. Idempotent."""
         Process.stop(self)
 
 
 @contextmanager
 def cluster(folder: Path, size: int = 3) -> Iterator[list[Member]]:
-    """So many that run and know each other."""
+    """Run a cluster of `size` nodes, and yield them."""
     members: list[Member] = []
     with ExitStack() as stack:
         for number in range(size):

@@ -1,4 +1,4 @@
-"""A relay to a RabbitMQ that stands for a node of a cluster, and withholds what such a node would."""
+"""A proxy to RabbitMQ that drops frames to simulate a cluster node during a partition or an election."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ class NodeRelay:
 def _forward(
     source: socket.socket, sink: socket.socket, passes: Callable[[int, bytes], bool], preamble_bytes: int = 0
 ) -> None:
-    """Copy frames. The content of a message shares the fate of its method."""
+    """Copy frames. Content frames are dropped if their method frame was."""
     withheld: dict[int, bool] = {}
     with suppress(OSError, ValueError), source.makefile("rb") as frames:
         sink.sendall(frames.read(preamble_bytes))

@@ -23,12 +23,15 @@ KVROCKS = os.environ.get("CELERIAC_TEST_KVROCKS", "")
 
 
 class RedisServer(Process):
-    """One redis-server on a free port, which it keeps through restarts; with `unix`, on a socket alone.
+    """A redis-server that keeps its port across restarts.
 
-    :param options: lines of its configuration, such as ``{"appendonly": "yes"}``; a list gives several lines
-    :param password: of the default user
-    :param users: ACL rules by name, such as ``{"alice": "on >secret ~* &* +@all"}``; the default user is off then
-    :param tls: speak TLS alone, with a certificate of this authority; clients must show one, too, if `client_certs`
+    Args:
+        options: Settings for redis.conf, such as ``{"appendonly": "yes"}``. A list gives several lines.
+        unix: Listen on a Unix socket only.
+        password: The default user's password.
+        users: ACL rules by name, such as ``{"alice": "on >secret ~* &* +@all"}``. Disables the default user.
+        tls: Accept only TLS, with a certificate from this authority.
+        client_certs: Require a client certificate.
     """
 
     def __init__(
@@ -45,7 +48,7 @@ class RedisServer(Process):
         program: str = "redis-server",
     ) -> None:
         self.port = 0 if unix else port or free_port()
-        # Paths of sockets are short by law (108 bytes), folders of tests are not.
+        # A socket path is limited to 108 bytes, which pytest's folders can exceed.
         self.unix_path = f"{tempfile.mkdtemp(prefix='redis-')}/sock" if unix else ""
         self.password = password
         self.users = dict(users or {})
@@ -57,7 +60,7 @@ class RedisServer(Process):
             "save": '""',
             "daemonize": "no",
             "databases": "16",
-            # Else it confirms what it has not written while the disk is busy, and a kill then loses it.
+            # With "everysec", Redis postpones writes while the disk is busy, so a kill can lose confirmed data.
             "appendfsync": "no",
         }
         if unix:
@@ -92,7 +95,7 @@ class RedisServer(Process):
         super().__init__(folder, "redis", command, self._ping)
 
     def url(self, db: int = 0, **parameters: object) -> str:
-        """Its address, as the default user or the first of `users`, whose password must be ``secret``."""
+        """Return the URL for the default user, or for the first of `users`, whose password must be ``secret``."""
         query = "&".join(f"{name}={value}" for name, value in parameters.items())
         user = next(iter(self.users), "")
         secret = "secret" if user else self.password
@@ -103,7 +106,7 @@ class RedisServer(Process):
         return f"redis{'s' if self.tls else ''}://{login}{HOST}:{self.port}/{db}" + (f"?{query}" if query else "")
 
     def client(self, db: int = 0, **kwargs: Any) -> redis.Redis:
-        """An outsider's connection, with every right that `url` has."""
+        """Return a redis-py client with the same credentials as `url`."""
         if self.users:
             kwargs = {"username": next(iter(self.users)), "password": "secret", **kwargs}
         elif self.password:
@@ -121,7 +124,7 @@ class RedisServer(Process):
         return redis.Redis(host=HOST, port=self.port, db=db, **kwargs)
 
     def restart(self, kill: bool = False) -> None:
-        """End it and start it again on the same port; with `kill`, as if it had crashed."""
+        """Restart the server on the same port. Pass `kill` to simulate a crash."""
         if kill:
             self.kill()
         else:
@@ -129,8 +132,10 @@ class RedisServer(Process):
         self.start()
 
     def mend_log(self) -> None:
-        """Of one that was killed: cut off what it had half written, as the guide for Redis tells people to do. Redis 7 goes on
-        behind it, and may drop what it confirmed in between when it is killed again."""
+        """Truncate a partial write in the append-only file after a kill, as the Redis guide recommends.
+
+        Otherwise Redis 7 appends after the partial write, and may lose confirmed data when it is killed again.
+        """
         tool = shutil.which("redis-check-aof")
         for manifest in self.folder.glob("appendonlydir/*.manifest") if tool else ():
             subprocess.run([str(tool), "--fix", str(manifest)], input=b"y\n", capture_output=True, check=True)
@@ -141,33 +146,30 @@ class RedisServer(Process):
 
 
 class Sentinel(RedisServer):
-    """One redis-sentinel that watches masters, as ``sentinel`` lines of its configuration say."""
+    """A redis-sentinel, configured by the ``sentinel`` directives in `lines`."""
 
     def __init__(self, folder: Path, lines: list[str], password: str = "") -> None:
         super().__init__(folder, {"sentinel": lines}, password=password, program="redis-sentinel")
-        # It refuses what is for servers.
+        # Sentinel rejects the directives for data servers.
         own = {"bind", "port", "dir", "sentinel", "daemonize", "requirepass"}
         kept = [line for line in self.config.read_text().splitlines(keepends=True) if line.split(" ", 1)[0] in own]
         self.config.write_text("".join(kept))
 
 
 _LONG_TIMEOUT_MS = 30_000
-"""A master that stood still with the whole machine is not deposed."""
+"""Long enough that a stall of the whole machine does not cause a failover."""
 _ALERT_MS = 700
-"""While a test waits for another master."""
+"""The ``down-after-milliseconds`` while a test waits for a failover."""
 
 
 class SentinelTrio:
-    """A master, a replica, and three sentinels that watch them under the name `master_name`.
-
-    :param options: lines for master and replica
-    """
+    """A master and a replica, both configured with `options`, and three sentinels that monitor `master_name`."""
 
     master_name = "tasks"
 
     def __init__(self, folder: Path, options: Mapping[str, str | list[str]] | None = None) -> None:
         self._options = dict(options or {})
-        # It is a replica's first master, who need not wait for more of them.
+        # There is only one replica, so start the sync without waiting for others.
         self.nodes = [RedisServer(folder / "one", {**self._options, "repl-diskless-sync-delay": "0"})]
         first = self.nodes[0].port
         self.nodes.append(RedisServer(folder / "two", {**self._options, "replicaof": f"{HOST} {first}"}))
@@ -181,20 +183,19 @@ class SentinelTrio:
         self.sentinels = [Sentinel(folder / f"sentinel-{number}", lines) for number in range(3)]
 
     def start(self) -> None:
-        """Start all of them, and return when the replica has all that its master has, and every sentinel knows it and
-        the others."""
+        """Start all servers, and wait until the replica is in sync and the sentinels have found it and each other."""
         for server in (*self.nodes, *self.sentinels):
             server.start()
         _until(lambda: _word(_role(self.nodes[1])[3]) == "connected", "the replica follows its master")
         _until(lambda: all(self._knows_all(each) for each in self.sentinels), "the sentinels know each other")
 
     def url(self, db: int = 0) -> str:
-        """The address: all sentinels. The name of the master goes into the options."""
+        """Return a URL with all sentinels and the master's name."""
         hosts = ";".join(f"sentinel://{HOST}:{each.port}" for each in self.sentinels)
         return f"{hosts}/{db}?master_name={self.master_name}"
 
     def master(self) -> RedisServer:
-        """The node that most sentinels take for the master."""
+        """Return the node that most sentinels report as the master."""
         votes: list[int] = []
         for each in self.sentinels:
             with each.client() as client:
@@ -204,22 +205,22 @@ class SentinelTrio:
         return next(node for node in self.nodes if node.port == port)
 
     def fail_over(self) -> None:
-        """Let the sentinels make the replica the master, and return when both nodes have their new places."""
+        """Force a failover, and wait until the nodes have swapped roles."""
         old = self.master()
 
         def is_begun() -> bool:
-            # Refused as long as it knows too little of the replica.
+            # The sentinel refuses until it considers the replica eligible.
             with self.sentinels[0].client() as client:
                 client.execute_command("SENTINEL", "FAILOVER", self.master_name)
             return True
 
         _until(is_begun, "a failover begins")
         self._await_another(old)
-        # Until it is told, the old one goes on taking writes, which it will forget.
+        # Until it is demoted, the old master accepts writes that will be lost.
         _until(lambda: _word(_role(old)[0]) == "slave", "the old master is a replica")
 
     def wait_for_another(self, old: RedisServer) -> RedisServer:
-        """Return the master that came after `old`, which is dead or says nothing."""
+        """Wait for a failover from `old`, which is dead or frozen, and return the new master."""
         self._depose_after(_ALERT_MS)
         new = self._await_another(old)
         self._depose_after(_LONG_TIMEOUT_MS)
@@ -275,7 +276,7 @@ class ClusterTrio:
         _until(lambda: all(self._is_complete(node) for node in self.nodes), "the cluster is complete")
 
     def url(self, **parameters: object) -> str:
-        """The address: all nodes."""
+        """Return a URL with all nodes."""
         query = "&".join(f"{name}={value}" for name, value in {"cluster": "true", **parameters}.items())
         return ";".join(f"redis://{HOST}:{node.port}" for node in self.nodes) + f"/0?{query}"
 

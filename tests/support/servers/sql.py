@@ -53,7 +53,7 @@ def memory_folder() -> Path | None:
 
 
 def _folder(parent: Path | None = None) -> Path:
-    """Return a folder that the server's user can reach, which those of pytest are not."""
+    """Return a folder that the server's user can access, unlike pytest's folders."""
     folder = Path(tempfile.mkdtemp(prefix="celeriac-sql-", dir=parent))
     if _AS_NOBODY:
         os.chown(folder, _NOBODY, _NOBODY)

@@ -16,7 +16,7 @@ class Certificate(NamedTuple):
 
 
 class Authority:
-    """Signs certificates for 127.0.0.1 and localhost, or other `names`, made when first asked for."""
+    """Issues certificates on demand for 127.0.0.1 and localhost, or for other `names`."""
 
     def __init__(self, folder: Path, names: str = "IP:127.0.0.1,DNS:localhost") -> None:
         folder.mkdir(parents=True, exist_ok=True)
@@ -30,7 +30,7 @@ class Authority:
         )  # fmt: skip
 
     def certificate(self, name: str) -> Certificate:
-        """A certificate and its key, by a name that only says whose they are."""
+        """Return the certificate and key with this common name, creating them on first use."""
         made = Certificate(self.folder / f"{name}.crt", self.folder / f"{name}.key")
         if made.cert.exists():
             return made
@@ -55,7 +55,7 @@ class Authority:
         return made
 
     def expired(self) -> Path:
-        """The authority's own certificate with a date in the past, with which all that it has signed is expired."""
+        """Return an expired copy of the CA certificate, against which every issued certificate fails to verify."""
         from cryptography import x509
         from cryptography.hazmat.primitives import hashes, serialization
 

@@ -1,4 +1,4 @@
-"""What tests of brokers on RabbitMQ share."""
+"""Fixtures for the RabbitMQ tests."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from support.waiting import SCALE
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Wake the server of stages, if it was put to rest."""
+    """Restart `rabbit_of_stages` if it was stopped."""
     server = item.config.stash.get(OF_STAGES, None)
     if server is not None:
         server.start()
@@ -27,7 +27,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 @pytest.hookimpl(trylast=True)
 def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> None:
-    """Put the server of stages to rest when other tests come: with all that it counts it takes much of a processor."""
+    """Kill `rabbit_of_stages` after the last test in this folder, because its frequent statistics use a lot of CPU."""
     server = item.config.stash.get(OF_STAGES, None)
     if server is not None and (nextitem is None or Path(__file__).parent not in nextitem.path.parents):
         server.kill()
@@ -35,7 +35,7 @@ def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> 
 
 @pytest.fixture
 def vhost(rabbit_of_stages: RabbitServer) -> Iterator[Vhost]:
-    """On a server that may be stopped or killed, and whose log can be read."""
+    """A virtual host on a server that the test may stop or kill, and whose log it can read."""
     made = rabbit_of_stages.make_vhost()
     yield made
     made.drop()
@@ -45,7 +45,7 @@ def vhost(rabbit_of_stages: RabbitServer) -> Iterator[Vhost]:
 def open_broker() -> Iterator[Callable[..., AmqpBroker]]:
     """Open a broker that is closed after the test: ``open_broker(url, amqp_relay_s=0.3)``.
 
-    To be asked for behind the place that it is for: else that is cleared while the broker still works there.
+    Request this fixture after the virtual host's, so that the broker is closed before the virtual host is emptied.
     """
 
     def make(url: str, **options: Any) -> AmqpBroker:
@@ -57,13 +57,13 @@ def open_broker() -> Iterator[Callable[..., AmqpBroker]]:
 
 @pytest.fixture
 def slow_holds(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A hold queue that a busy server is long in making is not taken for one that nobody leads."""
+    """Extend the leader timeout, so that a queue that a busy server creates slowly does not appear leaderless."""
     for module in (hold_queues, front_queues):
         monkeypatch.setattr(module, "_LEADER_S", 10.0 * SCALE)
 
 
 @pytest.fixture
 def proxy(rabbit_server: Rabbit) -> Iterator[FaultyProxy]:
-    """A link to the server of all tests that can be troubled."""
+    """A fault proxy in front of the shared server."""
     with FaultyProxy(("127.0.0.1", rabbit_server.port)) as made:
         yield made

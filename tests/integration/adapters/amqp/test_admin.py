@@ -1,4 +1,4 @@
-"""What tools do to queues on a real server: dead letters as everybody sees them, looks that leave things as they were."""
+"""Queue administration on a real server: dead letters, peeking and the state store."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ Open = Callable[..., AmqpBroker]
 
 @pytest.fixture
 def opened(rabbit_url: str, open_broker: Open) -> Open:
-    """Makes open brokers on one virtual host."""
+    """A factory of open brokers on one virtual host."""
     return partial(open_broker, rabbit_url)
 
 
@@ -46,7 +46,7 @@ def taken(broker: AmqpBroker, queue: str = "q") -> Delivery:
 
 
 def ended(broker: AmqpBroker, verdict: Verdict, *names: str, queue: str = "q") -> None:
-    """Publish and settle, one after another."""
+    """Publish, consume and settle each message in turn."""
     for name in names:
         broker.publish([message(name, queue)])
         broker.settle([Settlement(taken(broker, queue).receipt, verdict)])
@@ -163,7 +163,7 @@ def test_many_dead_letters_are_listed_newest_first_and_revived_in_bulk(opened: O
     assert [(each.ready, each.dead) for each in broker.admin.depth(["q"])] == [(300, 0)]
 
 
-# ---------------------------------------------------------------- looks
+# ---------------------------------------------------------------- peeking
 
 
 @pytest.mark.proof
@@ -242,7 +242,7 @@ def test_depth_lists_every_queue_that_the_app_configures(rabbit_vhost: Vhost):
             broker.close()
 
 
-# ---------------------------------------------------------------- a store of keys beside the server
+# ---------------------------------------------------------------- the state store
 
 
 class Away(FileBackend):
@@ -298,7 +298,7 @@ def test_a_pause_is_known_under_every_address_of_the_server(rabbit_vhost: Vhost,
 
 
 def test_only_one_of_a_redelivered_original_and_its_copy_is_delivered(opened: Open, tmp_path: Path):
-    """Whoever had it died between the two steps of moving it."""
+    """The consumer dies after publishing the copy and before acknowledging the original."""
 
     def with_state() -> AmqpBroker:
         return opened(state=SqliteBackend(f"sqlite:///{tmp_path}/state.db", {}))
@@ -323,7 +323,7 @@ def test_only_one_of_a_redelivered_original_and_its_copy_is_delivered(opened: Op
     assert not other.settle([Settlement(first.receipt, Ack())]).stale
 
     def is_empty() -> bool:
-        # A busy server is late with what the dead one had.
+        # A busy server is slow to requeue the dead consumer's delivery.
         assert not other.take(["q"], 1, 0.2)
         return [(each.ready, each.claimed) for each in other.admin.depth(["q"])] == [(0, 0)]
 

@@ -1,4 +1,4 @@
-"""Ways into RabbitMQ: users, virtual hosts, TLS, certificates; and what is said to who does not get in."""
+"""Connecting to RabbitMQ: users, virtual hosts, TLS, client certificates, and the errors for each."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def opened(url: str, **options: Any) -> SharedAmqpConnection:
 
 
 def unheard(_: ChannelEvent) -> None:
-    """For channels on which nothing is to come unasked."""
+    """An event handler for channels that expect no events."""
 
 
 # ---------------------------------------------------------------- users and virtual hosts
@@ -102,12 +102,12 @@ def test_an_unsupported_login_method_error_lists_the_methods_that_the_server_off
         opened(rabbit_url, login_method="EXTERNAL")
 
 
-# ---------------------------------------------------------------- what is no server
+# ---------------------------------------------------------------- failed handshakes
 
 
 @contextmanager
 def speaking(words: bytes, answer: Callable[[bytes], bytes] = lambda _: b"") -> Iterator[str]:
-    """The address of somebody who says that, whoever calls, and then what `answer` gives for what was said."""
+    """Yield the URL of a server that sends `words` to each client, and then replies with `answer(data)`."""
     listener = socket.create_server(("127.0.0.1", 0))
 
     def serve() -> None:
@@ -126,7 +126,7 @@ def speaking(words: bytes, answer: Callable[[bytes], bytes] = lambda _: b"") -> 
     try:
         yield f"amqp://127.0.0.1:{listener.getsockname()[1]}"
     finally:
-        # A thread that accepts is not woken by a close.
+        # Closing the socket does not wake a thread that is blocked in accept().
         with suppress(OSError):
             listener.shutdown(socket.SHUT_RDWR)
         listener.close()
@@ -177,11 +177,11 @@ def test_an_unreachable_server_error_names_the_host_and_port() -> None:
         opened(f"amqp://127.0.0.1:{port}")
 
 
-# ---------------------------------------------------------------- what a server says wrongly
+# ---------------------------------------------------------------- invalid frames
 
 
 def test_an_invalid_frame_closes_the_connection_and_notifies_its_channels(rabbit_vhost: Vhost) -> None:
-    """The real greeting, and then a frame that is none."""
+    """A proxy forwards the real handshake, and then sends an invalid frame."""
     port = rabbit_vhost.server.port
     listener = socket.create_server(("127.0.0.1", 0))
     spoil = threading.Event()
@@ -225,8 +225,7 @@ def test_an_invalid_frame_closes_the_connection_and_notifies_its_channels(rabbit
 
 @pytest.fixture(scope="module")
 def tls_server(tmp_path_factory: pytest.TempPathFactory, authority: Authority) -> Iterator[RabbitServer]:
-    """One that speaks TLS alone, takes only who shows a certificate, lets users in by it, and soon closes the channel of
-    who holds a message."""
+    """A TLS-only server that requires client certificates, offers EXTERNAL login and has a short `consumer_timeout`."""
     server = RabbitServer(
         tmp_path_factory.mktemp("rabbitmq-tls"),
         {
@@ -345,7 +344,7 @@ def test_a_missing_certificate_file_is_named_in_the_error(tls_server: RabbitServ
         opened(tls_server.url(), ssl={"ca_certs": "/no/such/file"})
 
 
-# ---------------------------------------------------------------- refusals carry their code
+# ---------------------------------------------------------------- channel errors
 
 
 def test_a_consumer_timeout_closes_only_the_channel_and_is_a_transient_error(

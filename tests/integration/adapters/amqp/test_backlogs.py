@@ -1,4 +1,4 @@
-"""What was interrupted does not wait behind a backlog, and what only waited is not counted."""
+"""Interrupted tasks overtake a backlog, and tasks that never started count no crash."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def send(broker: AmqpBroker, names: Sequence[str]) -> None:
 
 
 def taken(node: AmqpBroker, count: int = 1) -> list[Delivery]:
-    """As a node takes that wants no more afterwards."""
+    """Consume `count` messages, and then stop listening."""
     got: list[Delivery] = []
 
     def are_all() -> bool:
@@ -56,7 +56,7 @@ def taken(node: AmqpBroker, count: int = 1) -> list[Delivery]:
 
 
 def busy_with_a_backlog(opened: Opened) -> tuple[AmqpBroker, Delivery]:
-    """A node, and what it runs while many wait."""
+    """Return a node that has detected a backlog, and the delivery that it holds."""
     node = opened()
     send(node, ["first", *BACKLOG])
     (got,) = taken(node)
@@ -82,7 +82,7 @@ def found_before_the_end(node: AmqpBroker, name: str) -> Delivery:
 
 
 def die(node: AmqpBroker) -> None:
-    """Its connection ends, and it hands nothing back."""
+    """Close a node's connection without releasing its deliveries."""
     node._node.stop()
     node.sync_acks()
     node.consume_connection.close()
@@ -176,7 +176,7 @@ def test_surplus_messages_of_a_priority_queue_are_returned_at_once(
 def test_an_unusable_front_queue_is_logged_and_crashed_messages_are_still_redelivered(
     opened: Opened, rabbit_vhost: Vhost, caplog: pytest.LogCaptureFixture
 ) -> None:
-    rabbit_vhost.declare(FRONT)  # one that hands on nothing
+    rabbit_vhost.declare(FRONT)  # without a TTL or a dead-letter exchange
     node = opened()
     send(node, ["first", *BACKLOG[:20]])
     (got,) = taken(node)
@@ -188,7 +188,7 @@ def test_an_unusable_front_queue_is_logged_and_crashed_messages_are_still_redeli
 def test_a_node_that_settles_nothing_is_sent_little_more_than_it_asks_for(
     opened: Opened, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As one that looks past a full pool."""
+    """A node does this when one pool is full and it looks for tasks for another."""
     monkeypatch.setattr("celeriac.adapters.amqp.consumer.push._QUICK_S", 600.0)
     node = opened(amqp_relay_s=600.0)
     send(node, BACKLOG)
@@ -203,14 +203,14 @@ def test_a_node_that_settles_nothing_is_sent_little_more_than_it_asks_for(
 def test_an_unstarted_message_survives_more_node_deaths_than_the_delivery_limit(
     rabbit_vhost: Vhost, open_broker: Opened
 ) -> None:
-    """RabbitMQ 4 drops what came back twenty times; here it is ten."""
+    """RabbitMQ 4 has a default delivery limit of 20. This queue's limit is 10."""
     rabbit_vhost.declare("q", x_queue_type="quorum", x_delivery_limit=10)
     opened = partial(open_broker, rabbit_vhost.url(), queue_type="quorum", amqp_hold_ttl_s=1.0 * SCALE)
     send(opened(), "a")
     for _ in range(13):
         node = opened()
         assert [(each.message.id, each.crashes) for each in taken(node)] == [("a", 0)]
-        node.record_start([])  # as before the body of another one
+        node.record_start([])  # as the node does before it starts another task
         die(node)
 
 

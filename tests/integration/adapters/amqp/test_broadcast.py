@@ -1,4 +1,4 @@
-"""Remote control and events on a real server: what lies there is Celery's, and what goes wrong is told."""
+"""Remote control and events on a real server: compatibility with Celery, and error handling."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def made(url: str, **options: Any) -> AmqpBroker:
 
 @pytest.fixture(autouse=True)
 def no_haste(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A letter may be lost on a busy machine; those of these tests are waited for."""
+    """Extend the send timeout, so that no broadcast is dropped on a busy machine."""
     monkeypatch.setattr(bus, "_SEND_TIMEOUT_S", WAIT_S)
 
 
@@ -55,7 +55,7 @@ def heard(listener: Subscription) -> list[tuple[str, bytes]]:
     raise AssertionError("nothing was heard")
 
 
-# what lies there
+# Celery's topology and message format
 
 
 def test_the_queues_are_celerys(broker: AmqpBroker, rabbit_vhost: Vhost) -> None:
@@ -89,7 +89,7 @@ def test_the_queues_are_celerys(broker: AmqpBroker, rabbit_vhost: Vhost) -> None
 
 
 def test_a_request_lies_there_as_celery_writes_it(broker: AmqpBroker, rabbit_vhost: Vhost) -> None:
-    broker.bus.subscribe(["celery.pidbox"]).close()  # the exchange is there then
+    broker.bus.subscribe(["celery.pidbox"]).close()  # declares the exchange
     rabbit_vhost.declare("spy")
     rabbit_vhost.server.http("POST", f"bindings/{rabbit_vhost.quoted}/e/celery.pidbox/q/spy", {"routing_key": ""})
     broker.bus.publish_topic(
@@ -120,7 +120,7 @@ def test_control_requests_and_events_in_celerys_format_are_received(broker: Amqp
 
 
 def test_an_event_lies_there_as_celery_writes_it(broker: AmqpBroker, rabbit_vhost: Vhost) -> None:
-    broker.bus.subscribe(["celeryev/x"]).close()  # the exchange is there then
+    broker.bus.subscribe(["celeryev/x"]).close()  # declares the exchange
     rabbit_vhost.declare("spy")
     rabbit_vhost.server.http("POST", f"bindings/{rabbit_vhost.quoted}/e/celeryev/q/spy", {"routing_key": "#"})
     broker.bus.publish_topic(*encode_events(EVENT))
@@ -131,7 +131,7 @@ def test_an_event_lies_there_as_celery_writes_it(broker: AmqpBroker, rabbit_vhos
     assert message.properties["delivery_mode"] == 1
 
 
-# what others have made, or have
+# Existing exchanges and queues
 
 
 def test_exchanges_that_exist_with_other_properties_are_used_as_they_are(
@@ -162,7 +162,7 @@ def test_a_requester_has_the_queue_of_its_name_unless_a_dead_one_still_has_it(ra
     eventually(lambda: not rabbit_vhost.names(), what="their queues are gone")
 
 
-# what goes wrong
+# Faults
 
 
 def test_a_lost_connection_raises_in_the_subscriber_and_a_new_subscription_works(
@@ -189,7 +189,7 @@ def test_a_deleted_subscription_queue_raises_in_the_subscriber(broker: AmqpBroke
     (name,) = rabbit_vhost.names()
     call = BackgroundCall(lambda: listener.receive(WAIT_S))
     call.allow_to_block()
-    # Nobody else may; a node of a cluster that goes down does the same.
+    # The queue is exclusive, so only its own connection can delete it. Losing a cluster node has the same effect.
     channel = broker.consume_connection.open_channel(lambda event: None)
     channel.call(methods.queue_delete(channel.number, name), replies.QUEUE_DELETE_OK)
     with pytest.raises(BrokerUnavailable, match="deleted"):
@@ -197,7 +197,7 @@ def test_a_deleted_subscription_queue_raises_in_the_subscriber(broker: AmqpBroke
 
 
 def test_an_idle_subscription_outlasts_several_heartbeat_intervals(rabbit_vhost: Vhost) -> None:
-    # The server hangs up when it has missed two or three.
+    # The server closes a connection after two or three missed heartbeats.
     beat_s = max(1, round(SCALE))
     broker = made(rabbit_vhost.url(), heartbeat=beat_s)
     listener = broker.bus.subscribe(["t"])
@@ -211,7 +211,7 @@ def test_a_subscriber_does_not_read_a_connection_that_the_node_reads(broker: Amq
     listener = broker.bus.subscribe(["t"])
     link = broker.consume_connection
     link.has_reader = True
-    link.last_tick_at = float("inf")  # as by the node; else a thread of the process would read in its place
+    link.last_tick_at = float("inf")  # keeps the heartbeat thread from reading, as the node's ticks do
     call = BackgroundCall(lambda: listener.receive(WAIT_S))
     call.allow_to_block()
     broker.bus.publish_topic("t", b"1")

@@ -1,4 +1,4 @@
-"""A server that is slow with one thing, or never does it, keeps nobody from the rest."""
+"""A slow or unanswered command does not block other channels and queues."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from support.waiting import SCALE, eventually
 
 OPTIONS = {"amqp_relay_running_s": 0.0, "amqp_hold_ttl_s": 1.0}
 SHORT_S = 2.0 * SCALE
-"""A server that lives says something within this, and what it never answers is given up after it."""
+"""A short command timeout that a healthy server still meets."""
 
 
 @pytest.fixture
@@ -31,7 +31,7 @@ def opened(vhost: Vhost, open_broker: Callable[..., AmqpBroker]) -> Callable[...
 
 
 def unheard(_: ChannelEvent) -> None:
-    """For channels on which nothing is to come unasked."""
+    """An event handler for channels that expect no events."""
 
 
 def message(name: str, queue: str = "q") -> Message:
@@ -39,7 +39,7 @@ def message(name: str, queue: str = "q") -> Message:
 
 
 def heard(broker: AmqpBroker, count: int, queues: Sequence[str] = ("q",)) -> list[Delivery]:
-    """What a node takes: it polls the bell."""
+    """Consume at least `count` messages as a node does, by polling the wakeup descriptor."""
     wakeup_fd = broker.wakeups.listen(queues)
     got: list[Delivery] = []
 
@@ -79,12 +79,12 @@ def test_a_hold_queue_without_a_leader_is_replaced(
 ) -> None:
     broker = opened()
     holds = broker._relay.holds
-    # As if the server had died while it made this node's.
+    # Simulate a server crash during the declaration of this node's hold queue.
     dead = hold_queue_name(broker._dispatcher.instance, "q")
     holds._declare(dead, "q")
     rabbit_of_stages.orphan(vhost.name, dead)
     broker.publish([message("a"), message("b")])
-    # From now on they come as if somebody might have died of them.
+    # Peeking marks the messages as redelivered, which makes them suspects.
     eventually(lambda: len(vhost.look("q")) == 2)
 
     got = heard(broker, 2)

@@ -18,8 +18,8 @@ from support.waiting import SCALE
 
 
 def prove(folder: Path, url: str, *words: str) -> tuple[int, dict[str, Any]]:
-    """Exit code and report of a small proof."""
-    # A server learns of a death when a time is over: kills are so far apart that few tasks meet two.
+    """Run a small chaos test, and return its exit code and report."""
+    # A dead worker's tasks return only after a timeout. Space the kills so that few tasks are hit twice.
     small = ["--workers", "2", "--kill-each", "2.5s", "--task-time", "100ms", "--recovery-max", f"{10 * SCALE}s"]
     done = subprocess.run(
         [sys.executable, "-m", "celeriac", "-b", url, "chaos", *small, "--json", *words],

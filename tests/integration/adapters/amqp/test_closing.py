@@ -17,7 +17,7 @@ from support.servers.rabbit import RabbitServer, Vhost
 
 BOUND_S = 15.0
 TTL_S = 1.0 * scale()
-"""What lies in a hold queue for so long goes to others."""
+"""The hold queues' message TTL, after which an unconsumed message returns to its task queue."""
 QUEUES = ("p", "q")
 
 pytestmark = pytest.mark.usefixtures("slow_holds")
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.usefixtures("slow_holds")
 
 @pytest.fixture(autouse=True)
 def no_haste(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A server that is busy has time to see a node off; else that leaves behind what could not be cleared."""
+    """Extend the timeouts for closing, so that a node can clean up on a busy server."""
     for name in ("broker._ACK_SYNC_S", "consumer.hold_queues._DELETE_S", "client.shared.CLOSE_S"):
         monkeypatch.setattr(f"celeriac.adapters.amqp.{name}", BOUND_S * scale())
 
@@ -54,7 +54,7 @@ def taken(broker: AmqpBroker, count: int) -> list[Delivery]:
 
 
 def relayed(broker: AmqpBroker, vhost: Vhost) -> list[Delivery]:
-    """One of each queue, which lie in the hold queues."""
+    """Consume one message from each queue, and wait until both have moved to hold queues."""
     broker.publish([Message(f"of-{queue}", "t", queue, b"{}", b"[]") for queue in QUEUES])
     got = taken(broker, len(QUEUES))
     wait_until(lambda: len(holds(vhost)) == len(QUEUES), BOUND_S * scale(), "there are hold queues")
@@ -73,8 +73,7 @@ def relayed(broker: AmqpBroker, vhost: Vhost) -> list[Delivery]:
 
 
 def errors(server: RabbitServer, vhost: Vhost) -> list[str]:
-    """What the server's log says of connections to this virtual host that ended otherwise than by a goodbye, when it tells
-    of the end of all."""
+    """Wait until the server has logged the close of every connection to `vhost`, and return its errors and warnings."""
 
     def told(words: str) -> list[str]:
         logs = [each.read_text() for each in sorted((server.folder / "log").glob("*.log"))]
@@ -129,7 +128,7 @@ def test_closing_during_a_move_to_the_hold_queue_leaves_one_copy_of_each_message
     former, leaving = opened(), opened()
     former.publish([Message(each, "t", "p", b"{}", b"[]") for each in ids])
     assert len(former.take(QUEUES, len(ids), BOUND_S)) == len(ids)
-    # What it was given comes back, and may have run.
+    # Closing requeues the deliveries, which makes them suspects.
     former.close()
     copies, are_sent = leaving._copies, threading.Event()
     send = copies.send
@@ -140,14 +139,14 @@ def test_closing_during_a_move_to_the_hold_queue_leaves_one_copy_of_each_message
 
     copies.send = sent  # type: ignore[method-assign]
     leaving.wakeups.listen(QUEUES)
-    # From here on nobody looks whether they have come.
+    # Close as soon as the copies are being published, without waiting for their delivery.
     assert are_sent.wait(BOUND_S * scale()), "copies are on their way"
 
     leaving.close()
 
     last = opened()
     got = [each.message.id for each in taken(last, len(ids))]
-    # What was left in a hold queue would come when its time is over.
+    # A copy left in a hold queue would arrive when its TTL expires.
     ends_at = time.monotonic() + 2.5 * TTL_S
     while time.monotonic() < ends_at:
         got += [each.message.id for each in last.take(QUEUES, 100, 0.2)]

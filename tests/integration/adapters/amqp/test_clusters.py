@@ -1,4 +1,4 @@
-"""A cluster with quorum queues does without any one of its servers."""
+"""A cluster with quorum queues survives the loss of any one node."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ __all__ = ["empty_stage", "folder", "inspector", "jobs"]
 @pytest.mark.timeout(600)
 def test_work_goes_on_without_the_server_that_all_were_connected_to(stage: Stage) -> None:
     with cluster(stage.folder) as members:
-        # Delays are left to the full form: RabbitMQ 3.10 at times holds them back after an election, as the guide says.
+        # Only the full-size proof tests delays, because RabbitMQ 3.10 may hold them back after an election.
         clusters.work_goes_on_without_each_server(stage, members, losses=1, kills=True, delay_s=None)
-        # Whoever deletes a queue in which the lost server has a part waits for five seconds.
+        # Deleting a queue that has a replica on the dead node takes 5 s. A first publish must not wait for that.
         with closing(AmqpBroker(members[1].url(), {"queue_type": "quorum", "timeout_s": 4.5})) as newcomer:
             newcomer.open()
             newcomer.publish([Message("a", "t", "new", b"{}", b"[]")])

@@ -1,4 +1,4 @@
-"""A connection to RabbitMQ: what it brings, how threads share it, what it survives, and what it says when it does not."""
+"""The shared AMQP connection: channels, threads, heartbeats, failover and errors."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from support.servers.rabbit import PATIENT, Rabbit, Vhost
 from support.waiting import SCALE, eventually
 
 BEAT_S = max(1, round(SCALE))
-"""The shortest interval of signs of life that a busy machine can keep."""
+"""The shortest heartbeat interval that a busy machine can keep up with."""
 PROPERTIES = encode_properties(Properties(delivery_mode=1))
 
 
@@ -43,7 +43,7 @@ def address(rabbit_url: str) -> AmqpAddress:
 
 @pytest.fixture
 def link(address: AmqpAddress) -> Iterator[SharedAmqpConnection]:
-    """One that never beats: else a thread of the process would read from it now and then."""
+    """A connection without heartbeats, so that the heartbeat thread never reads from it."""
     made = SharedAmqpConnection(address, "test of links", 0)
     yield made
     made.close()
@@ -56,14 +56,14 @@ def proxied_address(rabbit_vhost: Vhost, proxy: FaultyProxy) -> AmqpAddress:
 
 @pytest.fixture
 def proxied(proxied_address: AmqpAddress) -> Iterator[SharedAmqpConnection]:
-    """As `link`."""
+    """Like `link`, but through the fault proxy."""
     made = SharedAmqpConnection(proxied_address, "test of links", 0)
     yield made
     made.close()
 
 
 def unheard(_: ChannelEvent) -> None:
-    """For channels on which nothing is to come unasked."""
+    """An event handler for channels that expect no events."""
 
 
 def declare(channel: AmqpChannel, name: str) -> replies.DeclareOk:
@@ -98,7 +98,7 @@ def is_readable(fd: int, wait_s: float = 0.0) -> bool:
     return bool(select.select([fd], [], [], wait_s)[0])
 
 
-# ---------------------------------------------------------------- what it brings
+# ---------------------------------------------------------------- connections and channels
 
 
 def test_a_connection_opens_at_first_use_and_has_the_server_properties(link: SharedAmqpConnection) -> None:
@@ -271,7 +271,7 @@ def test_only_the_designated_reader_thread_dispatches_events(link: SharedAmqpCon
     told: list[bool] = []
     waiter = threading.Thread(target=lambda: told.append(link.poll_events(60.0)))
     waiter.start()
-    # Who comes later is not told of what came before.
+    # A waiter is woken only by events that arrive after it starts to wait.
     eventually(lambda: link._reading._watchers)
     publish(channel, "q", b"!")
 
@@ -289,7 +289,7 @@ def test_poll_events_returns_false_when_nothing_arrives(link: SharedAmqpConnecti
 
 
 def test_an_event_handler_may_publish_but_not_wait_for_a_reply(link: SharedAmqpConnection) -> None:
-    """An owner may answer at once; it cannot wait there."""
+    """The handler runs on the reading thread, so it could never read the reply."""
     refused: list[Exception] = []
 
     def answer(event: ChannelEvent) -> None:
@@ -386,7 +386,7 @@ def test_the_descriptor_stays_when_the_connection_is_lost_and_comes_back(
     assert is_readable(fd, 10.0)
 
 
-# ---------------------------------------------------------------- refusals and losses
+# ---------------------------------------------------------------- channel errors and lost connections
 
 
 def test_a_refused_command_ends_its_channel_and_no_other(link: SharedAmqpConnection) -> None:
@@ -466,7 +466,7 @@ def test_a_lost_connection_fails_every_waiting_call_and_ends_each_channel_once(
         each.start()
     while len([each for each in channels if each.awaited]) < len(channels):
         time.sleep(0.01)
-    # Who writes is alone there, so behind this the others have written.
+    # Writes hold a lock, so the other threads have written when this one returns.
     channels[0].send(b"")
     proxy.reset()
     for each in threads:
@@ -515,7 +515,7 @@ def test_a_command_to_a_silent_server_times_out_and_closes_the_connection(
 def test_a_reply_that_arrived_while_the_caller_was_suspended_is_not_a_timeout(
     rabbit_vhost: Vhost, proxy: FaultyProxy
 ) -> None:
-    """Whoever is late himself must not take the server for dead, and give up all that he holds."""
+    """A stalled client must not treat the server as dead, which would requeue all its deliveries."""
     options = {**PATIENT, "timeout_s": 1.0 * SCALE}
     link = SharedAmqpConnection(AmqpAddress.parse(rabbit_vhost.url(port=proxy.port), options), "test of links")
     channel = link.open_channel(unheard)
@@ -594,7 +594,7 @@ def test_a_silent_server_is_detected_without_explicit_heartbeat_ticks(rabbit_vho
 
     eventually(lambda: not link.is_open, within_s=20.0)
 
-    # The thread that has closed it tells the channels next.
+    # The heartbeat thread notifies the channels after it has closed the connection.
     eventually(lambda: heard, within_s=20.0)
     assert [type(each) for each in heard] == [ChannelEnded]
 
@@ -605,7 +605,7 @@ def test_the_heartbeat_thread_ends_when_the_last_connection_closes(rabbit_vhost:
 
     link = SharedAmqpConnection(AmqpAddress.parse(rabbit_vhost.url(), {"heartbeat": 1}), "test of beats")
     link.open()
-    # One that is about to end may still be seen.
+    # An earlier heartbeat thread may still be exiting.
     eventually(lambda: len(threads()) == 1)
 
     link.close()
@@ -671,7 +671,7 @@ def test_a_signal_handler_that_reenters_a_wait_on_the_connection_gets_an_error(l
             caught.append(exc)
 
     def interrupt() -> None:
-        # When it comes, the wait that it was meant for may be over.
+        # The signal may arrive after the wait has ended, so repeat it.
         while not caught and not is_over.wait(0.02):
             if link._reading.owner == me:
                 os.kill(os.getpid(), signal.SIGUSR1)
@@ -908,12 +908,12 @@ def test_waiting_works_in_a_process_without_select_poll(rabbit_url: str) -> None
     assert "False" in output(WITHOUT_POLL, rabbit_url)
 
 
-# ---------------------------------------------------------------- a connection that waits for its use
+# ---------------------------------------------------------------- spare connections
 
 
 @pytest.fixture
 def pair(proxied_address: AmqpAddress) -> Iterator[tuple[SharedAmqpConnection, SharedAmqpConnection]]:
-    """Two, of which the second may have the connection of the first; as `link`."""
+    """Two connections without heartbeats. The second may take over the first one's idle socket."""
     first, second = (
         SharedAmqpConnection(proxied_address, "first", 0),
         SharedAmqpConnection(proxied_address, "second", 0),

@@ -1,4 +1,4 @@
-"""A channel, connection or node that does not serve is left, even if it is reachable."""
+"""Clients replace a stalled channel, connection or cluster node, even if it is reachable."""
 
 from __future__ import annotations
 
@@ -133,7 +133,7 @@ def test_clients_and_idle_workers_leave_a_node_in_the_minority(
     url = f"{rabbit_vhost.url(port=node.port)};{rabbit_vhost.url()}"
     worker = open_broker(url, timeout_s=SHORT_S)
     worker.wakeups.listen(["q"])
-    # Another timeout, so that it shares no knowledge with the worker, like another process.
+    # A different timeout keeps the client from sharing the worker's cluster state, as if in another process.
     client = open_broker(url, timeout_s=1.1 * SHORT_S)
     node.is_in_minority = True
 
@@ -189,7 +189,7 @@ def test_a_worker_stays_while_no_node_serves(
 def test_a_consumer_that_stalls_during_an_election_gets_a_new_channel(
     rabbit_vhost: Vhost, node: NodeRelay, open_broker: Opener
 ) -> None:
-    # The second name is of the same node, so the connection has no reason to move.
+    # Both URLs lead to the same node, so there is no reason to fail over.
     first = rabbit_vhost.url(port=node.port)
     worker = open_broker(f"{first};{first.replace('127.0.0.1', 'localhost')}", timeout_s=SHORT_S)
     eventually(lambda: sends(worker))

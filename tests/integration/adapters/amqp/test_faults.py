@@ -1,4 +1,4 @@
-"""What servers do to those who are connected: alarms, forced closes, deleted queues; workers and clients go on."""
+"""Workers and clients recover from resource alarms, forced closes and deleted queues."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def rabbit(stage: Stage) -> RabbitInspector:
 
 
 class Sender:
-    """Sends a task again and again; which were taken, which were refused, and how long the longest call was."""
+    """Sends tasks in the background, and records the confirmed ids, the errors and the slowest call."""
 
     def __init__(self, stage: Stage) -> None:
         self._stage = stage
@@ -56,13 +56,13 @@ class Sender:
         self.longest_s = max(self.longest_s, time.monotonic() - began_at)
 
     def stop(self) -> None:
-        """Send no more; raise what nobody expected."""
+        """Stop sending, and re-raise any unexpected error."""
         self._background.stop()
 
 
 @contextmanager
 def busy(stage: Stage, workers: int = 2) -> Iterator[Sender]:
-    """While tasks are sent and run; in the end each that was taken has run, and workers live."""
+    """Send and run tasks during the block. Then check that every confirmed task ran and no worker exited."""
     for _ in range(workers):
         stage.start("-c", "2", settings=["broker_connection_timeout=2"])
     sender = Sender(stage)
@@ -78,7 +78,7 @@ def busy(stage: Stage, workers: int = 2) -> Iterator[Sender]:
 
 
 def resumed(stage: Stage) -> None:
-    """A task runs that is sent from now on."""
+    """Wait until another task starts."""
     now = time.time()
     eventually(lambda: any(run.at > now for of_one in stage.runs().values() for run in of_one[-1:]), RESUME_S)
 
@@ -119,7 +119,7 @@ def test_a_deleted_queue_is_declared_again_and_consumed(stage: Stage):
 
 @contextmanager
 def disk_alarm(server: RabbitServer) -> Iterator[None]:
-    """The server takes nothing from who publishes, for it takes its disk to be full."""
+    """Raise the disk alarm, which blocks publishers, until the context exits."""
     server.evaluate('rabbit_disk_monitor:set_disk_free_limit("900000GB").')
     try:
         eventually(lambda: "disk" in server.alarms(), 20)
@@ -142,7 +142,7 @@ def test_workers_drain_the_queue_during_an_alarm_and_publishes_fail_in_time(stag
     worker = stage.start("-c", "1")
     waiting = [jobs.trace.delay(0.2).id for _ in range(15)]
     eventually(stage.runs, 10)
-    # Who sends from now on is impatient, and connected before there is an alarm.
+    # Reconnect the publisher with a short timeout before the alarm starts.
     jobs.app.producer.close()
     jobs.app.conf.update(broker_connection_timeout=1)
     waiting.append(eventually(lambda: _sent(stage), 20).id)
@@ -181,7 +181,7 @@ def test_an_alarm_that_comes_and_goes_loses_nothing(stage: Stage):
 
 @on_rabbitmq_with_redis
 def test_redelivered_messages_are_processed_during_a_memory_alarm(stage: Stage):
-    """No copy of them is taken then; and after a crash of the server they are all that fills it."""
+    """The alarm blocks copies to hold queues, and after a server crash the whole backlog may be redelivered."""
     inspector = rabbit(stage)
     waiting = [stage.jobs.trace.delay().id for _ in range(15)]
     eventually(lambda: len(inspector.vhost.look("celery")) == len(waiting))
@@ -205,16 +205,15 @@ def test_a_worker_that_starts_before_its_server_takes_up_work_when_it_is_there(s
 
 @on_rabbitmq_with_redis
 def test_a_worker_starts_again_under_a_name_whose_dead_connection_still_has_its_queues(stage: Stage):
-    """A worker that is frozen and killed leaves connections that the server takes for living ones; its successor of the same
-    name listens, answers and works beside them."""
+    """The dead worker's connections still own its exclusive queues. The new worker must answer pings and run tasks."""
     inspector = rabbit(stage)
     with FaultyProxy(("127.0.0.1", inspector.server.port)) as proxy:
-        # What the server gives to the dead comes back when it has missed two heartbeats.
+        # The server requeues the dead worker's deliveries after two missed heartbeats.
         broker, backend = inspector.urls(port=proxy.port, heartbeat=3)
         environment = {"CELERIAC_BROKER_URL": broker, "CELERIAC_RESULT_BACKEND": backend}
         first = stage.start("-c", "1", "-n", "same@here", environment=environment)
         stage.await_final([stage.jobs.trace.delay().id], 20)
-        # The server never hears that they have ended.
+        # Keep the server from seeing the connections close.
         proxy.stall()
         first.kill_all()
         second = stage.start("-c", "1", "-n", "same@here")

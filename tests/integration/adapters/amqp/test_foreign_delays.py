@@ -1,5 +1,4 @@
-"""Messages of other senders that are not due and cannot wait in the server like ours: each is delivered when it is due,
-and hinders nobody meanwhile."""
+"""Messages from other publishers that arrive before their ETA are delivered when due, and block no other message."""
 
 import select
 import time
@@ -12,12 +11,12 @@ from celeriac_conformance.clients import scale, wait_until
 
 BOUND_S = 15.0
 LEFT_S = 3.0 * scale()
-"""Until then a suspect is to have come, past what is early."""
+"""The time until the early message is due. The suspect must be delivered before then."""
 
 
 @pytest.fixture
 def user(rabbit_server, rabbit_vhost):
-    """Another login than that of the senders."""
+    """A different user from the publisher's."""
     name = f"u-{uuid.uuid4().hex[:8]}"
     rabbit_server.make_user(name)
     rabbit_server.allow(name, rabbit_vhost.name)
@@ -32,14 +31,14 @@ def put_early(vhost, due_at, headers=(), **properties):
 
 
 def suspect(broker):
-    """A message that was delivered to a process whose end nobody has seen."""
+    """Create a suspect: a message whose consumer closed without acknowledging it."""
     broker.publish([Message("suspect", "t", "q", b"{}", b"[]")])
     assert broker.take(["q"], 1, 2.0)
     broker.close()
 
 
 def taken(broker, listens, count):
-    """By id, when each came; each is settled at once."""
+    """Consume and acknowledge `count` messages, and return their arrival times by id."""
     wakeup_fd = broker.wakeups.listen(["q"]) if listens else None
     came = {}
 
@@ -93,7 +92,7 @@ def test_an_early_message_that_cannot_be_copied_waits_in_its_worker(
 ):
     suspect(open_broker(rabbit_url))
     due_at = time.time() + LEFT_S
-    # The header takes a frame, and has no room for a word more.
+    # The headers fill a frame, so a copy has no room for additions.
     put_early(rabbit_vhost, due_at, {"pad": "x" * 130_930})
     broker = open_broker(rabbit_url, amqp_relay_s=0.5)
     assert is_late(taken(broker, listens, 2), due_at)

@@ -1,4 +1,4 @@
-"""Nothing is lost on RabbitMQ when links break and servers die; `test_guarantees_workers` has what workers and clients do."""
+"""No task is lost on RabbitMQ in network faults and server crashes. See also `test_guarantees_workers`."""
 
 from __future__ import annotations
 
@@ -51,5 +51,5 @@ def test_every_wait_ends_while_connections_are_dropped_at_random(stage: Stage, p
 
 @on_rabbitmq_with_redis
 def test_a_task_that_takes_its_whole_worker_down_is_given_up_after_four_times(stage: Stage):
-    # Who dies soon after a first delivery has left no word of what was running.
+    # A crash soon after the first delivery goes uncounted, so it takes four instead of three.
     network_faults.a_node_that_dies_with_its_task_again_and_again_is_given_up(stage, lease_s=1.5, deaths=4)

@@ -1,4 +1,4 @@
-"""Nothing is lost on RabbitMQ when workers and clients are killed and stopped, and what is urgent does not wait."""
+"""No task is lost on RabbitMQ when workers and clients are killed or stopped, and urgent tasks start promptly."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Servers that say what is wrong, and strangers who write into queues, cost nobody else a message, and nobody their life."""
+"""Invalid server replies, malformed messages and unusual queues neither lose tasks nor crash a client."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from support.waiting import limit_s
 
 BOUND_S = 10.0
 TYPED = (OperationalError, ImproperlyConfigured)
-"""What a worker waits out, and a client is told."""
+"""The errors that a worker survives and that a client raises to its caller."""
 
 
 def message(name: str, **fields: Any) -> Message:
@@ -41,7 +41,7 @@ def message(name: str, **fields: Any) -> Message:
 
 
 def heard(broker: AmqpBroker, wait_s: float = 0.1) -> list[str]:
-    """What a node takes that polls the bell once, each acknowledged."""
+    """Poll once as a node does, acknowledge the deliveries and return their ids."""
     wakeup_fd = broker.wakeups.listen(["q"])
     got = broker.take(["q"], 100, 0.0)
     if not got:
@@ -51,7 +51,7 @@ def heard(broker: AmqpBroker, wait_s: float = 0.1) -> list[str]:
     return [each.message.id for each in got]
 
 
-# ---------------------------------------------------------------- a server that speaks well, but for one thing
+# ---------------------------------------------------------------- a server with one invalid reply
 
 START = b"\x00\x09" + encode_table({}) + struct.pack(">I", 5) + b"PLAIN" + struct.pack(">I", 5) + b"en_US"
 HONEST: Mapping[tuple[int, int], Callable[[bytes], tuple[int, int, bytes]]] = {
@@ -69,7 +69,7 @@ HONEST: Mapping[tuple[int, int], Callable[[bytes], tuple[int, int, bytes]]] = {
     (60, 70): lambda _: (60, 72, b"\0"),
     (85, 10): lambda _: (85, 11, b""),
 }
-"""What a server answers to each method."""
+"""The valid reply to each method, by class id and method id."""
 
 
 def _consumer_tag(args: bytes) -> bytes:
@@ -79,8 +79,10 @@ def _consumer_tag(args: bytes) -> bytes:
 
 @contextmanager
 def liar(lies: Mapping[tuple[int, int], bytes], pause_s: float = 0.0) -> Iterator[str]:
-    """The address of a server that takes everything and gives nothing, and says `lies`, as they are, behind its answer to
-    a method, or in its place; each answer takes it `pause_s`."""
+    """Yield the URL of a fake server that answers each method after `pause_s`.
+
+    The bytes in `bad_frames` follow the valid reply to their method, or replace it if they start with ``!``.
+    """
     listener = socket.create_server(("127.0.0.1", 0))
 
     def serve(caller: socket.socket) -> None:
@@ -155,7 +157,7 @@ LIES: Mapping[str, tuple[tuple[int, int], bytes]] = {
 
 @pytest.mark.parametrize("lie", LIES)
 def test_invalid_server_replies_raise_only_typed_errors_in_time(lie: str) -> None:
-    """Whatever it is, it raises what senders expect and workers wait out, in time, again and again."""
+    """Each operation runs twice, to cover the state after an error."""
     method, said = LIES[lie]
     with liar({method: said}) as url:
         broker = AmqpBroker(url, {"timeout_s": 0.3, "connect_timeout": 1.0})
@@ -170,7 +172,7 @@ def test_invalid_server_replies_raise_only_typed_errors_in_time(lie: str) -> Non
 
 
 def test_a_busy_server_may_take_longer_for_a_long_list_than_for_one_question() -> None:
-    """All that delays messages is declared at once, which takes a server a second, and a busy one many."""
+    """All delay queues are declared in one batch, which takes many seconds on a busy server."""
     with liar({}, 0.02 * scale()) as url:
         link = SharedAmqpConnection(AmqpAddress.parse(url, {"timeout_s": 1.0 * scale()}), "impatient")
         began_at = time.monotonic()
@@ -185,13 +187,15 @@ def test_a_server_with_frames_too_small_for_amqp_is_named() -> None:
         AmqpBroker(url, {}).open()
 
 
-# ---------------------------------------------------------------- wires that change what passes
+# ---------------------------------------------------------------- corrupted traffic
 
 
 @contextmanager
 def spoiling(port: int, chance: random.Random, each_bytes: int) -> Iterator[tuple[int, Callable[[], None]]]:
-    """A port that leads to a server, and changes a byte now and then of what that says, until it is told to heal: that ends
-    the connections of before."""
+    """Run a proxy that corrupts about one in `each_bytes` bytes from the server.
+
+    Yield its port, and a function that stops the corruption and closes the existing connections.
+    """
     listener = socket.create_server(("127.0.0.1", 0))
     is_over = threading.Event()
     callers: list[socket.socket] = []
@@ -265,7 +269,7 @@ def test_corrupted_traffic_raises_only_typed_errors_and_work_resumes_afterwards(
         broker.close()
 
 
-# ---------------------------------------------------------------- what strangers write
+# ---------------------------------------------------------------- malformed messages
 
 _DEEP: dict[str, Any] = {}
 for _ in range(60):
@@ -286,7 +290,7 @@ STRANGE: Mapping[str, Properties] = {
 def test_malformed_foreign_messages_are_delivered_once_and_block_no_other_message(
     rabbit_vhost: Vhost, kind: str
 ) -> None:
-    """Each with a good message behind it."""
+    """A valid message follows each malformed one."""
     rabbit_vhost.declare("q", x_queue_type=kind)
     publisher = AmqpPublisher(SharedAmqpConnection(AmqpAddress.parse(rabbit_vhost.url(), PATIENT), "stranger"))
     broker = AmqpBroker(rabbit_vhost.url(), {**PATIENT, "amqp_hold_ttl_s": 1.0 * scale()})
@@ -307,11 +311,11 @@ def test_malformed_foreign_messages_are_delivered_once_and_block_no_other_messag
     assert rabbit_vhost.look("q") == []
 
 
-# ---------------------------------------------------------------- queues that are something else
+# ---------------------------------------------------------------- unusual queues
 
 
 def test_a_queue_that_is_a_stream_is_refused_by_name(rabbit_vhost: Vhost) -> None:
-    """What is taken from one stays in it, and who comes later misses what is there: tasks would be lost, or run for ever."""
+    """A stream keeps acknowledged messages and new consumers skip old ones, so tasks would be lost or repeated."""
     rabbit_vhost.declare("q", x_queue_type="stream")
     broker = AmqpBroker(rabbit_vhost.url(), PATIENT)
     broker.open()
@@ -352,7 +356,7 @@ def test_queues_with_strange_arguments_are_used_as_they_are(rabbit_vhost: Vhost,
 
 
 def test_a_server_that_counts_returns_drops_nothing_that_is_handed_back_again_and_again(rabbit_vhost: Vhost) -> None:
-    """RabbitMQ 4 drops a message of a quorum queue that came back twenty times; here it is two."""
+    """RabbitMQ 4 has a default delivery limit of 20. This queue's limit is 2."""
     rabbit_vhost.declare("q", x_queue_type="quorum", x_delivery_limit=2)
     broker = AmqpBroker(rabbit_vhost.url(), PATIENT)
     broker.open()
@@ -365,7 +369,7 @@ def test_a_server_that_counts_returns_drops_nothing_that_is_handed_back_again_an
 
 
 def test_nothing_is_used_that_rabbitmq_4_has_removed(rabbit_vhost: Vhost) -> None:
-    """No transient queue that several may use, no prefetch for a whole channel; by nothing that we declare."""
+    """The adapter uses neither transient non-exclusive queues nor global prefetch."""
     app = Celeriac("t", broker=rabbit_vhost.url(), backend="rpc://", set_as_current=False)
     # Twenty-eight quorum queues take their time on a busy machine, and the type does not matter here.
     app.conf.update(broker_native_delayed_delivery_queue_type="classic", broker_connection_timeout=BOUND_S * scale())

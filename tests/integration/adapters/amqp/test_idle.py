@@ -1,4 +1,4 @@
-"""Idle workers leave their server alone."""
+"""Idle workers send almost no traffic."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What clients and workers leave on RabbitMQ: nothing that grows."""
+"""Clients and workers do not leak queues, channels or connections on RabbitMQ."""
 
 from __future__ import annotations
 

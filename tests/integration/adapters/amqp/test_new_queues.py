@@ -1,4 +1,4 @@
-"""A server that is killed right after it has made a quorum queue has what it confirmed for that queue."""
+"""Confirmed messages survive a server kill right after their quorum queue was declared."""
 
 from __future__ import annotations
 
@@ -20,9 +20,10 @@ MESSAGE = Message("a", "t", "q", b"{}", b"[]")
 
 @pytest.fixture
 def server(make_rabbit: Callable[..., RabbitServer]) -> RabbitServer:
-    """One for each test: 3.10 makes no more delay queues once some were deleted while it recovered them.
+    """A server for each test, because RabbitMQ 3.10 cannot create delay queues after some were deleted in recovery.
 
-    What falls due during its start may find no way yet; it tries again after three seconds instead of three minutes.
+    A message that expires during startup may not be routable yet, so dead-lettering is retried after 3 s, not 3
+    minutes.
     """
     return make_rabbit(advanced="[{rabbit, [{dead_letter_worker_publisher_confirm_timeout, 3000}]}].")
 

@@ -1,4 +1,4 @@
-"""What a node has beside its broker on RabbitMQ: consumers, hold queues, suspects, and what goes back."""
+"""The consumer side of the RabbitMQ broker: prefetch, hold queues, suspects and requeueing."""
 
 import select
 import time
@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.delays, pytest.mark.usefixtures("slow_holds")]
 
 BOUND_S = 10.0
 TTL_S = 1.0 * scale()
-"""What lies in a hold queue for so long comes back: to anybody, though its node may only be slow."""
+"""The hold queues' message TTL. An expired message can go to any node, even if its own node is only slow."""
 OPTIONS = {"amqp_relay_s": 0.5, "amqp_relay_running_s": 0.0, "amqp_hold_ttl_s": TTL_S}
 
 
@@ -40,7 +40,7 @@ def opened(rabbit_url, kind, open_broker):
 
 @pytest.fixture
 def owner(rabbit_url, kind):
-    """Another process with a broker, to be killed."""
+    """A factory of brokers in other processes, which the test can kill."""
     clients = []
 
     def make(**options):
@@ -61,7 +61,7 @@ def message(name, queue="q", **fields):
 
 
 def heard(broker, count, limit=100, queues=("q",)):
-    """What a node takes: it polls the bell."""
+    """Consume at least `count` messages as a node does, by polling the wakeup descriptor."""
     wakeup_fd = broker.wakeups.listen(list(queues))
     got = []
 
@@ -81,9 +81,9 @@ def holds(vhost):
 
 
 def cut_off(broker, vhost, receipt):
-    """Have the server close the connection on which that was delivered.
+    """Make the server close the connection that delivered `receipt`.
 
-    It lists connections late, and at first perhaps others than that one, or one that has long gone.
+    The management API's list of connections lags, so repeat until the broker sees the loss.
     """
 
     def is_lost():
@@ -171,7 +171,7 @@ def test_a_crashed_message_is_requeued_behind_a_short_backlog(opened, rabbit_vho
     broker.publish([message("a")])
     (got,) = heard(broker, 1)
     broker.wakeups.listen([])
-    # What its consumer still brought would not wait in the queue, and would go back to the end of a quorum queue.
+    # An active consumer would prefetch the next messages, and a quorum queue would requeue them at the back.
     wait_until(lambda: not broker._push.has_surplus, BOUND_S * scale(), "no consumer brings more")
     broker.sync_acks()
     broker.publish([message("b"), message("c")])
@@ -221,7 +221,7 @@ def test_an_early_message_of_another_sender_waits_in_the_server(opened, rabbit_v
 
 
 def test_consumption_goes_on_after_the_connections_were_closed(opened, rabbit_vhost):
-    # No copy is under way then, which would be a second one.
+    # Postpone the relay, because a copy in transit would become a duplicate.
     broker = opened(amqp_relay_s=60.0)
     broker.publish([message("a")])
     (got,) = heard(broker, 1)
@@ -231,7 +231,7 @@ def test_consumption_goes_on_after_the_connections_were_closed(opened, rabbit_vh
     seen = []
 
     def again():
-        # It may be away for a moment.
+        # The broker may still be reconnecting.
         with suppress(BrokerUnavailable):
             seen.extend(broker.take(["q"], 10, 0.1))
         return seen
@@ -241,7 +241,7 @@ def test_consumption_goes_on_after_the_connections_were_closed(opened, rabbit_vh
 
 
 def test_a_second_task_with_the_id_of_one_that_is_done_outlives_a_lost_connection(opened, rabbit_vhost):
-    """Who names tasks himself may send the same call again; nothing tells the two apart, and both are to run."""
+    """A caller that chooses task ids may send identical messages, and all of them must run."""
     broker = opened(amqp_relay_s=60.0)
     for _ in range(2):
         broker.publish([message("each-day")])
@@ -326,7 +326,7 @@ def test_a_copy_that_expires_from_the_hold_queue_is_not_delivered_as_a_second_ta
     broker.publish([message("a")])
     (got,) = heard(broker, 1)
     held = broker._table.held[got.receipt.key]
-    broker._relay.holds._consume = lambda feed, inbound: None  # as if the server were long in beginning
+    broker._relay.holds._consume = lambda feed, inbound: None  # simulates a consumer that is slow to start
     broker._relay.move([held], is_running=True)
     if is_settled:
         assert not broker.settle([Settlement(got.receipt, Ack())]).stale
@@ -341,7 +341,7 @@ def test_a_copy_that_expires_from_the_hold_queue_is_not_delivered_as_a_second_ta
 
 
 def test_a_lost_connection_during_a_task_counts_no_crash(opened, rabbit_vhost):
-    # So long it may take to come back to what it was running.
+    # A long TTL gives the node time to reconnect and consume its hold queue again.
     first = opened(amqp_relay_s=60.0, amqp_hold_ttl_s=BOUND_S * scale())
     first.publish([message("a")])
     (got,) = heard(first, 1)
@@ -398,7 +398,7 @@ def test_a_closed_channel_does_not_lose_acknowledgements_of_another_queue(opened
     got = sorted(heard(broker, 2, queues=("a", "b")), key=lambda each: each.message.id)
     broker._push.feeds["a"].inbound.channel.close()
     with pytest.raises(BrokerUnavailable):
-        # As when it ends in this very moment.
+        # Simulate a channel that closes during the call.
         broker._settler.settle([Settlement(each.receipt, Ack()) for each in got])
     broker.close()
     wait_until(lambda: rabbit_vhost.look("a"), BOUND_S * scale(), "what the lost channel had is back")
@@ -411,7 +411,7 @@ def test_messages_requeued_by_a_closed_channel_are_no_longer_tracked_as_held(ope
     heard(broker, 2, queues=("a", "b"))
     held = sorted(broker._table.held.values(), key=lambda each: each.message.id, reverse=True)
     broker._push.feeds["a"].inbound.channel.close()
-    # On a quorum queue it is a copy and an acknowledgement, whose loss is told.
+    # On a quorum queue, a release publishes a copy and acknowledges the original, which raises here.
     with pytest.raises(BrokerUnavailable) if kind == "quorum" else nullcontext():
         broker._settler.release_unwanted(held)
     assert not broker._table.held
@@ -428,7 +428,7 @@ def test_burying_declares_a_deleted_dead_letter_queue_again(opened, rabbit_vhost
 
 
 def test_a_node_that_listens_to_no_queue_cancels_its_consumer(opened):
-    """What the server pushed to it would wait there, beside a free slot elsewhere."""
+    """Otherwise prefetched messages would wait on this node while another has a free slot."""
     busy, other = opened(), opened()
 
     def consumers():
@@ -443,7 +443,7 @@ def test_a_node_that_listens_to_no_queue_cancels_its_consumer(opened):
 
 
 def test_has_changed_is_true_when_the_prefetch_window_is_used_up(opened):
-    """The server pushes no more then, so nothing rings."""
+    """The server stops delivering then, so no wakeup would arrive."""
     broker = opened(amqp_relay_s=60.0)
     broker.publish([message("a"), message("b")])
     heard(broker, 1, limit=1)
@@ -474,7 +474,7 @@ def test_a_message_in_transit_goes_to_another_node_when_its_queue_is_no_longer_c
 
 
 def left_by_the_dead(opened, count):
-    """So many messages were delivered to somebody who is gone; their names."""
+    """Create `count` suspects by closing their consumer, and return their ids."""
     names = [f"m{number}" for number in range(count)]
     gone = opened(amqp_relay_s=600.0)
     gone.publish([message(name) for name in names])
@@ -484,7 +484,7 @@ def left_by_the_dead(opened, count):
 
 
 def test_a_node_prefetches_a_bounded_number_of_suspects(opened):
-    """As after a crash of the server. What it secures counts as running, and has crashed if the node dies."""
+    """A server crash leaves many suspects. Each one that is marked as running counts a crash if the node dies."""
     left_by_the_dead(opened, 1500)
     broker = opened(amqp_relay_s=600.0, amqp_hold_ttl_s=600.0)
     held = broker._table.held
@@ -492,7 +492,7 @@ def test_a_node_prefetches_a_bounded_number_of_suspects(opened):
         receipts = [each.receipt for each in heard(broker, 1, limit=2)]
         assert not broker.record_start(receipts)
         broker.settle([Settlement(receipt, Ack()) for receipt in receipts])
-        time.sleep(0.01)  # its tasks take longer than a copy does
+        time.sleep(0.01)  # a task takes longer than its copy
         here = list(held.values())
         assert sum(each.is_running for each in here) <= 2
         assert len(here) <= 2 + 512
@@ -509,7 +509,7 @@ def test_suspects_that_a_node_does_not_need_go_to_other_nodes_once_each(opened):
 
 
 def test_a_hold_queue_delivers_more_than_two_thousand_unacknowledged_copies(opened):
-    """The others would outlive their time in it, and run elsewhere as well."""
+    """Undelivered copies would expire from the hold queue, and run a second time on another node."""
     broker = opened(amqp_relay_s=600.0, amqp_hold_ttl_s=600.0)
     broker.publish([message(f"m{number}") for number in range(2100)])
     heard(broker, 2100, limit=2100)
@@ -522,7 +522,7 @@ def test_a_hold_queue_delivers_more_than_two_thousand_unacknowledged_copies(open
 def test_a_suspect_runs_even_if_its_hold_queue_copy_never_arrives(opened, rabbit_vhost):
     left_by_the_dead(opened, 1)
     broker = opened(amqp_relay_s=600.0, amqp_hold_ttl_s=600.0)
-    broker._relay.holds._consume = lambda feed, inbound: None  # as if the server were long in beginning
+    broker._relay.holds._consume = lambda feed, inbound: None  # simulates a consumer that is slow to start
     (got,) = heard(broker, 1)
     assert not broker.record_start([got.receipt])
     (hold,) = holds(rabbit_vhost)
@@ -531,13 +531,13 @@ def test_a_suspect_runs_even_if_its_hold_queue_copy_never_arrives(opened, rabbit
 
 
 def test_a_consumer_is_not_cancelled_before_the_server_has_confirmed_it(rabbit_vhost, rabbit_server, open_broker):
-    """RabbitMQ ends the connection over that, and gives what runs here to others."""
+    """RabbitMQ would close the connection, and requeue the running tasks."""
     with FaultyProxy(("127.0.0.1", rabbit_server.port)) as proxy:
         broker = open_broker(rabbit_vhost.url(port=proxy.port), amqp_relay_s=600.0)
         broker.publish([message("a")])
         (got,) = heard(broker, 1, limit=1)
         proxy.stall("to_server")
-        assert not broker.take(["q"], 5, 0.0)  # subscribes anew
+        assert not broker.take(["q"], 5, 0.0)  # starts a new consumer
         broker._push.take_surplus()
         proxy.heal()
         broker.sync_acks()
@@ -557,7 +557,7 @@ def test_with_a_state_store_a_death_in_the_middle_of_a_large_hand_back_duplicate
     heard(dying, 20)
     dying._node.stop()
     dying._push.take_surplus(["q"])
-    dying._settler._acknowledge = len  # it does not get so far
+    dying._settler._acknowledge = len  # the node dies before it acknowledges the originals
     dying._settler.release_unwanted(list(dying._table.held.values()))
     dying.close()
     other = node()

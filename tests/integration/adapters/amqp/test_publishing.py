@@ -1,4 +1,4 @@
-"""Publishing to RabbitMQ: who publishes knows what became of each message."""
+"""Publishing to RabbitMQ: confirms, returns, lost connections and alarms."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from support.servers.rabbit import PATIENT, Rabbit, RabbitServer, Vhost
 from support.waiting import eventually
 
 BOUND_S = 2.0 * scale()
-"""A server that lives answers within this."""
+"""A short timeout that a healthy server still meets."""
 PERSISTENT = encode_properties(Properties(delivery_mode=2))
 TRANSIENT = encode_properties(Properties(delivery_mode=1))
 
@@ -63,7 +63,7 @@ def bodies(vhost: Vhost, queue: str) -> list[bytes]:
 
 
 class Counter:
-    """Counts queues over a connection of its own, since the management interface is late."""
+    """Counts a queue's messages with a passive declare, because the management API lags."""
 
     def __init__(self, url: str) -> None:
         self.connection = SharedAmqpConnection(AmqpAddress.parse(url, PATIENT), "counter", 0)
@@ -89,7 +89,7 @@ def count(rabbit_url: str) -> Iterator[Counter]:
     made.connection.close()
 
 
-# ---------------------------------------------------------------- what is taken
+# ---------------------------------------------------------------- confirmed messages
 
 
 def test_published_messages_are_stored_when_publish_returns(
@@ -172,7 +172,7 @@ def test_threads_share_the_connection_and_each_waits_for_its_own(
     assert [bodies(rabbit_vhost, each) for each in names] == [[b"%d" % n for n in range(40)]] * len(names)
 
 
-# ---------------------------------------------------------------- what is not
+# ---------------------------------------------------------------- returned and rejected messages
 
 
 def test_an_unroutable_error_gives_the_positions_of_the_unsent_messages(
@@ -231,7 +231,7 @@ def test_an_exchange_that_is_not_there_is_refused_by_name_and_the_next_message_i
 def test_a_rejected_message_does_not_cause_a_rejection_in_other_publishing_threads(
     publisher: AmqpPublisher, rabbit_vhost: Vhost
 ) -> None:
-    """It ends the channel that all share, and names no message."""
+    """The server closes the shared channel without saying which message caused the error."""
     rabbit_vhost.declare("plain")
     foreign = to("plain", b"foreign", encode_properties(Properties(delivery_mode=2, user_id="somebody-else")))
     over = threading.Event()
@@ -274,7 +274,7 @@ def test_publishing_to_a_full_queue_is_a_transient_error(publisher: AmqpPublishe
 def test_a_full_queue_is_reported_even_if_another_message_of_the_batch_is_unroutable(
     publisher: AmqpPublisher, rabbit_vhost: Vhost
 ) -> None:
-    """Who publishes what came back once more, and hears of nothing else, would take the first one for stored."""
+    """A caller that saw only Unroutable would republish the returned message and assume that the other was stored."""
     rabbit_vhost.declare("full", x_max_length=1, x_overflow="reject-publish")
     publisher.publish([to("full", b"1")])
 
@@ -299,7 +299,7 @@ def test_a_missing_write_permission_is_a_configuration_error(rabbit_server: Rabb
         rabbit_server.drop_user(user)
 
 
-# ---------------------------------------------------------------- connections that end
+# ---------------------------------------------------------------- lost connections
 
 
 def test_publish_reconnects_after_an_idle_connection_was_lost(publisher: AmqpPublisher, rabbit_vhost: Vhost) -> None:
@@ -308,7 +308,7 @@ def test_publish_reconnects_after_an_idle_connection_was_lost(publisher: AmqpPub
     descriptor = publisher.connection.fileno()
 
     def is_closed() -> bool:
-        # The server lists connections late: the first may be one that has long gone.
+        # The list of connections lags, so repeat until this one is closed.
         rabbit_vhost.close_connections()
         return bool(select.select([descriptor], [], [], 0.0)[0])
 
@@ -512,7 +512,7 @@ def test_confirmed_messages_are_stored_once_despite_random_connection_cuts(
     for each in threads:
         each.start()
     chance = random.Random(7)
-    # On a busy machine several cuts meet one connection.
+    # On a busy machine, several cuts may hit the same connection.
     cuts = 0
     while (cuts < 40 or proxied.connection.epoch <= 20) and not strange:
         cuts += 1
@@ -536,7 +536,7 @@ def test_confirmed_messages_are_stored_once_despite_random_connection_cuts(
 def test_a_refusal_brings_a_new_channel_and_costs_other_threads_nothing(
     publisher: AmqpPublisher, rabbit_vhost: Vhost, count: Counter
 ) -> None:
-    """A channel that met a quorum queue during an election would refuse for ever."""
+    """A channel that published to a quorum queue during an election would get nacks forever."""
     rabbit_vhost.declare("q")
     rabbit_vhost.declare("full", x_max_length=0, x_overflow="reject-publish")
 

@@ -1,4 +1,4 @@
-"""No delivery stays with a worker for long: what it has is relayed, what it had when it died is back soon."""
+"""The relay to hold queues: long tasks outlast `consumer_timeout`, and a dead node's tasks return quickly."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from support.workers import folder, jobs, lines
 __all__ = ["folder", "jobs"]
 
 _TIMEOUT_MS = 6000
-"""The server closes the channel of who has held a delivery for so long; it looks once a second."""
+"""RabbitMQ's `consumer_timeout`, checked every second."""
 _SHORT_TIMEOUTS = {"consumer_timeout": _TIMEOUT_MS, "channel_tick_interval": 1000}
 _RELAY_S = 2.0
 _TTL_S = 1.0
@@ -30,9 +30,9 @@ _RESTART_S = 5.0
 
 @pytest.fixture(scope="module")
 def impatient(rabbit_of_stages: RabbitServer) -> Iterator[RabbitServer]:
-    """A server that does not suffer long deliveries on channels that are opened from now on."""
+    """A server with a short `consumer_timeout` for new channels."""
     server = rabbit_of_stages
-    # It may lie as a test has left it.
+    # An earlier test may have left the server stopped.
     server.start()
     before = {name: server.evaluate(f"element(2, application:get_env(rabbit, {name})).") for name in _SHORT_TIMEOUTS}
     for name, value in _SHORT_TIMEOUTS.items():
@@ -43,7 +43,7 @@ def impatient(rabbit_of_stages: RabbitServer) -> Iterator[RabbitServer]:
 
 
 on_both_kinds = pytest.mark.parametrize("stage", ["classic", "quorum"], indirect=True)
-"""Of the queue `celery`; without it, the queue is a classic one."""
+"""Runs a test with both types for the queue `celery`. The default is classic."""
 
 
 @pytest.fixture
@@ -54,7 +54,7 @@ def stage(
     folder: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> Iterator[Stage]:
-    """A stage on that server."""
+    """A stage on the server with the short `consumer_timeout`."""
     with vhosts_of(impatient).lent(has_delays=True) as vhost:
         vhost.declare("celery", x_queue_type=getattr(request, "param", "classic"))
         inspector = RabbitInspector(impatient, vhost)
@@ -69,12 +69,12 @@ def stage(
 
 
 def begun(stage: Stage, name: str = "long") -> int:
-    """How often a task has begun that notes it there."""
+    """Return the number of task starts recorded in the file `name`."""
     return sum(line.startswith("begin") for line in lines(stage.folder / name))
 
 
 def is_relayed(stage: Stage) -> bool:
-    """Whether all that workers have lies in hold queues."""
+    """Return whether there are unacknowledged messages, and all of them are in hold queues."""
     assert isinstance(stage.inspector, RabbitInspector)
     held = {name for name, told in stage.inspector.queues().items() if told.get("messages_unacknowledged")}
     return bool(held) and all(name.startswith("celeriac.hold.") for name in held)
@@ -108,7 +108,7 @@ def test_the_task_of_a_killed_node_runs_again_within_seconds(stage: Stage) -> No
     first = stage.start("-c", "1")
     sent = stage.jobs.hold.delay("long")
     eventually(lambda: begun(stage) == 1)
-    # Past a relay or two, so that the original is long gone.
+    # Wait for two relay intervals, so that the original has been acknowledged.
     threading.Event().wait(2.2 * _RELAY_S)
     stage.start("-c", "1")
     eventually(lambda: is_relayed(stage))

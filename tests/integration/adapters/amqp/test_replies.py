@@ -1,4 +1,4 @@
-"""Results as replies on a real server: the queue they come to, and waiting for them through what goes wrong."""
+"""The rpc result backend on a real server: the reply queue, and waiting through faults."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from support.waiting import SCALE, eventually, limit_s
 
 WAIT_S = 20.0 * SCALE
 SHORT_S = 2.0 * SCALE
-"""A server that lives answers within this."""
+"""A short timeout that a healthy server still meets."""
 
 
 def rpc(url: str) -> str:
@@ -56,7 +56,7 @@ def backend(rabbit_url: str) -> Iterator[RpcBackend]:
 
 @pytest.fixture
 def writer(rabbit_vhost: Vhost) -> Iterator[RpcBackend]:
-    """Another process, as far as the server can tell: on connections, and with a queue, of its own."""
+    """A second backend with its own connections and reply queue, like another process."""
     backend = made(rpc(rabbit_vhost.url(heartbeat="11")))
     yield backend
     backend.close()
@@ -74,7 +74,7 @@ def success(task_id: str, reply_to: str) -> Record:
 
 
 def waiting(backend: RpcBackend, *ids: str) -> BackgroundCall[Sequence[Record]]:
-    # What is sent to a queue that is not there yet is lost, and who has sent a task has seen to that.
+    # A result for a missing queue is dropped, so declare the queue first, as sending a task does.
     backend.waits.declare_reply_queue()
     call: BackgroundCall[Sequence[Record]] = BackgroundCall(lambda: backend.waits.wait(ids, WAIT_S, True))
     call.allow_to_block()
@@ -82,7 +82,7 @@ def waiting(backend: RpcBackend, *ids: str) -> BackgroundCall[Sequence[Record]]:
     return call
 
 
-# the queue
+# The reply queue
 
 
 def test_the_reply_queue_is_declared_before_the_send_and_consumed_only_during_a_wait(
@@ -180,7 +180,7 @@ def test_results_leave_over_the_connection_of_the_broker(
     assert len(backend.waits.wait(["a", "b"], WAIT_S)) == 2
 
 
-# what goes wrong
+# Faults
 
 
 def test_a_result_written_during_a_disconnect_is_received_after_reconnecting(
@@ -216,7 +216,7 @@ def test_a_waiter_gets_its_result_after_another_thread_has_reconnected(
     call, listener = waiting(proxied, "a"), proxied._store.mailbox.listener
     eventually(lambda: listener._consumes)
     with proxied._store.mailbox.lock:
-        listener._reached_until = 0.0  # as after half a lifetime of the queue
+        listener._reached_until = 0.0  # as if half of the queue's expiry time had passed
         proxy.reset()
         eventually(lambda: reached(proxied))
     writer.write([success("a", proxied.waits.address)])
@@ -236,7 +236,7 @@ def test_a_waiter_detects_a_silent_connection_and_reconnects(
     monkeypatch.setattr(rpc_listener, "_SILENCE_S", 0.2)
     monkeypatch.setattr(rpc_listener, "_FENCE_TIMEOUT_S", 0.5)
     call = waiting(proxied, "a")
-    proxy.stall()  # what is connected now stays so for ever; who comes anew gets through
+    proxy.stall()  # for longer than the silence and fence timeouts together
     writer.write([success("a", proxied.waits.address)])
     threading.Timer(1.0, proxy.heal).start()
     assert [record.id for record in call.result(WAIT_S)] == ["a"]
@@ -343,7 +343,7 @@ def test_a_custom_state_never_overtakes_the_started_state(rabbit_url: str) -> No
             result.get(timeout=WAIT_S)
 
 
-# what it cannot do
+# Limitations and settings
 
 
 def test_groups_cannot_be_saved_and_the_error_names_the_setting(rabbit_url: str) -> None:
@@ -403,7 +403,7 @@ def test_a_queue_that_refuses_results_holds_up_those_of_others_for_moments_only(
     assert "results are dropped" in caplog.text
     assert backend.waits.wait(["a"], WAIT_S, True)
 
-    # Once it has taken one, a refusal is tried again as the first was.
+    # After the queue has accepted a result, a new nack is retried again.
     rabbit_vhost.delete("full")
     rabbit_vhost.declare("full", x_max_length=1, x_overflow="reject-publish")
     writer.write(records)

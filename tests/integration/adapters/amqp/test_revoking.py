@@ -1,4 +1,4 @@
-"""Revoking on RabbitMQ where no store keeps it: the workers that hear of it remember it, as Celery's do."""
+"""Revoking on RabbitMQ without a state store: workers remember the broadcast, as Celery's do."""
 
 from __future__ import annotations
 
@@ -54,6 +54,6 @@ def test_terminate_ends_a_running_task_and_a_new_worker_learns_revocations_by_mi
 
 
 def known_as_revoked(stage: Stage) -> set[str]:
-    """What all nodes that answer know."""
+    """Return the ids that any responding worker knows as revoked."""
     told = stage.jobs.app.control.inspect(timeout=1.0).revoked() or {}
     return {task_id for ids in told.values() for task_id in ids}

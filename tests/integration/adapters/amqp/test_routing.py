@@ -1,4 +1,4 @@
-"""Sending by queues, exchanges and keys through the whole front, and binding queues while a node runs."""
+"""Routing by queue, exchange and routing key through the public API, and adding bindings at runtime."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def app(rabbit_vhost: Vhost) -> Iterator[Celeriac]:
 
 @pytest.fixture
 def taker(app: Celeriac) -> Iterator[AmqpBroker]:
-    """A worker's side, for which all queues are declared."""
+    """A consuming broker that has declared all queues."""
     made = app.make_broker()
     assert isinstance(made, AmqpBroker)
     made.open()
@@ -83,7 +83,7 @@ def test_a_delivery_is_of_the_queue_it_was_taken_from(app: Celeriac, taker: Amqp
     for queue in ("orders", "audit", "news.here"):
         (delivery,) = taken(taker, queue, 1)
         message = delivery.message
-        # What is sent in its place, a retry say, goes to this queue and to no other.
+        # A retry of this message must go to this queue only.
         assert (message.queue, message.exchange, message.routing_key) == (queue, "", "")
 
 

@@ -1,4 +1,4 @@
-"""The servers that tests start do what tests ask of them."""
+"""Tests of the RabbitMQ fixtures."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Queues, exchanges, bindings and delays on a real server: declared once, taken as they are, found by who delays."""
+"""Declaring queues, exchanges, bindings and delay queues on a real server, and using existing ones."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ WAIT_S = 30.0
 
 
 class Client:
-    """A process that declares and publishes."""
+    """A client that declares and publishes."""
 
     def __init__(self, url: str, entities: Entities | None = None) -> None:
         self.connection = SharedAmqpConnection(AmqpAddress.parse(url, PATIENT), "test")
-        # Classic delays, but where they are what is tried: a vhost that goes while quorum ones start breaks RabbitMQ.
+        # Default to classic delay queues: deleting a virtual host while quorum queues start breaks RabbitMQ.
         self.topology = AmqpTopology(self.connection, entities or Entities(delay_kind="classic"))
         self.publisher = AmqpPublisher(SharedAmqpConnection(AmqpAddress.parse(url, PATIENT), "test-send"))
 
@@ -76,7 +76,7 @@ def ids(vhost: Vhost, queue: str) -> list[str]:
 
 
 def soon(vhost: Vhost, queue: str, count: int) -> list[str]:
-    """The ids of so many messages of a queue, once they are there; fewer if they do not come."""
+    """Consume until `count` messages have arrived or `WAIT_S` has passed, and return their ids."""
     found: list[str] = []
     deadline = time.monotonic() + WAIT_S
     while len(found) < count and time.monotonic() < deadline:
@@ -85,7 +85,7 @@ def soon(vhost: Vhost, queue: str, count: int) -> list[str]:
     return found
 
 
-# ------------------------------------------------------------------------------------------------ what is declared
+# ---------------------------------------------------------------- declarations
 
 
 def test_a_queue_is_declared_with_its_exchange_and_its_binding(connect: Callable[..., Client], rabbit_vhost: Vhost):
@@ -142,7 +142,7 @@ def test_messages_for_many_queues_are_ready_in_one_step(connect: Callable[..., C
             KnownQueue("q", "classic", is_single_active=True),
         ),
         ({"durable": False, "auto_delete": True}, KnownQueue("q", "classic", needs_consumer=True)),
-        # Its workers may all be busy for so long; and for this long none is.
+        # All workers may be busy for ten minutes, but not for a week.
         ({"x_expires": 600_000}, KnownQueue("q", "classic", needs_consumer=True)),
         ({"x_expires": 7 * 24 * 3_600_000}, KnownQueue("q", "classic")),
     ],
@@ -176,7 +176,7 @@ def test_queue_types_are_detected_on_servers_that_fill_in_a_default_type(
     rabbit_vhost.declare("quorum", x_queue_type="quorum")
     client = connect()
     client.connection.open()
-    # This one does not, and answers as those do that have nothing to fill in.
+    # Make the client treat this server as RabbitMQ 4, which fills in a default queue type.
     client.connection.server = {**client.connection.server, "version": "4.1.0"}
     client.topology.declare_for_publishing(["plain", "typed", "quorum", "new"])
     known = [client.topology.known(name) for name in ("plain", "typed", "quorum", "new")]
@@ -261,7 +261,7 @@ def test_a_forked_child_can_declare_while_its_parent_holds_the_topology_lock(
     assert rabbit_vhost.names() == {"a", "b", "c"}
 
 
-# ------------------------------------------------------------------------------------------------ where messages go
+# ---------------------------------------------------------------- routing
 
 
 def test_a_topic_exchange_gives_each_queue_what_its_patterns_match(connect: Callable[..., Client], rabbit_vhost: Vhost):
@@ -334,7 +334,7 @@ def test_a_priority_on_a_queue_without_priorities_warns_once(connect: Callable[.
         client.send(message("plain", priority=5), message("ranked", priority=5), message("plain", priority=0))
 
 
-# ----------------------------------------------------------------------------------------------------------- delays
+# ---------------------------------------------------------------- delays
 
 
 @pytest.mark.parametrize("kind", ["quorum", "classic"])
@@ -355,7 +355,7 @@ def test_a_delayed_message_comes_to_its_queue_when_it_is_due_and_to_no_other(
     )
     assert ids(rabbit_vhost, "orders") == []
     assert soon(rabbit_vhost, "orders", 1) == ["id"]
-    # Whole seconds; the rest is the worker's. Clocks of servers and clients differ by little here.
+    # The server delays by whole seconds, and the worker waits for the remainder.
     assert time.time() > due_at - 1.1
     assert [ids(rabbit_vhost, name) for name in ("eu.orders", "us.orders", "celery")] == [[], [], []]
 
@@ -425,7 +425,7 @@ def test_a_worker_on_a_quorum_queue_receives_messages_delayed_by_celery_clients(
     orders = Queue("orders", TASKS, routing_key="orders.#", queue_arguments=QUORUM)
     client = connect(Entities([orders], delay_kind="classic"))
     client.topology.declare_for_consuming("orders")
-    # As a client of Celery does: the delay, and the routing key of the queue.
+    # Celery's routing key is the encoded delay, followed by the task's routing key.
     key = delay_key("orders.eu", 1)
     client.publisher.publish([Outgoing("celery_delayed_27", key, *encode_message(message("orders")))])
     assert soon(rabbit_vhost, "orders", 1) == ["id"]
@@ -441,5 +441,5 @@ def test_a_delayed_message_for_an_exchange_is_routed_to_its_queues_at_once(
     for queue in ("orders", "all"):
         client.topology.declare_for_consuming(queue)
     client.send(message("orders", exchange="tasks", routing_key="orders.eu", eta_at=time.time() + 60))
-    # Each worker that gets a copy sends it round by its own queue.
+    # Each worker that receives a copy delays it for its own queue.
     assert [ids(rabbit_vhost, queue) for queue in ("orders", "all")] == [["id"], ["id"]]

@@ -1,4 +1,4 @@
-"""`confirm_publish=False`: who does not wait for the server, who still does, and what is not lost."""
+"""`confirm_publish=False`: which sends skip the publisher confirm, and what is still guaranteed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Real workers on queues of every kind: what is sent to an exchange, to all workers, to one of them, for later."""
+"""Real workers with topic, quorum, broadcast and direct queues, with and without delays."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def tasks(rabbit_vhost: Vhost, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
 
 @pytest.fixture
 def workers(tasks: ModuleType, tmp_path: Path) -> Iterator[list[Worker]]:
-    """Two, w1@h and w2@h."""
+    """Two workers, w1@h and w2@h."""
     made = [Worker(tmp_path, "-c", "1", "-n", f"w{n}@h", app="exchanges") for n in (1, 2)]
     try:
         yield [worker.ready() for worker in made]
@@ -98,7 +98,7 @@ def test_every_kind_of_routing_reaches_the_right_workers(
     assert once["direct"] == [[mains[1]]]
     for what in ("all", "later-all"):
         assert sorted(once[what]) == sorted([main] for main in mains), what
-    # Each worker repeats its own copy, and no other's.
+    # Each worker retries only its own copy.
     assert sorted(once["again"]) == sorted([retries, main] for main in mains for retries in "01")
     assert len(noted) == 14
     for worker in workers:

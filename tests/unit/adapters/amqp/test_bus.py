@@ -1,4 +1,4 @@
-"""Topics of the bus as exchanges, keys, queues and bindings of RabbitMQ: those of Celery's programs, and others."""
+"""How bus topics map to RabbitMQ exchanges, routing keys, queues and bindings."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a server's refusal says of the queue that is there already."""
+"""Deriving an existing queue's arguments from a PRECONDITION_FAILED error."""
 
 from __future__ import annotations
 

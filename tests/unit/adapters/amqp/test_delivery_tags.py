@@ -5,7 +5,7 @@ from celeriac.adapters.amqp.consumer.unacked import DeliveryTags
 
 
 def acknowledged(tags, batches):
-    """What a server has left of deliveries 1 to n, told by what `DeliveryTags` says to send."""
+    """Simulate a server: yield the unacknowledged tags after each batch of acks from `DeliveryTags`."""
     left = set(tags)
     line = DeliveryTags()
     for batch in batches:

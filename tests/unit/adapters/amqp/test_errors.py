@@ -1,4 +1,4 @@
-"""What reply codes of a server mean: who must act."""
+"""How AMQP reply codes map to exceptions."""
 
 from __future__ import annotations
 

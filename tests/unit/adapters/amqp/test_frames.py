@@ -1,4 +1,4 @@
-"""Frames: what a parser takes, what it refuses, and what it says then."""
+"""Encoding and parsing AMQP frames, and the errors for invalid ones."""
 
 from __future__ import annotations
 

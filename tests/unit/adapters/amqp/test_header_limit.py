@@ -1,4 +1,4 @@
-"""Copies are made to fit a frame, at the least cost."""
+"""A copy drops as few headers as necessary to fit in a frame."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Messages on AMQP: priorities, what does not fit, typed headers, and what a copy leaves out."""
+"""Encoding messages for AMQP: priorities, invalid values, typed headers and copies."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def test_a_priority_comes_back_as_it_was_given(priority):
     )
 
 
-# ------------------------------------------------------------------------------------------------- what does not fit
+# --------------------------------------------------------------------------------------------------- invalid values
 
 
 @pytest.mark.parametrize(
@@ -305,7 +305,7 @@ def test_a_copy_drops_expiration_user_id_and_x_death_and_keeps_the_rest():
     assert decode_message(third, b"", "q").message == decode_message(header, b"", "q").message
 
 
-# ----------------------------------------------------------------------------------------------------- the quick way
+# --------------------------------------------------------------------------------------------------- the fast codec
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Results as messages: as Celery's workers write them, read back whoever wrote them, and kept within a bound."""
+"""Encoding and decoding rpc results in Celery's format, and the bounded cache of replies."""
 
 from __future__ import annotations
 
@@ -123,7 +123,7 @@ def test_an_id_that_is_too_long_is_refused() -> None:
         encode_reply(Record("x" * 256, "SUCCESS", b"1"), persistent=False)
 
 
-# what is kept
+# The reply cache
 
 
 def record(name: str, state: str = "SUCCESS", size: int = 10) -> Record:

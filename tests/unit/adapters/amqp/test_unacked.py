@@ -1,4 +1,4 @@
-"""By what a delivery is known again."""
+"""The fingerprint that identifies a redelivered message."""
 
 from __future__ import annotations
 

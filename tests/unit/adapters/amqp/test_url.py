@@ -1,4 +1,4 @@
-"""Addresses and options of RabbitMQ, taken apart."""
+"""Parsing RabbitMQ URLs and connection options."""
 
 from __future__ import annotations
 
