@@ -18,14 +18,14 @@ def opened(adapter: Any) -> closing[Any]:
 @contextmanager
 def opener(make: Callable[..., B]) -> Iterator[Callable[..., B]]:
     """Yield a function that creates and opens a broker with `make`. All are closed on exit."""
-    made: list[Any] = []
+    brokers: list[Any] = []
 
     def open_one(*args: Any, **options: Any) -> B:
         broker: Any = make(*args, **options)
-        made.append(broker)
+        brokers.append(broker)
         broker.open()
         return broker  # type: ignore[no-any-return]
 
     yield open_one
-    for broker in made:
+    for broker in brokers:
         broker.close()

@@ -44,11 +44,15 @@ def assert_marked_lines(folder: Path, findings: list[dict[str, Any]]) -> None:
         for number, line in enumerate(file.read_text().splitlines(), 1)
         if (mark := re.search(r"# (error|warning|note): (.*)", line))
     ]
-    found = sorted((one["file"], one["line"], one["level"], one["message"]) for one in findings if one["file"])
-    assert [one[:3] for one in found] == [one[:3] for one in marked], found
-    for (*_, message), (*_, words) in zip(found, marked, strict=True):
+    reported = sorted(
+        (finding["file"], finding["line"], finding["level"], finding["message"])
+        for finding in findings
+        if finding["file"]
+    )
+    assert [finding[:3] for finding in reported] == [mark[:3] for mark in marked], reported
+    for (*_, message), (*_, words) in zip(reported, marked, strict=True):
         assert words in message
 
 
 def messages(findings: list[dict[str, Any]], check: str) -> str:
-    return "\n".join(f"{one['level']}: {one['message']}" for one in findings if one["check"] == check)
+    return "\n".join(f"{finding['level']}: {finding['message']}" for finding in findings if finding["check"] == check)

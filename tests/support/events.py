@@ -18,10 +18,10 @@ class Listener:
     def __init__(self, app: Celeriac, routing_key: str = "#") -> None:
         self.events: list[dict[str, Any]] = []
         self.state = State()
-        self.receiver: Receiver = app.events.Receiver(handlers={"*": self._heard}, routing_key=routing_key)
+        self.receiver: Receiver = app.events.Receiver(handlers={"*": self._on_event}, routing_key=routing_key)
         self._thread = threading.Thread(target=self.receiver.capture, daemon=True)
 
-    def _heard(self, event: dict[str, Any]) -> None:
+    def _on_event(self, event: dict[str, Any]) -> None:
         # Update the state first, because a test queries it as soon as it sees the event.
         self.state.event(event)
         self.events.append(event)
@@ -37,8 +37,8 @@ class Listener:
 
     def the(self, kind: str, uuid: str | None = None) -> dict[str, Any]:
         """Wait for the first event of this type, and return it."""
-        found: list[dict[str, Any]] = eventually(lambda: self.of(kind, uuid))
-        return found[0]
+        events: list[dict[str, Any]] = eventually(lambda: self.of(kind, uuid))
+        return events[0]
 
     def __enter__(self) -> Listener:  # noqa: PYI034 - typing has Self from 3.11 only
         self._thread.start()

@@ -19,6 +19,6 @@ def in_child(work: Callable[[], object]) -> str:
             os._exit(0)
     os.close(writing)
     with os.fdopen(reading) as answer:
-        said = answer.read()
+        output = answer.read()
     os.waitpid(pid, 0)
-    return said
+    return output

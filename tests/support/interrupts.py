@@ -19,7 +19,10 @@ from celeriac.model.errors import SoftTimeLimitExceeded
 from celeriac.model.shield import shield
 
 PACKAGE = Path(celeriac.__file__).parent
-ROOMS = (*(f"{PACKAGE / room}{os.sep}" for room in ("adapters", "client", "runtime", "worker")), threading.__file__)
+TRACED_PATHS = (
+    *(f"{PACKAGE / package}{os.sep}" for package in ("adapters", "client", "runtime", "worker")),
+    threading.__file__,
+)
 LINES_MAX = 3000
 WAIT_S = 10
 
@@ -32,7 +35,7 @@ class Breaker:
         self.at = at
 
     def __call__(self, frame: FrameType, event: str, _arg: Any) -> Any:
-        if not frame.f_code.co_filename.startswith(ROOMS):
+        if not frame.f_code.co_filename.startswith(TRACED_PATHS):
             return None
         if event == "line" and is_first_of_line(frame.f_code, frame.f_lineno, frame.f_lasti):
             self.lines += 1
@@ -80,7 +83,7 @@ def interrupted_everywhere(call: Callable[[], Any], check: Callable[[], Any]) ->
         if frame.f_code.co_flags & inspect.CO_GENERATOR:  # closing one also counts as a call
             return
         place = (frame.f_code, frame.f_lasti, frame.f_back and frame.f_back.f_lineno)
-        if event in {"call", "c_return"} and frame.f_code.co_filename.startswith(ROOMS[0]) and place not in seen:
+        if event in {"call", "c_return"} and frame.f_code.co_filename.startswith(TRACED_PATHS[0]) and place not in seen:
             seen.add(place)
             raise KeyboardInterrupt
 
@@ -99,9 +102,9 @@ def interrupted_everywhere(call: Callable[[], Any], check: Callable[[], Any]) ->
 
 def on_another_thread(call: Callable[[], Any]) -> Any:
     """Run `call` on another thread and return its result. Fail after `WAIT_S`."""
-    found: list[Any] = []
-    thread = threading.Thread(target=lambda: found.append(call()), daemon=True)
+    results: list[Any] = []
+    thread = threading.Thread(target=lambda: results.append(call()), daemon=True)
     thread.start()
     thread.join(WAIT_S)
-    assert found, f"something is held for ever: {call}"
-    return found[0]
+    assert results, f"something is held for ever: {call}"
+    return results[0]

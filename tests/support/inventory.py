@@ -37,9 +37,9 @@ class Entry(NamedTuple):
 
 def entries(*kinds: str) -> list[Entry]:
     lines = (Entry(*line.split()) for line in INVENTORY.read_text().splitlines() if not line.startswith("#"))
-    found = [entry for entry in lines if entry.kind in kinds]
-    assert found
-    return found
+    matches = [entry for entry in lines if entry.kind in kinds]
+    assert matches
+    return matches
 
 
 def warnings_of(action: Callable[[], object]) -> list[str]:
@@ -47,7 +47,7 @@ def warnings_of(action: Callable[[], object]) -> list[str]:
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always", NoEffectWarning)
         action()
-    return [str(each.message) for each in caught]
+    return [str(warning.message) for warning in caught]
 
 
 def state_of(value: Any, raw_key: str = "") -> dict[str, str]:

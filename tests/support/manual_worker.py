@@ -110,7 +110,7 @@ def shop(request, tmp_path) -> Iterator[Shop]:
         url = f"memory://{uuid.uuid4().hex}" if store == "memory" else request.getfixturevalue("redis_url")
     else:
         url = new_url(request, store, tmp_path)
-    made = Shop(url)
-    yield made
-    made.broker.close()
-    made.app.close()
+    instance = Shop(url)
+    yield instance
+    instance.broker.close()
+    instance.app.close()

@@ -45,15 +45,15 @@ def mutated_json(valid: bytes) -> st.SearchStrategy[bytes]:
 
 def examples(strategy: st.SearchStrategy[T], count: int) -> list[T]:
     """Return up to `count` examples, the same ones on every run."""
-    found: list[T] = []
+    samples: list[T] = []
 
     @settings(derandomize=True, max_examples=count, phases=[Phase.generate], suppress_health_check=[*HealthCheck])
     @given(strategy)
     def collect(example: T) -> None:
-        found.append(example)
+        samples.append(example)
 
     collect()
-    return found
+    return samples
 
 
 def unreadable_envelope(valid: bytes) -> bytes:

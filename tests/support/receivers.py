@@ -32,7 +32,9 @@ async def drop_connections() -> None:
     while True:
         for _ in range(5):  # accepting and closing each take a few turns of the loop
             await asyncio.sleep(0)
-        still_open = [each for each in transports.values() if each.get_extra_info("socket").fileno() >= 0]
+        still_open = [
+            transport for transport in transports.values() if transport.get_extra_info("socket").fileno() >= 0
+        ]
         if not still_open:
             return
         for transport in still_open:

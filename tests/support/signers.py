@@ -54,10 +54,10 @@ def make_signer(folder: Path, name: str, days: float = 1, password: bytes | None
         .sign(key, hashes.SHA256())
     )
     lock = serialization.BestAvailableEncryption(password) if password else serialization.NoEncryption()
-    made = Signer(place / "key.pem", place / "certificate.pem", place / "trusted")
-    made.key.write_bytes(
+    signer = Signer(place / "key.pem", place / "certificate.pem", place / "trusted")
+    signer.key.write_bytes(
         key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.TraditionalOpenSSL, lock)
     )
-    made.certificate.write_bytes(certificate.public_bytes(serialization.Encoding.PEM))
-    made.trusts(made)
-    return made
+    signer.certificate.write_bytes(certificate.public_bytes(serialization.Encoding.PEM))
+    signer.trusts(signer)
+    return signer

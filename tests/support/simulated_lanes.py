@@ -66,7 +66,9 @@ class Node:
         if not self.events and self.want and (taken := self.broker.take([self.queue], self.want, 0)):
             self.want, cluster.deliveries = 0, cluster.deliveries + len(taken)
             cluster.claims += 1
-            self.events.append(ev.Delivered(tuple(ev.Arrival(one, decode_head(one.message)) for one in taken)))
+            self.events.append(
+                ev.Delivered(tuple(ev.Arrival(delivery, decode_head(delivery.message)) for delivery in taken))
+            )
         events, self.events = self.events, []
         if events:
             self.carry_out(step(self.state, events, cluster.now()))
@@ -84,7 +86,9 @@ class Node:
                 self.queued = [job for job in self.queued if job.seq not in back]
                 self.events.append(ev.JobsReturned(self.child, back))
             elif isinstance(effect, fx.Settle):
-                self.broker.settle([Settlement(one.receipt, one.verdict, (), one.follow_ups) for one in effect.items])
+                self.broker.settle(
+                    [Settlement(item.receipt, item.verdict, (), item.follow_ups) for item in effect.items]
+                )
             elif isinstance(effect, fx.RequestMessages):
                 self.want = effect.limit
             elif isinstance(effect, fx.SkipLanes):

@@ -36,7 +36,7 @@ class SqlProbe:
         pipeline = record.info.get("pipeline")
 
         def send():
-            self._note(record.info, [each.text for each in pipeline.queue])
+            self._note(record.info, [statement.text for statement in pipeline.queue])
             type(pipeline).send(pipeline)
 
         if pipeline is not None:
@@ -46,11 +46,11 @@ class SqlProbe:
         self._note(others[-1].root_connection.info, [statement])
 
     def _note(self, info, statements):
-        statements = [re.sub(r"test_\w+\.", "", each).strip() for each in statements]
+        statements = [re.sub(r"test_\w+\.", "", statement).strip() for statement in statements]
         if not statements or re.match("|".join(_TIMED), statements[0]):
             return
         self.requests.append(statements)
         self._transactions += not info.get("in_transaction")
-        for each in statements:
-            if each.startswith(("BEGIN", "COMMIT", "ROLLBACK")):
-                info["in_transaction"] = each.startswith("BEGIN")
+        for statement in statements:
+            if statement.startswith(("BEGIN", "COMMIT", "ROLLBACK")):
+                info["in_transaction"] = statement.startswith("BEGIN")

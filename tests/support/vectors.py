@@ -38,16 +38,16 @@ def messages_of(vector):
     decoded = vector["decoded"]
     if isinstance(decoded, dict):
         decoded = decoded["messages"] if "messages" in decoded else [decoded["message"]]
-    return [from_capture(raw, told) for raw, told in zip(raws, decoded, strict=True)]
+    return [from_capture(raw, decoded_message) for raw, decoded_message in zip(raws, decoded, strict=True)]
 
 
-def from_capture(raw, told):
+def from_capture(raw, decoded_message):
     if "header_frame_payload" in raw:
-        properties = told["properties"]
-        return from_amqp(raw, properties), properties.get("headers") or {}, told["body"]
+        properties = decoded_message["properties"]
+        return from_amqp(raw, properties), properties.get("headers") or {}, decoded_message["body"]
     envelope = raw_bytes(raw["value"])
     message = decode_envelope(envelope, raw.get("key", ""))[0]
-    return message, json.loads(envelope).get("headers") or {}, told.get("body")
+    return message, json.loads(envelope).get("headers") or {}, decoded_message.get("body")
 
 
 def from_amqp(raw, properties):

@@ -148,16 +148,16 @@ def meaning(node, on_headers=False):
         return Task(node, links, frozenset(node.errors))
     kind = Chain if isinstance(node, Chain) else Group
     parts = ()
-    is_told = False
+    follows_empty_group = False
     meant = [meaning(part, on_headers) for part in node.parts]
     if kind is Chain and begins_with_chord(node, meant):
         meant[:2] = map(kept, meant[:2])
     for part, its_meaning in zip(node.parts, meant, strict=True):
-        found = inside(kept(its_meaning) if is_told else its_meaning, kind)
-        if is_told and found:
+        flattened = inside(kept(its_meaning) if follows_empty_group else its_meaning, kind)
+        if follows_empty_group and flattened:
             parts += (Members((), is_kept=True),)  # the next step receives an empty list
-        parts += found
-        is_told = is_piped(node) and (ends_in_nothing(part) or (is_told and not found))
+        parts += flattened
+        follows_empty_group = is_piped(node) and (ends_in_nothing(part) or (follows_empty_group and not flattened))
     whole = Steps(parts) if kind is Chain else Members(parts)
     if isinstance(node, Chord):
         body = meaning(node.body, on_headers)
@@ -201,7 +201,7 @@ def inside(part, kind):
         return part.parts
     if isinstance(part, Members if kind is Chain else Steps) and len(part.parts) > 1:
         return (part,)
-    return tuple(each for one in part.parts for each in inside(one, kind))
+    return tuple(item for child in part.parts for item in inside(child, kind))
 
 
 def with_link(whole, link, gets_result):
@@ -249,7 +249,7 @@ LOST = ("FAILURE", "lost")
 def plain(shown):
     """Return the values that a group passes to the next step, or None if a member failed."""
     if isinstance(shown, list):
-        values = [plain(each) for each in shown]
+        values = [plain(outcome) for outcome in shown]
         return None if None in values else values
     return shown[1] if shown[0] == "SUCCESS" else None
 

@@ -69,7 +69,7 @@ for each in ("prerun", "success", "failure", "retry", "postrun", "revoked", "int
 def body(task, how, key):
     """End the first run with this key as `how` says. Yield the state that the run saw, and a predicate for waiting."""
     request, process = task.request, f"{os.getpid()} {IMPORTED_AT}"
-    found = {
+    state = {
         "process": process,
         "request": [package.current_task.request.id, request.retries, bool(request.delivery_info["redelivered"])],
         "is_handling_error": sys.exc_info()[1] is not None,
@@ -90,27 +90,27 @@ def body(task, how, key):
             raise exceptions.Reject("no", requeue=how == "requeue")
         if how in ("raise", "ignore"):
             raise KeyError("k") if how == "raise" else exceptions.Ignore()
-        yield found, lambda: how != "return" and not Path(f"{key}.go").exists()
+        yield state, lambda: how != "return" and not Path(f"{key}.go").exists()
     finally:
         note(request.id, "finally")
 
 
 def function(self, how, key):
-    with body(self, how, key) as (found, waits):
+    with body(self, how, key) as (state, waits):
         while waits():
             with suppress(BaseException if "resisted" in how else ()):
                 while waits():
                     time.sleep(STEP_S)
-        return found
+        return state
 
 
 async def coroutine(self, how, key):
-    with body(self, how, key) as (found, waits):
+    with body(self, how, key) as (state, waits):
         while waits():
             with suppress(BaseException if "resisted" in how else ()):
                 while waits():  # noqa: ASYNC110 - it waits for a file
                     await asyncio.sleep(STEP_S)
-        return found
+        return state
 
 
 # Each task has one permit, so the next call runs only if the previous one has given it back. Celery ignores the option.

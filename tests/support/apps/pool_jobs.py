@@ -269,14 +269,14 @@ async def gather_async(number: int, name: str) -> list[int]:
 @app.task(bind=True)
 async def interleaved(self: Task[..., Any], rounds: int) -> bool:
     """Return whether `request` and `current_task` referred to this run in every round."""
-    mine = self.request.id
+    own_id = self.request.id
     seen = True
     for _ in range(rounds):
         await asyncio.sleep(0.001)
-        seen = seen and self.request.id == mine and current_task.request.id == mine
+        seen = seen and self.request.id == own_id and current_task.request.id == own_id
         seen = seen and current_task.name == self.name
-        seen = seen and await _id_in_a_task_of_its_own() == mine
-        seen = seen and await asyncio.to_thread(lambda: current_task.request.id) == mine
+        seen = seen and await _id_in_a_task_of_its_own() == own_id
+        seen = seen and await asyncio.to_thread(lambda: current_task.request.id) == own_id
     return seen
 
 
@@ -290,11 +290,11 @@ async def _id_in_a_task_of_its_own() -> str:
 
 @app.task(bind=True)
 def interleaved_sync(self: Task[..., Any], rounds: int) -> bool:
-    mine = self.request.id
+    own_id = self.request.id
     seen = True
     for _ in range(rounds):
         time.sleep(0.001)
-        seen = seen and self.request.id == mine and current_task.request.id == mine
+        seen = seen and self.request.id == own_id and current_task.request.id == own_id
         seen = seen and current_task.name == self.name
     return seen
 

@@ -142,9 +142,9 @@ _open_blocks = []
 
 @app.task
 def swap_variable(value):
-    found = application.get()
+    previous = application.get()
     application.set(value)
-    return found
+    return previous
 
 
 @app.task(bind=True)

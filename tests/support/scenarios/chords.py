@@ -17,12 +17,12 @@ from celeriac.exceptions import ChordError
 from support.waiting import eventually
 from support.workers import Worker, children_of, lines, stop_well
 
-FAILS_EACH = 5
+FAILS_EVERY = 5
 """One in this many chords has a header task that fails."""
 WAIT_S = 60.0
 _PER_PART_S = 0.01
 """The time allowed for each header task, enough for a busy machine."""
-_MB_MIN = 8.0
+_NOISE_MB = 8.0
 """Memory growth below this is noise."""
 
 
@@ -35,11 +35,11 @@ def every_chord_fires_once(
     bodies = []
     with flows.app.batch():
         for number in range(chords):
-            header = [flows.part.s(number, index, index == 1 and number % FAILS_EACH == 0) for index in range(width)]
+            header = [flows.part.s(number, index, index == 1 and number % FAILS_EVERY == 0) for index in range(width)]
             bodies.append(chord(header)(flows.gather.s(number).on_error(flows.on_error.s())))
     for kill in range(1, kills + 1):
         wanted = kill * chords * width // (kills + 1)
-        eventually(lambda wanted=wanted: _noted(folder / "parts") >= wanted, WAIT_S)
+        eventually(lambda wanted=wanted: _count_lines(folder / "parts") >= wanted, WAIT_S)
         worker = workers[kill % 2]
         if kill % 4 == 0:  # kill a whole worker and replace it
             worker.kill_all()
@@ -51,10 +51,10 @@ def every_chord_fires_once(
     share = chords * width // (kills + 1)
     runs = chords * (width + sum(map(flows.asks_for_a_retry, range(width))))
     for wanted in (*range((kills + 1) * share, runs, share), runs):
-        eventually(lambda wanted=wanted: _noted(folder / "parts") >= wanted, WAIT_S)
+        eventually(lambda wanted=wanted: _count_lines(folder / "parts") >= wanted, WAIT_S)
     failed = set()
     for number, body in enumerate(bodies):
-        if number % FAILS_EACH:
+        if number % FAILS_EVERY:
             assert body.get(timeout=WAIT_S) == [[number, index] for index in range(width)]
             continue
         failed.add(body.id)
@@ -64,12 +64,12 @@ def every_chord_fires_once(
     eventually(lambda: set(lines(folder / "errors")) == failed, WAIT_S)
     stop_well(workers)
     begun = Counter(lines(folder / "bodies"))
-    assert begun.keys() == {str(number) for number in range(chords) if number % FAILS_EACH}
+    assert begun.keys() == {str(number) for number in range(chords) if number % FAILS_EVERY}
     # Only a body that was killed before its commit may run again.
     assert sum(begun.values()) - len(begun) <= kills * 2
 
 
-def _noted(path: Path) -> int:
+def _count_lines(path: Path) -> int:
     """Count a file's lines cheaply, because this is polled while tasks run."""
     return path.read_bytes().count(b"\n") if path.exists() else 0
 
@@ -88,14 +88,14 @@ def a_wide_chord_costs_as_much_per_task_as_a_narrow_one(flows: Any, worker: Work
     (few_s, few_mb), (many_s, many_mb) = spent(width // 10), spent(width)
     print(f"{width // 10} parts: {few_s:.2f} s, {few_mb:.1f} MB; {width} parts: {many_s:.2f} s, {many_mb:.1f} MB")
     assert many_s < 20 * few_s
-    assert many_mb < 20 * max(few_mb, _MB_MIN)
+    assert many_mb < 20 * max(few_mb, _NOISE_MB)
 
 
 def _peaks_mb(worker: Worker) -> dict[int, float]:
     """Return the peak RSS of each worker process."""
-    found = {}
+    peaks = {}
     for pid in (worker.process.pid, *children_of(worker.process.pid)):
         with suppress(OSError):
             status = Path(f"/proc/{pid}/status").read_text()
-            found[pid] = int(status.partition("VmHWM:")[2].split()[0]) / 1024
-    return found
+            peaks[pid] = int(status.partition("VmHWM:")[2].split()[0]) / 1024
+    return peaks

@@ -236,4 +236,4 @@ def clients_die_anywhere(stage: Stage, *, rounds: int, chance: random.Random) ->
     eventually(lambda: stage.waiting() == 0)
     runs = stage.runs()
     stage.await_final(runs, 5)
-    assert {len(of_one) for of_one in runs.values()} == {1}
+    assert {len(task_runs) for task_runs in runs.values()} == {1}

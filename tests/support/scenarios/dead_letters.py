@@ -20,8 +20,8 @@ def dead_letters_are_found_and_revived(stage: Stage, *, letters: int) -> None:
     listed = stage.command_json("queues", "dead", "-n", "0")
     assert {letter["id"] for letter in listed} == set(doomed)
     assert all("SIGKILL" in letter["reason"] for letter in listed)
-    (found,) = stage.command_json("queues", "dead", "--search", "customer-1'")
-    assert found["id"] == doomed[1]
+    (match,) = stage.command_json("queues", "dead", "--search", "customer-1'")
+    assert match["id"] == doomed[1]
     assert len(stage.command_json("queues", "dead", "--task", "jobs.fatal_unless", "-n", "2")) == 2
     Path(stage.folder / "repaired").touch()
     assert "Retried 1 dead letter" in stage.command("queues", "revive", doomed[1])

@@ -185,17 +185,17 @@ def clock_jumps_do_no_harm(stage: Stage, *, jumps: list[int], lease_s: float, ta
     ids: list[str] = []
     for number, jump in enumerate(jumps):
         with jobs.app.batch():
-            mine = [jobs.trace.delay(task_s) for _ in range(3)]
-            mine += [jobs.trace.delay(0.01) for _ in range(20)]
+            results = [jobs.trace.delay(task_s) for _ in range(3)]
+            results += [jobs.trace.delay(0.01) for _ in range(20)]
         eventually(lambda count=number: len(stage.runs()) > 23 * count)
         offset.write_text(str(jump))
-        ids += [each.id for each in mine]
-        stage.await_final([each.id for each in mine], lease_s * 3 + 10)
+        ids += [result.id for result in results]
+        stage.await_final([result.id for result in results], lease_s * 3 + 10)
         assert abs(jobs.wall.delay().get(timeout=10 * SCALE) - time.time() - jump) < 5 * SCALE
     offset.write_text("0")
     soon = jobs.trace.apply_async((0.0,), countdown=0.5)
     stage.await_final([*ids, soon.id], 10)
-    assert {len(of_one) for of_one in stage.runs().values()} == {1}
+    assert {len(task_runs) for task_runs in stage.runs().values()} == {1}
     assert all(len(stage.finals()[task_id]) == 1 for task_id in ids)
     assert all(worker.process.poll() is None for worker in stage.workers)
 
@@ -246,7 +246,7 @@ def any_death_at_any_moment(stage: Stage, *, victim: str, loaded: bool) -> None:
     ids.append(jobs.trace.delay().id)
     stage.await_final(ids, 12)
     stage.assert_never_two_at_a_time()
-    repeated = [task_id for task_id, of_one in stage.runs().items() if len(of_one) > 1]
+    repeated = [task_id for task_id, task_runs in stage.runs().items() if len(task_runs) > 1]
     assert len(repeated) <= 2, "more than the running tasks were repeated"
     assert all(len(stage.finals()[task_id]) == 1 for task_id in ids)
     assert stage.workers[-1].process.poll() is None

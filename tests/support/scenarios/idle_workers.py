@@ -15,7 +15,7 @@ from support.servers.rabbit import Vhost
 from support.servers.redis import RedisServer
 from support.waiting import eventually
 
-_CROWD_MAX = 100
+_WORKERS_PER_PROCESS = 100
 """The number of idle workers in one process."""
 _SETTLE_S = 5.0
 """The time for startup traffic to end."""
@@ -26,9 +26,9 @@ def idle_workers(url: str, count: int, *options: str) -> Iterator[None]:
     """Run `count` idle workers, and yield when their startup traffic has ended. `options` go to `bench.crowd`."""
     with ExitStack() as stack:
         crowds: list[subprocess.Popen[str]] = []
-        for first in range(0, count, _CROWD_MAX):
+        for first in range(0, count, _WORKERS_PER_PROCESS):
             crowd = subprocess.Popen(
-                [sys.executable, "-m", "bench.crowd", str(min(_CROWD_MAX, count - first)), *options],
+                [sys.executable, "-m", "bench.crowd", str(min(_WORKERS_PER_PROCESS, count - first)), *options],
                 cwd=ROOT,
                 env={**os.environ, "BENCH_STORE": url, "PYTHONPATH": os.pathsep.join([str(ROOT), str(ROOT / "src")])},
                 stdin=subprocess.PIPE,
@@ -56,17 +56,17 @@ class Cost(NamedTuple):
 
 def cost_of_idle_workers(server: RedisServer, url: str, *, workers: int, watched_s: float) -> Cost:
     """Measure the load that idle workers put on Redis."""
-    with idle_workers(url, workers), server.client() as outsider:
-        before = _look(outsider)
+    with idle_workers(url, workers), server.client() as admin_client:
+        before = _read_usage(admin_client)
         threading.Event().wait(watched_s)
-        after = _look(outsider)
+        after = _read_usage(admin_client)
     return Cost(*((now - then) / watched_s for now, then in zip(after, before, strict=True)))
 
 
-def _look(outsider: Any) -> tuple[float, float]:
+def _read_usage(admin_client: Any) -> tuple[float, float]:
     """Return the server's total reads and CPU seconds. Command counts would include calls made by scripts."""
-    used = outsider.info("cpu")
-    return outsider.info("stats")["total_reads_processed"], used["used_cpu_sys"] + used["used_cpu_user"]
+    used = admin_client.info("cpu")
+    return admin_client.info("stats")["total_reads_processed"], used["used_cpu_sys"] + used["used_cpu_user"]
 
 
 def idle_workers_send_almost_nothing(vhost: Vhost, *, workers: int, watched_s: float, each_max_per_s: float) -> None:
@@ -82,11 +82,11 @@ def idle_workers_send_almost_nothing(vhost: Vhost, *, workers: int, watched_s: f
         eventually(is_calm, 30)
         before = _received(vhost)
         threading.Event().wait(watched_s)
-        said = _received(vhost) - before
-    print(f"{workers} idle workers: {said / watched_s / workers:.2f} packets a second from each")
+        packets = _received(vhost) - before
+    print(f"{workers} idle workers: {packets / watched_s / workers:.2f} packets a second from each")
     assert before > 0, "nobody was there"
-    assert said < workers * watched_s * each_max_per_s
+    assert packets < workers * watched_s * each_max_per_s
 
 
 def _received(vhost: Vhost) -> int:
-    return sum(int(each.get("recv_cnt", 0)) for each in vhost.connections())
+    return sum(int(connection.get("recv_cnt", 0)) for connection in vhost.connections())

@@ -135,10 +135,10 @@ class SqliteInspector:
         """Nothing is kept open."""
 
 
-_RESULT = "celery-task-meta-"
-_MARK = "mark of an inspector "
+_RESULT_PREFIX = "celery-task-meta-"
+_MARKER_PREFIX = "mark of an inspector "
 _LISTS = ("celery", *(f"celery\x06\x16{step}" for step in (3, 6, 9)))
-_OWN = "celeriac:1:"
+_CELERIAC_PREFIX = "celeriac:1:"
 
 
 class RedisInspector:
@@ -153,7 +153,7 @@ class RedisInspector:
         self._client = redis.Redis.from_url(url)
         self._entries: list[Entry] = []
         self._finals: set[str] = set()
-        self._heard = ""
+        self._last_marker = ""
         """The last marker that the listener received."""
         self._stopping = threading.Event()
         self._thread: threading.Thread | None = None
@@ -169,7 +169,7 @@ class RedisInspector:
 
     def _subscribed(self) -> redis.client.PubSub:
         listener = self._client.pubsub(ignore_subscribe_messages=False)
-        listener.psubscribe(f"{_RESULT}*")
+        listener.psubscribe(f"{_RESULT_PREFIX}*")
         assert listener.get_message(timeout=5) is not None
         return listener
 
@@ -184,9 +184,9 @@ class RedisInspector:
                 self._stopping.wait(0.05)
                 continue
             if message is not None and message["type"] == "pmessage":
-                task_id = message["channel"].decode().removeprefix(_RESULT)
-                if task_id.startswith(_MARK):
-                    self._heard = task_id
+                task_id = message["channel"].decode().removeprefix(_RESULT_PREFIX)
+                if task_id.startswith(_MARKER_PREFIX):
+                    self._last_marker = task_id
                     continue
                 self._entries.append(Entry(task_id, json.loads(message["data"])["status"], time.time()))
         listener.close()
@@ -194,8 +194,8 @@ class RedisInspector:
     def entries(self) -> list[Entry]:
         if self._thread is not None:
             # Notifications lag behind writes but arrive in order, so publish a marker and wait for it.
-            mark = f"{_MARK}{time.monotonic_ns()}"
-            eventually(lambda: self._client.publish(_RESULT + mark, "") and self._heard == mark)
+            mark = f"{_MARKER_PREFIX}{time.monotonic_ns()}"
+            eventually(lambda: self._client.publish(_RESULT_PREFIX + mark, "") and self._last_marker == mark)
         return list(self._entries)
 
     def counts(self) -> Counts:
@@ -203,31 +203,37 @@ class RedisInspector:
             for name in _LISTS:
                 look.llen(name)
             # Delayed, claimed and dead messages. Those in a worker's inbox are added to the claimed ones below.
-            look.zcard(f"{_OWN}due:celery")
+            look.zcard(f"{_CELERIAC_PREFIX}due:celery")
             look.zcard("unacked_index")
-            look.zcard(f"{_OWN}dead:celery")
+            look.zcard(f"{_CELERIAC_PREFIX}dead:celery")
             answers = look.execute()
-        lent = sum(self._client.llen(key) for key in self._client.scan_iter(f"{_OWN}inbox:*", count=10_000))
+        in_inboxes = sum(
+            self._client.llen(key) for key in self._client.scan_iter(f"{_CELERIAC_PREFIX}inbox:*", count=10_000)
+        )
         *ready, due, claimed, dead = answers
-        return Counts(sum(ready), due, claimed + lent, dead)
+        return Counts(sum(ready), due, claimed + in_inboxes, dead)
 
     def states(self) -> Counter[str]:
-        keys = list(self._client.scan_iter(f"{_RESULT}*", count=1000))
+        keys = list(self._client.scan_iter(f"{_RESULT_PREFIX}*", count=1000))
         return Counter(json.loads(value)["status"] for value in (self._client.mget(keys) if keys else ()) if value)
 
     def without_final(self, ids: Iterable[str]) -> set[str]:
         left = [task_id for task_id in ids if task_id not in self._finals]
         for start in range(0, len(left), 1000):
             part = left[start : start + 1000]
-            for task_id, value in zip(part, self._client.mget([_RESULT + task_id for task_id in part]), strict=True):
+            for task_id, value in zip(
+                part, self._client.mget([_RESULT_PREFIX + task_id for task_id in part]), strict=True
+            ):
                 if value is not None and json.loads(value)["status"] in FINAL:
                     self._finals.add(task_id)
         return {task_id for task_id in left if task_id not in self._finals}
 
     def crashes_waiting(self) -> int:
-        found = [raw for name in _LISTS for raw in self._client.lrange(name, 0, -1)]
-        found += [member.split(b" ", 2)[2] for member in self._client.zrange(f"{_OWN}due:celery", 0, -1)]
-        marks = [json.loads(raw).get("celeriac") for raw in found]
+        envelopes = [raw for name in _LISTS for raw in self._client.lrange(name, 0, -1)]
+        envelopes += [
+            member.split(b" ", 2)[2] for member in self._client.zrange(f"{_CELERIAC_PREFIX}due:celery", 0, -1)
+        ]
+        marks = [json.loads(raw).get("celeriac") for raw in envelopes]
         return sum(mark[3] for mark in marks if mark)
 
     def assert_sound(self) -> None:

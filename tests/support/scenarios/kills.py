@@ -58,27 +58,27 @@ def random_kills_lose_nothing(stage: Stage, *, tasks: int, kills: int, run_s: fl
     finally:
         background.stop()
     stage.await_final(ids, work_s * 2 + _LEASE_S + _SLACK_S + 20)
-    _judge(stage, ids)
+    _check_runs(stage, ids)
     stage.assert_never_two_at_a_time()
     stage.assert_sound()
 
 
-def _judge(stage: Stage, ids: Sequence[str]) -> None:
+def _check_runs(stage: Stage, ids: Sequence[str]) -> None:
     finals, runs = stage.finals(), stage.runs()
     assert set(runs) == set(ids)
     for task_id in ids:
-        of_one = runs[task_id]
-        for run, following in pairwise(of_one):
+        task_runs = runs[task_id]
+        for run, following in pairwise(task_runs):
             _assert_prompt(stage, run, following.at)
         if not stage.inspector.has_audit_log:
             continue
         entries, repeats = finals[task_id], stage.inspector.may_repeat
         final = entries[-1]
-        assert len(entries) == 1 or (repeats and len(entries) <= len(of_one)), entries
+        assert len(entries) == 1 or (repeats and len(entries) <= len(task_runs)), entries
         # A crash soon after the first delivery may go uncounted, which allows extra runs.
-        buried = len(of_one) == _CRASHES_MAX or (repeats and len(of_one) > _CRASHES_MAX)
-        assert final.state == "SUCCESS" or buried, (final, of_one)
-        assert final.at - of_one[-1].at < (_LEASE_S + _SLACK_S) * SCALE, (final, of_one)
+        buried = len(task_runs) == _CRASHES_MAX or (repeats and len(task_runs) > _CRASHES_MAX)
+        assert final.state == "SUCCESS" or buried, (final, task_runs)
+        assert final.at - task_runs[-1].at < (_LEASE_S + _SLACK_S) * SCALE, (final, task_runs)
 
 
 def _assert_prompt(stage: Stage, run: Run, again_at: float) -> None:
@@ -115,7 +115,7 @@ def unstarted_tasks_of_the_dead_start_elsewhere(stage: Stage, *, tasks: int, wit
     stage.start("-c", "2", settings=["worker_prefetch_multiplier=1"])
     eventually(lambda: len(stage.runs()) >= tasks, within_s)
     assert reserved > 1
-    late = [run for of_one in stage.runs().values() for run in of_one if run.at - died_at > within_s * SCALE]
+    late = [run for task_runs in stage.runs().values() for run in task_runs if run.at - died_at > within_s * SCALE]
     assert not late
 
 
@@ -143,10 +143,10 @@ def future_tasks_fire_once(stage: Stage, *, tasks: int, kills: int, due_in_s: fl
     runs, finals = stage.runs(), stage.finals()
     assert set(runs) == set(ids)
     assert all(len(finals[task_id]) == 1 for task_id in ids)
-    for task_id, of_one in runs.items():
-        assert of_one[0].at >= ids[task_id] - 0.002, (of_one, ids[task_id])
-        if len(of_one) > 1:
-            assert any(of_one[0].at - 0.5 <= at <= of_one[1].at for at in stage.kills), of_one
+    for task_id, task_runs in runs.items():
+        assert task_runs[0].at >= ids[task_id] - 0.002, (task_runs, ids[task_id])
+        if len(task_runs) > 1:
+            assert any(task_runs[0].at - 0.5 <= at <= task_runs[1].at for at in stage.kills), task_runs
 
 
 def no_child_idles_while_work_waits(

@@ -21,7 +21,7 @@ from support.waiting import SCALE, eventually
 
 _MARKER_S = 20.0
 """Longer than a publisher's marker lives."""
-_CONSTANT = (
+_FIXED_KEY_PREFIXES = (
     "_kombu.binding",
     "celeriac:1:kv:stats:",
     "celeriac:1:queues",
@@ -97,8 +97,8 @@ def calls_that_nobody_waits_for_leave_nothing(stage: Stage, *, calls: int, kept:
         assert after["rss_kib"] - before["rss_kib"] < growth_kib_max, (before, after)
         eventually(lambda: stage.waiting() == 0, calls / 500 + 30)
         if not kept:
-            eventually(lambda: not _left(server), _MARKER_S, what="no key of a call is left")
-        left = _left(server)
+            eventually(lambda: not _task_keys(server), _MARKER_S, what="no key of a call is left")
+        left = _task_keys(server)
         with server.pipeline(transaction=False) as look:
             for key in left:
                 look.ttl(key)
@@ -107,9 +107,11 @@ def calls_that_nobody_waits_for_leave_nothing(stage: Stage, *, calls: int, kept:
         assert not for_ever, for_ever[:10]
 
 
-def _left(server: redis.Redis) -> list[str]:
+def _task_keys(server: redis.Redis) -> list[str]:
     """Return the per-task keys."""
-    return [key.decode() for key in server.scan_iter("*", count=1000) if not key.decode().startswith(_CONSTANT)]
+    return [
+        key.decode() for key in server.scan_iter("*", count=1000) if not key.decode().startswith(_FIXED_KEY_PREFIXES)
+    ]
 
 
 def calls_leave_nothing_on_rabbitmq(stage: Stage, *, calls: int, kept: bool, growth_kib_max: int) -> None:
@@ -147,12 +149,12 @@ def calls_leave_nothing_on_rabbitmq(stage: Stage, *, calls: int, kept: bool, gro
     assert inspector.names_left() == before_it
 
 
-def _steady(look: Callable[[], tuple[int, int]], each_s: float) -> tuple[int, int]:
+def _steady(look: Callable[[], tuple[int, int]], interval_s: float) -> tuple[int, int]:
     """Poll the connection and channel counts until they are stable, and return them."""
     seen: list[tuple[int, int]] = []
 
     def is_steady() -> bool:
-        threading.Event().wait(each_s)
+        threading.Event().wait(interval_s)
         seen.append(look())
         return len(seen) >= 8 and len(set(seen[-8:])) == 1
 
@@ -174,7 +176,7 @@ def requesters_that_die_leave_nothing(stage: Stage, *, askers: int, within_s: fl
     worker = stage.start("-c", "1")
     with closing(server_of(stage)) as server:
         assert stage.command_json("inspect", "ping")
-        before = _weights(server)
+        before = _key_sizes(server)
         running: list[subprocess.Popen[bytes]] = []
         for number in range(askers):
             words = [
@@ -194,22 +196,22 @@ def requesters_that_die_leave_nothing(stage: Stage, *, askers: int, within_s: fl
             if len(running) >= 8 or number == askers - 1:
                 # Some are killed before they send the request, most while they wait for the reply.
                 threading.Event().wait(chance.uniform(0.2, 0.9))
-                for each in running:
-                    each.kill()
-                    each.wait()
+                for process in running:
+                    process.kill()
+                    process.wait()
                 running.clear()
         deadline = time.monotonic() + within_s * SCALE
-        while (after := _weights(server)) != before and time.monotonic() < deadline:
+        while (after := _key_sizes(server)) != before and time.monotonic() < deadline:
             threading.Event().wait(0.2)
         assert after == before
         assert worker.process.poll() is None
 
 
-def _weights(server: redis.Redis) -> dict[str, int]:
+def _key_sizes(server: redis.Redis) -> dict[str, int]:
     """Map each key to its cardinality if it is a set, and otherwise to 1."""
-    found: dict[str, int] = {}
+    sizes: dict[str, int] = {}
     for key in server.scan_iter("*", count=1000):
         name = key.decode()
         if not name.startswith("celeriac:1:sent:"):
-            found[name] = server.scard(key) if server.type(key) == b"set" else 1
-    return found
+            sizes[name] = server.scard(key) if server.type(key) == b"set" else 1
+    return sizes

@@ -25,9 +25,9 @@ def long_tasks_run_once(stage: Stage, *, lease_s: float, task_s: float) -> None:
         # Six on four slots, two reserved per slot: some wait in a worker for longer than the lease.
         sent = [stage.jobs.trace.delay(task_s) for _ in range(6)]
         sent += [stage.jobs.trace.apply_async((0.05,), countdown=task_s) for _ in range(4)]
-    stage.await_final([each.id for each in sent], 3 * task_s + 20)
+    stage.await_final([result.id for result in sent], 3 * task_s + 20)
     runs = stage.runs()
-    assert {task_id: len(of_one) for task_id, of_one in runs.items()} == {each.id: 1 for each in sent}
+    assert {task_id: len(task_runs) for task_id, task_runs in runs.items()} == {result.id: 1 for result in sent}
     assert all(len(entries) == 1 for entries in stage.finals().values())
 
 
@@ -48,23 +48,25 @@ def late_outcomes_of_a_stopped_node_are_dropped(stage: Stage, *, rounds: int, le
         node = eventually(lambda worker=victim: worker.node)
         held = f"round-{number}"
         with stage.jobs.app.batch():
-            mine = [stage.jobs.trace_held.delay(held).id for _ in range(8)]
-        ids += mine
+            round_ids = [stage.jobs.trace_held.delay(held).id for _ in range(8)]
+        ids += round_ids
         # Wait until all slots are busy, so that the victim runs some of the tasks.
-        eventually(lambda ids=mine: sum(run.ended_at is None for run in _runs_of(stage, ids)) >= 4)
+        eventually(lambda ids=round_ids: sum(run.ended_at is None for run in _runs_of(stage, ids)) >= 4)
         stop_between_writes(node, stage.folder)
         # The children finish their tasks, but the suspended node cannot read the outcomes.
         stage.jobs.let_go(stage.folder / held)
         wakes_at = time.monotonic() + (lease_s * 2.5 + 1) * SCALE
-        stage.await_final(mine, lease_s + 10)
+        stage.await_final(round_ids, lease_s + 10)
         eventually(lambda at=wakes_at: time.monotonic() >= at, 60)
         os.kill(node, signal.SIGCONT)
     stage.await_final(ids, 20)
     probe = [stage.jobs.trace.delay(0.0) for _ in range(20)]
-    stage.await_final([each.id for each in probe], 20)
+    stage.await_final([result.id for result in probe], 20)
     finals = stage.finals()
     assert {len(finals[task_id]) for task_id in ids} == {1}
-    assert any(len(of_one) > 1 for of_one in stage.runs().values()), "no run was ever cut from its acknowledgement"
+    assert any(len(task_runs) > 1 for task_runs in stage.runs().values()), (
+        "no run was ever cut from its acknowledgement"
+    )
     assert name_of(first.process.pid)
     stage.assert_sound()
 

@@ -13,7 +13,7 @@ from support.waiting import SCALE, eventually
 _BATCH = 2_000
 _BACKLOG = 10_000
 """The limit on waiting tasks, which keeps the store's own memory use constant."""
-_FAILING_EACH = 10
+_FAILS_EVERY = 10
 _SAMPLES = 60
 _LEAK = """
 from celeriac.adapters.sqlite.broker import SqliteBroker
@@ -52,19 +52,19 @@ def the_node_stays_as_it_is(
     (child,) = eventually(lambda: worker.children)
     seen: dict[str, list[Sample]] = {"node": [], "main": [], "child": []}
     sent = 0
-    sample_each = max(_BATCH, (tasks - warm_up) // _SAMPLES)
+    sample_every = max(_BATCH, (tasks - warm_up) // _SAMPLES)
     sample_at = warm_up
     while sent < tasks:
         with jobs.app.batch():
             for number in range(_BATCH):
-                if number % _FAILING_EACH:
+                if number % _FAILS_EVERY:
                     jobs.noop.delay()
                 else:
                     jobs.fail.apply_async(("planned",), ignore_result=True)
         sent += _BATCH
         eventually(lambda: stage.waiting() < _BACKLOG, 60)
         if sent >= sample_at:
-            sample_at = sent + sample_each
+            sample_at = sent + sample_every
             for name, pid in (("node", node), ("main", main), ("child", child)):
                 seen[name].append((sent / 1e6, anonymous_mb(pid)))
     eventually(lambda: stage.waiting() == 0, 60)

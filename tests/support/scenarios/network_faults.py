@@ -27,7 +27,7 @@ from support.servers.redis import RedisServer
 from support.waiting import SCALE, eventually
 from support.workers import lines
 
-_WORKED_OFF_PER_S = 50
+_TASKS_PER_S_MIN = 50
 """A lower bound on throughput, for tasks of 10 ms on four slots."""
 RESUME_S = 5.0
 
@@ -35,8 +35,8 @@ RESUME_S = 5.0
 @pytest.fixture
 def proxy(inspector: Any) -> Iterator[FaultyProxy]:
     """A proxy that injects faults between the stage and its server."""
-    with FaultyProxy(("127.0.0.1", inspector.server.port)) as made:
-        yield made
+    with FaultyProxy(("127.0.0.1", inspector.server.port)) as faulty_proxy:
+        yield faulty_proxy
 
 
 def served(stage: Stage) -> RedisInspector | RabbitInspector:
@@ -66,7 +66,7 @@ class FaultInjection:
         def restart() -> float:
             self.server.kill()
             pause_s = min(lasting(), 3.0)
-            _let_pass(pause_s)
+            _sleep(pause_s)
             _start_again(self.server)
             return pause_s
 
@@ -84,7 +84,7 @@ class FaultInjection:
             pause_s = lasting()
             self.server.freeze()
             try:
-                _let_pass(pause_s)
+                _sleep(pause_s)
             finally:
                 self.server.thaw()
             return pause_s
@@ -94,7 +94,7 @@ class FaultInjection:
     def _for_a_while(self, begin: Callable[[], object], lasts_s: float) -> float:
         begin()
         try:
-            _let_pass(lasts_s)
+            _sleep(lasts_s)
         finally:
             self.proxy.heal()
         return lasts_s
@@ -106,7 +106,7 @@ def _start_again(server: RedisServer | RabbitServer) -> None:
     server.start()
 
 
-def _let_pass(seconds: float) -> None:
+def _sleep(seconds: float) -> None:
     threading.Event().wait(seconds)
 
 
@@ -142,7 +142,7 @@ def network_faults_lose_nothing(stage: Stage, proxy: FaultyProxy, *, faults: int
             ended_at = time.time()
             # Wait for a run that starts after the fault has ended.
             eventually(
-                lambda at=ended_at: any(run.at > at for of_one in stage.runs().values() for run in of_one[-1:]),
+                lambda at=ended_at: any(run.at > at for task_runs in stage.runs().values() for run in task_runs[-1:]),
                 RESUME_S + 20,
             )
             took_s = time.time() - ended_at
@@ -154,7 +154,7 @@ def network_faults_lose_nothing(stage: Stage, proxy: FaultyProxy, *, faults: int
     print(f"work went on after a median of {median(pauses_s):.1f} s, after {max(pauses_s):.1f} s at worst")
     assert not late, "work was taken up late: " + "; ".join(late)
     # Allow time for the backlog that built up during the faults.
-    within_s = 60 + stage.waiting() / _WORKED_OFF_PER_S
+    within_s = 60 + stage.waiting() / _TASKS_PER_S_MIN
     if stage.inspector.has_audit_log:
         stage.await_final(confirmed, within_s)
     else:
@@ -165,8 +165,8 @@ def network_faults_lose_nothing(stage: Stage, proxy: FaultyProxy, *, faults: int
     # The audit log misses writes while it reconnects after a restart, so a task may have no entry.
     assert all(len(finals[task_id]) <= 1 for task_id in confirmed)
     # RabbitMQ requeues a lost connection's deliveries immediately, so two runs may overlap there.
-    for of_one in () if stage.inspector.may_repeat else runs.values():
-        for run, following in pairwise(of_one):
+    for task_runs in () if stage.inspector.may_repeat else runs.values():
+        for run, following in pairwise(task_runs):
             assert run.ended_at is None or run.ended_at <= following.at, (run, following)
     assert all(worker.process.poll() is None for worker in stage.workers)
     stage.assert_sound()
@@ -184,7 +184,7 @@ def sending_to_a_dead_server_fails_in_time(
     within_s = timeout_s + (0.2 * timeout_s + 0.3 if late_s is None else late_s) * SCALE
     jobs.app.conf.update(broker_connection_timeout=timeout_s)
     fresh = Celeriac("fresh", broker=broker, backend=backend, broker_connection_timeout=timeout_s)
-    _sent(jobs.noop.delay)
+    _send_with_retries(jobs.noop.delay)
     server.kill()
     for number in range(calls):
         for app in (jobs.app, fresh):
@@ -195,7 +195,7 @@ def sending_to_a_dead_server_fails_in_time(
             assert "result" not in str(caught.value).lower(), caught.value
     _start_again(server)
     # A server that has just started may need longer than the short timeout.
-    again = _sent(lambda: jobs.trace.delay(0.0))
+    again = _send_with_retries(lambda: jobs.trace.delay(0.0))
     stage.start("-c", "1")
     stage.await_final([again.id], 20)
     fresh.close()
@@ -211,7 +211,7 @@ def confirmed_tasks_survive_the_death_of_the_server(stage: Stage, *, rounds: int
     def kill_at(count: int) -> None:
         deadline = time.monotonic() + 30 * SCALE
         while len(confirmed) < count and time.monotonic() < deadline:
-            _let_pass(0.001)
+            _sleep(0.001)
         server.kill()
 
     for _ in range(rounds):
@@ -250,7 +250,7 @@ def a_cut_between_the_end_of_a_task_and_its_acknowledgement_counts_once(
         # Block traffic in both directions, so that the task ends unacknowledged.
         proxy.stall() if number % 2 else proxy.black_hole()
         eventually(lambda task_id=sent.id: stage.runs()[task_id][0].ended_at, 20)
-        _let_pass(0.1 * number)
+        _sleep(0.1 * number)
         proxy.reset()
         proxy.heal()
         stage.await_final([sent.id], 20)
@@ -278,7 +278,7 @@ def every_wait_ends(stage: Stage, proxy: FaultyProxy, *, waits: int, threads: in
                 if never:
                     value: object = jobs.app.AsyncResult(f"never-sent-{number}").get(timeout=timeout_s)
                 else:
-                    value = _sent(lambda number=number: jobs.add.delay(number, 1)).get(timeout=timeout_s)
+                    value = _send_with_retries(lambda number=number: jobs.add.delay(number, 1)).get(timeout=timeout_s)
             except ResultTimeout:
                 took_s = time.monotonic() - began_at
                 if not never or took_s > 0.3 + 3.0 * SCALE:
@@ -303,7 +303,7 @@ def every_wait_ends(stage: Stage, proxy: FaultyProxy, *, waits: int, threads: in
     assert not trouble, trouble[:10]
 
 
-def _sent(send: Callable[[], Any]) -> Any:
+def _send_with_retries(send: Callable[[], Any]) -> Any:
     """Retry a send until the broker accepts it, where sending is not under test."""
     deadline = time.monotonic() + 20 * SCALE
     while True:
@@ -325,7 +325,7 @@ def a_node_that_dies_with_its_task_again_and_again_is_given_up(
         worker = stage.start("-c", "1", settings=settings)
         eventually(lambda count=number: len(lines(stage.folder / "poison")) > count, 30)
         # Give the node time to record the task as started.
-        _let_pass(1.0 * SCALE)
+        _sleep(1.0 * SCALE)
         for pid in worker.tree():
             os.kill(pid, signal.SIGKILL)
         worker.process.wait(10)

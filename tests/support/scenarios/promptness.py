@@ -83,6 +83,11 @@ def an_urgent_task_is_the_next_one(stage: Stage, *, others: int) -> None:
         urgent = jobs.trace.apply_async((0.05,), priority="high")
         sent_s = time.time() - sent_at
         run = eventually(lambda task_id=urgent.id: stage.runs().get(task_id), 10)[0]
-        before = [each.at for of_one in stage.runs().values() for each in of_one if sent_at < each.at < run.at]
+        before = [
+            other_run.at
+            for task_runs in stage.runs().values()
+            for other_run in task_runs
+            if sent_at < other_run.at < run.at
+        ]
         # Allow one task being claimed, one prefetched, and those that started during the send.
         assert len(before) <= 2 + sent_s / 0.05, f"{len(before)} of {others} came before an urgent task"

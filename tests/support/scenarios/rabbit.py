@@ -15,9 +15,9 @@ from support.scenarios.inspectors import FINAL, Counts, Entry, RedisInspector
 from support.servers.rabbit import RabbitError, RabbitServer, Vhost
 
 _QUEUE = "celery"
-_HOLD = "celeriac.hold."
-_FRONT = f"celeriac.front.{_QUEUE}"
-_DELAYS = "celery_delayed_"
+_HOLD_PREFIX = "celeriac.hold."
+_FRONT_QUEUE = f"celeriac.front.{_QUEUE}"
+_DELAY_PREFIX = "celery_delayed_"
 _SETTLE_S = 0.5
 """The longest lag of the statistics of `rabbit_of_stages`."""
 
@@ -42,7 +42,7 @@ class RabbitInspector:
         self.app: Any = None
         """The sending app, which alone can read rpc results."""
         self._finals: set[str] = set()
-        self._asked: Counter[str] = Counter()
+        self._rpc_states: Counter[str] = Counter()
 
     def urls(self, port: int = 0, **options: object) -> tuple[str, str]:
         """Return the broker and result URLs. `port` and `options` apply to the broker."""
@@ -57,27 +57,27 @@ class RabbitInspector:
 
     def queues(self) -> dict[str, dict[str, Any]]:
         """Return each queue's details by name. The message counts lag slightly."""
-        found = self.server.http("GET", f"queues/{self.vhost.quoted}?disable_stats=true&enable_queue_totals=true")
-        return {each["name"]: each for each in found}
+        queues = self.server.http("GET", f"queues/{self.vhost.quoted}?disable_stats=true&enable_queue_totals=true")
+        return {queue["name"]: queue for queue in queues}
 
     def counts(self) -> Counts:
         # Wait for the server's statistics to catch up.
         threading.Event().wait(_SETTLE_S)
         ready = due = claimed = dead = 0
-        for name, told in self.queues().items():
-            lies, held = int(told.get("messages_ready", 0)), int(told.get("messages_unacknowledged", 0))
+        for name, details in self.queues().items():
+            queued, unacked = int(details.get("messages_ready", 0)), int(details.get("messages_unacknowledged", 0))
             if name == _QUEUE:
-                ready, claimed = ready + lies, claimed + held
-            elif name.startswith((_HOLD, _FRONT)):
-                claimed += lies + held
-            elif name.startswith(_DELAYS):
-                due += lies + held
+                ready, claimed = ready + queued, claimed + unacked
+            elif name.startswith((_HOLD_PREFIX, _FRONT_QUEUE)):
+                claimed += queued + unacked
+            elif name.startswith(_DELAY_PREFIX):
+                due += queued + unacked
             elif name == f"{_QUEUE}.dead":
-                dead += lies
+                dead += queued
         return Counts(ready, due, claimed, dead)
 
     def states(self) -> Counter[str]:
-        return self.kept.states() if self.kept else self._asked
+        return self.kept.states() if self.kept else self._rpc_states
 
     def without_final(self, ids: Iterable[str]) -> set[str]:
         if self.kept:
@@ -91,14 +91,14 @@ class RabbitInspector:
                 break
             if state in FINAL:
                 self._finals.add(task_id)
-                self._asked[state] += 1
+                self._rpc_states[state] += 1
         return left - self._finals
 
     def crashes_waiting(self) -> int:
         """Return how often the waiting messages were dead-lettered from a hold queue, according to ``x-death``."""
-        looked = self.vhost.look(_QUEUE)
-        deaths = [each.properties.get("headers", {}).get("x-death", []) for each in looked]
-        return sum(int(death["count"]) for death in itertools.chain(*deaths) if death["queue"].startswith(_HOLD))
+        waiting_messages = self.vhost.look(_QUEUE)
+        deaths = [message.properties.get("headers", {}).get("x-death", []) for message in waiting_messages]
+        return sum(int(death["count"]) for death in itertools.chain(*deaths) if death["queue"].startswith(_HOLD_PREFIX))
 
     def assert_sound(self) -> None:
         assert _QUEUE in self.queues()
@@ -108,13 +108,13 @@ class RabbitInspector:
         return {
             name
             for name in self.vhost.names()
-            if name not in (_QUEUE, _FRONT) and not name.startswith((_DELAYS, f"{_QUEUE}."))
+            if name not in (_QUEUE, _FRONT_QUEUE) and not name.startswith((_DELAY_PREFIX, f"{_QUEUE}."))
         }
 
     def channels(self) -> tuple[int, int]:
         """How many connections and channels clients have."""
         connections = self.vhost.connections()
-        return len(connections), sum(int(each.get("channels", 0)) for each in connections)
+        return len(connections), sum(int(connection.get("channels", 0)) for connection in connections)
 
     def close_channels(self) -> None:
         """Make the server close every consumer channel with PRECONDITION_FAILED."""

@@ -36,8 +36,8 @@ def stop_storm_repeats_nothing(stage: Stage, *, tasks: int, stops: int, run_s: f
         _assert_ended_well(worker)
     runs = stage.runs()
     assert set(runs) == set(ids)
-    assert {len(of_one) for of_one in runs.values()} == {1}
-    assert all(of_one[0].ended_at for of_one in runs.values())
+    assert {len(task_runs) for task_runs in runs.values()} == {1}
+    assert all(task_runs[0].ended_at for task_runs in runs.values())
     finals = stage.finals()
     assert all([entry.state for entry in finals[task_id]] == ["SUCCESS"] for task_id in ids)
     assert time.monotonic() > started_at
@@ -65,8 +65,8 @@ def stopping_finishes_what_fits(stage: Stage, *, grace_s: float, rounds: int) ->
         with jobs.app.batch():
             # Use a different priority from the tasks left over from earlier rounds, to run ahead of them.
             call = {"args": (task_s, f"short-{number}"), "priority": min(number, 9)}
-            mine = [jobs.trace.apply_async(**call).id for _ in range(8)]
-        short += mine
+            round_ids = [jobs.trace.apply_async(**call).id for _ in range(8)]
+        short += round_ids
         eventually(lambda name=f"short-{number}": lines(stage.folder / name))
         asked_at = time.monotonic()
         worker.process.send_signal(signal.SIGTERM)

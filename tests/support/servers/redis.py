@@ -158,7 +158,7 @@ class Sentinel(RedisServer):
 
 _LONG_TIMEOUT_MS = 30_000
 """Long enough that a stall of the whole machine does not cause a failover."""
-_ALERT_MS = 700
+_SHORT_TIMEOUT_MS = 700
 """The ``down-after-milliseconds`` while a test waits for a failover."""
 
 
@@ -187,18 +187,18 @@ class SentinelTrio:
         for server in (*self.nodes, *self.sentinels):
             server.start()
         _until(lambda: _word(_role(self.nodes[1])[3]) == "connected", "the replica follows its master")
-        _until(lambda: all(self._knows_all(each) for each in self.sentinels), "the sentinels know each other")
+        _until(lambda: all(self._knows_all(sentinel) for sentinel in self.sentinels), "the sentinels know each other")
 
     def url(self, db: int = 0) -> str:
         """Return a URL with all sentinels and the master's name."""
-        hosts = ";".join(f"sentinel://{HOST}:{each.port}" for each in self.sentinels)
+        hosts = ";".join(f"sentinel://{HOST}:{sentinel.port}" for sentinel in self.sentinels)
         return f"{hosts}/{db}?master_name={self.master_name}"
 
     def master(self) -> RedisServer:
         """Return the node that most sentinels report as the master."""
         votes: list[int] = []
-        for each in self.sentinels:
-            with each.client() as client:
+        for sentinel in self.sentinels:
+            with sentinel.client() as client:
                 where: Any = client.execute_command("SENTINEL", "GET-MASTER-ADDR-BY-NAME", self.master_name)
                 votes.append(int(where[1]))
         port = max(set(votes), key=votes.count)
@@ -221,9 +221,9 @@ class SentinelTrio:
 
     def wait_for_another(self, old: RedisServer) -> RedisServer:
         """Wait for a failover from `old`, which is dead or frozen, and return the new master."""
-        self._depose_after(_ALERT_MS)
+        self._set_down_after(_SHORT_TIMEOUT_MS)
         new = self._await_another(old)
-        self._depose_after(_LONG_TIMEOUT_MS)
+        self._set_down_after(_LONG_TIMEOUT_MS)
         return new
 
     def _await_another(self, old: RedisServer) -> RedisServer:
@@ -234,9 +234,9 @@ class SentinelTrio:
         _until(changed, "another node is the master", START_S * 3)
         return self.master()
 
-    def _depose_after(self, silence_ms: int) -> None:
-        for each in self.sentinels:
-            with each.client() as client:
+    def _set_down_after(self, silence_ms: int) -> None:
+        for sentinel in self.sentinels:
+            with sentinel.client() as client:
                 client.execute_command("SENTINEL", "SET", self.master_name, "down-after-milliseconds", silence_ms)
 
     def stop(self) -> None:
@@ -248,8 +248,8 @@ class SentinelTrio:
             facts: Any = client.execute_command("SENTINEL", "MASTER", self.master_name)
             if isinstance(facts, list):
                 facts = dict(zip(facts[::2], facts[1::2], strict=True))
-            known = {_word(name): _word(value) for name, value in facts.items()}
-            return known["num-slaves"] == "1" and known["num-other-sentinels"] == "2" and known["flags"] == "master"
+            fields = {_word(name): _word(value) for name, value in facts.items()}
+            return fields["num-slaves"] == "1" and fields["num-other-sentinels"] == "2" and fields["flags"] == "master"
 
 
 class ClusterTrio:
@@ -317,7 +317,7 @@ def _role(node: RedisServer) -> Any:
 
 def _word(value: Any) -> str:
     if isinstance(value, dict):
-        return "\n".join(f"{_word(name)}:{_word(each)}" for name, each in value.items())
+        return "\n".join(f"{_word(name)}:{_word(item)}" for name, item in value.items())
     return value.decode() if isinstance(value, bytes) else str(value)
 
 

@@ -42,8 +42,8 @@ def sql(url: str, statement: str, **parameters: Any) -> list[tuple[Any, ...]]:
 def _program(name: str) -> str:
     if chosen := shutil.which(name, path=os.environ.get("CELERIAC_TEST_POSTGRES_PATH", "")):
         return chosen
-    found = sorted(Path("/usr/lib/postgresql").glob(f"*/bin/{name}")) or list(Path("/usr/sbin").glob(name))
-    return str(found[-1]) if found else needs(name)
+    paths = sorted(Path("/usr/lib/postgresql").glob(f"*/bin/{name}")) or list(Path("/usr/sbin").glob(name))
+    return str(paths[-1]) if paths else needs(name)
 
 
 def memory_folder() -> Path | None:
@@ -62,9 +62,9 @@ def _folder(parent: Path | None = None) -> Path:
 
 def _certificates(folder: Path, tls: Authority) -> list[Path]:
     """Copy the server's certificate, its key and the authority's certificate to where the server can read them."""
-    copies = [Path(shutil.copy(each, folder)) for each in (*tls.certificate("server"), tls.cert)]
-    for each in copies:
-        os.chown(each, folder.stat().st_uid, -1)
+    copies = [Path(shutil.copy(path, folder)) for path in (*tls.certificate("server"), tls.cert)]
+    for path in copies:
+        os.chown(path, folder.stat().st_uid, -1)
     return copies
 
 
@@ -118,7 +118,7 @@ class PostgresServer(SqlServer):
         self._set_up(
             folder,
             "postgres",
-            [server, "-D", "data", "-h", "127.0.0.1", "-p", str(self.port), *(f"--{each}" for each in settings)],
+            [server, "-D", "data", "-h", "127.0.0.1", "-p", str(self.port), *(f"--{setting}" for setting in settings)],
             [initdb, "-D", "data", "-U", "test", "-E", "UTF8", "--no-locale", "--no-sync"],
         )
 

@@ -31,9 +31,9 @@ class Authority:
 
     def certificate(self, name: str) -> Certificate:
         """Return the certificate and key with this common name, creating them on first use."""
-        made = Certificate(self.folder / f"{name}.crt", self.folder / f"{name}.key")
-        if made.cert.exists():
-            return made
+        certificate = Certificate(self.folder / f"{name}.crt", self.folder / f"{name}.key")
+        if certificate.cert.exists():
+            return certificate
         request, extensions = self.folder / f"{name}.csr", self.folder / f"{name}.ext"
         extensions.write_text(f"subjectAltName={self._names}\n")
         self._openssl(
@@ -44,15 +44,15 @@ class Authority:
             "-subj",
             f"/CN={name}",
             "-keyout",
-            str(made.key),
+            str(certificate.key),
             "-out",
             str(request),
         )
         self._openssl(
             "x509", "-req", "-days", "30", "-in", str(request), "-CA", str(self.cert), "-CAkey", str(self.key),
-            "-CAcreateserial", "-extfile", str(extensions), "-out", str(made.cert),
+            "-CAcreateserial", "-extfile", str(extensions), "-out", str(certificate.cert),
         )  # fmt: skip
-        return made
+        return certificate
 
     def expired(self) -> Path:
         """Return an expired copy of the CA certificate, against which every issued certificate fails to verify."""
@@ -62,9 +62,9 @@ class Authority:
         own = x509.load_pem_x509_certificate(self.cert.read_bytes())
         key: Any = serialization.load_pem_private_key(self.key.read_bytes(), None)
         dates = [datetime(2020, 1, day, tzinfo=timezone.utc) for day in (1, 2)]
-        made = x509.CertificateBuilder(own.issuer, own.subject, key.public_key(), 1, *dates, list(own.extensions))
+        builder = x509.CertificateBuilder(own.issuer, own.subject, key.public_key(), 1, *dates, list(own.extensions))
         path = self.folder / "expired.crt"
-        path.write_bytes(made.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM))
+        path.write_bytes(builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM))
         return path
 
     @staticmethod

@@ -36,9 +36,9 @@ def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> 
 @pytest.fixture
 def vhost(rabbit_of_stages: RabbitServer) -> Iterator[Vhost]:
     """A virtual host on a server that the test may stop or kill, and whose log it can read."""
-    made = rabbit_of_stages.make_vhost()
-    yield made
-    made.drop()
+    new_vhost = rabbit_of_stages.make_vhost()
+    yield new_vhost
+    new_vhost.drop()
 
 
 @pytest.fixture
@@ -65,5 +65,5 @@ def slow_holds(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def proxy(rabbit_server: Rabbit) -> Iterator[FaultyProxy]:
     """A fault proxy in front of the shared server."""
-    with FaultyProxy(("127.0.0.1", rabbit_server.port)) as made:
-        yield made
+    with FaultyProxy(("127.0.0.1", rabbit_server.port)) as faulty_proxy:
+        yield faulty_proxy

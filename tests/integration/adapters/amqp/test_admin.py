@@ -39,9 +39,9 @@ def message(name: str, queue: str = "q") -> Message:
 def taken(broker: AmqpBroker, queue: str = "q") -> Delivery:
     deadline = time.monotonic() + WAIT_S
     while time.monotonic() < deadline:
-        got = broker.take([queue], 1, 0.5)
-        if got:
-            return got[0]
+        deliveries = broker.take([queue], 1, 0.5)
+        if deliveries:
+            return deliveries[0]
     pytest.fail(f"nothing came of {queue!r}")
 
 
@@ -63,9 +63,9 @@ def test_a_dead_letter_has_its_reason_queue_and_time_in_its_headers(opened: Open
     before = time.time()
     ended(opened(), Bury("the wörker died"), "a")
     (seen,) = rabbit_vhost.look("q.dead")
-    told = seen.properties["headers"]
-    assert (told["x-celeriac-reason"], told["x-celeriac-queue"]) == ("the wörker died", "q")
-    assert before - 1 <= told["x-celeriac-buried-at"] <= time.time() + 1
+    headers = seen.properties["headers"]
+    assert (headers["x-celeriac-reason"], headers["x-celeriac-queue"]) == ("the wörker died", "q")
+    assert before - 1 <= headers["x-celeriac-buried-at"] <= time.time() + 1
     assert seen.properties["delivery_mode"] == 2
     assert seen.body == b"[]"
 
@@ -118,7 +118,7 @@ def test_reviving_a_dead_letter_declares_its_deleted_queue_again(opened: Open, r
     ended(broker, Bury("why"), "a")
     rabbit_vhost.delete("q")
     assert broker.admin.revive(["a"]) + broker.admin.revive(["a"]) == 1
-    assert [each.properties["correlation_id"] for each in rabbit_vhost.look("q")] == ["a"]
+    assert [queued.properties["correlation_id"] for queued in rabbit_vhost.look("q")] == ["a"]
 
 
 def test_an_unreadable_message_is_dead_lettered_with_its_body_unchanged(opened: Open, rabbit_vhost: Vhost):
@@ -155,12 +155,12 @@ def test_many_dead_letters_are_listed_newest_first_and_revived_in_bulk(opened: O
     held: list[Delivery] = []
     while len(held) < len(names):
         held += broker.take(["q"], len(names) - len(held), 0.5)
-    broker.settle([Settlement(each.receipt, Bury("why")) for each in held])
+    broker.settle([Settlement(delivery.receipt, Bury("why")) for delivery in held])
     newest = [letter.message.id for letter in broker.admin.dead("q", 5)]
     assert len(set(newest)) == 5
     assert broker.admin.revive(names[:300]) == 300
     assert broker.admin.drop(names) == 400
-    assert [(each.ready, each.dead) for each in broker.admin.depth(["q"])] == [(300, 0)]
+    assert [(depth.ready, depth.dead) for depth in broker.admin.depth(["q"])] == [(300, 0)]
 
 
 # ---------------------------------------------------------------- peeking
@@ -176,14 +176,14 @@ def test_repeated_peeks_lose_no_message_and_do_not_exhaust_the_delivery_limit(
     broker.publish([message("waits"), message("too")])
     for _ in range(3 * DELIVERY_COUNT_LIMIT):
         assert dead(broker) == ["gone", "dead"]
-        assert sorted(each.message.id for each in broker.admin.peek("q", 10)) == ["too", "waits"]
+        assert sorted(entry.message.id for entry in broker.admin.peek("q", 10)) == ["too", "waits"]
     for queue in ("q", "q.dead"):
-        counts = [each.properties["headers"].get("x-delivery-count", 0) for each in rabbit_vhost.look(queue)]
+        counts = [queued.properties["headers"].get("x-delivery-count", 0) for queued in rabbit_vhost.look(queue)]
         assert len(counts) == 2
         assert all(count <= DELIVERY_COUNT_LIMIT + 1 for count in counts), "a newer server drops a message at 20"
-    got = [taken(broker) for _ in range(2)]
-    assert sorted(each.message.id for each in got) == ["too", "waits"]
-    assert [each.crashes for each in got] == [0, 0]
+    deliveries = [taken(broker) for _ in range(2)]
+    assert sorted(delivery.message.id for delivery in deliveries) == ["too", "waits"]
+    assert [delivery.crashes for delivery in deliveries] == [0, 0]
 
 
 def test_concurrent_listings_each_return_all_dead_letters(opened: Open):
@@ -208,7 +208,7 @@ def test_concurrent_listings_each_return_all_dead_letters(opened: Open):
 
 def test_admin_calls_on_a_missing_queue_do_not_create_it(opened: Open, rabbit_vhost: Vhost):
     broker = opened()
-    assert [each.ready for each in broker.admin.depth(["no", "such"])] == [0, 0]
+    assert [depth.ready for depth in broker.admin.depth(["no", "such"])] == [0, 0]
     assert not broker.admin.dead("no", 10)
     assert not broker.admin.peek("no", 10)
     assert broker.admin.purge("no") == 0
@@ -237,7 +237,7 @@ def test_depth_lists_every_queue_that_the_app_configures(rabbit_vhost: Vhost):
         assert isinstance(broker, AmqpBroker)
         broker.open()
         try:
-            assert [(each.queue, each.ready) for each in broker.admin.depth()] == [("one", 0), ("two", 1)]
+            assert [(depth.queue, depth.ready) for depth in broker.admin.depth()] == [("one", 0), ("two", 1)]
         finally:
             broker.close()
 
@@ -245,7 +245,7 @@ def test_depth_lists_every_queue_that_the_app_configures(rabbit_vhost: Vhost):
 # ---------------------------------------------------------------- the state store
 
 
-class Away(FileBackend):
+class SwitchableStore(FileBackend):
     """A store that can be switched off."""
 
     is_away = False
@@ -259,7 +259,7 @@ class Away(FileBackend):
 def test_no_message_is_delivered_while_the_state_store_with_the_cancellations_is_unavailable(
     opened: Open, tmp_path: Path
 ):
-    state = Away(tmp_path.as_uri(), {})
+    state = SwitchableStore(tmp_path.as_uri(), {})
     broker = opened(state=state)
     broker.publish([message("a"), message("b")])
     broker.admin.cancel(["b"])
@@ -267,8 +267,8 @@ def test_no_message_is_delivered_while_the_state_store_with_the_cancellations_is
     with pytest.raises(BrokerUnavailable, match=r"state_backend.*the disk is gone"):
         broker.take(["q"], 2, 0.0)
     state.is_away = False
-    got = [taken(broker) for _ in range(2)]
-    assert [(each.message.id, each.cancelled) for each in got] == [("a", False), ("b", True)]
+    deliveries = [taken(broker) for _ in range(2)]
+    assert [(delivery.message.id, delivery.cancelled) for delivery in deliveries] == [("a", False), ("b", True)]
 
 
 def test_publishing_does_not_need_the_state_store(opened: Open, tmp_path: Path, rabbit_vhost: Vhost):
@@ -280,15 +280,15 @@ def test_publishing_does_not_need_the_state_store(opened: Open, tmp_path: Path, 
 def test_a_pause_is_known_under_every_address_of_the_server(rabbit_vhost: Vhost, tmp_path: Path):
     url = rabbit_vhost.url()
     brokers = [
-        AmqpBroker(each, {"state": SqliteBackend(f"sqlite:///{tmp_path}/state.db", {})})
-        for each in (url, url.replace("127.0.0.1", "localhost"))
+        AmqpBroker(address, {"state": SqliteBackend(f"sqlite:///{tmp_path}/state.db", {})})
+        for address in (url, url.replace("127.0.0.1", "localhost"))
     ]
     try:
         for broker in brokers:
             broker.open()
         brokers[0].publish([message("a")])
         brokers[0].admin.pause("q", True)
-        assert [each.paused for each in brokers[1].admin.depth(["q"])] == [True]
+        assert [depth.paused for depth in brokers[1].admin.depth(["q"])] == [True]
         assert not brokers[1].take(["q"], 1, 0.0)
         brokers[1].admin.pause("q", False)
         assert taken(brokers[0]).message.id == "a"
@@ -325,7 +325,7 @@ def test_only_one_of_a_redelivered_original_and_its_copy_is_delivered(opened: Op
     def is_empty() -> bool:
         # A busy server is slow to requeue the dead consumer's delivery.
         assert not other.take(["q"], 1, 0.2)
-        return [(each.ready, each.claimed) for each in other.admin.depth(["q"])] == [(0, 0)]
+        return [(depth.ready, depth.claimed) for depth in other.admin.depth(["q"])] == [(0, 0)]
 
     eventually(is_empty)
 

@@ -32,7 +32,7 @@ def opened(url: str, **options: Any) -> SharedAmqpConnection:
     return link
 
 
-def unheard(_: ChannelEvent) -> None:
+def ignore_event(_: ChannelEvent) -> None:
     """An event handler for channels that expect no events."""
 
 
@@ -48,7 +48,7 @@ def test_a_virtual_host_may_have_any_name(rabbit_server: Rabbit) -> None:
     vhost = rabbit_server.make_vhost("/a b/ü%2f?#;@")
     try:
         link = SharedAmqpConnection(AmqpAddress.parse(vhost.url(), {}), "test of ways in", 0)
-        channel = link.open_channel(unheard)
+        channel = link.open_channel(ignore_event)
         channel.call(methods.queue_declare(channel.number, "here"), replies.QUEUE_DECLARE_OK)
 
         assert vhost.names() == {"here"}
@@ -79,7 +79,7 @@ def test_missing_permissions_in_a_virtual_host_are_a_configuration_error(
             opened(rabbit_vhost.url(user=user))
         rabbit_server.allow(user, rabbit_vhost.name, configure="^mine$")
         link = SharedAmqpConnection(AmqpAddress.parse(rabbit_vhost.url(user=user), {}), "test of ways in", 0)
-        channel = link.open_channel(unheard)
+        channel = link.open_channel(ignore_event)
         with pytest.raises(StoreMisconfigured, match=r"permissions.*queue 'yours'"):
             channel.call(methods.queue_declare(channel.number, "yours"), replies.QUEUE_DECLARE_OK)
         assert link.is_open
@@ -106,7 +106,7 @@ def test_an_unsupported_login_method_error_lists_the_methods_that_the_server_off
 
 
 @contextmanager
-def speaking(words: bytes, answer: Callable[[bytes], bytes] = lambda _: b"") -> Iterator[str]:
+def fake_server(words: bytes, answer: Callable[[bytes], bytes] = lambda _: b"") -> Iterator[str]:
     """Yield the URL of a server that sends `words` to each client, and then replies with `answer(data)`."""
     listener = socket.create_server(("127.0.0.1", 0))
 
@@ -116,8 +116,8 @@ def speaking(words: bytes, answer: Callable[[bytes], bytes] = lambda _: b"") -> 
                 caller, _ = listener.accept()
                 with caller, suppress(OSError):
                     caller.sendall(words)
-                    while said := caller.recv(4096):
-                        reply = answer(said)
+                    while data := caller.recv(4096):
+                        reply = answer(data)
                         if reply:
                             caller.sendall(reply)
 
@@ -134,7 +134,7 @@ def speaking(words: bytes, answer: Callable[[bytes], bytes] = lambda _: b"") -> 
 
 
 def test_connecting_to_a_silent_server_times_out() -> None:
-    with speaking(b"") as url, pytest.raises(StoreUnavailable, match="did not answer in time") as failed:
+    with fake_server(b"") as url, pytest.raises(StoreUnavailable, match="did not answer in time") as failed:
         opened(url, connect_timeout=0.5)
 
     assert failed.value.maybe_done is False
@@ -151,7 +151,7 @@ def test_connecting_to_a_silent_server_times_out() -> None:
     ],
 )
 def test_a_server_with_another_protocol_is_a_configuration_error(words: bytes, match: str) -> None:
-    with speaking(words) as url, pytest.raises(StoreMisconfigured, match=match):
+    with fake_server(words) as url, pytest.raises(StoreMisconfigured, match=match):
         opened(url, connect_timeout=2.0 * SCALE)
 
 
@@ -192,8 +192,8 @@ def test_an_invalid_frame_closes_the_connection_and_notifies_its_channels(rabbit
 
         def pass_on() -> None:
             with suppress(OSError):
-                while said := caller.recv(65536):
-                    server.sendall(said)
+                while data := caller.recv(65536):
+                    server.sendall(data)
 
         threading.Thread(target=pass_on, daemon=True).start()
         server.settimeout(0.05)
@@ -208,8 +208,8 @@ def test_an_invalid_frame_closes_the_connection_and_notifies_its_channels(rabbit
     thread = threading.Thread(target=serve)
     thread.start()
     link = SharedAmqpConnection(AmqpAddress.parse(rabbit_vhost.url(port=listener.getsockname()[1]), {}), "test", 0)
-    heard: list[ChannelEvent] = []
-    link.open_channel(heard.append)
+    events: list[ChannelEvent] = []
+    link.open_channel(events.append)
     spoil.set()
 
     with pytest.raises(StoreUnavailable, match="invalid AMQP data"):
@@ -217,7 +217,7 @@ def test_an_invalid_frame_closes_the_connection_and_notifies_its_channels(rabbit
 
     thread.join(30.0)
     listener.close()
-    assert (len(heard), link.is_open) == (1, False)
+    assert (len(events), link.is_open) == (1, False)
 
 
 # ---------------------------------------------------------------- TLS
@@ -253,19 +253,19 @@ def certificates(authority: Authority) -> Mapping[str, str]:
 
 def test_a_mutual_tls_connection_carries_a_large_message(tls_server: RabbitServer, authority: Authority) -> None:
     link = SharedAmqpConnection(AmqpAddress.parse(tls_server.url(), {"ssl": certificates(authority)}), "test of TLS", 0)
-    channel = link.open_channel(unheard)
-    heard: list[ChannelEvent] = []
-    consuming = link.open_channel(heard.append)
+    channel = link.open_channel(ignore_event)
+    events: list[ChannelEvent] = []
+    consuming = link.open_channel(events.append)
     number = consuming.number
     channel.call(methods.queue_declare(channel.number, "large", auto_delete=True), replies.QUEUE_DECLARE_OK)
     consuming.call(methods.basic_consume(number, "large", "c", no_ack=True), replies.BASIC_CONSUME_OK)
     body = bytes(range(256)) * 8000
     properties = encode_properties(Properties())
     channel.send(publish_frames(channel.number, "", "large", properties, body, link.frame_max))
-    while not heard:
+    while not events:
         link.poll_events(10.0)
 
-    assert getattr(heard[0], "body", None) == body
+    assert getattr(events[0], "body", None) == body
     link.close()
 
 
@@ -275,7 +275,7 @@ def test_threads_share_an_encrypted_connection(tls_server: RabbitServer, authori
 
     def work(name: str) -> None:
         try:
-            channel = link.open_channel(unheard)
+            channel = link.open_channel(ignore_event)
             for round_ in range(20):
                 queue = f"{name}-{round_}"
                 frames = methods.queue_declare(channel.number, queue, durable=False, exclusive=True)
@@ -284,10 +284,10 @@ def test_threads_share_an_encrypted_connection(tls_server: RabbitServer, authori
             wrong.append(exc)
 
     threads = [threading.Thread(target=work, args=(f"t{n}",)) for n in range(8)]
-    for each in threads:
-        each.start()
-    for each in threads:
-        each.join(60.0)
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(60.0)
 
     assert (wrong, link.epoch) == ([], 1)
     link.close()
@@ -354,14 +354,14 @@ def test_a_consumer_timeout_closes_only_the_channel_and_is_a_transient_error(
     vhost.declare("q")
     vhost.put("q", b"task")
     link = SharedAmqpConnection(AmqpAddress.parse(vhost.url(), {"ssl": certificates(authority)}), "test of refusals")
-    heard: list[ChannelEvent] = []
-    channel = link.open_channel(heard.append)
+    events: list[ChannelEvent] = []
+    channel = link.open_channel(events.append)
     channel.call(methods.basic_get(channel.number, "q"), replies.BASIC_GET_OK)
 
-    while not heard:
+    while not events:
         link.poll_events(30.0)
 
-    fault = getattr(heard[0], "error", None)
+    fault = getattr(events[0], "error", None)
     assert isinstance(fault, StoreUnavailable)
     assert "consumer_timeout" in str(fault)
     assert not isinstance(fault, ChannelRefused)

@@ -43,25 +43,25 @@ def send(broker: AmqpBroker, names: Sequence[str]) -> None:
 
 def taken(node: AmqpBroker, count: int = 1) -> list[Delivery]:
     """Consume `count` messages, and then stop listening."""
-    got: list[Delivery] = []
+    deliveries: list[Delivery] = []
 
     def are_all() -> bool:
-        got.extend(node.take(["q"], count - len(got), 0.1))
-        return len(got) == count
+        deliveries.extend(node.take(["q"], count - len(deliveries), 0.1))
+        return len(deliveries) == count
 
     node.wakeups.listen(["q"])
     eventually(are_all, 15)
     node.wakeups.listen([])
-    return got
+    return deliveries
 
 
 def busy_with_a_backlog(opened: Opened) -> tuple[AmqpBroker, Delivery]:
     """Return a node that has detected a backlog, and the delivery that it holds."""
     node = opened()
     send(node, ["first", *BACKLOG])
-    (got,) = taken(node)
+    (delivery,) = taken(node)
     eventually(lambda: node._table.backlogs, 15)
-    return node, got
+    return node, delivery
 
 
 def add_busy_consumer(broker: AmqpBroker) -> None:
@@ -73,11 +73,11 @@ def add_busy_consumer(broker: AmqpBroker) -> None:
 
 def found_before_the_end(node: AmqpBroker, name: str) -> Delivery:
     for _ in BACKLOG[:-50]:
-        (got,) = taken(node)
-        if got.message.id == name:
-            return got
+        (delivery,) = taken(node)
+        if delivery.message.id == name:
+            return delivery
         time.sleep(TASK_S)
-        node.settle([Settlement(got.receipt, Ack())])
+        node.settle([Settlement(delivery.receipt, Ack())])
     raise AssertionError(f"{name} waits behind the backlog")
 
 
@@ -90,16 +90,16 @@ def die(node: AmqpBroker) -> None:
 
 @pytest.mark.parametrize("after_s", [0.0, 1.0])
 def test_the_task_of_a_dead_child_passes_the_backlog(opened: Opened, after_s: float) -> None:
-    node, got = busy_with_a_backlog(opened)
+    node, delivery = busy_with_a_backlog(opened)
     due_at = time.time() + after_s
-    node.settle([Settlement(got.receipt, Release(after_s, crashed=True))])
+    node.settle([Settlement(delivery.receipt, Release(after_s, crashed=True))])
     assert found_before_the_end(node, "first").crashes == 1
     assert time.time() >= due_at
 
 
 def test_the_task_of_a_dead_node_passes_the_backlog(opened: Opened) -> None:
-    node, got = busy_with_a_backlog(opened)
-    assert not node.record_start([got.receipt])
+    node, delivery = busy_with_a_backlog(opened)
+    assert not node.record_start([delivery.receipt])
     die(node)
     assert found_before_the_end(opened(), "first").crashes == 1
 
@@ -108,16 +108,16 @@ def test_the_task_of_a_dead_node_passes_the_backlog(opened: Opened) -> None:
 def test_a_crashed_message_is_not_lost_when_the_front_queue_is_unconsumed_or_deleted(
     opened: Opened, rabbit_vhost: Vhost, is_deleted: bool
 ) -> None:
-    node, got = busy_with_a_backlog(opened)
+    node, delivery = busy_with_a_backlog(opened)
     node._node.stop()
     assert FRONT in rabbit_vhost.names()
     if is_deleted:
         rabbit_vhost.delete(FRONT)
-    assert not node.settle([Settlement(got.receipt, Release(crashed=True))]).stale
+    assert not node.settle([Settlement(delivery.receipt, Release(crashed=True))]).stale
     node.close()
     other = opened()
     eventually(lambda: other.admin.depth(["q"])[0].ready == 1 + len(BACKLOG), 15)
-    assert {each.properties["correlation_id"] for each in rabbit_vhost.take("q")} == {"first", *BACKLOG}
+    assert {queued.properties["correlation_id"] for queued in rabbit_vhost.take("q")} == {"first", *BACKLOG}
 
 
 def test_only_the_started_suspect_counts_a_crash_when_its_node_dies(opened: Opened) -> None:
@@ -126,10 +126,12 @@ def test_only_the_started_suspect_counts_a_crash_when_its_node_dies(opened: Open
     taken(first, 3)
     die(first)
     ran, *_ = suspects = taken(second, 3)
-    assert all(each.needs_start_record for each in suspects)
+    assert all(suspect.needs_start_record for suspect in suspects)
     assert not second.record_start([ran.receipt])
     die(second)
-    assert {each.message.id: each.crashes for each in taken(opened(), 3) if each.crashes} == {ran.message.id: 1}
+    assert {delivery.message.id: delivery.crashes for delivery in taken(opened(), 3) if delivery.crashes} == {
+        ran.message.id: 1
+    }
 
 
 def test_a_released_suspect_still_needs_a_start_record(opened: Opened) -> None:
@@ -139,9 +141,9 @@ def test_a_released_suspect_still_needs_a_start_record(opened: Opened) -> None:
     send(first, "a")
     taken(first)
     die(first)
-    second.settle([Settlement(each.receipt, Release()) for each in taken(second)])
+    second.settle([Settlement(delivery.receipt, Release()) for delivery in taken(second)])
     eventually(lambda: second.admin.depth(["q"])[0].ready == 1, 15)
-    assert [(each.needs_start_record, each.crashes) for each in taken(second)] == [(True, 0)]
+    assert [(delivery.needs_start_record, delivery.crashes) for delivery in taken(second)] == [(True, 0)]
 
 
 def test_released_surplus_messages_stay_on_the_node_only_while_the_queue_has_a_backlog(
@@ -150,17 +152,17 @@ def test_released_surplus_messages_stay_on_the_node_only_while_the_queue_has_a_b
     monkeypatch.setattr("celeriac.adapters.amqp.consumer.push._KEPT_S", 600.0)
     node, _ = busy_with_a_backlog(opened)
     surplus = taken(node, 5)
-    node.settle([Settlement(each.receipt, Release()) for each in surplus])
+    node.settle([Settlement(delivery.receipt, Release()) for delivery in surplus])
     time.sleep(0.5)
-    assert all(each.receipt.key in node._table.held for each in surplus)
-    assert {each.message.id for each in taken(opened(), len(BACKLOG))} == set(BACKLOG)
+    assert all(delivery.receipt.key in node._table.held for delivery in surplus)
+    assert {delivery.message.id for delivery in taken(opened(), len(BACKLOG))} == set(BACKLOG)
 
 
 def test_a_node_that_stays_busy_returns_its_surplus_messages_despite_a_backlog(opened: Opened) -> None:
-    node, got = busy_with_a_backlog(opened)
+    node, running = busy_with_a_backlog(opened)
     add_busy_consumer(opened())
-    node.settle([Settlement(each.receipt, Release()) for each in taken(node, 5)])
-    eventually(lambda: list(node._table.held) == [got.receipt.key], 15)
+    node.settle([Settlement(delivery.receipt, Release()) for delivery in taken(node, 5)])
+    eventually(lambda: list(node._table.held) == [running.receipt.key], 15)
 
 
 def test_surplus_messages_of_a_priority_queue_are_returned_at_once(
@@ -168,9 +170,9 @@ def test_surplus_messages_of_a_priority_queue_are_returned_at_once(
 ) -> None:
     monkeypatch.setattr("celeriac.adapters.amqp.consumer.push._KEPT_S", 600.0)
     rabbit_vhost.declare("q", x_max_priority=10)
-    node, got = busy_with_a_backlog(partial(open_broker, rabbit_vhost.url()))
-    node.settle([Settlement(each.receipt, Release()) for each in taken(node, 5)])
-    eventually(lambda: list(node._table.held) == [got.receipt.key], 15)
+    node, running = busy_with_a_backlog(partial(open_broker, rabbit_vhost.url()))
+    node.settle([Settlement(delivery.receipt, Release()) for delivery in taken(node, 5)])
+    eventually(lambda: list(node._table.held) == [running.receipt.key], 15)
 
 
 def test_an_unusable_front_queue_is_logged_and_crashed_messages_are_still_redelivered(
@@ -179,10 +181,10 @@ def test_an_unusable_front_queue_is_logged_and_crashed_messages_are_still_redeli
     rabbit_vhost.declare(FRONT)  # without a TTL or a dead-letter exchange
     node = opened()
     send(node, ["first", *BACKLOG[:20]])
-    (got,) = taken(node)
+    (running,) = taken(node)
     eventually(lambda: f"{FRONT} cannot be used" in caplog.text, 15)
-    node.settle([Settlement(got.receipt, Release(crashed=True))])
-    assert {each.message.id for each in taken(node, 21) if each.crashes} == {"first"}
+    node.settle([Settlement(running.receipt, Release(crashed=True))])
+    assert {delivery.message.id for delivery in taken(node, 21) if delivery.crashes} == {"first"}
 
 
 def test_a_node_that_settles_nothing_is_sent_little_more_than_it_asks_for(
@@ -193,10 +195,10 @@ def test_a_node_that_settles_nothing_is_sent_little_more_than_it_asks_for(
     node = opened(amqp_relay_s=600.0)
     send(node, BACKLOG)
     node.wakeups.listen(["q"])
-    got: list[Delivery] = []
-    while len(got) < 200:
-        got += node.take(["q"], 10, 0.01)
-        assert len(node._table.held) <= len(got) + 2 * 10
+    deliveries: list[Delivery] = []
+    while len(deliveries) < 200:
+        deliveries += node.take(["q"], 10, 0.01)
+        assert len(node._table.held) <= len(deliveries) + 2 * 10
         time.sleep(0.02)
 
 
@@ -209,7 +211,7 @@ def test_an_unstarted_message_survives_more_node_deaths_than_the_delivery_limit(
     send(opened(), "a")
     for _ in range(13):
         node = opened()
-        assert [(each.message.id, each.crashes) for each in taken(node)] == [("a", 0)]
+        assert [(delivery.message.id, delivery.crashes) for delivery in taken(node)] == [("a", 0)]
         node.record_start([])  # as the node does before it starts another task
         die(node)
 
@@ -230,10 +232,10 @@ def test_a_task_whose_headers_fill_a_frame_is_counted_and_buried_as_any_other(op
     for crashes in range(2):
         die(node)
         node = opened(amqp_hold_ttl_s=1.0 * SCALE)
-        (got,) = taken(node)
-        assert (got.message.id, got.crashes) == ("full", crashes)
-        assert not node.record_start([got.receipt])
-    node.settle([Settlement(got.receipt, Bury("it kills", crashed=True))])
+        (delivery,) = taken(node)
+        assert (delivery.message.id, delivery.crashes) == ("full", crashes)
+        assert not node.record_start([delivery.receipt])
+    node.settle([Settlement(delivery.receipt, Bury("it kills", crashed=True))])
     (letter,) = eventually(lambda: node.admin.dead("q", 10), 15)
-    assert (letter.message.id, letter.message.body, letter.reason) == ("full", got.message.body, "it kills")
+    assert (letter.message.id, letter.message.body, letter.reason) == ("full", delivery.message.body, "it kills")
     assert b"kept" in letter.message.headers

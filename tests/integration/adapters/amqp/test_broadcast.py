@@ -28,21 +28,21 @@ WAIT_S = 20.0
 EVENT = {"type": "worker-online", "hostname": "w@h", "timestamp": 1.5, "clock": 1, "pid": 1, "utcoffset": 0.0}
 
 
-def made(url: str, **options: Any) -> AmqpBroker:
+def make_broker(url: str, **options: Any) -> AmqpBroker:
     broker = AmqpBroker(url, {**PATIENT, **options})
     broker.open()
     return broker
 
 
 @pytest.fixture(autouse=True)
-def no_haste(monkeypatch: pytest.MonkeyPatch) -> None:
+def long_send_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """Extend the send timeout, so that no broadcast is dropped on a busy machine."""
     monkeypatch.setattr(bus, "_SEND_TIMEOUT_S", WAIT_S)
 
 
 @pytest.fixture
 def broker(rabbit_url: str) -> Iterator[AmqpBroker]:
-    broker = made(rabbit_url)
+    broker = make_broker(rabbit_url)
     yield broker
     broker.close()
 
@@ -50,8 +50,8 @@ def broker(rabbit_url: str) -> Iterator[AmqpBroker]:
 def heard(listener: Subscription) -> list[tuple[str, bytes]]:
     ends_at = time.monotonic() + WAIT_S
     while time.monotonic() < ends_at:
-        if found := listener.receive(1.0):
-            return list(found)
+        if broadcasts := listener.receive(1.0):
+            return list(broadcasts)
     raise AssertionError("nothing was heard")
 
 
@@ -64,8 +64,8 @@ def test_the_queues_are_celerys(broker: AmqpBroker, rabbit_vhost: Vhost) -> None
     broker.bus.subscribe(["celeryev/worker.*"])
     names = rabbit_vhost.names()
     for name in names:
-        known = rabbit_vhost.queue(name)
-        assert (known["durable"], known["auto_delete"], known["exclusive"]) == (False, True, True)
+        details = rabbit_vhost.queue(name)
+        assert (details["durable"], details["auto_delete"], details["exclusive"]) == (False, True, True)
     (control,) = (name for name in names if name.endswith(".celery.pidbox") and ".reply." not in name)
     (events,) = (name for name in names if name.startswith("celeryev."))
     assert names == {control, events, "1a.reply.celery.pidbox"}
@@ -75,14 +75,16 @@ def test_the_queues_are_celerys(broker: AmqpBroker, rabbit_vhost: Vhost) -> None
     assert rabbit_vhost.queue(events)["arguments"] == rabbit_vhost.filled_in(
         {"x-expires": 60_000, "x-message-ttl": 5000}
     )
-    bound = {(one["source"], one["routing_key"]) for name in names for one in rabbit_vhost.bindings(name)}
-    assert {each for each in bound if each[0]} == {
+    bound = {(binding["source"], binding["routing_key"]) for name in names for binding in rabbit_vhost.bindings(name)}
+    assert {binding for binding in bound if binding[0]} == {
         ("celery.pidbox", ""),
         ("reply.celery.pidbox", "1a"),
         ("celeryev", "worker.#"),
     }
-    found = rabbit_vhost.server.http("GET", f"exchanges/{rabbit_vhost.quoted}")
-    shapes = {one["name"]: (one["type"], one["durable"], one["auto_delete"]) for one in found}
+    exchanges = rabbit_vhost.server.http("GET", f"exchanges/{rabbit_vhost.quoted}")
+    shapes = {
+        exchange["name"]: (exchange["type"], exchange["durable"], exchange["auto_delete"]) for exchange in exchanges
+    }
     assert shapes["celery.pidbox"] == ("fanout", False, False)
     assert shapes["reply.celery.pidbox"] == ("direct", False, False)
     assert shapes["celeryev"] == ("topic", True, False)
@@ -113,8 +115,13 @@ def test_control_requests_and_events_in_celerys_format_are_received(broker: Amqp
     )
     rabbit_vhost.put("worker.online", json.dumps(EVENT).encode(), properties, "celeryev")
     ((topic, word),) = heard(control)
-    told = decode_request(word)
-    assert (topic, told.command, told.destination, told.clock) == ("celery.pidbox", "ping", ("w@h",), 7)
+    decoded_request = decode_request(word)
+    assert (topic, decoded_request.command, decoded_request.destination, decoded_request.clock) == (
+        "celery.pidbox",
+        "ping",
+        ("w@h",),
+        7,
+    )
     ((topic, word),) = heard(events)
     assert (topic, decode_events(word)) == ("celeryev/worker.online", [EVENT])
 
@@ -141,15 +148,15 @@ def test_exchanges_that_exist_with_other_properties_are_used_as_they_are(
         rabbit_vhost.server.http("PUT", f"exchanges/{rabbit_vhost.quoted}/{name}", {"type": kind, "durable": True})
     for topic in ("celery.pidbox", "reply.celery.pidbox/1a"):
         listener = broker.bus.subscribe([topic])
-        other = made(rabbit_vhost.url())
+        other = make_broker(rabbit_vhost.url())
         other.bus.publish_topic(topic, b"1")
         assert heard(listener) == [(topic, b"1")]
         other.close()
 
 
 def test_a_requester_has_the_queue_of_its_name_unless_a_dead_one_still_has_it(rabbit_vhost: Vhost) -> None:
-    first = made(rabbit_vhost.url())
-    second = made(rabbit_vhost.url())
+    first = make_broker(rabbit_vhost.url())
+    second = make_broker(rabbit_vhost.url())
     topic = "reply.celery.pidbox/1a"
     listeners = [broker.bus.subscribe([topic]) for broker in (first, second)]
     names = rabbit_vhost.names()
@@ -168,7 +175,7 @@ def test_a_requester_has_the_queue_of_its_name_unless_a_dead_one_still_has_it(ra
 def test_a_lost_connection_raises_in_the_subscriber_and_a_new_subscription_works(
     rabbit_vhost: Vhost, proxy: FaultyProxy
 ) -> None:
-    broker = made(rabbit_vhost.url(port=proxy.port))
+    broker = make_broker(rabbit_vhost.url(port=proxy.port))
     listener = broker.bus.subscribe(["t"])
     call = BackgroundCall(lambda: listener.receive(WAIT_S))
     call.allow_to_block()
@@ -199,7 +206,7 @@ def test_a_deleted_subscription_queue_raises_in_the_subscriber(broker: AmqpBroke
 def test_an_idle_subscription_outlasts_several_heartbeat_intervals(rabbit_vhost: Vhost) -> None:
     # The server closes a connection after two or three missed heartbeats.
     beat_s = max(1, round(SCALE))
-    broker = made(rabbit_vhost.url(), heartbeat=beat_s)
+    broker = make_broker(rabbit_vhost.url(), heartbeat=beat_s)
     listener = broker.bus.subscribe(["t"])
     assert not listener.receive(4.0 * beat_s)
     broker.bus.publish_topic("t", b"1")
@@ -259,8 +266,8 @@ def test_an_app_without_workers_sends_and_receives_events_and_gets_no_ping_repli
     app = Celeriac("t", broker=rabbit_url, set_as_current=False)
     with app:
         assert app.control.ping(timeout=0.2) == []
-        got: list[dict[str, Any]] = []
-        receiver = app.events.Receiver(handlers={"*": got.append})
+        events: list[dict[str, Any]] = []
+        receiver = app.events.Receiver(handlers={"*": events.append})
         thread = threading.Thread(target=lambda: receiver.capture(limit=1, timeout=WAIT_S, wakeup=False))
         thread.start()
         with app.events.default_dispatcher(hostname="me") as dispatcher:
@@ -268,4 +275,4 @@ def test_an_app_without_workers_sends_and_receives_events_and_gets_no_ping_repli
             while thread.is_alive() and time.monotonic() < ends_at:
                 dispatcher.send("my-event", value=1)
                 thread.join(0.1)
-    assert (got[0]["type"], got[0]["value"], got[0]["hostname"]) == ("my-event", 1, "me")
+    assert (events[0]["type"], events[0]["value"], events[0]["hostname"]) == ("my-event", 1, "me")

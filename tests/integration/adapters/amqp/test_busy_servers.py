@@ -30,7 +30,7 @@ def opened(vhost: Vhost, open_broker: Callable[..., AmqpBroker]) -> Callable[...
     return partial(open_broker, vhost.url(), **OPTIONS)
 
 
-def unheard(_: ChannelEvent) -> None:
+def ignore_event(_: ChannelEvent) -> None:
     """An event handler for channels that expect no events."""
 
 
@@ -41,18 +41,18 @@ def message(name: str, queue: str = "q") -> Message:
 def heard(broker: AmqpBroker, count: int, queues: Sequence[str] = ("q",)) -> list[Delivery]:
     """Consume at least `count` messages as a node does, by polling the wakeup descriptor."""
     wakeup_fd = broker.wakeups.listen(queues)
-    got: list[Delivery] = []
+    deliveries: list[Delivery] = []
 
     def enough() -> bool:
-        got.extend(broker.take(queues, count, 0.0))
-        if len(got) < count:
+        deliveries.extend(broker.take(queues, count, 0.0))
+        if len(deliveries) < count:
             select.select([wakeup_fd], [], [], 0.1)
             broker.wakeups.drain_wakeups()
-        return len(got) >= count
+        return len(deliveries) >= count
 
     eventually(enough, 10, f"{count} are heard")
-    assert not broker.record_start([each.receipt for each in got if each.needs_start_record])
-    return got
+    assert not broker.record_start([delivery.receipt for delivery in deliveries if delivery.needs_start_record])
+    return deliveries
 
 
 @pytest.mark.proof
@@ -62,7 +62,7 @@ def test_an_unanswered_command_times_out_without_closing_a_live_connection(
     vhost.declare("dead", x_queue_type="quorum")
     rabbit_of_stages.orphan(vhost.name, "dead")
     link = SharedAmqpConnection(AmqpAddress.parse(vhost.url(), {**PATIENT, "timeout_s": SHORT_S}), "test of patience")
-    held, channel = link.open_channel(unheard), link.open_channel(unheard)
+    held, channel = link.open_channel(ignore_event), link.open_channel(ignore_event)
 
     with pytest.raises(StoreUnavailable, match=f"did not answer within {SHORT_S:.3g} s"):
         channel.call(methods.basic_consume(channel.number, "dead", "c"), replies.BASIC_CONSUME_OK)
@@ -87,10 +87,10 @@ def test_a_hold_queue_without_a_leader_is_replaced(
     # Peeking marks the messages as redelivered, which makes them suspects.
     eventually(lambda: len(vhost.look("q")) == 2)
 
-    got = heard(broker, 2)
+    deliveries = heard(broker, 2)
 
-    assert {each.message.id for each in got} == {"a", "b"}
-    assert not broker.settle([Settlement(each.receipt, Ack()) for each in got]).stale
+    assert {delivery.message.id for delivery in deliveries} == {"a", "b"}
+    assert not broker.settle([Settlement(delivery.receipt, Ack()) for delivery in deliveries]).stale
     broker.close()
     eventually(
         lambda: not [name for name in vhost.names() if name.startswith(HOLD_PREFIX)], 15, "no hold queue is left"
@@ -107,9 +107,9 @@ def test_a_task_queue_without_a_leader_does_not_block_other_queues(
     opened().publish([message("a")])
     broker = opened(timeout_s=SHORT_S)
 
-    (got,) = heard(broker, 1, ("dead", "q"))
+    (delivery,) = heard(broker, 1, ("dead", "q"))
 
-    assert got.message.id == "a"
+    assert delivery.message.id == "a"
     assert broker.consume_connection.epoch == 1
 
 
@@ -118,11 +118,11 @@ def test_acknowledged_messages_are_not_redelivered_after_the_broker_closes(
 ) -> None:
     other = opened()
     for number in range(10):
-        other.publish([message(f"{number}.{each}") for each in range(20)])
+        other.publish([message(f"{number}.{index}") for index in range(20)])
         eventually(lambda: len(vhost.look("q")) == 20)
         broker = opened()
-        got = heard(broker, 20)
-        broker.settle([Settlement(each.receipt, Ack()) for each in got])
+        deliveries = heard(broker, 20)
+        broker.settle([Settlement(delivery.receipt, Ack()) for delivery in deliveries])
         broker.close()
         time.sleep(0.05)
         assert not vhost.look("q"), f"in round {number}"

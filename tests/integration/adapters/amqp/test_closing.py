@@ -24,7 +24,7 @@ pytestmark = pytest.mark.usefixtures("slow_holds")
 
 
 @pytest.fixture(autouse=True)
-def no_haste(monkeypatch: pytest.MonkeyPatch) -> None:
+def long_close_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Extend the timeouts for closing, so that a node can clean up on a busy server."""
     for name in ("broker._ACK_SYNC_S", "consumer.hold_queues._DELETE_S", "client.shared.CLOSE_S"):
         monkeypatch.setattr(f"celeriac.adapters.amqp.{name}", BOUND_S * scale())
@@ -43,20 +43,20 @@ def holds(vhost: Vhost) -> set[str]:
 
 def taken(broker: AmqpBroker, count: int) -> list[Delivery]:
     broker.wakeups.listen(QUEUES)
-    got: list[Delivery] = []
+    deliveries: list[Delivery] = []
 
     def are_all() -> bool:
-        got.extend(broker.take(QUEUES, 100, 0.2))
-        return len(got) >= count
+        deliveries.extend(broker.take(QUEUES, 100, 0.2))
+        return len(deliveries) >= count
 
     wait_until(are_all, BOUND_S * scale(), "all are taken")
-    return got
+    return deliveries
 
 
 def relayed(broker: AmqpBroker, vhost: Vhost) -> list[Delivery]:
     """Consume one message from each queue, and wait until both have moved to hold queues."""
     broker.publish([Message(f"of-{queue}", "t", queue, b"{}", b"[]") for queue in QUEUES])
-    got = taken(broker, len(QUEUES))
+    deliveries = taken(broker, len(QUEUES))
     wait_until(lambda: len(holds(vhost)) == len(QUEUES), BOUND_S * scale(), "there are hold queues")
     table = broker._table
 
@@ -69,14 +69,14 @@ def relayed(broker: AmqpBroker, vhost: Vhost) -> list[Delivery]:
         return are_there()
 
     wait_until(have_come, BOUND_S * scale(), "the copies are here")
-    return got
+    return deliveries
 
 
 def errors(server: RabbitServer, vhost: Vhost) -> list[str]:
     """Wait until the server has logged the close of every connection to `vhost`, and return its errors and warnings."""
 
     def told(words: str) -> list[str]:
-        logs = [each.read_text() for each in sorted((server.folder / "log").glob("*.log"))]
+        logs = [path.read_text() for path in sorted((server.folder / "log").glob("*.log"))]
         return [line for log in logs for line in log.splitlines() if vhost.name in line and words in line]
 
     wait_until(
@@ -91,8 +91,8 @@ def test_closing_deletes_the_hold_queues_when_every_message_is_settled(
     opened: Callable[[], AmqpBroker], rabbit_of_stages: RabbitServer, vhost: Vhost
 ) -> None:
     broker = opened()
-    got = relayed(broker, vhost)
-    assert not broker.settle([Settlement(each.receipt, Ack()) for each in got]).stale
+    deliveries = relayed(broker, vhost)
+    assert not broker.settle([Settlement(delivery.receipt, Ack()) for delivery in deliveries]).stale
 
     broker.close()
 
@@ -105,16 +105,16 @@ def test_unsettled_messages_go_to_other_nodes_after_the_broker_closes(
     opened: Callable[[], AmqpBroker], rabbit_of_stages: RabbitServer, vhost: Vhost
 ) -> None:
     broker = opened()
-    got = relayed(broker, vhost)
-    done = [each for each in got if each.message.queue == "p"]
-    assert not broker.settle([Settlement(each.receipt, Ack()) for each in done]).stale
+    deliveries = relayed(broker, vhost)
+    done = [delivery for delivery in deliveries if delivery.message.queue == "p"]
+    assert not broker.settle([Settlement(delivery.receipt, Ack()) for delivery in done]).stale
     before = holds(vhost)
 
     broker.close()
 
     assert holds(vhost) == {name for name in before if name.endswith(".q")}
     assert errors(rabbit_of_stages, vhost) == []
-    assert [each.message.id for each in taken(opened(), 1)] == ["of-q"]
+    assert [delivery.message.id for delivery in taken(opened(), 1)] == ["of-q"]
 
 
 @pytest.mark.proof
@@ -126,7 +126,7 @@ def test_closing_during_a_move_to_the_hold_queue_leaves_one_copy_of_each_message
         monkeypatch.setattr("celeriac.adapters.amqp.broker._ACK_SYNC_S", 0.0)
     ids = [f"m{number}" for number in range(40)]
     former, leaving = opened(), opened()
-    former.publish([Message(each, "t", "p", b"{}", b"[]") for each in ids])
+    former.publish([Message(task_id, "t", "p", b"{}", b"[]") for task_id in ids])
     assert len(former.take(QUEUES, len(ids), BOUND_S)) == len(ids)
     # Closing requeues the deliveries, which makes them suspects.
     former.close()
@@ -145,12 +145,12 @@ def test_closing_during_a_move_to_the_hold_queue_leaves_one_copy_of_each_message
     leaving.close()
 
     last = opened()
-    got = [each.message.id for each in taken(last, len(ids))]
+    received_ids = [delivery.message.id for delivery in taken(last, len(ids))]
     # A copy left in a hold queue would arrive when its TTL expires.
     ends_at = time.monotonic() + 2.5 * TTL_S
     while time.monotonic() < ends_at:
-        got += [each.message.id for each in last.take(QUEUES, 100, 0.2)]
-    assert sorted(got) == sorted(ids)
+        received_ids += [delivery.message.id for delivery in last.take(QUEUES, 100, 0.2)]
+    assert sorted(received_ids) == sorted(ids)
 
 
 def test_closing_does_not_delete_a_hold_queue_whose_messages_were_requeued(
@@ -164,4 +164,4 @@ def test_closing_does_not_delete_a_hold_queue_whose_messages_were_requeued(
     inbound.channel.close()
     broker.close()
 
-    assert {each.message.id for each in taken(opened(), len(QUEUES))} == {"of-p", "of-q"}
+    assert {delivery.message.id for delivery in taken(opened(), len(QUEUES))} == {"of-p", "of-q"}

@@ -31,7 +31,7 @@ from support.servers.ports import free_port
 from support.servers.rabbit import PATIENT, Rabbit, Vhost
 from support.waiting import SCALE, eventually
 
-BEAT_S = max(1, round(SCALE))
+HEARTBEAT_S = max(1, round(SCALE))
 """The shortest heartbeat interval that a busy machine can keep up with."""
 PROPERTIES = encode_properties(Properties(delivery_mode=1))
 
@@ -44,9 +44,9 @@ def address(rabbit_url: str) -> AmqpAddress:
 @pytest.fixture
 def link(address: AmqpAddress) -> Iterator[SharedAmqpConnection]:
     """A connection without heartbeats, so that the heartbeat thread never reads from it."""
-    made = SharedAmqpConnection(address, "test of links", 0)
-    yield made
-    made.close()
+    connection = SharedAmqpConnection(address, "test of links", 0)
+    yield connection
+    connection.close()
 
 
 @pytest.fixture
@@ -57,12 +57,12 @@ def proxied_address(rabbit_vhost: Vhost, proxy: FaultyProxy) -> AmqpAddress:
 @pytest.fixture
 def proxied(proxied_address: AmqpAddress) -> Iterator[SharedAmqpConnection]:
     """Like `link`, but through the fault proxy."""
-    made = SharedAmqpConnection(proxied_address, "test of links", 0)
-    yield made
-    made.close()
+    connection = SharedAmqpConnection(proxied_address, "test of links", 0)
+    yield connection
+    connection.close()
 
 
-def unheard(_: ChannelEvent) -> None:
+def ignore_event(_: ChannelEvent) -> None:
     """An event handler for channels that expect no events."""
 
 
@@ -81,13 +81,13 @@ def inspect(channel: AmqpChannel, name: str) -> replies.DeclareOk:
 
 def read(said: object, kind: type[Any]) -> Any:
     assert isinstance(said, Method)
-    found = replies.read_method(said)
-    assert isinstance(found, kind)
-    return found
+    reply = replies.read_method(said)
+    assert isinstance(reply, kind)
+    return reply
 
 
 def publish(channel: AmqpChannel, queue: str, *bodies: bytes) -> None:
-    channel.send(b"".join(publish_frames(channel.number, "", queue, PROPERTIES, each, 4096, False) for each in bodies))
+    channel.send(b"".join(publish_frames(channel.number, "", queue, PROPERTIES, body, 4096, False) for body in bodies))
 
 
 def consume(channel: AmqpChannel, queue: str) -> None:
@@ -104,7 +104,7 @@ def is_readable(fd: int, wait_s: float = 0.0) -> bool:
 def test_a_connection_opens_at_first_use_and_has_the_server_properties(link: SharedAmqpConnection) -> None:
     assert (link.is_open, link.epoch) == (False, 0)
 
-    channel = link.open_channel(unheard)
+    channel = link.open_channel(ignore_event)
 
     assert (link.is_open, link.epoch, channel.epoch) == (True, 1, 1)
     assert link.server["product"] == "RabbitMQ"
@@ -115,13 +115,13 @@ def test_the_server_knows_the_connection_by_its_name(link: SharedAmqpConnection,
     link.open()
 
     def names() -> set[str]:
-        return {each["client_properties"]["connection_name"] for each in rabbit_vhost.connections()}
+        return {connection["client_properties"]["connection_name"] for connection in rabbit_vhost.connections()}
 
     eventually(lambda: names() == {"test of links"}, within_s=15.0)
 
 
 def test_several_commands_in_one_write_are_answered_in_their_order(link: SharedAmqpConnection) -> None:
-    channel = link.open_channel(unheard)
+    channel = link.open_channel(ignore_event)
     declare(channel, "q")
     publish(channel, "q", b"one", b"two")
 
@@ -137,46 +137,48 @@ def test_several_commands_in_one_write_are_answered_in_their_order(link: SharedA
 
 
 def test_each_channel_has_its_own_owner(link: SharedAmqpConnection) -> None:
-    heard: dict[str, list[ChannelEvent]] = {"a": [], "b": []}
-    channels = {name: link.open_channel(heard[name].append) for name in heard}
+    events: dict[str, list[ChannelEvent]] = {"a": [], "b": []}
+    channels = {name: link.open_channel(events[name].append) for name in events}
     for name, channel in channels.items():
         declare(channel, name)
         consume(channel, name)
     publish(channels["a"], "b", b"for b")
     publish(channels["b"], "a", b"for a")
 
-    while not all(heard.values()):
+    while not all(events.values()):
         assert link.poll_events(5.0)
 
-    assert {name: [each.body for each in told if isinstance(each, Deliver)] for name, told in heard.items()} == {
+    assert {
+        name: [event.body for event in received if isinstance(event, Deliver)] for name, received in events.items()
+    } == {
         "a": [b"for a"],
         "b": [b"for b"],
     }
 
 
 def test_a_channel_that_was_closed_leaves_its_number_to_another(link: SharedAmqpConnection) -> None:
-    heard: list[ChannelEvent] = []
-    first = link.open_channel(heard.append)
+    events: list[ChannelEvent] = []
+    first = link.open_channel(events.append)
 
     first.close()
     first.close()
 
-    assert (first.is_open, heard) == (False, [])
-    assert link.open_channel(unheard).number == first.number
+    assert (first.is_open, events) == (False, [])
+    assert link.open_channel(ignore_event).number == first.number
     with pytest.raises(StoreUnavailable, match="closed"):
         declare(first, "q")
 
 
 def test_closing_ends_the_channels_and_the_next_use_reconnects(link: SharedAmqpConnection) -> None:
-    heard: list[ChannelEvent] = []
-    channel = link.open_channel(heard.append)
+    events: list[ChannelEvent] = []
+    channel = link.open_channel(events.append)
 
     link.close()
     link.close()
 
     assert (link.is_open, channel.is_open) == (False, False)
-    assert [type(each) for each in heard] == [ChannelEnded]
-    assert link.open_channel(unheard).epoch == 2
+    assert [type(event) for event in events] == [ChannelEnded]
+    assert link.open_channel(ignore_event).epoch == 2
 
 
 # ---------------------------------------------------------------- threads
@@ -187,7 +189,7 @@ def test_threads_share_a_connection_and_each_gets_its_own_answers(link: SharedAm
 
     def work(name: str) -> None:
         try:
-            channel = link.open_channel(unheard)
+            channel = link.open_channel(ignore_event)
             for round_ in range(30):
                 queue = f"{name}-{round_}"
                 if declare(channel, queue).queue != queue or inspect(channel, queue).queue != queue:
@@ -196,17 +198,17 @@ def test_threads_share_a_connection_and_each_gets_its_own_answers(link: SharedAm
             wrong.append(exc)
 
     threads = [threading.Thread(target=work, args=(f"t{n}",)) for n in range(12)]
-    for each in threads:
-        each.start()
-    for each in threads:
-        each.join(60.0)
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(60.0)
 
     assert (wrong, link.epoch) == ([], 1)
-    assert not any(each.is_alive() for each in threads)
+    assert not any(thread.is_alive() for thread in threads)
 
 
 def test_threads_share_a_channel(link: SharedAmqpConnection) -> None:
-    channel = link.open_channel(unheard)
+    channel = link.open_channel(ignore_event)
     wrong: list[object] = []
 
     def work(name: str) -> None:
@@ -216,10 +218,10 @@ def test_threads_share_a_channel(link: SharedAmqpConnection) -> None:
                 wrong.append(queue)
 
     threads = [threading.Thread(target=work, args=(f"t{n}",)) for n in range(8)]
-    for each in threads:
-        each.start()
-    for each in threads:
-        each.join(60.0)
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(60.0)
 
     assert wrong == []
 
@@ -227,13 +229,13 @@ def test_threads_share_a_channel(link: SharedAmqpConnection) -> None:
 def test_a_thread_that_waits_for_deliveries_does_not_block_commands_of_other_threads(
     link: SharedAmqpConnection,
 ) -> None:
-    heard: list[ChannelEvent] = []
-    listening = link.open_channel(heard.append)
+    events: list[ChannelEvent] = []
+    listening = link.open_channel(events.append)
     declare(listening, "q")
     consume(listening, "q")
-    asking = link.open_channel(unheard)
-    told: list[bool] = []
-    waiter = threading.Thread(target=lambda: told.append(link.poll_events(60.0)))
+    asking = link.open_channel(ignore_event)
+    poll_results: list[bool] = []
+    waiter = threading.Thread(target=lambda: poll_results.append(link.poll_events(60.0)))
     waiter.start()
 
     for _ in range(20):
@@ -242,43 +244,43 @@ def test_a_thread_that_waits_for_deliveries_does_not_block_commands_of_other_thr
     publish(asking, "q", b"at last")
     waiter.join(30.0)
 
-    assert told == [True]
-    assert [each.body for each in heard if isinstance(each, Deliver)] == [b"at last"]
+    assert poll_results == [True]
+    assert [event.body for event in events if isinstance(event, Deliver)] == [b"at last"]
 
 
 def test_every_thread_that_waits_in_poll_events_is_woken_by_a_delivery(link: SharedAmqpConnection) -> None:
-    channel = link.open_channel(unheard)
+    channel = link.open_channel(ignore_event)
     declare(channel, "q")
     consume(channel, "q")
-    told: list[bool] = []
-    waiters = [threading.Thread(target=lambda: told.append(link.poll_events(60.0))) for _ in range(4)]
-    for each in waiters:
-        each.start()
+    poll_results: list[bool] = []
+    waiters = [threading.Thread(target=lambda: poll_results.append(link.poll_events(60.0))) for _ in range(4)]
+    for waiter in waiters:
+        waiter.start()
 
-    while any(each.is_alive() for each in waiters):
+    while any(waiter.is_alive() for waiter in waiters):
         publish(channel, "q", b"!")
         time.sleep(0.01)
 
-    assert told == [True] * 4
+    assert poll_results == [True] * 4
 
 
 def test_only_the_designated_reader_thread_dispatches_events(link: SharedAmqpConnection) -> None:
-    heard: list[int] = []
-    channel = link.open_channel(lambda _: heard.append(threading.get_ident()))
+    handler_threads: list[int] = []
+    channel = link.open_channel(lambda _: handler_threads.append(threading.get_ident()))
     declare(channel, "q")
     consume(channel, "q")
     link.has_reader = True
-    told: list[bool] = []
-    waiter = threading.Thread(target=lambda: told.append(link.poll_events(60.0)))
+    poll_results: list[bool] = []
+    waiter = threading.Thread(target=lambda: poll_results.append(link.poll_events(60.0)))
     waiter.start()
     # A waiter is woken only by events that arrive after it starts to wait.
     eventually(lambda: link._reading._watchers)
     publish(channel, "q", b"!")
 
-    eventually(lambda: link.poll_events() or heard)
+    eventually(lambda: link.poll_events() or handler_threads)
     waiter.join(30.0)
 
-    assert (told, heard) == ([True], [threading.get_ident()])
+    assert (poll_results, handler_threads) == ([True], [threading.get_ident()])
 
 
 def test_poll_events_returns_false_when_nothing_arrives(link: SharedAmqpConnection) -> None:
@@ -300,18 +302,18 @@ def test_an_event_handler_may_publish_but_not_wait_for_a_reply(link: SharedAmqpC
             except StoreUnavailable as exc:
                 refused.append(exc)
         else:
-            heard.append(event)
+            events.append(event)
 
-    heard: list[ChannelEvent] = []
+    events: list[ChannelEvent] = []
     channel = link.open_channel(answer)
     declare(channel, "q")
     consume(channel, "q")
     publish(channel, "q", b"ping")
 
-    while not heard:
+    while not events:
         assert link.poll_events(5.0)
 
-    assert [each.body for each in heard if isinstance(each, Deliver)] == [b"pong"]
+    assert [event.body for event in events if isinstance(event, Deliver)] == [b"pong"]
     assert len(refused) == 1
 
 
@@ -319,8 +321,8 @@ def test_an_event_handler_may_publish_but_not_wait_for_a_reply(link: SharedAmqpC
 
 
 def test_the_descriptor_is_readable_only_while_data_is_unread(link: SharedAmqpConnection) -> None:
-    heard: list[ChannelEvent] = []
-    channel = link.open_channel(heard.append)
+    events: list[ChannelEvent] = []
+    channel = link.open_channel(events.append)
     declare(channel, "q")
     consume(channel, "q")
     link.poll_events(is_reader=True)
@@ -330,14 +332,14 @@ def test_the_descriptor_is_readable_only_while_data_is_unread(link: SharedAmqpCo
     publish(channel, "q", b"!")
 
     assert is_readable(fd, 10.0)
-    while not heard:
+    while not events:
         link.poll_events(is_reader=True)
     assert not is_readable(fd)
 
 
 def test_the_descriptor_is_readable_after_another_thread_has_read_an_event(link: SharedAmqpConnection) -> None:
-    heard: list[ChannelEvent] = []
-    channel = link.open_channel(heard.append)
+    events: list[ChannelEvent] = []
+    channel = link.open_channel(events.append)
     declare(channel, "q")
     consume(channel, "q")
     fd = link.fileno()
@@ -345,14 +347,14 @@ def test_the_descriptor_is_readable_after_another_thread_has_read_an_event(link:
 
     def ask() -> None:
         publish(channel, "q", b"!")
-        while not heard:
+        while not events:
             inspect(channel, "q")
 
     other = threading.Thread(target=ask)
     other.start()
     other.join(30.0)
 
-    assert len(heard) == 1
+    assert len(events) == 1
     assert is_readable(fd)
     other = threading.Thread(target=link.poll_events)
     other.start()
@@ -365,8 +367,8 @@ def test_the_descriptor_is_readable_after_another_thread_has_read_an_event(link:
 def test_the_descriptor_stays_when_the_connection_is_lost_and_comes_back(
     proxied: SharedAmqpConnection, proxy: FaultyProxy
 ) -> None:
-    heard: list[ChannelEvent] = []
-    first = proxied.open_channel(unheard)
+    events: list[ChannelEvent] = []
+    first = proxied.open_channel(ignore_event)
     fd = proxied.fileno()
     assert not is_readable(fd)
 
@@ -376,7 +378,7 @@ def test_the_descriptor_stays_when_the_connection_is_lost_and_comes_back(
     with pytest.raises(StoreUnavailable):
         proxied.poll_events(is_reader=True)
     assert not first.is_open
-    channel = proxied.open_channel(heard.append)
+    channel = proxied.open_channel(events.append)
     declare(channel, "q")
     consume(channel, "q")
     proxied.poll_events(is_reader=True)
@@ -390,25 +392,25 @@ def test_the_descriptor_stays_when_the_connection_is_lost_and_comes_back(
 
 
 def test_a_refused_command_ends_its_channel_and_no_other(link: SharedAmqpConnection) -> None:
-    heard: list[ChannelEvent] = []
-    channel, other = link.open_channel(heard.append), link.open_channel(unheard)
+    events: list[ChannelEvent] = []
+    channel, other = link.open_channel(events.append), link.open_channel(ignore_event)
 
     with pytest.raises(ChannelRefused, match="does not exist") as refused:
         inspect(channel, "nowhere")
 
     assert (refused.value.code, "nowhere" in refused.value.reason) == (404, True)
     assert (channel.is_open, other.is_open, link.epoch) == (False, True, 1)
-    assert [type(each) for each in heard] == [ChannelEnded]
+    assert [type(event) for event in events] == [ChannelEnded]
     with pytest.raises(ChannelRefused):
         inspect(channel, "nowhere")
     assert declare(other, "q").queue == "q"
-    assert link.open_channel(unheard).number == channel.number
+    assert link.open_channel(ignore_event).number == channel.number
 
 
 def test_commands_before_a_refused_command_take_effect_and_later_ones_do_not(
     link: SharedAmqpConnection,
 ) -> None:
-    channel, other = link.open_channel(unheard), link.open_channel(unheard)
+    channel, other = link.open_channel(ignore_event), link.open_channel(ignore_event)
     number = channel.number
 
     def declaring(name: str) -> tuple[bytes, replies.Kind]:
@@ -434,10 +436,10 @@ def test_commands_before_a_refused_command_take_effect_and_later_ones_do_not(
 def test_another_declaration_of_a_queue_is_refused_with_its_code(
     link: SharedAmqpConnection, address: AmqpAddress, arguments: dict[str, Any], code: int
 ) -> None:
-    declare(link.open_channel(unheard), "q")
+    declare(link.open_channel(ignore_event), "q")
     other = SharedAmqpConnection(address, "another") if code == 405 else link
     try:
-        channel = other.open_channel(unheard)
+        channel = other.open_channel(ignore_event)
         with pytest.raises(ChannelRefused) as refused:
             channel.call(methods.queue_declare(channel.number, "q", **arguments), replies.QUEUE_DECLARE_OK)
     finally:
@@ -450,8 +452,8 @@ def test_another_declaration_of_a_queue_is_refused_with_its_code(
 def test_a_lost_connection_fails_every_waiting_call_and_ends_each_channel_once(
     proxied: SharedAmqpConnection, proxy: FaultyProxy
 ) -> None:
-    heard: list[ChannelEvent] = []
-    channels = [proxied.open_channel(heard.append) for _ in range(3)]
+    events: list[ChannelEvent] = []
+    channels = [proxied.open_channel(events.append) for _ in range(3)]
     proxy.stall()
     failed: list[BaseException] = []
 
@@ -461,37 +463,37 @@ def test_a_lost_connection_fails_every_waiting_call_and_ends_each_channel_once(
         except BaseException as exc:
             failed.append(exc)
 
-    threads = [threading.Thread(target=work, args=(each,)) for each in channels]
-    for each in threads:
-        each.start()
-    while len([each for each in channels if each.awaited]) < len(channels):
+    threads = [threading.Thread(target=work, args=(channel,)) for channel in channels]
+    for thread in threads:
+        thread.start()
+    while len([channel for channel in channels if channel.awaited]) < len(channels):
         time.sleep(0.01)
     # Writes hold a lock, so the other threads have written when this one returns.
     channels[0].send(b"")
     proxy.reset()
-    for each in threads:
-        each.join(30.0)
+    for thread in threads:
+        thread.join(30.0)
 
-    assert [type(each) for each in failed] == [StoreUnavailable] * 3
-    assert all(isinstance(each, StoreUnavailable) and each.maybe_done for each in failed)
-    assert sorted(each.channel for each in heard) == sorted(each.number for each in channels)
-    assert {type(each) for each in heard} == {ChannelEnded}
+    assert [type(error) for error in failed] == [StoreUnavailable] * 3
+    assert all(isinstance(error, StoreUnavailable) and error.maybe_done for error in failed)
+    assert sorted(event.channel for event in events) == sorted(channel.number for channel in channels)
+    assert {type(event) for event in events} == {ChannelEnded}
     proxy.heal()
-    assert proxied.open_channel(unheard).epoch == 2
+    assert proxied.open_channel(ignore_event).epoch == 2
 
 
 def test_a_connection_closed_by_an_administrator_raises_with_the_given_reason(
     link: SharedAmqpConnection, rabbit_vhost: Vhost
 ) -> None:
-    heard: list[ChannelEvent] = []
-    link.open_channel(heard.append)
+    events: list[ChannelEvent] = []
+    link.open_channel(events.append)
     eventually(lambda: rabbit_vhost.close_connections("maintenance today"), within_s=15.0)
 
     with pytest.raises(StoreUnavailable, match="maintenance today"):
         link.poll_events(30.0)
 
-    assert [type(each) for each in heard] == [ChannelEnded]
-    assert link.open_channel(unheard).epoch == 2
+    assert [type(event) for event in events] == [ChannelEnded]
+    assert link.open_channel(ignore_event).epoch == 2
 
 
 def test_a_command_to_a_silent_server_times_out_and_closes_the_connection(
@@ -499,7 +501,7 @@ def test_a_command_to_a_silent_server_times_out_and_closes_the_connection(
 ) -> None:
     options = {**PATIENT, "timeout_s": 2.0 * SCALE}
     link = SharedAmqpConnection(AmqpAddress.parse(rabbit_vhost.url(port=proxy.port), options), "test of links")
-    channel = link.open_channel(unheard)
+    channel = link.open_channel(ignore_event)
     proxy.stall()
 
     with pytest.raises(StoreUnavailable, match="did not answer within") as failed:
@@ -508,7 +510,7 @@ def test_a_command_to_a_silent_server_times_out_and_closes_the_connection(
     assert failed.value.maybe_done
     assert not link.is_open
     proxy.heal()
-    assert declare(link.open_channel(unheard), "r").queue == "r"
+    assert declare(link.open_channel(ignore_event), "r").queue == "r"
     link.close()
 
 
@@ -518,7 +520,7 @@ def test_a_reply_that_arrived_while_the_caller_was_suspended_is_not_a_timeout(
     """A stalled client must not treat the server as dead, which would requeue all its deliveries."""
     options = {**PATIENT, "timeout_s": 1.0 * SCALE}
     link = SharedAmqpConnection(AmqpAddress.parse(rabbit_vhost.url(port=proxy.port), options), "test of links")
-    channel = link.open_channel(unheard)
+    channel = link.open_channel(ignore_event)
     proxy.delay(0.1)
     before = signal.signal(signal.SIGALRM, lambda *_: time.sleep(1.5 * SCALE))
     try:
@@ -532,7 +534,7 @@ def test_a_reply_that_arrived_while_the_caller_was_suspended_is_not_a_timeout(
 
 
 def test_a_command_that_could_not_be_sent_was_not_done(proxied: SharedAmqpConnection, proxy: FaultyProxy) -> None:
-    channel = proxied.open_channel(unheard)
+    channel = proxied.open_channel(ignore_event)
     proxy.reset()
     with pytest.raises(StoreUnavailable):
         proxied.poll_events(30.0)
@@ -545,41 +547,41 @@ def test_a_command_that_could_not_be_sent_was_not_done(proxied: SharedAmqpConnec
 
 def test_missed_heartbeats_close_the_connection(rabbit_vhost: Vhost, proxy: FaultyProxy) -> None:
     link = SharedAmqpConnection(
-        AmqpAddress.parse(rabbit_vhost.url(port=proxy.port), {"heartbeat": BEAT_S}), "test of beats"
+        AmqpAddress.parse(rabbit_vhost.url(port=proxy.port), {"heartbeat": HEARTBEAT_S}), "test of beats"
     )
-    heard: list[ChannelEvent] = []
-    link.open_channel(heard.append)
+    events: list[ChannelEvent] = []
+    link.open_channel(events.append)
     assert link.heartbeat_tick()
     proxy.stall("to_client")
 
     eventually(lambda: not link.heartbeat_tick(), within_s=20.0)
 
-    assert [type(each) for each in heard] == [ChannelEnded]
-    assert "sent nothing" in str(heard[0])
+    assert [type(event) for event in events] == [ChannelEnded]
+    assert "sent nothing" in str(events[0])
     link.close()
 
 
 def test_heartbeats_keep_an_idle_connection_alive(rabbit_vhost: Vhost) -> None:
     link = SharedAmqpConnection(
-        AmqpAddress.parse(rabbit_vhost.url(), {**PATIENT, "heartbeat": BEAT_S}), "test of beats"
+        AmqpAddress.parse(rabbit_vhost.url(), {**PATIENT, "heartbeat": HEARTBEAT_S}), "test of beats"
     )
     link.open()
-    until = time.monotonic() + 3.5 * BEAT_S
+    until = time.monotonic() + 3.5 * HEARTBEAT_S
     while time.monotonic() < until:
         assert link.heartbeat_tick()
         time.sleep(0.1)
 
-    assert declare(link.open_channel(unheard), "q").queue == "q"
+    assert declare(link.open_channel(ignore_event), "q").queue == "q"
     assert link.epoch == 1
     link.close()
 
 
 def test_an_idle_connection_stays_open_without_explicit_heartbeat_ticks(rabbit_vhost: Vhost) -> None:
     link = SharedAmqpConnection(
-        AmqpAddress.parse(rabbit_vhost.url(), {**PATIENT, "heartbeat": BEAT_S}), "test of beats"
+        AmqpAddress.parse(rabbit_vhost.url(), {**PATIENT, "heartbeat": HEARTBEAT_S}), "test of beats"
     )
-    channel = link.open_channel(unheard)
-    time.sleep(3.5 * BEAT_S)
+    channel = link.open_channel(ignore_event)
+    time.sleep(3.5 * HEARTBEAT_S)
 
     assert declare(channel, "q").queue == "q"
     assert link.epoch == 1
@@ -588,20 +590,20 @@ def test_an_idle_connection_stays_open_without_explicit_heartbeat_ticks(rabbit_v
 
 def test_a_silent_server_is_detected_without_explicit_heartbeat_ticks(rabbit_vhost: Vhost, proxy: FaultyProxy) -> None:
     link = SharedAmqpConnection(AmqpAddress.parse(rabbit_vhost.url(port=proxy.port), {"heartbeat": 1}), "test of beats")
-    heard: list[ChannelEvent] = []
-    link.open_channel(heard.append)
+    events: list[ChannelEvent] = []
+    link.open_channel(events.append)
     proxy.stall()
 
     eventually(lambda: not link.is_open, within_s=20.0)
 
     # The heartbeat thread notifies the channels after it has closed the connection.
-    eventually(lambda: heard, within_s=20.0)
-    assert [type(each) for each in heard] == [ChannelEnded]
+    eventually(lambda: events, within_s=20.0)
+    assert [type(event) for event in events] == [ChannelEnded]
 
 
 def test_the_heartbeat_thread_ends_when_the_last_connection_closes(rabbit_vhost: Vhost) -> None:
     def threads() -> list[str]:
-        return [each.name for each in threading.enumerate() if each.name == "celeriac-heartbeats"]
+        return [thread.name for thread in threading.enumerate() if thread.name == "celeriac-heartbeats"]
 
     link = SharedAmqpConnection(AmqpAddress.parse(rabbit_vhost.url(), {"heartbeat": 1}), "test of beats")
     link.open()
@@ -621,7 +623,7 @@ def test_a_connection_with_heartbeats_disabled_stays_open_while_idle(address: Am
     link.open()
     time.sleep(3.5)
 
-    assert declare(link.open_channel(unheard), "q").queue == "q"
+    assert declare(link.open_channel(ignore_event), "q").queue == "q"
     assert link.epoch == 1
     link.close()
 
@@ -630,17 +632,17 @@ def test_a_connection_with_heartbeats_disabled_stays_open_while_idle(address: Am
 
 
 def test_a_forked_child_leaves_the_connection_to_its_parent_and_opens_its_own(link: SharedAmqpConnection) -> None:
-    channel = link.open_channel(unheard)
+    channel = link.open_channel(ignore_event)
     declare(channel, "q")
     fd = link.fileno()
 
     def work() -> object:
         seen = (link.is_open, channel.is_open)
-        own = link.open_channel(unheard)
+        own = link.open_channel(ignore_event)
         own.call(methods.queue_declare(own.number, "of-child", durable=False, auto_delete=True), (50, 11))
-        mine = link.fileno()
+        child_fd = link.fileno()
         link.close()
-        return (*seen, own.epoch, mine >= 0)
+        return (*seen, own.epoch, child_fd >= 0)
 
     assert in_child(work) == "(False, False, 2, True)"
     assert inspect(channel, "q").queue == "q"
@@ -652,15 +654,15 @@ def test_a_fork_in_the_middle_of_a_wait_does_not_hold_up_the_child(link: SharedA
     waiter = threading.Thread(target=link.poll_events, args=(3.0,))
     waiter.start()
 
-    said = in_child(lambda: link.open_channel(unheard).epoch)
+    child_epoch = in_child(lambda: link.open_channel(ignore_event).epoch)
     waiter.join(30.0)
 
-    assert said == "2"
-    assert declare(link.open_channel(unheard), "q").queue == "q"
+    assert child_epoch == "2"
+    assert declare(link.open_channel(ignore_event), "q").queue == "q"
 
 
 def test_a_signal_handler_that_reenters_a_wait_on_the_connection_gets_an_error(link: SharedAmqpConnection) -> None:
-    channel, other = link.open_channel(unheard), link.open_channel(unheard)
+    channel, other = link.open_channel(ignore_event), link.open_channel(ignore_event)
     caught: list[BaseException] = []
     me, is_over = threading.get_ident(), threading.Event()
 
@@ -687,7 +689,7 @@ def test_a_signal_handler_that_reenters_a_wait_on_the_connection_gets_an_error(l
         thread.join(30.0)
         signal.signal(signal.SIGUSR1, before)
 
-    assert {("signal handler" in str(each)) for each in caught} == {True}
+    assert {("signal handler" in str(error)) for error in caught} == {True}
     assert inspect(channel, "q").queue == "q"
 
 
@@ -695,7 +697,7 @@ def test_an_interrupt_is_deferred_until_the_current_command_completes(link: Shar
     class Enough(Exception):
         pass
 
-    channel = link.open_channel(unheard)
+    channel = link.open_channel(ignore_event)
     declare(channel, "q")
     guard = shield.mine
     aimed: list[bool] = []
@@ -723,7 +725,7 @@ def test_the_first_reachable_server_of_a_failover_list_is_used(rabbit_vhost: Vho
     url = f"{rabbit_vhost.url(port=free_port())};{rabbit_vhost.url()}"
     link = SharedAmqpConnection(AmqpAddress.parse(url, {}), "test of failover")
 
-    assert declare(link.open_channel(unheard), "q").queue == "q"
+    assert declare(link.open_channel(ignore_event), "q").queue == "q"
     link.close()
 
 
@@ -736,7 +738,7 @@ def test_a_silent_server_leaves_time_to_connect_to_the_next_one(
         url = f"{rabbit_vhost.url(port=deaf.getsockname()[1])};{rabbit_vhost.url()}"
         link = SharedAmqpConnection(AmqpAddress.parse(url, {"connect_timeout": 4 * SCALE}), "test of failover")
 
-        assert declare(link.open_channel(unheard), "q").queue == "q"
+        assert declare(link.open_channel(ignore_event), "q").queue == "q"
     link.close()
 
 
@@ -759,7 +761,7 @@ def test_after_a_loss_the_next_server_is_tried_first(rabbit_vhost: Vhost, rabbit
 
 def test_the_error_names_the_last_server_when_none_is_reachable(rabbit_vhost: Vhost) -> None:
     ports = free_port(), free_port()
-    url = ";".join(rabbit_vhost.url(port=each) for each in ports)
+    url = ";".join(rabbit_vhost.url(port=port) for port in ports)
 
     with pytest.raises(StoreUnavailable, match=f"{ports[1]} cannot be reached") as failed:
         SharedAmqpConnection(AmqpAddress.parse(url, {}), "test of failover").open()
@@ -770,7 +772,7 @@ def test_the_error_names_the_last_server_when_none_is_reachable(rabbit_vhost: Vh
 def test_a_message_fetched_after_basic_get_timed_out_is_requeued(
     proxied: SharedAmqpConnection, proxy: FaultyProxy, link: SharedAmqpConnection
 ) -> None:
-    channel, other = proxied.open_channel(unheard), link.open_channel(unheard)
+    channel, other = proxied.open_channel(ignore_event), link.open_channel(ignore_event)
     other.call(methods.queue_declare(other.number, "q", durable=False, auto_delete=True), replies.QUEUE_DECLARE_OK)
     publish(other, "q", b"task")
     eventually(lambda: inspect(other, "q").messages == 1)
@@ -791,7 +793,7 @@ def test_a_message_fetched_after_basic_get_timed_out_is_requeued(
         return channel.number not in proxied._channels
 
     eventually(is_free, what="the server has let go of the channel")
-    assert proxied.open_channel(unheard).number == channel.number
+    assert proxied.open_channel(ignore_event).number == channel.number
 
 
 def test_a_write_that_is_broken_off_ends_the_connection(proxied: SharedAmqpConnection, proxy: FaultyProxy) -> None:
@@ -803,7 +805,7 @@ def test_a_write_that_is_broken_off_ends_the_connection(proxied: SharedAmqpConne
     def handler(*_: object) -> None:
         raise Enough
 
-    channel = proxied.open_channel(unheard)
+    channel = proxied.open_channel(ignore_event)
     frames = publish_frames(channel.number, "", "q", PROPERTIES, bytes(30_000_000), 4096, False)
     proxy.stall("to_server")
     sock = proxied._sock
@@ -828,7 +830,7 @@ def test_a_write_that_is_broken_off_ends_the_connection(proxied: SharedAmqpConne
     with pytest.raises(StoreUnavailable, match="was interrupted"):
         channel.send(methods.basic_qos(channel.number, 1))
     proxy.heal()
-    assert declare(proxied.open_channel(unheard), "q").queue == "q"
+    assert declare(proxied.open_channel(ignore_event), "q").queue == "q"
 
 
 # ---------------------------------------------------------------- patched libraries
@@ -930,11 +932,11 @@ def test_a_shared_connection_reuses_an_idle_socket_instead_of_opening_a_new_one(
     first, second = pair
     first.open()
 
-    channel = second.open_channel(unheard)
+    channel = second.open_channel(ignore_event)
 
     assert declare(channel, "q").queue == "q"
     assert (first.is_open, second.is_open, proxy.accepted) == (False, True, 1)
-    other = first.open_channel(unheard)
+    other = first.open_channel(ignore_event)
     assert (first.epoch, proxy.accepted) == (2, 2)
     with pytest.raises(ChannelRefused):
         inspect(other, "q")
@@ -945,7 +947,7 @@ def test_a_connection_in_use_is_not_taken_over(
     pair: tuple[SharedAmqpConnection, SharedAmqpConnection], proxy: FaultyProxy
 ) -> None:
     first, second = pair
-    used = first.open_channel(unheard)
+    used = first.open_channel(ignore_event)
 
     second.open()
 
@@ -960,7 +962,7 @@ def test_a_lost_connection_is_not_taken_over(
     proxy.reset()
     assert is_readable(first.fileno(), 10.0)
 
-    assert declare(second.open_channel(unheard), "q").queue == "q"
+    assert declare(second.open_channel(ignore_event), "q").queue == "q"
 
     assert (first.is_open, second.epoch) == (False, 1)
 
@@ -972,5 +974,5 @@ def test_a_channel_is_opened_on_a_new_connection_where_the_old_one_was_lost_unse
     proxy.reset()
     assert is_readable(proxied.fileno(), 10.0)
 
-    assert declare(proxied.open_channel(unheard), "q").queue == "q"
+    assert declare(proxied.open_channel(ignore_event), "q").queue == "q"
     assert proxied.epoch == 2

@@ -28,8 +28,8 @@ SHORT_S = 0.5 * SCALE
 
 @pytest.fixture
 def node(rabbit_server: Rabbit) -> Iterator[NodeRelay]:
-    with closing(NodeRelay(rabbit_server.port)) as made:
-        yield made
+    with closing(NodeRelay(rabbit_server.port)) as relay:
+        yield relay
 
 
 def sends(broker: AmqpBroker, queue: str = "q") -> bool:

@@ -80,7 +80,7 @@ def busy(stage: Stage, workers: int = 2) -> Iterator[Sender]:
 def resumed(stage: Stage) -> None:
     """Wait until another task starts."""
     now = time.time()
-    eventually(lambda: any(run.at > now for of_one in stage.runs().values() for run in of_one[-1:]), RESUME_S)
+    eventually(lambda: any(run.at > now for task_runs in stage.runs().values() for run in task_runs[-1:]), RESUME_S)
 
 
 @on_rabbitmq_with_rpc

@@ -44,7 +44,7 @@ def take(broker, queue, is_enough):
 
     def has_enough():
         taken.extend(broker.take([queue], 100, 0.1))
-        return is_enough([each.message.id for each in taken])
+        return is_enough([delivery.message.id for delivery in taken])
 
     eventually(has_enough, WAIT_S)
     return taken
@@ -56,11 +56,11 @@ def finish_parents(broker, *, send=True, more=()):
         broker.publish([message(str(number), "q") for number in range(PARENTS)])
     return [
         Settlement(
-            each.receipt,
+            parent.receipt,
             Ack(),
-            follow_ups=(message(f"child-{each.message.id}", "next"), *(more if each.message.id == "2" else ())),
+            follow_ups=(message(f"child-{parent.message.id}", "next"), *(more if parent.message.id == "2" else ())),
         )
-        for each in take(broker, "q", lambda ids: len(ids) == PARENTS)
+        for parent in take(broker, "q", lambda ids: len(ids) == PARENTS)
     ]
 
 
@@ -71,12 +71,12 @@ def runs(broker):
     taken = take(broker, "next", lambda ids: "last" in ids)
     while more := broker.take(["next"], 100, 0.0):
         taken += more
-    return Counter(each.message.id for each in taken if each.message.id != "last")
+    return Counter(delivery.message.id for delivery in taken if delivery.message.id != "last")
 
 
 def stored(vhost):
     """Count the follow-ups on the server, duplicates included."""
-    return Counter(each.properties["correlation_id"] for each in vhost.look("next"))
+    return Counter(queued.properties["correlation_id"] for queued in vhost.look("next"))
 
 
 def record_publishes(broker, monkeypatch):
@@ -107,7 +107,7 @@ def test_a_batch_is_one_publish_and_its_follow_ups_run_once_if_the_parents_run_a
     first = open_broker(rabbit_vhost.url(), state=make_state())
     settlements = finish_parents(first)
     sizes = record_publishes(first, monkeypatch)
-    first.publish_follow_ups([(one.receipt, list(one.follow_ups)) for one in settlements])
+    first.publish_follow_ups([(settlement.receipt, list(settlement.follow_ups)) for settlement in settlements])
     assert sizes == [PARENTS]
     first.close()
 
@@ -145,14 +145,14 @@ def test_a_message_that_is_sent_again_is_not_taken_for_a_copy_of_the_first(
     else:
         broker.close()
         broker = open_broker(rabbit_url, state=make_state())
-    assert [each.message.id for each in take(broker, "q", bool)] == ["report"]
+    assert [delivery.message.id for delivery in take(broker, "q", bool)] == ["report"]
 
 
 def test_a_callers_app_id_is_sent_as_given_with_a_state_store(rabbit_vhost, state, open_broker):
     broker = open_broker(rabbit_vhost.url(), state=state)
     headers = b'{"task":"t","id":"report"}'
     broker.publish([Message("report", "t", "q", headers, b"[]", properties=b'{"app_id":"shop"}')])
-    assert [each.properties["app_id"] for each in rabbit_vhost.look("q")] == ["shop"]
+    assert [queued.properties["app_id"] for queued in rabbit_vhost.look("q")] == ["shop"]
 
 
 @pytest.mark.parametrize("has_store", [True, False])
@@ -180,11 +180,11 @@ def test_a_full_queue_does_not_make_other_parents_publish_again(rabbit_vhost, st
     settlements, committer = finish_parents(broker, more=[message("late", "full")]), committer_of(broker)
     for _ in range(2):
         settlements = left_for_full_queue(committer, settlements)
-        assert [each.message.id for each in broker.held("q")] == ["2"]
+        assert [delivery.message.id for delivery in broker.held("q")] == ["2"]
     rabbit_vhost.take("full")
     committer.commit(settlements, None)
     assert not broker.held("q")
-    assert [each.properties["correlation_id"] for each in rabbit_vhost.take("full")] == ["late"]
+    assert [queued.properties["correlation_id"] for queued in rabbit_vhost.take("full")] == ["late"]
     assert stored(rabbit_vhost) == Counter(CHILDREN)
     assert runs(broker) == Counter(CHILDREN)
 
@@ -200,7 +200,7 @@ def test_more_follow_ups_than_a_queue_holds_each_arrive_once(rabbit_vhost, state
         arrived += rabbit_vhost.take("full")
     committer.commit(settlements, None)
     arrived += rabbit_vhost.take("full")
-    assert [each.properties["correlation_id"] for each in arrived] == [each.id for each in members]
+    assert [queued.properties["correlation_id"] for queued in arrived] == [member.id for member in members]
     assert runs(broker) == Counter(CHILDREN)
 
 
@@ -223,10 +223,10 @@ def test_a_full_queue_that_is_found_while_a_deleted_one_is_declared_again_loses_
     settlements = finish_parents(broker, more=[message("late", "full")])
     broker.publish_topology.declare_for_publishing(["full"])
     rabbit_vhost.delete("full")
-    follow_ups = [(one.receipt, list(one.follow_ups)) for one in settlements]
+    follow_ups = [(settlement.receipt, list(settlement.follow_ups)) for settlement in settlements]
     with pytest.raises(BrokerUnavailable, match="full"):
         broker.publish_follow_ups(follow_ups)
-    assert [each.id for _, left in follow_ups for each in left] == ["late"]
+    assert [follow_up.id for _, left in follow_ups for follow_up in left] == ["late"]
 
 
 @pytest.mark.parametrize("fault", ["no binding", "no exchange", "closed channel", "invalid priority"])
@@ -280,7 +280,7 @@ def test_a_node_with_too_many_waiting_follow_ups_takes_only_from_the_full_queue(
     def step_until(name):
         node.want(10)
         for event in node.step():
-            arrived.extend(each.message.id for each in event.deliveries)
+            arrived.extend(delivery.message.id for delivery in event.deliveries)
         return name in arrived
 
     with selectors.DefaultSelector() as selector:

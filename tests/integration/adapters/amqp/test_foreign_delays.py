@@ -10,7 +10,7 @@ from celeriac.model.message import Ack, Message, Release, Settlement
 from celeriac_conformance.clients import scale, wait_until
 
 BOUND_S = 15.0
-LEFT_S = 3.0 * scale()
+DUE_IN_S = 3.0 * scale()
 """The time until the early message is due. The suspect must be delivered before then."""
 
 
@@ -26,8 +26,8 @@ def user(rabbit_server, rabbit_vhost):
 
 def put_early(vhost, due_at, headers=(), **properties):
     eta = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(due_at)) + "+00:00"
-    told = {"task": "t", "id": "early", "eta": eta, **dict(headers)}
-    assert vhost.put("q", b"[[], {}, {}]", {"headers": told, "content_type": "application/json", **properties})
+    all_headers = {"task": "t", "id": "early", "eta": eta, **dict(headers)}
+    assert vhost.put("q", b"[[], {}, {}]", {"headers": all_headers, "content_type": "application/json", **properties})
 
 
 def suspect(broker):
@@ -40,20 +40,20 @@ def suspect(broker):
 def taken(broker, listens, count):
     """Consume and acknowledge `count` messages, and return their arrival times by id."""
     wakeup_fd = broker.wakeups.listen(["q"]) if listens else None
-    came = {}
+    arrivals = {}
 
     def enough():
-        got = broker.take(["q"], 10, 0.0 if listens else 0.1)
-        assert not broker.record_start([each.receipt for each in got if each.needs_start_record])
-        came.update({each.message.id: time.time() for each in got})
-        broker.settle([Settlement(each.receipt, Ack()) for each in got])
-        if listens and len(came) < count:
+        deliveries = broker.take(["q"], 10, 0.0 if listens else 0.1)
+        assert not broker.record_start([delivery.receipt for delivery in deliveries if delivery.needs_start_record])
+        arrivals.update({delivery.message.id: time.time() for delivery in deliveries})
+        broker.settle([Settlement(delivery.receipt, Ack()) for delivery in deliveries])
+        if listens and len(arrivals) < count:
             select.select([wakeup_fd], [], [], 0.1)
             broker.wakeups.drain_wakeups()
-        return len(came) >= count
+        return len(arrivals) >= count
 
-    wait_until(enough, BOUND_S * scale(), lambda: f"{count} come; {sorted(came)} came")
-    return came
+    wait_until(enough, BOUND_S * scale(), lambda: f"{count} come; {sorted(arrivals)} came")
+    return arrivals
 
 
 def is_late(came, due_at):
@@ -66,7 +66,7 @@ def test_an_early_message_whose_priority_no_queue_knows_is_delivered_when_it_is_
     rabbit_vhost, rabbit_url, open_broker, listens
 ):
     suspect(open_broker(rabbit_url))
-    due_at = time.time() + LEFT_S
+    due_at = time.time() + DUE_IN_S
     put_early(rabbit_vhost, due_at, priority=50)
     broker = open_broker(rabbit_url)
     assert is_late(taken(broker, listens, 2), due_at)
@@ -79,7 +79,7 @@ def test_an_early_message_that_names_its_user_is_delivered_when_it_is_due(
     rabbit_vhost, rabbit_url, user, open_broker, listens
 ):
     suspect(open_broker(rabbit_url))
-    due_at = time.time() + LEFT_S
+    due_at = time.time() + DUE_IN_S
     put_early(rabbit_vhost, due_at, user_id="guest")
     broker = open_broker(rabbit_vhost.url(user=user))
     assert is_late(taken(broker, listens, 2), due_at)
@@ -91,7 +91,7 @@ def test_an_early_message_that_cannot_be_copied_waits_in_its_worker(
     rabbit_vhost, rabbit_url, open_broker, listens, caplog
 ):
     suspect(open_broker(rabbit_url))
-    due_at = time.time() + LEFT_S
+    due_at = time.time() + DUE_IN_S
     # The headers fill a frame, so a copy has no room for additions.
     put_early(rabbit_vhost, due_at, {"pad": "x" * 130_930})
     broker = open_broker(rabbit_url, amqp_relay_s=0.5)
@@ -107,13 +107,15 @@ def test_a_message_with_a_user_id_and_a_high_priority_can_be_released_with_a_del
     open_broker(rabbit_url).publish([Message("seed", "t", "q", b"{}", b"[]")])
     put_early(rabbit_vhost, time.time() - 60.0, user_id="guest", priority=50)
     broker = open_broker(rabbit_vhost.url(user=user))
-    got = []
-    wait_until(lambda: (got.extend(broker.take(["q"], 2, 0.2)), len(got) == 2)[1], BOUND_S * scale(), "both come")
-    (early,) = (each for each in got if each.message.id == "early")
-    due_at = time.time() + LEFT_S
-    assert not broker.settle([Settlement(early.receipt, Release(after_s=LEFT_S))]).stale
-    came = taken(broker, True, 1)
-    assert came["early"] >= due_at - 1.0
+    deliveries = []
+    wait_until(
+        lambda: (deliveries.extend(broker.take(["q"], 2, 0.2)), len(deliveries) == 2)[1], BOUND_S * scale(), "both come"
+    )
+    (early,) = (delivery for delivery in deliveries if delivery.message.id == "early")
+    due_at = time.time() + DUE_IN_S
+    assert not broker.settle([Settlement(early.receipt, Release(after_s=DUE_IN_S))]).stale
+    arrivals = taken(broker, True, 1)
+    assert arrivals["early"] >= due_at - 1.0
     assert early.message.priority == 50
     assert b'"user_id":"guest"' in early.message.properties
 
@@ -124,8 +126,10 @@ def test_a_suspect_too_large_to_copy_is_delivered_and_blocks_no_other_message(ra
     headers = {"task": "t", "id": "large", "pad": "x" * 130_970}
     rabbit_vhost.put("q", b"[[], {}, {}]", {"headers": headers, "content_type": "application/json"})
     first = open_broker(rabbit_url)
-    got = []
-    wait_until(lambda: (got.extend(first.take(["q"], 2, 0.2)), len(got) == 2)[1], BOUND_S * scale(), "both come")
+    deliveries = []
+    wait_until(
+        lambda: (deliveries.extend(first.take(["q"], 2, 0.2)), len(deliveries) == 2)[1], BOUND_S * scale(), "both come"
+    )
     first.close()
     assert taken(open_broker(rabbit_url), True, 2).keys() == {"suspect", "large"}
 
@@ -135,7 +139,7 @@ def test_an_early_message_waits_in_the_worker_if_the_delay_queues_cannot_be_decl
 ):
     suspect(open_broker(rabbit_url))
     rabbit_server.allow(user, rabbit_vhost.name, configure="^$")
-    due_at = time.time() + LEFT_S
+    due_at = time.time() + DUE_IN_S
     put_early(rabbit_vhost, due_at)
     broker = open_broker(rabbit_vhost.url(user=user))
     assert is_late(taken(broker, True, 2), due_at)

@@ -32,7 +32,7 @@ from support.servers.rabbit import PATIENT, Vhost
 from support.waiting import limit_s
 
 BOUND_S = 10.0
-TYPED = (OperationalError, ImproperlyConfigured)
+EXPECTED_ERRORS = (OperationalError, ImproperlyConfigured)
 """The errors that a worker survives and that a client raises to its caller."""
 
 
@@ -40,21 +40,21 @@ def message(name: str, **fields: Any) -> Message:
     return Message(name, "t", "q", b"{}", b"[]", **fields)
 
 
-def heard(broker: AmqpBroker, wait_s: float = 0.1) -> list[str]:
+def poll_and_ack(broker: AmqpBroker, wait_s: float = 0.1) -> list[str]:
     """Poll once as a node does, acknowledge the deliveries and return their ids."""
     wakeup_fd = broker.wakeups.listen(["q"])
-    got = broker.take(["q"], 100, 0.0)
-    if not got:
+    deliveries = broker.take(["q"], 100, 0.0)
+    if not deliveries:
         select.select([wakeup_fd], [], [], wait_s)
         broker.wakeups.drain_wakeups()
-    broker.settle([Settlement(each.receipt, Ack()) for each in got])
-    return [each.message.id for each in got]
+    broker.settle([Settlement(delivery.receipt, Ack()) for delivery in deliveries])
+    return [delivery.message.id for delivery in deliveries]
 
 
 # ---------------------------------------------------------------- a server with one invalid reply
 
 START = b"\x00\x09" + encode_table({}) + struct.pack(">I", 5) + b"PLAIN" + struct.pack(">I", 5) + b"en_US"
-HONEST: Mapping[tuple[int, int], Callable[[bytes], tuple[int, int, bytes]]] = {
+VALID_REPLIES: Mapping[tuple[int, int], Callable[[bytes], tuple[int, int, bytes]]] = {
     (10, 11): lambda _: (10, 30, struct.pack(">HIH", 2047, 131072, 0)),
     (10, 40): lambda _: (10, 41, b"\0"),
     (10, 50): lambda _: (10, 51, b""),
@@ -78,7 +78,7 @@ def _consumer_tag(args: bytes) -> bytes:
 
 
 @contextmanager
-def liar(lies: Mapping[tuple[int, int], bytes], pause_s: float = 0.0) -> Iterator[str]:
+def fake_server(bad_frames: Mapping[tuple[int, int], bytes], pause_s: float = 0.0) -> Iterator[str]:
     """Yield the URL of a fake server that answers each method after `pause_s`.
 
     The bytes in `bad_frames` follow the valid reply to their method, or replace it if they start with ``!``.
@@ -100,12 +100,12 @@ def liar(lies: Mapping[tuple[int, int], bytes], pause_s: float = 0.0) -> Iterato
 
     def answer(frame: bytes) -> bytes:
         _, channel, _, *kind = struct.unpack_from(">BHIHH", frame)
-        said = HONEST.get((kind[0], kind[1]))
-        honest = b"" if said is None else method_frame(channel, *said(frame[11:-1]))
-        lie = lies.get((kind[0], kind[1]))
+        make_reply = VALID_REPLIES.get((kind[0], kind[1]))
+        valid_reply = b"" if make_reply is None else method_frame(channel, *make_reply(frame[11:-1]))
+        lie = bad_frames.get((kind[0], kind[1]))
         if lie is None:
-            return honest
-        return lie[1:] if lie.startswith(b"!") else honest + lie
+            return valid_reply
+        return lie[1:] if lie.startswith(b"!") else valid_reply + lie
 
     def accept() -> None:
         with suppress(OSError):
@@ -130,7 +130,7 @@ def _delivery(channel: int, tag: bytes, size: int = 0, header: bytes = b"") -> b
     return method_frame(channel, 60, 60, args) + struct.pack(">BHI", 2, channel, len(header)) + header + b"\xce"
 
 
-LIES: Mapping[str, tuple[tuple[int, int], bytes]] = {
+INVALID_REPLIES: Mapping[str, tuple[tuple[int, int], bytes]] = {
     "a queue without counts": ((50, 10), b"!" + method_frame(1, 50, 11, b"\x01q")),
     "a queue with a name that is longer than all": ((50, 10), b"!" + method_frame(1, 50, 11, b"\xffq")),
     "a message for a consumer that nobody is": ((60, 20), _delivery(1, b"nobody")),
@@ -155,16 +155,20 @@ LIES: Mapping[str, tuple[tuple[int, int], bytes]] = {
 }
 
 
-@pytest.mark.parametrize("lie", LIES)
+@pytest.mark.parametrize("lie", INVALID_REPLIES)
 def test_invalid_server_replies_raise_only_typed_errors_in_time(lie: str) -> None:
     """Each operation runs twice, to cover the state after an error."""
-    method, said = LIES[lie]
-    with liar({method: said}) as url:
+    method, frames = INVALID_REPLIES[lie]
+    with fake_server({method: frames}) as url:
         broker = AmqpBroker(url, {"timeout_s": 0.3, "connect_timeout": 1.0})
-        for work in (lambda: broker.publish([message("m")]), lambda: heard(broker), lambda: broker.take(["q"], 1, 0.0)):
+        for work in (
+            lambda: broker.publish([message("m")]),
+            lambda: poll_and_ack(broker),
+            lambda: broker.take(["q"], 1, 0.0),
+        ):
             for _ in range(2):
                 began_at = time.monotonic()
-                with suppress(*TYPED):
+                with suppress(*EXPECTED_ERRORS):
                     broker.open()
                     work()
                 assert time.monotonic() - began_at < limit_s(BOUND_S * scale())
@@ -173,7 +177,7 @@ def test_invalid_server_replies_raise_only_typed_errors_in_time(lie: str) -> Non
 
 def test_a_busy_server_may_take_longer_for_a_long_list_than_for_one_question() -> None:
     """All delay queues are declared in one batch, which takes many seconds on a busy server."""
-    with liar({}, 0.02 * scale()) as url:
+    with fake_server({}, 0.02 * scale()) as url:
         link = SharedAmqpConnection(AmqpAddress.parse(url, {"timeout_s": 1.0 * scale()}), "impatient")
         began_at = time.monotonic()
         Declarer(link).declare_all(level_declarations("classic"))
@@ -182,8 +186,8 @@ def test_a_busy_server_may_take_longer_for_a_long_list_than_for_one_question() -
 
 
 def test_a_server_with_frames_too_small_for_amqp_is_named() -> None:
-    method, said = LIES["frames smaller than any"]
-    with liar({method: said}) as url, pytest.raises(BrokerMisconfigured, match="frame_max"):
+    method, frames = INVALID_REPLIES["frames smaller than any"]
+    with fake_server({method: frames}) as url, pytest.raises(BrokerMisconfigured, match="frame_max"):
         AmqpBroker(url, {}).open()
 
 
@@ -191,7 +195,7 @@ def test_a_server_with_frames_too_small_for_amqp_is_named() -> None:
 
 
 @contextmanager
-def spoiling(port: int, chance: random.Random, each_bytes: int) -> Iterator[tuple[int, Callable[[], None]]]:
+def corrupting_proxy(port: int, chance: random.Random, each_bytes: int) -> Iterator[tuple[int, Callable[[], None]]]:
     """Run a proxy that corrupts about one in `each_bytes` bytes from the server.
 
     Yield its port, and a function that stops the corruption and closes the existing connections.
@@ -245,25 +249,25 @@ def spoiling(port: int, chance: random.Random, each_bytes: int) -> Iterator[tupl
 @pytest.mark.parametrize("seed", range(3))
 def test_corrupted_traffic_raises_only_typed_errors_and_work_resumes_afterwards(rabbit_vhost: Vhost, seed: int) -> None:
     rabbit_vhost.declare("q")
-    with spoiling(rabbit_vhost.server.port, random.Random(seed), 5_000) as (port, heal):
+    with corrupting_proxy(rabbit_vhost.server.port, random.Random(seed), 5_000) as (port, heal):
         broker = AmqpBroker(rabbit_vhost.url(port=port), {"timeout_s": 0.3, "connect_timeout": 1.0})
         ends_at = time.monotonic() + 3.0
         while time.monotonic() < ends_at:
-            with suppress(*TYPED):
+            with suppress(*EXPECTED_ERRORS):
                 broker.open()
                 broker.publish([message(f"m{number}") for number in range(20)])
-            with suppress(*TYPED):
-                heard(broker, 0.01)
+            with suppress(*EXPECTED_ERRORS):
+                poll_and_ack(broker, 0.01)
         heal()
-        got: set[str] = set()
+        received_ids: set[str] = set()
 
         def works() -> bool:
-            with suppress(*TYPED):
+            with suppress(*EXPECTED_ERRORS):
                 broker.open()
                 broker.publish([message("at last")])
-            with suppress(*TYPED):
-                got.update(heard(broker))
-            return "at last" in got
+            with suppress(*EXPECTED_ERRORS):
+                received_ids.update(poll_and_ack(broker))
+            return "at last" in received_ids
 
         wait_until(works, BOUND_S * scale(), "work goes on")
         broker.close()
@@ -275,7 +279,7 @@ _DEEP: dict[str, Any] = {}
 for _ in range(60):
     _DEEP = {"": _DEEP}
 _VALID = {"id": "x", "task": "t", "eta": "2020-01-01T00:00:00+00:00", "retries": 0}
-STRANGE: Mapping[str, Properties] = {
+MALFORMED: Mapping[str, Properties] = {
     "nothing": Properties(),
     "marks-of-a-long-life": Properties(app_id="celeriac/1 999999999 0 fx 0:999999999:a:b"),
     "marks-of-other-copies": Properties(app_id="celeriac/1 1 0 r root:1:nonce:base", headers=encode_table({"id": "x"})),
@@ -296,16 +300,18 @@ def test_malformed_foreign_messages_are_delivered_once_and_block_no_other_messag
     broker = AmqpBroker(rabbit_vhost.url(), {**PATIENT, "amqp_hold_ttl_s": 1.0 * scale()})
     broker.open()
     generated = {repr(headers): Properties(headers=encode_table(headers)) for headers in examples(mutated(_VALID), 10)}
-    strange = {**STRANGE, **generated}
+    strange = {**MALFORMED, **generated}
     for number, (name, properties) in enumerate(strange.items()):
-        known = encode_properties(properties)
-        publisher.publish([Outgoing("", "q", known, name.encode())])
+        encoded = encode_properties(properties)
+        publisher.publish([Outgoing("", "q", encoded, name.encode())])
         broker.publish([message(f"good {number}")])
-    got: list[str] = []
+    ids: list[str] = []
     count = 2 * len(strange)
-    wait_until(lambda: got.extend(heard(broker)) or len(got) >= count, BOUND_S * scale(), lambda: f"{got} came")
-    assert len(got) == count
-    assert {each for each in got if each.startswith("good")} == {f"good {number}" for number in range(len(strange))}
+    wait_until(lambda: ids.extend(poll_and_ack(broker)) or len(ids) >= count, BOUND_S * scale(), lambda: f"{ids} came")
+    assert len(ids) == count
+    assert {task_id for task_id in ids if task_id.startswith("good")} == {
+        f"good {number}" for number in range(len(strange))
+    }
     publisher.close()
     broker.close()
     assert rabbit_vhost.look("q") == []
@@ -345,13 +351,13 @@ def test_queues_with_strange_arguments_are_used_as_they_are(rabbit_vhost: Vhost,
     broker.open()
     other.open()
     broker.publish([message(f"m{number}") for number in range(30)])
-    got: list[str] = []
-    wait_until(lambda: got.extend(heard(broker)) or len(got) >= 30, BOUND_S * scale(), lambda: f"{got} came")
+    ids: list[str] = []
+    wait_until(lambda: ids.extend(poll_and_ack(broker)) or len(ids) >= 30, BOUND_S * scale(), lambda: f"{ids} came")
     broker.wakeups.listen([])
     broker.close()
     other.publish([message("later")])
-    wait_until(lambda: got.extend(heard(other)) or "later" in got, BOUND_S * scale(), lambda: f"{got} came")
-    assert len(got) == len(set(got)) == 31
+    wait_until(lambda: ids.extend(poll_and_ack(other)) or "later" in ids, BOUND_S * scale(), lambda: f"{ids} came")
+    assert len(ids) == len(set(ids)) == 31
     other.close()
 
 
@@ -362,9 +368,9 @@ def test_a_server_that_counts_returns_drops_nothing_that_is_handed_back_again_an
     broker.open()
     broker.publish([message("m")])
     for _ in range(6):
-        (got,) = wait_until(lambda: broker.take(["q"], 1, 1.0), BOUND_S * scale(), "it comes back")
-        assert (got.message.id, got.crashes) == ("m", 0)
-        broker.settle([Settlement(got.receipt, Release())])
+        (delivery,) = wait_until(lambda: broker.take(["q"], 1, 1.0), BOUND_S * scale(), "it comes back")
+        assert (delivery.message.id, delivery.crashes) == ("m", 0)
+        broker.settle([Settlement(delivery.receipt, Release())])
     broker.close()
 
 
@@ -393,8 +399,8 @@ def test_nothing_is_used_that_rabbitmq_4_has_removed(rabbit_vhost: Vhost) -> Non
             "channels",
         )
         assert len(queues) > 30
-        assert [each["name"] for each in queues if not (each["durable"] or each["exclusive"])] == []
-        assert {each.get("global_prefetch_count", 0) for each in channels} == {0}
+        assert [queue["name"] for queue in queues if not (queue["durable"] or queue["exclusive"])] == []
+        assert {channel.get("global_prefetch_count", 0) for channel in channels} == {0}
         for listener in listeners:
             listener.close()
     broker.close()

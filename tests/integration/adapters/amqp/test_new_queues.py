@@ -39,8 +39,8 @@ def opened(vhost: Vhost, open_broker: Opened) -> Opened:
 
 
 def taken(broker: AmqpBroker) -> Delivery:
-    (got,) = broker.take(["q"], 1, 15.0 * SCALE)
-    return got
+    (delivery,) = broker.take(["q"], 1, 15.0 * SCALE)
+    return delivery
 
 
 def kill_both(server: RabbitServer, broker: AmqpBroker) -> None:
@@ -87,7 +87,7 @@ def test_the_first_dead_letter_survives(server: RabbitServer, opened: Opened) ->
     node.settle([Settlement(taken(node).receipt, Bury("no good"))])
     kill_both(server, node)
     other = opened()
-    eventually(lambda: [each.message.id for each in other.admin.dead("q", 10)] == ["a"], 15)
+    eventually(lambda: [letter.message.id for letter in other.admin.dead("q", 10)] == ["a"], 15)
 
 
 @pytest.mark.proof

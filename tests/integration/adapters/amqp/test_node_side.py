@@ -63,17 +63,19 @@ def message(name, queue="q", **fields):
 def heard(broker, count, limit=100, queues=("q",)):
     """Consume at least `count` messages as a node does, by polling the wakeup descriptor."""
     wakeup_fd = broker.wakeups.listen(list(queues))
-    got = []
+    deliveries = []
 
     def enough():
-        got.extend(broker.take(list(queues), limit, 0.0))
-        if len(got) < count:
+        deliveries.extend(broker.take(list(queues), limit, 0.0))
+        if len(deliveries) < count:
             select.select([wakeup_fd], [], [], 0.1)
             broker.wakeups.drain_wakeups()
-        return len(got) >= count
+        return len(deliveries) >= count
 
-    wait_until(enough, BOUND_S * scale(), lambda: f"{count} are heard; {[each.message.id for each in got]} came")
-    return got
+    wait_until(
+        enough, BOUND_S * scale(), lambda: f"{count} are heard; {[delivery.message.id for delivery in deliveries]} came"
+    )
+    return deliveries
 
 
 def holds(vhost):
@@ -99,12 +101,12 @@ def cut_off(broker, vhost, receipt):
 def test_a_long_held_message_moves_to_a_hold_queue_and_its_receipt_stays_valid(opened, rabbit_vhost):
     broker = opened()
     broker.publish([message("a")])
-    (got,) = heard(broker, 1)
+    (delivery,) = heard(broker, 1)
     wait_until(lambda: holds(rabbit_vhost), BOUND_S * scale(), "there is a hold queue")
-    wait_until(lambda: broker.extend([got.receipt], 1.0) == [], BOUND_S, "it is held")
+    wait_until(lambda: broker.extend([delivery.receipt], 1.0) == [], BOUND_S, "it is held")
     time.sleep(1.2 * TTL_S)
-    assert not broker.extend([got.receipt], 1.0)
-    assert not broker.settle([Settlement(got.receipt, Ack())]).stale
+    assert not broker.extend([delivery.receipt], 1.0)
+    assert not broker.settle([Settlement(delivery.receipt, Ack())]).stale
     other = opened()
     assert not other.take(["q"], 10, 2.5 * TTL_S), "neither the original nor a copy is left"
 
@@ -112,15 +114,15 @@ def test_a_long_held_message_moves_to_a_hold_queue_and_its_receipt_stays_valid(o
 def test_a_node_that_stops_listening_releases_its_prefetched_messages(opened):
     first, second = opened(), opened()
     first.publish([message(f"m{number}") for number in range(20)])
-    got = heard(first, 1, limit=1)
+    deliveries = heard(first, 1, limit=1)
     first.wakeups.listen([])
     seen = []
     wait_until(
-        lambda: (seen.extend(second.take(["q"], 50, 0.2)), len(seen) == 20 - len(got))[1],
+        lambda: (seen.extend(second.take(["q"], 50, 0.2)), len(seen) == 20 - len(deliveries))[1],
         BOUND_S * scale(),
         lambda: f"the others come to who takes; {len(seen)} came",
     )
-    assert all(each.crashes == 0 for each in seen)
+    assert all(delivery.crashes == 0 for delivery in seen)
 
 
 def test_only_the_running_message_of_a_dead_node_counts_a_crash(opened, owner, rabbit_vhost):
@@ -129,11 +131,11 @@ def test_only_the_running_message_of_a_dead_node_counts_a_crash(opened, owner, r
     client = owner()
     held = {}
     while len(held) < 2:
-        held.update({each.message.id: each.receipt for each in client.call("take", ["q"], 2, 2.0)})
+        held.update({delivery.message.id: delivery.receipt for delivery in client.call("take", ["q"], 2, 2.0)})
     client.call("report_running", [held["ran"].key])
     wait_until(lambda: rabbit_vhost.queue("q").get("messages") == 1, BOUND_S * scale(), "its copy alone is left")
     client.kill()
-    back = {each.message.id: each.crashes for each in heard(broker, 2)}
+    back = {delivery.message.id: delivery.crashes for delivery in heard(broker, 2)}
     assert back == {"ran": 1, "waited": 0}
 
 
@@ -143,20 +145,20 @@ def test_a_suspect_moves_to_a_hold_queue_only_when_its_start_is_recorded(opened,
     client = owner()
     assert client.call("take", ["q"], 1, 2.0)
     client.kill()
-    (got,) = heard(broker, 1)
-    assert (got.crashes, got.redelivered, got.needs_start_record) == (0, True, True)
+    (delivery,) = heard(broker, 1)
+    assert (delivery.crashes, delivery.redelivered, delivery.needs_start_record) == (0, True, True)
     assert not holds(rabbit_vhost)
-    assert not broker.record_start([got.receipt])
+    assert not broker.record_start([delivery.receipt])
     assert len(holds(rabbit_vhost)) == 1
-    assert broker._table.held[got.receipt.key].is_running
-    assert not broker.settle([Settlement(got.receipt, Ack())]).stale
+    assert broker._table.held[delivery.receipt.key].is_running
+    assert not broker.settle([Settlement(delivery.receipt, Ack())]).stale
 
 
 def test_messages_that_crashed_before_are_delivered_one_at_a_time(opened):
     broker = opened(amqp_relay_s=60.0)
     broker.publish([message("a"), message("b")])
-    for each in heard(broker, 2):
-        broker.settle([Settlement(each.receipt, Release(crashed=True))])
+    for delivery in heard(broker, 2):
+        broker.settle([Settlement(delivery.receipt, Release(crashed=True))])
     (first,) = heard(broker, 1)
     assert first.crashes == 1
     assert not broker.take(["q"], 10, 0.5), "the other one waits for its turn"
@@ -169,17 +171,17 @@ def test_messages_that_crashed_before_are_delivered_one_at_a_time(opened):
 def test_a_crashed_message_is_requeued_behind_a_short_backlog(opened, rabbit_vhost):
     broker = opened(amqp_relay_s=60.0)
     broker.publish([message("a")])
-    (got,) = heard(broker, 1)
+    (delivery,) = heard(broker, 1)
     broker.wakeups.listen([])
     # An active consumer would prefetch the next messages, and a quorum queue would requeue them at the back.
     wait_until(lambda: not broker._push.has_surplus, BOUND_S * scale(), "no consumer brings more")
     broker.sync_acks()
     broker.publish([message("b"), message("c")])
-    broker.settle([Settlement(got.receipt, Release(crashed=True))])
+    broker.settle([Settlement(delivery.receipt, Release(crashed=True))])
     seen = []
 
     def all_wait():
-        seen[:] = [each.properties["correlation_id"] for each in rabbit_vhost.look("q")]
+        seen[:] = [queued.properties["correlation_id"] for queued in rabbit_vhost.look("q")]
         return len(seen) == 3
 
     wait_until(all_wait, BOUND_S * scale(), lambda: f"three wait; {seen}")
@@ -189,11 +191,11 @@ def test_a_crashed_message_is_requeued_behind_a_short_backlog(opened, rabbit_vho
 def test_releasing_a_crashed_message_unstarted_adds_no_crash_or_run(opened):
     broker = opened(amqp_relay_s=60.0)
     broker.publish([message("a")])
-    (got,) = heard(broker, 1)
-    broker.settle([Settlement(got.receipt, Release(crashed=True))])
-    (got,) = heard(broker, 1)
+    (delivery,) = heard(broker, 1)
+    broker.settle([Settlement(delivery.receipt, Release(crashed=True))])
+    (delivery,) = heard(broker, 1)
     broker.wakeups.listen([])
-    broker.settle([Settlement(got.receipt, Release())])
+    broker.settle([Settlement(delivery.receipt, Release())])
     (again,) = heard(opened(amqp_relay_s=60.0), 1)
     assert (again.crashes, again.history) == (1, after(0, Cause.PROCESS_DIED))
 
@@ -201,10 +203,10 @@ def test_releasing_a_crashed_message_unstarted_adds_no_crash_or_run(opened):
 def test_a_message_released_by_its_own_node_does_not_go_through_a_hold_queue(opened, rabbit_vhost):
     broker = opened(amqp_relay_s=60.0)
     broker.publish([message("a")])
-    (got,) = heard(broker, 1)
-    broker.settle([Settlement(got.receipt, Release())])
+    (delivery,) = heard(broker, 1)
+    broker.settle([Settlement(delivery.receipt, Release())])
     (again,) = heard(broker, 1)
-    assert again.receipt.attempt > got.receipt.attempt
+    assert again.receipt.attempt > delivery.receipt.attempt
     assert not holds(rabbit_vhost)
 
 
@@ -215,8 +217,8 @@ def test_an_early_message_of_another_sender_waits_in_the_server(opened, rabbit_v
     eta = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(due_at)) + "+00:00"
     headers = {"task": "t", "id": "early", "eta": eta}
     rabbit_vhost.put("q", b"[[], {}, {}]", {"headers": headers, "content_type": "application/json"})
-    (got,) = heard(broker, 1)
-    assert got.message.id == "early"
+    (delivery,) = heard(broker, 1)
+    assert delivery.message.id == "early"
     assert time.time() >= due_at - 1.0
 
 
@@ -224,9 +226,9 @@ def test_consumption_goes_on_after_the_connections_were_closed(opened, rabbit_vh
     # Postpone the relay, because a copy in transit would become a duplicate.
     broker = opened(amqp_relay_s=60.0)
     broker.publish([message("a")])
-    (got,) = heard(broker, 1)
-    cut_off(broker, rabbit_vhost, got.receipt)
-    assert list(broker.settle([Settlement(got.receipt, Ack())]).stale) == [got.receipt]
+    (delivery,) = heard(broker, 1)
+    cut_off(broker, rabbit_vhost, delivery.receipt)
+    assert list(broker.settle([Settlement(delivery.receipt, Ack())]).stale) == [delivery.receipt]
 
     seen = []
 
@@ -237,7 +239,7 @@ def test_consumption_goes_on_after_the_connections_were_closed(opened, rabbit_vh
         return seen
 
     wait_until(again, BOUND_S * scale(), "it is delivered again")
-    assert [(each.message.id, each.crashes) for each in seen] == [("a", 0)]
+    assert [(redelivery.message.id, redelivery.crashes) for redelivery in seen] == [("a", 0)]
 
 
 def test_a_second_task_with_the_id_of_one_that_is_done_outlives_a_lost_connection(opened, rabbit_vhost):
@@ -245,8 +247,8 @@ def test_a_second_task_with_the_id_of_one_that_is_done_outlives_a_lost_connectio
     broker = opened(amqp_relay_s=60.0)
     for _ in range(2):
         broker.publish([message("each-day")])
-        (got,) = heard(broker, 1)
-        broker.settle([Settlement(got.receipt, Ack())])
+        (delivery,) = heard(broker, 1)
+        broker.settle([Settlement(delivery.receipt, Ack())])
     broker.publish([message("each-day")])
     (held,) = heard(broker, 1)
     cut_off(broker, rabbit_vhost, held.receipt)
@@ -255,15 +257,15 @@ def test_a_second_task_with_the_id_of_one_that_is_done_outlives_a_lost_connectio
         with suppress(BrokerUnavailable):
             return broker.take(["q"], 10, 0.1)
 
-    (got,) = wait_until(again, BOUND_S * scale(), "it is delivered again")
-    assert not broker.settle([Settlement(got.receipt, Ack())]).stale
+    (delivery,) = wait_until(again, BOUND_S * scale(), "it is delivered again")
+    assert not broker.settle([Settlement(delivery.receipt, Ack())]).stale
 
 
 def test_a_queue_that_is_deleted_is_declared_and_consumed_again(opened, rabbit_vhost, kind):
     broker = opened()
     broker.publish([message("a")])
-    (got,) = heard(broker, 1)
-    broker.settle([Settlement(got.receipt, Ack())])
+    (first,) = heard(broker, 1)
+    broker.settle([Settlement(first.receipt, Ack())])
     rabbit_vhost.delete("q")
 
     def is_connected():
@@ -275,7 +277,7 @@ def test_a_queue_that_is_deleted_is_declared_and_consumed_again(opened, rabbit_v
 
     wait_until(is_connected, BOUND_S * scale(), "the broker is connected")
     broker.publish([message("b")])
-    assert [each.message.id for each in heard(broker, 1)] == ["b"]
+    assert [delivery.message.id for delivery in heard(broker, 1)] == ["b"]
 
 
 @pytest.mark.parametrize("count", [2000])
@@ -287,13 +289,13 @@ def test_a_flood_is_taken_and_settled_whole_and_once(opened, count):
     wakeup_fd = broker.wakeups.listen(["q"])
     deadline = time.monotonic() + 2 * BOUND_S * scale()
     while len(seen) < count and time.monotonic() < deadline:
-        got = broker.take(["q"], 64 - len(held), 0.0)
-        seen += [each.message.id for each in got]
-        held += got
-        if not got:
+        deliveries = broker.take(["q"], 64 - len(held), 0.0)
+        seen += [delivery.message.id for delivery in deliveries]
+        held += deliveries
+        if not deliveries:
             select.select([wakeup_fd], [], [], 0.1)
             broker.wakeups.drain_wakeups()
-        broker.settle([Settlement(each.receipt, Ack()) for each in held])
+        broker.settle([Settlement(delivery.receipt, Ack()) for delivery in held])
         held = []
     assert sorted(seen) == sorted(names)
 
@@ -301,11 +303,11 @@ def test_a_flood_is_taken_and_settled_whole_and_once(opened, count):
 def test_the_next_crashed_message_is_delivered_as_soon_as_the_previous_one_is_settled(opened):
     broker = opened(amqp_relay_s=60.0)
     broker.publish([message(f"m{number}") for number in range(20)])
-    broker.settle([Settlement(each.receipt, Release(crashed=True)) for each in heard(broker, 20)])
+    broker.settle([Settlement(delivery.receipt, Release(crashed=True)) for delivery in heard(broker, 20)])
     began = time.monotonic()
     for _ in range(20):
-        (got,) = heard(broker, 1)
-        broker.settle([Settlement(got.receipt, Ack())])
+        (delivery,) = heard(broker, 1)
+        broker.settle([Settlement(delivery.receipt, Ack())])
     assert time.monotonic() - began < limit_s(BOUND_S * scale())
 
 
@@ -313,9 +315,9 @@ def test_a_message_settled_during_its_move_to_the_hold_queue_leaves_no_copy(open
     broker = opened(amqp_relay_s=60.0)
     for number in range(20):
         broker.publish([message(f"m{number}")])
-        (got,) = heard(broker, 1)
-        broker._relay.move([broker._table.held[got.receipt.key]], is_running=True)
-        assert not broker.settle([Settlement(got.receipt, Ack())]).stale
+        (delivery,) = heard(broker, 1)
+        broker._relay.move([broker._table.held[delivery.receipt.key]], is_running=True)
+        assert not broker.settle([Settlement(delivery.receipt, Ack())]).stale
     broker.close()
     assert not opened().take(["q"], 10, 2.0 * TTL_S)
 
@@ -324,12 +326,12 @@ def test_a_message_settled_during_its_move_to_the_hold_queue_leaves_no_copy(open
 def test_a_copy_that_expires_from_the_hold_queue_is_not_delivered_as_a_second_task(opened, is_settled):
     broker = opened(amqp_relay_s=60.0, amqp_hold_ttl_s=0.1)
     broker.publish([message("a")])
-    (got,) = heard(broker, 1)
-    held = broker._table.held[got.receipt.key]
+    (delivery,) = heard(broker, 1)
+    held = broker._table.held[delivery.receipt.key]
     broker._relay.holds._consume = lambda feed, inbound: None  # simulates a consumer that is slow to start
     broker._relay.move([held], is_running=True)
     if is_settled:
-        assert not broker.settle([Settlement(got.receipt, Ack())]).stale
+        assert not broker.settle([Settlement(delivery.receipt, Ack())]).stale
     table = broker._table
 
     def has_come():
@@ -337,25 +339,25 @@ def test_a_copy_that_expires_from_the_hold_queue_is_not_delivered_as_a_second_ta
         return not table.copies and not table.orphans
 
     wait_until(has_come, BOUND_S * scale(), "the copy comes back")
-    assert list(broker.extend([got.receipt], 1.0)) == ([got.receipt] if is_settled else [])
+    assert list(broker.extend([delivery.receipt], 1.0)) == ([delivery.receipt] if is_settled else [])
 
 
 def test_a_lost_connection_during_a_task_counts_no_crash(opened, rabbit_vhost):
     # A long TTL gives the node time to reconnect and consume its hold queue again.
     first = opened(amqp_relay_s=60.0, amqp_hold_ttl_s=BOUND_S * scale())
     first.publish([message("a")])
-    (got,) = heard(first, 1)
-    first.report_running([got.receipt.key])
+    (delivery,) = heard(first, 1)
+    first.report_running([delivery.receipt.key])
     table = first._table
     wait_until(
-        lambda: (first.wakeups.drain_wakeups(), table.held[got.receipt.key].is_running)[1],
+        lambda: (first.wakeups.drain_wakeups(), table.held[delivery.receipt.key].is_running)[1],
         BOUND_S * scale(),
         "it is marked so",
     )
     assert holds(rabbit_vhost)
     second = opened(amqp_relay_s=60.0)
     second.wakeups.listen(["q"])
-    cut_off(first, rabbit_vhost, got.receipt)
+    cut_off(first, rabbit_vhost, delivery.receipt)
 
     seen = []
 
@@ -366,7 +368,7 @@ def test_a_lost_connection_during_a_task_counts_no_crash(opened, rabbit_vhost):
         return seen
 
     wait_until(again, BOUND_S * scale(), "it is delivered again")
-    assert [(each.message.id, each.crashes) for each in seen] == [("a", 0)]
+    assert [(redelivery.message.id, redelivery.crashes) for redelivery in seen] == [("a", 0)]
 
 
 def test_a_queue_with_another_exclusive_consumer_does_not_block_other_queues(opened, kind, rabbit_url, caplog):
@@ -382,24 +384,24 @@ def test_a_queue_with_another_exclusive_consumer_does_not_block_other_queues(ope
     assert held.message.id == "a1"
     for number in range(2, 6):
         broker.publish([message(f"a{number}", "a"), message(f"b{number}", "b")])
-        assert [each.message.id for each in heard(broker, 1, queues=("a", "b"))] == [f"a{number}"]
+        assert [delivery.message.id for delivery in heard(broker, 1, queues=("a", "b"))] == [f"a{number}"]
     time.sleep(2.5)
     assert not broker.extend([held.receipt], 1.0), "what was held of the other queue is held"
     assert sum("cannot be consumed" in record.getMessage() for record in caplog.records) == 1
     channel.call(methods.basic_cancel(channel.number, "mine"), replies.BASIC_CANCEL_OK)
     other.close()
     broker.publish([message("b9", "b")])
-    assert [each.message.id for each in heard(broker, 1, queues=("a", "b"))] == ["b9"]
+    assert [delivery.message.id for delivery in heard(broker, 1, queues=("a", "b"))] == ["b9"]
 
 
 def test_a_closed_channel_does_not_lose_acknowledgements_of_another_queue(opened, rabbit_vhost):
     broker = opened(amqp_relay_s=60.0)
     broker.publish([message("a1", "a"), message("b1", "b")])
-    got = sorted(heard(broker, 2, queues=("a", "b")), key=lambda each: each.message.id)
+    deliveries = sorted(heard(broker, 2, queues=("a", "b")), key=lambda each: each.message.id)
     broker._push.feeds["a"].inbound.channel.close()
     with pytest.raises(BrokerUnavailable):
         # Simulate a channel that closes during the call.
-        broker._settler.settle([Settlement(each.receipt, Ack()) for each in got])
+        broker._settler.settle([Settlement(delivery.receipt, Ack()) for delivery in deliveries])
     broker.close()
     wait_until(lambda: rabbit_vhost.look("a"), BOUND_S * scale(), "what the lost channel had is back")
     assert not rabbit_vhost.look("b")
@@ -421,9 +423,9 @@ def test_burying_declares_a_deleted_dead_letter_queue_again(opened, rabbit_vhost
     broker = opened()
     for name in ("first", "second"):
         broker.publish([message(name)])
-        (got,) = heard(broker, 1)
-        assert not broker.settle([Settlement(got.receipt, Bury("no good"))]).stale
-        assert [each.message.id for each in broker.admin.dead("q", 10)] == [name]
+        (delivery,) = heard(broker, 1)
+        assert not broker.settle([Settlement(delivery.receipt, Bury("no good"))]).stale
+        assert [letter.message.id for letter in broker.admin.dead("q", 10)] == [name]
         rabbit_vhost.delete("q.dead")
 
 
@@ -439,7 +441,7 @@ def test_a_node_that_listens_to_no_queue_cancels_its_consumer(opened):
     busy.wakeups.listen([])
     wait_until(lambda: not consumers(), BOUND_S * scale(), "it consumes no more")
     other.publish([message("a")])
-    assert [each.message.id for each in heard(busy, 1)] == ["a"]
+    assert [delivery.message.id for delivery in heard(busy, 1)] == ["a"]
 
 
 def test_has_changed_is_true_when_the_prefetch_window_is_used_up(opened):
@@ -458,10 +460,10 @@ def test_a_prefetched_message_is_taken_without_a_round_trip(rabbit_vhost, rabbit
         wait_until(broker.wakeups.drain_wakeups, BOUND_S * scale(), "the first one is here")
         proxy.stall("to_client")
         began = time.monotonic()
-        assert [each.message.id for each in broker.take(["q"], 5, 0.0)] == ["a"]
+        assert [delivery.message.id for delivery in broker.take(["q"], 5, 0.0)] == ["a"]
         assert time.monotonic() - began < limit_s(BOUND_S)
         proxy.heal()
-        assert [each.message.id for each in heard(broker, 1)] == ["b"]
+        assert [delivery.message.id for delivery in heard(broker, 1)] == ["b"]
         broker.close()
 
 
@@ -470,10 +472,10 @@ def test_a_message_in_transit_goes_to_another_node_when_its_queue_is_no_longer_c
     broker.wakeups.listen(["p", "q"])
     other.publish([message("a")])
     broker.wakeups.listen(["p"])
-    assert [each.message.id for each in other.take(["q"], 1, BOUND_S * scale())] == ["a"]
+    assert [delivery.message.id for delivery in other.take(["q"], 1, BOUND_S * scale())] == ["a"]
 
 
-def left_by_the_dead(opened, count):
+def make_suspects(opened, count):
     """Create `count` suspects by closing their consumer, and return their ids."""
     names = [f"m{number}" for number in range(count)]
     gone = opened(amqp_relay_s=600.0)
@@ -485,27 +487,29 @@ def left_by_the_dead(opened, count):
 
 def test_a_node_prefetches_a_bounded_number_of_suspects(opened):
     """A server crash leaves many suspects. Each one that is marked as running counts a crash if the node dies."""
-    left_by_the_dead(opened, 1500)
+    make_suspects(opened, 1500)
     broker = opened(amqp_relay_s=600.0, amqp_hold_ttl_s=600.0)
     held = broker._table.held
     for _ in range(50):
-        receipts = [each.receipt for each in heard(broker, 1, limit=2)]
+        receipts = [delivery.receipt for delivery in heard(broker, 1, limit=2)]
         assert not broker.record_start(receipts)
         broker.settle([Settlement(receipt, Ack()) for receipt in receipts])
         time.sleep(0.01)  # a task takes longer than its copy
         here = list(held.values())
-        assert sum(each.is_running for each in here) <= 2
+        assert sum(delivery.is_running for delivery in here) <= 2
         assert len(here) <= 2 + 512
 
 
 def test_suspects_that_a_node_does_not_need_go_to_other_nodes_once_each(opened):
-    names = left_by_the_dead(opened, 200)
+    names = make_suspects(opened, 200)
     busy, other = (opened(amqp_relay_s=600.0, amqp_hold_ttl_s=600.0) for _ in range(2))
     busy.wakeups.listen(["q"])
-    got = [*busy.take(["q"], 100, 0.0), *heard(busy, 1, limit=1)]
+    deliveries = [*busy.take(["q"], 100, 0.0), *heard(busy, 1, limit=1)]
     busy.wakeups.listen([])
-    got += heard(other, len(names) - len(got))
-    assert sorted((each.message.id, each.crashes) for each in got) == sorted((name, 0) for name in names)
+    deliveries += heard(other, len(names) - len(deliveries))
+    assert sorted((delivery.message.id, delivery.crashes) for delivery in deliveries) == sorted(
+        (name, 0) for name in names
+    )
 
 
 def test_a_hold_queue_delivers_more_than_two_thousand_unacknowledged_copies(opened):
@@ -520,14 +524,14 @@ def test_a_hold_queue_delivers_more_than_two_thousand_unacknowledged_copies(open
 
 
 def test_a_suspect_runs_even_if_its_hold_queue_copy_never_arrives(opened, rabbit_vhost):
-    left_by_the_dead(opened, 1)
+    make_suspects(opened, 1)
     broker = opened(amqp_relay_s=600.0, amqp_hold_ttl_s=600.0)
     broker._relay.holds._consume = lambda feed, inbound: None  # simulates a consumer that is slow to start
-    (got,) = heard(broker, 1)
-    assert not broker.record_start([got.receipt])
+    (delivery,) = heard(broker, 1)
+    assert not broker.record_start([delivery.receipt])
     (hold,) = holds(rabbit_vhost)
     wait_until(lambda: rabbit_vhost.take(hold), BOUND_S * scale(), "somebody else has the copy")
-    assert not broker.settle([Settlement(got.receipt, Ack())]).stale
+    assert not broker.settle([Settlement(delivery.receipt, Ack())]).stale
 
 
 def test_a_consumer_is_not_cancelled_before_the_server_has_confirmed_it(rabbit_vhost, rabbit_server, open_broker):
@@ -535,7 +539,7 @@ def test_a_consumer_is_not_cancelled_before_the_server_has_confirmed_it(rabbit_v
     with FaultyProxy(("127.0.0.1", rabbit_server.port)) as proxy:
         broker = open_broker(rabbit_vhost.url(port=proxy.port), amqp_relay_s=600.0)
         broker.publish([message("a")])
-        (got,) = heard(broker, 1, limit=1)
+        (delivery,) = heard(broker, 1, limit=1)
         proxy.stall("to_server")
         assert not broker.take(["q"], 5, 0.0)  # starts a new consumer
         broker._push.take_surplus()
@@ -543,7 +547,7 @@ def test_a_consumer_is_not_cancelled_before_the_server_has_confirmed_it(rabbit_v
         broker.sync_acks()
         broker.wakeups.listen([])
         wait_until(lambda: not broker.admin._browser.counts(["q"])["q"].consumers, BOUND_S * scale(), "it is cancelled")
-        assert not broker.settle([Settlement(got.receipt, Ack())]).stale
+        assert not broker.settle([Settlement(delivery.receipt, Ack())]).stale
         broker.close()
 
 
@@ -562,5 +566,5 @@ def test_with_a_state_store_a_death_in_the_middle_of_a_large_hand_back_duplicate
     dying.close()
     other = node()
     wait_until(lambda: other.admin.depth(["q"])[0].ready == 40, BOUND_S * scale(), "both of each wait")
-    got = [*heard(other, 20), *other.take(["q"], 100, 1.0)]
-    assert sorted(each.message.id for each in got) == sorted(names)
+    deliveries = [*heard(other, 20), *other.take(["q"], 100, 1.0)]
+    assert sorted(delivery.message.id for delivery in deliveries) == sorted(names)

@@ -45,7 +45,7 @@ def rejections(delivery):
 
 
 def ids_in(vhost, queue):
-    return [each.properties["correlation_id"] for each in vhost.look(queue)]
+    return [queued.properties["correlation_id"] for queued in vhost.look(queue)]
 
 
 def test_a_follow_up_reaches_its_new_queue_although_another_binding_matches(rabbit_vhost, open_broker):
@@ -75,7 +75,7 @@ def test_the_routing_survives_a_copy_and_a_dead_letter(rabbit_vhost, open_broker
     copy = take_one(broker)
     broker.settle([Settlement(copy.receipt, Bury("why"))])
     assert broker.admin.revive(["a"]) == 1
-    assert [each.message.routing for each in (first, copy, take_one(broker))] == [PAID] * 3
+    assert [delivery.message.routing for delivery in (first, copy, take_one(broker))] == [PAID] * 3
 
 
 @pytest.mark.usefixtures("slow_holds")

@@ -55,7 +55,7 @@ def test_a_worker_with_limited_permissions_runs_tasks_and_logs_each_limitation_o
             assert sorted(lines(tmp_path / "noted")) == ["later True", "long True", "plain True", "retried True"]
             assert len(app.control.ping(timeout=20, limit=1)) == 1
         assert worker.stop() == 0
-        said = worker.output()
+        output = worker.output()
         for once in (
             "queue forbidden cannot be consumed:",
             "access to exchange 'forbidden'",
@@ -63,8 +63,8 @@ def test_a_worker_with_limited_permissions_runs_tasks_and_logs_each_limitation_o
             "delayed tasks of queue celery wait in a worker",
             "there is no hold queue for celery",
         ):
-            assert said.count(once) == 1, said
-        assert "does not answer" not in said
+            assert output.count(once) == 1, output
+        assert "does not answer" not in output
         eventually(lambda: len(rabbit_vhost.look("celery")) == 3, 10)  # the unknown tasks are not lost
     finally:
         worker.kill_all()

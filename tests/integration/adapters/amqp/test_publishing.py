@@ -41,17 +41,17 @@ TRANSIENT = encode_properties(Properties(delivery_mode=1))
 
 @pytest.fixture
 def publisher(rabbit_url: str) -> Iterator[AmqpPublisher]:
-    made = AmqpPublisher(SharedAmqpConnection(AmqpAddress.parse(rabbit_url, PATIENT), "test of publishing", 0))
-    yield made
-    made.close()
+    instance = AmqpPublisher(SharedAmqpConnection(AmqpAddress.parse(rabbit_url, PATIENT), "test of publishing", 0))
+    yield instance
+    instance.close()
 
 
 @pytest.fixture
 def proxied(rabbit_vhost: Vhost, proxy: FaultyProxy) -> Iterator[AmqpPublisher]:
     address = AmqpAddress.parse(rabbit_vhost.url(port=proxy.port), {"timeout_s": BOUND_S})
-    made = AmqpPublisher(SharedAmqpConnection(address, "test of publishing", 0))
-    yield made
-    made.close()
+    instance = AmqpPublisher(SharedAmqpConnection(address, "test of publishing", 0))
+    yield instance
+    instance.close()
 
 
 def to(queue: str, body: bytes = b"", properties: bytes = PERSISTENT) -> Outgoing:
@@ -59,7 +59,7 @@ def to(queue: str, body: bytes = b"", properties: bytes = PERSISTENT) -> Outgoin
 
 
 def bodies(vhost: Vhost, queue: str) -> list[bytes]:
-    return [each.body for each in vhost.take(queue, 100_000)]
+    return [message.body for message in vhost.take(queue, 100_000)]
 
 
 class Counter:
@@ -69,24 +69,24 @@ class Counter:
         self.connection = SharedAmqpConnection(AmqpAddress.parse(url, PATIENT), "counter", 0)
 
     def __call__(self, queue: str) -> int:
-        channel = self.connection.open_channel(_unheard)
+        channel = self.connection.open_channel(_ignore_event)
         asked = channel.call(methods.queue_declare_passive(channel.number, queue), replies.QUEUE_DECLARE_OK)
         assert isinstance(asked, Method)
-        said = replies.read_method(asked)
-        assert isinstance(said, replies.DeclareOk)
+        reply = replies.read_method(asked)
+        assert isinstance(reply, replies.DeclareOk)
         channel.close()
-        return said.messages
+        return reply.messages
 
 
-def _unheard(_: ChannelEvent) -> None:
+def _ignore_event(_: ChannelEvent) -> None:
     pass
 
 
 @pytest.fixture
 def count(rabbit_url: str) -> Iterator[Counter]:
-    made = Counter(rabbit_url)
-    yield made
-    made.connection.close()
+    counter = Counter(rabbit_url)
+    yield counter
+    counter.connection.close()
 
 
 # ---------------------------------------------------------------- confirmed messages
@@ -130,7 +130,7 @@ def test_more_than_a_window_is_stored_in_order(publisher: AmqpPublisher, rabbit_
     rabbit_vhost.declare("q")
     sent = [b"%d" % number for number in range(5000)]
 
-    publisher.publish([to("q", each, TRANSIENT) for each in sent])
+    publisher.publish([to("q", body, TRANSIENT) for body in sent])
 
     assert bodies(rabbit_vhost, "q") == sent
 
@@ -161,7 +161,7 @@ def test_threads_share_the_connection_and_each_waits_for_its_own(
         except BaseException as exc:
             wrong.append(exc)
 
-    threads = [threading.Thread(target=work, args=(each,)) for each in names]
+    threads = [threading.Thread(target=work, args=(name,)) for name in names]
     for each in threads:
         each.start()
     for each in threads:
@@ -169,7 +169,7 @@ def test_threads_share_the_connection_and_each_waits_for_its_own(
 
     assert wrong == []
     assert publisher.connection.epoch == 1
-    assert [bodies(rabbit_vhost, each) for each in names] == [[b"%d" % n for n in range(40)]] * len(names)
+    assert [bodies(rabbit_vhost, name) for name in names] == [[b"%d" % n for n in range(40)]] * len(names)
 
 
 # ---------------------------------------------------------------- returned and rejected messages
@@ -205,11 +205,11 @@ def test_only_the_thread_whose_message_was_returned_gets_an_unroutable_error(
             except Unroutable as exc:
                 ends[queue].append(exc.unsent)
 
-    threads = [threading.Thread(target=work, args=(each,)) for each in ends]
-    for each in threads:
-        each.start()
-    for each in threads:
-        each.join(60.0)
+    threads = [threading.Thread(target=work, args=(queue,)) for queue in ends]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(60.0)
 
     assert ends == {"q": ["taken"] * 50, "nowhere": [(0,)] * 50}
 
@@ -245,15 +245,15 @@ def test_a_rejected_message_does_not_cause_a_rejection_in_other_publishing_threa
                 seen.append(exc)
 
     others = [threading.Thread(target=go_on) for _ in range(3)]
-    for one in others:
-        one.start()
+    for thread in others:
+        thread.start()
     for _ in range(20):
         with pytest.raises((StoreRejected, StoreUnavailable)):
             publisher.publish([foreign])
     over.set()
-    for one in others:
-        one.join(60.0)
-    assert [type(one) for one in seen if not isinstance(one, StoreUnavailable)] == []
+    for thread in others:
+        thread.join(60.0)
+    assert [type(error) for error in seen if not isinstance(error, StoreUnavailable)] == []
     with pytest.raises(StoreRejected, match="user_id"):
         publisher.publish([foreign])
     assert b"foreign" not in bodies(rabbit_vhost, "plain")
@@ -342,7 +342,7 @@ def test_a_connection_lost_before_the_confirm_raises_with_maybe_done(
     thread.join(30.0)
     proxy.heal()
 
-    assert [type(each) for each in failed] == [StoreUnavailable]
+    assert [type(error) for error in failed] == [StoreUnavailable]
     assert isinstance(failed[0], StoreUnavailable)
     assert (failed[0].maybe_done, failed[0].maybe_sent) == (True, True)
     proxied.publish([to("q", b"2")])
@@ -393,7 +393,7 @@ def test_a_publish_times_out_when_the_server_stops_reading(
 
 
 def test_a_large_write_may_outlast_the_timeout_while_the_server_keeps_reading() -> None:
-    size, got = 5_000_000, 0
+    size, received_bytes = 5_000_000, 0
     with socket.create_server(("127.0.0.1", 0)) as listener:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 16)
         port: int = listener.getsockname()[1]
@@ -404,8 +404,8 @@ def test_a_large_write_may_outlast_the_timeout_while_the_server_keeps_reading() 
         peer, _ = listener.accept()
         with peer:
             writer.start()
-            while got < size and writer.is_alive():
-                got += len(peer.recv(1 << 16))
+            while received_bytes < size and writer.is_alive():
+                received_bytes += len(peer.recv(1 << 16))
                 time.sleep(0.01 * scale())
             writer.join(BOUND_S)
             assert sock.wrote_bytes == size
@@ -425,8 +425,8 @@ def test_a_rejected_async_send_does_not_repeat_the_other_sends_of_its_batch(
             return list(await asyncio.gather(*calls, return_exceptions=True))
 
     ends = asyncio.run(send())
-    assert [isinstance(each, BrokerRejected) for each in ends] == [False, True, False]
-    sent = [each.properties["headers"]["task"] for each in rabbit_vhost.take("celery")]
+    assert [isinstance(outcome, BrokerRejected) for outcome in ends] == [False, True, False]
+    sent = [message.properties["headers"]["task"] for message in rabbit_vhost.take("celery")]
     assert sorted(sent) == ["t.a", "t.c"]
 
 
@@ -455,10 +455,10 @@ def test_an_alarm_stops_publishing_and_nothing_else_and_is_named(rabbit_of_stage
     vhost = rabbit_of_stages.make_vhost()
     vhost.declare("q")
     address = AmqpAddress.parse(vhost.url(), {"timeout_s": BOUND_S})
-    heard: list[ChannelEvent] = []
+    events: list[ChannelEvent] = []
     work = SharedAmqpConnection(address, "work")
     publisher = AmqpPublisher(SharedAmqpConnection(address, "send", 0))
-    channel = work.open_channel(heard.append)
+    channel = work.open_channel(events.append)
     publisher.publish([to("q", b"before")])
     waiter = threading.Thread(target=publisher.publish, args=([to("q", b"waited")], 60.0))
     with rabbit_of_stages.short_of_memory():
@@ -474,7 +474,7 @@ def test_an_alarm_stops_publishing_and_nothing_else_and_is_named(rabbit_of_stage
         assert publisher.connection.is_blocked
         assert not work.is_blocked
         channel.call(methods.queue_declare_passive(channel.number, "q"), replies.QUEUE_DECLARE_OK)
-        assert not [each for each in heard if isinstance(each, ChannelEnded)]
+        assert not [event for event in events if isinstance(event, ChannelEnded)]
         waiter.start()
     waiter.join(60.0)
 
@@ -497,10 +497,10 @@ def test_confirmed_messages_are_stored_once_despite_random_connection_cuts(
     def work(name: str) -> None:
         number = 0
         while not is_over.is_set():
-            batch = [b"%s-%d" % (name.encode(), number + each) for each in range(7)]
+            batch = [b"%s-%d" % (name.encode(), number + offset) for offset in range(7)]
             number += len(batch)
             try:
-                proxied.publish([to("q", each) for each in batch])
+                proxied.publish([to("q", body) for body in batch])
                 confirmed.extend(batch)
             except StoreUnavailable:
                 continue
@@ -508,9 +508,9 @@ def test_confirmed_messages_are_stored_once_despite_random_connection_cuts(
                 strange.append(exc)
                 return
 
-    threads = [threading.Thread(target=work, args=(each,)) for each in "abcdef"]
-    for each in threads:
-        each.start()
+    threads = [threading.Thread(target=work, args=(name,)) for name in "abcdef"]
+    for thread in threads:
+        thread.start()
     chance = random.Random(7)
     # On a busy machine, several cuts may hit the same connection.
     cuts = 0
@@ -521,12 +521,12 @@ def test_confirmed_messages_are_stored_once_despite_random_connection_cuts(
             is_over.wait(0.002)
         proxy.cut_after(chance.randrange(4000), chance.choice(("to_client", "to_server")))
     is_over.set()
-    for each in threads:
-        each.join(60.0)
+    for thread in threads:
+        thread.join(60.0)
     proxy.heal()
 
     assert strange == []
-    assert not any(each.is_alive() for each in threads)
+    assert not any(thread.is_alive() for thread in threads)
     stored = bodies(rabbit_vhost, "q")
     assert set(confirmed) <= set(stored)
     assert len(stored) == len(set(stored))

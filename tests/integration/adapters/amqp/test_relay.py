@@ -19,9 +19,9 @@ from support.workers import folder, jobs, lines
 
 __all__ = ["folder", "jobs"]
 
-_TIMEOUT_MS = 6000
+_CONSUMER_TIMEOUT_MS = 6000
 """RabbitMQ's `consumer_timeout`, checked every second."""
-_SHORT_TIMEOUTS = {"consumer_timeout": _TIMEOUT_MS, "channel_tick_interval": 1000}
+_SHORT_TIMEOUTS = {"consumer_timeout": _CONSUMER_TIMEOUT_MS, "channel_tick_interval": 1000}
 _RELAY_S = 2.0
 _TTL_S = 1.0
 _RESTART_S = 5.0
@@ -29,7 +29,7 @@ _RESTART_S = 5.0
 
 
 @pytest.fixture(scope="module")
-def impatient(rabbit_of_stages: RabbitServer) -> Iterator[RabbitServer]:
+def short_timeout_server(rabbit_of_stages: RabbitServer) -> Iterator[RabbitServer]:
     """A server with a short `consumer_timeout` for new channels."""
     server = rabbit_of_stages
     # An earlier test may have left the server stopped.
@@ -49,26 +49,26 @@ on_both_kinds = pytest.mark.parametrize("stage", ["classic", "quorum"], indirect
 @pytest.fixture
 def stage(
     request: pytest.FixtureRequest,
-    impatient: RabbitServer,
+    short_timeout_server: RabbitServer,
     jobs: ModuleType,
     folder: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> Iterator[Stage]:
     """A stage on the server with the short `consumer_timeout`."""
-    with vhosts_of(impatient).lent(has_delays=True) as vhost:
+    with vhosts_of(short_timeout_server).lent(has_delays=True) as vhost:
         vhost.declare("celery", x_queue_type=getattr(request, "param", "classic"))
-        inspector = RabbitInspector(impatient, vhost)
+        inspector = RabbitInspector(short_timeout_server, vhost)
         broker, backend = inspector.urls(amqp_relay_s=_RELAY_S, amqp_relay_running_s=0.5, amqp_hold_ttl_s=_TTL_S)
         for name, url in (("CELERIAC_BROKER_URL", broker), ("CELERIAC_RESULT_BACKEND", backend)):
             monkeypatch.setenv(name, url)
         jobs.app.conf.update(broker_url=broker, result_backend=backend)
-        made = Stage(jobs, folder, inspector)
-        yield made
-        made.close()
-        print(made.logs())
+        new_stage = Stage(jobs, folder, inspector)
+        yield new_stage
+        new_stage.close()
+        print(new_stage.logs())
 
 
-def begun(stage: Stage, name: str = "long") -> int:
+def start_count(stage: Stage, name: str = "long") -> int:
     """Return the number of task starts recorded in the file `name`."""
     return sum(line.startswith("begin") for line in lines(stage.folder / name))
 
@@ -76,16 +76,16 @@ def begun(stage: Stage, name: str = "long") -> int:
 def is_relayed(stage: Stage) -> bool:
     """Return whether there are unacknowledged messages, and all of them are in hold queues."""
     assert isinstance(stage.inspector, RabbitInspector)
-    held = {name for name, told in stage.inspector.queues().items() if told.get("messages_unacknowledged")}
+    held = {name for name, details in stage.inspector.queues().items() if details.get("messages_unacknowledged")}
     return bool(held) and all(name.startswith("celeriac.hold.") for name in held)
 
 
 @on_both_kinds
 def test_a_task_that_outlasts_the_consumer_timeout_by_far_runs_once(stage: Stage) -> None:
     worker = stage.start("-c", "1")
-    sent = stage.jobs.trace.delay(2.5 * _TIMEOUT_MS / 1000, "long")
+    sent = stage.jobs.trace.delay(2.5 * _CONSUMER_TIMEOUT_MS / 1000, "long")
     assert sent.get(timeout=60 * SCALE)
-    assert begun(stage) == 1
+    assert start_count(stage) == 1
     assert worker.process.poll() is None
     assert "timed out" not in worker.output()
     eventually(lambda: stage.waiting() == 0)
@@ -97,7 +97,7 @@ def test_a_task_of_a_minute_outlasts_a_consumer_timeout_of_six_seconds_and_runs_
     worker = stage.start("-c", "1")
     sent = stage.jobs.trace.delay(60.0, "long")
     assert sent.get(timeout=60 + 60 * SCALE)
-    assert begun(stage) == 1
+    assert start_count(stage) == 1
     assert worker.process.poll() is None
     eventually(lambda: stage.waiting() == 0)
 
@@ -107,29 +107,29 @@ def test_a_task_of_a_minute_outlasts_a_consumer_timeout_of_six_seconds_and_runs_
 def test_the_task_of_a_killed_node_runs_again_within_seconds(stage: Stage) -> None:
     first = stage.start("-c", "1")
     sent = stage.jobs.hold.delay("long")
-    eventually(lambda: begun(stage) == 1)
+    eventually(lambda: start_count(stage) == 1)
     # Wait for two relay intervals, so that the original has been acknowledged.
     threading.Event().wait(2.2 * _RELAY_S)
     stage.start("-c", "1")
     eventually(lambda: is_relayed(stage))
     died_at = time.time()
     first.kill_all()
-    eventually(lambda: begun(stage) == 2, _RESTART_S)
+    eventually(lambda: start_count(stage) == 2, _RESTART_S)
     again_at = (stage.folder / "long").stat().st_mtime
     assert again_at - died_at < _RESTART_S * SCALE
     stage.jobs.let_go(stage.folder / "long")
     assert sent.get(timeout=40 * SCALE)
-    assert begun(stage) == 2
+    assert start_count(stage) == 2
     eventually(lambda: stage.waiting() == 0)
 
 
 def test_tasks_reserved_behind_a_long_task_outlast_the_consumer_timeout_and_run_once(stage: Stage) -> None:
     stage.start("-c", "1", settings=["worker_prefetch_multiplier=8"])
-    sent = [stage.jobs.trace.delay(1.5 * _TIMEOUT_MS / 1000, "long")]
+    sent = [stage.jobs.trace.delay(1.5 * _CONSUMER_TIMEOUT_MS / 1000, "long")]
     sent += [stage.jobs.trace.delay() for _ in range(6)]
     assert all(result.get(timeout=60 * SCALE) for result in sent)
-    assert begun(stage) == 1
-    assert {len(of_one) for of_one in stage.runs().values()} == {1}
+    assert start_count(stage) == 1
+    assert {len(task_runs) for task_runs in stage.runs().values()} == {1}
     assert len(stage.runs()) == 6
 
 
@@ -139,23 +139,23 @@ def test_a_node_that_dies_with_a_long_task_again_and_again_buries_it_and_spares_
     spared = [stage.jobs.trace.delay(0.0) for _ in range(4)]
     for number in range(3):
         worker = stage.start("-c", "1", settings=["worker_prefetch_multiplier=8"])
-        eventually(lambda count=number: begun(stage) > count, 20)
+        eventually(lambda count=number: start_count(stage) > count, 20)
         threading.Event().wait(1.5 * _RELAY_S)
         eventually(lambda: is_relayed(stage))
         worker.kill_all()
     stage.start("-c", "1", settings=["worker_prefetch_multiplier=8"])
     assert all(result.get(timeout=30 * SCALE) for result in spared)
     eventually(lambda: stage.count("dead") == 1, 20)
-    assert begun(stage) == 3
+    assert start_count(stage) == 3
     assert poison.state == "FAILURE"
-    assert {len(of_one) for of_one in stage.runs().values()} == {1}
+    assert {len(task_runs) for task_runs in stage.runs().values()} == {1}
 
 
 def test_reserved_tasks_of_a_killed_node_return_without_a_crash_count(stage: Stage) -> None:
     first = stage.start("-c", "1", settings=["worker_prefetch_multiplier=8"])
     stage.jobs.trace.delay(60.0, "long")
     waited = [stage.jobs.trace.delay(0.0) for _ in range(4)]
-    eventually(lambda: begun(stage) == 1)
+    eventually(lambda: start_count(stage) == 1)
     threading.Event().wait(1.5 * _RELAY_S)
     eventually(lambda: is_relayed(stage))
     first.kill_all()
@@ -163,21 +163,21 @@ def test_reserved_tasks_of_a_killed_node_return_without_a_crash_count(stage: Sta
     broker = stage.jobs.app.make_broker()
     broker.open()
     try:
-        found = {each.message.id: each.message for each in broker.admin.peek("celery", 100)}
-        taken = {each.message.id: each.crashes for each in broker.take(["celery"], 100, 5.0)}
+        messages = {entry.message.id: entry.message for entry in broker.admin.peek("celery", 100)}
+        taken = {delivery.message.id: delivery.crashes for delivery in broker.take(["celery"], 100, 5.0)}
     finally:
         broker.close()
-    assert {result.id for result in waited} < set(found)
+    assert {result.id for result in waited} < set(messages)
     assert {taken[result.id] for result in waited if result.id in taken} <= {0}
 
 
 def test_a_delay_beyond_the_consumer_timeout_needs_no_setting(stage: Stage) -> None:
     worker = stage.start("-c", "1")
     sent_at = time.time()
-    sent = stage.jobs.trace.apply_async(countdown=1.5 * _TIMEOUT_MS / 1000)
+    sent = stage.jobs.trace.apply_async(countdown=1.5 * _CONSUMER_TIMEOUT_MS / 1000)
     assert sent.get(timeout=60 * SCALE)
     ((run,),) = stage.runs().values()
-    assert run.at - sent_at >= 1.5 * _TIMEOUT_MS / 1000
+    assert run.at - sent_at >= 1.5 * _CONSUMER_TIMEOUT_MS / 1000
     assert worker.process.poll() is None
 
 

@@ -41,7 +41,7 @@ def rpc(url: str) -> str:
     return "rpc" + url.removeprefix("amqp")
 
 
-def made(url: str, **options: Any) -> RpcBackend:
+def make_rpc_backend(url: str, **options: Any) -> RpcBackend:
     backend = RpcBackend(url, {**PATIENT, **options})
     backend.open()
     return backend
@@ -49,7 +49,7 @@ def made(url: str, **options: Any) -> RpcBackend:
 
 @pytest.fixture
 def backend(rabbit_url: str) -> Iterator[RpcBackend]:
-    backend = made(rpc(rabbit_url))
+    backend = make_rpc_backend(rpc(rabbit_url))
     yield backend
     backend.close()
 
@@ -57,14 +57,14 @@ def backend(rabbit_url: str) -> Iterator[RpcBackend]:
 @pytest.fixture
 def writer(rabbit_vhost: Vhost) -> Iterator[RpcBackend]:
     """A second backend with its own connections and reply queue, like another process."""
-    backend = made(rpc(rabbit_vhost.url(heartbeat="11")))
+    backend = make_rpc_backend(rpc(rabbit_vhost.url(heartbeat="11")))
     yield backend
     backend.close()
 
 
 @pytest.fixture
 def proxied(rabbit_vhost: Vhost, proxy: FaultyProxy) -> Iterator[RpcBackend]:
-    backend = made(rpc(rabbit_vhost.url(port=proxy.port, timeout_s=SHORT_S)))
+    backend = make_rpc_backend(rpc(rabbit_vhost.url(port=proxy.port, timeout_s=SHORT_S)))
     yield backend
     backend.close()
 
@@ -94,11 +94,11 @@ def test_the_reply_queue_is_declared_before_the_send_and_consumed_only_during_a_
         (queue,) = rabbit_vhost.names() - {"celery"}
         (message,) = rabbit_vhost.take("celery")
         assert message.properties["reply_to"] == queue
-        known = rabbit_vhost.queue(queue)
-        assert (known["durable"], known["exclusive"]) == (True, False)
-        assert known["arguments"] == rabbit_vhost.filled_in({"x-expires": 86_400_000, "x-message-ttl": 86_400_000})
+        details = rabbit_vhost.queue(queue)
+        assert (details["durable"], details["exclusive"]) == (True, False)
+        assert details["arguments"] == rabbit_vhost.filled_in({"x-expires": 86_400_000, "x-message-ttl": 86_400_000})
         assert rabbit_vhost.put(queue, b'{"status": "SUCCESS", "result": 7}', {"correlation_id": "x"})
-        assert [one.properties["correlation_id"] for one in rabbit_vhost.look(queue)] == ["x"], "nobody reads it"
+        assert [reply.properties["correlation_id"] for reply in rabbit_vhost.look(queue)] == ["x"], "nobody reads it"
         assert app.AsyncResult("x").get(timeout=WAIT_S) == 7
     eventually(lambda: rabbit_vhost.names() == {"celery"}, what="it is deleted when the app is closed")
 
@@ -135,25 +135,25 @@ def test_a_forked_child_has_a_queue_of_its_own_and_leaves_its_parents_alone(
     backend: RpcBackend, rabbit_url: str, writer: RpcBackend
 ) -> None:
     call = waiting(backend, "a")
-    reader, rope = os.pipe()
+    reader, write_fd = os.pipe()
     pid = os.fork()
     if not pid:
         try:
-            child = made(rpc(rabbit_url))
+            child = make_rpc_backend(rpc(rabbit_url))
             child.write([success("b", child.waits.address)])
-            found = child.waits.wait(["b"], WAIT_S)
-            told = f"{child.waits.address} {[record.id for record in found]}"
+            records = child.waits.wait(["b"], WAIT_S)
+            report = f"{child.waits.address} {[record.id for record in records]}"
             child.close()
         except BaseException as exc:
-            told = repr(exc)
-        os.write(rope, told.encode())
+            report = repr(exc)
+        os.write(write_fd, report.encode())
         os._exit(0)
     os.waitpid(pid, 0)
-    told = os.read(reader, 4096).decode()
+    report = os.read(reader, 4096).decode()
     os.close(reader)
-    os.close(rope)
-    assert told.endswith(" ['b']")
-    assert not told.startswith(backend.waits.address)
+    os.close(write_fd)
+    assert report.endswith(" ['b']")
+    assert not report.startswith(backend.waits.address)
     writer.write([success("a", backend.waits.address)])
     assert [record.id for record in call.result(WAIT_S)] == ["a"]
 
@@ -246,7 +246,7 @@ def test_a_result_sent_over_a_connection_that_stays_silent_is_redelivered(
     rabbit_vhost: Vhost, writer: RpcBackend, proxy: FaultyProxy
 ) -> None:
     url = f"{rabbit_vhost.url(port=proxy.port)};{rabbit_vhost.url()}"
-    with closing(made("rpc://", broker={"url": url, "options": {**PATIENT, "heartbeat": 1}})) as backend:
+    with closing(make_rpc_backend("rpc://", broker={"url": url, "options": {**PATIENT, "heartbeat": 1}})) as backend:
         call = waiting(backend, "a")
         eventually(lambda: backend._store.mailbox.listener._consumes)
         proxy.stall()
@@ -419,7 +419,9 @@ def test_the_reply_queue_is_replicated_on_a_cluster_unless_configured_otherwise(
     rabbit_vhost: Vhost, writer: RpcBackend, servers: int, chosen: str | None, kind: str
 ) -> None:
     urls = [rabbit_vhost.url(port=port) for port in range(servers)]
-    with closing(made("rpc://", broker={"url": urls, "options": PATIENT}, reply_queue_type=chosen)) as backend:
+    with closing(
+        make_rpc_backend("rpc://", broker={"url": urls, "options": PATIENT}, reply_queue_type=chosen)
+    ) as backend:
         backend.waits.declare_reply_queue()
         assert rabbit_vhost.queue(backend.waits.address)["type"] == kind
         # More than a quorum queue sends without an acknowledgement.
@@ -430,4 +432,4 @@ def test_the_reply_queue_is_replicated_on_a_cluster_unless_configured_otherwise(
 
 def test_an_unknown_type_of_queue_is_named(rabbit_url: str) -> None:
     with pytest.raises(BackendMisconfigured, match="reply_queue_type is 'stream'"):
-        made(rpc(rabbit_url), reply_queue_type="stream")
+        make_rpc_backend(rpc(rabbit_url), reply_queue_type="stream")

@@ -55,5 +55,5 @@ def test_terminate_ends_a_running_task_and_a_new_worker_learns_revocations_by_mi
 
 def known_as_revoked(stage: Stage) -> set[str]:
     """Return the ids that any responding worker knows as revoked."""
-    told = stage.jobs.app.control.inspect(timeout=1.0).revoked() or {}
-    return {task_id for ids in told.values() for task_id in ids}
+    replies = stage.jobs.app.control.inspect(timeout=1.0).revoked() or {}
+    return {task_id for ids in replies.values() for task_id in ids}

@@ -28,7 +28,7 @@ WAIT_S = 30.0
 
 @pytest.fixture
 def app(rabbit_vhost: Vhost) -> Iterator[Celeriac]:
-    made = Celeriac(
+    routing_app = Celeriac(
         "routing",
         broker=rabbit_vhost.url(),
         backend="disabled",
@@ -42,30 +42,30 @@ def app(rabbit_vhost: Vhost) -> Iterator[Celeriac]:
         ],
         task_routes={"shop.*": {"exchange": "tasks", "routing_key": "orders.shop"}},
     )
-    yield made
-    made.close()
+    yield routing_app
+    routing_app.close()
 
 
 @pytest.fixture
 def taker(app: Celeriac) -> Iterator[AmqpBroker]:
     """A consuming broker that has declared all queues."""
-    made = app.make_broker()
-    assert isinstance(made, AmqpBroker)
-    made.open()
+    broker = app.make_broker()
+    assert isinstance(broker, AmqpBroker)
+    broker.open()
     for queue in app.router().queues:
-        made.take((queue,), 1, 0.0)
-    yield made
-    made.close()
+        broker.take((queue,), 1, 0.0)
+    yield broker
+    broker.close()
 
 
 def taken(broker: AmqpBroker, queue: str, count: int) -> list[Delivery]:
-    found: list[Delivery] = []
+    deliveries: list[Delivery] = []
     deadline = time.monotonic() + WAIT_S
-    while len(found) < count and time.monotonic() < deadline:
-        found += broker.take((queue,), count - len(found), 0.2)
-    assert len(found) == count
+    while len(deliveries) < count and time.monotonic() < deadline:
+        deliveries += broker.take((queue,), count - len(deliveries), 0.2)
+    assert len(deliveries) == count
     assert not broker.take((queue,), 1, 0.0)
-    return found
+    return deliveries
 
 
 def test_a_task_reaches_every_queue_that_its_key_matches(app: Celeriac, taker: AmqpBroker):
@@ -73,8 +73,8 @@ def test_a_task_reaches_every_queue_that_its_key_matches(app: Celeriac, taker: A
     app.send_task("plain", exchange=TASKS, routing_key="mail")
     app.send_task("shop.buy")
     app.send_task("plain", queue="orders")
-    assert [each.message.task for each in taken(taker, "orders", 3)] == ["plain", "shop.buy", "plain"]
-    assert [each.message.task for each in taken(taker, "audit", 4)] == ["plain", "plain", "shop.buy", "plain"]
+    assert [delivery.message.task for delivery in taken(taker, "orders", 3)] == ["plain", "shop.buy", "plain"]
+    assert [delivery.message.task for delivery in taken(taker, "audit", 4)] == ["plain", "plain", "shop.buy", "plain"]
 
 
 def test_a_delivery_is_of_the_queue_it_was_taken_from(app: Celeriac, taker: AmqpBroker):
@@ -96,13 +96,19 @@ def test_a_queue_that_was_deleted_is_there_again_at_the_next_send(app: Celeriac,
     app.send_task("first")
     rabbit_vhost.delete("celery")
     app.send_task("second")
-    assert [each.properties["headers"]["task"] for each in rabbit_vhost.take("celery")] == ["second"]
+    assert [message.properties["headers"]["task"] for message in rabbit_vhost.take("celery")] == ["second"]
 
 
 def test_larger_priorities_are_taken_first_and_names_mean_the_same_everywhere(app: Celeriac, taker: AmqpBroker):
     for name, priority in (("none", None), ("low", "low"), ("three", 3), ("high", "high"), ("eight", 8)):
         app.send_task(name, queue="ranked", priority=priority)
-    assert [each.message.task for each in taken(taker, "ranked", 5)] == ["high", "eight", "three", "low", "none"]
+    assert [delivery.message.task for delivery in taken(taker, "ranked", 5)] == [
+        "high",
+        "eight",
+        "three",
+        "low",
+        "none",
+    ]
 
 
 def test_numbers_go_as_far_as_the_queue_was_declared_for(app: Celeriac, rabbit_vhost: Vhost):
@@ -111,13 +117,13 @@ def test_numbers_go_as_far_as_the_queue_was_declared_for(app: Celeriac, rabbit_v
         app.send_task("t", queue="fine", priority=priority)
     with pytest.raises(BrokerRejected, match="from 0 to 20"):
         app.send_task("t", queue="fine", priority=21)
-    assert [each.properties["priority"] for each in rabbit_vhost.take("fine")] == [20, 10, 9]
+    assert [message.properties["priority"] for message in rabbit_vhost.take("fine")] == [20, 10, 9]
 
 
 def test_transient_tasks_are_marked_as_such(app: Celeriac, rabbit_vhost: Vhost):
     app.send_task("kept")
     app.send_task("not-kept", delivery_mode="transient")
-    modes = [each.properties["delivery_mode"] for each in rabbit_vhost.take("celery")]
+    modes = [message.properties["delivery_mode"] for message in rabbit_vhost.take("celery")]
     assert modes == [2, 1]
 
 
@@ -174,12 +180,14 @@ def ask(commands: CommandHandlers, name: str, **arguments):
 def test_add_consumer_binds_a_queue_to_an_exchange_and_consumes_it(
     commands: CommandHandlers, app: Celeriac, taker: AmqpBroker, posted: list[object]
 ):
-    given = {"queue": "late2", "exchange": "ex2", "exchange_type": "topic", "routing_key": "a.#"}
-    assert ask(commands, "add_consumer", **given) == {"ok": "add consumer late2"}
+    arguments = {"queue": "late2", "exchange": "ex2", "exchange_type": "topic", "routing_key": "a.#"}
+    assert ask(commands, "add_consumer", **arguments) == {"ok": "add consumer late2"}
     assert isinstance(posted[0], SetQueues)
     assert posted[0].queues[-1] == "late2"
-    told = json.loads((VECTORS / "control-active_queues-after.amqp.json").read_text())["decoded"]["replies"][0]["body"]
-    (celerys,) = told.values()
+    captured_reply = json.loads((VECTORS / "control-active_queues-after.amqp.json").read_text())["decoded"]["replies"][
+        0
+    ]["body"]
+    (celerys,) = captured_reply.values()
     assert ask(commands, "active_queues")[-1] == celerys[-1]
     app.send_task("plain", exchange="ex2", routing_key="a.b")
     assert taken(taker, "late2", 1)
@@ -188,10 +196,10 @@ def test_add_consumer_binds_a_queue_to_an_exchange_and_consumes_it(
 def test_a_queue_that_is_taken_already_gets_one_more_binding(
     commands: CommandHandlers, app: Celeriac, taker: AmqpBroker
 ):
-    given = {"queue": "orders", "exchange": "tasks", "exchange_type": "topic", "routing_key": "mail"}
+    arguments = {"queue": "orders", "exchange": "tasks", "exchange_type": "topic", "routing_key": "mail"}
     for _ in range(2):
-        assert ask(commands, "add_consumer", **given) == {"ok": "add consumer orders"}
-    (record,) = [each for each in ask(commands, "active_queues") if each["name"] == "orders"]
-    assert [each["routing_key"] for each in record["bindings"]] == ["orders.#", "mail"]
+        assert ask(commands, "add_consumer", **arguments) == {"ok": "add consumer orders"}
+    (record,) = [queue for queue in ask(commands, "active_queues") if queue["name"] == "orders"]
+    assert [binding["routing_key"] for binding in record["bindings"]] == ["orders.#", "mail"]
     app.send_task("plain", exchange="tasks", routing_key="mail")
     assert taken(taker, "orders", 1)

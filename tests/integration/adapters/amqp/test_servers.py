@@ -21,7 +21,7 @@ def test_a_test_virtual_host_starts_empty_and_can_be_inspected(rabbit_vhost: Vho
     assert rabbit_vhost.put("orders", b"\x00one", {"message_id": "1", "headers": {"a": "b"}})
     assert not rabbit_vhost.put("elsewhere", b"lost")
     first = rabbit_vhost.look("orders")
-    assert [(each.body, each.properties["message_id"], each.redelivered) for each in first] == [
+    assert [(message.body, message.properties["message_id"], message.redelivered) for message in first] == [
         (b"\x00one", "1", False)
     ]
     assert rabbit_vhost.take("orders")[0].properties["headers"] == {"a": "b"}
@@ -39,7 +39,7 @@ def test_a_persistent_message_survives_a_server_restart_and_a_kill(make_rabbit: 
     vhost.put("orders", b"one", {"delivery_mode": 2})
     server.restart()
     server.restart(kill=True)
-    assert [each.body for each in vhost.look("orders")] == [b"one"]
+    assert [message.body for message in vhost.look("orders")] == [b"one"]
 
 
 @pytest.mark.proof
@@ -69,9 +69,9 @@ def test_the_shared_server_outlives_its_starter_and_stops_with_its_last_user(tmp
 
     def user() -> tuple[subprocess.Popen[str], Rabbit]:
         command = [sys.executable, "-c", _USER, str(tmp_path)]
-        made = subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-        assert made.stdout is not None
-        return made, Rabbit(*map(int, made.stdout.readline().split()))
+        process = subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        assert process.stdout is not None
+        return process, Rabbit(*map(int, process.stdout.readline().split()))
 
     first, server = user()
     second, same = user()
@@ -80,9 +80,9 @@ def test_the_shared_server_outlives_its_starter_and_stops_with_its_last_user(tmp
     first.communicate()
     third, same = user()
     assert same.port == server.port
-    for each in (second, third):
+    for client in (second, third):
         assert server.answers()
-        each.communicate("")
+        client.communicate("")
     eventually(lambda: not server.answers(), 10, "the end of the server")
     fourth, another = user()
     assert another.answers()

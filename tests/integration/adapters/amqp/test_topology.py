@@ -56,14 +56,14 @@ class Client:
 
 @pytest.fixture
 def connect(rabbit_vhost: Vhost) -> Iterator[Callable[..., Client]]:
-    made: list[Client] = []
+    clients: list[Client] = []
 
     def make(entities: Entities | None = None, url: str = "") -> Client:
-        made.append(Client(url or rabbit_vhost.url(), entities))
-        return made[-1]
+        clients.append(Client(url or rabbit_vhost.url(), entities))
+        return clients[-1]
 
     yield make
-    for client in made:
+    for client in clients:
         client.close()
 
 
@@ -72,17 +72,17 @@ def message(queue: str, task_id: str = "id", **fields) -> Message:
 
 
 def ids(vhost: Vhost, queue: str) -> list[str]:
-    return [str(each.properties["correlation_id"]) for each in vhost.take(queue)]
+    return [str(queued.properties["correlation_id"]) for queued in vhost.take(queue)]
 
 
 def soon(vhost: Vhost, queue: str, count: int) -> list[str]:
     """Consume until `count` messages have arrived or `WAIT_S` has passed, and return their ids."""
-    found: list[str] = []
+    received_ids: list[str] = []
     deadline = time.monotonic() + WAIT_S
-    while len(found) < count and time.monotonic() < deadline:
-        found += ids(vhost, queue)
+    while len(received_ids) < count and time.monotonic() < deadline:
+        received_ids += ids(vhost, queue)
         time.sleep(0.02)
-    return found
+    return received_ids
 
 
 # ---------------------------------------------------------------- declarations
@@ -93,7 +93,7 @@ def test_a_queue_is_declared_with_its_exchange_and_its_binding(connect: Callable
     queue = rabbit_vhost.queue("celery")
     assert (queue["durable"], queue["auto_delete"], queue["exclusive"]) == (True, False, False)
     assert queue["arguments"] == rabbit_vhost.filled_in({})
-    assert {(each["source"], each["routing_key"]) for each in rabbit_vhost.bindings("celery")} == {
+    assert {(binding["source"], binding["routing_key"]) for binding in rabbit_vhost.bindings("celery")} == {
         ("", "celery"),
         ("celery", "celery"),
     }
@@ -164,8 +164,8 @@ def test_an_existing_classic_queue_is_used_although_a_quorum_queue_is_configured
     connect: Callable[..., Client], rabbit_vhost: Vhost
 ):
     rabbit_vhost.declare("q")
-    wish = Queue("q", queue_arguments=QUORUM, message_ttl=5, max_length=9)
-    assert connect(Entities([wish])).topology.declare_for_consuming("q") == KnownQueue("q", "classic")
+    configured_queue = Queue("q", queue_arguments=QUORUM, message_ttl=5, max_length=9)
+    assert connect(Entities([configured_queue])).topology.declare_for_consuming("q") == KnownQueue("q", "classic")
 
 
 def test_queue_types_are_detected_on_servers_that_fill_in_a_default_type(
@@ -179,8 +179,8 @@ def test_queue_types_are_detected_on_servers_that_fill_in_a_default_type(
     # Make the client treat this server as RabbitMQ 4, which fills in a default queue type.
     client.connection.server = {**client.connection.server, "version": "4.1.0"}
     client.topology.declare_for_publishing(["plain", "typed", "quorum", "new"])
-    known = [client.topology.known(name) for name in ("plain", "typed", "quorum", "new")]
-    assert known == [
+    queues = [client.topology.known(name) for name in ("plain", "typed", "quorum", "new")]
+    assert queues == [
         KnownQueue("plain", "classic"),
         KnownQueue("typed", "classic", 4),
         KnownQueue("quorum", "quorum"),
@@ -367,13 +367,13 @@ def test_a_delayed_message_arrives_with_its_body_and_the_routing_of_the_delay_qu
     sent = message("orders", eta_at=time.time() + 1.2)
     client.send(sent)
     deadline = time.monotonic() + WAIT_S
-    got = rabbit_vhost.take("orders")
-    while not got and time.monotonic() < deadline:
+    messages = rabbit_vhost.take("orders")
+    while not messages and time.monotonic() < deadline:
         time.sleep(0.02)
-        got = rabbit_vhost.take("orders")
-    assert (got[0].exchange, got[0].routing_key) == (DELIVERY, delay_key("orders", 1))
-    assert got[0].body == sent.body
-    assert got[0].properties["headers"]["x-death"][0]["queue"] == "celery_delayed_0"
+        messages = rabbit_vhost.take("orders")
+    assert (messages[0].exchange, messages[0].routing_key) == (DELIVERY, delay_key("orders", 1))
+    assert messages[0].body == sent.body
+    assert messages[0].properties["headers"]["x-death"][0]["queue"] == "celery_delayed_0"
 
 
 def test_a_delay_below_one_second_bypasses_the_delay_queues(connect: Callable[..., Client], rabbit_vhost: Vhost):
@@ -429,7 +429,7 @@ def test_a_worker_on_a_quorum_queue_receives_messages_delayed_by_celery_clients(
     key = delay_key("orders.eu", 1)
     client.publisher.publish([Outgoing("celery_delayed_27", key, *encode_message(message("orders")))])
     assert soon(rabbit_vhost, "orders", 1) == ["id"]
-    patterns = {(each["source"], each["routing_key"]) for each in rabbit_vhost.bindings("orders")}
+    patterns = {(binding["source"], binding["routing_key"]) for binding in rabbit_vhost.bindings("orders")}
     assert ("tasks", "#.orders.#") in patterns
 
 

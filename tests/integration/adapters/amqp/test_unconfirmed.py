@@ -50,7 +50,7 @@ def test_the_sender_returns_while_the_server_is_silent_and_close_delivers_in_ord
         app.send_task("t", (number,))
     proxy.heal()
     app.close()
-    assert [json.loads(each.body)[0] for each in rabbit_vhost.take("celery")] == [["warm"], [0], [1], [2]]
+    assert [json.loads(message.body)[0] for message in rabbit_vhost.take("celery")] == [["warm"], [0], [1], [2]]
 
 
 @pytest.mark.parametrize(

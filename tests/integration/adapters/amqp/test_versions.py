@@ -59,8 +59,8 @@ def test_a_priority_on_a_quorum_queue_takes_effect_or_warns(rabbit_vhost: Vhost)
     ):
         warnings.simplefilter("always")
         broker.publish([*(message(f"plain-{number}") for number in range(6)), message("high", "high")])
-    order = [each.properties["correlation_id"] for each in rabbit_vhost.take("q")]
-    advice = [str(each.message).rpartition(": ")[2] for each in caught]
+    order = [queued.properties["correlation_id"] for queued in rabbit_vhost.take("q")]
+    advice = [str(warning.message).rpartition(": ")[2] for warning in caught]
     expected = (
         (True, []) if is_version_4(rabbit_vhost.server) else (False, ["quorum queues have them from RabbitMQ 4.0 on"])
     )

@@ -69,11 +69,11 @@ def tasks(rabbit_vhost: Vhost, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
 @pytest.fixture
 def workers(tasks: ModuleType, tmp_path: Path) -> Iterator[list[Worker]]:
     """Two workers, w1@h and w2@h."""
-    made = [Worker(tmp_path, "-c", "1", "-n", f"w{n}@h", app="exchanges") for n in (1, 2)]
+    processes = [Worker(tmp_path, "-c", "1", "-n", f"w{n}@h", app="exchanges") for n in (1, 2)]
     try:
-        yield [worker.ready() for worker in made]
+        yield [worker.ready() for worker in processes]
     finally:
-        for worker in made:
+        for worker in processes:
             worker.kill_all()
 
 

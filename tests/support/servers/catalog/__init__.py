@@ -147,8 +147,10 @@ def _installation(wanted: Server, prefix: Path) -> Iterator[list[object]]:
     if wanted.maven:
         prefix.mkdir(exist_ok=True)
         pom = prefix / "pom.xml"
-        excluded = "".join(_EXCLUSION.format(*each.split(":")) for each in wanted.maven_excluded)
-        pom.write_text(_POM.format("".join(_DEPENDENCY.format(*each.split(":"), excluded) for each in wanted.maven)))
+        excluded = "".join(_EXCLUSION.format(*artifact.split(":")) for artifact in wanted.maven_excluded)
+        pom.write_text(
+            _POM.format("".join(_DEPENDENCY.format(*artifact.split(":"), excluded) for artifact in wanted.maven))
+        )
         yield ["mvn", "-q", "-B", "-f", pom, _BUILD_CLASSPATH, f"-Dmdep.outputFile={prefix / CLASSPATH}"]
     go = ["env", f"GOBIN={prefix / 'bin'}", "CGO_ENABLED=0", "go"]
     for package in wanted.go:
@@ -227,8 +229,8 @@ def _running(name: str) -> tuple[int, Run] | None:
 
 
 def running_port(name: str) -> int | None:
-    found = _running(name)
-    return found[1].port if found else None
+    instance = _running(name)
+    return instance[1].port if instance else None
 
 
 def start(name: str) -> int:
@@ -242,8 +244,8 @@ def start(name: str) -> int:
 
 
 def stop(name: str) -> None:
-    if found := _running(name):
-        _end(found[0], found[1].folder)
+    if instance := _running(name):
+        _end(instance[0], instance[1].folder)
     (HOME / f"{name}.running").unlink(missing_ok=True)
 
 

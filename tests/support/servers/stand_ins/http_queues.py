@@ -27,7 +27,7 @@ def _add(queue, delay_s, **message):
 
 def _visible(queue, limit=None):
     now = time.monotonic()
-    return list(itertools.islice((each for each in queue.values() if each["visible_at"] <= now), limit))
+    return list(itertools.islice((message for message in queue.values() if message["visible_at"] <= now), limit))
 
 
 def _reserve(message, timeout_s):
@@ -44,11 +44,13 @@ def ironmq(method, path, query, headers, body):
         return 200, {"queues": [{"name": name} for name in names[: int(query["per_page"])]]}
     name, *rest = rest
     if (method, rest) == ("POST", ["messages"]):
-        if len(sent["messages"]) > 100 or any(len(each["body"].encode()) > BYTES_MAX for each in sent["messages"]):
+        if len(sent["messages"]) > 100 or any(
+            len(message["body"].encode()) > BYTES_MAX for message in sent["messages"]
+        ):
             return 400, {"msg": "Too large"}
         queue = queues.setdefault(name, {})
-        added = [_add(queue, each["delay"], body=each["body"], reserved_count=0) for each in sent["messages"]]
-        return 201, {"ids": [each["id"] for each in added]}
+        added = [_add(queue, message["delay"], body=message["body"], reserved_count=0) for message in sent["messages"]]
+        return 201, {"ids": [message["id"] for message in added]}
     if name not in queues:
         return 404, {"msg": "Queue not found"}
     queue = queues[name]
@@ -57,11 +59,11 @@ def ironmq(method, path, query, headers, body):
     if (method, rest) == ("GET", ["messages"]):
         return 200, {"messages": _visible(queue, int(query["n"]))}
     if rest == ["reservations"]:
-        found = _visible(queue, sent["n"])
-        for message in found:
+        messages = _visible(queue, sent["n"])
+        for message in messages:
             _reserve(message, sent["timeout"])
             message["reserved_count"] += 1
-        return 200, {"messages": [dict(each) for each in found]}
+        return 200, {"messages": [dict(message) for message in messages]}
     message = queue.get(rest[1])
     if message is None:
         return 404, {"msg": "Message not found"}
@@ -101,10 +103,10 @@ def slmq(method, path, query, headers, body):
         return 201, _add(queue, sent["visibility_delay"], body=sent["body"], fields=sent["fields"])
     if method == "DELETE":
         return (202, {"message": "Deleted"}) if queue.pop(rest[1], None) else (404, {"message": "Object not found"})
-    found = _visible(queue, int(query["batch"]))
-    for message in found:
+    messages = _visible(queue, int(query["batch"]))
+    for message in messages:
         message["visible_at"] = time.monotonic() + interval_s
-    return 200, {"item_count": len(found), "items": found}
+    return 200, {"item_count": len(messages), "items": messages}
 
 
 if __name__ == "__main__":

@@ -67,8 +67,8 @@ def arangodb(method, path, query, headers, body):
             collections.setdefault(sent["name"], {})
         return 200, {"result": [{"name": name} for name in collections]}
     if kind == "cursor":  # the one query that lists keys
-        given = sent["bindVars"]
-        keys = [key for key in collections[given["@collection"]] if key.startswith(given["start"])]
+        variables = sent["bindVars"]
+        keys = [key for key in collections[variables["@collection"]] if key.startswith(variables["start"])]
         return 201, {"result": keys, "hasMore": False}
     items, key = collections[rest[0]], rest[1] if rest[1:] else sent["_key"]
     if not re.fullmatch(r"[\w\-:.@()+,=;$!*'%]{1,254}", key, re.ASCII):
@@ -118,4 +118,4 @@ def serve(service, port):
 
 
 if __name__ == "__main__":
-    serve({each.__name__: each for each in (arangodb, ironcache, riak)}[sys.argv[1]], int(sys.argv[2]))
+    serve({service.__name__: service for service in (arangodb, ironcache, riak)}[sys.argv[1]], int(sys.argv[2]))

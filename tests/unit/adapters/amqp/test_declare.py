@@ -44,8 +44,8 @@ def test_a_declaration_is_corrected_from_an_argument_mismatch_error(name, receiv
 @pytest.mark.parametrize("flag", ["durable", "auto_delete"])
 def test_a_declaration_is_corrected_from_a_flag_mismatch_error(flag):
     ours = getattr(OURS, flag)
-    said = REFUSED.format(flag, f"'{str(ours).lower()}'", f"'{str(not ours).lower()}'")
-    assert correct_declaration(OURS, said) == OURS._replace(**{flag: not ours})
+    reason = REFUSED.format(flag, f"'{str(ours).lower()}'", f"'{str(not ours).lower()}'")
+    assert correct_declaration(OURS, reason) == OURS._replace(**{flag: not ours})
 
 
 @pytest.mark.parametrize("reason", ["", "PRECONDITION_FAILED - something else", "inequivalent arg '' for exchange 'q'"])

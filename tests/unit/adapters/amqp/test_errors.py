@@ -37,18 +37,18 @@ WHERE = "RabbitMQ at box:5672"
     ],
 )
 def test_a_reply_code_maps_to_its_exception_class(code: int, reason: str, kind: type[Exception]) -> None:
-    made = error_from_reply(code, reason, WHERE)
+    error = error_from_reply(code, reason, WHERE)
 
-    assert isinstance(made, kind)
-    assert WHERE in str(made)
-    assert f"{code} {reason}" in str(made)
+    assert isinstance(error, kind)
+    assert WHERE in str(error)
+    assert f"{code} {reason}" in str(error)
 
 
 def test_a_refusal_carries_code_and_reason() -> None:
-    made = error_from_reply(404, "NOT_FOUND - no queue 'q'", WHERE)
+    error = error_from_reply(404, "NOT_FOUND - no queue 'q'", WHERE)
 
-    assert isinstance(made, ChannelRefused)
-    assert (made.code, made.reason) == (404, "NOT_FOUND - no queue 'q'")
+    assert isinstance(error, ChannelRefused)
+    assert (error.code, error.reason) == (404, "NOT_FOUND - no queue 'q'")
 
 
 @pytest.mark.parametrize(

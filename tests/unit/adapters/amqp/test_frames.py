@@ -123,7 +123,7 @@ def test_a_publisher_confirm_has_its_tag_and_its_ack_or_nack():
 def test_a_protocol_violation_is_refused_with_the_reason(pieces, words):
     text = refused(*pieces)
     assert any(word in text for word in words.split("|")), text
-    assert refused(*(bytes((one,)) for one in b"".join(pieces))) == text
+    assert refused(*(bytes((byte,)) for byte in b"".join(pieces))) == text
 
 
 def test_messages_of_all_channels_together_are_bounded():

@@ -16,9 +16,9 @@ def copy_with(**headers: object) -> Outgoing:
 
 
 def headers_within(copy: Outgoing, frame_max: int) -> dict[str, object]:
-    made = fit_headers(copy, frame_max)
-    assert publish_frames(1, "", "q", made.properties, made.body, frame_max).endswith(b"body\xce")
-    return dict(decode_properties(CONTENT_HEAD + made.properties)[1].table())
+    fitted = fit_headers(copy, frame_max)
+    assert publish_frames(1, "", "q", fitted.properties, fitted.body, frame_max).endswith(b"body\xce")
+    return dict(decode_properties(CONTENT_HEAD + fitted.properties)[1].table())
 
 
 def test_the_largest_header_is_dropped_only_when_the_limit_is_exceeded() -> None:

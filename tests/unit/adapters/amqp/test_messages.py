@@ -210,23 +210,23 @@ def test_a_message_republished_by_celery_loses_our_marks_and_extra_header():
 )
 def test_typed_headers_come_back_as_they_were(value):
     headers = encode_text({"task": "t.add", "id": "i1", "custom": value}).encode()
-    found = again(a_message(headers=headers)).message
-    assert json.loads(found.headers) == json.loads(headers)
+    message = again(a_message(headers=headers)).message
+    assert json.loads(message.headers) == json.loads(headers)
 
 
 def test_datetimes_decimals_and_bytes_are_written_as_native_table_values():
     moment = datetime(2026, 11, 20, 10, 0, tzinfo=timezone.utc)
-    given = {"task": "t.add", "when": moment, "much": Decimal("1.50"), "raw": b"\xff"}
-    table = sent(a_message(headers=encode_text(given).encode())).table()
-    assert table == given
+    headers = {"task": "t.add", "when": moment, "much": Decimal("1.50"), "raw": b"\xff"}
+    table = sent(a_message(headers=encode_text(headers).encode())).table()
+    assert table == headers
 
 
 def test_headers_of_other_clients_with_every_type_are_read():
     moment = datetime(2026, 11, 20, 10, 0, tzinfo=timezone.utc)
     arrival = foreign({"task": "t.add", "id": "i1", "when": moment, "raw": b"\xff", "nan": math.inf})
-    told = json.loads(arrival.message.headers)
-    assert told["when"] == {"__type__": "datetime", "__value__": "2026-11-20T10:00:00+00:00"}
-    assert told["nan"] == math.inf
+    headers = json.loads(arrival.message.headers)
+    assert headers["when"] == {"__type__": "datetime", "__value__": "2026-11-20T10:00:00+00:00"}
+    assert headers["nan"] == math.inf
     assert protocol2.decode_head(arrival.message).task == "t.add"
 
 
@@ -328,10 +328,10 @@ def test_usual_messages_use_the_fast_codec_on_classic_and_quorum_queues(call):
     message = protocol2.encode_call(call)
     properties = encode_properties_fast(message, None, 2, 0)
     assert properties is not None
-    found = decode_message_fast(header_of(properties), message.body, "q")
-    assert found is not None
-    assert json.loads(found[0].headers) == json.loads(message.headers)
-    assert replace(found[0], headers=b"") == replace(message, headers=b"")
+    decoded = decode_message_fast(header_of(properties), message.body, "q")
+    assert decoded is not None
+    assert json.loads(decoded[0].headers) == json.loads(message.headers)
+    assert replace(decoded[0], headers=b"") == replace(message, headers=b"")
     _, read = decode_properties(header_of(properties))
     table = {**read.table(), "x-delivery-count": 2}
     ends = encode_properties(

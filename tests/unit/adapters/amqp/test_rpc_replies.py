@@ -35,18 +35,18 @@ def header_of(properties: bytes, body: bytes) -> bytes:
 def sent(case: str, number: int) -> tuple[bytes, bytes, dict[str, object]]:
     vector = json.loads((VECTORS / case).read_text())
     raw = vector["raw"]["result_messages"][number]
-    told = vector["decoded"]["result_messages"][number]
-    return raw_bytes(raw["header_frame_payload"]), raw_bytes(raw["body"]), told
+    decoded = vector["decoded"]["result_messages"][number]
+    return raw_bytes(raw["header_frame_payload"]), raw_bytes(raw["body"]), decoded
 
 
 @pytest.mark.parametrize(("case", "number"), CASES)
 def test_a_captured_celery_reply_is_decoded_as_the_tasks_record(case: str, number: int) -> None:
-    header, body, told = sent(case, number)
+    header, body, decoded = sent(case, number)
     record = decode_reply(header, body)
     assert isinstance(record, Record)
-    assert record.id == told["properties"]["correlation_id"]  # type: ignore[index]
-    if isinstance(told["body"], dict) and "status" in told["body"]:
-        assert record.state == told["body"]["status"]
+    assert record.id == decoded["properties"]["correlation_id"]  # type: ignore[index]
+    if isinstance(decoded["body"], dict) and "status" in decoded["body"]:
+        assert record.state == decoded["body"]["status"]
     accept = frozenset({"json", "pickle", "msgpack", "yaml"})
     assert decode_record(record, accept).task_id == record.id
 
@@ -150,9 +150,9 @@ def test_the_oldest_record_beyond_the_count_limit_is_dropped_and_reads_as_an_err
         kept.put(record(name))
     assert len(kept) == 3
     assert kept.get("b") == record("b"), "somebody waits for it"
-    told = kept.get("a")
-    assert told is not None
-    error = decode_record(told, frozenset({"json"})).result
+    evicted = kept.get("a")
+    assert evicted is not None
+    error = decode_record(evicted, frozenset({"json"})).result
     assert isinstance(error, BackendRejected)
     assert "result_backend" in str(error)
     kept.put(record("a"))
@@ -164,7 +164,7 @@ def test_the_oldest_record_beyond_the_byte_limit_is_dropped(monkeypatch: pytest.
     kept = ReplyCache(set(), None)
     for name in "abc":
         kept.put(record(name, size=4000))
-    assert [name for name in "abc" if (found := kept.get(name)) and found.state == "SUCCESS"] == ["b", "c"]
+    assert [name for name in "abc" if (cached := kept.get(name)) and cached.state == "SUCCESS"] == ["b", "c"]
     kept.clear()
     assert (len(kept), kept.get("a")) == (0, None)
 

@@ -10,7 +10,7 @@ from celeriac.adapters.amqp.messages.marks import NO_MARKS
 from celeriac.model.message import Message
 
 
-def trace_of(headers: bytes) -> Fingerprint:
+def fingerprint_of(headers: bytes) -> Fingerprint:
     sub = AmqpConsumer(QueueFeed("q", deque()), "c1", 1, 0.0)
     lane: Any = None
     return UnackedDelivery(
@@ -19,9 +19,9 @@ def trace_of(headers: bytes) -> Fingerprint:
 
 
 def test_a_message_is_recognized_after_the_server_sorts_its_headers() -> None:
-    sent = trace_of(b'{"task":"t","id":"a","retries":0,"timelimit":[null,null]}')
-    assert sent == trace_of(b'{"id":"a","retries":0,"task":"t","timelimit":[null,null]}')
+    sent = fingerprint_of(b'{"task":"t","id":"a","retries":0,"timelimit":[null,null]}')
+    assert sent == fingerprint_of(b'{"id":"a","retries":0,"task":"t","timelimit":[null,null]}')
 
 
 def test_a_retry_is_not_taken_for_the_run_before_it() -> None:
-    assert trace_of(b'{"id":"a","retries":0}') != trace_of(b'{"id":"a","retries":1}')
+    assert fingerprint_of(b'{"id":"a","retries":0}') != fingerprint_of(b'{"id":"a","retries":1}')

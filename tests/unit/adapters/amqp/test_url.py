@@ -16,7 +16,7 @@ def parse(url, **options):
 
 
 def places(address):
-    return tuple((each.host, each.port) for each in address.endpoints)
+    return tuple((endpoint.host, endpoint.port) for endpoint in address.endpoints)
 
 
 @pytest.mark.parametrize(
@@ -47,15 +47,15 @@ def test_tls_uses_port_5671_by_default():
 
 
 def test_the_default_user_and_password_are_guest():
-    one = parse("amqp://box").endpoints[0]
+    endpoint = parse("amqp://box").endpoints[0]
 
-    assert (one.user, one.password) == ("guest", "guest")
+    assert (endpoint.user, endpoint.password) == ("guest", "guest")
 
 
 def test_a_user_without_a_password_has_none():
-    one = parse("amqp://alice@box").endpoints[0]
+    endpoint = parse("amqp://alice@box").endpoints[0]
 
-    assert (one.user, one.password) == ("alice", "")
+    assert (endpoint.user, endpoint.password) == ("alice", "")
 
 
 def test_user_and_password_are_unquoted_and_never_shown():
@@ -70,13 +70,13 @@ def test_user_and_password_are_unquoted_and_never_shown():
 def test_the_url_overrides_options_and_options_override_defaults():
     options = {"virtual_host": "w", "host": "other", "port": 1, "username": "u", "password": "p", "heartbeat": 7}
 
-    told = AmqpAddress.parse("amqp://x:y@box:7000/v?heartbeat=3", options)
-    untold = AmqpAddress.parse("amqp://", options)
+    from_url = AmqpAddress.parse("amqp://x:y@box:7000/v?heartbeat=3", options)
+    from_options = AmqpAddress.parse("amqp://", options)
 
-    assert (places(told), told.vhost, told.heartbeat_s) == ((("box", 7000),), "v", 3.0)
-    assert (told.endpoints[0].user, told.endpoints[0].password) == ("x", "y")
-    assert (places(untold), untold.vhost, untold.heartbeat_s) == ((("other", 1),), "w", 7.0)
-    assert (untold.endpoints[0].user, untold.endpoints[0].password) == ("u", "p")
+    assert (places(from_url), from_url.vhost, from_url.heartbeat_s) == ((("box", 7000),), "v", 3.0)
+    assert (from_url.endpoints[0].user, from_url.endpoints[0].password) == ("x", "y")
+    assert (places(from_options), from_options.vhost, from_options.heartbeat_s) == ((("other", 1),), "w", 7.0)
+    assert (from_options.endpoints[0].user, from_options.endpoints[0].password) == ("u", "p")
 
 
 @pytest.mark.parametrize(
@@ -87,15 +87,15 @@ def test_each_url_of_a_failover_list_keeps_its_own_credentials(url):
     address = parse(url)
 
     assert places(address) == (("one", 1), ("two", 2), ("three", 3))
-    assert [each.user for each in address.endpoints] == ["u", "x", "guest"]
+    assert [endpoint.user for endpoint in address.endpoints] == ["u", "x", "guest"]
     assert address.vhost == "v"
 
 
 def test_the_store_id_does_not_depend_on_the_order_of_servers():
-    one, other = parse("amqp://a/v;amqp://b/v"), parse("amqp://b/v;amqp://a/v")
+    first, other = parse("amqp://a/v;amqp://b/v"), parse("amqp://b/v;amqp://a/v")
 
-    assert one.store_id == other.store_id == "amqp://a:5672,b:5672/v"
-    assert one.store_id != parse("amqp://a/w;amqp://b/w").store_id
+    assert first.store_id == other.store_id == "amqp://a:5672,b:5672/v"
+    assert first.store_id != parse("amqp://a/w;amqp://b/w").store_id
 
 
 def test_equal_addresses_are_equal_keys():
@@ -114,21 +114,25 @@ def test_round_robin_continues_after_the_lost_server():
 def test_shuffle_gives_every_permutation_of_the_servers():
     address = parse("amqp://a;amqp://b;amqp://c", failover_strategy="shuffle")
 
-    orders = {tuple(each.host for each in address.order(None)) for _ in range(200)}
+    orders = {tuple(endpoint.host for endpoint in address.order(None)) for _ in range(200)}
     assert orders == set(itertools.permutations("abc"))
 
 
 def test_a_failover_strategy_may_be_an_endless_iterator():
     address = parse("amqp://a;amqp://b;amqp://c", failover_strategy=lambda servers: itertools.cycle(servers[1:]))
 
-    assert [each.host for each in address.order(None)] == ["b", "c", "b"]
+    assert [endpoint.host for endpoint in address.order(None)] == ["b", "c", "b"]
 
 
 def test_tls_is_asked_for_by_the_scheme_or_by_options():
     assert parse("amqps://box").tls.cert_reqs == ssl.CERT_REQUIRED
     assert parse("amqp://box", ssl=True).tls is not None
-    told = parse("amqp://box", ssl={"ca_certs": "/ca", "cert_reqs": ssl.CERT_NONE, "server_hostname": "rabbit"})
-    assert (told.tls.ca_certs, told.tls.cert_reqs, told.tls.server_hostname) == ("/ca", ssl.CERT_NONE, "rabbit")
+    address = parse("amqp://box", ssl={"ca_certs": "/ca", "cert_reqs": ssl.CERT_NONE, "server_hostname": "rabbit"})
+    assert (address.tls.ca_certs, address.tls.cert_reqs, address.tls.server_hostname) == (
+        "/ca",
+        ssl.CERT_NONE,
+        "rabbit",
+    )
     assert parse("amqps://box?ssl_ca_certs=/ca").tls.ca_certs == "/ca"
     assert parse("amqp://box", ssl=False).tls is None
 
