@@ -64,7 +64,7 @@ _VARIANTS = {
     "test_the_simulated_clusters_with_several_pools_cover_every_pool_event": _ALL,
     "test_guarantees_workers.py::test_dead_letters_are_found_and_revived_one_by_one_and_in_bulk": _ALL,
     "test_a_project_prints_the_same_as_under_celery": "^(?!workflows)",
-    "test_an_early_message_whose_priority_no_queue_knows_is_delivered_when_it_is_due": "True",
+    "test_an_early_message_with_an_out_of_range_priority_is_delivered_when_due": "True",
     "test_only_the_started_suspect_counts_a_crash_when_its_node_dies": "quorum",
     "test_malformed_foreign_messages_are_delivered_once_and_block_no_other_message": "quorum",
     "test_a_workflow_whose_worker_is_killed_in_one_step_repeats_only_that_step": "sqlite",

@@ -132,7 +132,7 @@ def test_an_unreadable_message_is_dead_lettered_with_its_body_unchanged(opened: 
     assert broker.admin.drop([letter.message.id]) == 1
 
 
-def test_a_reason_of_any_length_is_kept_as_far_as_it_fits(opened: Open):
+def test_a_very_long_dead_letter_reason_is_truncated(opened: Open):
     broker = opened()
     ended(broker, Bury("ä" * 200_000), "a")
     (letter,) = broker.admin.dead("q", 10)
@@ -140,7 +140,7 @@ def test_a_reason_of_any_length_is_kept_as_far_as_it_fits(opened: Open):
     assert set(letter.reason) == {"ä"}
 
 
-def test_names_of_queues_may_be_as_long_as_the_server_takes_them(opened: Open):
+def test_a_queue_with_a_name_of_maximum_length_has_dead_letters(opened: Open):
     broker, queue = opened(), "q" * 255
     ended(broker, Bury("why"), "a", queue=queue)
     assert dead(broker, queue) == ["a"]
@@ -168,7 +168,7 @@ def test_many_dead_letters_are_listed_newest_first_and_revived_in_bulk(opened: O
 
 @pytest.mark.proof
 @pytest.mark.parametrize("kind", ["classic", "quorum"])
-def test_repeated_peeks_lose_no_message_and_do_not_exhaust_the_delivery_limit(
+def test_peeking_many_times_loses_no_message_and_does_not_exhaust_the_delivery_limit(
     opened: Open, rabbit_vhost: Vhost, kind: str
 ):
     broker = opened(queue_type=kind)
@@ -297,7 +297,7 @@ def test_a_pause_is_known_under_every_address_of_the_server(rabbit_vhost: Vhost,
             broker.close()
 
 
-def test_only_one_of_a_redelivered_original_and_its_copy_is_delivered(opened: Open, tmp_path: Path):
+def test_a_redelivered_original_and_its_copy_are_delivered_only_once(opened: Open, tmp_path: Path):
     """The consumer dies after publishing the copy and before acknowledging the original."""
 
     def with_state() -> AmqpBroker:
@@ -350,7 +350,7 @@ def test_a_broker_without_a_state_store_gives_a_notice_and_refuses_to_pause(open
         ({"backend": "rpc://", "state_backend": "redis://localhost/1"}, True),
     ],
 )
-def test_state_is_kept_where_results_are_unless_settings_say_otherwise(settings: dict[str, str], keeps: bool):
+def test_the_state_store_defaults_to_the_result_backend(settings: dict[str, str], keeps: bool):
     app = Celeriac("state", broker="amqp://localhost//", set_as_current=False, **settings)
     assert app.make_broker().facts.cancels is keeps
 
@@ -362,7 +362,7 @@ def test_a_store_that_cannot_keep_state_is_refused(url: str):
         app.make_broker()
 
 
-def test_json_of_a_dead_letter_is_that_of_its_headers(opened: Open, rabbit_vhost: Vhost):
+def test_a_dead_letter_shows_only_the_original_headers(opened: Open, rabbit_vhost: Vhost):
     broker = opened()
     broker.publish([message("first")])
     broker.settle([Settlement(taken(broker).receipt, Ack())])

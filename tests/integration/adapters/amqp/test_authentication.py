@@ -40,7 +40,7 @@ def ignore_event(_: ChannelEvent) -> None:
 
 
 @pytest.mark.parametrize("method", ["", "PLAIN", "AMQPLAIN"])
-def test_a_user_gets_in_by_a_password(rabbit_url: str, method: str) -> None:
+def test_a_user_logs_in_with_a_password(rabbit_url: str, method: str) -> None:
     assert opened(rabbit_url, login_method=method).epoch == 1
 
 
@@ -57,14 +57,14 @@ def test_a_virtual_host_may_have_any_name(rabbit_server: Rabbit) -> None:
         vhost.drop()
 
 
-def test_a_wrong_password_is_to_be_corrected(rabbit_vhost: Vhost) -> None:
+def test_a_wrong_password_is_a_configuration_error(rabbit_vhost: Vhost) -> None:
     with pytest.raises(StoreMisconfigured, match="refuses this user or password") as refused:
         opened(rabbit_vhost.url(user="guest", password="not-this-one"))
 
     assert "not-this-one" not in str(refused.value)
 
 
-def test_a_virtual_host_that_is_not_there_is_named(rabbit_server: Rabbit) -> None:
+def test_a_missing_virtual_host_is_named_in_the_error(rabbit_server: Rabbit) -> None:
     with pytest.raises(StoreMisconfigured, match="vhost no-such-place not found"):
         opened(rabbit_server.url("no-such-place"))
 
@@ -293,7 +293,7 @@ def test_threads_share_an_encrypted_connection(tls_server: RabbitServer, authori
     link.close()
 
 
-def test_a_certificate_alone_lets_its_user_in(tls_server: RabbitServer, authority: Authority) -> None:
+def test_a_user_logs_in_with_only_a_client_certificate(tls_server: RabbitServer, authority: Authority) -> None:
     url = f"amqps://127.0.0.1:{tls_server.port}"
 
     assert opened(url, ssl=certificates(authority), login_method="EXTERNAL").epoch == 1

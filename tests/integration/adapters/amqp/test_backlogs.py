@@ -165,7 +165,7 @@ def test_a_node_that_stays_busy_returns_its_surplus_messages_despite_a_backlog(o
     eventually(lambda: list(node._table.held) == [running.receipt.key], 15)
 
 
-def test_surplus_messages_of_a_priority_queue_are_returned_at_once(
+def test_surplus_messages_of_a_priority_queue_are_requeued_immediately(
     rabbit_vhost: Vhost, open_broker: Opened, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("celeriac.adapters.amqp.consumer.push._KEPT_S", 600.0)
@@ -202,7 +202,7 @@ def test_a_node_that_settles_nothing_is_sent_little_more_than_it_asks_for(
         time.sleep(0.02)
 
 
-def test_an_unstarted_message_survives_more_node_deaths_than_the_delivery_limit(
+def test_an_unstarted_message_is_not_lost_after_more_node_deaths_than_the_delivery_limit(
     rabbit_vhost: Vhost, open_broker: Opened
 ) -> None:
     """RabbitMQ 4 has a default delivery limit of 20. This queue's limit is 10."""

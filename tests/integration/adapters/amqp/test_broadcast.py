@@ -58,7 +58,7 @@ def heard(listener: Subscription) -> list[tuple[str, bytes]]:
 # Celery's topology and message format
 
 
-def test_the_queues_are_celerys(broker: AmqpBroker, rabbit_vhost: Vhost) -> None:
+def test_control_and_event_queues_match_celerys(broker: AmqpBroker, rabbit_vhost: Vhost) -> None:
     broker.bus.subscribe(["celery.pidbox"])
     broker.bus.subscribe(["reply.celery.pidbox/1a"])
     broker.bus.subscribe(["celeryev/worker.*"])
@@ -90,7 +90,7 @@ def test_the_queues_are_celerys(broker: AmqpBroker, rabbit_vhost: Vhost) -> None
     assert shapes["celeryev"] == ("topic", True, False)
 
 
-def test_a_request_lies_there_as_celery_writes_it(broker: AmqpBroker, rabbit_vhost: Vhost) -> None:
+def test_a_control_request_is_published_in_celerys_format(broker: AmqpBroker, rabbit_vhost: Vhost) -> None:
     broker.bus.subscribe(["celery.pidbox"]).close()  # declares the exchange
     rabbit_vhost.declare("spy")
     rabbit_vhost.server.http("POST", f"bindings/{rabbit_vhost.quoted}/e/celery.pidbox/q/spy", {"routing_key": ""})
@@ -126,7 +126,7 @@ def test_control_requests_and_events_in_celerys_format_are_received(broker: Amqp
     assert (topic, decode_events(word)) == ("celeryev/worker.online", [EVENT])
 
 
-def test_an_event_lies_there_as_celery_writes_it(broker: AmqpBroker, rabbit_vhost: Vhost) -> None:
+def test_an_event_is_published_in_celerys_format(broker: AmqpBroker, rabbit_vhost: Vhost) -> None:
     broker.bus.subscribe(["celeryev/x"]).close()  # declares the exchange
     rabbit_vhost.declare("spy")
     rabbit_vhost.server.http("POST", f"bindings/{rabbit_vhost.quoted}/e/celeryev/q/spy", {"routing_key": "#"})
@@ -154,7 +154,7 @@ def test_exchanges_that_exist_with_other_properties_are_used_as_they_are(
         other.close()
 
 
-def test_a_requester_has_the_queue_of_its_name_unless_a_dead_one_still_has_it(rabbit_vhost: Vhost) -> None:
+def test_a_requester_uses_another_reply_queue_if_its_name_is_taken(rabbit_vhost: Vhost) -> None:
     first = make_broker(rabbit_vhost.url())
     second = make_broker(rabbit_vhost.url())
     topic = "reply.celery.pidbox/1a"

@@ -36,7 +36,7 @@ def prove(folder: Path, url: str, *words: str) -> tuple[int, dict[str, Any]]:
 
 
 @pytest.mark.proof
-def test_a_worker_that_keeps_its_promises_passes_and_leaves_nothing_of_the_proof(
+def test_a_correct_worker_loses_no_task_and_chaos_deletes_its_queues(
     tmp_path: Path, rabbit_url: str, rabbit_vhost: Vhost
 ):
     code, report = prove(tmp_path, rabbit_url, "--tasks", "500", "--seed", "5")

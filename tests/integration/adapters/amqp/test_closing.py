@@ -87,7 +87,7 @@ def errors(server: RabbitServer, vhost: Vhost) -> list[str]:
     return [*told("[error]"), *told("[warning]")]
 
 
-def test_closing_deletes_the_hold_queues_when_every_message_is_settled(
+def test_closing_deletes_settled_hold_queues_and_no_task_is_repeated(
     opened: Callable[[], AmqpBroker], rabbit_of_stages: RabbitServer, vhost: Vhost
 ) -> None:
     broker = opened()
@@ -101,7 +101,7 @@ def test_closing_deletes_the_hold_queues_when_every_message_is_settled(
     assert not opened().take(QUEUES, 10, 1.5 * TTL_S), "what was settled is gone"
 
 
-def test_unsettled_messages_go_to_other_nodes_after_the_broker_closes(
+def test_unsettled_messages_are_not_lost_when_the_broker_closes(
     opened: Callable[[], AmqpBroker], rabbit_of_stages: RabbitServer, vhost: Vhost
 ) -> None:
     broker = opened()
@@ -119,7 +119,7 @@ def test_unsettled_messages_go_to_other_nodes_after_the_broker_closes(
 
 @pytest.mark.proof
 @pytest.mark.parametrize("are_late", [False, True], ids=["they come", "they are late"])
-def test_closing_during_a_move_to_the_hold_queue_leaves_one_copy_of_each_message(
+def test_each_message_is_delivered_once_after_closing_during_a_move_to_the_hold_queue(
     opened: Callable[[], AmqpBroker], monkeypatch: pytest.MonkeyPatch, are_late: bool
 ) -> None:
     if are_late:
@@ -153,7 +153,7 @@ def test_closing_during_a_move_to_the_hold_queue_leaves_one_copy_of_each_message
     assert sorted(received_ids) == sorted(ids)
 
 
-def test_closing_does_not_delete_a_hold_queue_whose_messages_were_requeued(
+def test_closing_loses_no_message_that_was_requeued_to_a_hold_queue(
     opened: Callable[[], AmqpBroker], vhost: Vhost
 ) -> None:
     broker = opened()

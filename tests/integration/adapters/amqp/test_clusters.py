@@ -18,7 +18,7 @@ __all__ = ["empty_stage", "folder", "inspector", "jobs"]
 
 @pytest.mark.proof
 @pytest.mark.timeout(600)
-def test_work_goes_on_without_the_server_that_all_were_connected_to(stage: Stage) -> None:
+def test_no_task_is_lost_when_the_node_that_all_clients_use_is_killed(stage: Stage) -> None:
     with cluster(stage.folder) as members:
         # Only the full-size proof tests delays, because RabbitMQ 3.10 may hold them back after an election.
         clusters.work_goes_on_without_each_server(stage, members, losses=1, kills=True, delay_s=None)

@@ -136,7 +136,7 @@ def test_several_commands_in_one_write_are_answered_in_their_order(link: SharedA
     assert replies.read_method(third) == replies.GetEmpty()
 
 
-def test_each_channel_has_its_own_owner(link: SharedAmqpConnection) -> None:
+def test_each_channel_has_its_own_event_handler(link: SharedAmqpConnection) -> None:
     events: dict[str, list[ChannelEvent]] = {"a": [], "b": []}
     channels = {name: link.open_channel(events[name].append) for name in events}
     for name, channel in channels.items():
@@ -156,7 +156,7 @@ def test_each_channel_has_its_own_owner(link: SharedAmqpConnection) -> None:
     }
 
 
-def test_a_channel_that_was_closed_leaves_its_number_to_another(link: SharedAmqpConnection) -> None:
+def test_the_number_of_a_closed_channel_is_reused(link: SharedAmqpConnection) -> None:
     events: list[ChannelEvent] = []
     first = link.open_channel(events.append)
 
@@ -433,7 +433,7 @@ def test_commands_before_a_refused_command_take_effect_and_later_ones_do_not(
 @pytest.mark.parametrize(
     ("arguments", "code"), [({"durable": True}, 405), ({"durable": False, "exclusive": True, "auto_delete": True}, 406)]
 )
-def test_another_declaration_of_a_queue_is_refused_with_its_code(
+def test_a_conflicting_queue_declaration_is_refused_with_its_reply_code(
     link: SharedAmqpConnection, address: AmqpAddress, arguments: dict[str, Any], code: int
 ) -> None:
     declare(link.open_channel(ignore_event), "q")
@@ -769,7 +769,7 @@ def test_the_error_names_the_last_server_when_none_is_reachable(rabbit_vhost: Vh
     assert failed.value.maybe_done is False
 
 
-def test_a_message_fetched_after_basic_get_timed_out_is_requeued(
+def test_a_message_fetched_after_basic_get_timed_out_is_not_lost(
     proxied: SharedAmqpConnection, proxy: FaultyProxy, link: SharedAmqpConnection
 ) -> None:
     channel, other = proxied.open_channel(ignore_event), link.open_channel(ignore_event)
@@ -796,7 +796,7 @@ def test_a_message_fetched_after_basic_get_timed_out_is_requeued(
     assert proxied.open_channel(ignore_event).number == channel.number
 
 
-def test_a_write_that_is_broken_off_ends_the_connection(proxied: SharedAmqpConnection, proxy: FaultyProxy) -> None:
+def test_an_interrupted_write_closes_the_connection(proxied: SharedAmqpConnection, proxy: FaultyProxy) -> None:
     """Half a frame would make the rest unreadable."""
 
     class Enough(Exception):
@@ -967,7 +967,7 @@ def test_a_lost_connection_is_not_taken_over(
     assert (first.is_open, second.epoch) == (False, 1)
 
 
-def test_a_channel_is_opened_on_a_new_connection_where_the_old_one_was_lost_unseen(
+def test_opening_a_channel_reconnects_after_an_undetected_disconnect(
     proxied: SharedAmqpConnection, proxy: FaultyProxy
 ) -> None:
     proxied.open()

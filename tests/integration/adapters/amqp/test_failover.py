@@ -168,7 +168,7 @@ def test_results_go_to_the_latest_consumer_while_the_server_still_has_an_earlier
         assert {event.consumer_tag for _, event in listener._events} == {"results-2"}
 
 
-def test_a_worker_stays_while_no_node_serves(
+def test_a_worker_keeps_its_connection_while_all_nodes_are_in_a_minority(
     rabbit_server: Rabbit, rabbit_vhost: Vhost, node: NodeRelay, open_broker: Opener
 ) -> None:
     with closing(NodeRelay(rabbit_server.port)) as other:

@@ -84,7 +84,7 @@ def resumed(stage: Stage) -> None:
 
 
 @on_rabbitmq_with_rpc
-def test_channels_that_the_server_closes_are_opened_again_and_consumption_goes_on(stage: Stage):
+def test_no_task_is_lost_when_the_server_closes_consumer_channels(stage: Stage):
     with busy(stage):
         for _ in range(3):
             rabbit(stage).close_channels()
@@ -93,7 +93,7 @@ def test_channels_that_the_server_closes_are_opened_again_and_consumption_goes_o
 
 @pytest.mark.proof
 @on_rabbitmq_with_rpc
-def test_connections_that_an_administrator_closes_are_made_again_and_work_goes_on(stage: Stage):
+def test_no_task_is_lost_when_an_administrator_closes_connections(stage: Stage):
     inspector = rabbit(stage)
     with busy(stage):
         closed = 0
@@ -192,7 +192,7 @@ def test_redelivered_messages_are_processed_during_a_memory_alarm(stage: Stage):
 
 @pytest.mark.proof
 @on_rabbitmq_with_redis
-def test_a_worker_that_starts_before_its_server_takes_up_work_when_it_is_there(stage: Stage):
+def test_a_worker_started_before_its_server_consumes_when_the_server_is_up(stage: Stage):
     inspector = rabbit(stage)
     inspector.server.stop()
     worker = stage.begin("-c", "1")
@@ -204,7 +204,7 @@ def test_a_worker_that_starts_before_its_server_takes_up_work_when_it_is_there(s
 
 
 @on_rabbitmq_with_redis
-def test_a_worker_starts_again_under_a_name_whose_dead_connection_still_has_its_queues(stage: Stage):
+def test_a_worker_restarts_under_the_same_name_while_its_old_connections_are_half_open(stage: Stage):
     """The dead worker's connections still own its exclusive queues. The new worker must answer pings and run tasks."""
     inspector = rabbit(stage)
     with FaultyProxy(("127.0.0.1", inspector.server.port)) as proxy:
@@ -223,7 +223,7 @@ def test_a_worker_starts_again_under_a_name_whose_dead_connection_still_has_its_
 
 
 @on_rabbitmq_with_redis
-def test_a_virtual_host_that_is_made_anew_is_worked_on_again(stage: Stage):
+def test_a_worker_resumes_after_its_virtual_host_is_recreated(stage: Stage):
     inspector = rabbit(stage)
     worker = stage.start("-c", "1")
     stage.await_final([stage.jobs.trace.delay().id], 20)

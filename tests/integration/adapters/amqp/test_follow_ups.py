@@ -128,7 +128,7 @@ def test_parents_that_are_sent_again_on_purpose_have_their_follow_ups_run_again(
 @pytest.mark.parametrize("confirm_publish", [True, False])
 @pytest.mark.parametrize("interruption", ["release", "lost consumer"])
 @pytest.mark.parametrize("make_state", ["sqlite"], indirect=True)
-def test_a_message_that_is_sent_again_is_not_taken_for_a_copy_of_the_first(
+def test_a_message_that_is_sent_twice_is_not_dropped_as_a_duplicate(
     rabbit_url, make_state, open_broker, interruption, confirm_publish
 ):
     same = message("report", "q", confirm_publish=confirm_publish)
@@ -173,7 +173,7 @@ def test_a_lost_confirm_doubles_no_follow_up_with_a_state_store_and_those_of_one
     assert runs(broker) == Counter(CHILDREN if has_store else [*CHILDREN, "child-0"])
 
 
-def test_a_full_queue_does_not_make_other_parents_publish_again(rabbit_vhost, state, open_broker):
+def test_a_full_queue_does_not_make_other_parents_publish_twice(rabbit_vhost, state, open_broker):
     rabbit_vhost.declare("full", x_max_length=1, x_overflow="reject-publish")
     broker = open_broker(rabbit_vhost.url(), state=state)
     broker.publish([message("filler", "full")])
@@ -204,7 +204,7 @@ def test_more_follow_ups_than_a_queue_holds_each_arrive_once(rabbit_vhost, state
     assert runs(broker) == Counter(CHILDREN)
 
 
-def test_follow_ups_with_the_same_id_all_run_after_a_full_queue_has_refused_one(rabbit_vhost, state, open_broker):
+def test_no_follow_up_with_a_shared_id_is_lost_after_a_full_queue_refuses_one(rabbit_vhost, state, open_broker):
     rabbit_vhost.declare("full", x_max_length=2, x_overflow="reject-publish")
     broker, other = (open_broker(rabbit_vhost.url(), state=state) for _ in range(2))
     broker.publish([message("filler", "full")])
@@ -230,7 +230,9 @@ def test_a_full_queue_that_is_found_while_a_deleted_one_is_declared_again_loses_
 
 
 @pytest.mark.parametrize("fault", ["no binding", "no exchange", "closed channel", "invalid priority"])
-def test_a_refused_follow_up_fails_only_its_own_parent(rabbit_vhost, state, open_broker, fault):
+def test_a_refused_follow_up_fails_only_its_parent_and_the_others_are_delivered_once(
+    rabbit_vhost, state, open_broker, fault
+):
     bound = Queue("bound", Exchange("shop", "topic"), routing_key="bound", max_priority=5)
     broker = open_broker(rabbit_vhost.url(), state=state, entities=Entities((bound,)))
     refused = {
@@ -249,7 +251,9 @@ def test_a_refused_follow_up_fails_only_its_own_parent(rabbit_vhost, state, open
         assert stored(rabbit_vhost) == Counter(CHILDREN)
 
 
-def test_nothing_is_published_until_the_state_store_has_the_batch(rabbit_vhost, state, open_broker, monkeypatch):
+def test_follow_ups_are_published_once_and_only_after_the_state_store_has_the_batch(
+    rabbit_vhost, state, open_broker, monkeypatch
+):
     rabbit_vhost.declare("next")
     broker = open_broker(rabbit_vhost.url(), state=state)
     settlements = finish_parents(broker)

@@ -62,7 +62,7 @@ def is_late(came, due_at):
 
 @pytest.mark.delays
 @pytest.mark.parametrize("listens", [True, False])
-def test_an_early_message_whose_priority_no_queue_knows_is_delivered_when_it_is_due(
+def test_an_early_message_with_an_out_of_range_priority_is_delivered_when_due(
     rabbit_vhost, rabbit_url, open_broker, listens
 ):
     suspect(open_broker(rabbit_url))
@@ -75,7 +75,7 @@ def test_an_early_message_whose_priority_no_queue_knows_is_delivered_when_it_is_
 
 @pytest.mark.delays
 @pytest.mark.parametrize("listens", [True, False])
-def test_an_early_message_that_names_its_user_is_delivered_when_it_is_due(
+def test_an_early_message_with_another_users_id_is_delivered_when_due(
     rabbit_vhost, rabbit_url, user, open_broker, listens
 ):
     suspect(open_broker(rabbit_url))

@@ -22,7 +22,7 @@ __all__ = ["empty_stage", "folder", "inspector", "jobs"]
 
 @pytest.mark.proof
 @on_rabbitmq
-def test_random_kills_lose_nothing(stage: Stage):
+def test_no_task_is_lost_in_random_kills(stage: Stage):
     kills.random_kills_lose_nothing(stage, tasks=300, kills=6, run_s=0.03, seed=24)
 
 
@@ -52,7 +52,7 @@ def test_a_storm_of_stops_loses_and_repeats_nothing(stage: Stage):
 
 @pytest.mark.proof
 @on_rabbitmq_with_redis
-def test_confirmed_messages_are_stored_whenever_the_client_dies(stage: Stage):
+def test_no_confirmed_message_is_lost_when_the_client_is_killed(stage: Stage):
     clients.confirmed_is_stored(stage, clients=5, chance=random.Random(27))
 
 

@@ -175,7 +175,7 @@ def test_invalid_server_replies_raise_only_typed_errors_in_time(lie: str) -> Non
         broker.close()
 
 
-def test_a_busy_server_may_take_longer_for_a_long_list_than_for_one_question() -> None:
+def test_a_batch_of_declarations_may_outlast_the_timeout_of_one_command() -> None:
     """All delay queues are declared in one batch, which takes many seconds on a busy server."""
     with fake_server({}, 0.02 * scale()) as url:
         link = SharedAmqpConnection(AmqpAddress.parse(url, {"timeout_s": 1.0 * scale()}), "impatient")
@@ -185,7 +185,7 @@ def test_a_busy_server_may_take_longer_for_a_long_list_than_for_one_question() -
         link.close()
 
 
-def test_a_server_with_frames_too_small_for_amqp_is_named() -> None:
+def test_a_frame_max_below_the_amqp_minimum_is_a_configuration_error() -> None:
     method, frames = INVALID_REPLIES["frames smaller than any"]
     with fake_server({method: frames}) as url, pytest.raises(BrokerMisconfigured, match="frame_max"):
         AmqpBroker(url, {}).open()
@@ -345,7 +345,9 @@ def test_a_queue_that_is_a_stream_is_refused_by_name(rabbit_vhost: Vhost) -> Non
     ],
     ids=lambda arguments: next(iter(arguments)),
 )
-def test_queues_with_strange_arguments_are_used_as_they_are(rabbit_vhost: Vhost, arguments: dict[str, Any]) -> None:
+def test_a_queue_with_unusual_arguments_delivers_each_message_once(
+    rabbit_vhost: Vhost, arguments: dict[str, Any]
+) -> None:
     rabbit_vhost.declare("q", **arguments)
     broker, other = AmqpBroker(rabbit_vhost.url(), PATIENT), AmqpBroker(rabbit_vhost.url(), PATIENT)
     broker.open()
@@ -361,7 +363,7 @@ def test_queues_with_strange_arguments_are_used_as_they_are(rabbit_vhost: Vhost,
     other.close()
 
 
-def test_a_server_that_counts_returns_drops_nothing_that_is_handed_back_again_and_again(rabbit_vhost: Vhost) -> None:
+def test_a_message_released_more_often_than_the_delivery_limit_is_not_lost(rabbit_vhost: Vhost) -> None:
     """RabbitMQ 4 has a default delivery limit of 20. This queue's limit is 2."""
     rabbit_vhost.declare("q", x_queue_type="quorum", x_delivery_limit=2)
     broker = AmqpBroker(rabbit_vhost.url(), PATIENT)

@@ -49,7 +49,7 @@ def kill_both(server: RabbitServer, broker: AmqpBroker) -> None:
     server.start()
 
 
-def test_the_first_task_of_a_queue_survives(server: RabbitServer, opened: Opened) -> None:
+def test_the_first_task_of_a_queue_is_not_lost(server: RabbitServer, opened: Opened) -> None:
     client = opened()
     client.publish([MESSAGE])
     kill_both(server, client)
@@ -57,7 +57,7 @@ def test_the_first_task_of_a_queue_survives(server: RabbitServer, opened: Opened
 
 
 @pytest.mark.proof
-def test_the_first_task_survives_a_server_kill_for_a_user_who_may_declare_only_its_queue(
+def test_the_first_task_is_not_lost_if_the_user_may_declare_only_its_queue(
     server: RabbitServer, vhost: Vhost, open_broker: Opened, opened: Opened
 ) -> None:
     server.make_user("narrow")
@@ -69,7 +69,7 @@ def test_the_first_task_survives_a_server_kill_for_a_user_who_may_declare_only_i
 
 
 @pytest.mark.proof
-def test_the_first_task_of_a_hold_queue_survives(server: RabbitServer, opened: Opened) -> None:
+def test_the_first_task_of_a_hold_queue_is_not_lost(server: RabbitServer, opened: Opened) -> None:
     node = opened()
     node.publish([MESSAGE])
     node.wakeups.listen(["q"])
@@ -81,7 +81,7 @@ def test_the_first_task_of_a_hold_queue_survives(server: RabbitServer, opened: O
 
 
 @pytest.mark.proof
-def test_the_first_dead_letter_survives(server: RabbitServer, opened: Opened) -> None:
+def test_the_first_dead_letter_is_not_lost(server: RabbitServer, opened: Opened) -> None:
     node = opened()
     node.publish([MESSAGE])
     node.settle([Settlement(taken(node).receipt, Bury("no good"))])
@@ -91,7 +91,7 @@ def test_the_first_dead_letter_survives(server: RabbitServer, opened: Opened) ->
 
 
 @pytest.mark.proof
-def test_delays_work_after_a_kill_that_followed_the_first_one(server: RabbitServer, opened: Opened) -> None:
+def test_the_first_delayed_task_is_not_lost(server: RabbitServer, opened: Opened) -> None:
     client = opened()
     client.publish([Message("a", "t", "q", b"{}", b"[]", eta_at=time.time() + 1.9)])
     kill_both(server, client)

@@ -98,7 +98,7 @@ def cut_off(broker, vhost, receipt):
     wait_until(is_lost, BOUND_S * scale(), "the connection is closed, and the loss seen")
 
 
-def test_a_long_held_message_moves_to_a_hold_queue_and_its_receipt_stays_valid(opened, rabbit_vhost):
+def test_a_message_moved_to_a_hold_queue_keeps_its_receipt_and_is_delivered_once(opened, rabbit_vhost):
     broker = opened()
     broker.publish([message("a")])
     (delivery,) = heard(broker, 1)
@@ -111,7 +111,7 @@ def test_a_long_held_message_moves_to_a_hold_queue_and_its_receipt_stays_valid(o
     assert not other.take(["q"], 10, 2.5 * TTL_S), "neither the original nor a copy is left"
 
 
-def test_a_node_that_stops_listening_releases_its_prefetched_messages(opened):
+def test_a_node_that_stops_listening_loses_none_of_its_prefetched_messages(opened):
     first, second = opened(), opened()
     first.publish([message(f"m{number}") for number in range(20)])
     deliveries = heard(first, 1, limit=1)
@@ -222,7 +222,7 @@ def test_an_early_message_of_another_sender_waits_in_the_server(opened, rabbit_v
     assert time.time() >= due_at - 1.0
 
 
-def test_consumption_goes_on_after_the_connections_were_closed(opened, rabbit_vhost):
+def test_an_unacknowledged_message_is_redelivered_once_after_a_forced_close(opened, rabbit_vhost):
     # Postpone the relay, because a copy in transit would become a duplicate.
     broker = opened(amqp_relay_s=60.0)
     broker.publish([message("a")])
@@ -242,7 +242,7 @@ def test_consumption_goes_on_after_the_connections_were_closed(opened, rabbit_vh
     assert [(redelivery.message.id, redelivery.crashes) for redelivery in seen] == [("a", 0)]
 
 
-def test_a_second_task_with_the_id_of_one_that_is_done_outlives_a_lost_connection(opened, rabbit_vhost):
+def test_a_task_that_reuses_a_finished_id_is_not_lost_with_its_connection(opened, rabbit_vhost):
     """A caller that chooses task ids may send identical messages, and all of them must run."""
     broker = opened(amqp_relay_s=60.0)
     for _ in range(2):
@@ -281,7 +281,7 @@ def test_a_queue_that_is_deleted_is_declared_and_consumed_again(opened, rabbit_v
 
 
 @pytest.mark.parametrize("count", [2000])
-def test_a_flood_is_taken_and_settled_whole_and_once(opened, count):
+def test_every_message_of_a_large_backlog_is_delivered_once(opened, count):
     broker = opened()
     names = [f"m{number}" for number in range(count)]
     broker.publish([message(name) for name in names])
@@ -311,7 +311,7 @@ def test_the_next_crashed_message_is_delivered_as_soon_as_the_previous_one_is_se
     assert time.monotonic() - began < limit_s(BOUND_S * scale())
 
 
-def test_a_message_settled_during_its_move_to_the_hold_queue_leaves_no_copy(opened):
+def test_a_message_settled_during_its_move_to_the_hold_queue_is_not_repeated(opened):
     broker = opened(amqp_relay_s=60.0)
     for number in range(20):
         broker.publish([message(f"m{number}")])
@@ -323,7 +323,7 @@ def test_a_message_settled_during_its_move_to_the_hold_queue_leaves_no_copy(open
 
 
 @pytest.mark.parametrize("is_settled", [False, True], ids=["held", "settled"])
-def test_a_copy_that_expires_from_the_hold_queue_is_not_delivered_as_a_second_task(opened, is_settled):
+def test_a_task_whose_copy_expires_from_the_hold_queue_is_not_delivered_twice(opened, is_settled):
     broker = opened(amqp_relay_s=60.0, amqp_hold_ttl_s=0.1)
     broker.publish([message("a")])
     (delivery,) = heard(broker, 1)
@@ -394,7 +394,7 @@ def test_a_queue_with_another_exclusive_consumer_does_not_block_other_queues(ope
     assert [delivery.message.id for delivery in heard(broker, 1, queues=("a", "b"))] == ["b9"]
 
 
-def test_a_closed_channel_does_not_lose_acknowledgements_of_another_queue(opened, rabbit_vhost):
+def test_a_closed_channel_loses_no_acknowledgement_of_another_queue(opened, rabbit_vhost):
     broker = opened(amqp_relay_s=60.0)
     broker.publish([message("a1", "a"), message("b1", "b")])
     deliveries = sorted(heard(broker, 2, queues=("a", "b")), key=lambda each: each.message.id)
@@ -551,7 +551,7 @@ def test_a_consumer_is_not_cancelled_before_the_server_has_confirmed_it(rabbit_v
         broker.close()
 
 
-def test_with_a_state_store_a_death_in_the_middle_of_a_large_hand_back_duplicates_nothing(opened, tmp_path):
+def test_with_a_state_store_no_task_is_repeated_if_a_node_dies_during_a_bulk_release(opened, tmp_path):
     def node():
         state = SqliteBackend(f"sqlite:///{tmp_path}/state.db", {})
         return opened(queue_type="quorum", amqp_relay_s=600.0, amqp_hold_ttl_s=600.0, state=state)

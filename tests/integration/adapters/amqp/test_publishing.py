@@ -92,7 +92,7 @@ def count(rabbit_url: str) -> Iterator[Counter]:
 # ---------------------------------------------------------------- confirmed messages
 
 
-def test_published_messages_are_stored_when_publish_returns(
+def test_published_messages_are_stored_once_when_publish_returns(
     publisher: AmqpPublisher, rabbit_vhost: Vhost, count: Counter
 ) -> None:
     rabbit_vhost.declare("q")
@@ -126,7 +126,9 @@ def test_after_an_interrupt_anywhere_each_message_still_gets_its_own_confirm(
     assert interrupted_everywhere(lambda: proxied.publish([to("q", properties=TRANSIENT)]), later) > 30
 
 
-def test_more_than_a_window_is_stored_in_order(publisher: AmqpPublisher, rabbit_vhost: Vhost) -> None:
+def test_a_batch_larger_than_the_confirm_window_is_stored_once_and_in_order(
+    publisher: AmqpPublisher, rabbit_vhost: Vhost
+) -> None:
     rabbit_vhost.declare("q")
     sent = [b"%d" % number for number in range(5000)]
 
@@ -144,7 +146,7 @@ def test_a_body_over_many_frames_arrives_whole(publisher: AmqpPublisher, rabbit_
     assert bodies(rabbit_vhost, "q") == [b"before", body, b"behind"]
 
 
-def test_threads_share_the_connection_and_each_waits_for_its_own(
+def test_threads_that_share_a_publisher_store_each_message_once(
     publisher: AmqpPublisher, rabbit_vhost: Vhost, count: Counter
 ) -> None:
     names = [f"q{number}" for number in range(8)]
@@ -214,7 +216,7 @@ def test_only_the_thread_whose_message_was_returned_gets_an_unroutable_error(
     assert ends == {"q": ["taken"] * 50, "nowhere": [(0,)] * 50}
 
 
-def test_an_exchange_that_is_not_there_is_refused_by_name_and_the_next_message_is_taken(
+def test_a_missing_exchange_is_named_in_the_error_and_the_next_publish_succeeds(
     publisher: AmqpPublisher, rabbit_vhost: Vhost
 ) -> None:
     rabbit_vhost.declare("q")
@@ -412,7 +414,7 @@ def test_a_large_write_may_outlast_the_timeout_while_the_server_keeps_reading() 
     sock.close()
 
 
-def test_a_rejected_async_send_does_not_repeat_the_other_sends_of_its_batch(
+def test_a_rejected_async_send_leaves_the_others_of_its_batch_published_once(
     rabbit_vhost: Vhost,
 ) -> None:
     async def send() -> list[object]:
@@ -451,7 +453,7 @@ def test_a_forked_child_publishes_on_a_connection_of_its_own(publisher: AmqpPubl
 # ---------------------------------------------------------------- alarms
 
 
-def test_an_alarm_stops_publishing_and_nothing_else_and_is_named(rabbit_of_stages: RabbitServer) -> None:
+def test_an_alarm_blocks_only_publishers_and_is_named_in_the_error(rabbit_of_stages: RabbitServer) -> None:
     vhost = rabbit_of_stages.make_vhost()
     vhost.declare("q")
     address = AmqpAddress.parse(vhost.url(), {"timeout_s": BOUND_S})
@@ -533,7 +535,7 @@ def test_confirmed_messages_are_stored_once_despite_random_connection_cuts(
     assert proxied.connection.epoch > 20
 
 
-def test_a_refusal_brings_a_new_channel_and_costs_other_threads_nothing(
+def test_a_nack_replaces_the_channel_and_loses_no_message_of_other_threads(
     publisher: AmqpPublisher, rabbit_vhost: Vhost, count: Counter
 ) -> None:
     """A channel that published to a quorum queue during an election would get nacks forever."""

@@ -104,7 +104,7 @@ def test_a_task_of_a_minute_outlasts_a_consumer_timeout_of_six_seconds_and_runs_
 
 @pytest.mark.proof
 @on_both_kinds
-def test_the_task_of_a_killed_node_runs_again_within_seconds(stage: Stage) -> None:
+def test_the_task_of_a_killed_node_is_repeated_once_within_seconds(stage: Stage) -> None:
     first = stage.start("-c", "1")
     sent = stage.jobs.hold.delay("long")
     eventually(lambda: start_count(stage) == 1)
@@ -134,7 +134,7 @@ def test_tasks_reserved_behind_a_long_task_outlast_the_consumer_timeout_and_run_
 
 
 @pytest.mark.proof
-def test_a_node_that_dies_with_a_long_task_again_and_again_buries_it_and_spares_what_waited(stage: Stage) -> None:
+def test_a_long_task_whose_node_keeps_dying_is_a_dead_letter_and_reserved_tasks_run_once(stage: Stage) -> None:
     poison = stage.jobs.trace.delay(120.0, "long")
     spared = [stage.jobs.trace.delay(0.0) for _ in range(4)]
     for number in range(3):
@@ -151,7 +151,7 @@ def test_a_node_that_dies_with_a_long_task_again_and_again_buries_it_and_spares_
     assert {len(task_runs) for task_runs in stage.runs().values()} == {1}
 
 
-def test_reserved_tasks_of_a_killed_node_return_without_a_crash_count(stage: Stage) -> None:
+def test_reserved_tasks_of_a_killed_node_are_not_lost_and_count_no_crash(stage: Stage) -> None:
     first = stage.start("-c", "1", settings=["worker_prefetch_multiplier=8"])
     stage.jobs.trace.delay(60.0, "long")
     waited = [stage.jobs.trace.delay(0.0) for _ in range(4)]
@@ -171,7 +171,7 @@ def test_reserved_tasks_of_a_killed_node_return_without_a_crash_count(stage: Sta
     assert {taken[result.id] for result in waited if result.id in taken} <= {0}
 
 
-def test_a_delay_beyond_the_consumer_timeout_needs_no_setting(stage: Stage) -> None:
+def test_a_task_delayed_beyond_the_consumer_timeout_runs_once(stage: Stage) -> None:
     worker = stage.start("-c", "1")
     sent_at = time.time()
     sent = stage.jobs.trace.apply_async(countdown=1.5 * _CONSUMER_TIMEOUT_MS / 1000)

@@ -166,7 +166,7 @@ def test_writing_a_result_to_a_missing_reply_queue_does_not_raise(writer: RpcBac
     assert [record.id for record in backend.waits.wait(["b"], WAIT_S)] == ["b"]
 
 
-def test_results_leave_over_the_connection_of_the_broker(
+def test_results_are_published_on_the_brokers_connection(
     backend: RpcBackend, writer: RpcBackend, rabbit_vhost: Vhost
 ) -> None:
     broker = AmqpBroker(rabbit_vhost.url(), {})
@@ -183,7 +183,7 @@ def test_results_leave_over_the_connection_of_the_broker(
 # Faults
 
 
-def test_a_result_written_during_a_disconnect_is_received_after_reconnecting(
+def test_a_result_written_during_a_disconnect_is_not_lost(
     proxied: RpcBackend, writer: RpcBackend, proxy: FaultyProxy
 ) -> None:
     call = waiting(proxied, "a")
@@ -196,7 +196,7 @@ def test_a_result_written_during_a_disconnect_is_received_after_reconnecting(
     assert [record.id for record in call.result(WAIT_S)] == ["a"]
 
 
-def test_a_result_in_transit_during_a_disconnect_is_redelivered(
+def test_a_result_in_transit_during_a_disconnect_is_not_lost(
     proxied: RpcBackend, writer: RpcBackend, proxy: FaultyProxy
 ) -> None:
     call = waiting(proxied, "a")
@@ -242,7 +242,7 @@ def test_a_waiter_detects_a_silent_connection_and_reconnects(
     assert [record.id for record in call.result(WAIT_S)] == ["a"]
 
 
-def test_a_result_sent_over_a_connection_that_stays_silent_is_redelivered(
+def test_a_result_sent_over_a_connection_that_stays_silent_is_not_lost(
     rabbit_vhost: Vhost, writer: RpcBackend, proxy: FaultyProxy
 ) -> None:
     url = f"{rabbit_vhost.url(port=proxy.port)};{rabbit_vhost.url()}"
@@ -306,7 +306,7 @@ def test_a_read_from_a_silent_server_times_out(proxied: RpcBackend, writer: RpcB
     assert [record.id for record in proxied.waits.wait(["a"], WAIT_S)] == ["a"]
 
 
-def test_many_threads_wait_at_one_connection_through_its_loss(
+def test_threads_that_share_a_connection_get_their_results_after_a_reset(
     proxied: RpcBackend, writer: RpcBackend, proxy: FaultyProxy
 ) -> None:
     names = [f"id-{number}" for number in range(8)]
@@ -361,7 +361,7 @@ def test_a_broker_that_cannot_carry_results_is_refused() -> None:
         app.make_backend()
 
 
-def test_persistent_results_are_a_matter_of_the_setting(rabbit_vhost: Vhost) -> None:
+def test_result_persistent_sets_the_delivery_mode(rabbit_vhost: Vhost) -> None:
     rabbit_vhost.declare("somebody")
     for persistent in (None, True):
         app = Celeriac(
@@ -380,7 +380,7 @@ def test_the_result_command_refuses_the_rpc_backend(rabbit_url: str, capsys: pyt
     assert "result_backend" in capsys.readouterr().err
 
 
-def test_a_queue_that_refuses_results_holds_up_those_of_others_for_moments_only(
+def test_a_full_reply_queue_delays_other_results_only_briefly(
     backend: RpcBackend,
     writer: RpcBackend,
     rabbit_vhost: Vhost,

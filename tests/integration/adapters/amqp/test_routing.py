@@ -77,7 +77,7 @@ def test_a_task_reaches_every_queue_that_its_key_matches(app: Celeriac, taker: A
     assert [delivery.message.task for delivery in taken(taker, "audit", 4)] == ["plain", "plain", "shop.buy", "plain"]
 
 
-def test_a_delivery_is_of_the_queue_it_was_taken_from(app: Celeriac, taker: AmqpBroker):
+def test_a_delivery_names_the_queue_that_it_was_consumed_from(app: Celeriac, taker: AmqpBroker):
     app.send_task("plain", exchange="tasks", routing_key="orders.eu")
     app.send_task("plain", queue="news")
     for queue in ("orders", "audit", "news.here"):
@@ -92,14 +92,14 @@ def test_sending_with_an_unbound_routing_key_is_rejected(app: Celeriac, taker: A
         app.send_task("plain", exchange="amq.topic", routing_key="orders")
 
 
-def test_a_queue_that_was_deleted_is_there_again_at_the_next_send(app: Celeriac, rabbit_vhost: Vhost):
+def test_a_deleted_queue_is_declared_again_by_the_next_send(app: Celeriac, rabbit_vhost: Vhost):
     app.send_task("first")
     rabbit_vhost.delete("celery")
     app.send_task("second")
     assert [message.properties["headers"]["task"] for message in rabbit_vhost.take("celery")] == ["second"]
 
 
-def test_larger_priorities_are_taken_first_and_names_mean_the_same_everywhere(app: Celeriac, taker: AmqpBroker):
+def test_numeric_and_named_priorities_are_consumed_highest_first(app: Celeriac, taker: AmqpBroker):
     for name, priority in (("none", None), ("low", "low"), ("three", 3), ("high", "high"), ("eight", 8)):
         app.send_task(name, queue="ranked", priority=priority)
     assert [delivery.message.task for delivery in taken(taker, "ranked", 5)] == [
@@ -111,7 +111,7 @@ def test_larger_priorities_are_taken_first_and_names_mean_the_same_everywhere(ap
     ]
 
 
-def test_numbers_go_as_far_as_the_queue_was_declared_for(app: Celeriac, rabbit_vhost: Vhost):
+def test_a_priority_is_limited_by_the_queues_max_priority(app: Celeriac, rabbit_vhost: Vhost):
     app.conf.task_queues = [Queue("fine", max_priority=20)]
     for priority in (9, 20, 10):
         app.send_task("t", queue="fine", priority=priority)
@@ -193,7 +193,7 @@ def test_add_consumer_binds_a_queue_to_an_exchange_and_consumes_it(
     assert taken(taker, "late2", 1)
 
 
-def test_a_queue_that_is_taken_already_gets_one_more_binding(
+def test_add_consumer_adds_a_binding_to_an_already_consumed_queue(
     commands: CommandHandlers, app: Celeriac, taker: AmqpBroker
 ):
     arguments = {"queue": "orders", "exchange": "tasks", "exchange_type": "topic", "routing_key": "mail"}

@@ -120,7 +120,7 @@ def test_after_a_lost_connection_all_is_declared_again(connect: Callable[..., Cl
     assert ids(rabbit_vhost, "q") == ["id"]
 
 
-def test_messages_for_many_queues_are_ready_in_one_step(connect: Callable[..., Client], rabbit_vhost: Vhost):
+def test_one_send_declares_the_queues_of_all_its_messages(connect: Callable[..., Client], rabbit_vhost: Vhost):
     names = [f"q{n}" for n in range(50)]
     client = connect()
     client.send(*[message(name, name) for name in names])

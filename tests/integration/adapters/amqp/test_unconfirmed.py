@@ -42,7 +42,7 @@ def confirmed(monkeypatch):
     return sizes
 
 
-def test_the_sender_returns_while_the_server_is_silent_and_close_delivers_in_order(make_app, proxy, rabbit_vhost):
+def test_sends_return_while_the_server_is_silent_and_closing_loses_none(make_app, proxy, rabbit_vhost):
     app = make_app("?confirm_publish=false")
     app.send_task("t", ("warm",))
     proxy.stall()

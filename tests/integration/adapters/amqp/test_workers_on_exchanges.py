@@ -77,7 +77,7 @@ def workers(tasks: ModuleType, tmp_path: Path) -> Iterator[list[Worker]]:
             worker.kill_all()
 
 
-def test_every_kind_of_routing_reaches_the_right_workers(
+def test_every_kind_of_routing_reaches_the_right_workers_once(
     tasks: ModuleType, workers: list[Worker], rabbit_vhost: Vhost
 ) -> None:
     tasks.tell.delay("default")

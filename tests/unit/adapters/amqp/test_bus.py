@@ -33,7 +33,7 @@ REPLIES = BusExchange("reply.celery.pidbox", "direct", False)
         ("reply.celery.pidbox", BusExchange(TOPICS_EXCHANGE, "topic", True), "reply.celery.pidbox"),
     ],
 )
-def test_a_message_goes_where_celerys_programs_would_send_it(topic: str, exchange: BusExchange, key: str) -> None:
+def test_a_topic_maps_to_celerys_exchange_and_routing_key(topic: str, exchange: BusExchange, key: str) -> None:
     place = destination_of(topic, NAMES)
     assert (place.exchange, place.routing_key) == (exchange, key)
 

@@ -71,7 +71,7 @@ def test_a_malformed_hold_queue_name_has_no_owner(name):
     assert hold_queue_owner([(name, "expired", 1)]) is None
 
 
-def test_only_what_was_running_with_another_node_counts_a_crash():
+def test_only_a_message_that_was_running_on_another_node_counts_a_crash():
     assert count_crashes(1, was_running=True, owner="other", instance="me") == 2
     assert count_crashes(1, was_running=False, owner="other", instance="me") == 1
     assert count_crashes(1, was_running=True, owner="me", instance="me") == 1

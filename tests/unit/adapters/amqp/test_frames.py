@@ -55,7 +55,7 @@ def refused(*pieces, frame_max=FRAME_MAX, body_bytes_max=BODY_BYTES_MAX):
     return str(caught.value)
 
 
-def test_a_large_body_over_many_frames_comes_as_one():
+def test_a_body_that_spans_many_frames_is_reassembled():
     body = bytes(range(256)) * 4000
     data = publish_frames(1, "", "q", NO_PROPERTIES, body, FRAME_MAX)
     first = len(methods.method_frame(1, 60, 40, bytes(2) + b"\x00\x01q\x01"))
@@ -140,7 +140,7 @@ def test_a_complete_frame_is_returned_before_the_next_partial_one():
 # ------------------------------------------------------------------------------------------------------ publishing
 
 
-def test_headers_that_no_frame_holds_are_refused_with_the_size():
+def test_headers_larger_than_a_frame_are_refused_with_their_size():
     properties = encode_properties(Properties(headers=bytes(5000)))
     with pytest.raises(BrokerRejected, match=r"5\d\d\d bytes"):
         publish_frames(1, "", "q", properties, b"x", FRAME_MAX)
@@ -152,7 +152,7 @@ def test_an_empty_body_has_no_frame():
 
 
 @pytest.mark.parametrize("size", [1, FRAME_MAX - 8, FRAME_MAX - 7, 3 * (FRAME_MAX - 8), 3 * (FRAME_MAX - 8) + 1])
-def test_no_frame_is_longer_than_agreed_on(size):
+def test_no_frame_exceeds_frame_max(size):
     data = publish_frames(1, "", "q", NO_PROPERTIES, bytes(size), FRAME_MAX)
     at = sizes = 0
     while at < len(data):
@@ -164,7 +164,7 @@ def test_no_frame_is_longer_than_agreed_on(size):
 
 
 @pytest.mark.parametrize("text", ["é" * 128, "\ud800"])
-def test_names_that_do_not_fit_are_refused_by_their_field(text):
+def test_an_unencodable_short_string_is_refused_by_field_name(text):
     for write in (
         lambda: publish_frames(1, "", text, b"\x00\x00", b"", FRAME_MAX),
         lambda: methods.queue_bind(1, "q", "e", text),
@@ -177,12 +177,12 @@ def test_names_that_do_not_fit_are_refused_by_their_field(text):
 @pytest.mark.parametrize(
     ("field", "value"), [("priority", 256), ("priority", -1), ("delivery_mode", 300), ("timestamp", -1)]
 )
-def test_numbers_that_do_not_fit_are_refused_by_their_field(field, value):
+def test_an_out_of_range_number_is_refused_by_field_name(field, value):
     with pytest.raises(EncodeError, match=field):
         encode_properties(Properties(**{field: value}))
 
 
-def test_arguments_that_no_table_holds_are_refused_by_their_path():
+def test_an_unencodable_table_value_is_refused_with_its_path():
     with pytest.raises(EncodeError, match=r"arguments\['x-thing'\]: AMQP cannot encode a value of type set"):
         methods.queue_declare(1, "q", arguments={"x-thing": {1}})
     with pytest.raises(EncodeError, match=r"arguments\['x'\]\['y'\]: .* 64 bits"):
@@ -246,7 +246,7 @@ def test_arguments_that_are_cut_short_are_refused(kind, args):
         said(*kind, args)
 
 
-def test_only_a_content_header_may_outgrow_a_frame_and_only_so_far():
+def test_only_a_content_header_may_exceed_frame_max_up_to_its_own_limit():
     def feed(kind, size):
         parser = FrameParser(FRAME_MAX)
         parser.header_bytes_max = 2 * FRAME_MAX

@@ -149,7 +149,7 @@ def test_the_callers_app_id_is_preserved_with_and_without_delivery_marks():
     assert again(message, DeliveryMarks(1)).message == message
 
 
-def test_properties_that_amqp_cannot_hold_travel_beside_it():
+def test_properties_that_amqp_cannot_encode_survive_a_round_trip():
     message = a_message(properties=b'{"type":"\\ud800","message_id":"%s","timestamp":-1,"user_id":5}' % (b"m" * 300))
     properties = sent(message)
     assert (properties.type, properties.message_id, properties.timestamp, properties.user_id) == ("", "", None, "")
@@ -174,7 +174,7 @@ def test_a_leniently_decoded_table_can_be_encoded_again(entry):
     assert encode_table(table)
 
 
-def test_an_app_id_that_looks_like_ours_is_not_taken_for_it():
+def test_a_callers_app_id_is_not_mistaken_for_delivery_marks():
     message = a_message(properties=b'{"app_id":"celeriac/1 5 5 -"}')
     arrival = again(message)
     assert (arrival.message, arrival.marks) == (message, NO_MARKS)
@@ -234,7 +234,7 @@ def test_headers_of_other_clients_with_every_type_are_read():
 
 
 @pytest.mark.parametrize(("queue", "is_shown"), [("celeriac.hold.w.q", False), ("wait", True)])
-def test_a_task_sees_no_header_of_the_server_but_the_deaths_in_the_owners_queues(queue, is_shown):
+def test_server_headers_are_hidden_except_x_death_for_user_queues(queue, is_shown):
     deaths = [{"queue": queue, "reason": "expired", "count": 2, "exchange": ""}, "odd", {"queue": 5}]
     counts = {"x-delivery-count": 4, "x-acquired-count": 5}  # as a quorum queue of RabbitMQ 4.3.5 redelivers
     arrival = foreign({"task": "t", "id": "i", "x-death": deaths, "x-first-death-queue": queue, **counts})
@@ -244,7 +244,7 @@ def test_a_task_sees_no_header_of_the_server_but_the_deaths_in_the_owners_queues
     assert json.loads(arrival.message.headers) == {"task": "t", "id": "i", **shown}
 
 
-def test_a_message_of_protocol_1_is_named_by_its_body_and_ours_by_itself():
+def test_a_protocol_1_message_keeps_its_id_and_task_name():
     call = Call(id="i1", task="t.add", queue="q", args=(2, 3), kwargs={})
     message = protocol1.encode_call(call)
     theirs = foreign({}, message.body, content_type="application/json", content_encoding="utf-8")
@@ -254,7 +254,7 @@ def test_a_message_of_protocol_1_is_named_by_its_body_and_ours_by_itself():
     assert again(secret).message == secret
 
 
-def test_a_message_without_an_id_says_so():
+def test_a_message_without_an_id_is_marked_unreadable():
     message = foreign({"task": "t"}).message
     assert message.content_type == UNREADABLE
     assert message.id.startswith("unreadable-")
@@ -263,7 +263,7 @@ def test_a_message_without_an_id_says_so():
     assert again(message).message == message
 
 
-def test_a_header_table_that_cannot_be_read_says_so():
+def test_a_message_with_an_invalid_header_table_is_marked_unreadable():
     header = header_of(b"\x20\x00\x00\x00\x00\x07\x01aF\xff\xff\xff\xff")
     message = decode_message(header, b"body", "q").message
     assert (message.content_type, message.body) == (UNREADABLE, b"body")

@@ -52,7 +52,7 @@ def test_a_captured_celery_reply_is_decoded_as_the_tasks_record(case: str, numbe
 
 
 @pytest.mark.parametrize(("case", "number"), CASES)
-def test_we_send_such_a_record_as_celerys_workers_do(case: str, number: int) -> None:
+def test_a_record_is_encoded_like_the_captured_celery_reply(case: str, number: int) -> None:
     header, body, _ = sent(case, number)
     record = decode_reply(header, body)
     assert isinstance(record, Record)
@@ -72,7 +72,7 @@ def test_there_are_more_than_twenty_captured_replies() -> None:
     st.sampled_from(["application/json", "application/x-msgpack", "application/x-yaml", "application/x-none"]),
     st.booleans(),
 )
-def test_any_record_comes_back_as_it_was(
+def test_any_record_survives_a_round_trip(
     task_id: str, state: str, payload: bytes, content_type: str, persistent: bool
 ) -> None:
     if "\0" in state or "\0" in task_id:
@@ -83,7 +83,7 @@ def test_any_record_comes_back_as_it_was(
 
 
 @pytest.mark.parametrize("serializer", ["json", "pickle", "yaml", "msgpack"])
-def test_a_compressed_result_says_so_in_its_headers_as_celerys_messages_do(serializer: str) -> None:
+def test_a_compressed_result_has_celerys_compression_header(serializer: str) -> None:
     head = RecordHead("a", serializer=serializer_named(serializer), compression="zlib")
     record = encode_state(head, "SUCCESS", "x" * 1000, 1.0)
     properties, body = encode_reply(record, persistent=True)

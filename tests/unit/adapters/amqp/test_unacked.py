@@ -23,5 +23,5 @@ def test_a_message_is_recognized_after_the_server_sorts_its_headers() -> None:
     assert sent == fingerprint_of(b'{"id":"a","retries":0,"task":"t","timelimit":[null,null]}')
 
 
-def test_a_retry_is_not_taken_for_the_run_before_it() -> None:
+def test_a_retry_has_a_different_fingerprint() -> None:
     assert fingerprint_of(b'{"id":"a","retries":0}') != fingerprint_of(b'{"id":"a","retries":1}')

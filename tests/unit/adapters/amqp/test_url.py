@@ -160,7 +160,7 @@ def test_the_reply_timeout_defaults_to_the_connect_timeout():
 
 
 @pytest.mark.parametrize(("value", "name"), [(None, ""), ("", ""), ("plain", "PLAIN"), ("EXTERNAL", "EXTERNAL")])
-def test_login_methods_are_written_in_any_case(value, name):
+def test_login_methods_are_case_insensitive(value, name):
     assert parse("amqp://box", login_method=value).login_method == name
 
 
