@@ -90,7 +90,9 @@ def test_every_final_failure_is_kept_and_runs_again_when_revived(request, tmp_pa
         for letter in broker.failures.find(list(results)):
             task, how = letter.message.id.split()
             exception, comment = WAYS[how]
-            assert (how, letter.error.exception, letter.failed) == (how, exception, (task, how) != ("late", "reject"))
+            is_dead_letter = task == "late" and how == "reject"
+            assert letter.error.exception == exception, letter.message.id
+            assert letter.failed == (not is_dead_letter), letter.message.id
             if how != "hard":  # it has a line only if the task's own process has enforced the limit
                 assert letter.error.line == line_of("soft async" if suffix and how == "soft" else comment)
         assert [(each.dead, each.failed) for each in broker.admin.depth(["celery"])] == [(1, len(results) - 1)]
