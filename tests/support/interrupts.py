@@ -19,20 +19,23 @@ from celeriac.model.errors import SoftTimeLimitExceeded
 from celeriac.model.shield import shield
 
 PACKAGE = Path(celeriac.__file__).parent
-ROOMS = (*(f"{PACKAGE / room}{os.sep}" for room in ("adapters", "client", "runtime", "worker")), threading.__file__)
+TRACED_PATHS = (
+    *(f"{PACKAGE / package}{os.sep}" for package in ("adapters", "client", "runtime", "worker")),
+    threading.__file__,
+)
 LINES_MAX = 3000
 WAIT_S = 10
 
 
 class Breaker:
-    """Breaks into what this thread does, as the signal of a soft limit would, at the beginning of one line."""
+    """A trace function that raises SoftTimeLimitExceeded at the start of the nth traced line."""
 
     def __init__(self, at: int) -> None:
         self.lines = 0
         self.at = at
 
     def __call__(self, frame: FrameType, event: str, _arg: Any) -> Any:
-        if not frame.f_code.co_filename.startswith(ROOMS):
+        if not frame.f_code.co_filename.startswith(TRACED_PATHS):
             return None
         if event == "line" and is_first_of_line(frame.f_code, frame.f_lineno, frame.f_lasti):
             self.lines += 1
@@ -44,15 +47,15 @@ class Breaker:
 
 
 def is_first_of_line(code: CodeType, line: int, offset: int) -> bool:
-    """False where a ``with`` is left: a line begins there for a debugger, but the interpreter raises nothing."""
+    """Return False on exit from a ``with`` block, where a line event fires but no signal handler can run."""
     return offset == min(start for start, _, number in code.co_lines() if number == line)
 
 
 def broken_at(line: int, call: Callable[[], Any]) -> bool:
-    """Break into `call` at this line; False if it has no so many."""
+    """Interrupt `call` at its nth traced line. Return False if it runs fewer lines."""
     breaker = Breaker(line)
     before = sys.gettrace()
-    gc.disable()  # what other tests have left is finalized by whoever comes along, and no part of this call
+    gc.disable()  # finalizers of other tests' garbage must not be traced as part of this call
     sys.settrace(breaker)
     try:
         # A trace function that raises in an `except` clause leaves that exception as the one being handled, and later
@@ -80,7 +83,7 @@ def interrupted_everywhere(call: Callable[[], Any], check: Callable[[], Any]) ->
         if frame.f_code.co_flags & inspect.CO_GENERATOR:  # closing one also counts as a call
             return
         place = (frame.f_code, frame.f_lasti, frame.f_back and frame.f_back.f_lineno)
-        if event in {"call", "c_return"} and frame.f_code.co_filename.startswith(ROOMS[0]) and place not in seen:
+        if event in {"call", "c_return"} and frame.f_code.co_filename.startswith(TRACED_PATHS[0]) and place not in seen:
             seen.add(place)
             raise KeyboardInterrupt
 
@@ -98,10 +101,10 @@ def interrupted_everywhere(call: Callable[[], Any], check: Callable[[], Any]) ->
 
 
 def on_another_thread(call: Callable[[], Any]) -> Any:
-    """What it returns; fails if it does not in time."""
-    found: list[Any] = []
-    thread = threading.Thread(target=lambda: found.append(call()), daemon=True)
+    """Run `call` on another thread and return its result. Fail after `WAIT_S`."""
+    results: list[Any] = []
+    thread = threading.Thread(target=lambda: results.append(call()), daemon=True)
     thread.start()
     thread.join(WAIT_S)
-    assert found, f"something is held for ever: {call}"
-    return found[0]
+    assert results, f"something is held for ever: {call}"
+    return results[0]

@@ -93,7 +93,7 @@ class ExitsWhenShown(Exception):
 
 
 class Unprocessable(list):
-    """Children of a request that cannot be put into a record."""
+    """A value for `request.children` that cannot be serialized."""
 
     def __iter__(self):
         sys.exit(5)
@@ -142,9 +142,9 @@ _open_blocks = []
 
 @app.task
 def swap_variable(value):
-    found = application.get()
+    previous = application.get()
     application.set(value)
-    return found
+    return previous
 
 
 @app.task(bind=True)

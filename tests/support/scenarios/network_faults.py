@@ -1,4 +1,4 @@
-"""Links to a server that break, stall and swallow what is sent; servers that die and come back."""
+"""Network faults (resets, stalls and black holes) and server restarts."""
 
 from __future__ import annotations
 
@@ -27,16 +27,16 @@ from support.servers.redis import RedisServer
 from support.waiting import SCALE, eventually
 from support.workers import lines
 
-_WORKED_OFF_PER_S = 50
-"""At least: each task takes a hundredth of a second, in one of four slots."""
+_TASKS_PER_S_MIN = 50
+"""A lower bound on throughput, for tasks of 10 ms on four slots."""
 RESUME_S = 5.0
 
 
 @pytest.fixture
 def proxy(inspector: Any) -> Iterator[FaultyProxy]:
     """A proxy that injects faults between the stage and its server."""
-    with FaultyProxy(("127.0.0.1", inspector.server.port)) as made:
-        yield made
+    with FaultyProxy(("127.0.0.1", inspector.server.port)) as faulty_proxy:
+        yield faulty_proxy
 
 
 def served(stage: Stage) -> RedisInspector | RabbitInspector:
@@ -46,7 +46,7 @@ def served(stage: Stage) -> RedisInspector | RabbitInspector:
 
 
 class FaultInjection:
-    """A stage whose workers and client reach the server through a link that can be troubled."""
+    """A stage whose workers and client reach the server through a fault proxy."""
 
     def __init__(self, stage: Stage, proxy: FaultyProxy) -> None:
         inspector = served(stage)
@@ -58,7 +58,7 @@ class FaultInjection:
         stage.jobs.app.conf.update(broker_url=broker, result_backend=backend, broker_connection_timeout=2)
 
     def faults(self, chance: random.Random, longest_s: float) -> dict[str, Callable[[], float]]:
-        """Each troubles the link for a while; how long."""
+        """Return functions by name, each of which injects a fault and returns its duration in seconds."""
 
         def lasting() -> float:
             return chance.uniform(0.1, 1.0) * longest_s
@@ -66,7 +66,7 @@ class FaultInjection:
         def restart() -> float:
             self.server.kill()
             pause_s = min(lasting(), 3.0)
-            _let_pass(pause_s)
+            _sleep(pause_s)
             _start_again(self.server)
             return pause_s
 
@@ -84,7 +84,7 @@ class FaultInjection:
             pause_s = lasting()
             self.server.freeze()
             try:
-                _let_pass(pause_s)
+                _sleep(pause_s)
             finally:
                 self.server.thaw()
             return pause_s
@@ -94,7 +94,7 @@ class FaultInjection:
     def _for_a_while(self, begin: Callable[[], object], lasts_s: float) -> float:
         begin()
         try:
-            _let_pass(lasts_s)
+            _sleep(lasts_s)
         finally:
             self.proxy.heal()
         return lasts_s
@@ -106,20 +106,22 @@ def _start_again(server: RedisServer | RabbitServer) -> None:
     server.start()
 
 
-def _let_pass(seconds: float) -> None:
+def _sleep(seconds: float) -> None:
     threading.Event().wait(seconds)
 
 
 def network_faults_lose_nothing(stage: Stage, proxy: FaultyProxy, *, faults: int, longest_s: float, seed: int) -> None:
-    """Restarts of the server, resets, stalls and black holes, one after another, while tasks are sent and run:
-    workers take up work within five seconds of the end of each; what was confirmed runs; nothing is recorded twice."""
+    """Inject restarts, resets, stalls, black holes and freezes in turn while tasks are sent and run.
+
+    Workers resume within `RESUME_S` of each fault. Every confirmed task runs, and no result is recorded twice.
+    """
     scene = FaultInjection(stage, proxy)
     stage.open_audit_log()
     for _ in range(2):
         stage.start("-c", "2", settings=["broker_connection_timeout=2"], environment=scene.environment)
     chance = random.Random(seed)
     kinds = scene.faults(chance, longest_s)
-    # Each kind once before any comes again.
+    # Use every kind of fault before repeating any.
     order = [name for _ in range(0, faults, len(kinds)) for name in chance.sample(sorted(kinds), len(kinds))][:faults]
     confirmed: list[str] = []
     refused: list[BaseException] = []
@@ -138,9 +140,9 @@ def network_faults_lose_nothing(stage: Stage, proxy: FaultyProxy, *, faults: int
         for number, name in enumerate(order):
             lasted_s = kinds[name]()
             ended_at = time.time()
-            # A task that is sent now, past the trouble.
+            # Wait for a run that starts after the fault has ended.
             eventually(
-                lambda at=ended_at: any(run.at > at for of_one in stage.runs().values() for run in of_one[-1:]),
+                lambda at=ended_at: any(run.at > at for task_runs in stage.runs().values() for run in task_runs[-1:]),
                 RESUME_S + 20,
             )
             took_s = time.time() - ended_at
@@ -151,20 +153,20 @@ def network_faults_lose_nothing(stage: Stage, proxy: FaultyProxy, *, faults: int
         background.stop()
     print(f"work went on after a median of {median(pauses_s):.1f} s, after {max(pauses_s):.1f} s at worst")
     assert not late, "work was taken up late: " + "; ".join(late)
-    # Much was sent while nothing could run.
-    within_s = 60 + stage.waiting() / _WORKED_OFF_PER_S
+    # Allow time for the backlog that built up during the faults.
+    within_s = 60 + stage.waiting() / _TASKS_PER_S_MIN
     if stage.inspector.has_audit_log:
         stage.await_final(confirmed, within_s)
     else:
-        # Records on their way to who waits for them are gone with a server that dies.
+        # An rpc result in transit is lost when the server dies, so check the runs instead.
         eventually(lambda: stage.waiting() == 0 and set(confirmed) <= set(stage.runs()), within_s)
     runs, finals = stage.runs(), stage.finals()
     assert set(confirmed) <= set(runs)
-    # The book hears nothing while its own connection is cut by a restart, so it may miss an entry, but never has two.
+    # The audit log misses writes while it reconnects after a restart, so a task may have no entry.
     assert all(len(finals[task_id]) <= 1 for task_id in confirmed)
-    # Where a lost connection gives back at once what it held, another worker may run it beside who has lost it.
-    for of_one in () if stage.inspector.may_repeat else runs.values():
-        for run, following in pairwise(of_one):
+    # RabbitMQ requeues a lost connection's deliveries immediately, so two runs may overlap there.
+    for task_runs in () if stage.inspector.may_repeat else runs.values():
+        for run, following in pairwise(task_runs):
             assert run.ended_at is None or run.ended_at <= following.at, (run, following)
     assert all(worker.process.poll() is None for worker in stage.workers)
     stage.assert_sound()
@@ -173,14 +175,16 @@ def network_faults_lose_nothing(stage: Stage, proxy: FaultyProxy, *, faults: int
 def sending_to_a_dead_server_fails_in_time(
     stage: Stage, *, calls: int, timeout_s: float, late_s: float | None = None
 ) -> None:
-    """The first call and every later one raise a typed error within the timeout, and never speak of results; another
-    process that has never been connected likewise; when the server is back, all is well."""
+    """While the server is down, every send raises OperationalError in time, without mentioning results.
+
+    This also holds for an app that has never connected. Sends succeed again after a restart.
+    """
     server, jobs = served(stage).server, stage.jobs
     broker, backend = served(stage).urls()
     within_s = timeout_s + (0.2 * timeout_s + 0.3 if late_s is None else late_s) * SCALE
     jobs.app.conf.update(broker_connection_timeout=timeout_s)
     fresh = Celeriac("fresh", broker=broker, backend=backend, broker_connection_timeout=timeout_s)
-    _sent(jobs.noop.delay)
+    _send_with_retries(jobs.noop.delay)
     server.kill()
     for number in range(calls):
         for app in (jobs.app, fresh):
@@ -190,8 +194,8 @@ def sending_to_a_dead_server_fails_in_time(
             assert time.monotonic() - began_at < within_s, f"call {number}"
             assert "result" not in str(caught.value).lower(), caught.value
     _start_again(server)
-    # One that has just started may need longer than the short timeout.
-    again = _sent(lambda: jobs.trace.delay(0.0))
+    # A server that has just started may need longer than the short timeout.
+    again = _send_with_retries(lambda: jobs.trace.delay(0.0))
     stage.start("-c", "1")
     stage.await_final([again.id], 20)
     fresh.close()
@@ -207,7 +211,7 @@ def confirmed_tasks_survive_the_death_of_the_server(stage: Stage, *, rounds: int
     def kill_at(count: int) -> None:
         deadline = time.monotonic() + 30 * SCALE
         while len(confirmed) < count and time.monotonic() < deadline:
-            _let_pass(0.001)
+            _sleep(0.001)
         server.kill()
 
     for _ in range(rounds):
@@ -217,7 +221,7 @@ def confirmed_tasks_survive_the_death_of_the_server(stage: Stage, *, rounds: int
             with suppress(OperationalError):
                 confirmed.add(jobs.noop.apply_async(retry=False).id)
         _start_again(server)
-    # The short timeout was for who sends; a server that has just started may need longer.
+    # The short timeout was for the sends. A server that has just started may need longer.
     jobs.app.conf.update(broker_connection_timeout=20 * SCALE)
     broker = jobs.app.make_broker()
     broker.open()
@@ -231,8 +235,10 @@ def confirmed_tasks_survive_the_death_of_the_server(stage: Stage, *, rounds: int
 def a_cut_between_the_end_of_a_task_and_its_acknowledgement_counts_once(
     stage: Stage, proxy: FaultyProxy, *, rounds: int
 ) -> None:
-    """The link breaks when a task has ended and before the store has said that it knows: one completion is recorded,
-    and its effect happened as often as runs were begun, one at a time."""
+    """Cut the connection between a task's end and its acknowledgement.
+
+    One completion is recorded, and runs do not overlap.
+    """
     scene = FaultInjection(stage, proxy)
     stage.open_audit_log()
     worker = stage.start("-c", "1", settings=["worker_lease_s=2"], environment=scene.environment)
@@ -241,10 +247,10 @@ def a_cut_between_the_end_of_a_task_and_its_acknowledgement_counts_once(
         sent = stage.jobs.trace.delay(0.3)
         ids.append(sent.id)
         eventually(lambda task_id=sent.id: task_id in stage.runs(), 20)
-        # What is sent still arrives; what is answered does not.
+        # Block traffic in both directions, so that the task ends unacknowledged.
         proxy.stall() if number % 2 else proxy.black_hole()
         eventually(lambda task_id=sent.id: stage.runs()[task_id][0].ended_at, 20)
-        _let_pass(0.1 * number)
+        _sleep(0.1 * number)
         proxy.reset()
         proxy.heal()
         stage.await_final([sent.id], 20)
@@ -255,7 +261,7 @@ def a_cut_between_the_end_of_a_task_and_its_acknowledgement_counts_once(
 
 
 def every_wait_ends(stage: Stage, proxy: FaultyProxy, *, waits: int, threads: int, seed: int) -> None:
-    """While connections are dropped at random, each `get` returns its result, or raises TimeoutError when asked to."""
+    """While connections are reset at random, each `get` returns its result or times out on schedule."""
     scene = FaultInjection(stage, proxy)
     stage.start("-c", "2", environment=scene.environment)
     jobs, chance = stage.jobs, random.Random(seed)
@@ -272,7 +278,7 @@ def every_wait_ends(stage: Stage, proxy: FaultyProxy, *, waits: int, threads: in
                 if never:
                     value: object = jobs.app.AsyncResult(f"never-sent-{number}").get(timeout=timeout_s)
                 else:
-                    value = _sent(lambda number=number: jobs.add.delay(number, 1)).get(timeout=timeout_s)
+                    value = _send_with_retries(lambda number=number: jobs.add.delay(number, 1)).get(timeout=timeout_s)
             except ResultTimeout:
                 took_s = time.monotonic() - began_at
                 if not never or took_s > 0.3 + 3.0 * SCALE:
@@ -297,8 +303,8 @@ def every_wait_ends(stage: Stage, proxy: FaultyProxy, *, waits: int, threads: in
     assert not trouble, trouble[:10]
 
 
-def _sent(send: Callable[[], Any]) -> Any:
-    """Until the broker has it: here something else is on trial."""
+def _send_with_retries(send: Callable[[], Any]) -> Any:
+    """Retry a send until the broker accepts it, where sending is not under test."""
     deadline = time.monotonic() + 20 * SCALE
     while True:
         try:
@@ -310,8 +316,7 @@ def _sent(send: Callable[[], Any]) -> Any:
 def a_node_that_dies_with_its_task_again_and_again_is_given_up(
     stage: Stage, *, lease_s: float, deaths: int = 3
 ) -> None:
-    """A task takes its whole worker down each time it runs: after so many `deaths` it is a dead letter, and what stood
-    beside it is done."""
+    """A task whose worker is killed on every run is a dead letter after `deaths` kills. Other tasks run once."""
     jobs = stage.jobs
     settings = [f"worker_lease_s={lease_s}", "worker_prefetch_multiplier=8"]
     poison = jobs.trace.delay(120.0, "poison")
@@ -319,8 +324,8 @@ def a_node_that_dies_with_its_task_again_and_again_is_given_up(
     for number in range(deaths):
         worker = stage.start("-c", "1", settings=settings)
         eventually(lambda count=number: len(lines(stage.folder / "poison")) > count, 30)
-        # Long enough to have been told as running.
-        _let_pass(1.0 * SCALE)
+        # Give the node time to record the task as started.
+        _sleep(1.0 * SCALE)
         for pid in worker.tree():
             os.kill(pid, signal.SIGKILL)
         worker.process.wait(10)

@@ -1,4 +1,4 @@
-"""Workers that are asked to end."""
+"""Graceful shutdown scenarios."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from support.workers import Worker, lines
 
 
 def stop_storm_repeats_nothing(stage: Stage, *, tasks: int, stops: int, run_s: float, seed: int) -> None:
-    """Workers are started and stopped all the time while there is load: what was started was finished, once."""
+    """Start and stop workers continually under load. Every task starts once and finishes."""
     jobs = stage.jobs
     jobs.noop.delay()
     stage.open_audit_log()
@@ -26,7 +26,7 @@ def stop_storm_repeats_nothing(stage: Stage, *, tasks: int, stops: int, run_s: f
         following = stage.begin("-c", "2")
         current = stage.workers[-2]
         if number % 3:
-            # Otherwise the old one goes while the new one is still on its way.
+            # In the other rounds, the old worker stops while the new one is still starting.
             stage.await_ready(following)
         current.process.send_signal(signal.SIGTERM)
         if number % 2:
@@ -36,21 +36,24 @@ def stop_storm_repeats_nothing(stage: Stage, *, tasks: int, stops: int, run_s: f
         _assert_ended_well(worker)
     runs = stage.runs()
     assert set(runs) == set(ids)
-    assert {len(of_one) for of_one in runs.values()} == {1}
-    assert all(of_one[0].ended_at for of_one in runs.values())
+    assert {len(task_runs) for task_runs in runs.values()} == {1}
+    assert all(task_runs[0].ended_at for task_runs in runs.values())
     finals = stage.finals()
     assert all([entry.state for entry in finals[task_id]] == ["SUCCESS"] for task_id in ids)
     assert time.monotonic() > started_at
 
 
 def _assert_ended_well(worker: Worker) -> None:
-    """Exit code 0; or dead by the signal, if it came while the interpreter was still importing and had no task."""
+    """Assert exit code 0, or death by SIGTERM if the worker was not yet ready."""
     code = worker.process.wait(30 * SCALE)
     assert code == 0 or (code == -signal.SIGTERM and " ready" not in worker.output()), (code, worker.output())
 
 
 def stopping_finishes_what_fits(stage: Stage, *, grace_s: float, rounds: int) -> None:
-    """At TERM short tasks finish, long ones and what has not begun are handed back un-penalised, in time, exit 0."""
+    """On SIGTERM, short tasks finish and the worker exits with 0 in time.
+
+    Long and unstarted tasks are requeued without counting a crash.
+    """
     jobs = stage.jobs
     task_s = grace_s / 4
     grace_s *= SCALE
@@ -60,10 +63,10 @@ def stopping_finishes_what_fits(stage: Stage, *, grace_s: float, rounds: int) ->
         worker = stage.start("-c", "2", "--grace", str(grace_s))
         eventually(lambda count=number: len(lines(stage.folder / "long")) == count + 1)
         with jobs.app.batch():
-            # Before what earlier rounds have left over.
+            # Use a different priority from the tasks left over from earlier rounds, to run ahead of them.
             call = {"args": (task_s, f"short-{number}"), "priority": min(number, 9)}
-            mine = [jobs.trace.apply_async(**call).id for _ in range(8)]
-        short += mine
+            round_ids = [jobs.trace.apply_async(**call).id for _ in range(8)]
+        short += round_ids
         eventually(lambda name=f"short-{number}": lines(stage.folder / name))
         asked_at = time.monotonic()
         worker.process.send_signal(signal.SIGTERM)

@@ -1,4 +1,4 @@
-"""What tools do to queues on a real server: dead letters as everybody sees them, looks that leave things as they were."""
+"""Queue administration on a real server: dead letters, peeking and the state store."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ Open = Callable[..., AmqpBroker]
 
 @pytest.fixture
 def opened(rabbit_url: str, open_broker: Open) -> Open:
-    """Makes open brokers on one virtual host."""
+    """A factory of open brokers on one virtual host."""
     return partial(open_broker, rabbit_url)
 
 
@@ -39,14 +39,14 @@ def message(name: str, queue: str = "q") -> Message:
 def taken(broker: AmqpBroker, queue: str = "q") -> Delivery:
     deadline = time.monotonic() + WAIT_S
     while time.monotonic() < deadline:
-        got = broker.take([queue], 1, 0.5)
-        if got:
-            return got[0]
+        deliveries = broker.take([queue], 1, 0.5)
+        if deliveries:
+            return deliveries[0]
     pytest.fail(f"nothing came of {queue!r}")
 
 
 def ended(broker: AmqpBroker, verdict: Verdict, *names: str, queue: str = "q") -> None:
-    """Publish and settle, one after another."""
+    """Publish, consume and settle each message in turn."""
     for name in names:
         broker.publish([message(name, queue)])
         broker.settle([Settlement(taken(broker, queue).receipt, verdict)])
@@ -63,9 +63,9 @@ def test_a_dead_letter_has_its_reason_queue_and_time_in_its_headers(opened: Open
     before = time.time()
     ended(opened(), Bury("the wörker died"), "a")
     (seen,) = rabbit_vhost.look("q.dead")
-    told = seen.properties["headers"]
-    assert (told["x-celeriac-reason"], told["x-celeriac-queue"]) == ("the wörker died", "q")
-    assert before - 1 <= told["x-celeriac-buried-at"] <= time.time() + 1
+    headers = seen.properties["headers"]
+    assert (headers["x-celeriac-reason"], headers["x-celeriac-queue"]) == ("the wörker died", "q")
+    assert before - 1 <= headers["x-celeriac-buried-at"] <= time.time() + 1
     assert seen.properties["delivery_mode"] == 2
     assert seen.body == b"[]"
 
@@ -118,7 +118,7 @@ def test_reviving_a_dead_letter_declares_its_deleted_queue_again(opened: Open, r
     ended(broker, Bury("why"), "a")
     rabbit_vhost.delete("q")
     assert broker.admin.revive(["a"]) + broker.admin.revive(["a"]) == 1
-    assert [each.properties["correlation_id"] for each in rabbit_vhost.look("q")] == ["a"]
+    assert [queued.properties["correlation_id"] for queued in rabbit_vhost.look("q")] == ["a"]
 
 
 def test_an_unreadable_message_is_dead_lettered_with_its_body_unchanged(opened: Open, rabbit_vhost: Vhost):
@@ -132,7 +132,7 @@ def test_an_unreadable_message_is_dead_lettered_with_its_body_unchanged(opened: 
     assert broker.admin.drop([letter.message.id]) == 1
 
 
-def test_a_reason_of_any_length_is_kept_as_far_as_it_fits(opened: Open):
+def test_a_very_long_dead_letter_reason_is_truncated(opened: Open):
     broker = opened()
     ended(broker, Bury("ä" * 200_000), "a")
     (letter,) = broker.admin.dead("q", 10)
@@ -140,7 +140,7 @@ def test_a_reason_of_any_length_is_kept_as_far_as_it_fits(opened: Open):
     assert set(letter.reason) == {"ä"}
 
 
-def test_names_of_queues_may_be_as_long_as_the_server_takes_them(opened: Open):
+def test_a_queue_with_a_name_of_maximum_length_has_dead_letters(opened: Open):
     broker, queue = opened(), "q" * 255
     ended(broker, Bury("why"), "a", queue=queue)
     assert dead(broker, queue) == ["a"]
@@ -155,20 +155,20 @@ def test_many_dead_letters_are_listed_newest_first_and_revived_in_bulk(opened: O
     held: list[Delivery] = []
     while len(held) < len(names):
         held += broker.take(["q"], len(names) - len(held), 0.5)
-    broker.settle([Settlement(each.receipt, Bury("why")) for each in held])
+    broker.settle([Settlement(delivery.receipt, Bury("why")) for delivery in held])
     newest = [letter.message.id for letter in broker.admin.dead("q", 5)]
     assert len(set(newest)) == 5
     assert broker.admin.revive(names[:300]) == 300
     assert broker.admin.drop(names) == 400
-    assert [(each.ready, each.dead) for each in broker.admin.depth(["q"])] == [(300, 0)]
+    assert [(depth.ready, depth.dead) for depth in broker.admin.depth(["q"])] == [(300, 0)]
 
 
-# ---------------------------------------------------------------- looks
+# ---------------------------------------------------------------- peeking
 
 
 @pytest.mark.proof
 @pytest.mark.parametrize("kind", ["classic", "quorum"])
-def test_repeated_peeks_lose_no_message_and_do_not_exhaust_the_delivery_limit(
+def test_peeking_many_times_loses_no_message_and_does_not_exhaust_the_delivery_limit(
     opened: Open, rabbit_vhost: Vhost, kind: str
 ):
     broker = opened(queue_type=kind)
@@ -176,14 +176,14 @@ def test_repeated_peeks_lose_no_message_and_do_not_exhaust_the_delivery_limit(
     broker.publish([message("waits"), message("too")])
     for _ in range(3 * DELIVERY_COUNT_LIMIT):
         assert dead(broker) == ["gone", "dead"]
-        assert sorted(each.message.id for each in broker.admin.peek("q", 10)) == ["too", "waits"]
+        assert sorted(entry.message.id for entry in broker.admin.peek("q", 10)) == ["too", "waits"]
     for queue in ("q", "q.dead"):
-        counts = [each.properties["headers"].get("x-delivery-count", 0) for each in rabbit_vhost.look(queue)]
+        counts = [queued.properties["headers"].get("x-delivery-count", 0) for queued in rabbit_vhost.look(queue)]
         assert len(counts) == 2
         assert all(count <= DELIVERY_COUNT_LIMIT + 1 for count in counts), "a newer server drops a message at 20"
-    got = [taken(broker) for _ in range(2)]
-    assert sorted(each.message.id for each in got) == ["too", "waits"]
-    assert [each.crashes for each in got] == [0, 0]
+    deliveries = [taken(broker) for _ in range(2)]
+    assert sorted(delivery.message.id for delivery in deliveries) == ["too", "waits"]
+    assert [delivery.crashes for delivery in deliveries] == [0, 0]
 
 
 def test_concurrent_listings_each_return_all_dead_letters(opened: Open):
@@ -208,7 +208,7 @@ def test_concurrent_listings_each_return_all_dead_letters(opened: Open):
 
 def test_admin_calls_on_a_missing_queue_do_not_create_it(opened: Open, rabbit_vhost: Vhost):
     broker = opened()
-    assert [each.ready for each in broker.admin.depth(["no", "such"])] == [0, 0]
+    assert [depth.ready for depth in broker.admin.depth(["no", "such"])] == [0, 0]
     assert not broker.admin.dead("no", 10)
     assert not broker.admin.peek("no", 10)
     assert broker.admin.purge("no") == 0
@@ -237,15 +237,15 @@ def test_depth_lists_every_queue_that_the_app_configures(rabbit_vhost: Vhost):
         assert isinstance(broker, AmqpBroker)
         broker.open()
         try:
-            assert [(each.queue, each.ready) for each in broker.admin.depth()] == [("one", 0), ("two", 1)]
+            assert [(depth.queue, depth.ready) for depth in broker.admin.depth()] == [("one", 0), ("two", 1)]
         finally:
             broker.close()
 
 
-# ---------------------------------------------------------------- a store of keys beside the server
+# ---------------------------------------------------------------- the state store
 
 
-class Away(FileBackend):
+class SwitchableStore(FileBackend):
     """A store that can be switched off."""
 
     is_away = False
@@ -259,7 +259,7 @@ class Away(FileBackend):
 def test_no_message_is_delivered_while_the_state_store_with_the_cancellations_is_unavailable(
     opened: Open, tmp_path: Path
 ):
-    state = Away(tmp_path.as_uri(), {})
+    state = SwitchableStore(tmp_path.as_uri(), {})
     broker = opened(state=state)
     broker.publish([message("a"), message("b")])
     broker.admin.cancel(["b"])
@@ -267,8 +267,8 @@ def test_no_message_is_delivered_while_the_state_store_with_the_cancellations_is
     with pytest.raises(BrokerUnavailable, match=r"state_backend.*the disk is gone"):
         broker.take(["q"], 2, 0.0)
     state.is_away = False
-    got = [taken(broker) for _ in range(2)]
-    assert [(each.message.id, each.cancelled) for each in got] == [("a", False), ("b", True)]
+    deliveries = [taken(broker) for _ in range(2)]
+    assert [(delivery.message.id, delivery.cancelled) for delivery in deliveries] == [("a", False), ("b", True)]
 
 
 def test_publishing_does_not_need_the_state_store(opened: Open, tmp_path: Path, rabbit_vhost: Vhost):
@@ -280,15 +280,15 @@ def test_publishing_does_not_need_the_state_store(opened: Open, tmp_path: Path, 
 def test_a_pause_is_known_under_every_address_of_the_server(rabbit_vhost: Vhost, tmp_path: Path):
     url = rabbit_vhost.url()
     brokers = [
-        AmqpBroker(each, {"state": SqliteBackend(f"sqlite:///{tmp_path}/state.db", {})})
-        for each in (url, url.replace("127.0.0.1", "localhost"))
+        AmqpBroker(address, {"state": SqliteBackend(f"sqlite:///{tmp_path}/state.db", {})})
+        for address in (url, url.replace("127.0.0.1", "localhost"))
     ]
     try:
         for broker in brokers:
             broker.open()
         brokers[0].publish([message("a")])
         brokers[0].admin.pause("q", True)
-        assert [each.paused for each in brokers[1].admin.depth(["q"])] == [True]
+        assert [depth.paused for depth in brokers[1].admin.depth(["q"])] == [True]
         assert not brokers[1].take(["q"], 1, 0.0)
         brokers[1].admin.pause("q", False)
         assert taken(brokers[0]).message.id == "a"
@@ -297,8 +297,8 @@ def test_a_pause_is_known_under_every_address_of_the_server(rabbit_vhost: Vhost,
             broker.close()
 
 
-def test_only_one_of_a_redelivered_original_and_its_copy_is_delivered(opened: Open, tmp_path: Path):
-    """Whoever had it died between the two steps of moving it."""
+def test_a_redelivered_original_and_its_copy_are_delivered_only_once(opened: Open, tmp_path: Path):
+    """The consumer dies after publishing the copy and before acknowledging the original."""
 
     def with_state() -> AmqpBroker:
         return opened(state=SqliteBackend(f"sqlite:///{tmp_path}/state.db", {}))
@@ -323,9 +323,9 @@ def test_only_one_of_a_redelivered_original_and_its_copy_is_delivered(opened: Op
     assert not other.settle([Settlement(first.receipt, Ack())]).stale
 
     def is_empty() -> bool:
-        # A busy server is late with what the dead one had.
+        # A busy server is slow to requeue the dead consumer's delivery.
         assert not other.take(["q"], 1, 0.2)
-        return [(each.ready, each.claimed) for each in other.admin.depth(["q"])] == [(0, 0)]
+        return [(depth.ready, depth.claimed) for depth in other.admin.depth(["q"])] == [(0, 0)]
 
     eventually(is_empty)
 
@@ -350,7 +350,7 @@ def test_a_broker_without_a_state_store_gives_a_notice_and_refuses_to_pause(open
         ({"backend": "rpc://", "state_backend": "redis://localhost/1"}, True),
     ],
 )
-def test_state_is_kept_where_results_are_unless_settings_say_otherwise(settings: dict[str, str], keeps: bool):
+def test_the_state_store_defaults_to_the_result_backend(settings: dict[str, str], keeps: bool):
     app = Celeriac("state", broker="amqp://localhost//", set_as_current=False, **settings)
     assert app.make_broker().facts.cancels is keeps
 
@@ -362,7 +362,7 @@ def test_a_store_that_cannot_keep_state_is_refused(url: str):
         app.make_broker()
 
 
-def test_json_of_a_dead_letter_is_that_of_its_headers(opened: Open, rabbit_vhost: Vhost):
+def test_a_dead_letter_shows_only_the_original_headers(opened: Open, rabbit_vhost: Vhost):
     broker = opened()
     broker.publish([message("first")])
     broker.settle([Settlement(taken(broker).receipt, Ack())])

@@ -1,4 +1,4 @@
-"""A server that is killed right after it has made a quorum queue has what it confirmed for that queue."""
+"""Confirmed messages survive a server kill right after their quorum queue was declared."""
 
 from __future__ import annotations
 
@@ -20,9 +20,10 @@ MESSAGE = Message("a", "t", "q", b"{}", b"[]")
 
 @pytest.fixture
 def server(make_rabbit: Callable[..., RabbitServer]) -> RabbitServer:
-    """One for each test: 3.10 makes no more delay queues once some were deleted while it recovered them.
+    """A server for each test, because RabbitMQ 3.10 cannot create delay queues after some were deleted in recovery.
 
-    What falls due during its start may find no way yet; it tries again after three seconds instead of three minutes.
+    A message that expires during startup may not be routable yet, so dead-lettering is retried after 3 s, not 3
+    minutes.
     """
     return make_rabbit(advanced="[{rabbit, [{dead_letter_worker_publisher_confirm_timeout, 3000}]}].")
 
@@ -38,8 +39,8 @@ def opened(vhost: Vhost, open_broker: Opened) -> Opened:
 
 
 def taken(broker: AmqpBroker) -> Delivery:
-    (got,) = broker.take(["q"], 1, 15.0 * SCALE)
-    return got
+    (delivery,) = broker.take(["q"], 1, 15.0 * SCALE)
+    return delivery
 
 
 def kill_both(server: RabbitServer, broker: AmqpBroker) -> None:
@@ -48,7 +49,7 @@ def kill_both(server: RabbitServer, broker: AmqpBroker) -> None:
     server.start()
 
 
-def test_the_first_task_of_a_queue_survives(server: RabbitServer, opened: Opened) -> None:
+def test_the_first_task_of_a_queue_is_not_lost(server: RabbitServer, opened: Opened) -> None:
     client = opened()
     client.publish([MESSAGE])
     kill_both(server, client)
@@ -56,7 +57,7 @@ def test_the_first_task_of_a_queue_survives(server: RabbitServer, opened: Opened
 
 
 @pytest.mark.proof
-def test_the_first_task_survives_a_server_kill_for_a_user_who_may_declare_only_its_queue(
+def test_the_first_task_is_not_lost_if_the_user_may_declare_only_its_queue(
     server: RabbitServer, vhost: Vhost, open_broker: Opened, opened: Opened
 ) -> None:
     server.make_user("narrow")
@@ -68,7 +69,7 @@ def test_the_first_task_survives_a_server_kill_for_a_user_who_may_declare_only_i
 
 
 @pytest.mark.proof
-def test_the_first_task_of_a_hold_queue_survives(server: RabbitServer, opened: Opened) -> None:
+def test_the_first_task_of_a_hold_queue_is_not_lost(server: RabbitServer, opened: Opened) -> None:
     node = opened()
     node.publish([MESSAGE])
     node.wakeups.listen(["q"])
@@ -80,17 +81,17 @@ def test_the_first_task_of_a_hold_queue_survives(server: RabbitServer, opened: O
 
 
 @pytest.mark.proof
-def test_the_first_dead_letter_survives(server: RabbitServer, opened: Opened) -> None:
+def test_the_first_dead_letter_is_not_lost(server: RabbitServer, opened: Opened) -> None:
     node = opened()
     node.publish([MESSAGE])
     node.settle([Settlement(taken(node).receipt, Bury("no good"))])
     kill_both(server, node)
     other = opened()
-    eventually(lambda: [each.message.id for each in other.admin.dead("q", 10)] == ["a"], 15)
+    eventually(lambda: [letter.message.id for letter in other.admin.dead("q", 10)] == ["a"], 15)
 
 
 @pytest.mark.proof
-def test_delays_work_after_a_kill_that_followed_the_first_one(server: RabbitServer, opened: Opened) -> None:
+def test_the_first_delayed_task_is_not_lost(server: RabbitServer, opened: Opened) -> None:
     client = opened()
     client.publish([Message("a", "t", "q", b"{}", b"[]", eta_at=time.time() + 1.9)])
     kill_both(server, client)

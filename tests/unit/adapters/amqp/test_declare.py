@@ -1,4 +1,4 @@
-"""What a server's refusal says of the queue that is there already."""
+"""Deriving an existing queue's arguments from a PRECONDITION_FAILED error."""
 
 from __future__ import annotations
 
@@ -44,8 +44,8 @@ def test_a_declaration_is_corrected_from_an_argument_mismatch_error(name, receiv
 @pytest.mark.parametrize("flag", ["durable", "auto_delete"])
 def test_a_declaration_is_corrected_from_a_flag_mismatch_error(flag):
     ours = getattr(OURS, flag)
-    said = REFUSED.format(flag, f"'{str(ours).lower()}'", f"'{str(not ours).lower()}'")
-    assert correct_declaration(OURS, said) == OURS._replace(**{flag: not ours})
+    reason = REFUSED.format(flag, f"'{str(ours).lower()}'", f"'{str(not ours).lower()}'")
+    assert correct_declaration(OURS, reason) == OURS._replace(**{flag: not ours})
 
 
 @pytest.mark.parametrize("reason", ["", "PRECONDITION_FAILED - something else", "inequivalent arg '' for exchange 'q'"])
