@@ -17,25 +17,19 @@ unexport PYTHONDONTWRITEBYTECODE
 VENV := .venv
 PY := $(VENV)/bin/python
 STAMP := $(VENV)/.installed
-# Test processes. Unit tests are bound by the processor; integration tests mostly wait for servers and workers.
+# Test processes, except in the two tiers (tests/support/tiers.py).
+# Unit tests are bound by the processor; integration tests mostly wait for servers and workers.
 JOBS ?= 2
 INTEGRATION_JOBS ?= $(shell expr 4 + $(JOBS))
 PYTEST := $(PY) -m pytest -q
 # Stretches the leases, delays and time limits that tests use, which leaves room for a busy machine.
 export CELERIAC_TEST_SCALE ?= 2
 UNIT := tests/arch tests/unit tests/property tests/golden tests/typing
-# The slowest come first, so that all processes finish at about the same time. No folder may contain another one
-# of them: pytest would collect that one in the outer folder's order.
-FIRST := tests/adapters/ tests/integration/adapters/amqp/ tests/interop/ tests/conformance/ tests/shim/ \
-	tests/integration/cli/ tests/integration/docs/ tests/integration/chaos/ tests/integration/worker/
-FOLDERS := $(filter-out tests/integration/adapters/,$(wildcard tests/integration/[a-z]*/ tests/integration/adapters/[a-z]*/))
-# The modules that lie beside those folders.
-MODULES := $(wildcard tests/integration/test_*.py tests/integration/adapters/test_*.py)
-INTEGRATION := $(FIRST) $(filter-out $(FIRST),$(FOLDERS)) $(MODULES) tests/simulation/ tests/portable/
-# Compiles the test modules once, instead of in every test process. The run that follows reports any error.
-compile = $(PYTEST) --collect-only $(1) >/dev/null || true
-RUN_UNIT := $(PYTEST) -n $(JOBS) --dist loadfile -m 'not proof' $(UNIT)
-RUN_INTEGRATION := $(PYTEST) -n $(INTEGRATION_JOBS) --dist loadgroup --no-loadscope-reorder -m 'not proof' $(INTEGRATION)
+INTEGRATION := tests/adapters tests/conformance tests/integration tests/interop tests/portable tests/shim tests/simulation
+RUN_FILES := $(PYTEST) -n $(JOBS) --dist loadfile
+# The reports of the tests that failed by chance. Both tiers of `make test-all` share it, and so share the limit of three.
+FLAKY := out/flaky
+RUN_TIER := $(PYTEST) --flaky-dir=$(FLAKY) --tier
 
 .PHONY: help
 help: ## this list
@@ -140,28 +134,45 @@ peers: $(STAMP) ## install real Celery and the `import celery` shim, each in an 
 
 .PHONY: check
 check: lint ## lint, types and unit tests; needs no server
-	@$(call compile,$(UNIT))
-	$(RUN_UNIT)
+	$(RUN_FILES) $(UNIT)
+
+.PHONY: forget-flaky
+forget-flaky:
+	@rm -rf $(FLAKY)
 
 .PHONY: fast-tier
-fast-tier: $(STAMP)
-	@$(call compile,--tier fast $(INTEGRATION))
-	$(RUN_INTEGRATION) --tier fast
+fast-tier: $(STAMP) forget-flaky
+	$(RUN_TIER) fast
 
 .PHONY: slow-tier
-slow-tier: servers peers
-	@$(call compile,$(INTEGRATION))
-	$(RUN_INTEGRATION) --tier slow
+slow-tier: servers peers forget-flaky
+	$(RUN_TIER) slow
 
-# Side by side: check uses the processor while the fast tier waits for servers and workers.
+# Lint runs beside the tests. Its output is shown only if it fails, and then last.
 .PHONY: test
-test: $(STAMP) ## check, and the fast tier: real workers and kills on SQLite, and on Redis and PostgreSQL if installed
-	@$(MAKE) --no-print-directory -j2 check fast-tier
+test: $(STAMP) forget-flaky ## lint, types and the fast tier: unit tests, real workers and kills; uses Redis and PostgreSQL if installed
+	@mkdir -p out
+	@$(MAKE) --no-print-directory lint >out/lint.log 2>&1 & \
+	status=0; \
+	$(RUN_TIER) fast || status=$$?; \
+	wait $$! || { status=$$?; cat out/lint.log; }; \
+	exit $$status
 
+# The slow tier also runs after a failure, so that one run shows every fault.
 .PHONY: test-all
 test-all: servers ## test, and the slow tier: all servers, real Celery and the guides; this is what CI runs
-	@$(MAKE) --no-print-directory test
-	@$(MAKE) --no-print-directory slow-tier
+	@$(MAKE) --no-print-directory --jobs=1 --keep-going test slow-tier
+
+# Coverage has to start before Celeriac is imported, so nothing is forked from a preloaded process.
+TESTS ?= --tier fast
+.PHONY: coverage
+coverage: $(STAMP) ## the lines and branches that the fast tier runs, in workers too, in out/coverage (TESTS=... for other tests)
+	rm -rf out/coverage
+	status=0; \
+	CELERIAC_TEST_FORK=0 $(PY) -m coverage run -m pytest -q $(TESTS) || status=$$?; \
+	$(PY) -m coverage combine --quiet; \
+	$(PY) -m coverage html; \
+	exit $$status
 
 .PHONY: test-console
 test-console: $(STAMP) ## the web console and the documentation site in the Chromium that is on the PATH (SCREENSHOTS=folder keeps pictures)
@@ -194,7 +205,7 @@ test-hosts: $(STAMP) ## failovers of real clusters on network namespaces; needs 
 
 .PHONY: test-ecosystem
 test-ecosystem: $(STAMP) ## other projects' packages with ours, each installed in an environment of its own (ONLY=tryton for some)
-	$(PYTEST) -n $(JOBS) --dist loadfile -m '' tests/ecosystem $(if $(ONLY),-k '$(ONLY)')
+	$(RUN_FILES) -m '' tests/ecosystem $(if $(ONLY),-k '$(ONLY)')
 
 .PHONY: adapter-table
 adapter-table: adapter-venvs ## rewrite the tables of docs/guides/other-systems.md from the adapters' facts
@@ -211,14 +222,15 @@ test-lowest: $(STAMP) ## the same under Python 3.10, with the lowest declared ve
 # Without a minimum wait, the time limits in ordinary tests judge promptness too.
 .PHONY: proof
 proof: export CELERIAC_TEST_MIN_WAIT_S = 0
+proof: export CELERIAC_TEST_FORK = 0
 proof: servers peers pyright ## random faults, clusters, soaks, promptness and other interpreters; takes hours (QUICK=1 for a sample)
 ifdef QUICK
-	CELERIAC_PROOF_QUICK=1 $(PYTEST) -n $(JOBS) --dist loadgroup -m '' tests --ignore tests/ecosystem --ignore tests/release --ignore tests/hosts
+	CELERIAC_PROOF_QUICK=1 $(RUN_FILES) -m '' tests --ignore tests/ecosystem --ignore tests/release --ignore tests/hosts
 	CELERIAC_PROOF_QUICK=1 .ci/interpreters 3.10
 else
 	HYPOTHESIS_PROFILE=proof $(PYTEST) --timeout 3600 -m proof tests --ignore tests/hosts
-	HYPOTHESIS_PROFILE=proof $(RUN_UNIT) --timeout 3600
-	HYPOTHESIS_PROFILE=proof $(RUN_INTEGRATION) --timeout 3600 -n $(JOBS)
+	HYPOTHESIS_PROFILE=proof $(RUN_FILES) --timeout 3600 $(UNIT)
+	HYPOTHESIS_PROFILE=proof $(RUN_FILES) --timeout 3600 $(INTEGRATION)
 	.ci/interpreters
 endif
 

@@ -1,4 +1,4 @@
-"""What all tests share: the fixtures of servers, the profiles of Hypothesis, and the order of collection."""
+"""What all tests share: the fixtures of servers, the profiles of Hypothesis, and the plugins."""
 
 from __future__ import annotations
 
@@ -6,14 +6,13 @@ import gc
 import os
 import signal
 import sys
-import zlib
-from collections.abc import Container
-from pathlib import Path
+from collections.abc import Iterator
 
 import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
+from celeriac import _state
 from support.proof_only import is_proof_only
 from support.proof_size import IS_QUICK, quick_sample
 
@@ -36,8 +35,9 @@ from support.servers.fixtures import (
     redis_url,
     sentinels,
 )
-from support.tiers import may_be_fast, tier_of
 from support.waiting import SCALE
+
+pytest_plugins = ["support.reruns", "support.tier_plugin"]
 
 __all__ = [
     "authority",
@@ -78,44 +78,36 @@ if settings().derandomize and hasattr(providers, "_get_local_constants"):
     providers._get_local_constants = lambda: providers._local_constants
 
 
-_LONG_FILES = {"test_docs.py", "test_cli.py", "test_cli_nodes.py"}
-"""Files that take minutes and share no fixture between tests. They are spread over several processes."""
+@pytest.fixture(scope="module", autouse=True)
+def _close_apps() -> Iterator[None]:
+    """Close every app after each module, so that no connection or thread of it meets a later module's tests.
 
-
-def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--tier", choices=["fast", "slow"], help="run only this tier; see tests/support/tiers.py")
-
-
-def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Do not import the slow tier's modules for the fast tier."""
-    return True if config.getoption("tier") == "fast" and not may_be_fast(collection_path) else None
+    An app that a wider fixture still needs opens its connections again at its next use.
+    """
+    yield
+    for app in list(_state._apps):
+        app.close()
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
-    """The time after which a test is taken for hanging is a bound like the others."""
+    """Scale the timeout of a whole test like all other timeouts."""
     if SCALE > 1 and config.getoption("timeout", None) is None:
         config.option.timeout = float(config.getini("timeout")) * SCALE
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Choose the tests that share a process under ``--dist loadgroup``, so that what is costly starts only once."""
+    """Mark the proofs and the tests that cannot run on this system, and take the sample of a quick proof."""
     for item in items:
         if is_proof_only(item.nodeid):
             item.add_marker(pytest.mark.proof)
         if sys.platform == "win32" and (posix := item.get_closest_marker("posix")):
             item.add_marker(pytest.mark.skip(reason=f"not on Windows: {posix.args[0]}"))
-        item.add_marker(pytest.mark.xdist_group(_group_of(item)))
-    if tier := config.getoption("tier"):
-        _keep_only({item for item in items if tier_of(item) == tier}, items, config)
     if IS_QUICK:
-        _keep_only(quick_sample(items), items, config)
-
-
-def _keep_only(kept: Container[pytest.Item], items: list[pytest.Item], config: pytest.Config) -> None:
-    config.hook.pytest_deselected(items=[item for item in items if item not in kept])
-    items[:] = [item for item in items if item in kept]
+        sample = quick_sample(items)
+        config.hook.pytest_deselected(items=[item for item in items if item not in sample])
+        items[:] = [item for item in items if item in sample]
 
 
 def pytest_collection() -> None:
@@ -137,14 +129,3 @@ def pytest_collection_finish() -> None:
     """Keep the thousands of collected tests out of every later garbage collection, which would take a second each."""
     gc.freeze()
     gc.enable()
-
-
-def _group_of(item: pytest.Item) -> str:
-    params = item.callspec.params if hasattr(item, "callspec") else {}
-    if "world" in params:
-        return f"interop-{params['world']}"
-    if "rabbit_of_stages" in item.fixturenames or str(params.get("inspector")).startswith("rabbitmq"):
-        return "restartable-rabbitmq"
-    if item.path.name in _LONG_FILES:
-        return f"{item.path.stem}-{zlib.crc32(item.name.encode()) % 4}"
-    return f"{item.path.parent.name}-{item.path.stem}"

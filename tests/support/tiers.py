@@ -1,59 +1,87 @@
-"""Which tests with processes and servers belong to the fast tier (`make test`). All others form the slow tier.
+"""The two tiers of continuous integration, and the files that each of their processes runs.
 
-The fast tier has five minutes on two cores, with the unit tests. Its only servers are Redis and PostgreSQL, and it
-needs neither Celery nor the compatibility package. A new file is in the slow tier until it is listed here.
+The lists are fixed, so a test has the same predecessors in every run, and a process imports only its own files. An
+entry is a file or folder below ``tests/``. Where several entries of a tier cover a file, the longest decides. Files that
+share a costly server belong in one process. A run prints each process's time; move entries when those drift apart.
 """
 
 from __future__ import annotations
 
 import re
+from functools import cache
 from pathlib import Path
 
 import pytest
 
 from support.paths import ROOT
 
-FAST_PATHS = tuple(
-    ROOT / "tests" / path
-    for path in (
-        "simulation",
-        # The contracts of the three stores.
+TESTS = ROOT / "tests"
+
+# `make test`. Its only servers are Redis and PostgreSQL, and it needs neither Celery nor the compatibility package.
+_FAST = {
+    "unit": ("unit",),
+    "formats": ("arch", "golden", "property", "typing", "unit/adapters", "unit/wire"),
+    "engine": (
         "conformance/test_memory.py",
         "conformance/test_mutants.py",
         "conformance/test_port_table.py",
+        "simulation",
+        "unit/pools",
+    ),
+    "sqlite": ("conformance/test_sqlite.py",),
+    "servers": (
         "conformance/test_redis.py",
         "conformance/test_redis_bus.py",
         "conformance/test_redis_results.py",
-        "conformance/test_sql.py",
-        "conformance/test_sqlite.py",
-        # Real workers: each pool and each way in which a task ends, kills, shutdowns and the main features.
-        "integration/adapters/redis/test_dead_workers.py",
         "integration/adapters/sql/test_worker.py",
-        "integration/beat/test_beat.py",
+    ),
+    "workers": (
         "integration/canvas/test_chords.py",
         "integration/canvas/test_kills.py",
-        "integration/durable/test_workers.py",
         "integration/worker/test_crashes.py",
         "integration/worker/test_endings.py",
         "integration/worker/test_guarantees_deaths.py",
-        "integration/worker/test_guarantees_store.py",
-        "integration/worker/test_limits.py",
-        "integration/worker/test_named_limits.py",
-        "integration/worker/test_order.py",
         "integration/worker/test_repeats.py",
         "integration/worker/test_shutdown.py",
-    )
+    ),
+}
+# The rest of `make test-all`. Of a file that both tiers list, it runs the tests that `_SLOW_TESTS` matches.
+_SLOW = {
+    "simulation": ("property", "simulation", "unit/inventory"),
+    "other": ("adapters", "conformance", "integration", "interop", "portable", "shim"),
+}
+PROCESSES = {"fast": _FAST, "slow": _SLOW}
+
+_SLOW_TESTS = re.compile(
+    # These need another server, or Celery.
+    r"\[.*(rabbit|quorum|classic|mariadb|mysql)|celerys_worker"
+    # Long simulations, all but ten seeds of the generated programs, and the trials of each of Celery's options.
+    r"|simulation/test_(lanes|named_limits)\.py|test_durable_programs\.py.*\d\d\]|inventory/test_\w+_options\.py"
 )
-_NEEDS_MORE = re.compile(r"\[.*(rabbit|quorum|classic|mariadb|mysql)|On(MariaDb|MySql)|celerys_worker", re.IGNORECASE)
-"""The tests in those files that need another server, or Celery."""
 
 
-def may_be_fast(path: Path) -> bool:
-    """Return whether a file or folder has tests of the fast tier."""
-    return any(path.is_relative_to(fast) or fast.is_relative_to(path) for fast in FAST_PATHS)
+def process_of(path: Path, tier: str) -> str | None:
+    """Return the name of the process that collects a file for a tier, or None if none does."""
+    processes = {TESTS / entry: name for name, entries in PROCESSES[tier].items() for entry in entries}
+    return next((processes[place] for place in (path, *path.parents) if place in processes), None)
 
 
-def tier_of(item: pytest.Item) -> str:
-    """Return ``fast`` or ``slow`` for a test."""
-    needs_more = "rabbit_server" in item.fixturenames or _NEEDS_MORE.search(item.nodeid)
-    return "fast" if may_be_fast(item.path) and not needs_more else "slow"
+def is_collected(path: Path, tier: str, process: str) -> bool:
+    """Return whether a file or folder has tests for a process."""
+    contains_entry = any((TESTS / entry).is_relative_to(path) for entry in PROCESSES[tier][process])
+    return contains_entry or process_of(path, tier) == process
+
+
+@cache
+def tiers_of_file(path: Path) -> list[str]:
+    """Return the tiers that list a file."""
+    return [tier for tier in PROCESSES if process_of(path, tier)]
+
+
+def tier_of(item: pytest.Item) -> str | None:
+    """Return the one tier that runs a test, or None if neither lists its file."""
+    tiers = tiers_of_file(item.path)
+    if len(tiers) < 2:
+        return next(iter(tiers), None)
+    is_slow = "rabbit_server" in item.fixturenames or _SLOW_TESTS.search(item.nodeid)
+    return "slow" if is_slow else "fast"

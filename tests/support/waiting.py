@@ -1,4 +1,4 @@
-"""Waiting for what other processes do: on a condition, with a bound."""
+"""Timeouts for tests, and waiting for a condition."""
 
 from __future__ import annotations
 
@@ -10,16 +10,19 @@ from typing import Any
 import pytest
 
 SCALE = float(os.environ.get("CELERIAC_TEST_SCALE", "1"))
-"""Multiplies every bound on time; raise it on a slow or busy machine."""
+"""Multiplies every timeout; raise it on a slow or busy machine."""
 
 MIN_WAIT_S = float(os.environ.setdefault("CELERIAC_TEST_MIN_WAIT_S", "15"))
 """No wait gives up sooner than this, so a busy machine changes no verdict. `make proof` sets it to 0 and runs the
 integration tests again, which then also judge promptness. The conformance suites read the same variable."""
 
-_LOOK_S = 0.005
-_LOOK_S_MAX = 0.25
-_REST = 4.0
-"""Times what a look has taken: who asks without a pause takes the processor from those he waits for."""
+WAIT_S = 30 * SCALE
+"""The timeout for something that is expected to happen, such as a task's result. It only detects hangs."""
+
+_PAUSE_S_MIN = 0.005
+_PAUSE_S_MAX = 0.25
+_PAUSE_FACTOR = 4.0
+"""Sleep four times as long as the check took, to leave CPU for the worker."""
 
 
 def limit_s(bound_s: float) -> float:
@@ -28,15 +31,15 @@ def limit_s(bound_s: float) -> float:
 
 
 def eventually(condition: Callable[[], Any], within_s: float = 10.0, what: str = "") -> Any:
-    """The first true value of `condition`; fails the test if there is none in time."""
+    """Poll `condition` and return its first true value. Fail the test if there is none in time."""
     within_s = limit_s(within_s * SCALE)
     ends_at = time.monotonic() + within_s
     while True:
-        asked_at = time.monotonic()
+        checked_at = time.monotonic()
         value = condition()
         if value:
             return value
         now = time.monotonic()
         if now > ends_at:
             pytest.fail(f"did not come true within {within_s:g} s: {what or condition}")
-        time.sleep(min(max(_LOOK_S, _REST * (now - asked_at)), _LOOK_S_MAX))
+        time.sleep(min(max(_PAUSE_S_MIN, _PAUSE_FACTOR * (now - checked_at)), _PAUSE_S_MAX))

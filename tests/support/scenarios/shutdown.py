@@ -18,7 +18,6 @@ def stop_storm_repeats_nothing(stage: Stage, *, tasks: int, stops: int, run_s: f
     stage.open_audit_log()
     chance = random.Random(seed)
     ids: list[str] = []
-    started_at = time.monotonic()
     stage.start("-c", "2")
     for number in range(stops):
         with jobs.app.batch():
@@ -40,7 +39,6 @@ def stop_storm_repeats_nothing(stage: Stage, *, tasks: int, stops: int, run_s: f
     assert all(task_runs[0].ended_at for task_runs in runs.values())
     finals = stage.finals()
     assert all([entry.state for entry in finals[task_id]] == ["SUCCESS"] for task_id in ids)
-    assert time.monotonic() > started_at
 
 
 def _assert_ended_well(worker: Worker) -> None:

@@ -13,11 +13,11 @@ from pathlib import Path
 
 import pytest
 
+from support.waiting import SCALE
+
 REQUIRED = os.environ.get("CELERIAC_REQUIRE_SERVERS") == "1"
 """Whether a missing server fails a test instead of skipping it."""
 
-SCALE = float(os.environ.get("CELERIAC_TEST_SCALE", "1"))
-"""The factor for all timeouts, for slow machines."""
 START_S = 15.0 * SCALE
 """The default startup timeout."""
 _STOP_S = 10.0 * SCALE
@@ -38,7 +38,7 @@ def needs(program: str) -> str:
     """Return the path of a program. If it is missing, skip the test, or fail it if servers are required."""
     path = shutil.which(program)
     if path is None:
-        text = f"{program} is not installed (.ci/servers says how to get it)"
+        text = f"{program} is not installed (`make servers` says how to get it)"
         if REQUIRED:
             pytest.fail(text)
         pytest.skip(text)

@@ -21,9 +21,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from support.servers.ports import free_port
-from support.servers.process import SCALE, Process, needs
+from support.servers.process import Process, needs
 from support.servers.tls import Authority
-from support.waiting import eventually
+from support.waiting import SCALE, eventually
 
 HOST = "127.0.0.1"
 START_S = 60.0 * SCALE
@@ -313,6 +313,7 @@ class RabbitServer(Process, Rabbit):
         self.node = f"rabbit-{uuid.uuid4().hex[:8]}@localhost"
         lines: dict[str, object] = {
             "listeners.tcp.default": f"{HOST}:{self.port}",
+            "distribution.listener.interface": HOST,
             "management.tcp.ip": HOST,
             "management.tcp.port": self.management_port,
             "log.file.level": "info",

@@ -282,7 +282,7 @@ class HoldRelay:
             self._connection.poll_events(min(left_s, _COPY_POLL_S))
 
     def await_moved(self, wait_s: float) -> None:
-        """Wait for all copies in flight to hold queues, because closing earlier would delete_queues both copy and original.
+        """Wait for all copies in flight to hold queues, because closing earlier would leave both copy and original.
 
         If a confirmed copy does not arrive in time, its original is acknowledged. Raises StoreUnavailable.
         """
