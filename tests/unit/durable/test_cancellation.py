@@ -197,6 +197,8 @@ def test_a_revocation_does_not_interrupt_the_handling_of_an_error(app, sandbox, 
 
     result = app.task(durable=True, name="task")(awaiting if refund is _refund_by_gather else blocking).delay()
     sandbox.drain()
+    if refund is _refund_by_gather:
+        did.sort()  # concurrent steps start in any order
     assert (result.state, did) == ("REVOKED", ["refund 1", "refund 2"])
 
 
@@ -222,6 +224,7 @@ def test_no_concurrent_branch_starts_a_step_after_a_revocation(app, sandbox, did
 
     result = task.delay()
     sandbox.drain()
+    did.sort()  # concurrent steps start in any order
     assert (result.state, did) == ("REVOKED", ["refund 1", "refund 2"])
 
 

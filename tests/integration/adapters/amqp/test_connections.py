@@ -533,7 +533,9 @@ def test_a_reply_that_arrived_while_the_caller_was_suspended_is_not_a_timeout(
     link.close()
 
 
-def test_a_command_that_could_not_be_sent_was_not_done(proxied: SharedAmqpConnection, proxy: FaultyProxy) -> None:
+def test_a_command_on_a_closed_channel_raises_the_error_that_closed_it(
+    proxied: SharedAmqpConnection, proxy: FaultyProxy
+) -> None:
     channel = proxied.open_channel(ignore_event)
     proxy.reset()
     with pytest.raises(StoreUnavailable):
@@ -542,7 +544,8 @@ def test_a_command_that_could_not_be_sent_was_not_done(proxied: SharedAmqpConnec
     with pytest.raises(StoreUnavailable) as failed:
         channel.send(methods.basic_qos(channel.number, 1))
 
-    assert failed.value.maybe_done is True or not channel.is_open
+    assert not channel.is_open
+    assert str(failed.value) == str(channel.error)
 
 
 def test_missed_heartbeats_close_the_connection(rabbit_vhost: Vhost, proxy: FaultyProxy) -> None:

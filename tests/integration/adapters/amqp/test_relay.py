@@ -164,11 +164,17 @@ def test_reserved_tasks_of_a_killed_node_are_not_lost_and_count_no_crash(stage: 
     broker.open()
     try:
         messages = {entry.message.id: entry.message for entry in broker.admin.peek("celery", 100)}
-        taken = {delivery.message.id: delivery.crashes for delivery in broker.take(["celery"], 100, 5.0)}
+        crashes = {}
+
+        def has_taken_all() -> bool:
+            crashes.update({delivery.message.id: delivery.crashes for delivery in broker.take(["celery"], 100, 1.0)})
+            return all(result.id in crashes for result in waited)
+
+        eventually(has_taken_all)
     finally:
         broker.close()
     assert {result.id for result in waited} < set(messages)
-    assert {taken[result.id] for result in waited if result.id in taken} <= {0}
+    assert {crashes[result.id] for result in waited} == {0}
 
 
 def test_a_task_delayed_beyond_the_consumer_timeout_runs_once(stage: Stage) -> None:
