@@ -1,14 +1,13 @@
-"""Real workers, started as users start them, in a directory of their own."""
+"""Real workers, each started from the command line in a temporary folder."""
 
 from __future__ import annotations
 
 import os
 import shutil
 import signal
-import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import ModuleType
@@ -19,31 +18,32 @@ import pytest
 from celeriac import AsyncResult, Celeriac
 from celeriac.system.files import TRY_EXCLUSIVE, lock_file
 from support.paths import APPS
+from support.processes import start_python
 from support.waiting import SCALE, eventually
 
 
 def lines(path: Path) -> list[str]:
-    """The lines that tasks have noted; not one that is just being written."""
+    """Return the complete lines of a file, or none if it does not exist yet."""
     text = path.read_text() if path.exists() else ""
     return text[: text.rfind("\n") + 1].splitlines()
 
 
 def children_of(pid: int) -> list[int]:
-    """Process ids of the direct children."""
+    """Return the process ids of the direct children."""
     with suppress(OSError):
         return [int(word) for word in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
     return []
 
 
 def name_of(pid: int) -> str:
-    """The short name of a process; empty when it is gone."""
+    """Return the short name of a process, or an empty string if it has ended."""
     with suppress(OSError):
         return Path(f"/proc/{pid}/comm").read_text().strip()
     return ""
 
 
 def is_alive(pid: int) -> bool:
-    """True unless the process is gone or a zombie."""
+    """Return whether the process exists and is not a zombie."""
     with suppress(OSError):
         return Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0] not in "ZX"
     return False
@@ -54,69 +54,89 @@ def _states_of_threads(pid: int) -> set[str]:
 
 
 def stands_still(pid: int) -> bool:
-    """True if a process that was told to stop has: each of its threads ends first what it is at in the kernel."""
+    """Return whether SIGSTOP has taken effect in all threads. A system call can delay it."""
     return _states_of_threads(pid) == {"T"}
 
 
 def sleeps(pid: int) -> bool:
-    """True if all threads of a process wait in the kernel."""
+    """Return whether all threads of a process wait in the kernel."""
     return _states_of_threads(pid) == {"S"}
 
 
 def stop_between_writes(pid: int, folder: Path) -> None:
-    """Stop a process, but not while it keeps the store of this folder to itself: then everybody would stand still."""
+    """Send SIGSTOP while the process does not hold SQLite's write lock, which would block all others."""
 
     def stopped() -> bool:
         os.kill(pid, signal.SIGSTOP)
         eventually(lambda: stands_still(pid))
-        if not (folder / "celeriac.db-lock").exists():  # a server's store, which no client can keep to itself
+        if not (folder / "celeriac.db-lock").exists():  # the broker is a server, which has no such lock
             return True
-        gate = os.open(folder / "celeriac.db-lock", os.O_RDWR)
+        lock = os.open(folder / "celeriac.db-lock", os.O_RDWR)
         try:
-            lock_file(gate, TRY_EXCLUSIVE)
+            lock_file(lock, TRY_EXCLUSIVE)
         except BlockingIOError:
             os.kill(pid, signal.SIGCONT)
             return False
         finally:
-            os.close(gate)
+            os.close(lock)
         return True
 
     eventually(stopped)
 
 
 class Worker:
-    """One worker: main process, node, children."""
+    """A running worker with its main process, node and children. The caller has to end it.
+
+    Args:
+        folder: The working directory, which also gets the log.
+        *options: The command line after ``worker``.
+        environment: Environment variables.
+        inherit_environment: Whether it also gets the variables of this process.
+        app: The value of ``-A``.
+        program: Python's arguments before ``worker``, in place of ``-m celeriac -A APP``.
+        python: The interpreter.
+        log_level: The value of ``-l``, or None to leave that option out.
+        log_name: The name of the log, without ``.log``. Defaults to a unique name.
+        new_interpreter: Do not fork. Tests of startup, imports and memory need that.
+    """
 
     def __init__(
         self,
         folder: Path,
         *options: str,
-        environment: dict[str, str] | None = None,
+        environment: Mapping[str, str] | None = None,
+        inherit_environment: bool = True,
         app: str = "jobs",
         program: Sequence[str] | None = None,
-        python: str = sys.executable,
+        python: str | Path = sys.executable,
+        log_level: str | None = "info",
+        log_name: str = "",
+        new_interpreter: bool = False,
     ) -> None:
+        program = program or ("-m", "celeriac", "-A", app)
+        log_options = ("-l", log_level) if log_level else ()
+        log_name = log_name or f"worker-{time.monotonic_ns()}"
+        inherited = os.environ if inherit_environment else {}
         self.folder = folder
-        self.log = folder / f"worker-{time.monotonic_ns()}.log"
-        with self.log.open("wb") as log:
-            self.process = subprocess.Popen(
-                [python, *(program or ("-m", "celeriac", "-A", app)), "worker", "-l", "info", *options],
-                cwd=folder,
-                stdout=log,
-                stderr=subprocess.STDOUT,
-                start_new_session=True,
-                env={**os.environ, **(environment or {})},
-            )
+        self.log = folder / f"{log_name}.log"
+        self.process = start_python(
+            [*program, "worker", *log_options, *options],
+            cwd=folder,
+            log=self.log,
+            env={**inherited, **(environment or {})},
+            python=python,
+            new_interpreter=new_interpreter,
+        )
 
-    def ready(self) -> Worker:
-        """Wait until it takes work."""
-        eventually(lambda: " ready" in self.output() or self.process.poll() is not None, 20)
+    def ready(self, within_s: float = 20) -> Worker:
+        """Wait until the worker has logged that it is ready."""
+        eventually(lambda: " ready" in self.output() or self.process.poll() is not None, within_s)
         assert self.process.poll() is None, self.output()
         return self
 
     def output(self) -> str:
-        """All it has logged."""
-        return self.log.read_text(errors="replace")
+        """Return the log."""
+        return self.log.read_text("utf-8", "replace")
 
     @property
     def node(self) -> int:
@@ -134,7 +154,7 @@ class Worker:
         return [pid for pid in self.tree()[1:] if name_of(pid) not in ("celeriac-node", "celeriac-super")]
 
     def tree(self) -> list[int]:
-        """All its processes, without those that tasks have started."""
+        """Return the ids of its processes, except those that tasks have started."""
         pids = [self.process.pid]
         for pid in pids:
             is_parent = pid == self.process.pid or name_of(pid) == "celeriac-super"
@@ -142,12 +162,12 @@ class Worker:
         return pids
 
     def stop(self, signum: int = signal.SIGTERM, within_s: float = 15.0) -> int:
-        """Ask it to end; its exit code."""
+        """Send a signal, wait for the worker to exit, and return its exit code."""
         self.process.send_signal(signum)
         return self.process.wait(within_s * SCALE)
 
     def kill_all(self) -> None:
-        """End every process of it at once, unless it has ended."""
+        """Kill all its processes, unless it has exited."""
         if self.process.poll() is not None:
             return
         for pid in self.tree():
@@ -157,8 +177,7 @@ class Worker:
 
 
 def stop_well(workers: Sequence[Worker]) -> None:
-    """Ask all to end, and see that they do as asked. One whose node was killed that very moment could not: so not before
-    each has a living one."""
+    """Stop the workers and check their exit codes. A clean exit needs a node, so wait until killed ones are replaced."""
     eventually(lambda: all(is_alive(worker.node) for worker in workers))
     codes = [worker.stop() for worker in workers]
     assert not any(codes), f"workers ended with {codes}: " + "\n".join(worker.output()[-3000:] for worker in workers)
@@ -210,7 +229,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.fixture
 def start(folder: Path) -> Iterator[Callable[..., Worker]]:
-    """Starts workers and ends them all."""
+    """A function that starts a worker for `jobs`. The workers are killed after the test."""
     workers: list[Worker] = []
 
     def start_worker(*options: str, environment: dict[str, str] | None = None, is_awaited: bool = True) -> Worker:
@@ -225,7 +244,7 @@ def start(folder: Path) -> Iterator[Callable[..., Worker]]:
 
 @pytest.fixture
 def jobs(folder: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ModuleType]:
-    """The tasks, as their client sees them."""
+    """The module `jobs`, imported into the test process."""
     monkeypatch.syspath_prepend(str(folder))
     sys.modules.pop("jobs", None)
     import jobs as module
