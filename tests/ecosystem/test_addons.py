@@ -8,7 +8,7 @@ import pytest
 
 from ecosystem.conftest import PROJECTS, install_python
 from support.paths import ROOT
-from support.sites import Site
+from support.projects import SampleProject
 
 PINS = (
     "celery-batches==0.11",
@@ -40,14 +40,14 @@ def read_lines(site, name):
 
 @pytest.fixture(scope="module")
 def clicks(python, tmp_path_factory):
-    with Site(PROJECTS / "batches", tmp_path_factory.mktemp("batches"), python) as site:
+    with SampleProject(PROJECTS / "batches", tmp_path_factory.mktemp("batches"), python) as site:
         start_worker(site, "clicks")
         yield site
 
 
 @pytest.fixture
 def own_clicks(python, tmp_path):
-    with Site(PROJECTS / "batches", tmp_path, python) as site:
+    with SampleProject(PROJECTS / "batches", tmp_path, python) as site:
         yield site
 
 
@@ -156,7 +156,7 @@ print(full, results[3].result)
 
 
 def test_django_structlog_carries_the_request_id_through_tasks_retries_and_revocations(python, tmp_path):
-    with Site(PROJECTS / "structlog", tmp_path, python, {"DJANGO_SETTINGS_MODULE": "settings"}) as site:
+    with SampleProject(PROJECTS / "structlog", tmp_path, python, {"DJANGO_SETTINGS_MODULE": "settings"}) as site:
 
         def events(task_id):
             lines = map(json.loads, read_lines(site, "events.jsonl"))
@@ -184,7 +184,7 @@ def test_django_structlog_carries_the_request_id_through_tasks_retries_and_revoc
 
 
 def test_flask_celeryext_configures_the_app_and_runs_tasks_in_flasks_contexts(python, tmp_path):
-    with Site(PROJECTS / "celeryext", tmp_path, python) as site:
+    with SampleProject(PROJECTS / "celeryext", tmp_path, python) as site:
         start_worker(site, "shop.celery", "-Q", "shop")
         site.serve_wsgi("shop:web")
         assert site.value(site.post("/describe")["id"]) == ["CHF", False]
@@ -192,6 +192,6 @@ def test_flask_celeryext_configures_the_app_and_runs_tasks_in_flasks_contexts(py
 
 
 def test_celery_once_refuses_a_duplicate_until_the_task_has_ended(python, tmp_path):
-    with Site(PROJECTS / "once", tmp_path, python) as site:
+    with SampleProject(PROJECTS / "once", tmp_path, python) as site:
         start_worker(site, "reports")
         site.run("client.py")

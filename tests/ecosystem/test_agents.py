@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from ecosystem.conftest import PROJECTS, install_python, install_with_shim
-from support.sites import Site
+from support.projects import SampleProject
 from support.waiting import SCALE
 
 SENTRY, OPENTELEMETRY = "sentry-sdk==3.1.0", "opentelemetry-sdk==1.45.3"
@@ -58,7 +58,7 @@ def run(tmp_path, collector):
         else:
             python = install_python("native-agents", SENTRY, OPENTELEMETRY, *OTHERS[1:], "cryptography")
         environment = {"PACKAGE": package, "AGENT": agent, "PORT": str(collector.server_port), **variables}
-        site = sites.enter_context(Site(PROJECTS / "agents", tmp_path, python, environment))
+        site = sites.enter_context(SampleProject(PROJECTS / "agents", tmp_path, python, environment))
         prefix = [str(python.with_name(launcher[0])), *launcher[1:], str(python)] if launcher else []
         site.start("worker", *prefix, "-m", package, "-A", "shop", "worker", "-c", "1", "-l", "info", *options)
         site.wait_for(lambda: " ready" in site.log("worker"))

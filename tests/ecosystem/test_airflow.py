@@ -6,8 +6,8 @@ from contextlib import closing
 import pytest
 
 from ecosystem.conftest import PROJECTS, install_with_shim
+from support.projects import SampleProject
 from support.servers.ports import free_port
-from support.sites import Site
 from support.waiting import SCALE
 
 WAIT_S = 300
@@ -33,7 +33,7 @@ def site(tmp_path, redis_url):
         "AIRFLOW__CORE__LOAD_EXAMPLES": "False",
         "AIRFLOW__WORKERS__EXECUTION_API_TIMEOUT": "120",
     }
-    with Site(PROJECTS / "airflow", tmp_path, python, environment) as site:
+    with SampleProject(PROJECTS / "airflow", tmp_path, python, environment) as site:
         site.run("-m", "airflow", "db", "migrate")
         site.start("server", "-m", "airflow", "api-server", "--apps=execution")
         site.start("worker", "-m", "airflow", "celery", "worker", "-c", "2", "-H", "airflow@test", "--skip-serve-logs")

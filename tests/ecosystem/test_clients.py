@@ -10,7 +10,7 @@ import pytest
 from celeriac import Celeriac
 from ecosystem.conftest import PROJECTS, install_npm, require_program, unavailable
 from support.paths import ROOT
-from support.sites import Site
+from support.projects import SampleProject
 from support.waiting import SCALE
 
 GUIDE = (ROOT / "docs/guides/other-languages.md").read_text(encoding="utf-8")
@@ -52,7 +52,7 @@ class Clients:
 
 
 def serve(folder, broker, backend):
-    with Site(
+    with SampleProject(
         PROJECTS / "clients", folder, None, {"CELERY_BROKER_URL": broker, "CELERY_RESULT_BACKEND": backend}
     ) as site:
         site.start_worker("tasks")

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from ecosystem.conftest import PROJECTS, install_on, path_with, script
-from support.sites import Site
+from support.projects import SampleProject
 from support.waiting import SCALE
 
 pytestmark = pytest.mark.timeout(600 * SCALE)
@@ -16,7 +16,7 @@ def test_a_job_runs_and_dagsters_commands_control_the_worker(tmp_path, redis_url
     python = install_on(library, "dagster", "dagster==1.13.27", "dagster-celery==0.29.27", "celery[redis]")
     command = script(python, "dagster-celery")
     environment = {"PATH": path_with(python), "DAGSTER_HOME": str(tmp_path), "ROLE": "the worker"}
-    with Site(PROJECTS / "dagster", tmp_path, python, environment) as site:
+    with SampleProject(PROJECTS / "dagster", tmp_path, python, environment) as site:
         (tmp_path / "dagster.yaml").write_text("telemetry: {enabled: false}")
         config = {"execution": {"config": {"broker": redis_url, "backend": redis_url}}}
         (tmp_path / "run.yaml").write_text(json.dumps(config))

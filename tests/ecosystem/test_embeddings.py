@@ -14,7 +14,7 @@ import pytest
 
 from ecosystem.conftest import PROJECTS, install_python, unavailable
 from support.paths import ROOT
-from support.sites import Site
+from support.projects import SampleProject
 from support.waiting import SCALE
 from support.workers import children_of, is_alive
 
@@ -85,7 +85,7 @@ def service(python, port, tmp_path):
     (documents / "invoices.rst").write_text("\n\n".join(fillers))
     for file, text in ANSWERS.values():
         (documents / file).write_text(f"A title\n\n{text}")
-    with Site(EXAMPLE, tmp_path, python) as site:
+    with SampleProject(EXAMPLE, tmp_path, python) as site:
         site.start("server", "service.py", "documents", "--port", str(port))
         wait_for_server(site)
         yield site
@@ -169,7 +169,7 @@ def guide(python, tmp_path):
     text = (ROOT / "docs/guides/heavy-tasks.md").read_text()
     for source, name in re.findall(r"^```py\w*\n(# (\w+\.py)\n.*?)^```", text, re.MULTILINE | re.DOTALL):
         (tmp_path / name).write_text(source)
-    with Site(PROJECTS / "heavy", tmp_path, python) as site:
+    with SampleProject(PROJECTS / "heavy", tmp_path, python) as site:
         yield site
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from ecosystem.conftest import PROJECTS, install_on, script
-from support.sites import Site
+from support.projects import SampleProject
 from support.waiting import SCALE
 
 pytestmark = pytest.mark.timeout(600 * SCALE)
@@ -12,7 +12,9 @@ PINS = ("ewoksjob[worker,redis]==1.5.0", "ewoks==6.0.0", "gevent")
 
 
 def open_site(folder, redis_url, library):
-    site = Site(PROJECTS / "ewoks", folder, install_on(library, "ewoks", *PINS), {"EWOKS_CONFIG_URI": "config.py"})
+    site = SampleProject(
+        PROJECTS / "ewoks", folder, install_on(library, "ewoks", *PINS), {"EWOKS_CONFIG_URI": "config.py"}
+    )
     (folder / "config.py").write_text(f"broker_url = result_backend = {redis_url!r}\n")
     return site
 

@@ -3,7 +3,7 @@
 import pytest
 
 from ecosystem.conftest import PROJECTS, install_on
-from support.sites import Site
+from support.projects import SampleProject
 from support.waiting import SCALE
 
 pytestmark = pytest.mark.timeout(600 * SCALE)
@@ -13,7 +13,7 @@ pytestmark = pytest.mark.timeout(600 * SCALE)
 def test_tasks_get_transformed_arguments_return_girders_results_and_can_be_canceled(tmp_path, rabbit_url, library):
     python = install_on(library, "girder", "girder-worker==5.0.27", "celery[amqp]")
     environment = {"GIRDER_WORKER_BROKER": rabbit_url, "GIRDER_WORKER_BACKEND": "rpc://"}
-    with Site(PROJECTS / "girder", tmp_path, python, environment) as site:
+    with SampleProject(PROJECTS / "girder", tmp_path, python, environment) as site:
         site.start(
             "worker", "-m", "celery", "-A", "girder_worker.app", "worker", "-I", "images", "-c", "1", "-l", "info"
         )

@@ -9,7 +9,7 @@ import pytest
 from celeriac import Celeriac
 from ecosystem.conftest import PROJECTS, build_go, build_rust
 from ecosystem.test_clients import PROGRAMS
-from support.sites import Site
+from support.projects import SampleProject
 
 _CRATES = ("celery@=0.5.5", "serde", "tokio", "--features=serde/derive,tokio/macros,tokio/rt-multi-thread")
 _RUST_CALL = "add::new(2, 3)"
@@ -35,7 +35,7 @@ def running(request, tmp_path, redis_url):
         program = build(language, edits)
         url = request.getfixturevalue("rabbit_url") if broker == "rabbitmq" else redis_url
         variables = {"CELERY_BROKER_URL": url, "CELERY_RESULT_BACKEND": redis_url}
-        with Site(PROJECTS / "clients", tmp_path, None, variables) as site:
+        with SampleProject(PROJECTS / "clients", tmp_path, None, variables) as site:
             site.app.close()
             site.app = Celeriac(broker=url, backend=redis_url, set_as_current=False)
             site.start_worker("tasks")

@@ -7,9 +7,9 @@ import shutil
 import pytest
 
 from ecosystem.conftest import PROJECTS, fetch_python, install_on, script
+from support.projects import SampleProject
 from support.servers.ports import free_port
 from support.servers.sql import sql
-from support.sites import Site
 from support.waiting import SCALE
 
 pytestmark = pytest.mark.timeout(1200 * SCALE)
@@ -38,7 +38,7 @@ def site(request, tmp_path, postgres_server, redis_url, monkeypatch):
         **dict.fromkeys(["CACHE_DIR", "TEMP_DIR", "LOG_DIR"], str(tmp_path)),
     }
     environment = {"INDICO_CONFIG": str(tmp_path / "indico.conf"), "C_FORCE_ROOT": "1"}
-    with Site(PROJECTS / "indico", tmp_path, python, environment) as site:
+    with SampleProject(PROJECTS / "indico", tmp_path, python, environment) as site:
         (tmp_path / "indico.conf").write_text("".join(f"{name} = {value!r}\n" for name, value in config.items()))
         shutil.copy(next(python.parents[1].glob("lib/*/*/indico/logging.yaml.sample")), tmp_path / "logging.yaml")
         site.start("mail", str(PROJECTS / "pretalx" / "mail_server.py"), str(port))

@@ -12,8 +12,8 @@ import httpx
 import pytest
 
 from ecosystem.conftest import PROJECTS, install_python, install_with_shim, require_program
+from support.projects import SampleProject
 from support.servers.ports import free_port
-from support.sites import Site
 from support.waiting import SCALE
 
 WAIT_S = 300
@@ -48,7 +48,7 @@ def site(python, tmp_path, rabbit_url, redis_url):
         "MAYAN_MEDIA_ROOT": str(tmp_path / "media"),
         "MAYAN_STORAGE_TEMPORARY_DIRECTORY": str(tmp_path),
     }
-    with Site(PROJECTS / "mayan", tmp_path, python, environment) as site:
+    with SampleProject(PROJECTS / "mayan", tmp_path, python, environment) as site:
         site.start("setup", str(python.with_name("mayan-edms.py")), "common_initial_setup", "--no-dependencies")
         assert site.processes["setup"].wait(600 * SCALE) == 0, site.log("setup")
         del site.processes["setup"]

@@ -7,7 +7,7 @@ import pytest
 import redis
 
 from ecosystem.conftest import PROJECTS, install_on, path_with, script
-from support.sites import Site
+from support.projects import SampleProject
 from support.waiting import SCALE, eventually
 
 pytestmark = pytest.mark.timeout(600 * SCALE)
@@ -22,7 +22,9 @@ def test_a_study_runs_past_failures_with_encrypted_results(tmp_path, redis_url, 
     url = urlsplit(redis_url)
     server = {"name": "redis", "server": url.hostname, "port": url.port, "db_num": int(url.path[1:])}
     results = {**server, "encryption_key": str(tmp_path / "key")}
-    with Site(PROJECTS / "merlin", tmp_path, python, {"PATH": path_with(python), "HOME": str(tmp_path)}) as site:
+    with SampleProject(
+        PROJECTS / "merlin", tmp_path, python, {"PATH": path_with(python), "HOME": str(tmp_path)}
+    ) as site:
         (tmp_path / "app.yaml").write_text(json.dumps({"broker": server, "results_backend": results}))
         site.run(merlin, "run", "study.yaml")
         site.start("worker", merlin, "run-workers", "study.yaml")  # it leaves the worker in its process group

@@ -8,8 +8,8 @@ import pytest
 
 from celeriac import Celeriac
 from ecosystem.conftest import PROJECTS, install_with_shim
+from support.projects import SampleProject
 from support.servers.ports import free_port
-from support.sites import Site
 from support.waiting import SCALE, limit_s
 
 
@@ -22,7 +22,7 @@ def site(tmp_path, redis_url):
         "CELERY_RESULT_BACKEND": redis_url,
         "FLOWER_UNAUTHENTICATED_API": "1",
     }
-    with Site(PROJECTS / "monitors", tmp_path, python, environment) as site:
+    with SampleProject(PROJECTS / "monitors", tmp_path, python, environment) as site:
         site.app = Celeriac("client", broker=redis_url, set_as_current=False)
         site.start_worker("shop", "--events", "--hostname=shop@test")
         yield site

@@ -3,7 +3,7 @@
 import pytest
 
 from ecosystem.conftest import PROJECTS, install_with_shim
-from support.sites import Site
+from support.projects import SampleProject
 
 
 @pytest.mark.parametrize("server", [None, "postgres_server", "mariadb_server"])
@@ -11,6 +11,6 @@ def test_the_broker_results_groups_and_chords_work_on_sqlalchemy_1_4(tmp_path, r
     # Version 1.4 cannot use psycopg 3, so a URL without a driver must select psycopg2.
     python = install_with_shim("old-sqlalchemy", "sqlalchemy==1.4.54", "psycopg2-binary", "psycopg[binary]", "pymysql")
     url = request.getfixturevalue(server).new_database() if server else "sqlite:///jobs.db"
-    with Site(PROJECTS / "old_sqlalchemy", tmp_path, python, {"DATABASE": url}) as site:
+    with SampleProject(PROJECTS / "old_sqlalchemy", tmp_path, python, {"DATABASE": url}) as site:
         site.start_worker("jobs")
         assert site.run("jobs.py").splitlines()[-1] == "1 TypeError 6 SUCCESS PENDING"

@@ -7,8 +7,8 @@ import zipfile
 import pytest
 
 from ecosystem.conftest import PROJECTS, install_python, install_with_shim
+from support.projects import SampleProject
 from support.servers.ports import free_port
-from support.sites import Site
 from support.waiting import SCALE, eventually
 
 pytestmark = pytest.mark.timeout(1200 * SCALE)
@@ -18,7 +18,7 @@ PINS = ("pretalx[redis]==2025.2.2", "celery==5.5.3", "aiosmtpd==1.4.6")
 
 def open_site(project, folder, python, **environment):
     places = {"PRETALX_DATA_DIR": str(folder), "PRETALX_FILESYSTEM_STATIC": str(folder / "static")}
-    return Site(project, folder, python, places | environment)
+    return SampleProject(project, folder, python, places | environment)
 
 
 @pytest.fixture(scope="module")

@@ -1,12 +1,14 @@
 import pytest
 
 from ecosystem.conftest import PROJECTS, install_python
-from support.sites import Site
+from support.projects import SampleProject
 
 
 @pytest.mark.parametrize("version", ["8.1.3", "9.0.4"])
 def test_sphinx_documents_tasks_as_their_functions(tmp_path, version):
-    with Site(PROJECTS / "sphinx", tmp_path, install_python(f"sphinx-{version}", f"sphinx=={version}")) as site:
+    with SampleProject(
+        PROJECTS / "sphinx", tmp_path, install_python(f"sphinx-{version}", f"sphinx=={version}")
+    ) as site:
         site.run("-m", "sphinx", "--fail-on-warning", "--builder", "text", ".", "out")
     assert [line.strip() for line in (tmp_path / "out/index.txt").read_text().splitlines()[2:] if line] == [
         'See "shop.add()".',

@@ -7,7 +7,7 @@ from typing import NamedTuple
 import pytest
 
 from ecosystem.conftest import PROJECTS, download_source, install_python, install_with_shim
-from support.sites import Site
+from support.projects import SampleProject
 from support.waiting import SCALE
 
 pytestmark = pytest.mark.timeout(1200 * SCALE)
@@ -93,7 +93,7 @@ def test_only_the_known_tests_of_a_suite_fail(package, library, python, tmp_path
     shutil.unpack_archive(download_source(package), tmp_path)
     [folder] = tmp_path.iterdir()
     environment = {"CELERY_BROKER_URL": suite.broker_url, "DATABASE_PORT": str(postgres_server.port)}
-    with Site(PROJECTS / "suites", folder, python, environment) as site:
+    with SampleProject(PROJECTS / "suites", folder, python, environment) as site:
         site.start("suite", "-m", "pytest", "-q", *suite.arguments.split())
         site.processes["suite"].wait(600 * SCALE)
     output = site.log("suite")

@@ -5,8 +5,8 @@ import json
 import pytest
 
 from ecosystem.conftest import PROJECTS, install_python, install_with_shim
+from support.projects import SampleProject
 from support.servers.sql import sql
-from support.sites import Site
 from support.waiting import SCALE
 
 pytestmark = pytest.mark.timeout(1200 * SCALE)
@@ -28,7 +28,7 @@ def template(tmp_path_factory, postgres_server):
     """The URL of a database that Superset's commands have set up."""
     url, python = postgres_server.new_database(), install("shim")
     environment = {"DATABASE": url, "SUPERSET_HOME": "."}
-    with Site(PROJECTS / "superset", tmp_path_factory.mktemp("superset"), python, environment) as site:
+    with SampleProject(PROJECTS / "superset", tmp_path_factory.mktemp("superset"), python, environment) as site:
         user = [f"--{name}=admin" for name in ("username", "password", "firstname", "lastname", "email")]
         for command in (["db", "upgrade"], ["fab", "create-admin", *user], ["init"]):
             site.run(str(python.with_name("superset")), *command)
@@ -45,7 +45,7 @@ def test_queries_alerts_and_pruning_have_the_same_effects(
     environment = {"DATABASE": f"{template}_{servers}_{library}", "SUPERSET_HOME": str(tmp_path)}
     if servers == "redis":
         environment |= {"BROKER": redis_url, "RESULTS": redis_url}
-    with Site(PROJECTS / "superset", tmp_path, install(library), environment) as site:
+    with SampleProject(PROJECTS / "superset", tmp_path, install(library), environment) as site:
         site.start("worker", *CELERY, "worker", "--pool=prefork", "-O", "fair", "-c", "1", "-l", "info")
         site.start("beat", *CELERY, "beat")
         assert json.loads(site.run("use_superset.py").splitlines()[-1]) == {

@@ -1,7 +1,7 @@
 """The test suite of tenant-schemas-celery, which is part of its package, on PostgreSQL and a real worker."""
 
 from ecosystem.conftest import PROJECTS, install_with_shim
-from support.sites import Site
+from support.projects import SampleProject
 
 PINS = (
     "tenant-schemas-celery==5.0.0",
@@ -21,7 +21,7 @@ def test_the_suite_of_tenant_schemas_celery_passes(tmp_path, postgres_server, re
         "DATABASE_URL": postgres_server.root,
         "DJANGO_SETTINGS_MODULE": "test_app.settings",
     }
-    with Site(PROJECTS / "tenants", tmp_path, install_with_shim("tenants", *PINS), environment) as site:
+    with SampleProject(PROJECTS / "tenants", tmp_path, install_with_shim("tenants", *PINS), environment) as site:
         site.run("-m", "django", "makemigrations", "--skip-checks", "shared", "tenant")
         site.start_worker("tenant_schemas_celery.test_app:app")
         site.wait_for(lambda: "ready" in site.log("worker"))

@@ -6,7 +6,7 @@ import datetime as dt
 import pytest
 
 from ecosystem.conftest import PROJECTS, install_python
-from support.sites import Site
+from support.projects import SampleProject
 
 PASSWORD = "a password for tests"
 
@@ -19,7 +19,7 @@ def site(tmp_path_factory):
     (folder / "password").write_text(PASSWORD)
     (folder / "trytond.conf").write_text(f"[database]\nuri = sqlite://\npath = {folder}\n")
     environment = {"TRYTOND_CONFIG": "trytond.conf", "TRYTONPASSFILE": "password"}
-    with Site(PROJECTS / "tryton", folder, python, environment) as site:
+    with SampleProject(PROJECTS / "tryton", folder, python, environment) as site:
         options = ["--database=shop", "--update=shop", "--activate-dependencies", "--email=admin@example.com"]
         site.run(str(python.with_name("trytond-admin")), *options)
         site.start_worker("shop_tasks")

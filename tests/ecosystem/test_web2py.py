@@ -3,7 +3,7 @@
 import pytest
 
 from ecosystem.conftest import PROJECTS, install_python
-from support.sites import Site
+from support.projects import SampleProject
 
 
 @pytest.fixture(scope="module")
@@ -13,7 +13,7 @@ def site(tmp_path_factory):
     )
     folder = tmp_path_factory.mktemp("web2py")
     (folder / "applications/shop/databases").mkdir(parents=True)
-    with Site(PROJECTS / "web2py", folder, python) as site:
+    with SampleProject(PROJECTS / "web2py", folder, python) as site:
         site.start_worker("shop_tasks")
         assert site.call("shop_tasks.count", "none") == 0  # creates the tables before the server can
         site.serve_wsgi("gluon.main:wsgibase")

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 import redis
 
-from interop.stage import BOTH, OURS, REDIS, RPC, THEIRS, Client, Stage
-from interop.worlds import ALONE, SHARED, WORLDS, World, is_in_full_only, is_run_in
+from interop.stage import BOTH, OURS, REDIS, RPC, THEIRS, Client, MixedFleet
+from interop.worlds import ALONE, SHARED, WORLDS, Servers, is_in_full_only, is_run_in
 from support.paths import celery_python
 from support.servers.rabbit import Rabbit, is_installed
 from support.servers.redis import RedisServer
@@ -80,12 +80,12 @@ def interop_redis(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisSer
 
 
 @pytest.fixture(scope="session", params=WORLDS)
-def world(request: pytest.FixtureRequest, interop_redis: RedisServer) -> World:
+def world(request: pytest.FixtureRequest, interop_redis: RedisServer) -> Servers:
     """The servers that a test runs on, one after the other."""
-    return World(request.param, lambda: interop_redis, lambda: request.getfixturevalue("rabbit_server"))
+    return Servers(request.param, lambda: interop_redis, lambda: request.getfixturevalue("rabbit_server"))
 
 
-Fleets = tuple[dict[str, Stage], ExitStack]
+Fleets = tuple[dict[str, MixedFleet], ExitStack]
 
 
 @pytest.fixture(scope="session")
@@ -101,7 +101,7 @@ def _fleets_on_rabbitmq(interop_redis: RedisServer, rabbit_server: Rabbit) -> It
 
 
 @pytest.fixture(scope="session")
-def fleet(request: pytest.FixtureRequest, world: World, tmp_path_factory: pytest.TempPathFactory) -> Stage:
+def fleet(request: pytest.FixtureRequest, world: Servers, tmp_path_factory: pytest.TempPathFactory) -> MixedFleet:
     """One worker of each side, each on a queue named as its side, for all tests that need no other.
 
     The fleet of a world lives from its first test to the end of all, but not longer than its servers: tests go from
@@ -110,7 +110,7 @@ def fleet(request: pytest.FixtureRequest, world: World, tmp_path_factory: pytest
     fleets: Fleets = request.getfixturevalue("_fleets_on_rabbitmq" if world.has_rabbit else "_fleets_on_redis")
     known, stack = fleets
     if world.name not in known:
-        stage = Stage(stack.enter_context(world.place(tmp_path_factory.mktemp("fleet"), {}, SHARED)))
+        stage = MixedFleet(stack.enter_context(world.place(tmp_path_factory.mktemp("fleet"), {}, SHARED)))
         stack.callback(stage.close)
         sides = os.environ.get("INTEROP_SIDES", f"{OURS},{THEIRS}").split(",")
         for worker in [stage.start(side) for side in sides]:
@@ -121,14 +121,14 @@ def fleet(request: pytest.FixtureRequest, world: World, tmp_path_factory: pytest
 
 
 @pytest.fixture
-def make_stage(world: World, tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Callable[..., Stage]]:
+def make_stage(world: Servers, tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Callable[..., MixedFleet]]:
     """Stages for a test alone: an empty place of their own, so that workers with other settings, of which one
     keeps house for all, are not met there."""
     has_delays = request.node.get_closest_marker("delays") is not None
     with ExitStack() as stack:
 
-        def make(**settings: Any) -> Stage:
-            stage = Stage(stack.enter_context(world.place(tmp_path, settings, ALONE, has_delays)))
+        def make(**settings: Any) -> MixedFleet:
+            stage = MixedFleet(stack.enter_context(world.place(tmp_path, settings, ALONE, has_delays)))
             stack.callback(stage.close)
             return stage
 
@@ -146,12 +146,12 @@ _WAYS = [(OURS, THEIRS), (THEIRS, OURS), (OURS, OURS), (THEIRS, THEIRS)]
 
 
 @pytest.fixture(params=_WAYS, ids=lambda way: f"{way[0]}-to-{way[1]}")
-def client(request: pytest.FixtureRequest, fleet: Stage) -> Client:
+def client(request: pytest.FixtureRequest, fleet: MixedFleet) -> Client:
     """All four ways: a client of either side, whose tasks a worker of either side runs."""
     return fleet.client(*request.param)
 
 
 @pytest.fixture(params=[OURS, THEIRS])
-def their_client(request: pytest.FixtureRequest, fleet: Stage) -> Client:
+def their_client(request: pytest.FixtureRequest, fleet: MixedFleet) -> Client:
     """A client of Celery, whose tasks a worker of either side runs."""
     return fleet.client(THEIRS, request.param)

@@ -228,7 +228,7 @@ class Client:
             pipe.close()
 
 
-class Stage:
+class MixedFleet:
     """A place, and all that was started on it."""
 
     def __init__(self, place: Place) -> None:

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from interop.stage import BOTH, OURS, REDIS, RPC, THEIRS, Client, Stage, eventually
+from interop.stage import BOTH, OURS, REDIS, RPC, THEIRS, Client, MixedFleet, eventually
 from interop.worlds import on
 from support.waiting import limit_s
 
@@ -28,7 +28,7 @@ def test_a_task_sent_by_its_name_is_run(client: Client) -> None:
 
 @on(REDIS, BOTH)
 @pytest.mark.parametrize("worker", [OURS, THEIRS])
-def test_our_protocol_1_message_is_run(fleet: Stage, worker: str) -> None:
+def test_our_protocol_1_message_is_run(fleet: MixedFleet, worker: str) -> None:
     assert fleet.client(OURS, worker).play("first_protocol", args=[1, 2]) == [3, 113]
 
 
@@ -79,13 +79,13 @@ def test_every_serializer_and_compression_is_read(client: Client, serializer: st
 
 
 @on(REDIS, BOTH)
-def test_results_are_read_by_clients_of_both(client: Client, fleet: Stage) -> None:
+def test_results_are_read_by_clients_of_both(client: Client, fleet: MixedFleet) -> None:
     task_id = client.send("same", {"for": "both"})
     for side in (OURS, THEIRS):
         assert fleet.client(side, OURS).play("result", task_id=task_id) == {"for": "both"}
 
 
-def test_a_task_with_an_ignored_result_runs_and_stays_pending(client: Client, fleet: Stage) -> None:
+def test_a_task_with_an_ignored_result_runs_and_stays_pending(client: Client, fleet: MixedFleet) -> None:
     name = f"silent-{client.side}-{client.default_queue}"
     task_id = client.send("silent", name, "done")
     eventually(lambda: fleet.notes(name) == ["done"])

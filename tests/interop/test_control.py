@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from celeriac import Celeriac
-from interop.stage import OURS, REDIS, RPC, THEIRS, Client, Stage, app_of, eventually, package_of
+from interop.stage import OURS, REDIS, RPC, THEIRS, Client, MixedFleet, app_of, eventually, package_of
 from interop.worlds import on
 from support.waiting import SCALE
 
@@ -19,7 +19,7 @@ WAYS = [(OURS, THEIRS), (THEIRS, OURS), (OURS, OURS), (THEIRS, THEIRS)]
 both_ways = pytest.mark.parametrize(("asker", "node"), WAYS, ids=str)
 
 
-def ask(fleet: Stage, asker: str, node: str, command: str, **arguments: Any) -> Any:
+def ask(fleet: MixedFleet, asker: str, node: str, command: str, **arguments: Any) -> Any:
     """What one node answers to an inspection."""
     # Who asks one node is answered at once; the bound is for a machine that is busy.
     answers = fleet.client(asker, asker).play(
@@ -31,24 +31,24 @@ def ask(fleet: Stage, asker: str, node: str, command: str, **arguments: Any) -> 
 
 
 @pytest.mark.parametrize("asker", [OURS, THEIRS])
-def test_a_question_to_all_is_answered_by_workers_of_both(fleet: Stage, asker: str) -> None:
+def test_a_question_to_all_is_answered_by_workers_of_both(fleet: MixedFleet, asker: str) -> None:
     answers = fleet.client(asker, asker).play("inspect", command="ping", timeout=2.0 * SCALE)
     assert answers == {"ours@interop": {"ok": "pong"}, "theirs@interop": {"ok": "pong"}}
 
 
 @pytest.mark.parametrize("command", ["active", "reserved", "scheduled", "revoked"])
 @both_ways
-def test_lists_of_tasks_are_lists(fleet: Stage, asker: str, node: str, command: str) -> None:
+def test_lists_of_tasks_are_lists(fleet: MixedFleet, asker: str, node: str, command: str) -> None:
     assert isinstance(ask(fleet, asker, node, command), list)
 
 
 @both_ways
-def test_inspect_registered_lists_the_tasks(fleet: Stage, asker: str, node: str) -> None:
+def test_inspect_registered_lists_the_tasks(fleet: MixedFleet, asker: str, node: str) -> None:
     assert {"jobs.add", "jobs.echo", "jobs.fail"} <= set(ask(fleet, asker, node, "registered"))
 
 
 @both_ways
-def test_inspect_active_queues_lists_the_consumed_queues(fleet: Stage, asker: str, node: str) -> None:
+def test_inspect_active_queues_lists_the_consumed_queues(fleet: MixedFleet, asker: str, node: str) -> None:
     [queue] = ask(fleet, asker, node, "active_queues")
     assert queue["name"] == node
     assert queue["routing_key"] == node
@@ -57,7 +57,7 @@ def test_inspect_active_queues_lists_the_consumed_queues(fleet: Stage, asker: st
 
 
 @both_ways
-def test_inspect_stats_has_celerys_fields(fleet: Stage, asker: str, node: str) -> None:
+def test_inspect_stats_has_celerys_fields(fleet: MixedFleet, asker: str, node: str) -> None:
     fleet.client(asker, node).call("add", 1, 1)
     stats = ask(fleet, asker, node, "stats")
     assert {"total", "pid", "clock", "uptime", "pool", "broker", "prefetch_count", "rusage"} <= set(stats)
@@ -68,14 +68,14 @@ def test_inspect_stats_has_celerys_fields(fleet: Stage, asker: str, node: str) -
 
 
 @both_ways
-def test_inspect_report_conf_and_clock_are_answered(fleet: Stage, asker: str, node: str) -> None:
+def test_inspect_report_conf_and_clock_are_answered(fleet: MixedFleet, asker: str, node: str) -> None:
     assert isinstance(ask(fleet, asker, node, "report")["ok"], str)
     assert ask(fleet, asker, node, "conf")["task_default_queue"] == node
     assert isinstance(ask(fleet, asker, node, "clock")["clock"], int)
 
 
 @both_ways
-def test_inspect_active_and_query_task_describe_a_running_task(fleet: Stage, asker: str, node: str) -> None:
+def test_inspect_active_and_query_task_describe_a_running_task(fleet: MixedFleet, asker: str, node: str) -> None:
     gate = f"shown-{asker}-{node}"
     task_id = fleet.client(asker, node).send("gated", gate)
     eventually(lambda: fleet.notes(f"{gate}.begun"))
@@ -95,7 +95,7 @@ def test_inspect_active_and_query_task_describe_a_running_task(fleet: Stage, ask
 
 
 @pytest.mark.parametrize("node", [OURS, THEIRS])
-def test_a_running_task_is_described_and_only_our_worker_shows_its_stack(fleet: Stage, node: str) -> None:
+def test_a_running_task_is_described_and_only_our_worker_shows_its_stack(fleet: MixedFleet, node: str) -> None:
     gate = f"described-{node}"
     task_id = fleet.client(OURS, node).send("gated", gate)
     with Celeriac("operator", broker=fleet.place.broker, set_as_current=False) as app:
@@ -117,13 +117,13 @@ def test_a_running_task_is_described_and_only_our_worker_shows_its_stack(fleet: 
 
 
 @both_ways
-def test_an_unknown_command_is_answered_with_an_error(fleet: Stage, asker: str, node: str) -> None:
+def test_an_unknown_command_is_answered_with_an_error(fleet: MixedFleet, asker: str, node: str) -> None:
     answers = fleet.client(asker, asker).play("command", name="no_such_thing", destination=[f"{node}@interop"])
     assert answers == [{f"{node}@interop": {"error": "KeyError('no_such_thing')"}}]
 
 
 @both_ways
-def test_add_consumer_and_cancel_consumer_change_the_consumed_queues(fleet: Stage, asker: str, node: str) -> None:
+def test_add_consumer_and_cancel_consumer_change_the_consumed_queues(fleet: MixedFleet, asker: str, node: str) -> None:
     queue = f"added-by-{asker}-to-{node}"
     client, destination = fleet.client(asker, node), [f"{node}@interop"]
     [answer] = client.play("command", name="add_consumer", arguments={"queue": queue}, destination=destination)
@@ -135,7 +135,7 @@ def test_add_consumer_and_cancel_consumer_change_the_consumed_queues(fleet: Stag
 
 
 @both_ways
-def test_the_time_limit_command_is_accepted(fleet: Stage, asker: str, node: str) -> None:
+def test_the_time_limit_command_is_accepted(fleet: MixedFleet, asker: str, node: str) -> None:
     client, destination = fleet.client(asker, node), [f"{node}@interop"]
     arguments = {"task_name": "jobs.add", "soft": 50, "hard": 60}
     [answer] = client.play("command", name="time_limit", arguments=arguments, destination=destination)
@@ -143,7 +143,7 @@ def test_the_time_limit_command_is_accepted(fleet: Stage, asker: str, node: str)
 
 
 @pytest.mark.parametrize("command", ["pool_grow", "pool_shrink", "autoscale", "rate_limit", "pool_restart"])
-def test_our_worker_reports_a_failed_command_under_celerys_error_key(fleet: Stage, command: str) -> None:
+def test_our_worker_reports_a_failed_command_under_celerys_error_key(fleet: MixedFleet, command: str) -> None:
     arguments = {"rate_limit": {"task_name": "jobs.add", "rate_limit": "fast"}, "autoscale": {"max": 3, "min": 1}}
     arguments |= {"pool_grow": {"n": 1000}, "pool_shrink": {"n": 1000}}
     for asker in (OURS, THEIRS):
@@ -154,7 +154,7 @@ def test_our_worker_reports_a_failed_command_under_celerys_error_key(fleet: Stag
 
 
 @both_ways
-def test_tasks_are_revoked_by_their_stamps(fleet: Stage, asker: str, node: str) -> None:
+def test_tasks_are_revoked_by_their_stamps(fleet: MixedFleet, asker: str, node: str) -> None:
     stamp = f"{asker}-{node}"
     client = fleet.client(THEIRS, node)
     [answer] = fleet.client(asker, asker).play(
@@ -169,7 +169,7 @@ def test_tasks_are_revoked_by_their_stamps(fleet: Stage, asker: str, node: str) 
     assert (ended["state"], ended["type"]) == ("REVOKED", "TaskRevokedError")
 
 
-def _line(stage: Stage, side: str, *words: str) -> str:
+def _line(stage: MixedFleet, side: str, *words: str) -> str:
     """What a command line of either package prints."""
     done = subprocess.run(
         [stage.place.python(side), "-m", package_of(side), "-A", app_of(side), *words],
@@ -187,7 +187,7 @@ def _line(stage: Stage, side: str, *words: str) -> str:
 @on(RPC, in_full=REDIS)
 @pytest.mark.parametrize("side", [OURS, THEIRS])
 @pytest.mark.parametrize("words", [("status",), ("inspect", "ping"), ("inspect", "active_queues")])
-def test_the_command_lines_see_workers_of_both(fleet: Stage, side: str, words: tuple[str, ...]) -> None:
+def test_the_command_lines_see_workers_of_both(fleet: MixedFleet, side: str, words: tuple[str, ...]) -> None:
     command, *what = words
     said = _line(fleet, side, command, "-t", str(1.5 * SCALE), *what)
     assert "ours@interop" in said
@@ -206,7 +206,7 @@ COMMANDS = [
 @pytest.mark.parametrize("words", COMMANDS, ids=lambda words: words[0])
 @both_ways
 def test_each_command_line_controls_workers_of_both_sides(
-    fleet: Stage, asker: str, node: str, words: tuple[str, ...]
+    fleet: MixedFleet, asker: str, node: str, words: tuple[str, ...]
 ) -> None:
     said = _line(fleet, asker, "control", "-d", f"{node}@interop", "-t", str(5 * SCALE), *words)
     assert f"{node}@interop" in said
@@ -215,7 +215,7 @@ def test_each_command_line_controls_workers_of_both_sides(
 
 @pytest.mark.parametrize(("teller", "node"), [(OURS, THEIRS), (THEIRS, OURS)])
 def test_a_worker_obeys_a_shutdown_from_the_other_side(
-    make_stage: Callable[..., Stage], teller: str, node: str
+    make_stage: Callable[..., MixedFleet], teller: str, node: str
 ) -> None:
     stage = make_stage()
     name = f"leaves-{teller}"
@@ -226,7 +226,7 @@ def test_a_worker_obeys_a_shutdown_from_the_other_side(
     assert worker.process.wait(30 * SCALE) == 0
 
 
-def test_a_worker_of_celery_that_starts_learns_from_ours_what_is_revoked(make_stage: Callable[..., Stage]) -> None:
+def test_a_worker_of_celery_that_starts_learns_from_ours_what_is_revoked(make_stage: Callable[..., MixedFleet]) -> None:
     stage = make_stage()
     stage.start(OURS, "-c", "1").ready()
     client = stage.client(THEIRS, THEIRS)

@@ -6,14 +6,14 @@ from collections.abc import Callable
 
 import pytest
 
-from interop.stage import OURS, REDIS, RPC, THEIRS, Stage
-from interop.worlds import World, on
+from interop.stage import OURS, REDIS, RPC, THEIRS, MixedFleet
+from interop.worlds import Servers, on
 
 
 @on(REDIS, in_full=RPC)
 @pytest.mark.parametrize("serializer", ["tagged", pytest.param("wrapped", marks=pytest.mark.proof)])
 def test_each_side_reads_results_and_chords_of_the_other(
-    make_stage: Callable[..., Stage], world: World, serializer: str
+    make_stage: Callable[..., MixedFleet], world: Servers, serializer: str
 ) -> None:
     stage = make_stage(result_serializer=serializer, result_accept_content=[serializer], task_track_started=True)
     for worker in [stage.start(side, "-c", "1") for side in (OURS, THEIRS)]:

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from interop.stage import BOTH, OURS, REDIS, RPC, THEIRS, Client, Stage, eventually
+from interop.stage import BOTH, OURS, REDIS, RPC, THEIRS, Client, MixedFleet, eventually
 from interop.worlds import on
 from support.waiting import SCALE
 
@@ -124,7 +124,7 @@ def test_a_rejected_task_is_a_failure_by_name(client: Client) -> None:
     assert "Reject" in ended["is"]
 
 
-def test_an_ignored_task_stores_nothing(client: Client, fleet: Stage) -> None:
+def test_an_ignored_task_stores_nothing(client: Client, fleet: MixedFleet) -> None:
     name = f"ignored-{client.side}-{client.default_queue}"
     task_id = client.send("ignored", name)
     eventually(lambda: fleet.notes(name) == [task_id])
@@ -134,7 +134,7 @@ def test_an_ignored_task_stores_nothing(client: Client, fleet: Stage) -> None:
 
 
 @on(REDIS, BOTH)
-def test_a_started_task_that_tracks_it_is_seen_as_started(client: Client, fleet: Stage) -> None:
+def test_a_started_task_that_tracks_it_is_seen_as_started(client: Client, fleet: MixedFleet) -> None:
     gate = f"started-{client.side}-{client.default_queue}"
     task_id = client.send("gated", gate)
     seen = client.play("state_becomes", task_id=task_id, wanted="STARTED")
@@ -145,7 +145,7 @@ def test_a_started_task_that_tracks_it_is_seen_as_started(client: Client, fleet:
 
 
 @on(REDIS, BOTH)
-def test_a_state_of_the_task_s_own_is_seen_with_its_details(client: Client, fleet: Stage) -> None:
+def test_a_state_of_the_task_s_own_is_seen_with_its_details(client: Client, fleet: MixedFleet) -> None:
     gate = f"progress-{client.side}-{client.default_queue}"
     task_id = client.send("progress", gate)
     assert client.play("state_becomes", task_id=task_id, wanted="PROGRESS")["info"] == {"done": 3, "of": 7}
@@ -154,7 +154,7 @@ def test_a_state_of_the_task_s_own_is_seen_with_its_details(client: Client, flee
 
 
 @on(REDIS, BOTH)
-def test_a_retry_is_seen_with_its_reason_until_the_task_has_succeeded(client: Client, fleet: Stage) -> None:
+def test_a_retry_is_seen_with_its_reason_until_the_task_has_succeeded(client: Client, fleet: MixedFleet) -> None:
     gate = f"retried-{client.side}-{client.default_queue}"
     task_id = client.send("retries_late", 0.1, gate)
     seen = client.play("state_becomes", task_id=task_id, wanted="RETRY")
@@ -172,7 +172,7 @@ def test_a_revoked_task_that_waits_ends_as_revoked(client: Client) -> None:
 
 
 @on(REDIS, RPC, BOTH)
-def test_a_running_task_is_revoked_with_terminate(client: Client, fleet: Stage) -> None:
+def test_a_running_task_is_revoked_with_terminate(client: Client, fleet: MixedFleet) -> None:
     gate = f"never-{client.side}-{client.default_queue}"
     task_id = client.send("gated", gate)
     eventually(lambda: fleet.notes(f"{gate}.begun") == [task_id])

@@ -9,7 +9,19 @@ from typing import Any
 
 import pytest
 
-from interop.stage import OURS, PROGRAMS, REDIS, RPC, THEIRS, Client, Process, Stage, app_of, eventually, package_of
+from interop.stage import (
+    OURS,
+    PROGRAMS,
+    REDIS,
+    RPC,
+    THEIRS,
+    Client,
+    MixedFleet,
+    Process,
+    app_of,
+    eventually,
+    package_of,
+)
 from interop.worlds import on
 
 pytestmark = [on(REDIS, RPC)]
@@ -20,7 +32,7 @@ OF_THE_RECEIVER = {"local_received", "latency"}
 class Watcher(Process):
     """A receiver in a process of its own."""
 
-    def __init__(self, stage: Stage, side: str) -> None:
+    def __init__(self, stage: MixedFleet, side: str) -> None:
         super().__init__(stage.place, side, [str(PROGRAMS / "watch.py"), app_of(side)])
 
     def heard(self, **wanted: Any) -> list[dict[str, Any]]:
@@ -41,7 +53,7 @@ class Watcher(Process):
 
 
 @pytest.fixture(scope="module", params=[OURS, THEIRS])
-def watcher(request: pytest.FixtureRequest, fleet: Stage) -> Iterator[Watcher]:
+def watcher(request: pytest.FixtureRequest, fleet: MixedFleet) -> Iterator[Watcher]:
     """A receiver of either side that has heard something of both workers."""
     made = Watcher(fleet, request.param)
     try:
@@ -77,7 +89,7 @@ FATES = {
 
 
 @pytest.mark.parametrize("fate", FATES)
-def test_events_of_a_task_have_the_same_fields_on_both(watcher: Watcher, fleet: Stage, fate: str) -> None:
+def test_events_of_a_task_have_the_same_fields_on_both(watcher: Watcher, fleet: MixedFleet, fate: str) -> None:
     task, args, options = FATES[fate]
     fields = {}
     for side in (OURS, THEIRS):
@@ -123,7 +135,7 @@ def test_the_client_sends_task_sent_with_the_calls_details(watcher: Watcher, cli
     assert (sent["args"], sent["kwargs"], sent["retries"]) == ("(1, 2)", "{}", 0)
 
 
-def test_workers_are_received_coming_and_going(watcher: Watcher, fleet: Stage) -> None:
+def test_workers_are_received_coming_and_going(watcher: Watcher, fleet: MixedFleet) -> None:
     for side in (OURS, THEIRS):
         name = f"guest-{side}-{watcher.side}"
         guest = fleet.start(side, "-c", "1", name=name, queues=name).ready()
@@ -133,7 +145,9 @@ def test_workers_are_received_coming_and_going(watcher: Watcher, fleet: Stage) -
 
 
 @pytest.mark.parametrize("asker", [OURS, THEIRS])
-def test_task_events_are_enabled_and_disabled_by_remote_control(watcher: Watcher, fleet: Stage, asker: str) -> None:
+def test_task_events_are_enabled_and_disabled_by_remote_control(
+    watcher: Watcher, fleet: MixedFleet, asker: str
+) -> None:
     for side in (OURS, THEIRS):
         name = f"quiet-{side}-{watcher.side}-{asker}"
         guest = fleet.start(side, "-c", "1", name=name, queues=name).ready()
@@ -155,7 +169,7 @@ def test_task_events_are_enabled_and_disabled_by_remote_control(watcher: Watcher
         guest.stop()
 
 
-def test_the_command_line_of_ours_dumps_events_of_both(fleet: Stage) -> None:
+def test_the_command_line_of_ours_dumps_events_of_both(fleet: MixedFleet) -> None:
     dump = Process(fleet.place, OURS, ["-m", package_of(OURS), "-A", app_of(OURS), "events", "--dump"], OURS)
     try:
         for side in (OURS, THEIRS):
@@ -166,7 +180,7 @@ def test_the_command_line_of_ours_dumps_events_of_both(fleet: Stage) -> None:
         dump.kill()
 
 
-def test_the_command_line_of_celery_dumps_events_of_ours(fleet: Stage) -> None:
+def test_the_command_line_of_celery_dumps_events_of_ours(fleet: MixedFleet) -> None:
     dump = Process(fleet.place, THEIRS, ["-m", "celery", "-A", app_of(THEIRS), "events", "--dump"], THEIRS)
     try:
         eventually(lambda: "ours@interop" in dump.output(), what="the dump shows ours")

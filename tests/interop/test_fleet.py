@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from interop.stage import BOTH, OURS, REDIS, RPC, THEIRS, Client, Place, Stage, Worker, eventually
+from interop.stage import BOTH, OURS, REDIS, RPC, THEIRS, Client, MixedFleet, Place, Worker, eventually
 from interop.worlds import left, on
 from support.waiting import SCALE, limit_s
 
@@ -18,15 +18,15 @@ pytestmark = [pytest.mark.delays, on(REDIS, RPC)]
 TASKS = 2000
 
 
-def _counted(stage: Stage) -> Counter[int]:
+def _counted(stage: MixedFleet) -> Counter[int]:
     return Counter(int(line.split()[0]) for line in stage.notes("counted"))
 
 
-def _pair(stage: Stage, queue: str, generation: int) -> list[Worker]:
+def _pair(stage: MixedFleet, queue: str, generation: int) -> list[Worker]:
     return [stage.start(side, "-c", "2", name=f"{side}-{queue}-{generation}", queues=queue) for side in (OURS, THEIRS)]
 
 
-def _drained(stage: Stage, queue: str) -> None:
+def _drained(stage: MixedFleet, queue: str) -> None:
     """All is run and nothing is left anywhere."""
     eventually(lambda: len(_counted(stage)) == TASKS, 120, "all tasks are run")
     eventually(lambda: not left(stage.place, queue), 20, "nothing is left")
@@ -35,7 +35,7 @@ def _drained(stage: Stage, queue: str) -> None:
 @pytest.mark.proof
 @on(REDIS, in_full=RPC)
 def test_a_mixed_fleet_drains_a_queue_while_workers_of_both_are_stopped_and_started(
-    make_stage: Callable[..., Stage],
+    make_stage: Callable[..., MixedFleet],
 ) -> None:
     stage, queue = make_stage(), "mixed-warm"
     workers = [*_pair(stage, queue, 1), *_pair(stage, queue, 2)]
@@ -61,7 +61,7 @@ def test_a_mixed_fleet_drains_a_queue_while_workers_of_both_are_stopped_and_star
 @pytest.mark.proof
 @on(BOTH, in_full=REDIS)
 def test_a_mixed_fleet_drains_a_queue_while_workers_of_ours_are_killed(
-    make_stage: Callable[..., Stage],
+    make_stage: Callable[..., MixedFleet],
 ) -> None:
     stage, queue = make_stage(), "mixed-killed"
     workers = [*_pair(stage, queue, 1), *_pair(stage, queue, 2)]
@@ -83,7 +83,7 @@ def test_a_mixed_fleet_drains_a_queue_while_workers_of_ours_are_killed(
 
 @on(REDIS)
 def test_a_celery_worker_does_not_restore_claims_of_our_live_worker(
-    make_stage: Callable[..., Stage],
+    make_stage: Callable[..., MixedFleet],
 ) -> None:
     stage = make_stage(
         broker_transport_options={
@@ -108,7 +108,7 @@ def test_a_celery_worker_does_not_restore_claims_of_our_live_worker(
 
 @on(REDIS)
 def test_tasks_of_a_dead_celery_worker_run_on_ours_only_after_the_visibility_timeout(
-    make_stage: Callable[..., Stage], stored: Any
+    make_stage: Callable[..., MixedFleet], stored: Any
 ) -> None:
     stage = make_stage(broker_transport_options={"visibility_timeout": 6})
     queue = "held-by-them"
@@ -129,7 +129,7 @@ def test_tasks_of_a_dead_celery_worker_run_on_ours_only_after_the_visibility_tim
     assert all(line.endswith(OURS) for line in stage.notes("counted"))
 
 
-def test_tasks_released_by_our_worker_are_run_by_celery(make_stage: Callable[..., Stage]) -> None:
+def test_tasks_released_by_our_worker_are_run_by_celery(make_stage: Callable[..., MixedFleet]) -> None:
     stage, queue = make_stage(), "given-back"
     ours = stage.start(OURS, "-c", "1", name="giver", queues=queue).ready()
     client = stage.client(THEIRS, queue)
@@ -142,7 +142,7 @@ def test_tasks_released_by_our_worker_are_run_by_celery(make_stage: Callable[...
     assert {line.split()[1] for line in stage.notes("counted")} == {OURS, THEIRS}
 
 
-def test_tasks_released_by_a_celery_worker_are_run_by_ours(make_stage: Callable[..., Stage]) -> None:
+def test_tasks_released_by_a_celery_worker_are_run_by_ours(make_stage: Callable[..., MixedFleet]) -> None:
     stage, queue = make_stage(), "given-back-by-them"
     theirs = stage.start(THEIRS, "-c", "1", name="giver", queues=queue).ready()
     client = stage.client(OURS, queue)
@@ -157,7 +157,7 @@ def test_tasks_released_by_a_celery_worker_are_run_by_ours(make_stage: Callable[
 
 
 @pytest.mark.proof
-def test_an_eta_that_ours_parked_is_run_on_time(make_stage: Callable[..., Stage]) -> None:
+def test_an_eta_that_ours_parked_is_run_on_time(make_stage: Callable[..., MixedFleet]) -> None:
     stage, queue = make_stage(), "parked"
     stage.start(OURS, "-c", "1", name="parker", queues=queue).ready()
     client: Client = stage.client(THEIRS, queue)
@@ -166,7 +166,7 @@ def test_an_eta_that_ours_parked_is_run_on_time(make_stage: Callable[..., Stage]
 
 
 @on(REDIS)
-def test_keys_with_a_prefix_are_shared_by_both(make_stage: Callable[..., Stage], stored: Any) -> None:
+def test_keys_with_a_prefix_are_shared_by_both(make_stage: Callable[..., MixedFleet], stored: Any) -> None:
     stage = make_stage(
         broker_transport_options={"global_keyprefix": "shop:"},
         result_backend_transport_options={"global_keyprefix": "shop"},
@@ -188,7 +188,7 @@ def test_keys_with_a_prefix_are_shared_by_both(make_stage: Callable[..., Stage],
 
 @on(REDIS, in_full=BOTH)
 def test_a_chord_completes_though_a_worker_of_ours_is_killed_in_the_midst(
-    make_stage: Callable[..., Stage],
+    make_stage: Callable[..., MixedFleet],
 ) -> None:
     stage, queue = make_stage(), "chord-killed"
     for number in (1, 2):
@@ -201,7 +201,7 @@ def test_a_chord_completes_though_a_worker_of_ours_is_killed_in_the_midst(
 
 
 @on(REDIS, in_full=RPC)
-def test_retries_and_countdowns_work_on_a_mixed_fleet(make_stage: Callable[..., Stage]) -> None:
+def test_retries_and_countdowns_work_on_a_mixed_fleet(make_stage: Callable[..., MixedFleet]) -> None:
     stage, queue = make_stage(), "either"
     for side in (OURS, THEIRS):
         stage.start(side, "-c", "2", name=f"{side}-{queue}", queues=queue)
@@ -221,7 +221,7 @@ def test_retries_and_countdowns_work_on_a_mixed_fleet(make_stage: Callable[..., 
 @on(REDIS)
 @pytest.mark.parametrize(("first", "then"), [(THEIRS, OURS), (OURS, THEIRS)])
 def test_an_eta_is_honoured_when_the_other_side_takes_over(
-    make_stage: Callable[..., Stage], stored: Any, first: str, then: str
+    make_stage: Callable[..., MixedFleet], stored: Any, first: str, then: str
 ) -> None:
     stage, queue = make_stage(), "taken-over"
     before = stage.start(first, "-c", "1", name="before", queues=queue).ready()

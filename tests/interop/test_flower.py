@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from interop.stage import OURS, REDIS, RPC, THEIRS, Process, Stage, eventually
+from interop.stage import OURS, REDIS, RPC, THEIRS, MixedFleet, Process, eventually
 from interop.worlds import on
 from support.servers.ports import free_port
 from support.waiting import SCALE
@@ -23,7 +23,7 @@ pytestmark = [on(REDIS, RPC)]
 class Flower(Process):
     """The real Flower on a free port."""
 
-    def __init__(self, stage: Stage) -> None:
+    def __init__(self, stage: MixedFleet) -> None:
         self.port = free_port()
         words = ["-m", "celery", "-A", "their_app", "flower", f"--port={self.port}", "--address=127.0.0.1"]
         words += [f"--inspect-timeout={1000 * SCALE}"]
@@ -52,7 +52,7 @@ class Flower(Process):
 
 
 @pytest.fixture(scope="module")
-def flower(fleet: Stage) -> Iterator[Flower]:
+def flower(fleet: MixedFleet) -> Iterator[Flower]:
     """Flower beside workers of both sides."""
     made = Flower(fleet)
     try:
@@ -77,7 +77,7 @@ def test_workers_are_listed_with_all_that_celery_s_own_have(flower: Flower) -> N
     assert ours["stats"]["pool"]["max-concurrency"] == 2
 
 
-def test_tasks_on_our_workers_are_listed_from_their_events(flower: Flower, fleet: Stage) -> None:
+def test_tasks_on_our_workers_are_listed_from_their_events(flower: Flower, fleet: MixedFleet) -> None:
     task_id = fleet.client(OURS, OURS).send("add", 4, 5)
 
     def seen() -> Any:
@@ -92,12 +92,12 @@ def test_tasks_on_our_workers_are_listed_from_their_events(flower: Flower, fleet
     assert task_id in flower.get("tasks", workername="ours@interop")
 
 
-def test_a_task_sent_by_flower_is_run_by_our_worker(flower: Flower, fleet: Stage) -> None:
+def test_a_task_sent_by_flower_is_run_by_our_worker(flower: Flower, fleet: MixedFleet) -> None:
     answer = flower.post("task/apply/jobs.add", {"args": [1, 2], "queue": OURS})
     assert (answer["state"], answer["result"]) == ("SUCCESS", 3)
 
 
-def test_actions_of_flower_are_done_by_our_worker(flower: Flower, fleet: Stage) -> None:
+def test_actions_of_flower_are_done_by_our_worker(flower: Flower, fleet: MixedFleet) -> None:
     def add() -> Any:
         # It waits a second for the answer.
         with suppress(urllib.error.HTTPError):
@@ -114,7 +114,7 @@ def test_actions_of_flower_are_done_by_our_worker(flower: Flower, fleet: Stage) 
     )
 
 
-def test_a_revocation_by_flower_reaches_our_worker(flower: Flower, fleet: Stage) -> None:
+def test_a_revocation_by_flower_reaches_our_worker(flower: Flower, fleet: MixedFleet) -> None:
     client = fleet.client(OURS, OURS)
     task_id = client.send("add", 1, 1, countdown=3 * SCALE)
     flower.post(f"task/revoke/{task_id}")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from interop.stage import BOTH, OURS, REDIS, THEIRS, Client, Stage, eventually
+from interop.stage import BOTH, OURS, REDIS, THEIRS, Client, MixedFleet, eventually
 from interop.worlds import on
 
 
@@ -36,12 +36,12 @@ def test_a_group_behind_a_chain_is_run(client: Client) -> None:
 
 @on(REDIS, BOTH)
 @pytest.mark.parametrize("reader", [OURS, THEIRS])
-def test_a_saved_group_is_restored_by_either_client(client: Client, fleet: Stage, reader: str) -> None:
+def test_a_saved_group_is_restored_by_either_client(client: Client, fleet: MixedFleet, reader: str) -> None:
     task_id = client.play("saved_group")
     assert fleet.client(reader, OURS).play("restored_group", task_id=task_id) == [0, 2, 4]
 
 
-def test_a_callback_gets_the_result(client: Client, fleet: Stage) -> None:
+def test_a_callback_gets_the_result(client: Client, fleet: MixedFleet) -> None:
     name = f"linked-{client.side}-{client.default_queue}"
     client.play("link", file=name)
     eventually(lambda: fleet.notes(name) == ["linked"])
@@ -52,12 +52,12 @@ def test_two_callbacks_are_run_and_are_children(client: Client) -> None:
     assert client.play("links") == [13, 23]
 
 
-def test_an_errback_of_one_argument_gets_the_id(client: Client, fleet: Stage) -> None:
+def test_an_errback_of_one_argument_gets_the_id(client: Client, fleet: MixedFleet) -> None:
     task_id = client.play("link_error", errback="failed_id")
     eventually(lambda: task_id in fleet.notes("failed_ids"))
 
 
-def test_an_errback_of_three_arguments_gets_request_and_exception(client: Client, fleet: Stage) -> None:
+def test_an_errback_of_three_arguments_gets_request_and_exception(client: Client, fleet: MixedFleet) -> None:
     task_id = client.play("link_error", errback="failed_whole")
     eventually(lambda: f"{task_id} ValueError for the errback" in fleet.notes("failed_whole"))
 
@@ -75,7 +75,7 @@ def test_a_chord_with_a_chain_in_its_header_goes_on_behind_its_body(client: Clie
 
 @on(REDIS, BOTH)
 def test_a_chord_with_a_failed_header_task_fails_by_name_and_its_errback_is_called(
-    client: Client, fleet: Stage
+    client: Client, fleet: MixedFleet
 ) -> None:
     ended = client.play("chord_that_fails")
     assert (ended["state"], ended["type"]) == ("FAILURE", "ChordError")
@@ -87,7 +87,7 @@ def test_a_chord_with_a_failed_header_task_fails_by_name_and_its_errback_is_call
 
 @on(REDIS, BOTH)
 @pytest.mark.parametrize("shape", ["chain", "chord", "chord and task", "chain as callback"])
-def test_our_chord_with_a_compound_body_fails_on_celery_workers(fleet: Stage, shape: str) -> None:
+def test_our_chord_with_a_compound_body_fails_on_celery_workers(fleet: MixedFleet, shape: str) -> None:
     client = fleet.client(OURS, THEIRS)
     seen = client.play("failing_header", shape=shape)
     assert seen["args"] == ["a part"]
@@ -97,13 +97,13 @@ def test_our_chord_with_a_compound_body_fails_on_celery_workers(fleet: Stage, sh
 
 
 @on(REDIS, BOTH)
-def test_our_chords_with_compound_bodies_succeed_on_celery_workers(fleet: Stage) -> None:
+def test_our_chords_with_compound_bodies_succeed_on_celery_workers(fleet: MixedFleet) -> None:
     assert fleet.client(OURS, THEIRS).play("compound_bodies") == [3, 6, [1], [3]]
 
 
 @on(REDIS, BOTH)
 @pytest.mark.parametrize("side", [OURS, THEIRS])
-def test_a_chord_whose_header_tasks_run_on_workers_of_both_sides_is_counted_once(fleet: Stage, side: str) -> None:
+def test_a_chord_whose_header_tasks_run_on_workers_of_both_sides_is_counted_once(fleet: MixedFleet, side: str) -> None:
     for queue in (OURS, THEIRS):
         for _ in range(3):
             assert fleet.client(side, queue).play("chord_over", queues=[OURS, THEIRS], count=10) == 45
@@ -126,7 +126,7 @@ def test_nested_workflows_give_the_same_result_for_every_client_and_worker(clien
 
 
 @on(REDIS, BOTH)
-def test_groups_in_a_header_are_taken_apart_and_come_in_order_from_our_client(fleet: Stage) -> None:
+def test_groups_in_a_header_are_taken_apart_and_come_in_order_from_our_client(fleet: MixedFleet) -> None:
     for queue in (OURS, THEIRS):
         assert fleet.client(OURS, queue).play("groups_in_header") == [1, 2, 3, 4]
         # Celery numbers the members of inner groups from behind.

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import redis
 
-from interop.stage import BOTH, OURS, REDIS, RPC, THEIRS, Client, Place, Stage, eventually
+from interop.stage import BOTH, OURS, REDIS, RPC, THEIRS, Client, MixedFleet, Place, eventually
 from interop.worlds import on
 from support.mutations import examples, mutated, mutated_json
 from support.servers.redis import RedisServer
@@ -27,7 +27,7 @@ def server(interop_redis: RedisServer) -> Iterator[Any]:
 
 
 @pytest.fixture(scope="module", params=[OURS, THEIRS])
-def old_client(request: pytest.FixtureRequest, fleet: Stage) -> Iterator[Client]:
+def old_client(request: pytest.FixtureRequest, fleet: MixedFleet) -> Iterator[Client]:
     """A client of Celery that writes message protocol 1."""
     place = Place(fleet.folder, fleet.place.broker, fleet.place.backend, {"task_protocol": 1})
     client = Client(place, THEIRS, request.param)
@@ -48,7 +48,7 @@ def test_a_message_of_protocol_1_is_waited_for_retried_and_expires(old_client: C
 
 
 @on(REDIS, RPC)
-def test_callbacks_and_errbacks_of_protocol_1_are_called(old_client: Client, fleet: Stage) -> None:
+def test_callbacks_and_errbacks_of_protocol_1_are_called(old_client: Client, fleet: MixedFleet) -> None:
     name = f"linked-1-{old_client.default_queue}"
     old_client.play("link", file=name)
     eventually(lambda: fleet.notes(name) == ["linked"])
@@ -65,7 +65,7 @@ def test_workflows_of_protocol_1_are_run(old_client: Client) -> None:
 @pytest.mark.parametrize("runner", [OURS, THEIRS])
 @pytest.mark.parametrize("sender", [OURS, THEIRS])
 def test_lower_numbers_are_run_first_and_equals_in_the_order_they_were_sent(
-    make_stage: Callable[..., Stage], sender: str, runner: str
+    make_stage: Callable[..., MixedFleet], sender: str, runner: str
 ) -> None:
     stage = make_stage()
     queue = f"ordered-{sender}-{runner}"
@@ -95,7 +95,7 @@ def _envelope(headers: dict[str, Any], body: Any, **others: Any) -> dict[str, An
 
 
 def test_writers_that_give_all_messages_one_delivery_tag_lose_nothing_on_a_worker_of_ours(
-    fleet: Stage, server: Any
+    fleet: MixedFleet, server: Any
 ) -> None:
     # One tag for all is what some clients of other languages send.
     for number in range(50):
@@ -105,7 +105,7 @@ def test_writers_that_give_all_messages_one_delivery_tag_lose_nothing_on_a_worke
     assert sorted(map(int, fleet.notes("one-tag"))) == list(range(50))
 
 
-def test_a_worker_of_ours_survives_messages_it_cannot_read(make_stage: Callable[..., Stage], stored: Any) -> None:
+def test_a_worker_of_ours_survives_messages_it_cannot_read(make_stage: Callable[..., MixedFleet], stored: Any) -> None:
     stage = make_stage()
     worker = stage.start(OURS, "-c", "1", name="unreadable", queues="unreadable").ready()
     client = stage.client(OURS, "unreadable")
@@ -125,7 +125,7 @@ def test_a_worker_of_ours_survives_messages_it_cannot_read(make_stage: Callable[
     eventually(lambda: not [key for key in stored.hkeys("unacked") if b"unreadable" in key])
 
 
-def test_a_worker_of_celery_reads_what_a_client_of_ours_writes_with_every_field(server: Any, fleet: Stage) -> None:
+def test_a_worker_of_celery_reads_what_a_client_of_ours_writes_with_every_field(server: Any, fleet: MixedFleet) -> None:
     written = {}
     for sender in (OURS, THEIRS):
         client = fleet.client(sender, f"unread-{sender}")

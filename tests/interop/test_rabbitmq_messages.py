@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from interop.stage import BOTH, OURS, RPC, THEIRS, Client, Stage, eventually
+from interop.stage import BOTH, OURS, RPC, THEIRS, Client, MixedFleet, eventually
 from interop.worlds import left, on
 from support.mutations import examples, mutated, mutated_json
 from support.servers.rabbit import Message, Vhost
@@ -20,7 +20,7 @@ QUIET = ("--without-gossip", "--without-mingle", "--without-heartbeat")
 """A worker of Celery that starts sooner."""
 
 
-def _vhost(stage: Stage) -> Vhost:
+def _vhost(stage: MixedFleet) -> Vhost:
     assert stage.place.vhost is not None
     return stage.place.vhost
 
@@ -34,7 +34,7 @@ def _kinds(values: dict[str, Any]) -> dict[str, str]:
     return {name: type(value).__name__ for name, value in values.items()}
 
 
-def test_a_message_of_ours_has_the_properties_headers_and_body_of_celery_s_own(fleet: Stage) -> None:
+def test_a_message_of_ours_has_the_properties_headers_and_body_of_celery_s_own(fleet: MixedFleet) -> None:
     written = {}
     for sender in (OURS, THEIRS):
         client = fleet.client(sender, f"unread-{sender}")
@@ -71,7 +71,7 @@ def _entities(vhost: Vhost) -> dict[str, Any]:
     return found
 
 
-def test_a_worker_of_ours_declares_what_celery_s_own_declares(make_stage: Callable[..., Stage]) -> None:
+def test_a_worker_of_ours_declares_what_celery_s_own_declares(make_stage: Callable[..., MixedFleet]) -> None:
     declared = {}
     shared = {"queues tasks", "queues of commands", "exchanges celeryev", "exchanges celery.pidbox"}
     for side in (OURS, THEIRS):
@@ -88,7 +88,7 @@ def test_a_worker_of_ours_declares_what_celery_s_own_declares(make_stage: Callab
 
 @pytest.mark.parametrize("first", [OURS, THEIRS])
 def test_each_side_can_use_the_queues_that_the_other_declared_first(
-    make_stage: Callable[..., Stage], first: str
+    make_stage: Callable[..., MixedFleet], first: str
 ) -> None:
     stage = make_stage()
     for side in (first, THEIRS if first == OURS else OURS):
@@ -100,7 +100,7 @@ def test_each_side_can_use_the_queues_that_the_other_declared_first(
 
 
 @pytest.mark.parametrize("side", [OURS, THEIRS])
-def test_messages_from_clients_in_other_languages_are_run(fleet: Stage, side: str) -> None:
+def test_messages_from_clients_in_other_languages_are_run(fleet: MixedFleet, side: str) -> None:
     vhost, name = _vhost(fleet), f"foreign-{side}"
     # Few headers, whole numbers of another width, no mode, no correlation: what clients of other languages send.
     for number in range(20):
@@ -114,7 +114,7 @@ def test_messages_from_clients_in_other_languages_are_run(fleet: Stage, side: st
 _JSON = {"content_type": "application/json", "content_encoding": "utf-8"}
 
 
-def test_a_worker_of_ours_survives_messages_it_cannot_read(make_stage: Callable[..., Stage]) -> None:
+def test_a_worker_of_ours_survives_messages_it_cannot_read(make_stage: Callable[..., MixedFleet]) -> None:
     stage = make_stage()
     worker = stage.start(OURS, "-c", "1", name="unreadable", queues="unreadable").ready()
     client, vhost = stage.client(OURS, "unreadable"), _vhost(stage)
@@ -138,7 +138,7 @@ def test_a_worker_of_ours_survives_messages_it_cannot_read(make_stage: Callable[
 
 
 @pytest.mark.parametrize("runner", [OURS, THEIRS])
-def test_a_client_of_ours_sees_each_state_that_comes_as_a_message(fleet: Stage, runner: str) -> None:
+def test_a_client_of_ours_sees_each_state_that_comes_as_a_message(fleet: MixedFleet, runner: str) -> None:
     client = fleet.client(OURS, runner)
     task_id = client.send("progress", f"seen-{runner}")
     assert client.play("state_becomes", task_id=task_id, wanted="PROGRESS")["info"] == {"done": 3, "of": 7}
@@ -156,7 +156,7 @@ def test_a_client_of_ours_sees_each_state_that_comes_as_a_message(fleet: Stage, 
 @pytest.mark.parametrize("runner", [OURS, THEIRS])
 @pytest.mark.parametrize("asker", [OURS, THEIRS])
 def test_a_result_for_a_closed_client_does_not_disturb_the_worker(
-    make_stage: Callable[..., Stage], asker: str, runner: str
+    make_stage: Callable[..., MixedFleet], asker: str, runner: str
 ) -> None:
     stage = make_stage()
     worker = stage.start(runner, "-c", "1", queues="tasks").ready()
@@ -174,7 +174,7 @@ def test_a_result_for_a_closed_client_does_not_disturb_the_worker(
 
 
 @pytest.mark.parametrize("runner", [OURS, THEIRS])
-def test_a_result_is_written_to_the_reply_queue_as_celery_writes_it(fleet: Stage, runner: str) -> None:
+def test_a_result_is_written_to_the_reply_queue_as_celery_writes_it(fleet: MixedFleet, runner: str) -> None:
     vhost, name = _vhost(fleet), f"reply-{runner}"
     vhost.declare(name)
     headers = {"task": "jobs.add", "id": f"{name}-1", "lang": "py"}
@@ -199,14 +199,14 @@ def test_a_result_is_written_to_the_reply_queue_as_celery_writes_it(fleet: Stage
 
 @on(BOTH)
 @pytest.mark.parametrize("runner", [OURS, THEIRS])
-def test_no_reply_queue_is_made_where_results_are_stored(fleet: Stage, runner: str) -> None:
+def test_no_reply_queue_is_made_where_results_are_stored(fleet: MixedFleet, runner: str) -> None:
     for sender in (OURS, THEIRS):
         assert fleet.client(sender, runner).call("add", 1, 1) == 2
     kept = {name for name in _vhost(fleet).names() if "pidbox" not in name and "celeryev" not in name}
     assert {name for name in kept if "-" in name and not name.startswith("celeriac.hold.")} == set()
 
 
-def test_a_body_of_many_frames_comes_and_goes_whole(fleet: Stage) -> None:
+def test_a_body_of_many_frames_comes_and_goes_whole(fleet: MixedFleet) -> None:
     # Above what one frame carries, on the wire both ways.
     sent = base64.b64encode(bytes(range(256)) * 1500).decode()
     for sender in (OURS, THEIRS):

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from interop.stage import OURS, RPC, THEIRS, Client, Stage, eventually
-from interop.worlds import ALONE, World, left, on
+from interop.stage import OURS, RPC, THEIRS, Client, MixedFleet, eventually
+from interop.worlds import ALONE, Servers, left, on
 from support.servers.rabbit import RabbitError, Vhost
 from support.waiting import SCALE, limit_s
 
@@ -23,18 +23,18 @@ QUORUM = {"task_default_queue_type": "quorum", "task_default_exchange_type": "to
 """With these Celery has the server keep its dates."""
 
 
-def _vhost(stage: Stage) -> Vhost:
+def _vhost(stage: MixedFleet) -> Vhost:
     assert stage.place.vhost is not None
     return stage.place.vhost
 
 
-def _counted(stage: Stage) -> Counter[int]:
+def _counted(stage: MixedFleet) -> Counter[int]:
     return Counter(int(line.split()[0]) for line in stage.notes("counted"))
 
 
 @all_ways
 def test_higher_numbers_are_run_first_and_equals_in_the_order_they_were_sent(
-    make_stage: Callable[..., Stage], sender: str, runner: str
+    make_stage: Callable[..., MixedFleet], sender: str, runner: str
 ) -> None:
     stage = make_stage(task_queue_max_priority=10)
     client = stage.client(sender, "ordered")
@@ -46,7 +46,7 @@ def test_higher_numbers_are_run_first_and_equals_in_the_order_they_were_sent(
     assert stage.notes("order") == sorted("99663300", reverse=True)
 
 
-def test_a_queue_that_exists_with_other_arguments_is_used_as_it_is(make_stage: Callable[..., Stage]) -> None:
+def test_a_queue_that_exists_with_other_arguments_is_used_as_it_is(make_stage: Callable[..., MixedFleet]) -> None:
     stage = make_stage()
     _vhost(stage).declare("odd", x_max_length=1000, x_message_ttl=600000)
     stage.start(OURS, "-c", "1", name="odd", queues="odd").ready()
@@ -61,7 +61,7 @@ def test_a_queue_that_exists_with_other_arguments_is_used_as_it_is(make_stage: C
 @pytest.mark.proof
 @pytest.mark.parametrize(("before", "after"), [({"task_queue_max_priority": 10}, {}), ({}, QUORUM)], ids=str)
 def test_a_queue_that_celery_declared_otherwise_is_shared(
-    make_stage: Callable[..., Stage], before: dict[str, Any], after: dict[str, Any]
+    make_stage: Callable[..., MixedFleet], before: dict[str, Any], after: dict[str, Any]
 ) -> None:
     stage = make_stage(**before)
     stage.start(THEIRS, "-c", "1", name="first", queues="tasks").ready()
@@ -79,13 +79,13 @@ def test_a_queue_that_celery_declared_otherwise_is_shared(
 
 @pytest.fixture(scope="module")
 def quorum(
-    request: pytest.FixtureRequest, world: World, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[tuple[Stage, Client, str]]:
+    request: pytest.FixtureRequest, world: Servers, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[tuple[MixedFleet, Client, str]]:
     """A client and a worker on a quorum queue, and whose the worker is: for all tests that need no other."""
     sender, runner = request.param
     with ExitStack() as stack:
         place = world.place(tmp_path_factory.mktemp("quorum"), QUORUM, ALONE, has_delays=True)
-        stage = Stage(stack.enter_context(place))
+        stage = MixedFleet(stack.enter_context(place))
         stack.callback(stage.close)
         stage.start(runner, "-c", "2", name="worker", queues="tasks").ready()
         yield stage, stage.client(sender, "tasks"), runner
@@ -95,7 +95,7 @@ on_quorum = pytest.mark.parametrize("quorum", WAYS, ids=str, indirect=True)
 
 
 @on_quorum
-def test_a_quorum_queue_is_declared_and_served(quorum: tuple[Stage, Client, str]) -> None:
+def test_a_quorum_queue_is_declared_and_served(quorum: tuple[MixedFleet, Client, str]) -> None:
     stage, client, runner = quorum
     assert client.call("add", 1, 2) == 3
     assert _vhost(stage).queue("tasks")["arguments"]["x-queue-type"] == "quorum"
@@ -111,7 +111,7 @@ def test_a_quorum_queue_is_declared_and_served(quorum: tuple[Stage, Client, str]
 @pytest.mark.proof
 @pytest.mark.parametrize(("first", "then"), [(OURS, THEIRS), (THEIRS, OURS)])
 def test_tasks_released_to_a_quorum_queue_run_once_on_the_other_side(
-    make_stage: Callable[..., Stage], first: str, then: str
+    make_stage: Callable[..., MixedFleet], first: str, then: str
 ) -> None:
     stage = make_stage(**QUORUM)
     giver = stage.start(first, "-c", "1", name="giver", queues="tasks").ready()
@@ -129,7 +129,7 @@ def test_tasks_released_to_a_quorum_queue_run_once_on_the_other_side(
 
 
 @pytest.mark.parametrize("kind", ["classic", "quorum"])
-def test_tasks_of_our_killed_worker_are_run_by_celery(make_stage: Callable[..., Stage], kind: str) -> None:
+def test_tasks_of_our_killed_worker_are_run_by_celery(make_stage: Callable[..., MixedFleet], kind: str) -> None:
     stage = make_stage(**(QUORUM if kind == "quorum" else {}))
     victim = stage.start(OURS, "-c", "1", name="victim", queues="tasks").ready()
     client = stage.client(THEIRS, "tasks")
@@ -144,7 +144,7 @@ def test_tasks_of_our_killed_worker_are_run_by_celery(make_stage: Callable[..., 
 
 
 @on_quorum
-def test_an_eta_on_a_quorum_queue_is_honoured(quorum: tuple[Stage, Client, str]) -> None:
+def test_an_eta_on_a_quorum_queue_is_honoured(quorum: tuple[MixedFleet, Client, str]) -> None:
     _, client, runner = quorum
     assert client.call("who") == runner
     assert -0.1 < client.play("eta", seconds=2.5) < limit_s(5 * SCALE)
@@ -153,7 +153,7 @@ def test_an_eta_on_a_quorum_queue_is_honoured(quorum: tuple[Stage, Client, str])
 
 @pytest.mark.proof
 def test_etas_on_a_classic_queue_survive_our_killed_worker_and_run_on_celery(
-    make_stage: Callable[..., Stage],
+    make_stage: Callable[..., MixedFleet],
 ) -> None:
     stage = make_stage()
     before = stage.start(OURS, "-c", "1", name="before", queues="tasks").ready()
@@ -169,7 +169,7 @@ def test_etas_on_a_classic_queue_survive_our_killed_worker_and_run_on_celery(
         assert -0.1 < client.play("result", task_id=task_id) - due_at < limit_s(10 * SCALE)
 
 
-def _delayed(stage: Stage) -> int | None:
+def _delayed(stage: MixedFleet) -> int | None:
     """How many messages lie in the queues that keep dates; seen by looking, since counts come late."""
     vhost = _vhost(stage)
     try:
@@ -179,7 +179,9 @@ def _delayed(stage: Stage) -> int | None:
 
 
 @pytest.mark.parametrize("sender", [OURS, THEIRS])
-def test_a_distant_eta_waits_on_the_server_and_not_in_a_worker(make_stage: Callable[..., Stage], sender: str) -> None:
+def test_a_distant_eta_waits_on_the_server_and_not_in_a_worker(
+    make_stage: Callable[..., MixedFleet], sender: str
+) -> None:
     stage = make_stage()
     stage.start(OURS, "-c", "1", name="worker", queues="tasks").ready()
     client = stage.client(sender, "tasks")
@@ -188,7 +190,7 @@ def test_a_distant_eta_waits_on_the_server_and_not_in_a_worker(make_stage: Calla
     eventually(lambda: _delayed(stage) == 3, 10, "the server keeps all three")
 
 
-def test_a_retry_with_a_countdown_is_kept_by_the_server(make_stage: Callable[..., Stage]) -> None:
+def test_a_retry_with_a_countdown_is_kept_by_the_server(make_stage: Callable[..., MixedFleet]) -> None:
     stage = make_stage()
     stage.start(OURS, "-c", "1", name="worker", queues="tasks").ready()
     client = stage.client(THEIRS, "tasks")
@@ -213,7 +215,7 @@ ROUTED = [
 
 @all_ways
 def test_routing_by_topic_headers_and_key_brings_a_task_where_it_belongs(
-    make_stage: Callable[..., Stage], sender: str, runner: str
+    make_stage: Callable[..., MixedFleet], sender: str, runner: str
 ) -> None:
     stage = make_stage(queues=ROUTED, task_default_queue="plain")
     stage.start(runner, "-c", "1", name="worker", queues="europe,all,red,plain").ready()
@@ -230,7 +232,7 @@ def test_routing_by_topic_headers_and_key_brings_a_task_where_it_belongs(
 
 @pytest.mark.proof
 @pytest.mark.parametrize("sender", [OURS, THEIRS])
-def test_a_broadcast_is_run_by_every_worker_of_both(make_stage: Callable[..., Stage], sender: str) -> None:
+def test_a_broadcast_is_run_by_every_worker_of_both(make_stage: Callable[..., MixedFleet], sender: str) -> None:
     stage = make_stage(queues=[{"name": "everyone"}, {"name": "plain", "exchange": ["plain", "direct"]}])
     for side in (OURS, OURS, THEIRS, THEIRS):
         number = len(stage.workers)

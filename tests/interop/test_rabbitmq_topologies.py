@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from interop.stage import OURS, RPC, THEIRS, PlayError, Stage, eventually
+from interop.stage import OURS, RPC, THEIRS, MixedFleet, PlayError, eventually
 from interop.worlds import on
 
 pytestmark = [pytest.mark.delays, on(RPC)]
@@ -104,7 +104,7 @@ class Seen(NamedTuple):
 class Side:
     """One package on its copy of a row's topology."""
 
-    def __init__(self, stage: Stage, name: str, row: Row) -> None:
+    def __init__(self, stage: MixedFleet, name: str, row: Row) -> None:
         assert stage.place.vhost is not None
         self._stage = stage
         self._vhost = stage.place.vhost
@@ -180,7 +180,7 @@ class Side:
 
 
 @pytest.mark.parametrize("row", ROWS)
-def test_tasks_take_the_same_way_as_with_celery(make_stage: Callable[..., Stage], row: Row) -> None:
+def test_tasks_take_the_same_way_as_with_celery(make_stage: Callable[..., MixedFleet], row: Row) -> None:
     stage = make_stage()
     ours = Side(stage, OURS, row)
     theirs = Side(stage, THEIRS, row)
@@ -220,7 +220,7 @@ def test_tasks_take_the_same_way_as_with_celery(make_stage: Callable[..., Stage]
 
 @pytest.mark.parametrize("queue_type", ["classic", pytest.param("quorum", marks=pytest.mark.proof)])
 def test_our_only_worker_makes_room_for_its_follow_ups_in_a_full_queue(
-    make_stage: Callable[..., Stage], queue_type: str
+    make_stage: Callable[..., MixedFleet], queue_type: str
 ) -> None:
     arguments = {"x-queue-type": queue_type, "x-max-length": 4, "x-overflow": "reject-publish"}
     stage = make_stage(queues=[{"name": "full", "exchange": ["full", "direct"], "queue_arguments": arguments}])

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from interop.stage import OURS, REDIS, THEIRS, Stage, eventually
+from interop.stage import OURS, REDIS, THEIRS, MixedFleet, eventually
 from interop.worlds import on
 
 pytestmark = [pytest.mark.timeout(180), on(REDIS)]
@@ -21,7 +21,7 @@ ROUTED = [
 
 @pytest.mark.parametrize(("sender", "runner"), [(OURS, THEIRS), (THEIRS, OURS), (OURS, OURS)], ids=str)
 def test_routing_by_topic_and_key_brings_a_task_where_it_belongs(
-    make_stage: Callable[..., Stage], sender: str, runner: str
+    make_stage: Callable[..., MixedFleet], sender: str, runner: str
 ) -> None:
     stage = make_stage(queues=ROUTED, task_default_queue="plain")
     stage.start(runner, "-c", "1", name="worker", queues="europe,all,plain").ready()
@@ -35,21 +35,21 @@ def test_routing_by_topic_and_key_brings_a_task_where_it_belongs(
     assert Counter(stage.notes("topic")) == {"rome": 2, "paris": 2, "tokyo": 1}
 
 
-def test_a_broadcast_of_ours_is_run_by_every_worker_of_both(make_stage: Callable[..., Stage]) -> None:
+def test_a_broadcast_of_ours_is_run_by_every_worker_of_both(make_stage: Callable[..., MixedFleet]) -> None:
     stage = fleet_of_both(make_stage)
     stage.client(OURS, "plain").send("counted", 1, queue="everyone")
     eventually(lambda: len(stage.notes("counted")) == 4)
     assert Counter(stage.notes("counted")) == {f"1 {OURS}": 2, f"1 {THEIRS}": 2}
 
 
-def test_a_broadcast_of_celery_is_run_by_every_worker_of_ours(make_stage: Callable[..., Stage]) -> None:
+def test_a_broadcast_of_celery_is_run_by_every_worker_of_ours(make_stage: Callable[..., MixedFleet]) -> None:
     """Those of its own miss it."""
     stage = fleet_of_both(make_stage)
     stage.client(THEIRS, "plain").send("counted", 1, queue="everyone")
     eventually(lambda: stage.notes("counted").count(f"1 {OURS}") == 2)
 
 
-def fleet_of_both(make_stage: Callable[..., Stage]) -> Stage:
+def fleet_of_both(make_stage: Callable[..., MixedFleet]) -> MixedFleet:
     """Two workers of each side, each of which gets what is for everyone."""
     stage = make_stage(queues=[{"name": "everyone"}, {"name": "plain", "exchange": ["plain", "direct"]}])
     for side in (OURS, OURS, THEIRS, THEIRS):

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from interop.stage import BOTH, OURS, REDIS, THEIRS, Stage, eventually
+from interop.stage import BOTH, OURS, REDIS, THEIRS, MixedFleet, eventually
 from interop.worlds import on
 
 pytest.importorskip("cryptography", reason="signed messages need cryptography")
@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.timeout(240), on(REDIS, BOTH)]
 
 
 @pytest.fixture
-def signed_stage(make_stage: Callable[..., Stage], tmp_path: Path) -> Stage:
+def signed_stage(make_stage: Callable[..., MixedFleet], tmp_path: Path) -> MixedFleet:
     signer = make_signer(tmp_path, "friend")
     stage = make_stage(**signer.settings(result_accept_content=["json"]))
     for worker in [stage.start(side) for side in (OURS, THEIRS)]:
@@ -26,7 +26,7 @@ def signed_stage(make_stage: Callable[..., Stage], tmp_path: Path) -> Stage:
     return stage
 
 
-def test_messages_signed_by_either_side_run_on_either_side(signed_stage: Stage) -> None:
+def test_messages_signed_by_either_side_run_on_either_side(signed_stage: MixedFleet) -> None:
     for sender in (OURS, THEIRS):
         for runner in (OURS, THEIRS):
             client = signed_stage.client(sender, runner)

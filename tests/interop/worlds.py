@@ -40,7 +40,7 @@ def is_in_full_only(item: pytest.Item, world: str | None) -> bool:
     return mark is not None and world == mark.kwargs["in_full"]
 
 
-class World:
+class Servers:
     """A broker and a place for results, known by name; each server is started when first needed.
 
     :param redis_server: gives the running one

@@ -11,8 +11,8 @@ from collections import Counter
 
 import pytest
 
+from support.durable_execution import TASK_ID, Execution, Outcome
 from support.durable_programs import EVENTS, LAST_EVENT, generate
-from support.durable_world import TASK_ID, Outcome, World
 from support.proof_only import examples
 
 _OWN_FAILURES = ("Declined", "ConnectionError", "ChordError", "WaitTimeout")
@@ -24,38 +24,38 @@ def test_a_program_does_the_same_with_and_without_replays(kind, seed):
     program = generate(seed, is_async=kind == "async def")
     print(program)
 
-    undisturbed = World(program)
+    undisturbed = Execution(program)
     expected = undisturbed.run()
     check_promises(undisturbed, expected)
 
-    disturbed = World(program, is_disturbed=True)
+    disturbed = Execution(program, is_disturbed=True)
     outcome = disturbed.run()
     check_promises(disturbed, outcome)
     assert outcome == expected
 
     if not program.needs_worker:
-        assert World(program).run_eagerly() == expected._replace(accepted=[])
+        assert Execution(program).run_eagerly() == expected._replace(accepted=[])
 
 
-def check_promises(world: World, outcome: Outcome) -> None:
-    for runs in world.runs.values():
+def check_promises(execution: Execution, outcome: Outcome) -> None:
+    for runs in execution.runs.values():
         for earlier, later in itertools.pairwise(runs):
             assert later.seen[: len(earlier.seen)] == earlier.seen, "a replay sees something else"
         assert not any(re.search("'(clear|fraud)'[^>]", text) for text in runs[-1].seen), "an enum has become a string"
 
-    assert [work for work, count in Counter(world.effects).items() if count > 1] == [], "an effect is repeated"
+    assert [work for work, count in Counter(execution.effects).items() if count > 1] == [], "an effect is repeated"
     assert outcome.continuations == (outcome.state == "SUCCESS")
     assert outcome.state != "FAILURE" or outcome.result in _OWN_FAILURES
 
-    may_be_interrupted = world.program.needs_worker
-    for work, attempts in world.attempts.items():
+    may_be_interrupted = execution.program.needs_worker
+    for work, attempts in execution.attempts.items():
         if work.tries is not None and work.owner == "main":  # the retry of a call gives a child further attempts
             allowed = min(work.outages + 1, work.tries)
             assert attempts == allowed or (may_be_interrupted and attempts < allowed), f"wrong retries of {work}"
 
-    for last in world.runs.get(TASK_ID, [])[-1:]:  # there is none if it was revoked before it started
+    for last in execution.runs.get(TASK_ID, [])[-1:]:  # there is none if it was revoked before it started
         assert "Cancelled" not in last.seen or outcome.state != "SUCCESS"
         for name in (*EVENTS, LAST_EVENT):
             received = [approval for approval in last.events if approval.event == name]
-            sent = [approval for approval in world.sent_events if approval.event == name]
+            sent = [approval for approval in execution.sent_events if approval.event == name]
             assert received == sent[: len(received)], "events are lost, repeated or out of order"

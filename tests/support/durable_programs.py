@@ -1,6 +1,6 @@
-"""Random durable tasks, as source code, and what happens to them from outside. `support.durable_world` runs them.
+"""Random durable tasks, as source code, and what happens to them from outside. `support.durable_execution` runs them.
 
-In the source, `world` has the functions of steps, and `run` notes what the body sees. Every duration is a multiple of
+In the source, `execution` has the functions of steps, and `run` notes what the body sees. Every duration is a multiple of
 `UNIT_S` and every action has an offset of its own, so that no two things are due at the same time.
 """
 
@@ -89,7 +89,7 @@ class _Generator:
         self.program.bodies[name] = [
             "@durable_task",
             f"{'async def' if self.is_async else 'def'} {name}(self):",
-            *_indented(["run = world.begin(self)", *self.block(depth, most=5), "return run.seen"]),
+            *_indented(["run = execution.begin(self)", *self.block(depth, most=5), "return run.seen"]),
         ]
 
     def block(self, depth: int, most: int = 2) -> list[str]:
@@ -150,12 +150,12 @@ class _Generator:
     def step(self, depth: int) -> list[str]:
         name = self.chance.choice(_NAMES)
         named, tries = self.named(name)
-        function = f"world.{'a' * self.is_async}{self.chance.choice(_VALUES)}"
+        function = f"execution.{'a' * self.is_async}{self.chance.choice(_VALUES)}"
         return [f"run.see({self.durable('step', named, function, self.work(name, depth, tries, may_revoke=True))})"]
 
     def loop(self, depth: int) -> list[str]:
         named, tries = self.named("items")
-        function = f"world.{'a' * self.is_async}items"
+        function = f"execution.{'a' * self.is_async}items"
         return [self.durable("loop", named, function, self.work("items", depth, tries, may_revoke=True))]
 
     def done(self, _depth: int) -> list[str]:

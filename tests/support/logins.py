@@ -44,7 +44,7 @@ http {{
 
 
 @dataclass
-class Site:
+class GuardedConsole:
     """A running console with a login."""
 
     folder: Path
@@ -94,7 +94,7 @@ def nginx(folder: Path, location: str) -> Iterator[int]:
 
 
 @contextmanager
-def site_with_login(kind: str, folder: Path) -> Iterator[Site]:
+def site_with_login(kind: str, folder: Path) -> Iterator[GuardedConsole]:
     """Serve `guarded_site` with ``nginx``, ``wsgi`` or ``asgi``."""
     shutil.copy(APPS / "guarded_site.py", folder)
     port = free_port()
@@ -120,4 +120,4 @@ def site_with_login(kind: str, folder: Path) -> Iterator[Site]:
         server = stack.enter_context(
             started(folder, kind + "-site", [sys.executable, "-m", *command.split()], port, **environment)
         )
-        yield Site(folder, url, direct, server, is_django=kind != "nginx")
+        yield GuardedConsole(folder, url, direct, server, is_django=kind != "nginx")

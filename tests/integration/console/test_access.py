@@ -18,7 +18,7 @@ from celeriac.console import Access, console_app
 from celeriac.console.application import action_names
 from celeriac.exceptions import ImproperlyConfigured
 from support.console import WAIT_S, serving
-from support.logins import Site, site_with_login
+from support.logins import GuardedConsole, site_with_login
 from support.paths import ROOT
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs gunicorn, and the address 127.0.0.2")
@@ -30,7 +30,7 @@ PAUSE = {"queue": "celery"}
 
 
 @pytest.fixture(scope="module")
-def sites(tmp_path_factory) -> Iterator[dict[str, Site]]:
+def sites(tmp_path_factory) -> Iterator[dict[str, GuardedConsole]]:
     """Starts each kind of site when it is first looked up."""
 
     class Sites(dict):
@@ -43,7 +43,7 @@ def sites(tmp_path_factory) -> Iterator[dict[str, Site]]:
 
 
 @pytest.fixture
-def site(request, sites) -> Site:
+def site(request, sites) -> GuardedConsole:
     return sites[request.param]
 
 
@@ -71,7 +71,7 @@ def statuses(client: httpx.Client, routes) -> dict[str, object]:
     return found
 
 
-def is_paused(site: Site) -> bool:
+def is_paused(site: GuardedConsole) -> bool:
     with Celeriac(broker=f"sqlite:///{site.folder}/tasks.db", set_as_current=False) as app:
         return any(each.paused for each in app.operations.queues.list())
 

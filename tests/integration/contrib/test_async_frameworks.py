@@ -11,7 +11,7 @@ from celeriac import Celeriac
 from celeriac._state import get_current_app
 from celeriac.contrib.starlette import lifespan
 from celeriac.exceptions import ImproperlyConfigured
-from support.sites import Site
+from support.projects import SampleProject
 from support.waiting import SCALE, limit_s
 
 ORDER = {"item": "lamp", "count": 3}
@@ -19,7 +19,7 @@ ORDER = {"item": "lamp", "count": 3}
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    with Site(Path(__file__).parent / "projects/coroutines", tmp_path_factory.mktemp("coroutines")) as site:
+    with SampleProject(Path(__file__).parent / "projects/coroutines", tmp_path_factory.mktemp("coroutines")) as site:
         site.start_worker("tasks:app")
         yield site
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from support.sites import Site
+from support.projects import SampleProject
 from support.waiting import eventually
 
 pytest.importorskip("django_tasks", reason="the task API needs django-tasks")
@@ -23,20 +23,22 @@ def runs(site, count):
     "broker", ["redis", *(pytest.param(name, marks=pytest.mark.proof) for name in ("rabbit", "postgres"))]
 )
 def test_the_default_priority_is_between_positive_and_negative_ones(request, tmp_path, broker):
-    with Site(PROJECT, tmp_path, environment={"CELERY_BROKER_URL": request.getfixturevalue(f"{broker}_url")}) as site:
+    with SampleProject(
+        PROJECT, tmp_path, environment={"CELERY_BROKER_URL": request.getfixturevalue(f"{broker}_url")}
+    ) as site:
         site.run("-c", "from shop import job; [job.using(priority=each).enqueue() for each in [-50, 0, 50] * 2]")
         site.start_worker("shop", "--prefetch-multiplier", "1")
         assert runs(site, 6) == ["50", "50", "0", "0", "-50", "-50"]
 
 
 def test_a_schedule_runs_a_task_in_the_queue_and_with_the_priority_of_its_definition(tmp_path):
-    with Site(PROJECT, tmp_path) as site:
+    with SampleProject(PROJECT, tmp_path) as site:
         site.start_worker("shop", "-B", "-Q", "reports")
         assert runs(site, 1)[0] == "reports high 7 RUNNING"
 
 
 def test_the_default_queue_replaces_that_of_the_definition(tmp_path):
-    with Site(PROJECT, tmp_path) as site:
+    with SampleProject(PROJECT, tmp_path) as site:
         site.run("-c", "from shop import report; report.using(queue_name='default', priority=0).enqueue()")
         assert [each.message.priority for each in site.app.producer.broker().admin.peek("celery", 9)] == ["normal"]
 
@@ -48,14 +50,14 @@ from shop import app, job
 app.conf.update(task_serializer="encrypted", encryption_keys=[Fernet.generate_key()])
 assert job.get_result(job.enqueue("planted").id).args == ["planted"]
 """
-    with Site(PROJECT, tmp_path) as site:
+    with SampleProject(PROJECT, tmp_path) as site:
         site.run("-c", program)
         stored = b"".join(path.read_bytes() for path in site.folder.glob("*.db*") if path.is_file())
         assert (b"django-task:" in stored, b"planted" in stored) == (True, False)
 
 
 def test_an_annotation_names_a_parameter_however_it_is_passed(tmp_path):
-    with Site(PROJECT, tmp_path) as site:
+    with SampleProject(PROJECT, tmp_path) as site:
         site.run("-c", "from shop import post; post.enqueue(7); post.enqueue(account=7); post.enqueue(8)")
         messages = [each.message for each in site.app.producer.broker().admin.peek("celery", 9)]
         assert sorted(Counter(each.lane for each in messages if each.ordered).values()) == [1, 2]

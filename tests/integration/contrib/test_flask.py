@@ -7,12 +7,12 @@ from celeriac import Celeriac, group
 from celeriac._state import use_as_current
 from celeriac.contrib.flask import init_app
 from celeriac.exceptions import ImproperlyConfigured
-from support.sites import Site
+from support.projects import SampleProject
 
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    with Site(Path(__file__).parent / "projects/flask", tmp_path_factory.mktemp("flask")) as site:
+    with SampleProject(Path(__file__).parent / "projects/flask", tmp_path_factory.mktemp("flask")) as site:
         site.app.conf.task_default_queue = "shop"
         site.start_worker("shop")
         site.serve_wsgi("shop:web")

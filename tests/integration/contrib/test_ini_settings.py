@@ -10,11 +10,11 @@ from celeriac.contrib.ini import read_sections
 from celeriac.contrib.pylons import init_app
 from celeriac.exceptions import ImproperlyConfigured
 from celeriac.schedules import crontab
-from support.sites import Site
+from support.projects import SampleProject
 
 
 def test_a_bottle_view_sends_to_a_worker_that_is_configured_by_pylons_keys(tmp_path):
-    with Site(Path(__file__).parent / "projects/pylons", tmp_path) as site:
+    with SampleProject(Path(__file__).parent / "projects/pylons", tmp_path) as site:
         site.start_worker("project")
         site.serve_wsgi("project:web")
         assert site.value(site.post("/greet/Ann")["id"]) == "Hello, Ann"

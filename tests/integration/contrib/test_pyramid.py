@@ -2,7 +2,7 @@ from pathlib import Path
 
 import pytest
 
-from support.sites import Site
+from support.projects import SampleProject
 
 APP = "celeriac.contrib.pyramid"
 INI = ("--ini", "site.ini", "--ini-var", "store=celeriac.db")
@@ -17,7 +17,7 @@ DESCRIPTION = {
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    with Site(Path(__file__).parent / "projects/pyramid", tmp_path_factory.mktemp("pyramid")) as site:
+    with SampleProject(Path(__file__).parent / "projects/pyramid", tmp_path_factory.mktemp("pyramid")) as site:
         site.start_worker(APP, *INI)
         site.serve_wsgi("wsgi:application")
         yield site
@@ -66,7 +66,7 @@ def test_a_missing_variable_is_named(site):
 
 @pytest.mark.proof
 def test_children_that_are_not_forked_load_the_ini_file(tmp_path):
-    with Site(Path(__file__).parent / "projects/pyramid", tmp_path) as site:
+    with SampleProject(Path(__file__).parent / "projects/pyramid", tmp_path) as site:
         site.start_worker(APP, *INI, "--pool", "gevent")
         assert site.call("shop_tasks.describe") == DESCRIPTION
 
@@ -84,7 +84,7 @@ def test_the_schedule_comes_from_the_ini_file(site):
 
 @pytest.mark.proof
 def test_the_settings_can_come_from_celeryconfig(tmp_path):
-    with Site(Path(__file__).parent / "projects/pyramid", tmp_path) as site:
+    with SampleProject(Path(__file__).parent / "projects/pyramid", tmp_path) as site:
         ini = tmp_path / "site.ini"
         ini.write_text(ini.read_text().replace("[celery]", "[celery]\nuse_celeryconfig = true"))
         (tmp_path / "celeryconfig.py").write_text("imports = ['shop_tasks']\ntask_acks_late = True")

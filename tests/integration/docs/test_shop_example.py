@@ -22,9 +22,9 @@ import yaml
 from celeriac import __version__
 from celeriac.cli.program import program
 from support.paths import ROOT
+from support.projects import SampleProject
 from support.servers.ports import free_port
 from support.servers.sql import sql
-from support.sites import Site
 from support.waiting import SCALE
 
 pytest.importorskip("gunicorn", reason="the shop needs gunicorn")
@@ -83,7 +83,7 @@ def site(tmp_path, database, provider):
         "SHOP_SECRET_KEY": "test",
         "SHOP_PAYMENT_URL": f"http://127.0.0.1:{provider.server_port}",
     }
-    with Site(SHOP, tmp_path, environment=environment) as site:
+    with SampleProject(SHOP, tmp_path, environment=environment) as site:
         yield site
 
 

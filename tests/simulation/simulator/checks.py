@@ -7,7 +7,7 @@ from math import inf
 
 from celeriac.model.message import Receipt
 from simulation.simulator.plan import TASKS
-from simulation.simulator.world import Fact, Watcher, World
+from simulation.simulator.world import Fact, SimWorld, Watcher
 
 
 class NothingLost:
@@ -21,7 +21,7 @@ class NothingLost:
         self._owed: dict[str, int] = {}
         """Acknowledged at their start, and the node that owes their outcome."""
 
-    def see(self, world: World, fact: Fact) -> None:
+    def see(self, world: SimWorld, fact: Fact) -> None:
         """Take in one fact."""
         what, task = fact.what, fact.task
         if what == "published":
@@ -47,7 +47,7 @@ class NothingLost:
             gone = [owed for owed, node in self._owed.items() if node == fact.node]
             self._excused.update(gone)
 
-    def end(self, world: World) -> None:
+    def end(self, world: SimWorld) -> None:
         """Judge."""
         for row in world.store.rows.values():
             if row.state in {"ready", "claimed"}:
@@ -64,7 +64,7 @@ class OneOutcome:
         self._settles: set[tuple[int, Receipt]] = set()
         self._lost: set[tuple[int, Receipt]] = set()
 
-    def see(self, world: World, fact: Fact) -> None:
+    def see(self, world: SimWorld, fact: Fact) -> None:
         """Take in one fact."""
         if fact.what == "outcome":
             self._outcomes[fact.task] += 1
@@ -80,7 +80,7 @@ class OneOutcome:
         elif fact.what == "knows_lost" and fact.receipt is not None:
             self._lost.add((fact.node, fact.receipt))
 
-    def end(self, world: World) -> None:
+    def end(self, world: SimWorld) -> None:
         """Nothing is left to judge."""
 
 
@@ -91,7 +91,7 @@ class AtMostOnce:
         self._acked: set[Receipt] = set()
         self._begun: Counter[str] = Counter()
 
-    def see(self, world: World, fact: Fact) -> None:
+    def see(self, world: SimWorld, fact: Fact) -> None:
         """Take in one fact."""
         if fact.what == "acked" and fact.flag and fact.receipt is not None:
             self._acked.add(fact.receipt)
@@ -103,7 +103,7 @@ class AtMostOnce:
             if fact.receipt not in self._acked:
                 world.violation(f"{fact.task} promises at most once and began before its acknowledgement")
 
-    def end(self, world: World) -> None:
+    def end(self, world: SimWorld) -> None:
         """Nothing is left to judge."""
 
 
@@ -116,7 +116,7 @@ class JustVerdicts:
         self._ended: set[str] = set()
         self._failed: set[str] = set()
 
-    def see(self, world: World, fact: Fact) -> None:
+    def see(self, world: SimWorld, fact: Fact) -> None:
         """Take in one fact."""
         what, task = fact.what, fact.task
         if what == "crashed" and not fact.flag:
@@ -140,7 +140,7 @@ class JustVerdicts:
         elif what == "outcome":
             self._judge(world, fact)
 
-    def _judge(self, world: World, fact: Fact) -> None:
+    def _judge(self, world: SimWorld, fact: Fact) -> None:
         task, plan = fact.task, world.tasks[fact.task]
         if fact.state == "FAILURE":
             self._failed.add(task)
@@ -159,7 +159,7 @@ class JustVerdicts:
             if crashes < needed:
                 world.violation(f"{task} failed after {crashes} crashes without a fault of its own")
 
-    def end(self, world: World) -> None:
+    def end(self, world: SimWorld) -> None:
         """What killed its process too often is kept as a dead letter, for people to look at."""
         dead = {row.message.id: row.crashes for row in world.store.rows.values() if row.state == "dead"}
         for task, crashes in dead.items():
@@ -179,7 +179,7 @@ class CrashLimit:
     def __init__(self) -> None:
         self._begun_crashes: Counter[str] = Counter()
 
-    def see(self, world: World, fact: Fact) -> None:
+    def see(self, world: SimWorld, fact: Fact) -> None:
         """Take in one fact."""
         if fact.what != "counted":
             return
@@ -188,7 +188,7 @@ class CrashLimit:
         if fact.number > limit + 1:
             world.violation(f"{fact.task} crashed {fact.number:g} times and is tried still")
 
-    def end(self, world: World) -> None:
+    def end(self, world: SimWorld) -> None:
         """Nothing is left to judge."""
 
 
@@ -202,7 +202,7 @@ class HandsOff:
         self._owed: dict[str, int] = {}
         """The acknowledged tasks without an outcome, and their nodes, which may need a child for a failure path."""
 
-    def see(self, world: World, fact: Fact) -> None:
+    def see(self, world: SimWorld, fact: Fact) -> None:
         """Take in one fact."""
         what, node = fact.what, fact.node
         if what == "outcome":
@@ -226,7 +226,7 @@ class HandsOff:
             elif what == "spawn" and node not in self._owed.values():
                 world.violation(f"node {node} stops, but starts a child")
 
-    def end(self, world: World) -> None:
+    def end(self, world: SimWorld) -> None:
         """Nothing is left to judge."""
 
 
@@ -236,7 +236,7 @@ class Interrupts:
     def __init__(self) -> None:
         self._told: set[tuple[int, int, int, str]] = set()
 
-    def see(self, world: World, fact: Fact) -> None:
+    def see(self, world: SimWorld, fact: Fact) -> None:
         """Take in one fact."""
         if fact.what == "interrupt":
             key = (fact.node, fact.child, fact.seq, fact.state)
@@ -244,7 +244,7 @@ class Interrupts:
                 world.violation(f"node {fact.node} interrupted job {fact.seq} ({fact.state}) twice")
             self._told.add(key)
 
-    def end(self, world: World) -> None:
+    def end(self, world: SimWorld) -> None:
         """Nothing is left to judge."""
 
 
@@ -258,7 +258,7 @@ class CancelledStays:
         self._at: dict[str, float] = defaultdict(lambda: inf)
         self._resumed_at: dict[int, float] = {}
 
-    def see(self, world: World, fact: Fact) -> None:
+    def see(self, world: SimWorld, fact: Fact) -> None:
         """Take in one fact."""
         if fact.what == "cancelled":
             self._at[fact.task] = min(self._at[fact.task], fact.at)
@@ -269,7 +269,7 @@ class CancelledStays:
             if fact.at > known_at and not any(plan.hogs for plan in world.plan.tasks):
                 world.violation(f"{fact.task} began {fact.at - self._at[fact.task]:.2f} s after it was cancelled")
 
-    def end(self, world: World) -> None:
+    def end(self, world: SimWorld) -> None:
         """Nothing is left to judge."""
 
 

@@ -21,7 +21,7 @@ from celeriac.model.message import Ack, Bury, Message, Receipt, Record, Verdict
 from celeriac.model.policy import PoolPolicy
 from celeriac.model.states import FAILURE, RETRY, SUCCESS
 from simulation.simulator.plan import TaskPlan
-from simulation.simulator.world import Fact, World
+from simulation.simulator.world import Fact, SimWorld
 
 _ACK = Ack()
 _LINK_S = 0.0002
@@ -58,7 +58,7 @@ class Body:
 class SimChild:
     """A simulated child process with one or more slots."""
 
-    def __init__(self, world: World, parent: Parent, number: int, pool: PoolPolicy) -> None:
+    def __init__(self, world: SimWorld, parent: Parent, number: int, pool: PoolPolicy) -> None:
         self.world = world
         self.parent = parent
         self.id = number

@@ -18,7 +18,7 @@ from simulation.simulator.node import SimNode
 from simulation.simulator.plan import Fault, Plan, TaskPlan, plan_of
 from simulation.simulator.promptness import Promptness
 from simulation.simulator.sharing import sharing_checkers
-from simulation.simulator.world import Fact, Watcher, World
+from simulation.simulator.world import Fact, SimWorld, Watcher
 
 PROBE_S = 0.025
 """Promptness is judged this often."""
@@ -49,7 +49,7 @@ class Report(Struct, frozen=True):
 class Cluster:
     """The nodes of one simulation. Applies the planned faults and ends the run."""
 
-    def __init__(self, world: World, promptness: Promptness) -> None:
+    def __init__(self, world: SimWorld, promptness: Promptness) -> None:
         self.world = world
         self.plan: Plan = world.plan
         self.nodes: dict[int, SimNode] = {}
@@ -229,7 +229,7 @@ def simulate(seed: int, plan: Plan | None = None) -> Report:
     """Run the cluster of this seed (or of this plan) to its end and judge it."""
     promptness = Promptness()
     watchers: list[Watcher] = [*safety_checkers(), *sharing_checkers(), promptness]
-    world = World(plan if plan is not None else plan_of(seed), watchers)
+    world = SimWorld(plan if plan is not None else plan_of(seed), watchers)
     cluster = Cluster(world, promptness)
     turns, second = 0, 0.0
     try:

@@ -36,7 +36,7 @@ from celeriac.core.engine.events import (
 from celeriac.model.message import Delivery, Head, Receipt
 from simulation.simulator.child import SimChild
 from simulation.simulator.plan import TASKS
-from simulation.simulator.world import WALL, Fact, World
+from simulation.simulator.world import WALL, Fact, SimWorld
 
 RENEW_S = 2.0
 """A node renews its lease this often."""
@@ -49,7 +49,7 @@ _CLAIM_S = 0.0008
 class SimNode:
     """One node of the cluster, from its start to its exit or death."""
 
-    def __init__(self, world: World, number: int, on_gone: Callable[[SimNode], None]) -> None:
+    def __init__(self, world: SimWorld, number: int, on_gone: Callable[[SimNode], None]) -> None:
         self.world = world
         self.id = number
         self.alive = True

@@ -11,7 +11,7 @@ from celeriac.model.policy import PoolPolicy
 from simulation.simulator.child import SimChild
 from simulation.simulator.node import SimNode
 from simulation.simulator.store import Row
-from simulation.simulator.world import Fact, World
+from simulation.simulator.world import Fact, SimWorld
 
 READY_WAIT_S = 0.1
 """No message that is due waits longer than this while a slot is idle."""
@@ -64,7 +64,7 @@ class Promptness:
         self._nodes: Mapping[int, SimNode] = {}
         self._unplaced_since: dict[tuple[int, Receipt], float] = {}
 
-    def see(self, world: World, fact: Fact) -> None:
+    def see(self, world: SimWorld, fact: Fact) -> None:
         """Take in one fact."""
         what, node = fact.what, fact.node
         if what == "settle" and fact.flag and fact.receipt is not None:
@@ -105,7 +105,7 @@ class Promptness:
 
     # ------------------------------------------------------------ limits
 
-    def _judge_limits(self, world: World, fact: Fact) -> None:
+    def _judge_limits(self, world: SimWorld, fact: Fact) -> None:
         began = self._began.pop((fact.node, fact.child, fact.seq), None)
         if began is None or self._disturbed_at[fact.node] >= began.at:
             return
@@ -129,7 +129,7 @@ class Promptness:
 
     # ------------------------------------------------------------ asking
 
-    def _judge_take(self, world: World, fact: Fact) -> None:
+    def _judge_take(self, world: SimWorld, fact: Fact) -> None:
         policy = world.plan.policy
         limit = fact.number
         if limit > policy.batch_max:
@@ -160,7 +160,7 @@ class Promptness:
 
     # ------------------------------------------------------------ probing
 
-    def probe(self, world: World, nodes: Mapping[int, SimNode]) -> None:
+    def probe(self, world: SimWorld, nodes: Mapping[int, SimNode]) -> None:
         """Judge the present moment; called many times a second."""
         self._nodes = nodes
         now = world.now
@@ -179,7 +179,7 @@ class Promptness:
             if idle_since < inf and self._complained <= _COMPLAINTS_MAX:
                 self._judge_waiting(world, nodes, pool, max(idle_since, self._down_at))
 
-    def _judge_waiting(self, world: World, nodes: Mapping[int, SimNode], pool: PoolPolicy, since: float) -> None:
+    def _judge_waiting(self, world: SimWorld, nodes: Mapping[int, SimNode], pool: PoolPolicy, since: float) -> None:
         """A slot of this pool is idle since then: nobody may wait for one for long."""
         now = world.now
         more_s = _LINKS_S + (_CROWD_S if world.plan.crowded else 0.0)
@@ -199,7 +199,7 @@ class Promptness:
                     self._judge_unplaced(world, node, pool, since, more_s)
                     self._judge_reserved(world, node, pool, since, more_s)
 
-    def _complain(self, world: World, text: str) -> None:
+    def _complain(self, world: SimWorld, text: str) -> None:
         self._complained += 1
         world.violation(text)
 
@@ -230,7 +230,7 @@ class Promptness:
             and not (child.id in known and known[child.id].alone)
         ]
 
-    def _judge_reserved(self, world: World, node: SimNode, pool: PoolPolicy, since: float, more_s: float) -> None:
+    def _judge_reserved(self, world: SimWorld, node: SimNode, pool: PoolPolicy, since: float, more_s: float) -> None:
         for child in node.children.values():
             if child.pool is not pool or not child.alive or not child.queue or child.quiet_until >= since:
                 continue
@@ -239,14 +239,14 @@ class Promptness:
                 text = f"a job waits in child {child.id} of node {node.id} since {queued_at:.3f} s"
                 self._complain(world, f"{text} while a slot is idle since {since:.3f} s")
 
-    def _note_unplaced(self, world: World, node: SimNode) -> None:
+    def _note_unplaced(self, world: SimWorld, node: SimNode) -> None:
         before = self._unplaced_since
         unplaced = node.unplaced() - self._confirming[node.id]
         self._unplaced_since = {key: at for key, at in before.items() if key[0] != node.id}
         for receipt in unplaced:
             self._unplaced_since[node.id, receipt] = before.get((node.id, receipt), world.now)
 
-    def _judge_unplaced(self, world: World, node: SimNode, pool: PoolPolicy, since: float, more_s: float) -> None:
+    def _judge_unplaced(self, world: SimWorld, node: SimNode, pool: PoolPolicy, since: float, more_s: float) -> None:
         for (number, receipt), at in self._unplaced_since.items():
             row = world.store.rows[int(receipt.key)]
             if number != node.id or world.plan.pool_of(world.tasks[row.message.id]) is not pool:
@@ -256,13 +256,13 @@ class Promptness:
             if world.now - max(at, since, self._down_at) > stall_timeout_s + 2 * more_s:
                 self._complain(world, f"node {node.id} sits on {receipt} since {at:.3f} s while a slot is idle")
 
-    def _judge_stop(self, world: World, node: SimNode) -> None:
+    def _judge_stop(self, world: SimWorld, node: SimNode) -> None:
         ends_by = self._ends_by.get(node.id, inf)
         if world.now > ends_by:
             self._ends_by[node.id] = inf
             world.violation(f"node {node.id} should have ended by {ends_by:.2f} s")
 
-    def _judge_children(self, world: World, node: SimNode, pool: PoolPolicy) -> None:
+    def _judge_children(self, world: SimWorld, node: SimNode, pool: PoolPolicy) -> None:
         key, target = (node.id, pool.name), node.targets[pool.name]
         ours = [child for child in node.children.values() if child.pool is pool]
         dormant = pool.on_demand and not ours
@@ -276,7 +276,7 @@ class Promptness:
             text = f"node {node.id} has {alive} children at work instead of {target}"
             world.violation(f"{text} in its pool {pool.name} since {since:.2f} s")
 
-    def _judge_surplus(self, world: World, node: SimNode, pool: PoolPolicy) -> None:
+    def _judge_surplus(self, world: SimWorld, node: SimNode, pool: PoolPolicy) -> None:
         """Children without a purpose do not stay."""
         key, target = (node.id, pool.name), node.targets[pool.name]
         ours = [child for child in node.children.values() if child.pool is pool and child.alive and child.up]
@@ -289,7 +289,7 @@ class Promptness:
             self._surplus_since[key] = inf
             world.violation(f"node {node.id} keeps {len(idle)} idle children, not {target}, in its pool {pool.name}")
 
-    def end(self, world: World) -> None:
+    def end(self, world: SimWorld) -> None:
         """Nothing is left to judge."""
 
 
@@ -297,13 +297,13 @@ def _slots(child: SimChild) -> int:
     return child.slots + len(child.running) - child.active()
 
 
-def suspected(world: World, row: Row) -> bool:
+def suspected(world: SimWorld, row: Row) -> bool:
     """True if this task must run alone: that takes its time."""
     kills = world.plan.pool_of(world.tasks[row.message.id]).kills
     return not kills and row.crashes >= max(1, world.plan.policy.crash_limit - 1)
 
 
-def budget_s(world: World) -> float:
+def budget_s(world: SimWorld) -> float:
     """How long a message may be hidden behind those of other pools, of which few are set aside at a time."""
     if len(world.plan.policy.pools) == 1:
         return 0.0

@@ -6,7 +6,7 @@ from collections import Counter, defaultdict, deque
 from math import inf
 
 from celeriac.model.message import Receipt
-from simulation.simulator.world import Fact, Watcher, World
+from simulation.simulator.world import Fact, SimWorld, Watcher
 
 _CONCLUDE_TRIES = 3
 """So many children may die over the failure path of a task; then nobody is asked any more."""
@@ -23,7 +23,7 @@ class LinkedEndsAreTold:
     def __init__(self) -> None:
         self._deaths: Counter[str] = Counter()
 
-    def see(self, world: World, fact: Fact) -> None:
+    def see(self, world: SimWorld, fact: Fact) -> None:
         """Take in one fact."""
         if fact.what in {"crashed", "cut"} and fact.flag:
             self._deaths[fact.task] += 1
@@ -32,7 +32,7 @@ class LinkedEndsAreTold:
             if plan.linked and plan.kind != "once" and not plan.fault and self._deaths[fact.task] < _CONCLUDE_TRIES:
                 world.violation(f"{fact.task} has links, and nobody told them of its end: {fact.state}")
 
-    def end(self, world: World) -> None:
+    def end(self, world: SimWorld) -> None:
         """Nothing is left to judge."""
 
 
@@ -43,7 +43,7 @@ class NeighboursAreInnocent:
         self._company: dict[str, float] = {}
         """How many ran in the process that the task crashed with last; 0 if its node died."""
 
-    def see(self, world: World, fact: Fact) -> None:
+    def see(self, world: SimWorld, fact: Fact) -> None:
         """Take in one fact."""
         if fact.what == "crashed" and not fact.flag:
             self._company[fact.task] = fact.number
@@ -52,7 +52,7 @@ class NeighboursAreInnocent:
             if not plan.fault and plan.course != "fail":
                 world.violation(f"{fact.task} is buried, and {self._company[fact.task]:g} ran where it crashed")
 
-    def end(self, world: World) -> None:
+    def end(self, world: SimWorld) -> None:
         """Nothing is left to judge."""
 
 
@@ -62,7 +62,7 @@ class InItsPool:
     def __init__(self) -> None:
         self._pools: dict[tuple[int, int], str] = {}
 
-    def see(self, world: World, fact: Fact) -> None:
+    def see(self, world: SimWorld, fact: Fact) -> None:
         """Take in one fact."""
         if fact.what == "spawn":
             self._pools[fact.node, fact.child] = fact.state
@@ -71,7 +71,7 @@ class InItsPool:
             if self._pools[fact.node, fact.child] != wanted:
                 world.violation(f"{fact.task} runs in a child of {self._pools[fact.node, fact.child]}, not of {wanted}")
 
-    def end(self, world: World) -> None:
+    def end(self, world: SimWorld) -> None:
         """Nothing is left to judge."""
 
 
@@ -82,7 +82,7 @@ class EndedAsTold:
         self._told: dict[tuple[int, int, int], str] = {}
         self._ended: dict[Receipt, str] = {}
 
-    def see(self, world: World, fact: Fact) -> None:
+    def see(self, world: SimWorld, fact: Fact) -> None:
         """Take in one fact."""
         run = (fact.node, fact.child, fact.seq)
         if fact.what == "interrupt" and fact.state == "terminate":
@@ -96,7 +96,7 @@ class EndedAsTold:
             if told and fact.state not in {told, "SUCCESS"}:
                 world.violation(f"{fact.task} was told to end as {told}, and is {fact.state}")
 
-    def end(self, world: World) -> None:
+    def end(self, world: SimWorld) -> None:
         """Nothing is left to judge."""
 
 
@@ -107,7 +107,7 @@ class AsideWithinBudget:
         self._crashes: dict[str, float] = {}
         self._lately: defaultdict[int, deque[float]] = defaultdict(deque)
 
-    def see(self, world: World, fact: Fact) -> None:
+    def see(self, world: SimWorld, fact: Fact) -> None:
         """Take in one fact."""
         if fact.what == "counted":
             self._crashes[fact.task] = fact.number
@@ -124,7 +124,7 @@ class AsideWithinBudget:
             if len(lately) > policy.deferrals_per_s_max + _ASIDE_MORE:
                 world.violation(f"node {fact.node} set {len(lately)} messages aside within a second")
 
-    def end(self, world: World) -> None:
+    def end(self, world: SimWorld) -> None:
         """Nothing is left to judge."""
 
 
@@ -140,7 +140,7 @@ class OneAtATime:
         self._active: dict[tuple[int, int], tuple[int, float]] = {}
         """Per node and child: which job runs there, and since when it does something; inf while it waits."""
 
-    def see(self, world: World, fact: Fact) -> None:
+    def see(self, world: SimWorld, fact: Fact) -> None:
         """Take in one fact."""
         place = (fact.node, fact.child)
         if fact.what in {"began", "concluding"}:
@@ -151,7 +151,7 @@ class OneAtATime:
         elif fact.what in {"ended", "cut", "crashed"} and self._active.get(place, (0, 0.0))[0] == fact.seq:
             self._active.pop(place, None)
 
-    def _judge(self, world: World, fact: Fact) -> None:
+    def _judge(self, world: SimWorld, fact: Fact) -> None:
         policy, faults = world.plan.policy, world.plan.faults
         (pool, *others) = policy.pools
         if others or not pool.kills or pool.children > 1 or policy.prefetch_multiplier != 1:
@@ -163,7 +163,7 @@ class OneAtATime:
             if node == fact.node and child != fact.child and fact.at - since > on_its_way_s:
                 world.violation(f"{fact.task} began while job {seq} ran in child {child}, which has the only slot")
 
-    def end(self, world: World) -> None:
+    def end(self, world: SimWorld) -> None:
         """Nothing is left to judge."""
 
 

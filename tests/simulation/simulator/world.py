@@ -34,18 +34,18 @@ class Fact(Struct, gc=False):
 
 
 class Watcher(Protocol):
-    """A checker. It receives every fact in order and reports problems through `World.violation`."""
+    """A checker. It receives every fact in order and reports problems through `SimWorld.violation`."""
 
-    def see(self, world: World, fact: Fact) -> None:
+    def see(self, world: SimWorld, fact: Fact) -> None:
         """Take in one fact."""
         ...
 
-    def end(self, world: World) -> None:
+    def end(self, world: SimWorld) -> None:
         """All is quiet, or time is up: judge."""
         ...
 
 
-class World:
+class SimWorld:
     """The clock, random generator, store and history of one simulation."""
 
     def __init__(self, plan: Plan, watchers: list[Watcher]) -> None:

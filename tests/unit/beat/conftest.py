@@ -22,7 +22,7 @@ class _Clock(ManualClock):
         return options
 
 
-class World:
+class ClockedApp:
     """The app, its clock, and the headers of the messages that it has published."""
 
     def __init__(self) -> None:
@@ -67,8 +67,8 @@ class World:
 
 
 @pytest.fixture
-def world() -> Iterator[World]:
-    made = World()
+def world() -> Iterator[ClockedApp]:
+    made = ClockedApp()
     after_task_publish.connect(made.published)
     yield made
     after_task_publish.disconnect(made.published)

@@ -82,7 +82,7 @@ def describe(value: Any) -> str:
     return f"[{', '.join(map(describe, value))}]" if type(value) is list else repr(value)
 
 
-class World:
+class Execution:
     """One execution of a program. If it is disturbed, it is killed after every record, and gets duplicate messages."""
 
     def __init__(self, program: Program, *, is_disturbed: bool = False) -> None:
@@ -114,7 +114,7 @@ class World:
         retries = {"autoretry_for": (ConnectionError,), "max_retries": TASK_TRIES - 1, "default_retry_delay": UNIT_S}
         names = {
             "durable_task": lambda body: self.app.task(body, name=body.__name__, bind=True, durable=True, **retries),
-            "world": self,
+            "execution": self,
             "plain": plain,
             "durable": durable,
             "group": group,
@@ -257,8 +257,8 @@ class World:
 class Run:
     """One run of a body."""
 
-    def __init__(self, world: World, owner: str) -> None:
-        self.world = world
+    def __init__(self, execution: Execution, owner: str) -> None:
+        self.execution = execution
         self.owner = owner
         self.seen: list[str] = []
         self.events: list[Approval] = []
@@ -275,15 +275,15 @@ class Run:
         return bool(zlib.crc32(repr(self.seen).encode()) % 2)
 
     def waited(self, value: Any) -> None:
-        """See the value of a wait. In a disturbed world, the first run that gets so far is killed."""
+        """See the value of a wait. In a disturbed execution, the first run that gets so far is killed."""
         self.see(value)
         event = value[1] if isinstance(value, tuple) else value
         if isinstance(event, Approval):
             self.events.append(event)
-        *earlier, _ = next(runs for runs in self.world.runs.values() if self in runs)
-        if self.world.is_disturbed and all(len(run.seen) < len(self.seen) for run in earlier):
+        *earlier, _ = next(runs for runs in self.execution.runs.values() if self in runs)
+        if self.execution.is_disturbed and all(len(run.seen) < len(self.seen) for run in earlier):
             self.is_killed = True
-            self.world.sandbox.kill()
+            self.execution.sandbox.kill()
 
     # Concurrent steps. The work of each waits until the step before it in `works` has returned, so that the order in
     # which they end is fixed, and is not the order in which they start.
@@ -297,7 +297,7 @@ class Run:
             assert turns[position].wait(_TURN_S_MAX)
             if stops:  # a real kill ends all threads
                 raise stops[0]
-            return self.world.idempotent(work)
+            return self.execution.idempotent(work)
 
         def branch(name: str) -> int:
             position = [*works].index(name)
@@ -322,7 +322,7 @@ class Run:
 
         async def in_turn(position: int, work: Work) -> int:
             await (second_turn if second_turn and position == 1 else turns[position]).wait()
-            return self.world.idempotent(work)
+            return self.execution.idempotent(work)
 
         async def branch(name: str) -> Any:
             position = [*works].index(name)

@@ -28,7 +28,7 @@ server.serve_forever()
 """
 
 
-class Site:
+class SampleProject:
     """A copy of a project. Its broker and result store are the default file in its folder.
 
     Args:
@@ -123,7 +123,7 @@ class Site:
         """Send a task from outside the project, and return its value or exception."""
         return self.value(self.app.send_task(task, args, **options).id)
 
-    def __enter__(self) -> Site:  # noqa: PYI034 - typing has Self from 3.11 only
+    def __enter__(self) -> SampleProject:  # noqa: PYI034 - typing has Self from 3.11 only
         return self
 
     def __exit__(self, *_: object) -> None:
