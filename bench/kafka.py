@@ -7,9 +7,7 @@ counted. Celery also runs with the options that suit it best. The exit code is 1
 third as fast, by the clock or by CPU time.
 """
 
-import os
 import statistics
-import subprocess
 import sys
 import tempfile
 import time
@@ -42,20 +40,13 @@ def measure(command, tasks):
         "worker_enable_remote_control": False,
     }
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
-        stage = harness.Stage(Path(folder), settings, stack)
+        stage = harness.AdapterSite(Path(folder), settings, stack)
         with stage.app.batch():
             for _ in range(tasks):
                 stage.task("tally").apply_async(ignore_result=True)
         tally = Path(folder, "tally")
         tally.touch()
-        python = harness.celery_python() if library == "celery" else sys.executable
-        worker = subprocess.Popen(
-            [python, "-m", library, "-A", "jobs", "worker", "-l", "error", *options],
-            cwd=folder,
-            env={**os.environ, "LIBRARY": library},
-            stdout=subprocess.DEVNULL,
-        )
-        stack.callback(harness.kill, worker)
+        worker = stage.begin(library, *options, log_level="error", new_interpreter=True).process
         first = eventually(lambda: tally.stat().st_size, 60)
         began = time.monotonic()
         cpu_before_s = tree_cpu_s(worker.pid)

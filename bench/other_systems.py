@@ -6,7 +6,6 @@ A backlog is sent first. The time runs from the first result to the last, so tha
 """
 
 import json
-import os
 import re
 import statistics
 import subprocess
@@ -40,19 +39,12 @@ def measure(system, library, tasks, more):
         settings |= system.fresh(Path(folder))
         if (system.server, system.role) == ("mongodb", "broker"):
             settings["result_backend"] = settings["broker_url"]
-        stage = harness.Stage(Path(folder), settings, stack)
+        stage = harness.AdapterSite(Path(folder), settings, stack)
         at_first = requests_so_far(system)
         with stage.app.batch():
             results = [stage.task("add", number, 1).delay() for number in range(tasks)]
         before = requests_so_far(system)
-        python = harness.celery_python() if library == "celery" else sys.executable
-        worker = subprocess.Popen(
-            [python, "-m", library, "-A", "jobs", "worker", "-c", "2"],
-            cwd=folder,
-            env={**os.environ, "LIBRARY": library},
-            stdout=subprocess.DEVNULL,
-        )
-        stack.callback(harness.kill, worker)
+        stage.begin(library, "-c", "2", log_level=None, new_interpreter=True)
         results[0].get(60, interval=0.005)
         began = time.monotonic()
         results[-1].get(200, interval=0.02)

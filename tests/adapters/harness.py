@@ -8,14 +8,12 @@ from __future__ import annotations
 import importlib.util
 import json
 import os
-import shutil
-import signal
 import subprocess
 import sys
 import time
 import uuid
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal
@@ -33,9 +31,11 @@ from celeriac_conformance.broker_suite import BrokerSuite
 from celeriac_conformance.bus_suite import BusSuite
 from celeriac_conformance.chord_suite import ChordSuite
 from celeriac_conformance.kv_suite import KvSuite
+from support.processes import run_python
 from support.servers import catalog
 from support.servers.ports import free_port
 from support.waiting import SCALE, eventually
+from support.workers import Site, Worker
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
@@ -174,17 +174,16 @@ def celery_python() -> Path:
     return found[0] if found else pytest.skip("real Celery is not installed; run `make peers`")
 
 
-class Stage:
+class AdapterSite(Site):
     """A folder with the app of `jobs`, a client, and workers of both libraries."""
 
     def __init__(self, folder: Path, settings: dict[str, Any], stack: ExitStack) -> None:
-        self.folder, self.stack, self.settings = folder, stack, settings
+        super().__init__(folder, HERE / "jobs.py", client=Celeriac("client", set_as_current=False))
+        self.settings = settings
         self.celery_environment: dict[str, str] = {}
-        shutil.copy(HERE / "jobs.py", folder)
         (folder / "settings.json").write_text(json.dumps(settings))
-        self.app = Celeriac("client", set_as_current=False)
         self.app.conf.update(settings)
-        stack.callback(self.app.close)
+        stack.callback(self.close)
 
     def task(self, name: str, *args: Any) -> Any:
         return self.app.signature(f"jobs.{name}", args)
@@ -195,68 +194,45 @@ class Stage:
         return path.read_text().split() if path.exists() else []
 
     def _environment(self, library: str) -> dict[str, str]:
-        return {**os.environ, "LIBRARY": library, **(self.celery_environment if library == "celery" else {})}
+        return {"LIBRARY": library, **(self.celery_environment if library == "celery" else {})}
 
-    def worker(self, library: str = "celeriac") -> subprocess.Popen[bytes]:
-        """Start a worker without waiting for it. Its log is shown if the test fails."""
-        python, options = sys.executable, ["-c", "2", "-n", f"w{time.monotonic_ns()}"]
+    def begin(self, library: str = "celeriac", *options: str, **keywords: Any) -> Worker:
+        """Start a worker of either library without waiting for it."""
+        python, defaults = sys.executable, ["-c", "2", "-n", f"w{time.monotonic_ns()}"]
         if library == "celery":
-            python, options = celery_python(), ["-P", "solo", "--without-mingle", "--without-gossip"]
-        log = self.folder / f"{library}-{time.monotonic_ns()}.log"
-        with log.open("wb") as output:
-            process = subprocess.Popen(
-                [python, "-m", library, "-A", "jobs", "worker", "-l", "info", *options],
-                cwd=self.folder,
-                env=self._environment(library),
-                stdout=output,
-                stderr=output,
-                start_new_session=True,
-            )
-        self.stack.callback(lambda: print(log.read_text(errors="replace")[-6000:]))
-        self.stack.callback(kill, process)
-        return process
+            python, defaults = celery_python(), ["-P", "solo", "--without-mingle", "--without-gossip"]
+        return self.start_worker(
+            *(options or defaults),
+            is_awaited=False,
+            environment=self._environment(library),
+            program=("-m", library, "-A", "jobs"),
+            python=python,
+            log_name=f"{library}-{time.monotonic_ns()}",
+            **keywords,
+        )
 
     def celery(self, code: str) -> Any:
         """Evaluate an expression in a client of real Celery, and return its value."""
         program = f"import json; from celery import *; from jobs import *; print(json.dumps({code}))"
-        done = subprocess.run(
-            [celery_python(), "-c", program],
-            cwd=self.folder,
-            env=self._environment("celery"),
-            capture_output=True,
-            text=True,
-            timeout=2 * WAIT_S,
-            check=False,
-        )
+        environment = os.environ | self._environment("celery")
+        done = run_python(["-c", program], cwd=self.folder, env=environment, python=celery_python())
         assert done.returncode == 0, done.stderr
         return json.loads(done.stdout.splitlines()[-1])
 
 
-def kill(worker: subprocess.Popen[bytes]) -> None:
-    """Send SIGKILL to all processes of a worker."""
-    if worker.poll() is not None:
-        return
-    worker.send_signal(signal.SIGSTOP)
-    for pid in Path(f"/proc/{worker.pid}/task/{worker.pid}/children").read_text().split():
-        with suppress(ProcessLookupError):
-            os.kill(int(pid), signal.SIGKILL)
-    worker.kill()
-    worker.wait()
-
-
 @contextmanager
-def staged(folder: Path, **settings: Any) -> Iterator[Stage]:
+def staged(folder: Path, **settings: Any) -> Iterator[AdapterSite]:
     """Yield a stage on these settings, with the results and the state in files unless they say otherwise."""
     (folder / "results").mkdir(exist_ok=True)
     defaults = {"result_backend": (folder / "results").as_uri(), "state_backend": (folder / "state").as_uri()}
     with ExitStack() as stack:
-        yield Stage(folder, {**defaults, "worker_lease_s": 4, **settings}, stack)
+        yield AdapterSite(folder, {**defaults, "worker_lease_s": 4, **settings}, stack)
 
 
 class EndToEnd(SystemTests):
     """Tests with real workers. The file system takes the role that is not under test."""
 
-    def stage(self, folder: Path, **more: Any) -> AbstractContextManager[Stage]:
+    def stage(self, folder: Path, **more: Any) -> AbstractContextManager[AdapterSite]:
         for name in ("queues", "store"):
             (folder / name).mkdir()
         settings = self.system.fresh(folder / "store")
@@ -280,15 +256,15 @@ class EndToEnd(SystemTests):
             stage.celery_environment = self.system.celery_environment(stage.settings)
             yield stage
 
-    def kill_during_a_chord(self, stage: Stage) -> None:
-        first = stage.worker()
+    def kill_during_a_chord(self, stage: AdapterSite) -> None:
+        first = stage.begin()
         header = [stage.task("add", 1, 2), stage.task("wait_for", "gate") | stage.task("add", 0, 4).set(immutable=True)]
         result = chord(header, stage.task("total"), app=stage.app).delay()
         starts = stage.folder / "gate.starts"
         eventually(lambda: starts.exists() and starts.read_text(), 30)
-        kill(first)
+        first.kill_all()
         (stage.folder / "gate").touch()
-        stage.worker()
+        stage.begin()
         assert result.get(WAIT_S) == 7
         assert len(starts.read_text().split()) >= 2
 
@@ -322,12 +298,12 @@ class BrokerEndToEnd(EndToEnd):
         assert [each.queue for each in listed] == ["Shop.mail", "celery"]
 
     def test_a_celery_client_reaches_our_worker(self, mixed):
-        mixed.worker()
+        mixed.begin()
         assert mixed.celery(f"(add.s(1, 2) | add.s(4)).delay().get({WAIT_S}, interval=0.05)") == 7
 
     def test_our_client_reaches_a_celery_worker(self, mixed):
         result = (mixed.task("add", 1, 2) | mixed.task("add", 4)).delay()
-        mixed.worker("celery")
+        mixed.begin("celery")
         assert result.get(WAIT_S) == 7
 
 
@@ -351,11 +327,11 @@ class StoreEndToEnd(EndToEnd):
 
     def test_chords_complete_whose_results_come_before_their_size_and_never_expire(self, tmp_path):
         with self.stage(tmp_path, result_expires=None) as stage:
-            stage.worker()
+            stage.begin()
             self.generate_a_header(stage)
             self.repeat_a_task_after_a_late_size(stage)
 
-    def generate_a_header(self, stage: Stage) -> None:
+    def generate_a_header(self, stage: AdapterSite) -> None:
         """The header turns out to be nested only after its first task has been counted."""
         app = stage.app
 
@@ -367,7 +343,7 @@ class StoreEndToEnd(EndToEnd):
 
         assert chord(header(), stage.task("add", []), app=app).delay().get(WAIT_S) == [2, [5, 6], 6]
 
-    def repeat_a_task_after_a_late_size(self, stage: Stage) -> None:
+    def repeat_a_task_after_a_late_size(self, stage: AdapterSite) -> None:
         """The whole header runs before the store has the size. Only the task that ended first then runs again."""
         app, gate = stage.app, stage.folder / "door"
         header = [stage.task("add", 1, 2).set(task_id="early"), stage.task("wait_for", "door").set(task_id="late")]
@@ -386,13 +362,13 @@ class StoreEndToEnd(EndToEnd):
 
     def test_a_celery_client_reads_our_results_and_we_run_its_chord(self, mixed):
         assert mixed.app.AsyncResult("none").state == "PENDING"  # creates tables, which a Celery client may expect
-        mixed.worker()
+        mixed.begin()
         code = f"chord([add.s(1, 2), add.s(3, 4)], total.s()).delay().get({WAIT_S}, interval=0.05)"
         assert mixed.celery(code) == 10
 
     def test_we_read_the_results_of_a_celery_worker(self, mixed):
         good, bad = mixed.task("add", 1, 2).delay(), mixed.task("fail").delay()
-        mixed.worker("celery")
+        mixed.begin("celery")
         assert good.get(WAIT_S) == 3
         with pytest.raises(ValueError, match="as requested"):
             bad.get(WAIT_S)

@@ -89,8 +89,8 @@ class ServerTests:
 
     def test_a_killed_server_loses_nothing_and_running_tasks_continue(self, served):
         served.start()
-        stage = harness.Stage(served.folder, {"broker_url": served.url}, served.stack)
-        stage.worker()
+        stage = harness.AdapterSite(served.folder, {"broker_url": served.url}, served.stack)
+        stage.begin()
         header = [stage.task("add", 1, 2), stage.task("wait_for", "gate") | stage.task("add", 0, 4).set(immutable=True)]
         result = chord(header, stage.task("total"), app=stage.app).delay()
         starts = served.folder / "gate.starts"

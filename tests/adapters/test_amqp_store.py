@@ -29,7 +29,7 @@ def test_the_settings_of_celery_3_run_a_chord_on_one_server(tmp_path):
     given = SYSTEM.fresh(tmp_path)
     given["broker_url"], given["result_backend"] = given["result_backend"].replace("amqp", "librabbitmq"), "amqp"
     with ExitStack() as stack:
-        stage = harness.Stage(tmp_path, given, stack)
-        stage.worker()
+        stage = harness.AdapterSite(tmp_path, given, stack)
+        stage.begin()
         result = chord([stage.task("add", 1, 2), stage.task("add", 3, 4)], stage.task("total"), app=stage.app).delay()
         assert result.get(harness.WAIT_S) == 10

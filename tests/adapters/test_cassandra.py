@@ -77,7 +77,7 @@ def log_of(stage):
 
 def test_a_worker_warns_of_a_single_server_that_syncs_periodically(tmp_path):
     with globals()["TestEndToEnd"]().stage(tmp_path) as stage:
-        stage.worker()
+        stage.begin()
         eventually(lambda: "set commitlog_sync batch" in log_of(stage), 60)
 
 
@@ -100,7 +100,7 @@ def test_results_and_a_half_counted_chord_survive_a_killed_server(tmp_path):
                 stage.task("sized", 0) | stage.task("wait_for", "gate").set(immutable=True),
             ]
             result = chord(header, stage.task("add", ["!"]), app=stage.app).delay()
-            worker = stage.worker()
+            worker = stage.begin()
             early = result.parent.results[0]
             eventually(lambda: early.ready() and (tmp_path / "gate.starts").exists(), 60)
             server.kill()
@@ -110,5 +110,5 @@ def test_results_and_a_half_counted_chord_survive_a_killed_server(tmp_path):
             eventually(lambda: is_readable(early.id, stage.app), 10)
             assert result.get(harness.WAIT_S) == [3, "gate", "!"]
             assert stage.app.AsyncResult(early.id).result == 3
-            assert worker.poll() is None
+            assert worker.process.poll() is None
             assert "commitlog_sync" not in log_of(stage)

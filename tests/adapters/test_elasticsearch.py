@@ -37,10 +37,10 @@ def test_results_as_objects_can_be_searched_and_are_exchanged_with_celery(tmp_pa
     given = own_index(tmp_path, elasticsearch_save_meta_as_text=False)
     with globals()["TestEndToEnd"]().stage(tmp_path, **given, result_backend_transport_options={}) as stage:
         theirs = stage.task("add", [1], ["é"]).delay()
-        celery = stage.worker("celery")
+        celery = stage.begin("celery")
         assert theirs.get(harness.WAIT_S) == [1, "é"]
-        harness.kill(celery)
-        stage.worker()
+        celery.kill_all()
+        stage.begin()
         ours = [stage.task("add", *pair).delay() for pair in ((0, 0), ("é", "a"), ([{}], []))]
         assert [each.get(harness.WAIT_S) for each in ours] == [0, "éa", [{}]]
         assert stage.celery(f"[app.AsyncResult(each).result for each in {[each.id for each in ours]}]") == [

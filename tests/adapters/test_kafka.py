@@ -46,8 +46,8 @@ class TestEndToEnd(globals()["TestEndToEnd"]):
 
     def test_workers_of_both_libraries_share_a_topic_and_run_each_task_once(self, mixed):
         mixed.task("add", 1, 2).delay()
-        mixed.worker("celery")
-        mixed.worker()
+        mixed.begin("celery")
+        mixed.begin()
         group = f"{mixed.app.conf.task_default_queue}-consumer-group"
         admin = admin_client()
 

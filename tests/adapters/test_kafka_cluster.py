@@ -69,7 +69,7 @@ def test_no_task_is_lost_to_rebalances_killed_workers_or_killed_leaders(tmp_path
         with harness.staged(tmp_path, **settings) as stage:
             long = stage.task("wait_for", "gate").delay()
             starts = tmp_path / "gate.starts"
-            stage.worker()
+            stage.begin()
             eventually(starts.exists, WAIT_S)
             assert {len(each.replicas) for each in partitions().values()} == {3}
 
@@ -86,15 +86,15 @@ def test_no_task_is_lost_to_rebalances_killed_workers_or_killed_leaders(tmp_path
                     print(f"{fault}: {count} tasks done after {time.monotonic() - began:.0f} s, {repeated} repeated")
                     return repeated
 
-                others = [stage.worker() for _ in range(3)]
+                others = [stage.begin() for _ in range(3)]
                 eventually(lambda: has_members(4), WAIT_S)
                 others[0].terminate()
                 others[0].wait(WAIT_S)
                 assert recover("three workers joined and one stopped") == 0
 
                 for worker in others[1:]:
-                    harness.kill(worker)
-                stage.worker()
+                    worker.kill_all()
+                stage.begin()
                 recover("two workers were killed")
                 assert starts.read_text() == "started\n"
 

@@ -72,7 +72,7 @@ def test_a_lost_server_fails_only_its_own_tasks_and_their_workflows(pair, tmp_pa
     given, kept, lost = pair
     (first, second, plain, errback), (far,) = ids_on(kept, given, 4), ids_on(lost, given, 1)
     with harness.staged(tmp_path, broker_url=redis_url, state_backend=None, **given) as stage:
-        stage.worker()
+        stage.begin()
         assert stage.task("add", 1, 1).apply_async(task_id=first).get(harness.WAIT_S) == 2
         lost.refuse()
         doomed = stage.task("step", "a").set(task_id=far)

@@ -128,7 +128,7 @@ def test_a_send_is_confirmed_only_when_it_would_survive_a_failover(replicas):
 def assert_runs_once_across(fault, tmp_path, url):
     """One of two workers runs a task during the fault. It must finish, and so must a task that is sent afterwards."""
     with harness.staged(tmp_path, broker_url=url, result_backend=url, state_backend=None) as stage:
-        stage.worker(), stage.worker()
+        stage.begin(), stage.begin()
         eventually(lambda: len(stage.app.control.ping(timeout=1)) == 2, 60)
         running, starts = stage.task("wait_for", "gate").delay(), tmp_path / "gate.starts"
         eventually(starts.exists)

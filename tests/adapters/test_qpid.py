@@ -49,7 +49,7 @@ def test_running_waiting_and_delayed_tasks_survive_a_killed_server(tmp_path):
     ):
         delayed = stage.task("add", 1, 2).apply_async(countdown=5)
         running = [stage.task("wait_for", "gate").delay() for _ in range(2)]
-        worker = stage.worker()
+        worker = stage.begin()
         starts = tmp_path / "gate.starts"
         eventually(lambda: starts.exists() and len(starts.read_text().split()) == 2, 60)
         waiting = [stage.task("add", number, 0).delay() for number in range(50)]
@@ -58,4 +58,4 @@ def test_running_waiting_and_delayed_tasks_survive_a_killed_server(tmp_path):
         server.start()
         values = [each.get(harness.WAIT_S) for each in (delayed, *running, *waiting)]
         assert values == [3, "gate", "gate", *range(50)]
-        assert worker.poll() is None
+        assert worker.process.poll() is None

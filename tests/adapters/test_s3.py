@@ -56,7 +56,7 @@ def test_large_arguments_and_results_travel_through_s3_as_the_blob_store(tmp_pat
         blobs |= {"task_blob_store": f"s3://results/{path}", "s3_bucket": "other", "s3_base_path": "other/"}
     with harness.staged(tmp_path, broker_url=f"sqlite:///{tmp_path}/tasks.db", state_backend=None, **blobs) as stage:
         result = stage.task("add", "x" * 5000, "y").delay()
-        stage.worker()
+        stage.begin()
         assert result.get(harness.WAIT_S) == "x" * 5000 + "y"
     with closing(SYSTEM.adapter(given)) as store:
         store.open()

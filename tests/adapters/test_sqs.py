@@ -75,7 +75,7 @@ def test_arguments_beyond_the_size_limit_travel_through_s3(tmp_path):
     del blobs["result_backend"]
     with harness.staged(tmp_path, **SYSTEM.fresh(tmp_path), **blobs) as stage:
         result = stage.task("add", "x" * 2_000_000, "y").delay()
-        stage.worker()
+        stage.begin()
         assert result.get(harness.WAIT_S) == "x" * 2_000_000 + "y"
 
 
@@ -135,7 +135,7 @@ def test_a_failing_task_runs_as_often_as_the_redrive_policy_says_as_with_celery_
         moved = with_redrive(broker, queue, receives=4)
         stage.task("step", "a", 0.6, then).delay()  # long enough to be noted as running, which must count no crash
         after = stage.task("add", 1, 2).delay() if queue.endswith(".fifo") else None
-        stage.worker(library)
+        stage.begin(library)
         eventually(moved, 60)
         assert stage.steps() == ["+a"] * 4
         assert after is None or after.get(harness.WAIT_S) == 3
@@ -196,7 +196,7 @@ def test_a_fifo_group_runs_in_order_across_a_crash_and_a_rate_limit_while_others
         for name, seconds, then in (("a", 1, ""), ("b", 0, "crash"), ("c", 1, ""), ("d", 0, ""), ("e", 0, "")):
             stage.task("step", name, seconds, then).apply_async(MessageGroupId="account")
         stage.task("wait_for", "gate").apply_async(MessageGroupId="blocked")
-        stage.worker()
+        stage.begin()
         eventually(lambda: "-e" in stage.steps(), 60)
         assert " ".join(stage.steps()) == "+a -a +b +b -b +c -c +d -d +e -e"
 

@@ -11,14 +11,14 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from support import waiting
+from support import waiting, workers
 from support.paths import ROOT, celery_python
+from support.processes import start_python
 from support.servers.rabbit import Vhost
 from support.waiting import SCALE
 
@@ -54,18 +54,6 @@ def eventually(condition: Callable[[], Any], within_s: float = 20.0, what: str =
 def lines(path: Path) -> list[str]:
     """The lines that tasks have noted."""
     return path.read_text().splitlines() if path.exists() else []
-
-
-def _tree(root: int) -> list[int]:
-    parents = {}
-    for entry in Path("/proc").iterdir():
-        if entry.name.isdigit():
-            with suppress(OSError):
-                parents[int(entry.name)] = int((entry / "stat").read_text().rpartition(")")[2].split()[1])
-    found = [root]
-    for pid in found:
-        found.extend(child for child, parent in parents.items() if parent == pid)
-    return found
 
 
 class Place:
@@ -114,49 +102,45 @@ class Process:
         self.place = place
         self.side = side
         self.log = place.folder / f"{side}-{time.monotonic_ns()}.log"
-        with self.log.open("wb") as log:
-            self.process = subprocess.Popen(
-                [place.python(side), *words],
-                cwd=place.folder,
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=subprocess.STDOUT,
-                start_new_session=True,
-                env=place.environment(side, default_queue),
-            )
+        environment = place.environment(side, default_queue)
+        self.process = start_python(
+            [*words], cwd=place.folder, log=self.log, env=environment, python=place.python(side)
+        )
 
     def output(self) -> str:
         """All it has printed."""
         return self.log.read_text(errors="replace")
 
-    def stop(self, signum: int = signal.SIGTERM, within_s: float = 30.0) -> int:
-        """Ask it to end; its exit code."""
-        self.process.send_signal(signum)
-        return self.process.wait(within_s * SCALE)
-
     def kill(self) -> None:
-        """End all its processes at once."""
-        for pid in _tree(self.process.pid):
-            with suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
+        """Kill it, and wait for its end."""
+        self.process.kill()
         self.process.wait(10)
 
 
-class Worker(Process):
+class Worker(workers.Worker):
     """A worker of either side; it listens to one queue, named as its side unless told otherwise."""
 
     def __init__(self, place: Place, side: str, *options: str, name: str = "", queues: str = "") -> None:
         self.name = f"{name or side}@interop"
-        words = ["-m", package_of(side), "-A", app_of(side), "worker", "-l", "info"]
-        taken = queues or side
-        words += ["-n", self.name, "-Q", taken, *(options or ("-c", "2", "-E"))]
-        super().__init__(place, side, words, default_queue=taken.split(",")[0])
+        self.side = side
+        queues = queues or side
+        super().__init__(
+            place.folder,
+            *("-n", self.name, "-Q", queues),
+            *(options or ("-c", "2", "-E")),
+            environment=place.environment(side, queues.split(",")[0]),
+            program=("-m", package_of(side), "-A", app_of(side)),
+            python=place.python(side),
+            log_name=f"{side}-{time.monotonic_ns()}",
+        )
 
-    def ready(self) -> Worker:
-        """Wait until it takes work."""
-        eventually(lambda: " ready" in self.output() or self.process.poll() is not None, 40, "a worker is ready")
-        assert self.process.poll() is None, self.output()
-        return self
+    def ready(self, within_s: float = 40) -> workers.Worker:
+        """Wait longer by default, since several workers and clients start together."""
+        return super().ready(within_s)
+
+    def stop(self, signum: int = signal.SIGTERM, within_s: float = 30.0) -> int:
+        """Wait longer by default, for Celery's shutdown."""
+        return super().stop(signum, within_s)
 
 
 class PlayError(AssertionError):
@@ -285,5 +269,4 @@ class MixedFleet:
         for client in self._clients.values():
             client.close()
         for worker in self.workers:
-            if worker.process.poll() is None:
-                worker.kill()
+            worker.kill_all()

@@ -73,7 +73,7 @@ def test_a_mixed_fleet_drains_a_queue_while_workers_of_ours_are_killed(
         )
     for round_, victim in enumerate((workers[0], workers[2]), start=1):
         eventually(lambda enough=150 * round_: len(_counted(stage)) > enough, 60)
-        victim.kill()
+        victim.kill_all()
     stage.start(OURS, "-c", "2", name=f"{queue}-last", queues=queue).ready()
     _drained(stage, queue)
     # Run again is only what the two that were killed had done and not reported yet.
@@ -119,7 +119,7 @@ def test_tasks_of_a_dead_celery_worker_run_on_ours_only_after_the_visibility_tim
     sent_at = time.monotonic()
     waiting = [client.send("counted", number) for number in range(3)]
     eventually(lambda: not stored.llen(queue), what="the victim has taken all")
-    victim.kill()
+    victim.kill_all()
     stage.open("held")
     stage.start(OURS, "-c", "1", name="heir", queues=queue).ready()
     for number, task_id in enumerate(waiting):
@@ -196,7 +196,7 @@ def test_a_chord_completes_though_a_worker_of_ours_is_killed_in_the_midst(
     client = stage.client(THEIRS, queue)
     body = client.play("chord_of", task="counted", argument_lists=[[number, 0.05] for number in range(100)])
     eventually(lambda: len(_counted(stage)) > 30)
-    stage.workers[0].kill()
+    stage.workers[0].kill_all()
     assert client.play("result", task_id=body, within_s=40) == list(range(100))
 
 

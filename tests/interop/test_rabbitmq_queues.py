@@ -135,7 +135,7 @@ def test_tasks_of_our_killed_worker_are_run_by_celery(make_stage: Callable[..., 
     client = stage.client(THEIRS, "tasks")
     ids = [client.send("counted", number, 0.2) for number in range(10)]
     eventually(lambda: stage.notes("counted"))
-    victim.kill()
+    victim.kill_all()
     stage.start(THEIRS, "-c", "1", name="heir", queues="tasks").ready()
     for number, task_id in enumerate(ids):
         assert client.play("result", task_id=task_id) == number
@@ -163,7 +163,7 @@ def test_etas_on_a_classic_queue_survive_our_killed_worker_and_run_on_celery(
     ids = [client.send("when", countdown=countdown) for client in clients]
     # Once the server keeps them there is nothing in the queue, nor in the hands of a worker.
     eventually(lambda: _delayed(stage) == 2, 5, "the server keeps both")
-    before.kill()
+    before.kill_all()
     stage.start(THEIRS, "-c", "1", name="after", queues="tasks").ready()
     for client, task_id in zip(clients, ids, strict=True):
         assert -0.1 < client.play("result", task_id=task_id) - due_at < limit_s(10 * SCALE)

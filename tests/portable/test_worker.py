@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -21,7 +20,7 @@ from celeriac.system.signals import Signals
 from celeriac.testing.worker import start_worker
 from support.paths import APPS
 from support.waiting import SCALE, eventually, limit_s
-from support.workers import lines
+from support.workers import Site, lines
 
 IS_WINDOWS = sys.platform == "win32"
 WAIT_S = limit_s(20 * SCALE)
@@ -41,15 +40,11 @@ every_pool_and_store = pytest.mark.parametrize(
 )
 
 
-class Site:
-    """A folder with the tasks of `portable_jobs`, their client, and workers."""
+class PortableSite(Site):
+    """Starts each worker in a new interpreter, and on Windows in a console of its own."""
 
     def __init__(self, folder: Path, url: str) -> None:
-        self.folder = folder
-        shutil.copy(APPS / "portable_jobs.py", folder)
-        self.app = Celeriac("client", broker=url, backend=url, set_as_current=False)
-        self.environment = {**os.environ, "CELERY_BROKER_URL": url, "CELERY_RESULT_BACKEND": url}
-        self.workers: list[subprocess.Popen[bytes]] = []
+        super().__init__(folder, APPS / "portable_jobs.py", url, environment=os.environ)
         self.waits_with = "wait"
 
     def without_fork(self) -> None:
@@ -61,11 +56,11 @@ class Site:
     def launch(self, *arguments: str) -> subprocess.Popen[bytes]:
         # With a console or a session of its own, Ctrl-C does not reach the tests.
         apart: Any = {"creationflags": subprocess.CREATE_NO_WINDOW} if IS_WINDOWS else {"start_new_session": True}
-        with (self.folder / f"worker-{len(self.workers)}.log").open("wb") as log:
+        with (self.folder / f"worker-{len(self.processes)}.log").open("wb") as log:
             streams: Any = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
             command = [sys.executable, *arguments]
-            self.workers.append(subprocess.Popen(command, cwd=self.folder, env=self.environment, **streams, **apart))
-        return self.workers[-1]
+            self.processes.append(subprocess.Popen(command, cwd=self.folder, env=self.environment, **streams, **apart))
+        return self.processes[-1]
 
     def start(self, *options: str, command: Sequence[str] = COMMAND) -> subprocess.Popen[bytes]:
         worker = self.launch(*command, *options)
@@ -80,28 +75,22 @@ class Site:
         )
 
     def output(self) -> str:
-        return (self.folder / f"worker-{len(self.workers) - 1}.log").read_text("utf-8", "replace")
+        return (self.folder / f"worker-{len(self.processes) - 1}.log").read_text("utf-8", "replace")
 
     def send(self, task: str, *args: Any, **options: Any) -> AsyncResult[Any]:
-        return self.app.send_task(f"portable_jobs.{self.waits_with if task == 'wait' else task}", args, **options)
+        return super().send(self.waits_with if task == "wait" else task, *args, **options)
 
     def pids(self, name: str, count: int = 1) -> list[int]:
         """Wait until the file has this many lines, and return the process ids in the last of them."""
         eventually(lambda: len(lines(self.folder / name)) >= count, 30, f"line {count} of {name}")
         return [int(word) for word in lines(self.folder / name)[count - 1].split()]
 
-    def release(self, name: str) -> None:
-        (self.folder / f"{name}.go").touch()
-
 
 @pytest.fixture
-def site(tmp_path: Path, store_url: str) -> Iterator[Site]:
-    made = Site(tmp_path, store_url)
+def site(tmp_path: Path, store_url: str) -> Iterator[PortableSite]:
+    made = PortableSite(tmp_path, store_url)
     yield made
-    for worker in made.workers:
-        worker.kill()
-        worker.wait()
-    made.app.close()
+    made.close()
     for log in sorted(tmp_path.glob("worker-*.log")):
         sys.stdout.write(log.read_text("utf-8", "replace"))
 
@@ -120,7 +109,7 @@ def assert_all_end(pids: Sequence[int]) -> None:
     eventually(lambda: not any(map(is_running, pids)), what=f"the end of {pids}")
 
 
-def check_endings(site: Site, pool: str) -> None:
+def check_endings(site: PortableSite, pool: str) -> None:
     large = "x" * 3_000_000
     assert site.send("echo", large).get(timeout=WAIT_S) == large
     # On a thread, the exception is raised when the call returns.
@@ -142,7 +131,7 @@ def check_endings(site: Site, pool: str) -> None:
 
 
 @every_pool_and_store
-def test_limits_and_terminate_end_a_task_and_a_shutdown_lets_one_finish(site: Site, pool: str) -> None:
+def test_limits_and_terminate_end_a_task_and_a_shutdown_lets_one_finish(site: PortableSite, pool: str) -> None:
     worker = site.start_pool(pool)
     check_endings(site, pool)
     result = site.send("wait", "last")
@@ -156,7 +145,7 @@ def test_limits_and_terminate_end_a_task_and_a_shutdown_lets_one_finish(site: Si
 
 
 @every_pool_and_store
-def test_a_killed_child_node_or_worker_loses_no_task_and_leaves_no_process(site: Site, pool: str) -> None:
+def test_a_killed_child_node_or_worker_loses_no_task_and_leaves_no_process(site: PortableSite, pool: str) -> None:
     worker = site.start_pool(pool)
     for victim in ("child", "node", "worker"):
         result = site.send("wait", victim, True)
@@ -173,7 +162,7 @@ def test_a_killed_child_node_or_worker_loses_no_task_and_leaves_no_process(site:
         assert len(lines(site.folder / victim)) == 2
 
 
-def test_a_worker_without_fork_passes_on_its_settings_replaces_its_node_and_stops(site: Site) -> None:
+def test_a_worker_without_fork_passes_on_its_settings_replaces_its_node_and_stops(site: PortableSite) -> None:
     site.without_fork()
     worker = site.start("-c", "1", "--", "task_default_priority=3")
     assert site.send("setting", "task_default_priority").get(timeout=WAIT_S) == 3
@@ -194,7 +183,7 @@ def test_a_worker_without_fork_passes_on_its_settings_replaces_its_node_and_stop
 
 @costly
 @pytest.mark.parametrize(("key", "exit_code"), [("Ctrl-C", 1), *([("Ctrl-Break", 0)] if IS_WINDOWS else [])])
-def test_a_key_stops_the_worker_after_its_running_task(site: Site, key: str, exit_code: int) -> None:
+def test_a_key_stops_the_worker_after_its_running_task(site: PortableSite, key: str, exit_code: int) -> None:
     worker = site.start("-c", "1")
     result = site.send("wait", "task")
     site.pids("task")
@@ -210,7 +199,7 @@ def test_a_key_stops_the_worker_after_its_running_task(site: Site, key: str, exi
 
 
 @costly
-def test_the_outcomes_of_a_child_that_exits_are_kept(site: Site) -> None:
+def test_the_outcomes_of_a_child_that_exits_are_kept(site: PortableSite) -> None:
     site.without_fork()
     names = [f"run-{number}" for number in range(30)]
     results = [site.send("run_once", name) for name in names]
@@ -226,7 +215,7 @@ def test_the_outcomes_of_a_child_that_exits_are_kept(site: Site) -> None:
 
 
 @costly
-def test_the_failure_hook_of_a_killed_task_waits_for_a_slow_import(site: Site) -> None:
+def test_the_failure_hook_of_a_killed_task_waits_for_a_slow_import(site: PortableSite) -> None:
     site.without_fork()
     site.start("-P", "solo")
     site.send("echo", 1).get(timeout=WAIT_S)
@@ -262,7 +251,7 @@ if {condition}:
 @pytest.mark.parametrize(
     "start", ["app.worker_main(['worker', '-c1', '-linfo'])", "app.Worker(loglevel='INFO').start()"]
 )
-def test_a_program_starts_a_worker_for_its_own_tasks_and_settings(site: Site, start: str) -> None:
+def test_a_program_starts_a_worker_for_its_own_tasks_and_settings(site: PortableSite, start: str) -> None:
     site.without_fork()
     (site.folder / "program.py").write_text(PROGRAM.format(condition="__name__ == '__main__'", start=start))
     site.start(command=["program.py"])
@@ -272,7 +261,7 @@ def test_a_program_starts_a_worker_for_its_own_tasks_and_settings(site: Site, st
 
 
 @costly
-def test_a_worker_runs_without_standard_streams(site: Site) -> None:
+def test_a_worker_runs_without_standard_streams(site: PortableSite) -> None:
     site.without_fork()
     (site.folder / "noisy.py").write_text(
         "import os\nfrom portable_jobs import app\napp.task(name='write')(lambda: os.write(1, b'!') + os.write(2, b'!'))\n"
@@ -283,7 +272,7 @@ def test_a_worker_runs_without_standard_streams(site: Site) -> None:
         apart: Any = {"creationflags": subprocess.DETACHED_PROCESS}
     else:
         apart = {"preexec_fn": lambda: os.closerange(0, 3)}
-    site.workers.append(subprocess.Popen(command, cwd=site.folder, env=site.environment, **apart))
+    site.processes.append(subprocess.Popen(command, cwd=site.folder, env=site.environment, **apart))
     assert site.app.send_task("write").get(timeout=2 * WAIT_S) == 2
 
 
@@ -300,7 +289,9 @@ def test_a_worker_runs_without_standard_streams(site: Site) -> None:
     ],
     ids=["gevent", "eventlet", "autoreload", "unguarded", "unnamed", *(["concurrency"] if IS_WINDOWS else [])],
 )
-def test_a_start_that_needs_fork_is_refused_with_advice(site: Site, arguments: tuple[str, ...], advice: str) -> None:
+def test_a_start_that_needs_fork_is_refused_with_advice(
+    site: PortableSite, arguments: tuple[str, ...], advice: str
+) -> None:
     site.without_fork()
     (site.folder / "unguarded.py").write_text(PROGRAM.format(condition="True", start="app.worker_main(['worker'])"))
     assert site.launch(*arguments).wait(WAIT_S) == 78
@@ -309,14 +300,14 @@ def test_a_start_that_needs_fork_is_refused_with_advice(site: Site, arguments: t
 
 
 @costly
-def test_chaos_is_refused_without_fork(site: Site) -> None:
+def test_chaos_is_refused_without_fork(site: PortableSite) -> None:
     site.without_fork()
     assert site.launch("-m", "celeriac", "chaos").wait(WAIT_S) == 1
     assert "run it on Linux" in site.output()
 
 
 @costly
-def test_a_worker_without_fork_sends_periodic_tasks_and_refuses_to_restart(site: Site) -> None:
+def test_a_worker_without_fork_sends_periodic_tasks_and_refuses_to_restart(site: PortableSite) -> None:
     site.without_fork()
     schedule = {"often": {"task": "portable_jobs.run_once", "schedule": 0.2, "args": ["ticks"]}}
     with (site.folder / "portable_jobs.py").open("a") as file:

@@ -52,9 +52,9 @@ def await_failures(app: Celeriac, count: int) -> None:
 def seed_failures(app: Celeriac, orders: range, tenant: str = "acme", exception: str = "KeyError") -> None:
     """Store failures of `shop.charge` as a worker does. Their ids are ``order-N``."""
     error = ErrorSummary(exception, "'price'", "shop/tasks.py:12")
-    for some in batched(orders, 500):
-        calls = [Call(id=f"order-{order}", task="shop.charge", queue="celery", args=(order, tenant)) for order in some]
+    for batch in batched(orders, 500):
+        calls = [Call(id=f"order-{order}", task="shop.charge", queue="celery", args=(order, tenant)) for order in batch]
         verdicts = [
-            Bury(f"{exception}: 'price'", error=error, failed=True, message=encode_call(each)) for each in calls
+            Bury(f"{exception}: 'price'", error=error, failed=True, message=encode_call(call)) for call in calls
         ]
         app.producer.broker().settle([Settlement(None, verdict) for verdict in verdicts])

@@ -1,4 +1,4 @@
-"""Runs a program of `support.durable_programs` in the sandbox, and notes its effects and what its bodies see."""
+"""Runs a program of `support.durable_programs` in the sandbox, and records its effects and the values in each run."""
 
 from __future__ import annotations
 
@@ -275,7 +275,7 @@ class Run:
         return bool(zlib.crc32(repr(self.seen).encode()) % 2)
 
     def waited(self, value: Any) -> None:
-        """See the value of a wait. In a disturbed execution, the first run that gets so far is killed."""
+        """Record the value of a wait. In a disturbed execution, the first run that gets this far is killed."""
         self.see(value)
         event = value[1] if isinstance(value, tuple) else value
         if isinstance(event, Approval):

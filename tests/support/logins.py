@@ -21,7 +21,7 @@ from support.servers.ports import free_port
 from support.servers.process import Process, needs
 
 USERS = ["writer", "reader", "stranger", "typo", "forgotten", "support", "unlisted", "customer"]
-"""Those of `guarded_site`. Each has the password ``password``."""
+"""The users of `guarded_site`. Each has the password ``password``."""
 PROXY_ADDRESS = "127.0.0.2"
 """nginx connects from here, so that the tests, on 127.0.0.1, are not a trusted proxy."""
 

@@ -1,4 +1,4 @@
-"""A web project in a folder of its own, with a real server and a real worker, each in its own process."""
+"""A copy of a sample project, with its web server, worker and other programs as named processes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,9 @@ from typing import Any
 
 from celeriac import Celeriac
 from support.paths import SOURCE
+from support.processes import Process, start_python
 from support.waiting import SCALE, eventually, limit_s
+from support.workers import Worker
 
 _SERVE_WSGI = """
 import pathlib, pkgutil, sys
@@ -47,22 +49,31 @@ class SampleProject:
         inherited = {name: value for name, value in os.environ.items() if not name.startswith(("CELERY", "DJANGO"))}
         self.environment = {**inherited, "PYTHONPATH": f"{SOURCE}{os.pathsep}{folder}", **(environment or {})}
         self.app = Celeriac("client", broker=f"sqlite:///{folder}/celeriac.db", set_as_current=False)
-        self.processes: dict[str, subprocess.Popen[bytes]] = {}
+        self.processes: dict[str, Process] = {}
 
     def start(self, name: str, *arguments: str) -> None:
         """Start Python with these arguments; its output goes to ``NAME.log``."""
-        with (self.folder / f"{name}.log").open("wb") as log:
-            self.processes[name] = subprocess.Popen(
-                [self.python, "-u", *arguments],
-                cwd=self.folder,
-                env=self.environment,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-            )
+        log = self.folder / f"{name}.log"
+        log.write_bytes(b"")
+        self.processes[name] = start_python(
+            ["-u", *arguments], cwd=self.folder, log=log, env=self.environment, python=self.python
+        )
 
-    def start_worker(self, app: str, *options: str) -> None:
-        self.start("worker", "-m", "celeriac", "-A", app, "worker", "-c", "1", "-l", "info", *options)
+    def start_worker(self, app: str, *options: str, name: str = "worker") -> None:
+        """Start a worker without waiting for it. It has one child unless `options` say otherwise."""
+        (self.folder / f"{name}.log").write_bytes(b"")
+        worker = Worker(
+            self.folder,
+            "-c",
+            "1",
+            *options,
+            app=app,
+            environment=self.environment,
+            inherit_environment=False,
+            python=self.python,
+            log_name=name,
+        )
+        self.processes[name] = worker.process
 
     def serve_wsgi(self, application: str) -> None:
         """Serve ``module:attribute``. A server of another kind must write its port and a newline to the file `port`."""

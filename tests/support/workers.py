@@ -5,10 +5,11 @@ from __future__ import annotations
 import os
 import shutil
 import signal
+import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -18,7 +19,7 @@ import pytest
 from celeriac import AsyncResult, Celeriac
 from celeriac.system.files import TRY_EXCLUSIVE, lock_file
 from support.paths import APPS
-from support.processes import start_python
+from support.processes import Process, run_python, start_python
 from support.waiting import SCALE, eventually
 
 
@@ -183,40 +184,103 @@ def stop_well(workers: Sequence[Worker]) -> None:
     assert not any(codes), f"workers ended with {codes}: " + "\n".join(worker.output()[-3000:] for worker in workers)
 
 
-class Stage:
-    """A directory with a database, the tasks of `pool_jobs`, and workers on both."""
+class Site:
+    """A folder with an app, a client for it, and the processes that run there. `close` ends them all.
 
-    def __init__(self, folder: Path) -> None:
+    Args:
+        folder: The working directory of the processes.
+        module: The app: a file to copy into the folder, or the name of a module that is there already.
+        broker: The broker's URL. Defaults to the SQLite file in the folder.
+        backend: The result backend's URL. Defaults to `broker`, or to ``rpc://`` on RabbitMQ.
+        environment: Variables for the processes, in addition to those of the test process.
+        client: The app that sends tasks. Defaults to a new one without tasks.
+    """
+
+    def __init__(
+        self,
+        folder: Path,
+        module: Path | str = "jobs",
+        broker: str = "",
+        backend: str = "",
+        *,
+        environment: Mapping[str, str] | None = None,
+        client: Celeriac | None = None,
+    ) -> None:
+        if isinstance(module, Path):
+            shutil.copy(module, folder)
+            module = module.stem
         self.folder = folder
-        shutil.copy(APPS / "pool_jobs.py", folder / "pool_jobs.py")
-        self.app = Celeriac("client", broker=f"sqlite:///{folder}/celeriac.db", set_as_current=False)
+        self.module = module
+        self.url = broker or f"sqlite:///{folder}/celeriac.db"
+        self.environment = dict(environment or {})
+        if broker:
+            backend = backend or ("rpc://" if broker.startswith("amqp") else broker)
+            self.environment["CELERY_BROKER_URL"] = broker
+        if backend:
+            self.environment["CELERY_RESULT_BACKEND"] = backend
+        self.app = client or Celeriac("client", broker=self.url, backend=backend or None, set_as_current=False)
         self.workers: list[Worker] = []
+        self.processes: list[Process] = []
+        """The processes that are not in `workers`, such as schedulers."""
 
-    def start(self, *options: str) -> Worker:
-        """A worker that is ready."""
-        worker = Worker(self.folder, *options, app="pool_jobs")
+    @property
+    def worker(self) -> Worker:
+        """The worker that was started last."""
+        return self.workers[-1]
+
+    def start_worker(
+        self, *options: str, is_awaited: bool = True, environment: Mapping[str, str] | None = None, **keywords: Any
+    ) -> Worker:
+        """Start a worker, and by default wait until it is ready. The other arguments are those of `Worker`."""
+        keywords.setdefault("app", self.module)
+        worker = Worker(self.folder, *options, environment={**self.environment, **(environment or {})}, **keywords)
         self.workers.append(worker)
-        return worker.ready()
+        return worker.ready() if is_awaited else worker
+
+    def start_command(self, command: str, *options: str, **environment: str) -> Process:
+        """Start ``celeriac -A APP COMMAND``. Its output is appended to ``COMMAND.log``."""
+        process = start_python(
+            ["-m", "celeriac", "-A", self.module, command, *options],
+            cwd=self.folder,
+            log=self.folder / f"{command}.log",
+            env=os.environ | self.environment | environment,
+        )
+        self.processes.append(process)
+        return process
+
+    def cli(self, *arguments: str) -> subprocess.CompletedProcess[str]:
+        """Run ``celeriac -A APP`` with these arguments to its end."""
+        command = ["-m", "celeriac", "-A", self.module, *arguments]
+        return run_python(command, cwd=self.folder, env=os.environ | self.environment)
 
     def send(self, task: str, *args: Any, **options: Any) -> AsyncResult[Any]:
-        """Send the task of `pool_jobs` with that name."""
-        return self.app.send_task(f"pool_jobs.{task}", args, **options)
+        """Send the task ``APP.task``."""
+        return self.app.send_task(f"{self.module}.{task}", args, **options)
 
-    def close(self) -> None:
-        """End all workers, close the client."""
+    def lines(self, name: str) -> list[str]:
+        """Return the complete lines of a file in the folder."""
+        return lines(self.folder / name)
+
+    def release(self, name: str) -> None:
+        """Create the file ``NAME.go``, for which a task waits."""
+        (self.folder / f"{name}.go").touch()
+
+    def logs(self) -> str:
+        """Return the end of each worker's log, for the message of an assertion."""
+        return "\n".join(f"--- {worker.log.name}\n{worker.output()[-3000:]}" for worker in self.workers)
+
+    def kill_workers(self) -> None:
+        """Kill all processes of all workers."""
         for worker in self.workers:
             worker.kill_all()
+
+    def close(self) -> None:
+        """Kill all processes, and close the client."""
+        self.kill_workers()
+        for process in self.processes:
+            process.kill()
+            process.wait(10 * SCALE)
         self.app.close()
-
-
-@contextmanager
-def staged(folder: Path) -> Iterator[Stage]:
-    """A stage, cleared at the end."""
-    stage = Stage(folder)
-    try:
-        yield stage
-    finally:
-        stage.close()
 
 
 @pytest.fixture
@@ -230,16 +294,8 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 @pytest.fixture
 def start(folder: Path) -> Iterator[Callable[..., Worker]]:
     """A function that starts a worker for `jobs`. The workers are killed after the test."""
-    workers: list[Worker] = []
-
-    def start_worker(*options: str, environment: dict[str, str] | None = None, is_awaited: bool = True) -> Worker:
-        worker = Worker(folder, *(options or ("-c", "2")), environment=environment)
-        workers.append(worker)
-        return worker.ready() if is_awaited else worker
-
-    yield start_worker
-    for worker in workers:
-        worker.kill_all()
+    with closing(Site(folder)) as site:
+        yield lambda *options, **keywords: site.start_worker(*(options or ("-c", "2")), **keywords)
 
 
 @pytest.fixture
@@ -255,10 +311,10 @@ def jobs(folder: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ModuleType]:
 
 
 @pytest.fixture
-def stage(tmp_path: Path) -> Iterator[Stage]:
-    """For workers with pools of any kind."""
-    with staged(tmp_path) as made:
-        yield made
+def site(tmp_path: Path) -> Iterator[Site]:
+    """A site for `pool_jobs`, which has tasks for every pool."""
+    with closing(Site(tmp_path, APPS / "pool_jobs.py")) as site:
+        yield site
 
 
 @pytest.fixture(params=["sqlite", "redis", "rabbit"])
@@ -270,25 +326,7 @@ def broker_url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
 
 
 @contextmanager
-def running(
-    folder: Path,
-    *options: str,
-    url: str = "",
-    environment: dict[str, str] | None = None,
-    program: Sequence[str] | None = None,
-    is_awaited: bool = True,
-) -> Iterator[tuple[Celeriac, Worker]]:
+def running(folder: Path, *options: str, url: str = "", **keywords: Any) -> Iterator[tuple[Celeriac, Worker]]:
     """Start a worker for the tasks of `process_jobs`, on SQLite unless `url` is given; yield a client and the worker."""
-    shutil.copy(APPS / "process_jobs.py", folder)
-    url = url or f"sqlite:///{folder}/celeriac.db"
-    backend = "rpc://" if url.startswith("amqp") else url
-    addresses = {"CELERY_BROKER_URL": url, "CELERY_RESULT_BACKEND": backend}
-    worker = Worker(
-        folder, *options, app="process_jobs", environment={**addresses, **(environment or {})}, program=program
-    )
-    app = Celeriac("client", broker=url, backend=backend, set_as_current=False)
-    try:
-        yield app, worker.ready() if is_awaited else worker
-    finally:
-        worker.kill_all()
-        app.close()
+    with closing(Site(folder, APPS / "process_jobs.py", url or f"sqlite:///{folder}/celeriac.db")) as site:
+        yield site.app, site.start_worker(*options, **keywords)

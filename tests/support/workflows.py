@@ -5,13 +5,14 @@ from __future__ import annotations
 import shutil
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from types import ModuleType
 
 import pytest
 
 from support.paths import APPS
-from support.workers import Worker
+from support.workers import Site, Worker
 
 on_stores = pytest.mark.parametrize("folder", ["sqlite", "redis"], indirect=True)
 """A test that is run on each of these."""
@@ -41,22 +42,14 @@ def folder(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.M
 
 @pytest.fixture
 def start(folder: Path) -> Iterator[Callable[..., Worker]]:
-    """Starts workers and ends them all."""
-    workers: list[Worker] = []
-
-    def start_worker(*options: str) -> Worker:
-        worker = Worker(folder, *(options or ("-c", "2")), app="flows")
-        workers.append(worker)
-        return worker.ready()
-
-    yield start_worker
-    for worker in workers:
-        worker.kill_all()
+    """A function that starts a worker for `flows`. The workers are killed after the test."""
+    with closing(Site(folder, "flows")) as site:
+        yield lambda *options: site.start_worker(*(options or ("-c", "2")))
 
 
 @pytest.fixture
 def flows(folder: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ModuleType]:
-    """The tasks, as their client sees them."""
+    """The module `flows`, imported into the test process."""
     monkeypatch.syspath_prepend(str(folder))
     sys.modules.pop("flows", None)
     import flows as module

@@ -4,21 +4,18 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
 import signal
-import subprocess
-import sys
 from contextlib import suppress
 
 import sqlalchemy as sa
 
-from celeriac import Celeriac
 from celeriac.adapters.sql.deadlines import BULK
 from support.databases import WAIT_S, new_url
 from support.paths import APPS
+from support.processes import run_python
 from support.servers.sql import sql
 from support.waiting import eventually
-from support.workers import Worker, lines
+from support.workers import Site, lines
 
 ON_POSTGRESQL = (
     "CREATE TABLE singles (n int UNIQUE DEFERRABLE INITIALLY DEFERRED)",
@@ -28,15 +25,15 @@ ON_POSTGRESQL = (
 )
 
 
-class Bank:
+class Bank(Site):
     """`kind` is the name of a server, optionally after ``django-``. `accounts` begin with a balance of 0."""
 
     def __init__(self, request, kind, folder, accounts=2, **settings):
-        self.folder, self.is_django = folder, kind.startswith("django-")
+        super().__init__(folder, APPS / "atomic_jobs.py")
+        self.is_django = kind.startswith("django-")
         self.url = new_url(request, kind.removeprefix("django-"), folder)
         self.is_postgresql = self.url.startswith("postgresql")
-        self.settings, self.workers = settings, []
-        shutil.copy(APPS / "atomic_jobs.py", folder)
+        self.settings = settings
         sql(self.url, "CREATE TABLE accounts (id int PRIMARY KEY, balance bigint)")
         sql(self.url, f"INSERT INTO accounts VALUES {', '.join(f'({n}, 0)' for n in range(accounts))}")
         sql(self.url, "CREATE TABLE ledger (task_id varchar(50))")
@@ -44,10 +41,10 @@ class Bank:
             sql(self.url, statement)
         if self.is_django:
             self.python("-m", "django", "migrate")
-        self.app = Celeriac("client", broker=self.url, set_as_current=False)
+        self.app.conf.broker_url = self.url
         self.app.conf.update(settings)
 
-    def environment(self, port=None):
+    def variables(self, port=None):
         url = sa.make_url(self.url)
         url = url.set(port=port or url.port)
         found = {"BANK_URL": url.render_as_string(False), "BANK_SETTINGS": json.dumps(self.settings)}
@@ -58,20 +55,11 @@ class Bank:
         return found | {"DJANGO_SETTINGS_MODULE": "atomic_jobs", "SITE_DATABASE": json.dumps(database)}
 
     def python(self, *arguments):
-        done = subprocess.run(
-            [sys.executable, *arguments],
-            cwd=self.folder,
-            env=os.environ | self.environment(),
-            capture_output=True,
-            text=True,
-            check=False,
-        )
+        done = run_python(arguments, cwd=self.folder, env=os.environ | self.variables())
         assert done.returncode == 0, done.stdout + done.stderr
 
     def start(self, *options, port=None):
-        worker = Worker(self.folder, *options, app="atomic_jobs", environment=self.environment(port))
-        self.workers.append(worker)
-        return worker
+        return self.start_worker(*options, is_awaited=False, environment=self.variables(port))
 
     def transfer(self, **faults):
         return self.app.signature("transfer", (0, 1, 5), faults)
@@ -101,11 +89,6 @@ class Bank:
         self.query("DELETE FROM ledger")
         assert -source == target == 5 * booked
         return booked
-
-    def close(self):
-        for worker in self.workers:
-            worker.kill_all()
-        self.app.close()
 
 
 def signal_all(pids, signum=signal.SIGKILL):

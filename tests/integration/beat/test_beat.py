@@ -5,56 +5,24 @@ from __future__ import annotations
 import itertools
 import os
 import random
-import shutil
 import signal
-import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from celeriac import Celeriac
 from celeriac.beat.store import ScheduleStore
 from celeriac.beat.ticks import overlap_key
 from celeriac.exceptions import TaskRevokedError
 from celeriac.worker.child.ticks import OVERLAP_LEASE_S
+from support.processes import Process
 from support.waiting import SCALE, eventually
-from support.workers import Worker, is_alive, lines
+from support.workers import Site, is_alive
 
 
-class Site:
-    """A folder with the app, a client, and the programs that were started there."""
-
-    def __init__(self, folder: Path, url: str = "", backend: str = "") -> None:
-        shutil.copy(Path(__file__).parent / "beat_jobs.py", folder)
-        url = url or f"sqlite:///{folder}/celeriac.db"
-        self.folder = folder
-        self.urls = {"CELERY_BROKER_URL": url, "CELERY_RESULT_BACKEND": backend or url}
-        self.app = Celeriac("client", broker=url, backend=backend or url, set_as_current=False)
-        self.processes: list[subprocess.Popen] = []
-
-    def worker(self, *options: str, **environment: str) -> Worker:
-        worker = Worker(self.folder, *options, app="beat_jobs", environment={**self.urls, **environment})
-        self.processes.append(worker.process)
-        return worker.ready()
-
-    def beat(self, *options: str, **environment: str) -> subprocess.Popen:
-        with (self.folder / "beat.log").open("ab") as log:
-            command = [sys.executable, "-m", "celeriac", "-A", "beat_jobs", "beat", "-l", "info", *options]
-            env = {**os.environ, **self.urls, **environment}
-            self.processes.append(subprocess.Popen(command, cwd=self.folder, stdout=log, stderr=log, env=env))
-        return self.processes[-1]
-
-    def lines(self, file: str) -> list[str]:
-        return lines(self.folder / file)
-
-    def close(self) -> None:
-        for process in self.processes:
-            process.kill()
-            process.wait(10)
-        self.app.close()
+def start_beat(site: Site, *options: str, **environment: str) -> Process:
+    return site.start_command("beat", "-l", "info", *options, **environment)
 
 
 @pytest.fixture
@@ -62,7 +30,7 @@ def site(tmp_path: Path) -> Iterator:
     made: list[Site] = []
 
     def make(*urls: str) -> Site:
-        made.append(Site(tmp_path, *urls))
+        made.append(Site(tmp_path, Path(__file__).with_name("beat_jobs.py"), *urls))
         return made[-1]
 
     yield make
@@ -75,7 +43,7 @@ def site(tmp_path: Path) -> Iterator:
 )
 def test_a_worker_with_beat_runs_periodic_tasks_and_restarts_its_scheduler(site, pool):
     here = site()
-    worker = here.worker("-B", "-c", "1", "-P", pool, EVERY_S="0.1")
+    worker = here.start_worker("-B", "-c", "1", "-P", pool, environment={"EVERY_S": "0.1"})
     eventually(lambda: here.lines("ticks"))
     (first, pid), second = (line.split() for line in here.lines("signals"))
     assert (first, second) == ("beat_init", ["beat_embedded_init", pid])
@@ -95,15 +63,15 @@ def test_a_run_that_is_sent_again_after_a_scheduler_was_killed_runs_once(site, b
     with pytest.warns(match="not registered"):
         here.app.schedules.add("once", "tick", here.app.now(), args=["once"])
     # Only the scheduler that dies has a short lease, so nothing depends on how fast the others are.
-    assert here.beat(DIES_AFTER_SENDING="1", LEASE_S="0.2").wait(30 * SCALE) == -signal.SIGKILL
-    beat = here.beat("--pidfile", "beat.pid", "--enable-remote-control", "-n", "beat@here")
+    assert start_beat(here, DIES_AFTER_SENDING="1", LEASE_S="0.2").wait(30 * SCALE) == -signal.SIGKILL
+    beat = start_beat(here, "--pidfile", "beat.pid", "--enable-remote-control", "-n", "beat@here")
     eventually(lambda: here.app.schedules.get("once").total_run_count)
     eventually(lambda: here.app.control.ping(["beat@here"], timeout=0.5) == [{"beat@here": {"ok": "pong"}}])
     starts = len(here.lines("signals"))
     beat.send_signal(signal.SIGHUP)
     eventually(lambda: len(here.lines("signals")) > starts)
     assert here.lines("beat.pid") == [str(beat.pid)]
-    worker = here.worker("-c", "2")
+    worker = here.start_worker("-c", "2")
     eventually(lambda: "has sent this run twice" in worker.output() and "succeeded" in worker.output())
     assert [line.split()[0] for line in here.lines("once")] == here.lines("sent")
     assert here.app.AsyncResult(here.lines("sent")[0]).get(timeout=30 * SCALE) is None
@@ -116,7 +84,7 @@ def test_a_run_that_is_sent_again_after_a_scheduler_was_killed_runs_once(site, b
 def test_runs_of_an_entry_do_not_overlap_if_its_policy_is_skip(site):
     here = site()
     schedules = here.app.schedules
-    here.worker("-c", "2")
+    here.start_worker("-c", "2")
     for task in ("hold", "hold_async"):
         schedules.add(task, task, 0.1, args=[task], overlap="skip", enabled=False)
         running = schedules.trigger(task)
@@ -124,7 +92,7 @@ def test_runs_of_an_entry_do_not_overlap_if_its_policy_is_skip(site):
         with pytest.raises(TaskRevokedError, match="previous run has not finished"):
             schedules.trigger(task).get(timeout=30 * SCALE)
         if task == "hold":
-            here.beat()
+            start_beat(here)
             schedules.resume(task)
             eventually(lambda: f"its run {running.id} has not finished" in "".join(here.lines("beat.log")))  # noqa: B023
             assert schedules.get(task).total_run_count == 0
@@ -142,7 +110,7 @@ def test_runs_of_an_entry_do_not_overlap_if_its_policy_is_skip(site):
 def test_a_killed_run_frees_its_overlap_key_although_its_message_is_never_run_again(site, ending):
     here = site()
     schedules, store = here.app.schedules, here.app.state_store.open("test")
-    worker = here.worker("-c", "1", "--grace", "0")
+    worker = here.start_worker("-c", "1", "--grace", "0")
     entry = schedules.add("hold", "hold", 60, args=["hold"], overlap="skip", enabled=False)
     key = overlap_key(ScheduleStore(here.app), entry.entry)
     schedules.trigger("hold")
@@ -164,12 +132,12 @@ def test_a_dropped_copy_of_a_run_does_not_free_the_overlap_key_of_that_run(site)
     here = site()
     schedules = here.app.schedules
     schedules.add("hold", "hold", here.app.now(), args=["hold"], overlap="skip")
-    assert here.beat(DIES_AFTER_SENDING="1", LEASE_S="0.2").wait(30 * SCALE) == -signal.SIGKILL
-    here.beat()
+    assert start_beat(here, DIES_AFTER_SENDING="1", LEASE_S="0.2").wait(30 * SCALE) == -signal.SIGKILL
+    start_beat(here)
     eventually(lambda: schedules.get("hold").total_run_count)
-    first = here.worker("-c", "1", "-P", "prefork")
+    first = here.start_worker("-c", "1", "-P", "prefork")
     eventually(lambda: here.lines("hold"))
-    second = here.worker("-c", "1", "-n", "second")
+    second = here.start_worker("-c", "1", "-n", "second")
     eventually(lambda: "has sent this run twice" in second.output())
     time.sleep(1)  # for the node to notice that the copy has left its child
     with pytest.raises(TaskRevokedError, match="previous run has not finished"):
@@ -182,7 +150,7 @@ def test_a_dropped_copy_of_a_run_does_not_free_the_overlap_key_of_that_run(site)
 def test_the_overlap_key_of_a_run_whose_process_is_blocked_is_renewed(site):
     here = site()
     store = here.app.state_store.open("test")
-    worker = here.worker("-c", "1")
+    worker = here.start_worker("-c", "1")
     entry = here.app.schedules.add("hold", "hold", 60, args=["hold"], overlap="skip", enabled=False)
     here.app.schedules.trigger("hold")
     eventually(lambda: here.lines("hold"))
@@ -194,7 +162,7 @@ def test_the_overlap_key_of_a_run_whose_process_is_blocked_is_renewed(site):
 
 def test_on_rabbitmq_alone_the_state_is_a_local_file_and_the_start_says_so(site, rabbit_url):
     here = site(rabbit_url, "rpc://")
-    worker = here.worker("-B", "-c", "1", "-s", "state", EVERY_S="0.1")
+    worker = here.start_worker("-B", "-c", "1", "-s", "state", environment={"EVERY_S": "0.1"})
     eventually(lambda: len(here.lines("ticks")) > 1)
     assert "Run only one scheduler" in worker.output()
     assert (here.folder / "state.sqlite3").exists()
@@ -204,16 +172,16 @@ def test_on_rabbitmq_alone_the_state_is_a_local_file_and_the_start_says_so(site,
 @pytest.mark.parametrize("broker", ["sqlite", "redis"])
 def test_three_schedulers_of_which_one_is_killed_every_two_seconds_neither_skip_nor_repeat_a_run(site, broker, request):
     here = site(*([request.getfixturevalue("redis_url")] if broker == "redis" else []))
-    here.worker("-c", "2")
+    here.start_worker("-c", "2")
     lease_s, settings = 3, {"EVERY_S": "0.05", "LEASE_S": "3"}
-    beats = [here.beat(**settings) for _ in range(3)]
+    beats = [start_beat(here, **settings) for _ in range(3)]
     eventually(lambda: len(here.lines("signals")) == 3 and here.lines("ticks"))
     for number in range(12):
         time.sleep(2)
         # Every third one dies at the worst moment: it has sent a run and holds the lock.
         victim = random.choice([index for index, beat in enumerate(beats) if beat.poll() is not None] or range(3))
         beats[victim].kill()
-        beats[victim] = here.beat(**settings, **({} if number % 3 else {"DIES_AFTER_SENDING": "1"}))
+        beats[victim] = start_beat(here, **settings, **({} if number % 3 else {"DIES_AFTER_SENDING": "1"}))
     end = time.time()
 
     def runs() -> list[tuple[float, float]]:

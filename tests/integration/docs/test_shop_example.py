@@ -143,8 +143,8 @@ class Visitor:
 
 def start_worker(site, name):
     port = free_port()
-    options = f"-n {name} -c {SLOTS} -l info --grace 60 --http-port {port}"
-    site.start(name, "-m", "celeriac", "-A", "shop", "worker", *options.split())
+    options = f"-n {name} -c {SLOTS} --grace 60 --http-port {port}"
+    site.start_worker("shop", *options.split(), name=name)
     site.wait_for(lambda: answers(f"http://127.0.0.1:{port}/readyz"), WAIT_S)
     return port
 

@@ -22,7 +22,7 @@ from support.databases import new_url
 from support.events import Listener
 from support.paths import APPS, celery_python
 from support.waiting import SCALE, eventually
-from support.workers import Worker, lines
+from support.workers import Site, Worker, lines
 
 WAIT_S = 30 * SCALE
 PROOF = pytest.mark.proof
@@ -44,16 +44,13 @@ def cluster(store, tmp_path, monkeypatch, request):
     monkeypatch.setenv("CELERY_BROKER_URL", broker)
     monkeypatch.setenv("CELERY_RESULT_BACKEND", backend)
     jobs = SimpleNamespace(**runpy.run_path(shutil.copy(APPS / "durable_jobs.py", tmp_path), run_name="durable_jobs"))
-    workers = []
+    site = Site(tmp_path, "durable_jobs", client=jobs.app)
 
     def start(*options):
-        workers.append(Worker(tmp_path, "-c", "2", "-n", f"w{len(workers)}", *options, app="durable_jobs"))
-        return workers[-1].ready()
+        return site.start_worker("-c", "2", "-n", f"w{len(site.workers)}", *options)
 
     yield jobs, start
-    for worker in workers:
-        worker.kill_all()
-    jobs.app.close()
+    site.close()
 
 
 def waits_at(jobs, result, name):

@@ -7,12 +7,11 @@ import logging
 import logging.handlers
 import os
 import queue
-import shutil
 import signal
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from unittest import mock
 
@@ -30,7 +29,7 @@ from support.console import WAIT_S, runs_of, serving
 from support.deploy import url_of
 from support.paths import APPS
 from support.waiting import SCALE, eventually
-from support.workers import Worker, stands_still
+from support.workers import Site, stands_still
 
 proof = pytest.mark.proof
 NODE = "watched@test"
@@ -48,26 +47,18 @@ def patient(monkeypatch, request):
         monkeypatch.setattr(module, name, SCALE if "rabbit" in request.node.name else WAIT_S)
 
 
-class Site:
-    def __init__(self, folder: Path, url: str, app: Celeriac, worker: Worker) -> None:
-        self.folder, self.url, self.app, self.worker = folder, url, app, worker
-        self.tasks = app.operations.tasks
-
-    def send(self, task: str, *args: object, **options: object) -> str:
-        return self.app.send_task(f"watched_jobs.{task}", args, **options).id
-
+class WatchedSite(Site):
     def await_lines(self, task_id: str, count: int) -> CurrentRun:
-        return eventually(lambda: (run := self.tasks.describe(task_id).running) and len(run.log) >= count and run)
+        return eventually(
+            lambda: (run := self.app.operations.tasks.describe(task_id).running) and len(run.log) >= count and run
+        )
 
     def await_stack(self, task_id: str, function: str) -> TaskStack:
         def find():
-            found = self.tasks.stack(task_id, timeout_s=WAIT_S)
+            found = self.app.operations.tasks.stack(task_id, timeout_s=WAIT_S)
             return any(function in names for names in functions(found)) and found
 
         return eventually(find)
-
-    def release(self, name: str) -> None:
-        (self.folder / f"{name}.go").touch()
 
     def get(self, task_id: str) -> object:
         return self.app.AsyncResult(task_id).get(timeout=WAIT_S)
@@ -79,20 +70,15 @@ class Site:
 
 
 @contextmanager
-def site_on(folder: Path, pool: str = "prefork", url: str = "", **environment: str) -> Iterator[Site]:
+def site_on(folder: Path, pool: str = "prefork", url: str = "", **environment: str) -> Iterator[WatchedSite]:
     if pool in ("gevent", "eventlet"):
         pytest.importorskip(pool)
-    shutil.copy(APPS / "watched_jobs.py", folder)
     url = url or f"sqlite:///{folder}/celeriac.db"
     backend = f"sqlite:///{folder}/results.db" if url.startswith("amqp") else url
-    environment |= {"CELERY_BROKER_URL": url, "CELERY_RESULT_BACKEND": backend}
     size = {"solo": (), "prefork": ("-c", "3")}.get(pool, ("-c", "8"))
-    worker = Worker(folder, "-P", pool, *size, "-n", NODE, app="watched_jobs", environment=environment)
-    try:
-        with Celeriac("client", broker=url, backend=backend, set_as_current=False) as app:
-            yield Site(folder, url, app, worker.ready())
-    finally:
-        worker.kill_all()
+    with closing(WatchedSite(folder, APPS / "watched_jobs.py", url, backend, environment=environment)) as site:
+        site.start_worker("-P", pool, *size, "-n", NODE)
+        yield site
 
 
 @pytest.fixture(scope="module", params=POOLS)
@@ -101,7 +87,7 @@ def pool(request) -> str:
 
 
 @pytest.fixture(scope="module")
-def site(tmp_path_factory, pool) -> Iterator[Site]:
+def site(tmp_path_factory, pool) -> Iterator[WatchedSite]:
     with site_on(tmp_path_factory.mktemp(pool), pool) as made:
         yield made
 
@@ -123,11 +109,16 @@ def test_each_of_several_tasks_has_its_own_lines_and_stack_while_it_runs_and_its
     calls = {"a": "export", "b": "export_once", "c": "crawl"}
     for names in calls if pool == "solo" else ["abc"]:
         before_at = time.time() - 0.01
-        ids = {name: site.send(calls[name], name) for name in names}
+        ids = {name: site.send(calls[name], name).id for name in names}
         runs = {name: site.await_lines(ids[name], 3) for name in names}
         for name, run in runs.items():
             assert [(line.level, line.text) for line in run.log] == announced(name)
-            assert before_at <= site.tasks.describe(ids[name]).sent_at <= run.task.started_at + 0.01 <= time.time()
+            assert (
+                before_at
+                <= site.app.operations.tasks.describe(ids[name]).sent_at
+                <= run.task.started_at + 0.01
+                <= time.time()
+            )
             assert (run.task.worker, run.task.pid in site.worker.tree()) == (NODE, True)
             found = site.await_stack(ids[name], "fetch_page" if name == "c" else "wait_for_release")
             assert functions(found)[0][0] == calls[name]
@@ -143,7 +134,7 @@ def test_each_of_several_tasks_has_its_own_lines_and_stack_while_it_runs_and_its
 def test_a_task_that_blocks_in_c_shows_its_lines_and_stack_and_its_system_call_goes_on(site, pool, holds_gil):
     name = f"block-{holds_gil}"
     os.mkfifo(site.folder / f"{name}.pipe")
-    task_id = site.send("block_loop" if pool == "asyncio" else "block", name, holds_gil)
+    task_id = site.send("block_loop" if pool == "asyncio" else "block", name, holds_gil).id
     assert texts(site.await_lines(task_id, 1).log) == ["entering C"]
 
     def in_call():
@@ -157,10 +148,10 @@ def test_a_task_that_blocks_in_c_shows_its_lines_and_stack_and_its_system_call_g
 
 @pytest.mark.parametrize("pool", ["asyncio", "gevent", pytest.param("eventlet", marks=proof)], indirect=True)
 def test_a_waiting_task_names_the_task_that_blocks_its_event_loop(site, pool):
-    waiting = site.send("crawl" if pool == "asyncio" else "export", "neighbour")
+    waiting = site.send("crawl" if pool == "asyncio" else "export", "neighbour").id
     site.await_lines(waiting, 3)
     os.mkfifo(site.folder / "hog.pipe")
-    hog = site.send("block_loop" if pool == "asyncio" else "block", "hog", False)
+    hog = site.send("block_loop" if pool == "asyncio" else "block", "hog", False).id
     site.await_lines(hog, 1)
     found = site.await_stack(waiting, "read_in_c")
     assert functions(found)[0][0] in ("crawl", "export")
@@ -172,7 +163,7 @@ def test_a_waiting_task_names_the_task_that_blocks_its_event_loop(site, pool):
 
 @pytest.mark.parametrize("pool", ["prefork", "asyncio"], indirect=True)
 def test_a_coroutine_shows_the_call_that_it_awaits_on_a_thread(site):
-    task_id = site.send("crawl_on_thread", "thread")
+    task_id = site.send("crawl_on_thread", "thread").id
     site.await_lines(task_id, 3)
     assert functions(site.await_stack(task_id, "wait_for_release"))[0][0] == "crawl_on_thread"
     site.release("thread")
@@ -180,7 +171,7 @@ def test_a_coroutine_shows_the_call_that_it_awaits_on_a_thread(site):
 
 
 def test_the_lines_are_bounded_in_number_and_in_size(site):
-    many, long = (site.send("chatter", *size) for size in ((120, 1), (30, 5000)))
+    many, long = (site.send("chatter", *size).id for size in ((120, 1), (30, 5000)))
     (run,) = runs_of(site.app, many)
     assert [(line.number, line.text) for line in run.log] == [(each, f"{each} x") for each in range(71, 121)]
     (run,) = runs_of(site.app, long)
@@ -190,17 +181,17 @@ def test_the_lines_are_bounded_in_number_and_in_size(site):
 
 def test_an_unfinished_line_does_not_become_a_part_of_the_next_task(site):
     for _ in range(4):  # until every process of the pool has had one
-        site.get(site.send("say", "unfinished", ""))
-    assert texts(runs_of(site.app, site.send("say", "own", "\n"))[0].log) == ["own"]
+        site.get(site.send("say", "unfinished", "").id)
+    assert texts(runs_of(site.app, site.send("say", "own", "\n").id)[0].log) == ["own"]
 
 
 def test_a_soft_time_limit_ends_a_task_whose_stack_is_being_read(site):
-    task_id = site.send("end_badly", "hang", soft_time_limit=0.5)
+    task_id = site.send("end_badly", "hang", soft_time_limit=0.5).id
 
     def is_over():
         with pytest.raises(NotFound):
             while True:
-                site.tasks.stack(task_id, timeout_s=WAIT_S)
+                site.app.operations.tasks.stack(task_id, timeout_s=WAIT_S)
         return site.app.AsyncResult(task_id).ready()
 
     eventually(is_over)
@@ -217,7 +208,7 @@ def test_a_soft_time_limit_ends_a_task_whose_stack_is_being_read(site):
     ],
 )
 def test_each_attempt_keeps_its_lines_however_it_ends(site, how, expected):
-    task_id = site.send("end_badly", how, **({"time_limit": 1} if how == "hang" else {}))
+    task_id = site.send("end_badly", how, **({"time_limit": 1} if how == "hang" else {})).id
     runs = runs_of(site.app, task_id, len(expected))
     assert [(run.state, texts(run.log)) for run in runs] == expected
     assert all(run.pid and run.started_at <= run.ended_at for run in runs)
@@ -229,7 +220,7 @@ def test_each_attempt_keeps_its_lines_however_it_ends(site, how, expected):
 def test_the_command_line_and_the_console_show_and_terminate_a_running_task(request, tmp_path, capsys, caplog, store):
     url = "" if store == "sqlite" else url_of(request, store, tmp_path)
     with site_on(tmp_path, url=url) as site, serving(console_app(site.app)) as console:
-        task_id, wait = site.send("export", "a"), ("-t", str(WAIT_S))
+        task_id, wait = site.send("export", "a").id, ("-t", str(WAIT_S))
         pid = site.await_lines(task_id, 3).task.pid
         site.await_stack(task_id, "wait_for_release")
 
@@ -266,24 +257,24 @@ def test_the_command_line_and_the_console_show_and_terminate_a_running_task(requ
 
 def test_no_lines_are_kept_with_a_limit_of_zero_and_a_stopped_process_gets_an_answer(tmp_path):
     with site_on(tmp_path, LINES_MAX="0") as site:
-        task_id = site.send("export", "a")
+        task_id = site.send("export", "a").id
         eventually(lambda: "a printed" in site.worker.output())
         run = site.await_lines(task_id, 0)
         assert (run.log, "task_log_lines_max" in run.log_note) == ([], True)
 
         os.kill(run.task.pid, signal.SIGSTOP)
         eventually(lambda: stands_still(run.task.pid))
-        found = site.tasks.stack(task_id, timeout_s=WAIT_S)
+        found = site.app.operations.tasks.stack(task_id, timeout_s=WAIT_S)
         assert (found.stacks, "did not answer" in found.note) == ((), True)
         os.kill(run.task.pid, signal.SIGCONT)
         site.await_stack(task_id, "wait_for_release")
 
-        assert site.tasks.terminate([task_id, "other"], timeout_s=WAIT_S) == ["other"]
+        assert site.app.operations.tasks.terminate([task_id, "other"], timeout_s=WAIT_S) == ["other"]
         assert runs_of(site.app, task_id)[0].log == ()
 
 
 def test_a_process_that_runs_one_task_at_a_time_keeps_the_lines_of_its_threads(site, pool):
-    (run,) = runs_of(site.app, site.send("use_thread"))
+    (run,) = runs_of(site.app, site.send("use_thread").id)
     assert texts(run.log) == (["from a thread"] if pool in ("prefork", "solo") else [])
 
 
@@ -337,7 +328,7 @@ def test_only_a_task_that_cannot_be_stored_again_is_refused_to_be_kept(request, 
         site_on(tmp_path, url=url, CELERY_CONFIG_MODULE="no_failures") as site,
         serving(console_app(site.app)) as console,
     ):
-        kept, acknowledged = site.send("export", "a"), site.send("export_once", "b")
+        kept, acknowledged = site.send("export", "a").id, site.send("export_once", "b").id
         eventually(lambda: len(site.app.operations.workers.running()) == 2, WAIT_S)
         refusal = console.post("/api/task/terminate-and-keep", json={"id": acknowledged})
         assert (refusal.status_code, "acknowledged before it ran" in refusal.text) == (501, True)

@@ -14,7 +14,7 @@ from celeriac import chord, group
 from celeriac.exceptions import TaskRevokedError, TimeLimitExceeded, WorkerLostError
 from support.paths import APPS
 from support.waiting import SCALE, eventually
-from support.workers import Worker, is_alive, lines
+from support.workers import Site, is_alive, lines
 
 WAIT_S = 25 * SCALE
 """Less than the `wait` of the tasks, so that a batch that does not fill is noticed."""
@@ -33,16 +33,14 @@ def jobs(store, tmp_path, monkeypatch, request):
     url = f"sqlite:///{tmp_path}/celeriac.db" if store == "sqlite" else request.getfixturevalue(f"{store}_url")
     monkeypatch.setenv("CELERY_BROKER_URL", url)
     monkeypatch.setenv("CELERY_RESULT_BACKEND", request.getfixturevalue("redis_url") if store == "rabbit" else url)
-    workers = []
+    site = Site(tmp_path, "batch_jobs")
 
     def start(*options):
-        workers.append(Worker(tmp_path, "-c", "1", *options, app="batch_jobs"))
-        return workers[-1].ready()
+        return site.start_worker("-c", "1", *options)
 
     tasks = runpy.run_path(shutil.copy(APPS / "batch_jobs.py", tmp_path), run_name="batch_jobs")
     yield SimpleNamespace(**tasks, start=start)
-    for worker in workers:
-        worker.kill_all()
+    site.close()
     tasks["app"].close()
 
 

@@ -4,37 +4,26 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
 import signal
-import subprocess
-import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from celeriac import Celeriac, Exchange, Queue
+from celeriac import Exchange, Queue
 from celeriac.exceptions import TimeLimitExceeded
 from support.paths import APPS
 from support.waiting import SCALE, eventually
-from support.workers import Worker, lines
+from support.workers import Site, lines
 
 WAIT_S = 20 * SCALE
 ORDERS = Queue("orders", Exchange("shop"), "order.new")
 
 
-class Site:
-    """A worker of `step_jobs` and a client."""
-
-    def __init__(self, folder: Path, url: str, *options: str) -> None:
-        shutil.copy(APPS / "step_jobs.py", folder)
-        backend = "rpc://" if url.startswith("amqp") else url
-        self.folder = folder
-        self.environment = {"CELERY_BROKER_URL": url, "CELERY_RESULT_BACKEND": backend}
-        self.app = Celeriac("client", broker=url, backend=backend, set_as_current=False)
-        self.worker = Worker(folder, "-n", "w@box", *options, app="step_jobs", environment=self.environment)
+class BootstepSite(Site):
+    """Talks to the bootsteps of `step_jobs`, and reads their notes."""
 
     def notes(self, what: str | None = None, **facts: Any) -> list[dict[str, Any]]:
         wanted = {**facts, "what": what} if what else facts
@@ -45,9 +34,6 @@ class Site:
         eventually(lambda: self.notes(what, **facts), 20)
         return self.notes(what, **facts)[0]
 
-    def send(self, task: str, *args: Any, **options: Any) -> Any:
-        return self.app.send_task(f"step_jobs.{task}", args, **options)
-
     def ask(self, command: str, **arguments: Any) -> Any:
         (reply,) = self.app.control.broadcast(command, arguments, ["w@box"], reply=True, timeout=WAIT_S) or ()
         return reply["w@box"]
@@ -56,26 +42,16 @@ class Site:
         with self.app.producer_or_acquire() as producer:
             producer.publish(body, "order.new", exchange=ORDERS.exchange, declare=[ORDERS], **options)
 
-    def cli(self, *words: str) -> subprocess.CompletedProcess[str]:
-        command, environment = [sys.executable, "-m", "celeriac", "-A", "step_jobs"], os.environ | self.environment
-        return subprocess.run(
-            [*command, *words], cwd=self.folder, env=environment, capture_output=True, text=True, check=False
-        )
-
 
 @contextmanager
-def started(folder: Path, *options: str, url: str = "") -> Iterator[Site]:
-    site = Site(folder, url or f"sqlite:///{folder}/celeriac.db", *options)
-    try:
-        site.worker.ready()
+def started(folder: Path, *options: str, url: str = "") -> Iterator[BootstepSite]:
+    with closing(BootstepSite(folder, APPS / "step_jobs.py", url)) as site:
+        site.start_worker("-n", "w@box", *options)
         yield site
-    finally:
-        site.worker.kill_all()
-        site.app.close()
 
 
 @pytest.fixture(scope="module")
-def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BootstepSite]:
     options = ("-c", "2", "--region", "north", "-Z", "fancy", "--heartbeat-interval", "0.5")
     with started(tmp_path_factory.mktemp("steps"), *options) as made:
         yield made
@@ -226,8 +202,8 @@ def test_a_step_that_cannot_start_ends_the_worker_before_it_takes_a_task(tmp_pat
         "    def start(self, worker): raise OSError('port in use')\n"
         "app.steps['worker'] = {Failing}\n"
     )
-    site = Site(tmp_path, f"sqlite:///{tmp_path}/celeriac.db", "-c", "1", "-I", "failing")
-    with site.app:
+    with closing(BootstepSite(tmp_path, APPS / "step_jobs.py")) as site:
+        site.start_worker("-c", "1", "-I", "failing", is_awaited=False)
         result = site.send("settings")
         assert site.worker.process.wait(WAIT_S) == 78
         assert result.state == "PENDING"

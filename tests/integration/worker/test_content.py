@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from celeriac import Celeriac, chain
+from celeriac import chain
 from celeriac.exceptions import ContentDisallowed
 from support.waiting import eventually
-from support.workers import Worker
+from support.workers import Site
 
 PROGRAM = """
 from celeriac import Celeriac
@@ -39,37 +39,21 @@ def again(self, x):
 ALL = ["json", "pickle", "yaml", "msgpack"]
 
 
-class Site:
-    """A folder with a program, a client with the same settings, and workers."""
-
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self.app = Celeriac("client", broker=f"sqlite:///{folder}/celeriac.db", set_as_current=False)
-        self.workers: list[Worker] = []
-
-    def start(self, serializer: str = "json", **settings: Any) -> None:
-        """A worker that is ready, with these settings."""
-        program = PROGRAM.format(settings=settings, serializer=serializer)
-        (self.folder / "content_jobs.py").write_text(program)
-        self.workers.append(Worker(self.folder, "-c", "1", app="content_jobs"))
-        self.workers[-1].ready()
-
-    def close(self) -> None:
-        """End all."""
-        self.app.close()
-        for worker in self.workers:
-            worker.kill_all()
+def start_worker(site: Site, serializer: str = "json", **settings: Any) -> None:
+    """Write an app with these settings, and start its worker."""
+    (site.folder / "content_jobs.py").write_text(PROGRAM.format(settings=settings, serializer=serializer))
+    site.start_worker("-c", "1")
 
 
 @pytest.fixture
 def site(tmp_path: Path) -> Iterator[Site]:
-    site = Site(tmp_path)
+    site = Site(tmp_path, "content_jobs")
     yield site
     site.close()
 
 
 def test_every_serializer_that_is_listed_works_from_call_to_result(site: Site) -> None:
-    site.start("yaml", accept_content=ALL, result_serializer="msgpack")
+    start_worker(site, "yaml", accept_content=ALL, result_serializer="msgpack")
     app = site.app
     app.conf.update(accept_content=ALL)
     for serializer in ALL:
@@ -88,7 +72,7 @@ def test_every_serializer_that_is_listed_works_from_call_to_result(site: Site) -
 def test_results_are_read_by_the_list_of_results_which_need_not_be_that_of_messages(
     site: Site, serializer: str
 ) -> None:
-    site.start(result_serializer=serializer)
+    start_worker(site, result_serializer=serializer)
     sent = site.app.send_task("t.add", (2, 3))
     failed = site.app.send_task("t.fail")
     with pytest.raises(ContentDisallowed, match="accept_content"):
@@ -101,14 +85,14 @@ def test_results_are_read_by_the_list_of_results_which_need_not_be_that_of_messa
 
 
 def test_a_list_of_content_types_is_as_good_as_one_of_names(site: Site) -> None:
-    site.start(accept_content=["application/json", "application/x-msgpack"])
+    start_worker(site, accept_content=["application/json", "application/x-msgpack"])
     site.app.conf.update(accept_content=["application/json"])
     assert site.app.send_task("t.add", (2, 3), serializer="msgpack").get(timeout=10) == 5
 
 
 def test_a_body_that_is_not_listed_runs_nothing_and_is_a_dead_letter(site: Site) -> None:
     """Whoever writes to the queue could run code otherwise."""
-    site.start()
+    start_worker(site)
     site.app.send_task("t.add", (Trap(site.folder / "sprung"), 3), serializer="pickle")
     letters = eventually(lambda: site.app.producer.broker().admin.dead(None, 10))  # type: ignore[attr-defined]
     assert "pickle" in letters[0].reason

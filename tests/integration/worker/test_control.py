@@ -20,7 +20,7 @@ from celeriac.app.control import Control
 from celeriac.canvas import group, signature
 from celeriac.exceptions import SoftTimeLimitExceeded, TaskRevokedError, TimeLimitExceeded
 from support.waiting import SCALE, eventually, limit_s
-from support.workers import Stage, Worker, children_of, is_alive, lines, name_of, stop_between_writes
+from support.workers import Site, Worker, children_of, is_alive, lines, name_of, stop_between_writes
 
 Start = Callable[..., Worker]
 Pair = tuple[Worker, Worker]
@@ -133,11 +133,11 @@ def test_inspect_lists_tasks_behind_a_running_task_as_reserved(
     assert inspect.reserved() == inspect.active() == []
 
 
-def test_coroutines_that_wait_beside_each_other_are_all_active(stage: Stage) -> None:
-    worker = stage.start("-n", "w1@h")
+def test_coroutines_that_wait_beside_each_other_are_all_active(site: Site) -> None:
+    worker = site.start_worker("-n", "w1@h")
     for _ in range(30):
-        stage.send("caught_async", "begun")
-    inspect = stage.app.control.inspect(destination="w1@h", timeout=LONG_S)
+        site.send("caught_async", "begun")
+    inspect = site.app.control.inspect(destination="w1@h", timeout=LONG_S)
     eventually(lambda: len(inspect.active()) == 30)
     pids = {task["worker_pid"] for task in inspect.active()}
     assert len(pids) == 1

@@ -7,7 +7,6 @@ instead with its default settings, which a proof checks by running the same task
 from __future__ import annotations
 
 import os
-import shutil
 import signal
 import sys
 import time
@@ -22,11 +21,11 @@ import pytest
 from msgspec import Struct
 from msgspec.structs import asdict, astuple, replace
 
-from celeriac import AsyncResult, Celeriac, chord
+from celeriac import AsyncResult, chord
 from support.paths import APPS, ROOT, celery_python
 from support.servers.redis import RedisServer
 from support.waiting import SCALE, eventually
-from support.workers import Worker, lines
+from support.workers import Site, Worker
 
 pytestmark = pytest.mark.filterwarnings("ignore:expires=.* is in the past")
 
@@ -184,16 +183,16 @@ def cells() -> Iterator[Any]:
                 yield pytest.param(cell, id=str(cell), marks=() if cell in sample else pytest.mark.proof)
 
 
-class Site:
+class EndingSite(Site):
     """A client and at most one worker, which serves cell after cell until one ends it or needs other options."""
 
     def __init__(self, folder: Path, server: RedisServer, python: str, package: str) -> None:
-        shutil.copy(APPS / "ending_jobs.py", folder)
-        self.folder, self.server, self.python, self.package = folder, server, python, package
-        self.app = Celeriac("client", broker=server.url(), backend=server.url(), set_as_current=False)
+        super().__init__(folder, APPS / "ending_jobs.py", server.url(), environment={"ENDINGS_PACKAGE": package})
+        self.server = server
+        self.python = python
+        self.package = package
         for name in ("def", "async", "def, early", "async, early"):  # it is the sender that detects equal calls
             self.app.task(lambda how, key: None, name=name, unique_for=600)
-        self.worker: Worker | None = None
         self.options: list[str] = []
 
     def serve(self, cell: Cell) -> Worker:
@@ -204,13 +203,9 @@ class Site:
         options += ["--without-mingle", "--without-gossip"] if self.package == "celery" else []
         if options != self.options:
             self.clear()
-        if self.worker is None or self.worker.process.poll() is not None:
-            url = self.server.url()
-            environment = {"CELERY_BROKER_URL": url, "CELERY_RESULT_BACKEND": url, "ENDINGS_PACKAGE": self.package}
-            program = ("-m", self.package, "-A", "ending_jobs")
-            self.worker = Worker(self.folder, *options, environment=environment, program=program, python=self.python)
+        if not self.workers or self.worker.process.poll() is not None:
             self.options = options
-            self.worker.ready()
+            self.start_worker(*options, program=("-m", self.package, "-A", self.module), python=self.python)
         return self.worker
 
     @contextmanager
@@ -219,12 +214,9 @@ class Site:
         try:
             yield
         except BaseException:
-            print(self.worker and self.worker.output()[-5000:])
+            print(self.workers and self.worker.output()[-5000:])
             self.clear()
             raise
-
-    def notes(self, name: str) -> list[str]:
-        return lines(self.folder / name)
 
     def run(self, task: str) -> tuple[str, dict[str, Any]]:
         """Run a task that returns at once. Return its id and what it has found."""
@@ -232,26 +224,25 @@ class Site:
         return result.id, result.get(WAIT_S)
 
     def clear(self) -> None:
-        if self.worker is not None:
-            self.worker.kill_all()
+        self.kill_workers()
         with self.server.client() as client:
             client.flushall()
 
     def close(self) -> None:
         self.clear()
-        self.app.close()
+        super().close()
 
 
 class Call:
     """The task of a cell, from sending it to its outcome."""
 
-    def __init__(self, site: Site, cell: Cell) -> None:
+    def __init__(self, site: EndingSite, cell: Cell) -> None:
         self.site, self.cell, self.key = site, cell, uuid.uuid4().hex
         self.task = f"{cell.body}, early" if cell.ending == COLD_EARLY else cell.body
         self.worker = site.serve(cell)
         self.process = site.run(self.task)[1]["process"] if cell.ending == "expiry" else ""
         self.result, self.following = self.send()
-        self.process = self.process or eventually(lambda: site.notes(f"{self.key}.process"), 20)[0]
+        self.process = self.process or eventually(lambda: site.lines(f"{self.key}.process"), 20)[0]
 
     def send(self) -> tuple[AsyncResult[Any], AsyncResult[Any] | None]:
         """Return the result of the task and that of the step after it."""
@@ -295,7 +286,7 @@ class Call:
 
     def outcome(self, process: str) -> Outcome:
         # New handles, because a handle keeps the first final state that it sees.
-        notes, result = self.site.notes, self.site.app.AsyncResult(self.result.id)
+        notes, result = self.site.lines, self.site.app.AsyncResult(self.result.id)
         state = result.state + (f" {type(result.result).__name__}" if isinstance(result.result, Exception) else "")
         following = [] if self.following is None else [self.site.app.AsyncResult(self.following.id).state]
         workflow = " ".join(following + notes(f"{self.key}.errback"))
@@ -312,32 +303,32 @@ class Call:
             eventually(lambda: fields(self.outcome(expected.process)) == fields(expected), 15)
         assert fields(self.outcome(expected.process)) == fields(expected)
         next_id, found = self.site.run(self.task)
-        eventually(lambda: self.site.notes(next_id) == SUCCEEDS.split(), what="the next task has only its own calls")
+        eventually(lambda: self.site.lines(next_id) == SUCCEEDS.split(), what="the next task has only its own calls")
         assert (found["request"], found["is_handling_error"]) == ([next_id, 0, False], False)
         assert fields(self.outcome("kept" if found["process"] == self.process else "new")) == fields(expected)
         return found
 
 
 @pytest.fixture(scope="module")
-def ours(tmp_path_factory: pytest.TempPathFactory, redis_server: RedisServer) -> Iterator[Site]:
-    with closing(Site(tmp_path_factory.mktemp("endings"), redis_server, sys.executable, "celeriac")) as site:
+def ours(tmp_path_factory: pytest.TempPathFactory, redis_server: RedisServer) -> Iterator[EndingSite]:
+    with closing(EndingSite(tmp_path_factory.mktemp("endings"), redis_server, sys.executable, "celeriac")) as site:
         yield site
 
 
 @pytest.fixture(scope="module")
-def theirs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+def theirs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EndingSite]:
     if celery_python() is None:
         leave_out = pytest.fail if os.environ.get("CELERIAC_REQUIRE_SERVERS") == "1" else pytest.skip
         leave_out("no environment with the real Celery (.ci/celery-venv makes one)")
     server = RedisServer(tmp_path_factory.mktemp("redis"))  # not the one on which our last worker still consumes
     server.start()
-    with closing(Site(tmp_path_factory.mktemp("celery"), server, str(celery_python()), "celery")) as site:
+    with closing(EndingSite(tmp_path_factory.mktemp("celery"), server, str(celery_python()), "celery")) as site:
         yield site
     server.kill()
 
 
 @pytest.mark.parametrize("cell", list(cells()))
-def test_a_task_ends_as_the_table_says(ours: Site, cell: Cell) -> None:
+def test_a_task_ends_as_the_table_says(ours: EndingSite, cell: Cell) -> None:
     with ours.isolating_failure():
         call = Call(ours, cell)
         found = call.check(cell.expected(DEVIATIONS))
@@ -366,7 +357,7 @@ def test_a_task_ends_as_the_table_says(ours: Site, cell: Cell) -> None:
     ],
     ids=str,
 )
-def test_celery_differs_only_as_listed(theirs: Site, cell: Cell) -> None:
+def test_celery_differs_only_as_listed(theirs: EndingSite, cell: Cell) -> None:
     # Its main process calls the hooks of a task that it stops while the child is still unwinding.
     is_ordered = cell.pool != "prefork" or cell.ending not in (HARD, COLD, COLD_EARLY)
     with theirs.isolating_failure():

@@ -18,7 +18,7 @@ from celeriac.events.messages import encode_events
 from support.events import Listener
 from support.paths import APPS
 from support.waiting import eventually
-from support.workers import Worker
+from support.workers import Site, Worker
 
 Start = Callable[..., Worker]
 
@@ -46,16 +46,8 @@ def listener(tasks: ModuleType) -> Iterator[Listener]:
 @pytest.fixture
 def begin(tasks: ModuleType, folder: Path) -> Iterator[Start]:
     """Starts workers on these tasks."""
-    workers: list[Worker] = []
-
-    def start(*options: str) -> Worker:
-        worker = Worker(folder, *options, app="event_jobs")
-        workers.append(worker)
-        return worker.ready()
-
-    yield start
-    for worker in workers:
-        worker.kill_all()
+    with closing(Site(folder, "event_jobs")) as site:
+        yield site.start_worker
 
 
 @pytest.fixture

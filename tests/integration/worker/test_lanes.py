@@ -13,7 +13,7 @@ from celeriac import Celeriac
 from celeriac.app.migrate import migrate_tasks
 from support.paths import APPS
 from support.waiting import SCALE, eventually
-from support.workers import Worker, lines
+from support.workers import Site, Worker, lines
 
 WAIT_S = 30 * SCALE
 proof = pytest.mark.proof
@@ -41,17 +41,14 @@ def cluster(tmp_path, monkeypatch, request, pools):
     monkeypatch.setenv("CELERY_BROKER_URL", url)
     monkeypatch.setenv("CELERY_RESULT_BACKEND", url)
     jobs = SimpleNamespace(**runpy.run_path(shutil.copy(APPS / "lane_jobs.py", tmp_path), run_name="lane_jobs"))
-    workers = []
+    site = Site(tmp_path, "lane_jobs", client=jobs.app)
 
     def start(*options):
-        name, lease = f"w{len(workers)}", f"worker_lease_s={2 * SCALE}"
-        workers.append(Worker(tmp_path, "-c", "2", "-n", name, *options, "--", lease, app="lane_jobs"))
-        return workers[-1].ready()
+        name, lease = f"w{len(site.workers)}", f"worker_lease_s={2 * SCALE}"
+        return site.start_worker("-c", "2", "-n", name, *options, "--", lease)
 
     yield jobs, start
-    for worker in workers:
-        worker.kill_all()
-    jobs.app.close()
+    site.close()
 
 
 def in_turn(numbers):

@@ -14,7 +14,7 @@ from celeriac import Celeriac
 from celeriac.testing import start_worker
 from support.paths import APPS
 from support.waiting import SCALE, eventually
-from support.workers import Worker, lines
+from support.workers import Site, Worker, lines
 
 WAIT_S = 30 * SCALE
 
@@ -26,17 +26,15 @@ def cluster(broker_url, tmp_path, monkeypatch, request):
     monkeypatch.setenv("CELERY_BROKER_URL", broker_url)
     monkeypatch.setenv("CELERY_RESULT_BACKEND", backend)
     jobs = SimpleNamespace(**runpy.run_path(shutil.copy(APPS / "limit_jobs.py", tmp_path), run_name="limit_jobs"))
-    workers = []
+    site = Site(tmp_path, "limit_jobs", client=jobs.app)
 
     def start(count, slots=2):
-        names = [f"w{len(workers) + n}" for n in range(count)]
-        workers.extend(Worker(tmp_path, "-c", str(slots), "-n", name, app="limit_jobs") for name in names)
-        return [worker.ready() for worker in workers[-count:]]
+        names = [f"w{len(site.workers) + n}" for n in range(count)]
+        workers = [site.start_worker("-c", str(slots), "-n", name, is_awaited=False) for name in names]
+        return [worker.ready() for worker in workers]
 
     yield jobs, start
-    for worker in workers:
-        worker.kill_all()
-    jobs.app.close()
+    site.close()
 
 
 def test_the_result_of_a_unique_call_is_kept_for_its_period(redis_url, redis_server, tmp_path, monkeypatch):

@@ -21,7 +21,7 @@ from celeriac.system.posix.proc import read_proc
 from celeriac.system.processes import is_running
 from support.paths import APPS
 from support.waiting import SCALE, eventually
-from support.workers import Worker, is_alive, lines, name_of
+from support.workers import Site, Worker, is_alive, lines, name_of
 
 WAIT_S = 30 * SCALE
 START = ["import", "worker_init", "worker_process_init", "worker_ready"]
@@ -49,19 +49,15 @@ def app(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Celeriac]:
 @pytest.fixture
 def start(app: Celeriac, tmp_path: Path) -> Iterator[Callable[..., Worker]]:
     """Starts a worker from the command line, or from the app's own program, which has no launcher."""
-    workers: list[Worker] = []
+    site = Site(tmp_path, "main_jobs")
 
     def start_worker(pool: str, *options: str, is_program: bool = False, **environment: str) -> Worker:
         patch = f"import celeriac; celeriac.maybe_patch_concurrency(['-P', '{pool}']); "
         program = ["-c", patch + "import sys, main_jobs; sys.exit(main_jobs.app.worker_main())"] if is_program else None
-        workers.append(
-            Worker(tmp_path, "-P", pool, *options, app="main_jobs", environment=environment, program=program)
-        )
-        return workers[-1]
+        return site.start_worker("-P", pool, *options, environment=environment, program=program, is_awaited=False)
 
     yield start_worker
-    for worker in workers:
-        worker.kill_all()
+    site.close()
 
 
 def send(app: Celeriac, task: str, *args: object, **options: object):

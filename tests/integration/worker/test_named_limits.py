@@ -15,7 +15,7 @@ from support.console import serving
 from support.deploy import url_of
 from support.paths import APPS
 from support.waiting import SCALE, eventually
-from support.workers import Worker, lines
+from support.workers import Site, lines
 
 WAIT_S = 30 * SCALE
 
@@ -27,17 +27,14 @@ def cluster(tmp_path, monkeypatch, request):
     monkeypatch.setattr(diagnosis, "REPLY_TIMEOUT_S", WAIT_S)
     path = shutil.copy(APPS / "provider_jobs.py", tmp_path)
     jobs = SimpleNamespace(**runpy.run_path(path, run_name="provider_jobs"))
-    workers = []
+    site = Site(tmp_path, "provider_jobs", client=jobs.app)
 
     def start():
-        options = ("-c", "3", "-n", f"w{len(workers)}", "--", f"worker_lease_s={1.5 * SCALE}")
-        workers.append(Worker(tmp_path, *options, app="provider_jobs"))
-        return workers[-1].ready()
+        options = ("-c", "3", "-n", f"w{len(site.workers)}", "--", f"worker_lease_s={1.5 * SCALE}")
+        return site.start_worker(*options)
 
     yield jobs, start
-    for worker in workers:
-        worker.kill_all()
-    jobs.app.close()
+    site.close()
 
 
 def most_at_once(notes):

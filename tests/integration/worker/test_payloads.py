@@ -27,7 +27,7 @@ from celeriac.wire.protocol2 import decode_request, encode_call
 from celeriac.wire.serialization.serializers import SERIALIZERS
 from support.mutations import examples, mutated_json
 from support.waiting import eventually
-from support.workers import Worker
+from support.workers import Site
 
 pytestmark = [pytest.mark.timeout(180)]
 
@@ -67,26 +67,11 @@ def troubled(self, value, folder):
 """
 
 
-class Site:
-    """A worker and a client with the same settings."""
-
-    def __init__(self, folder: Path, **settings: Any) -> None:
-        self.app = Celeriac("client", set_as_current=False, **settings)
-        (folder / "payload_jobs.py").write_text(PROGRAM.format(settings=settings))
-        self.worker = Worker(folder, "-c", "2", app="payload_jobs")
-
-    def reasons(self, count: int) -> dict[str, str]:
-        """Why each dead letter is one, by task id, when there are so many."""
-        broker: Any = self.app.producer.broker()
-        letters = eventually(
-            lambda: [*broker.admin.dead(None, 100)] if len(broker.admin.dead(None, 100)) >= count else [], 30
-        )
-        return {letter.message.id: letter.reason for letter in letters}
-
-    def close(self) -> None:
-        """End both."""
-        self.app.close()
-        self.worker.kill_all()
+def dead_reasons(site: Site, count: int) -> dict[str, str]:
+    """Wait for `count` dead letters, and return their reasons by task id."""
+    broker: Any = site.app.producer.broker()
+    eventually(lambda: len(broker.admin.dead(None, 100)) >= count, 30)
+    return {letter.message.id: letter.reason for letter in broker.admin.dead(None, 100)}
 
 
 @pytest.fixture(params=["sqlite", "redis", "rabbitmq"])
@@ -106,8 +91,9 @@ def make_site(tmp_path: Path) -> Iterator[Callable[..., Site]]:
     made: list[Site] = []
 
     def make(**settings: Any) -> Site:
-        made.append(Site(tmp_path, **settings))
-        made[-1].worker.ready()
+        (tmp_path / "payload_jobs.py").write_text(PROGRAM.format(settings=settings))
+        made.append(Site(tmp_path, "payload_jobs", client=Celeriac("client", set_as_current=False, **settings)))
+        made[-1].start_worker("-c", "2")
         return made[-1]
 
     yield make
@@ -169,7 +155,7 @@ def test_hostile_messages_are_dead_letters_with_their_reason_and_others_are_run(
     for name, (changes, _) in wrong.items():
         broker.publish([told(name, **changes)])
         results.append(site.app.send_task("t.same", [name]))
-    reasons = site.reasons(len(wrong))
+    reasons = dead_reasons(site, len(wrong))
     assert {name: reasons[name] for name, (_, why) in wrong.items() if not re.search(why, reasons[name])} == {}
     assert [result.get(timeout=20) for result in results] == list(wrong)
     for name in ("pickle", [*wrong][-1]):
@@ -194,7 +180,7 @@ def test_large_arguments_and_results_go_by_way_of_their_own_store(
         path.unlink()
     # Nobody has taken from there before.
     assert app.control.add_consumer("late", reply=True, timeout=20)
-    assert re.search("arguments .* cannot be found in the blob store", site.reasons(1)["late"])
+    assert re.search("arguments .* cannot be found in the blob store", dead_reasons(site, 1)["late"])
     with pytest.raises(DecodeError, match="cannot be found"):
         app.AsyncResult("late").get(timeout=10)
     assert app.send_task("t.same", ["small"]).get(timeout=10) == "small"
@@ -241,7 +227,7 @@ def test_a_tampered_message_or_one_from_an_untrusted_signer_is_a_dead_letter(
         site.app.conf.update(stranger.settings())
         site.app.setup_security()
         site.app.send_task("t.same", ["strange"], task_id="strange")
-        reasons = site.reasons(2)
+        reasons = dead_reasons(site, 2)
         assert "task was changed in transit: signed as 't.again', received as 't.same'" in reasons["changed"]
         assert re.search("signed by 'stranger .*security_cert_store", reasons["strange"])
     finally:
@@ -302,8 +288,8 @@ def test_a_signing_worker_runs_nothing_that_was_forged_in_a_store(
         messages = make_blobs(app.conf).offload_messages([encode_call(call) for call in calls])
         assert messages[1].content_type == BLOB
         broker.publish(messages)
-        assert broker.admin.revive(list(site.reasons(2))) == 2
-        assert all("accept_content" in reason for reason in site.reasons(2).values())
+        assert broker.admin.revive(list(dead_reasons(site, 2))) == 2
+        assert all("accept_content" in reason for reason in dead_reasons(site, 2).values())
     finally:
         unregister("auth")
         enable_insecure_serializers()

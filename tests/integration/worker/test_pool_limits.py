@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -16,8 +17,9 @@ from msgspec import Struct
 
 from celeriac import AsyncResult
 from celeriac.exceptions import SoftTimeLimitExceeded, TaskRevokedError, TimeLimitExceeded
+from support.paths import APPS
 from support.waiting import SCALE, eventually, limit_s
-from support.workers import Stage, lines, staged
+from support.workers import Site, lines
 
 _ENFORCED_S = 15.0
 """A limit of a second, one more for a body that resists, five for its neighbours, and what a slow machine takes."""
@@ -44,8 +46,8 @@ MODES = {
 }
 
 
-class Played(Stage):
-    """The stage of one mode."""
+class Played(Site):
+    """The site of one mode."""
 
     mode: Mode
     number = 0
@@ -74,12 +76,10 @@ class Played(Stage):
 def played(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Played]:
     """A worker of each mode in turn; all tests of a mode share it."""
     folder: Path = tmp_path_factory.mktemp("pool")
-    with staged(folder) as stage:
-        stage.__class__ = Played
-        assert isinstance(stage, Played)
-        stage.mode = MODES[request.param]
-        stage.start(*stage.mode.options, "--", "task_crash_limit=1")
-        yield stage
+    with closing(Played(folder, APPS / "pool_jobs.py")) as site:
+        site.mode = MODES[request.param]
+        site.start_worker(*site.mode.options, "--", "task_crash_limit=1")
+        yield site
 
 
 def ends_as(error: type[BaseException], result: AsyncResult[Any], state: str = "FAILURE") -> BaseException:

@@ -3,36 +3,24 @@
 from __future__ import annotations
 
 import re
-import shutil
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import httpx
 import pytest
 
-from celeriac import Celeriac
 from support.paths import APPS
 from support.waiting import eventually, limit_s
-from support.workers import Worker, lines
+from support.workers import Site, lines
 
 WAIT_S = limit_s(20)
 proof = pytest.mark.proof
 
 
-class Site:
-    """A folder with the tasks of `preload_jobs`, a client, and one worker."""
-
-    worker: Worker
-
-    def __init__(self, folder: Path) -> None:
-        shutil.copy(APPS / "preload_jobs.py", folder)
-        self.folder = folder
-        self.app = Celeriac("client", broker=f"sqlite:///{folder}/celeriac.db", set_as_current=False)
-
-    def start(self, *options: str) -> Worker:
-        self.worker = Worker(self.folder, *options, app="preload_jobs")
-        return self.worker
+class PreloadSite(Site):
+    """Reads the events that the resources of `preload_jobs` record."""
 
     def call(self, task: str, *args: Any, **options: Any) -> Any:
         return self.app.send_task(task, args, **options).get(WAIT_S)
@@ -49,11 +37,9 @@ class Site:
 
 
 @pytest.fixture
-def site(tmp_path: Path) -> Iterator[Site]:
-    made = Site(tmp_path)
-    yield made
-    made.worker.kill_all()
-    made.app.close()
+def site(tmp_path: Path) -> Iterator[PreloadSite]:
+    with closing(PreloadSite(tmp_path, APPS / "preload_jobs.py")) as site:
+        yield site
 
 
 _APART = (["enter:session", "leave:session"], ["enter:pool", "enter:far", "leave:far", "leave:pool"])
@@ -74,7 +60,7 @@ _TOGETHER = ["enter:session", "enter:pool", "enter:far", "leave:far", "leave:poo
     ],
 )
 def test_a_preload_is_entered_once_in_the_pool_of_its_task_and_left_at_the_end(site, options, of_plain, of_awaited):
-    worker = site.start(*options.split()).ready()
+    worker = site.start_worker(*options.split())
     (plain_pid,) = site.pids("enter:session")
     (awaited_pid,) = site.pids("enter:pool")
     assert not site.pids("enter:far")
@@ -92,7 +78,7 @@ def test_a_preload_is_entered_once_in_the_pool_of_its_task_and_left_at_the_end(s
 
 def test_a_worker_is_ready_once_the_process_of_a_batch_task_alone_has_loaded_its_model(site):
     (site.folder / "hold-model").touch()
-    worker = site.start("-c", "4", "-Q", "texts,gpu", "--http-port", "0")
+    worker = site.start_worker("-c", "4", "-Q", "texts,gpu", "--http-port", "0", is_awaited=False)
     probe = site.prober()
     eventually(lambda: probe("/readyz").text == "no process of the batch:embed pool has started yet\n")
     assert (probe("/healthz").status_code, probe("/readyz").status_code) == (200, 503)
@@ -109,7 +95,7 @@ def test_a_worker_is_ready_once_the_process_of_a_batch_task_alone_has_loaded_its
 
 @pytest.mark.parametrize("least", [0, 1])
 def test_the_minimum_of_autoscale_decides_how_many_processes_preload(site, least):
-    site.start(f"--autoscale=3,{least}").ready()
+    site.start_worker(f"--autoscale=3,{least}")
     assert len(site.pids("enter:session")) == least
     assert site.call("plain") in site.pids("enter:session")
 
@@ -118,7 +104,7 @@ def test_the_minimum_of_autoscale_decides_how_many_processes_preload(site, least
 def test_a_worker_whose_only_preload_fails_takes_no_task_and_exits(site, pool):
     (site.folder / "break-session").touch()
     result = site.app.send_task("plain")
-    worker = site.start("-P", pool, "-c", "1")
+    worker = site.start_worker("-P", pool, "-c", "1", is_awaited=False)
     assert worker.process.wait(WAIT_S) == 1
     assert "the preload session of task plain raised ConnectionRefusedError('no session today')" in worker.output()
     assert result.state == "PENDING"
@@ -128,7 +114,7 @@ def test_a_pool_whose_preload_fails_tries_again_while_another_is_still_loading(s
     (site.folder / "break-model").touch()
     (site.folder / "hold-session").touch()
     result = site.app.send_task("embed", ["text"], queue="texts")
-    site.start("-P", "prefork", "-c", "1", "-Q", "celery,texts", "--http-port", "0")
+    site.start_worker("-P", "prefork", "-c", "1", "-Q", "celery,texts", "--http-port", "0", is_awaited=False)
     eventually(lambda: len(site.pids("loading:model")) > 3)
     (site.folder / "hold-session").unlink()
     site.call("plain")
@@ -139,10 +125,7 @@ def test_a_pool_whose_preload_fails_tries_again_while_another_is_still_loading(s
 
 
 def test_a_worker_on_a_store_in_memory_preloads_too(site):
-    site.worker = worker = Worker(
-        site.folder, "-P", "solo", app="preload_jobs", environment={"CELERY_BROKER_URL": "memory://"}
-    )
-    worker.ready()
+    worker = site.start_worker("-P", "solo", environment={"CELERY_BROKER_URL": "memory://"})
     (pid,) = site.pids("enter:session")
     assert worker.stop() == 0
     assert site.events_of(pid) == ["init", "enter:session", "enter:pool", "leave:pool", "leave:session"]
@@ -150,7 +133,7 @@ def test_a_worker_on_a_store_in_memory_preloads_too(site):
 
 def test_the_successor_of_a_batch_process_loads_its_model_only_when_that_has_ended(site):
     results = [site.app.send_task("embed", ["text"], queue="texts") for _ in range(16)]
-    site.start("-c", "1", "-Q", "texts", "--max-tasks-per-child", "2")
+    site.start_worker("-c", "1", "-Q", "texts", "--max-tasks-per-child", "2", is_awaited=False)
     first, second, *_ = dict.fromkeys(result.get(WAIT_S) for result in results)
     events = lines(site.folder / "events")
     assert events.index(f"shutdown {first}") < events.index(f"init {second}")

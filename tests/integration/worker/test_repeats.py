@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
 import signal
 import socket
 import sqlite3
@@ -18,52 +17,43 @@ from typing import Any
 
 import pytest
 
-from celeriac import Celeriac, chord
+from celeriac import chord
 from celeriac.exceptions import WorkerLostError
 from celeriac_conformance.proxy import FaultyProxy
 from support.paths import APPS
 from support.servers.vhosts import vhosts_of
 from support.waiting import SCALE, eventually
-from support.workers import Worker, lines, stop_between_writes
+from support.workers import Site, Worker, lines, stop_between_writes
 
 WAIT_S = 30
 
 
-class Site:
+class RepeatSite(Site):
     """A folder, a broker and workers that run `repeat_jobs`."""
 
     def __init__(self, folder: Path, kind: str, broker: str, backend: str, server: Any) -> None:
-        self.folder, self.kind, self.server = folder, kind, server
         queue_type = "quorum" if kind == "quorum" else "classic"
-        self.environment = {"REPEAT_BROKER": broker, "REPEAT_BACKEND": backend, "REPEAT_QUEUE_TYPE": queue_type}
-        self.app = Celeriac("client", broker=broker, backend=backend, set_as_current=False)
-        self.app.conf.task_default_queue_type = queue_type
-        self.workers: list[Worker] = []
+        environment = {"REPEAT_BROKER": broker, "REPEAT_BACKEND": backend, "REPEAT_QUEUE_TYPE": queue_type}
+        super().__init__(folder, APPS / "repeat_jobs.py", environment=environment)
+        self.app.conf.update(broker_url=broker, result_backend=backend, task_default_queue_type=queue_type)
+        self.kind = kind
+        self.server = server
         self.proxy: Any = None
-        shutil.copy(APPS / "repeat_jobs.py", folder)
 
     def start(self, *options: str, **environment: str) -> Worker:
-        options = options or ("-c", "2")
-        self.workers.append(
-            Worker(self.folder, *options, environment={**self.environment, **environment}, app="repeat_jobs")
-        )
-        return self.workers[-1].ready()
+        return self.start_worker(*(options or ("-c", "2")), environment=environment)
 
-    def worker(self) -> Worker:
+    def live_worker(self) -> Worker:
         """Return the worker that an earlier test left running, or a new one."""
         return next((each for each in self.workers if each.process.poll() is None), None) or self.start()
 
-    def kill_workers(self) -> None:
-        for worker in self.workers:
-            worker.kill_all()
-
-    def send(self, task: str, *args: Any) -> Any:
+    def send_noted(self, task: str, *args: Any) -> Any:
         """Send a task that notes its runs under its id."""
         task_id = uuid.uuid4().hex
         return self.app.send_task(task, (task_id, *args), task_id=task_id)
 
     def send_held(self, task: str = "hold") -> Any:
-        result = self.send(task)
+        result = self.send_noted(task)
         eventually(lambda: self.runs(result.id), WAIT_S)
         return result
 
@@ -95,7 +85,7 @@ class Site:
 
 
 @contextmanager
-def open_site(request: pytest.FixtureRequest, folder: Path, kind: str, backend: str = "") -> Iterator[Site]:
+def open_site(request: pytest.FixtureRequest, folder: Path, kind: str, backend: str = "") -> Iterator[RepeatSite]:
     with ExitStack() as stack:
         server = None
         if kind == "sqlite":
@@ -108,17 +98,16 @@ def open_site(request: pytest.FixtureRequest, folder: Path, kind: str, backend: 
         else:
             server = stack.enter_context(vhosts_of(request.getfixturevalue("rabbit_server")).lent())
             broker, backend = server.url(), backend or f"sqlite:///{folder}/results.db"
-        site = Site(folder, kind, broker, backend or broker, server)
+        site = RepeatSite(folder, kind, broker, backend or broker, server)
         if kind in ("classic", "quorum"):
             site.proxy = stack.enter_context(FaultyProxy(("127.0.0.1", request.getfixturevalue("rabbit_server").port)))
             site.environment["REPEAT_BROKER"] = server.url(port=site.proxy.port)
-        stack.callback(site.app.close)
-        stack.callback(site.kill_workers)
+        stack.callback(site.close)
         yield site
 
 
 @pytest.fixture(scope="module", params=["sqlite", "redis", "classic", "quorum"])
-def site(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+def site(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[RepeatSite]:
     with open_site(request, tmp_path_factory.mktemp("repeats"), request.param) as made:
         yield made
 
@@ -127,7 +116,7 @@ def result_of(handle: Any) -> Any:
     return handle.get(timeout=WAIT_S * SCALE)
 
 
-def assert_worker_loss_is_logged(site: Site, task_id: str) -> None:
+def assert_worker_loss_is_logged(site: RepeatSite, task_id: str) -> None:
     """Only SQLite knows at once that a task runs; the others are told after a while."""
     sure = ["Task hold[ID] is starting again (attempt 2): its previous worker was lost"]
     reason = {
@@ -138,22 +127,22 @@ def assert_worker_loss_is_logged(site: Site, task_id: str) -> None:
     assert logged in (sure, [f"Task hold[ID] may have run before (attempt 2): {reason}"])
 
 
-def test_a_first_run_is_attempt_one_and_no_warning(site: Site):
-    site.worker()
-    result = site.send("step")
+def test_a_first_run_is_attempt_one_and_no_warning(site: RepeatSite):
+    site.live_worker()
+    result = site.send_noted("step")
     assert result_of(result) == 1
     assert site.warnings(result.id) == []
 
 
-def test_a_task_that_waited_for_a_limit_is_not_marked_as_redelivered(site: Site):
-    site.worker()
-    results = [site.send("limited") for _ in range(30)]  # the worker holds only those of the next two seconds
+def test_a_task_that_waited_for_a_limit_is_not_marked_as_redelivered(site: RepeatSite):
+    site.live_worker()
+    results = [site.send_noted("limited") for _ in range(30)]  # the worker holds only those of the next two seconds
     assert [result_of(result) for result in results] == [False] * 30
 
 
-def test_a_killed_child_is_logged_and_a_retry_counts_from_one_again(site: Site):
-    site.worker()
-    result = site.send("die_then_retry")
+def test_a_killed_child_is_logged_and_a_retry_counts_from_one_again(site: RepeatSite):
+    site.live_worker()
+    result = site.send_noted("die_then_retry")
     result_of(result)
     assert site.runs(result.id) == [(1, 0), (2, 0), (1, 1)]
     assert site.warnings(result.id) == [
@@ -161,23 +150,23 @@ def test_a_killed_child_is_logged_and_a_retry_counts_from_one_again(site: Site):
     ]
 
 
-def test_a_requeued_task_is_logged(site: Site):
-    site.worker()
-    result = site.send("requeue")
+def test_a_requeued_task_is_logged(site: RepeatSite):
+    site.live_worker()
+    result = site.send_noted("requeue")
     assert result_of(result) == 2
     assert "Task requeue[ID] is starting again (attempt 2): it raised Reject(requeue=True)" in site.warnings(result.id)
 
 
-def test_an_at_most_once_task_fails_when_its_child_is_killed(site: Site):
-    site.worker()
-    result = site.send("die_once")
+def test_an_at_most_once_task_fails_when_its_child_is_killed(site: RepeatSite):
+    site.live_worker()
+    result = site.send_noted("die_once")
     with pytest.raises(WorkerLostError):
         result_of(result)
     assert site.runs(result.id) == [(1, 0)]
 
 
-def test_a_killed_worker_is_logged_and_its_at_most_once_task_is_not_repeated(site: Site):
-    victim = site.worker()
+def test_a_killed_worker_is_logged_and_its_at_most_once_task_is_not_repeated(site: RepeatSite):
+    victim = site.live_worker()
     once, result = site.send_held("hold_once"), site.send_held()
     # The node first: it must not see its children die.
     os.kill(victim.node, signal.SIGSTOP)
@@ -187,12 +176,12 @@ def test_a_killed_worker_is_logged_and_its_at_most_once_task_is_not_repeated(sit
     site.start()
     assert result_of(result) == 2
     assert_worker_loss_is_logged(site, result.id)
-    assert result_of(site.send("step")) == 1
+    assert result_of(site.send_noted("step")) == 1
     assert (site.runs(once.id), once.state) == ([(1, 0)], "PENDING")
 
 
-def test_a_lost_lease_is_logged_by_both_workers(site: Site):
-    victim = site.worker()
+def test_a_lost_lease_is_logged_by_both_workers(site: RepeatSite):
+    victim = site.live_worker()
     result = site.send_held()
     node = victim.node
     stop_between_writes(node, site.folder)
@@ -210,10 +199,10 @@ def test_a_lost_lease_is_logged_by_both_workers(site: Site):
     assert any("(attempt 2): " in line for line in site.warnings(result.id))
 
 
-def test_a_shutdown_counts_the_running_task_and_not_the_reserved_one(site: Site):
+def test_a_shutdown_counts_the_running_task_and_not_the_reserved_one(site: RepeatSite):
     if any(each.process.poll() is None for each in site.workers):
-        assert site.worker().stop() == 0
-    running, reserved = site.send("hold"), site.send("step")
+        assert site.live_worker().stop() == 0
+    running, reserved = site.send_noted("hold"), site.send_noted("step")
     victim = site.start("-c", "1", "--prefetch-multiplier", "4", "--", "worker_shutdown_grace_s=0")
     eventually(lambda: site.runs(running.id) and f"{reserved.id}] received" in victim.output(), WAIT_S)
     victim.stop()
@@ -237,7 +226,7 @@ def test_the_neighbours_of_a_killed_task_in_a_thread_pool_are_logged(request: py
     with open_site(request, tmp_path, "sqlite") as site:
         site.start("-P", "threads", "-c", "2")
         neighbour = site.send_held()
-        site.send("die")
+        site.send_noted("die")
         assert result_of(neighbour) == 2
         assert site.warnings(neighbour.id) == [
             "Task hold[ID] is starting again (attempt 2): the process that ran it died"
@@ -251,7 +240,7 @@ def test_the_neighbours_of_a_task_that_ignores_its_time_limit_are_logged(
     with open_site(request, tmp_path, "sqlite") as site:
         site.start("-P", "threads", "-c", "2")
         neighbour = site.send_held()
-        site.send("stubborn")
+        site.send_noted("stubborn")
         assert result_of(neighbour) == 2
         assert site.warnings(neighbour.id) == [
             "Task hold[ID] is starting again (attempt 2): its process was killed to stop another task"
@@ -316,7 +305,7 @@ class AckRelay:
 
 
 @contextmanager
-def worker_without_acks(site: Site, port: int, concurrency: int = 1) -> Iterator[AckRelay]:
+def worker_without_acks(site: RepeatSite, port: int, concurrency: int = 1) -> Iterator[AckRelay]:
     """Run a worker whose acknowledgements never arrive, and kill it at the end."""
     with closing(AckRelay(port)) as relay:
         url = site.server.url(port=relay.port)
@@ -326,7 +315,7 @@ def worker_without_acks(site: Site, port: int, concurrency: int = 1) -> Iterator
         worker.kill_all()
 
 
-def step(site: Site, name: str, task: str = "step") -> Any:
+def step(site: RepeatSite, name: str, task: str = "step") -> Any:
     return site.app.signature(task, (name,), immutable=True)
 
 
@@ -411,7 +400,7 @@ def test_an_at_most_once_task_does_not_start_before_rabbitmq_has_its_acknowledge
 ):
     with open_site(request, tmp_path, "classic") as site:
         with worker_without_acks(site, rabbit_server.port) as relay:
-            result = site.send("hold_once")
+            result = site.send_noted("hold_once")
             eventually(lambda: BASIC_QOS in relay.swallowed or site.runs(result.id), WAIT_S)
         site.start()
         result_of(result)

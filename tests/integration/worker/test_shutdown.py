@@ -11,7 +11,7 @@ from celeriac import chord
 from celeriac.exceptions import TimeLimitExceeded, WorkerLostError
 from support.paths import APPS
 from support.waiting import SCALE, eventually
-from support.workers import Worker, lines
+from support.workers import lines
 
 WAIT_S = 30 * SCALE
 proof = pytest.mark.proof
@@ -26,13 +26,12 @@ POOLS = [
 
 
 @pytest.fixture
-def start(stage):
-    shutil.copy(APPS / "shutdown_jobs.py", stage.folder)
+def start(site):
+    shutil.copy(APPS / "shutdown_jobs.py", site.folder)
 
     def start_worker(pool, *options):
         slots = () if pool == "solo" else ("-c", "1")
-        stage.workers.append(Worker(stage.folder, "-P", pool, *slots, *options, app="shutdown_jobs"))
-        return stage.workers[-1].ready()
+        return site.start_worker("-P", pool, *slots, *options, app="shutdown_jobs")
 
     return start_worker
 
@@ -42,16 +41,16 @@ def unwound(kind):
 
 
 @pytest.mark.parametrize(("pool", "kind"), POOLS)
-def test_a_cold_shutdown_runs_finally_but_no_error_handler_and_requeues_the_task(stage, start, pool, kind):
+def test_a_cold_shutdown_runs_finally_but_no_error_handler_and_requeues_the_task(site, start, pool, kind):
     # With this lease, a permit that was not released would keep the second run from starting.
     worker = start(pool, "--", "worker_lease_s=600")
-    result = stage.app.send_task(kind, ["noted"])
-    eventually(lambda: lines(stage.folder / "noted"))
+    result = site.app.send_task(kind, ["noted"])
+    eventually(lambda: lines(site.folder / "noted"))
     assert worker.stop(signal.SIGQUIT) == 1
-    assert lines(stage.folder / "noted") == unwound(kind)
+    assert lines(site.folder / "noted") == unwound(kind)
     assert result.state == "PENDING"
     assert "ERROR" not in worker.output()
-    (stage.folder / "go").touch()
+    (site.folder / "go").touch()
     worker = start(pool)
     result.get(WAIT_S)
     assert "(attempt 2): it was still running when the shutdown" in worker.output()
@@ -70,35 +69,35 @@ def test_a_cold_shutdown_runs_finally_but_no_error_handler_and_requeues_the_task
         *(pytest.param(pool, "function", "chord", marks=proof) for pool in ("threads", "solo", "gevent", "eventlet")),
     ],
 )
-def test_an_acknowledged_step_that_outlasts_the_grace_period_fails_its_workflow(stage, start, pool, kind, shape):
+def test_an_acknowledged_step_that_outlasts_the_grace_period_fails_its_workflow(site, start, pool, kind, shape):
     worker = start(pool, "--grace", "0.1")
-    step = stage.app.signature(kind if kind == "stubborn" else f"early_{kind}", ["noted"])
-    last, errback = (stage.app.signature("mark", [name], immutable=True) for name in ("last", "errback"))
+    step = site.app.signature(kind if kind == "stubborn" else f"early_{kind}", ["noted"])
+    last, errback = (site.app.signature("mark", [name], immutable=True) for name in ("last", "errback"))
 
     if shape == "chain":
         result = (step | last).on_error(errback).delay()
     else:
-        result = chord([stage.app.signature("mark", ["first"]), step], last.on_error(errback), app=stage.app).delay()
-    eventually(lambda: lines(stage.folder / "noted"))
+        result = chord([site.app.signature("mark", ["first"]), step], last.on_error(errback), app=site.app).delay()
+    eventually(lambda: lines(site.folder / "noted"))
     assert worker.stop() == 0
-    assert lines(stage.folder / "noted").count("on_failure WorkerLostError") == 1
+    assert lines(site.folder / "noted").count("on_failure WorkerLostError") == 1
     start(pool)
     error = result.get(WAIT_S, propagate=False)
     assert isinstance(error, WorkerLostError) if shape == "chain" else "WorkerLostError" in str(error)
-    assert eventually(lambda: lines(stage.folder / "errback")) == ["marked"]
-    assert not lines(stage.folder / "last")
-    assert lines(stage.folder / "noted").count("begin") == 1
+    assert eventually(lambda: lines(site.folder / "errback")) == ["marked"]
+    assert not lines(site.folder / "last")
+    assert lines(site.folder / "noted").count("begin") == 1
 
 
 @pytest.mark.parametrize("pool", ["prefork", *(pytest.param(pool, marks=proof) for pool in ("threads", "solo"))])
-def test_a_task_that_always_times_out_unacknowledged_becomes_a_dead_letter(stage, start, pool):
+def test_a_task_that_always_times_out_unacknowledged_becomes_a_dead_letter(site, start, pool):
     worker = start(pool, "--", "task_crash_limit=2", "worker_lease_s=600")
-    result = stage.app.send_task("slow", ["noted"])
+    result = site.app.send_task("slow", ["noted"])
     with pytest.raises(TimeLimitExceeded):
         result.get(WAIT_S)
     assert worker.output().count("exceeded its hard time limit (0.2 s)") == 2
-    assert lines(stage.folder / "noted") == ["on_failure TimeLimitExceeded"]
-    broker = stage.app.make_broker()
+    assert lines(site.folder / "noted") == ["on_failure TimeLimitExceeded"]
+    broker = site.app.make_broker()
     broker.open()
     dead = broker.admin.dead(None, 10)
     broker.close()

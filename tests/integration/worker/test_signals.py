@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import json
-import shutil
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from celeriac import Celeriac, chain, chord
+from celeriac import chain, chord
 from support.paths import APPS
 from support.waiting import SCALE
-from support.workers import Worker, lines
+from support.workers import Site, lines
 
 WAIT_S = 20 * SCALE
 PUBLISH = "before_task_publish after_task_publish task_sent"
@@ -22,14 +21,8 @@ SUCCEEDED = "on_success task_success after_return"
 FAILED = "on_failure task_failure after_return"
 
 
-class Recorded:
+class Recorded(Site):
     """A worker for `signal_jobs`, a client, and what the receivers have written."""
-
-    def __init__(self, folder: Path, *options: str) -> None:
-        shutil.copy(APPS / "signal_jobs.py", folder)
-        self.folder = folder
-        self.app = Celeriac("client", broker=f"sqlite:///{folder}/celeriac.db", set_as_current=False)
-        self.worker = Worker(folder, "-n", "w@h", *options, app="signal_jobs")
 
     def notes(self, **wanted: Any) -> list[dict[str, Any]]:
         found = map(json.loads, lines(self.folder / "signals.jsonl"))
@@ -46,13 +39,9 @@ class Recorded:
 
 @contextmanager
 def recording(folder: Path, *options: str) -> Iterator[Recorded]:
-    recorded = Recorded(folder, *options)
-    try:
-        recorded.worker.ready()
+    with closing(Recorded(folder, APPS / "signal_jobs.py")) as recorded:
+        recorded.start_worker("-n", "w@h", *options)
         yield recorded
-    finally:
-        recorded.worker.kill_all()
-        recorded.app.close()
 
 
 @pytest.fixture(scope="module")

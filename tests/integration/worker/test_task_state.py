@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from celeriac import AsyncResult, Celeriac
 from celeriac.exceptions import ImproperlyConfigured, SoftTimeLimitExceeded, TimeLimitExceeded
 from integration.worker.test_green_pools import require
 from support.paths import APPS
 from support.waiting import SCALE, eventually
-from support.workers import Worker, is_alive, lines
+from support.workers import Site, is_alive
 
 WAIT_S = 30 * SCALE
 LIMIT_S = 0.25 * SCALE
@@ -26,39 +24,25 @@ def proof(*values: str) -> Any:
     return pytest.param(*values, marks=pytest.mark.proof)
 
 
-class Project:
+class Project(Site):
     """A worker with the tasks of `state_jobs`, and a client. "mixed" is the worker without ``-P``."""
 
-    def __init__(self, folder: Path, pool: str, slots: int, start_up: str) -> None:
-        if pool in GREEN:
-            require(pool)
-        shutil.copy(APPS / "state_jobs.py", folder)
-        self.folder, self.pool = folder, pool
-        url = f"sqlite:///{folder}/celeriac.db"
-        environment = {"CELERY_BROKER_URL": url, "CELERY_RESULT_BACKEND": url, "START_UP": start_up}
-        options = ("-c", str(slots), *(() if pool == "mixed" else ("-P", pool)))
-        self.worker = Worker(folder, *options, app="state_jobs", environment=environment)
-        self.app = Celeriac("client", broker=url, backend=url, set_as_current=False)
-
-    def send(self, task: str, *args: Any, **options: Any) -> AsyncResult[Any]:
-        return self.app.send_task(f"state_jobs.{task}", args, **options)
+    def __init__(self, folder: Path, pool: str) -> None:
+        super().__init__(folder, APPS / "state_jobs.py", f"sqlite:///{folder}/celeriac.db")
+        self.pool = pool
 
     def call(self, task: str, *args: Any, **options: Any) -> Any:
         return self.send(task, *args, **options).get(WAIT_S)
 
-    def notes(self, name: str) -> list[str]:
-        return lines(self.folder / name)
-
 
 @contextmanager
 def started(folder: Path, pool: str, slots: int = 1, start_up: str = "") -> Iterator[Project]:
-    project = Project(folder, pool, slots, start_up)
-    try:
-        project.worker.ready()
+    if pool in GREEN:
+        require(pool)
+    pool_options = () if pool == "mixed" else ("-P", pool)
+    with closing(Project(folder, pool)) as project:
+        project.start_worker("-c", str(slots), *pool_options, environment={"START_UP": start_up})
         yield project
-    finally:
-        project.worker.kill_all()
-        project.app.close()
 
 
 @pytest.fixture(scope="module", params=["mixed", "threads", *GREEN, *map(proof, ("prefork", "asyncio", "solo"))])
@@ -113,7 +97,7 @@ def test_hooks_and_receivers_run_while_the_exception_is_being_handled(project: P
     """The values of `sys.exc_info()` are those observed in a prefork worker of Celery 5.7."""
     with pytest.raises(KeyError):
         project.call(task, link_error=project.app.signature("state_jobs.errback"))
-    assert project.notes(f"state_jobs.{task}") == [
+    assert project.lines(f"state_jobs.{task}") == [
         "on_retry Retry",
         "task_retry Retry",
         "task_postrun NoneType",
@@ -129,7 +113,7 @@ def test_hooks_and_receivers_run_while_the_exception_is_being_handled(project: P
 def test_a_time_limit_is_also_raised_in_the_call_on_another_thread(project: Project, through: str) -> None:
     process = project.call("pid")
     assert project.call("on_thread", through, through, "loops", soft_time_limit=LIMIT_S) == "soft limit"
-    assert project.notes(through) == [str(process), "unwound"]
+    assert project.lines(through) == [str(process), "unwound"]
     assert project.call("pid") == process
 
 
@@ -140,7 +124,7 @@ def test_a_soft_limit_frees_the_thread_of_sync_to_async_in_a_function_that_runs_
         process = project.call("pid")
         with suppress(SoftTimeLimitExceeded):  # whether the coroutine can catch it depends on asyncio.run
             project.call("on_thread_of_own_loop", "own", soft_time_limit=LIMIT_S)
-        assert project.notes("own") == [str(process), "unwound"]
+        assert project.lines("own") == [str(process), "unwound"]
         assert project.call("pid") == process
 
 
@@ -159,7 +143,7 @@ def test_a_soft_limit_frees_the_thread_of_sync_to_async_in_a_function_that_runs_
 def test_a_blocked_call_on_another_thread_ends_with_its_process(tmp_path: Path, pool: str, limit: str) -> None:
     with started(tmp_path, pool, slots=2) as project:
         neighbour = project.send("hold", "neighbour")
-        eventually(lambda: project.notes("neighbour"))
+        eventually(lambda: project.lines("neighbour"))
         stopped = project.send("on_thread", "blocked", "sync_to_async", "blocks", **{limit: LIMIT_S})
         if limit == "time_limit":
             eventually(lambda: "exceeded its hard time limit" in project.worker.output())
@@ -167,7 +151,7 @@ def test_a_blocked_call_on_another_thread_ends_with_its_process(tmp_path: Path, 
             assert stopped.get(WAIT_S) == "soft limit"
         (tmp_path / "neighbour.go").touch()
         assert neighbour.get(WAIT_S) == 1
-        eventually(lambda: not is_alive(int(project.notes("blocked")[0])))
+        eventually(lambda: not is_alive(int(project.lines("blocked")[0])))
         assert is_alive(project.call("pid"))
         if limit == "time_limit":
             with pytest.raises(TimeLimitExceeded):
@@ -194,11 +178,11 @@ def test_start_up_and_shutdown_code_shares_the_loop_of_tasks(tmp_path: Path, poo
         assert project.worker.stop() == 0
         is_on_thread = pool in ("threads", "asyncio", *GREEN)
         assert ("WrapsRun has a plain __call__" in project.worker.output()) == is_on_thread
-        assert set(project.notes("shutdown")) == {"True"}
+        assert set(project.lines("shutdown")) == {"True"}
 
 
 @pytest.mark.proof
 def test_a_solo_worker_replaces_its_process_when_a_soft_limit_leaves_a_blocked_thread(tmp_path: Path) -> None:
     with started(tmp_path, "solo") as project:
         assert project.call("on_thread", "blocked", "sync_to_async", "blocks", soft_time_limit=LIMIT_S) == "soft limit"
-        assert project.call("pid") != int(project.notes("blocked")[0])
+        assert project.call("pid") != int(project.lines("blocked")[0])

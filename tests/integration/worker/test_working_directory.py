@@ -14,7 +14,7 @@ from celeriac import Celeriac
 from celeriac.cli import main
 from celeriac.settings.adapters import make_state
 from support.waiting import eventually
-from support.workers import Worker
+from support.workers import Site, Worker
 
 WAIT_S = 60
 
@@ -59,15 +59,13 @@ def client(scratch: Path) -> Iterator[Celeriac]:
 @pytest.fixture
 def start_worker(tmp_path: Path) -> Iterator[Callable[..., Worker]]:
     (tmp_path / "moving.py").write_text(PROGRAM)
-    workers: list[Worker] = []
+    site = Site(tmp_path, "moving")
 
     def start(*options: str, **environment: str) -> Worker:
-        workers.append(Worker(tmp_path, *options, environment=environment, app="moving"))
-        return workers[-1]
+        return site.start_worker(*options, environment=environment, is_awaited=False)
 
     yield start
-    for worker in workers:
-        worker.kill_all()
+    site.close()
 
 
 def test_a_task_that_changes_directory_sends_to_the_same_database(client, scratch, start_worker):

@@ -45,7 +45,7 @@ def cancelled_tasks_never_run(stage: Stage, *, tasks: int, workers: int) -> None
         result.revoke()
     crowd = [stage.begin("-c", "1") for _ in range(workers)]
     for worker in crowd:
-        stage.await_ready(worker, 20 + 2 * workers)
+        worker.ready(20 + 2 * workers)
     stage.await_final([result.id for result in doomed + spared], 20)
     assert {result.state for result in doomed} == {"REVOKED"}
     assert {result.state for result in spared} == {"SUCCESS"}

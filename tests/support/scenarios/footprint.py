@@ -68,7 +68,7 @@ def slow_imports_start_fine(stage: Stage, *, import_s: float) -> None:
             "-c", "1", settings=[f"worker_start={start}"], environment={"JOBS_IMPORT_S": str(import_s)}
         )
         result = jobs.trace.delay()
-        stage.await_ready(worker, import_s + 20)
+        worker.ready(import_s + 20)
         pids = eventually(lambda worker=worker: worker.children, 5)
         assert result.get(timeout=import_s * 2 + 20 * SCALE)
         assert time.monotonic() - began_at >= import_s

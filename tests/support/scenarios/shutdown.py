@@ -27,7 +27,7 @@ def stop_storm_repeats_nothing(stage: Stage, *, tasks: int, stops: int, run_s: f
         current = stage.workers[-2]
         if number % 3:
             # Otherwise the old one goes while the new one is still on its way.
-            stage.await_ready(following)
+            following.ready()
         current.process.send_signal(signal.SIGTERM)
         if number % 2:
             _assert_ended_well(current)

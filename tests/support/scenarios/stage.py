@@ -1,4 +1,4 @@
-"""Where a scenario plays: a directory with a database, real workers on it, and a book of what was recorded."""
+"""The fixtures of the scenarios: real workers, and an inspector that reads their store directly."""
 
 from __future__ import annotations
 
@@ -6,8 +6,6 @@ import json
 import os
 import random
 import signal
-import subprocess
-import sys
 import threading
 import time
 from collections import Counter, defaultdict
@@ -25,14 +23,14 @@ from support.scenarios.rabbit import RabbitInspector
 from support.servers.rabbit import RabbitServer
 from support.servers.redis import RedisServer
 from support.servers.vhosts import vhosts_of
-from support.waiting import SCALE, eventually, limit_s
-from support.workers import Worker, children_of, lines, name_of
+from support.waiting import SCALE, limit_s
+from support.workers import Site, Worker, children_of, lines, name_of
 
-_LOOK_S = 0.05
+_POLL_S = 0.05
 
 
 class Run(NamedTuple):
-    """One begun run of a task, as the task noted it itself."""
+    """One run of a task, as the task itself recorded it."""
 
     id: str
     at: float
@@ -40,62 +38,43 @@ class Run(NamedTuple):
     ended_at: float | None = None
 
 
-class Stage:
-    """Starts workers, sends tasks, reads the book.
+class Stage(Site):
+    """A site for `jobs` that also inspects the store and kills processes.
 
-    :param jobs: the module of tasks
-    :param folder: the working directory
-    :param inspector: shows the store
+    Args:
+        jobs: The imported module of tasks.
+        folder: The working directory.
+        inspector: Reads the store.
     """
 
     def __init__(self, jobs: ModuleType, folder: Path, inspector: StoreInspector) -> None:
+        super().__init__(folder, client=jobs.app)
         self.jobs: Any = jobs
-        self.folder = folder
         self.inspector = inspector
         if isinstance(inspector, RabbitInspector):
             inspector.app = jobs.app
-        self.workers: list[Worker] = []
         self.kills: list[float] = []
-        """Wall clock of every kill."""
+        """The Unix time of every kill."""
 
     def close(self) -> None:
-        """End all workers."""
-        for worker in self.workers:
-            worker.kill_all()
+        """Close the inspector too."""
+        super().close()
         self.inspector.close()
 
-    def start(
-        self,
-        *options: str,
-        settings: Sequence[str] = (),
-        ready_in_s: float = 20,
-        environment: dict[str, str] | None = None,
-    ) -> Worker:
-        """One more worker, that takes work when this returns."""
-        worker = self.begin(*options, settings=settings, environment=environment)
-        self.await_ready(worker, ready_in_s)
-        return worker
+    def start(self, *options: str, ready_in_s: float = 20, **keywords: Any) -> Worker:
+        """Start a worker as `begin` does, and wait until it is ready."""
+        return self.begin(*options, **keywords).ready(ready_in_s)
 
-    def begin(self, *options: str, settings: Sequence[str] = (), environment: dict[str, str] | None = None) -> Worker:
-        """One more worker; does not wait for it."""
-        worker = Worker(self.folder, *options, *(("--", *settings) if settings else ()), environment=environment)
-        self.workers.append(worker)
-        return worker
+    def begin(self, *options: str, settings: Sequence[str] = (), **keywords: Any) -> Worker:
+        """Start a worker without waiting for it. Each of `settings` has the form ``name=value``."""
+        overrides = ("--", *settings) if settings else ()
+        return self.start_worker(*options, *overrides, is_awaited=False, **keywords)
 
-    def await_ready(self, worker: Worker, within_s: float = 20) -> None:
-        """Wait until the worker takes work."""
-        eventually(lambda: " ready" in worker.output() or worker.process.poll() is not None, within_s)
-        assert worker.process.poll() is None, worker.output()
-
-    def logs(self) -> str:
-        """What all workers have said, for people."""
-        return "\n".join(f"--- {worker.log.name}\n{worker.output()[-3000:]}" for worker in self.workers)
-
-    # The store, seen from outside.
+    # The store.
 
     @property
     def database(self) -> Path:
-        """The file, for what is done to files."""
+        """The SQLite file."""
         assert isinstance(self.inspector, SqliteInspector)
         return self.inspector.database
 
@@ -105,15 +84,15 @@ class Stage:
         self.inspector.database = path
 
     def open_audit_log(self) -> None:
-        """From now on every record that is written leaves an entry; the store must be there."""
+        """Start logging every result that is written. The store must exist."""
         self.inspector.open_audit_log()
 
     def audit_log(self) -> list[Entry]:
-        """All entries, in order."""
+        """Return the logged writes, oldest first."""
         return self.inspector.entries()
 
     def finals(self) -> dict[str, list[Entry]]:
-        """The final entries of each task."""
+        """Return the logged writes of final states, by task id."""
         found: dict[str, list[Entry]] = defaultdict(list)
         for entry in self.audit_log():
             if entry.state in FINAL:
@@ -121,19 +100,19 @@ class Stage:
         return found
 
     def count(self, place: str) -> int:
-        """Messages that are `ready`, `due`, `claimed` or `dead`."""
+        """Return the number of messages that are `ready`, `due`, `claimed` or `dead`."""
         return int(getattr(self.inspector.counts(), place))
 
     def states(self) -> Counter[str]:
-        """How many results are in which state."""
+        """Return the number of results in each state."""
         return self.inspector.states()
 
     def waiting(self) -> int:
-        """Messages that are not done with, dead ones apart."""
+        """Return the number of unfinished messages, not counting dead letters."""
         return self.inspector.counts().waiting
 
     def runs(self, name: str = "runs") -> dict[str, list[Run]]:
-        """What the tasks `trace` noted: the runs of each, in order."""
+        """Return the runs of the task `trace` by task id, oldest first."""
         found: dict[str, list[Run]] = defaultdict(list)
         for line in lines(self.folder / name):
             word, task_id, at, pid = line.split()
@@ -156,45 +135,38 @@ class Stage:
                     return
             if time.monotonic() > deadline:
                 break
-            time.sleep(_LOOK_S)
+            time.sleep(_POLL_S)
         raise AssertionError(
             f"after {within_s * SCALE:.1f} s {len(missing)} of {len(wanted)} tasks are not final, "
             f"{self.inspector.counts()}: {sorted(missing)[:5]}\n{self.logs()}"
         )
 
     def assert_sound(self) -> None:
-        """The store is whole."""
+        """Check that the store is consistent."""
         self.inspector.assert_sound()
 
     def assert_never_two_at_a_time(self) -> None:
-        """No run of a task began while another one of the same task went on."""
-        for of_one in self.runs().values():
-            for run, following in pairwise(of_one):
+        """Check that no two runs of one task overlapped."""
+        for task_runs in self.runs().values():
+            for run, following in pairwise(task_runs):
                 assert run.ended_at is None or run.ended_at <= following.at, (run, following)
 
     # The command line.
 
     def command(self, *words: str) -> str:
-        """What ``celeriac -A jobs ...`` prints; it must succeed."""
-        done = subprocess.run(
-            [sys.executable, "-m", "celeriac", "-A", "jobs", *words],
-            cwd=self.folder,
-            capture_output=True,
-            text=True,
-            timeout=30 * SCALE,
-            check=False,
-        )
+        """Run ``celeriac -A jobs ...``, check that it succeeds, and return its output."""
+        done = self.cli(*words)
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
 
     def command_json(self, *words: str) -> Any:
-        """The same, as data."""
+        """Run a command with ``--json``, and return the decoded output."""
         return json.loads(self.command(*words, "--json"))
 
-    # Deaths.
+    # Killing processes.
 
     def kill(self, pid: int) -> bool:
-        """SIGKILL; False if there is no such process."""
+        """Send SIGKILL, and return whether the process existed."""
         with suppress(ProcessLookupError):
             self.kills.append(time.time())
             os.kill(pid, signal.SIGKILL)
@@ -202,8 +174,8 @@ class Stage:
         return False
 
     def kill_one(self, chance: random.Random, kinds: Sequence[str]) -> str:
-        """Kill a process of a random kind of a random worker; which kind it was."""
-        worker = chance.choice([each for each in self.workers if each.process.poll() is None])
+        """Kill a random process of a random worker. Return its kind, or an empty string if there was none."""
+        worker = chance.choice([worker for worker in self.workers if worker.process.poll() is None])
         kind = chance.choice(kinds)
         if kind == "main":
             self.kill(worker.process.pid)
@@ -222,46 +194,51 @@ class Stage:
 
 
 on_all_stores = pytest.mark.parametrize("inspector", ["sqlite", "redis"], indirect=True)
-"""For a test whose stage is on each store in turn; without it, the stage is on a file."""
+"""Runs a test on SQLite and on Redis. The default is SQLite only."""
 on_redis = pytest.mark.parametrize("inspector", ["redis"], indirect=True)
 on_rabbitmq = pytest.mark.parametrize("inspector", ["rabbitmq", "rabbitmq with rpc"], indirect=True)
-"""With results on Redis, and with those that come to who has sent the task."""
+"""Runs a test with results on Redis, and with ``rpc://``."""
 on_rabbitmq_with_redis = pytest.mark.parametrize("inspector", ["rabbitmq"], indirect=True)
 on_rabbitmq_with_rpc = pytest.mark.parametrize("inspector", ["rabbitmq with rpc"], indirect=True)
-"""The small forms run with either; the full ones with both, where both can."""
+"""A scenario uses one of these two in CI, and both in `make proof` where possible."""
 
 
 @pytest.fixture
 def inspector(
     request: pytest.FixtureRequest, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[StoreInspector]:
-    """The store of the stage. A Redis is a fresh one, which keeps what it accepted when it is killed; a RabbitMQ is a
-    virtual host of one that stages of a test process share, and may restart, freeze and configure."""
+    """The inspector of an empty store.
+
+    Redis is a new server whose data survives a kill. RabbitMQ is a virtual host on a server that the scenarios of one
+    test process share. A test may restart, freeze and configure either.
+    """
     store = getattr(request, "param", "sqlite")
     if store == "sqlite":
         yield SqliteInspector(folder / "celeriac.db")
         return
     with ExitStack() as stack:
-        shown: StoreInspector
+        store_inspector: StoreInspector
         if store == "redis":
-            shown = stack.enter_context(_on_redis(folder))
-            urls = shown.urls()
+            store_inspector = stack.enter_context(_on_redis(folder))
+            urls = store_inspector.urls()
         else:
             server: RabbitServer = request.getfixturevalue("rabbit_of_stages")
-            kept = None if store == "rabbitmq with rpc" else stack.enter_context(_on_redis(folder))
-            # It may lie as a test has left it.
+            results = None if store == "rabbitmq with rpc" else stack.enter_context(_on_redis(folder))
+            # An earlier test may have stopped it.
             server.start()
-            shown = RabbitInspector(server, stack.enter_context(vhosts_of(server).lent(has_delays=True)), kept)
+            store_inspector = RabbitInspector(
+                server, stack.enter_context(vhosts_of(server).lent(has_delays=True)), results
+            )
             stack.callback(server.start)
-            urls = shown.urls()
+            urls = store_inspector.urls()
         for name, url in zip(("CELERIAC_BROKER_URL", "CELERIAC_RESULT_BACKEND"), urls, strict=True):
             monkeypatch.setenv(name, url)
-        yield shown
+        yield store_inspector
 
 
 @contextmanager
 def _on_redis(folder: Path) -> Iterator[RedisInspector]:
-    # Its log keeps all that it was ever told: where something is missing in the end, that says who took it.
+    # The append-only file is never rewritten, so it shows which command removed a missing key.
     server = RedisServer(folder / "redis", {"appendonly": "yes", "auto-aof-rewrite-percentage": "0"})
     server.start()
     try:
@@ -272,16 +249,14 @@ def _on_redis(folder: Path) -> Iterator[RedisInspector]:
 
 @pytest.fixture(name="stage")
 def empty_stage(inspector: StoreInspector, jobs: ModuleType, folder: Path) -> Iterator[Stage]:
-    """A stage without workers; all that it started are ended after the test."""
+    """A stage without workers. Those that the test starts are killed after it."""
     stage = Stage(jobs, folder, inspector)
     yield stage
     stage.close()
-    # Shown when the test has failed.
-    print(stage.logs())
 
 
 class Background(threading.Thread):
-    """Does `act` again and again until told to stop; what it raised comes up there."""
+    """A thread that calls `act` repeatedly, after a pause of `each_s()` seconds each time."""
 
     def __init__(self, act: Callable[[], object], each_s: Callable[[], float]) -> None:
         super().__init__(daemon=True)
@@ -292,7 +267,7 @@ class Background(threading.Thread):
         self.start()
 
     def run(self) -> None:
-        """Until stopped."""
+        """Repeat until `stop` is called or `act` raises."""
         try:
             while not self._stopping.wait(self._each_s()):
                 self._act()
@@ -300,7 +275,7 @@ class Background(threading.Thread):
             self._error = exc
 
     def stop(self) -> None:
-        """End, and raise what was raised."""
+        """Stop the thread, and raise the exception of `act` if there was one."""
         self._stopping.set()
         self.join(60 * SCALE)
         assert not self.is_alive(), "the background thread did not end"

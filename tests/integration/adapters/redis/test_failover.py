@@ -16,7 +16,7 @@ from celeriac import chain, group
 from celeriac.exceptions import CeleriacError, OperationalError, TaskRevokedError
 from support.servers.redis import ClusterTrio, RedisServer, SentinelTrio
 from support.waiting import SCALE, eventually
-from support.workers import Worker, folder, jobs, lines
+from support.workers import Site, folder, jobs, lines
 
 __all__ = ["folder", "jobs"]
 
@@ -27,27 +27,18 @@ FAILOVER_S = 30.0
 made a replica after another ten."""
 
 
-class Site:
+class FailoverSite(Site):
     """An app at an address, with real workers, and a client that sends all the time."""
 
     def __init__(self, jobs: ModuleType, folder: Any, url: str) -> None:
+        super().__init__(folder, broker=url, client=jobs.app)
         self.jobs: Any = jobs
-        self.folder = folder
-        self.url = url
-        self.workers: list[Worker] = []
         self.confirmed: dict[str, float] = {}
         """Id of each task that `delay()` returned, and when."""
         self.refused: list[str] = []
         self._stopping = threading.Event()
         self._sender = threading.Thread(target=self._send)
         jobs.app.conf.update(broker_url=url, result_backend=url, broker_connection_timeout=2, task_publish_retry=False)
-
-    def start(self, *options: str) -> Worker:
-        """One more worker."""
-        environment = {"CELERIAC_BROKER_URL": self.url, "CELERIAC_RESULT_BACKEND": self.url}
-        worker = Worker(self.folder, *(options or ("-c", "2")), environment=environment)
-        self.workers.append(worker)
-        return worker.ready()
 
     def send_all_the_time(self) -> None:
         """Begin to send, on a thread, one task after another."""
@@ -95,14 +86,9 @@ class Site:
         """State by id."""
         return {name: self.jobs.app.AsyncResult(name).state for name in names}
 
-    def logs(self) -> str:
-        """What the workers said."""
-        return "\n".join(worker.output()[-3000:] for worker in self.workers)
-
     def close(self) -> None:
         self.stop_sending()
-        for worker in self.workers:
-            worker.kill_all()
+        super().close()
 
 
 def waiting(server: RedisServer, prefix: str = "") -> int:
@@ -112,11 +98,11 @@ def waiting(server: RedisServer, prefix: str = "") -> int:
 
 
 @pytest.fixture
-def at(jobs: ModuleType, folder: Any) -> Iterator[Callable[[str], Site]]:
-    made: list[Site] = []
+def at(jobs: ModuleType, folder: Any) -> Iterator[Callable[[str], FailoverSite]]:
+    made: list[FailoverSite] = []
 
-    def make(url: str) -> Site:
-        made.append(Site(jobs, folder, url))
+    def make(url: str) -> FailoverSite:
+        made.append(FailoverSite(jobs, folder, url))
         return made[-1]
 
     yield make
@@ -152,11 +138,11 @@ def back(master: RedisServer, fault: Callable[[RedisServer], None], new: RedisSe
 @pytest.mark.proof
 @pytest.mark.parametrize("fault", [killed, frozen])
 def test_work_goes_on_with_the_next_master_and_only_what_it_never_received_is_missing(
-    at: Callable[[str], Site], sentinels: SentinelTrio, fault: Callable[[RedisServer], None]
+    at: Callable[[str], FailoverSite], sentinels: SentinelTrio, fault: Callable[[RedisServer], None]
 ):
     site = at(sentinels.url())
-    site.start()
-    site.start()
+    site.start_worker("-c", "2")
+    site.start_worker("-c", "2")
     site.send_all_the_time()
     eventually(lambda: len(site.done()) > 100)
 
@@ -187,11 +173,11 @@ def test_work_goes_on_with_the_next_master_and_only_what_it_never_received_is_mi
 @pytest.mark.proof
 @pytest.mark.parametrize("fault", [killed, frozen])
 def test_nothing_that_a_replica_confirmed_is_lost_with_its_master(
-    at: Callable[[str], Site], sentinels: SentinelTrio, fault: Callable[[RedisServer], None]
+    at: Callable[[str], FailoverSite], sentinels: SentinelTrio, fault: Callable[[RedisServer], None]
 ):
     site = at(f"{sentinels.url()}&publish_replicas=1")
-    site.start()
-    site.start()
+    site.start_worker("-c", "2")
+    site.start_worker("-c", "2")
     site.send_all_the_time()
     eventually(lambda: len(site.done()) > 100)
 
@@ -214,10 +200,10 @@ def test_nothing_that_a_replica_confirmed_is_lost_with_its_master(
 @pytest.mark.proof
 @pytest.mark.parametrize("fault", [killed, frozen])
 def test_idle_workers_and_clients_follow_a_failover(
-    at: Callable[[str], Site], sentinels: SentinelTrio, fault: Callable[[RedisServer], None]
+    at: Callable[[str], FailoverSite], sentinels: SentinelTrio, fault: Callable[[RedisServer], None]
 ):
     site = at(sentinels.url())
-    site.start()
+    site.start_worker("-c", "2")
     site.answered()
 
     old = sentinels.master()
@@ -232,9 +218,9 @@ def test_idle_workers_and_clients_follow_a_failover(
 
 
 @pytest.mark.proof
-def test_a_failover_on_demand_is_followed(at: Callable[[str], Site], sentinels: SentinelTrio):
+def test_a_failover_on_demand_is_followed(at: Callable[[str], FailoverSite], sentinels: SentinelTrio):
     site = at(sentinels.url())
-    site.start()
+    site.start_worker("-c", "2")
     site.send_all_the_time()
     began = time.monotonic()
     sentinels.fail_over()
@@ -252,12 +238,12 @@ def test_a_failover_on_demand_is_followed(at: Callable[[str], Site], sentinels: 
 
 
 @pytest.fixture
-def on_cluster(at: Callable[[str], Site], cluster: ClusterTrio) -> Iterator[Site]:
+def on_cluster(at: Callable[[str], FailoverSite], cluster: ClusterTrio) -> Iterator[FailoverSite]:
     for node in cluster.nodes:  # only now the workers before us are gone, which wrote to the last
         with node.client() as client:
             client.flushall()
     site = at(cluster.url(global_keyprefix=f"{{{uuid.uuid4().hex}}}:"))
-    site.start("-c", "2", "-E")
+    site.start_worker("-c", "2", "-E")
     yield site
     assert {placed: count for placed, count in places(cluster, site.url).items() if count} == {}
 
@@ -272,7 +258,7 @@ def places(cluster: ClusterTrio, url: str) -> dict[int, int]:
     return found
 
 
-def test_workflows_run_on_a_cluster(on_cluster: Site):
+def test_workflows_run_on_a_cluster(on_cluster: FailoverSite):
     jobs = on_cluster.jobs
 
     assert chain(jobs.add.s(1, 2), jobs.add.s(3), jobs.add.s(4)).apply_async().get(timeout=20) == 10
@@ -281,7 +267,7 @@ def test_workflows_run_on_a_cluster(on_cluster: Site):
     ]
 
 
-def test_delayed_and_revoked_tasks_on_a_cluster(on_cluster: Site):
+def test_delayed_and_revoked_tasks_on_a_cluster(on_cluster: FailoverSite):
     jobs = on_cluster.jobs
     running = jobs.sleep.delay(60.0, "long")
     eventually(lambda: lines(on_cluster.folder / "long") == ["begin"])
@@ -298,7 +284,7 @@ def test_delayed_and_revoked_tasks_on_a_cluster(on_cluster: Site):
     assert lines(on_cluster.folder / "never") == []
 
 
-def test_workers_on_a_cluster_are_asked_and_reply(on_cluster: Site):
+def test_workers_on_a_cluster_are_asked_and_reply(on_cluster: FailoverSite):
     jobs = on_cluster.jobs
     heard: list[str] = []
     receiver = jobs.app.events.Receiver(handlers={"*": lambda event: heard.append(event["type"])})
@@ -327,5 +313,5 @@ def test_workers_on_a_cluster_are_asked_and_reply(on_cluster: Site):
     assert [len(each) for each in inspect.registered().values()] != [0]
 
 
-def test_a_worker_on_a_cluster_says_at_its_start_that_one_app_loads_one_node(on_cluster: Site):
+def test_a_worker_on_a_cluster_says_at_its_start_that_one_app_loads_one_node(on_cluster: FailoverSite):
     assert "one node of the cluster" in on_cluster.workers[0].output()

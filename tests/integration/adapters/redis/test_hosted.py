@@ -15,7 +15,7 @@ from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.message import Ack, Message, Settlement
 from support.servers.ports import free_port
 from support.waiting import SCALE, eventually
-from support.workers import Worker, lines
+from support.workers import Site, Worker, lines
 
 WAIT_S = 20.0 * SCALE
 JOBS = """
@@ -50,16 +50,14 @@ def digest(text):
 @pytest.fixture
 def start(tmp_path: Path) -> Iterator[Callable[..., Worker]]:
     """Start a worker with one child."""
-    workers: list[Worker] = []
+    site = Site(tmp_path, "jobs")
 
     def start_worker(broker: str, *options: str, backend: str | None = None, first: str = "") -> Worker:
         (tmp_path / "jobs.py").write_text(JOBS.format(broker=broker, backend=backend, first=first))
-        workers.append(Worker(tmp_path, "-c", "1", *options))
-        return workers[-1].ready()
+        return site.start_worker("-c", "1", *options)
 
     yield start_worker
-    for worker in workers:
-        worker.kill_all()
+    site.close()
 
 
 def message(name: str, queue: str = "q") -> Message:

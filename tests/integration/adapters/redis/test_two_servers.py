@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -13,31 +14,25 @@ from celeriac import chain
 from celeriac_conformance.proxy import FaultyProxy
 from support.servers.redis import HOST, RedisServer
 from support.waiting import eventually
-from support.workers import Worker, folder, jobs, lines
+from support.workers import Site, Worker, folder, jobs, lines
 
 __all__ = ["folder", "jobs"]
 
 
-class Pair:
+class Pair(Site):
     """A worker between two servers; the way to that of the results can be troubled."""
 
     def __init__(self, jobs: ModuleType, folder: Path, queues: RedisServer, results: RedisServer) -> None:
         self.jobs: Any = jobs
-        self.folder = folder
         self.queues = queues
         self.results = results
         self.way = FaultyProxy((HOST, results.port))
-        self.workers: list[Worker] = []
+        super().__init__(folder, "jobs", queues.url(), f"redis://{HOST}:{self.way.port}/0", client=jobs.app)
 
     def start(self) -> Worker:
         """A worker that reaches the results by way of the proxy; the client does so without it."""
         self.jobs.app.conf.update(broker_url=self.queues.url(), result_backend=self.results.url())
-        environment = {
-            "CELERIAC_BROKER_URL": self.queues.url(),
-            "CELERIAC_RESULT_BACKEND": f"redis://{HOST}:{self.way.port}/0",
-        }
-        self.workers.append(Worker(self.folder, "-c", "1", environment=environment))
-        return self.workers[-1].ready()
+        return self.start_worker("-c", "1")
 
     def claimed(self) -> int:
         with self.queues.client() as client:
@@ -62,10 +57,8 @@ class Pair:
 @pytest.fixture
 def pair(jobs: ModuleType, folder: Path, make_redis: Callable[..., RedisServer]) -> Iterator[Pair]:
     made = Pair(jobs, folder, make_redis(), make_redis())
-    with made.way:
+    with made.way, closing(made):
         yield made
-        for worker in made.workers:
-            worker.kill_all()
 
 
 def test_a_chain_runs_with_queues_and_results_on_separate_servers(pair: Pair):

@@ -2,9 +2,6 @@
 
 import json
 import os
-import shutil
-import subprocess
-import sys
 import time
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -18,7 +15,7 @@ from celeriac_conformance.fault_suite import FaultTestBase
 from support.servers import faults
 from support.servers.sql import sql
 from support.waiting import SCALE, eventually
-from support.workers import Worker, lines
+from support.workers import Site, lines
 
 LEASE_S = 2 * SCALE
 TIMEOUT_S = 0.5 * SCALE
@@ -31,8 +28,9 @@ class Fleet(FaultTestBase):
 
     def setup_method(self):
         super().setup_method()
-        shutil.copy(Path(__file__).with_name("fault_jobs.py"), self.folder)
         self.app = self.make_app(self.url)
+        self.site = Site(self.folder, Path(__file__).with_name("fault_jobs.py"), client=self.app)
+        self._stack.callback(self.site.close)
 
     def settings(self, url):
         return {"broker_url": url, "result_backend": url}
@@ -49,21 +47,13 @@ class Fleet(FaultTestBase):
 
     def worker(self, **settings):
         options = ("-c", "2", "-n", f"w{time.monotonic_ns()}")
-        worker = Worker(self.folder, *options, app="fault_jobs", environment=self.environment(**settings))
-        self._stack.callback(lambda: print(worker.output()))
-        self._stack.callback(worker.kill_all)
-        return worker
+        return self.site.start_worker(*options, is_awaited=False, environment=self.environment(**settings))
 
     def beat(self):
         """Start beat, and return the path of its log."""
         environment = self.environment(beat_schedule={"tick": {"task": "fault_jobs.mark", "schedule": 0.25}})
-        log, command = self.folder / "beat.log", [sys.executable, "-m", "celeriac", "-A", "fault_jobs", "beat"]
-        with log.open("wb") as file:
-            process = subprocess.Popen(command, cwd=self.folder, env=os.environ | environment, stdout=file, stderr=file)
-        self._stack.callback(lambda: print(log.read_text()))
-        self._stack.callback(process.wait)
-        self._stack.callback(process.kill)
-        return log
+        self.site.start_command("beat", **environment)
+        return self.folder / "beat.log"
 
     def task(self, name, *args, **options):
         return self.app.signature(f"fault_jobs.{name}", args, immutable=True, **options)
