@@ -11,14 +11,14 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
 
 from celeriac.model import facts
 from support.paths import ROOT
-from support.waiting import SCALE
+from support.waiting import SCALE, eventually
+from support.workers import Worker
 
 try:
     import tomllib
@@ -98,19 +98,13 @@ def run(program: str, folder: Path, *folders: Path) -> subprocess.CompletedProce
 def test_an_installed_third_party_adapter_runs_tasks_and_returns_results(pool: str, site: Path, tmp_path: Path):
     (tmp_path / "hello.py").write_text(APP)
     (tmp_path / "caller.py").write_text(CALLER)
-    command = [sys.executable, "-m", "celeriac", "-A", "hello", "worker", "-P", pool, "-c", "2"]
-    with (tmp_path / "worker.log").open("wb") as log:
-        worker = subprocess.Popen(command, cwd=tmp_path, env=environment(site), stdout=log, stderr=log)
+    worker = Worker(tmp_path, "-P", pool, "-c", "2", app="hello", environment=environment(site))
     try:
         done = run("caller.py", tmp_path, site)
-        shown = (tmp_path / "worker.log").read_text(errors="replace")
-        assert done.stdout == "5 380 ValueError('no')\n", f"{done.stderr}\nworker:\n{shown}"
-        worker.send_signal(signal.SIGTERM)
-        assert worker.wait(30 * SCALE) == 0, (tmp_path / "worker.log").read_text(errors="replace")
+        assert done.stdout == "5 380 ValueError('no')\n", done.stderr
+        assert worker.stop(within_s=30) == 0
     finally:
-        if worker.poll() is None:
-            worker.kill()
-            worker.wait(10)
+        worker.kill_all()
 
 
 def test_a_task_of_a_killed_worker_runs_again_on_a_third_party_adapter(site: Path, tmp_path: Path):
@@ -119,33 +113,21 @@ def test_a_task_of_a_killed_worker_runs_again_on_a_third_party_adapter(site: Pat
         "    if not seen.exists():\n        seen.write_text('1')\n        time.sleep(600)\n    return 'done'\n"
     )
     seen = tmp_path / "seen"
-    command = [sys.executable, "-m", "celeriac", "-A", "hello", "worker", "-c", "1"]
-
-    def start() -> subprocess.Popen[bytes]:
-        with (tmp_path / "worker.log").open("ab") as log:
-            return subprocess.Popen(
-                command, cwd=tmp_path, env=environment(site), stdout=log, stderr=log, start_new_session=True
-            )
-
     sent = run(f"from hello import once; print(once.delay({str(seen)!r}).id)", tmp_path, site)
     assert sent.returncode == 0, sent.stderr
-    first = start()
+    first = Worker(tmp_path, "-c", "1", app="hello", environment=environment(site))
     try:
-        ends_at = time.monotonic() + 30 * SCALE
-        while not seen.exists():
-            assert time.monotonic() < ends_at, (tmp_path / "worker.log").read_text(errors="replace")
-            time.sleep(0.01)
+        eventually(seen.exists, 30)
     finally:
-        os.killpg(first.pid, signal.SIGKILL)
-        first.wait(10)
-    second = start()
+        os.killpg(first.process.pid, signal.SIGKILL)
+        first.process.wait(10)
+    second = Worker(tmp_path, "-c", "1", app="hello", environment=environment(site))
     try:
         asked = f"from hello import app; print(app.AsyncResult({sent.stdout.strip()!r}).get(timeout={40 * SCALE}))"
         done = run(asked, tmp_path, site)
-        assert done.stdout == "done\n", done.stderr + (tmp_path / "worker.log").read_text(errors="replace")
+        assert done.stdout == "done\n", done.stderr
     finally:
-        second.send_signal(signal.SIGTERM)
-        second.wait(30 * SCALE)
+        second.stop(within_s=30)
 
 
 # ---------------------------------------------------------------- what is said when an address cannot be had

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import signal
 import subprocess
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -13,6 +12,7 @@ import pytest
 
 from support.paths import ROOT, celery_python
 from support.waiting import SCALE
+from support.workers import Worker
 
 PYTHON = ROOT / ".venvs" / "shim" / "bin" / "python"
 PROJECTS = Path(__file__).parent / "projects"
@@ -37,6 +37,7 @@ class Project:
     """
 
     def __init__(self, source: Path, folder: Path, store: str = "", python: Path = PYTHON) -> None:
+        self.python = python
         self.folder = folder / source.name
         for file in source.rglob("*.py"):
             target = self.folder / file.relative_to(source)
@@ -69,17 +70,24 @@ class Project:
 
     def run_with_worker(self, app: str, *words: str, options: tuple[str, ...] = ()) -> str:
         """The same while a worker runs, which has to stop as asked afterwards."""
-        command = ["celery", "-A", app, "worker", "-l", "INFO", "-c", "1", *options]
-        with (self.folder / "worker.log").open("wb") as log:
-            worker = subprocess.Popen(command, cwd=self.folder, env=self.environment, stdout=log, stderr=log)
+        (self.folder / "worker.log").write_bytes(b"")
+        worker = Worker(
+            self.folder,
+            "-c",
+            "1",
+            *options,
+            environment=self.environment,
+            inherit_environment=False,
+            program=(str(self.python.with_name("celery")), "-A", app),
+            python=self.python,
+            log_level="INFO",
+            log_name="worker",
+        )
         try:
             printed = self.run(*words)
-            worker.send_signal(signal.SIGTERM)
-            assert worker.wait(timeout=40 * SCALE) == 0, self.log
+            assert worker.stop(within_s=40) == 0, self.log
         finally:
-            if worker.poll() is None:
-                worker.kill()
-                worker.wait(timeout=10)
+            worker.kill_all()
         return printed
 
     @property

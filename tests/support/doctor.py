@@ -5,11 +5,12 @@ from __future__ import annotations
 import json
 import os
 import re
-import subprocess
 import sys
 from pathlib import Path
 from textwrap import dedent
 from typing import Any
+
+from support.processes import run_python
 
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("CELERY_")}
 
@@ -21,14 +22,7 @@ def write(folder: Path, **modules: str) -> None:
 
 def doctor(folder: Path, line: str, code: int = 0, python: Any = sys.executable, **variables: str) -> Any:
     """Run the command line, and return its findings if it asks for JSON, else its output."""
-    done = subprocess.run(
-        [python, "-m", "celeriac", *line.split()],
-        cwd=folder,
-        env={**ENVIRONMENT, **variables},
-        capture_output=True,
-        text=True,
-        check=False,
-    )
+    done = run_python(["-m", "celeriac", *line.split()], cwd=folder, env={**ENVIRONMENT, **variables}, python=python)
     assert done.returncode == code, done.stdout + done.stderr
     if "--json" not in line:
         return done.stdout

@@ -10,13 +10,16 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from support.paths import ROOT
+from support.processes import Process, run_python
 from support.waiting import SCALE, eventually
+from support.workers import Site
 
 RUN_S = 30 * SCALE
 
@@ -59,43 +62,22 @@ def folder(tmp_path: Path) -> Path:
 @pytest.fixture
 def celeriac(folder: Path) -> Program:
     def run(*words: str, stdin: str = "", **variables: str) -> subprocess.CompletedProcess[str]:
-        return subprocess.run(
-            [sys.executable, "-m", "celeriac", *words],
-            cwd=folder,
-            env=environment(**variables),
-            input=stdin,
-            capture_output=True,
-            text=True,
-            timeout=RUN_S,
-            check=False,
+        return run_python(
+            ["-m", "celeriac", *words], cwd=folder, env=environment(**variables), input=stdin, timeout_s=RUN_S
         )
 
     return run
 
 
 @pytest.fixture
-def worker(folder: Path) -> Iterator[Callable[..., subprocess.Popen[str]]]:
-    started: list[subprocess.Popen[str]] = []
+def worker(folder: Path) -> Iterator[Callable[..., Process]]:
+    def start(*words: str) -> Process:
+        return site.start_worker(
+            *words, is_awaited=False, inherit_environment=False, log_level=None, log_name="worker"
+        ).process
 
-    def start(*words: str, before: tuple[str, ...] = ("-A", "proj"), **variables: str) -> subprocess.Popen[str]:
-        with (folder / "worker.log").open("ab") as log:
-            process = subprocess.Popen(
-                [sys.executable, "-m", "celeriac", *before, "worker", *words],
-                cwd=folder,
-                env=environment(**variables),
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                text=True,
-            )
-        started.append(process)
-        return process
-
-    yield start
-    for process in started:
-        if process.poll() is None:
-            process.kill()
-        process.wait(timeout=RUN_S)
+    with closing(Site(folder, "proj", environment=environment())) as site:
+        yield start
 
 
 def log_of(folder: Path) -> str:

@@ -10,15 +10,16 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from support.paths import ROOT
+from support.processes import Process, run_python, start_python
 from support.waiting import SCALE, eventually, limit_s
-from support.workers import sleeps, stop_between_writes
+from support.workers import Site, sleeps, stop_between_writes
 
 RUN_S = 30 * SCALE
 ANSWER_S = 20 * SCALE
@@ -54,7 +55,7 @@ def steps(self):
 """
 
 Program = Callable[..., "subprocess.CompletedProcess[str]"]
-Node = Callable[..., "subprocess.Popen[bytes]"]
+Node = Callable[..., Process]
 
 
 def environment(**more: str) -> dict[str, str]:
@@ -63,7 +64,7 @@ def environment(**more: str) -> dict[str, str]:
 
 
 def command(*words: str) -> list[str]:
-    return [sys.executable, "-m", "celeriac", "-A", "proj", *words]
+    return ["-m", "celeriac", "-A", "proj", *words]
 
 
 @pytest.fixture
@@ -75,16 +76,7 @@ def folder(tmp_path: Path) -> Path:
 @pytest.fixture
 def celeriac(folder: Path) -> Program:
     def run(*words: str, stdin: str = "", **variables: str) -> subprocess.CompletedProcess[str]:
-        return subprocess.run(
-            command(*words),
-            cwd=folder,
-            env=environment(**variables),
-            input=stdin,
-            capture_output=True,
-            text=True,
-            timeout=RUN_S,
-            check=False,
-        )
+        return run_python(command(*words), cwd=folder, env=environment(**variables), input=stdin, timeout_s=RUN_S)
 
     return run
 
@@ -92,23 +84,12 @@ def celeriac(folder: Path) -> Program:
 @pytest.fixture
 def node(folder: Path) -> Iterator[Node]:
     """Starts workers by name, and waits until they are ready."""
-    started: list[subprocess.Popen[bytes]] = []
 
-    def start(name: str, *words: str) -> subprocess.Popen[bytes]:
-        log = folder / f"{name}.log"
-        with log.open("wb") as out:
-            process = subprocess.Popen(
-                command("worker", "-n", name, "-c", "1", *words), cwd=folder, env=environment(), stdout=out, stderr=out
-            )
-        started.append(process)
-        eventually(lambda: b" ready" in log.read_bytes(), within_s=20, what=f"{name} is ready")
-        return process
+    def start(name: str, *words: str) -> Process:
+        return site.start_worker("-n", name, "-c", "1", *words, inherit_environment=False, log_level=None).process
 
-    yield start
-    for process in started:
-        if process.poll() is None:
-            process.kill()
-        process.wait(timeout=RUN_S)
+    with closing(Site(folder, "proj", environment=environment())) as site:
+        yield start
 
 
 def data(done: subprocess.CompletedProcess[str]) -> Any:
@@ -139,7 +120,7 @@ def on_terminal(folder: Path, *words: str) -> str:
     variables = environment(NO_COLOR="1", COLUMNS="200")
     text = b""
     with subprocess.Popen(
-        command(*words), cwd=folder, env=variables, stdin=subprocess.DEVNULL, stdout=theirs
+        [sys.executable, *command(*words)], cwd=folder, env=variables, stdin=subprocess.DEVNULL, stdout=theirs
     ) as process:
         os.close(theirs)
         with suppress(OSError):  # the terminal is gone with the program
@@ -257,10 +238,9 @@ def test_inspect_imports_neither_rich_nor_worker_modules(folder: Path, node: Nod
 def test_a_result_is_followed_to_its_end(celeriac: Program, node: Node, folder: Path):
     node("w1@h")
     task_id = celeriac("call", "proj.steps").stdout.strip()
-    with (folder / "seen").open("wb") as out:
-        follower = subprocess.Popen(
-            command("result", task_id, "--follow", "--json"), cwd=folder, env=environment(), stdout=out, stderr=out
-        )
+    follower = start_python(
+        command("result", task_id, "--follow", "--json"), cwd=folder, env=environment(), log=folder / "seen"
+    )
 
     def states() -> list[Any]:
         found = [json.loads(line) for line in (folder / "seen").read_text().splitlines()]
@@ -284,10 +264,7 @@ def test_a_result_is_followed_to_its_end(celeriac: Program, node: Node, folder: 
 
 def test_following_stops_cleanly_on_ctrl_c(celeriac: Program, folder: Path):
     task_id = celeriac("call", "proj.add", "-a", "[1, 1]").stdout.strip()
-    with (folder / "seen").open("wb") as out:
-        follower = subprocess.Popen(
-            command("result", task_id, "--follow"), cwd=folder, env=environment(), stdout=out, stderr=out
-        )
+    follower = start_python(command("result", task_id, "--follow"), cwd=folder, env=environment(), log=folder / "seen")
     try:
         eventually(lambda: b"PENDING" in (folder / "seen").read_bytes(), within_s=20, what="it follows")
         # An interrupt inside the constructor of a socket would add a ResourceWarning to the output.
@@ -322,7 +299,7 @@ def test_a_shell_on_a_terminal_greets_and_ends_with_ctrl_d(folder: Path):
     pid, terminal = pty.fork()
     if pid == 0:
         os.chdir(folder)
-        os.execve(sys.executable, command("shell", "-P"), environment(TERM="dumb"))
+        os.execve(sys.executable, [sys.executable, *command("shell", "-P")], environment(TERM="dumb"))
     text = ""
     try:
         # Each word is said when it is asked for: a terminal changes its mode in between.

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import os
 import re
-import subprocess
-import sys
+from contextlib import closing
 from typing import Any
 
 import pytest
 
-from support.doctor import ENVIRONMENT, assert_marked_lines, doctor, messages, write
+from support.doctor import assert_marked_lines, doctor, messages, write
 from support.paths import ROOT, celery_python
 from support.waiting import eventually
+from support.workers import Site
 
 # A comment "# LEVEL: WORDS" marks a line that must be reported. No other line may be.
 HABITS = """
@@ -152,13 +152,11 @@ def test_queues_that_are_used_and_not_consumed_are_named_and_no_task_runs(tmp_pa
     if broker == "sqlite":
         assert "does not exist yet" in doctor(tmp_path, "-A shop doctor")
         assert not (tmp_path / "q.db").exists()
-    command = [sys.executable, "-m", "celeriac", "-A", "shop"]
-    with subprocess.Popen([*command, "worker", "-c1", "-Qcelery,reports"], cwd=tmp_path, env=ENVIRONMENT) as worker:
-        try:
-            eventually(lambda: subprocess.call([*command, "status"], cwd=tmp_path, env=ENVIRONMENT) == 0)
-            assert_marked_lines(tmp_path, doctor(tmp_path, "-A shop doctor --json --timeout 20"))
-        finally:
-            worker.terminate()
+    with closing(Site(tmp_path, "shop")) as site:
+        worker = site.start_worker("-c1", "-Qcelery,reports")
+        eventually(lambda: site.cli("status").returncode == 0)
+        assert_marked_lines(tmp_path, doctor(tmp_path, "-A shop doctor --json --timeout 20"))
+        worker.stop()
     assert not (tmp_path / "ran").exists()
 
 

@@ -1,8 +1,6 @@
 """The usual mistakes of a first project are pointed out."""
 
 import asyncio
-import subprocess
-import sys
 import threading
 
 import httpx
@@ -11,6 +9,7 @@ import pytest
 from celeriac import Celeriac, chain, group
 from celeriac.client import listener, results
 from celeriac.testing import Sandbox, start_worker
+from support.processes import run_python
 from support.waiting import eventually, limit_s
 from support.workers import Worker
 
@@ -59,15 +58,15 @@ def test_the_banner_names_the_queues_that_are_left_out_and_a_missing_scheduler(f
     ],
 )
 def test_a_command_names_the_mistake(folder, arguments, code, text):
-    command = [sys.executable, "-m", "celeriac", "-A", "shop", *arguments.split()]
-    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=limit_s(20), check=False)
+    command = ["-m", "celeriac", "-A", "shop", *arguments.split()]
+    done = run_python(command, cwd=folder, timeout_s=limit_s(20))
     assert (done.returncode, text in done.stderr, "Traceback" in done.stderr) == (code, True, False), done.stderr
 
 
 @pytest.mark.parametrize("arguments", ["failures", "why 17", "call shop.plain", "schedule list", "status", "console"])
 def test_a_command_without_an_app_creates_no_store(folder, arguments):
-    command = [sys.executable, "-m", "celeriac", *arguments.split()]
-    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=limit_s(20), check=False)
+    command = ["-m", "celeriac", *arguments.split()]
+    done = run_python(command, cwd=folder, timeout_s=limit_s(20))
     assert (done.returncode, "celeriac -A proj COMMAND" in done.stderr) == (2, True), done.stderr
     assert not list(folder.glob("*.db*"))
 
@@ -75,8 +74,9 @@ def test_a_command_without_an_app_creates_no_store(folder, arguments):
 @pytest.mark.parametrize(("source", "is_warned"), [(APP, False), ("import celeriac; app = celeriac.Celeriac()", True)])
 def test_doctor_warns_of_an_app_without_tasks(folder, source, is_warned):
     (folder / "shop.py").write_text(source)
-    command = [sys.executable, "-m", "celeriac", "-A", "shop", "doctor"]
-    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=limit_s(20), check=True)
+    command = ["-m", "celeriac", "-A", "shop", "doctor"]
+    done = run_python(command, cwd=folder, timeout_s=limit_s(20))
+    assert done.returncode == 0, done.stderr
     assert ("warning: the app has no tasks" in done.stdout) == is_warned
 
 

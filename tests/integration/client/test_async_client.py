@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import signal
 import sqlite3
 import subprocess
 import sys
@@ -13,6 +12,7 @@ import textwrap
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -21,7 +21,8 @@ from celeriac import Celeriac
 from celeriac.exceptions import OperationalError
 from celeriac.result import ResultSet
 from support.paths import SOURCE
-from support.waiting import SCALE, eventually
+from support.waiting import SCALE
+from support.workers import Site
 
 JOBS = """
 import time
@@ -56,19 +57,10 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """Where a worker of two children runs the jobs above."""
     folder = tmp_path_factory.mktemp("async")
     (folder / "async_jobs.py").write_text(JOBS.format(folder=folder))
-    command = [sys.executable, "-m", "celeriac", "-A", "async_jobs", "worker", "-c", "2", "-l", "warning"]
-    with (folder / "worker.log").open("wb") as log:
-        worker = subprocess.Popen(command, cwd=folder, env=environment(folder), stdout=log, stderr=log)
-    try:
-        # From then on it stops as asked.
-        eventually(lambda: b" ready" in (folder / "worker.log").read_bytes() or worker.poll() is not None, 20)
+    with closing(Site(folder, "async_jobs")) as site:
+        worker = site.start_worker("-c", "2", log_level="warning")
         yield folder
-        worker.send_signal(signal.SIGTERM)
-        assert worker.wait(timeout=30) == 0, (folder / "worker.log").read_text()
-    finally:
-        if worker.poll() is None:
-            worker.kill()
-            worker.wait(timeout=10)
+        assert worker.stop() == 0, worker.output()
 
 
 def environment(folder: Path) -> dict[str, str]:

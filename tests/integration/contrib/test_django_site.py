@@ -10,6 +10,7 @@ import sys
 import pytest
 
 from support.paths import APPS
+from support.workers import Worker
 
 pytest.importorskip("django_tasks", reason="the site needs django and django-tasks")
 
@@ -44,9 +45,9 @@ assert count_words.get_result(far.id).status == "READY"
 def test_the_site_runs_its_task_and_its_schedule(tmp_path, backend):
     site = shutil.copytree(APPS / "django_site", tmp_path / "site")
     environment = {**os.environ, "CELERY_RESULT_BACKEND": backend}
-    command = [sys.executable, "-m", "celeriac", "-A", "mysite", "worker", "-B", "-c", "1"]
-    with subprocess.Popen(command, cwd=site, env=environment) as worker:
-        try:
-            subprocess.run([sys.executable, "-c", CLIENT], cwd=site, env=environment, timeout=120, check=True)
-        finally:
-            worker.terminate()
+    worker = Worker(site, "-B", "-c", "1", app="mysite", environment=environment)
+    try:
+        subprocess.run([sys.executable, "-c", CLIENT], cwd=site, env=environment, timeout=120, check=True)
+        worker.stop()
+    finally:
+        worker.kill_all()

@@ -11,19 +11,19 @@ from __future__ import annotations
 import os
 import re
 import shlex
-import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import closing, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
 
 from support.paths import ROOT
+from support.processes import run_python
 from support.waiting import SCALE
+from support.workers import Site
 
 PAGES = sorted([ROOT / "README.md", *(ROOT / "docs").glob("*.md"), *(ROOT / "docs" / "guides").glob("*.md")])
 ALL_PAGES = sorted([*ROOT.glob("*.md"), *(path for path in ROOT.glob("docs/**/*.md") if path.parent.name != "adr")])
@@ -85,28 +85,15 @@ def _environment() -> dict[str, str]:
 
 @contextmanager
 def _worker(app: str, folder: Path) -> Iterator[None]:
-    command = [sys.executable, "-m", "celeriac", "-A", app, "worker", "-c", "2", "-Q", "celery,reports,main"]
-    with (folder / "worker.log").open("wb") as log:
-        worker = subprocess.Popen(command, cwd=folder, env=_environment(), stdout=log, stderr=log)
-    try:
-        # It says that it is ready, and from then on stops as asked.
-        ends_at = time.monotonic() + 30 * SCALE
-        while not (folder / "worker.log").stat().st_size and worker.poll() is None and time.monotonic() < ends_at:
-            time.sleep(0.01)
+    options = ("-c", "2", "-Q", "celery,reports,main")
+    with closing(Site(folder, app, environment=_environment())) as site:
+        worker = site.start_worker(*options, log_level=None, log_name="worker")
         yield
-        if worker.poll() is None:
-            worker.send_signal(signal.SIGTERM)
-        assert worker.wait(timeout=30 * SCALE) == 0, (folder / "worker.log").read_text()
-    finally:
-        if worker.poll() is None:
-            worker.kill()
-            worker.wait(timeout=10)
+        assert worker.stop(within_s=30) == 0, worker.output()
 
 
 def _run(command: list[str], folder: Path) -> str:
-    done = subprocess.run(
-        command, cwd=folder, env=_environment(), capture_output=True, text=True, timeout=RUN_S, check=False
-    )
+    done = run_python(command, cwd=folder, env=_environment(), timeout_s=RUN_S)
     log = folder / "worker.log"
     shown = log.read_text(errors="replace")[-2000:] if log.exists() else ""
     assert done.returncode == 0, f"{command}\n{done.stdout}\n{done.stderr}\nworker:\n{shown}"
@@ -124,7 +111,7 @@ def test_the_tests_of_a_page_pass(path: Path, tmp_path: Path):
         (tmp_path / name).write_text(text)
     # The plugin is named, so that it is there in an environment that was installed before it was.
     options = ["-q", "-p", "no:cacheprovider", "-p", "celeriac.contrib.pytest"]
-    _run([sys.executable, "-m", "pytest", *options, *_tests(page)], tmp_path)
+    _run(["-m", "pytest", *options, *_tests(page)], tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -145,13 +132,13 @@ def test_the_programs_of_a_page_run_and_print_what_it_says(path: Path, tmp_path:
         shown = _SHOWN.findall(path.read_text(encoding="utf-8"))
         assert shown or page.program
         for name, output in shown:
-            assert _run([sys.executable, name], tmp_path) == output
+            assert _run([name], tmp_path) == output
         if page.program:
-            assert _run([sys.executable, "program.py"], tmp_path).splitlines() == _PRINTS.findall(page.program)
+            assert _run(["program.py"], tmp_path).splitlines() == _PRINTS.findall(page.program)
         for command in page.commands:
             words = shlex.split(command)
             if words[0] == "celeriac" and "worker" not in words:
-                _run([sys.executable, "-m", *words], tmp_path)
+                _run(["-m", *words], tmp_path)
 
 
 def test_the_readme_can_be_pasted_into_a_python_shell(tmp_path: Path):
@@ -208,7 +195,7 @@ def test_the_examples_of_the_readme_do_what_it_says(tmp_path: Path, postgres_url
     page = _read(ROOT / "README.md")
     (tmp_path / "hello.py").write_text(page.modules["hello.py"])
     (tmp_path / "program.py").write_text(page.program + _README_PROMISES)
-    _run([sys.executable, "program.py"], tmp_path)
+    _run(["program.py"], tmp_path)
 
 
 def test_the_guides_install_extras_from_a_clone():

@@ -24,6 +24,7 @@ from celeriac.operations import FailureFilter
 from support.apps.secret_jobs import make_app
 from support.console import WAIT_S, runs_of, serving
 from support.paths import APPS
+from support.processes import run_python
 from support.servers.ports import free_port
 from support.waiting import eventually
 from support.workers import Worker
@@ -50,10 +51,10 @@ def working(folder, settings, *options):
 
 def command(folder, settings, *words):
     environment = {**os.environ, "SECRET_SETTINGS": json.dumps(settings)}
-    program = [sys.executable, "-m", "celeriac", "-A", "secret_jobs", *words]
-    done = subprocess.run(program, cwd=folder, env=environment, capture_output=True, timeout=WAIT_S, check=False)
+    program = ["-m", "celeriac", "-A", "secret_jobs", *words]
+    done = run_python(program, cwd=folder, env=environment, timeout_s=WAIT_S)
     assert (done.returncode in {0, 1}, bool(done.stdout)) == (True, True), done
-    return done.stdout + done.stderr
+    return (done.stdout + done.stderr).encode()
 
 
 def readable(data, secret=SECRET):

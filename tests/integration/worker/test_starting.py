@@ -11,6 +11,7 @@ from types import ModuleType
 
 import pytest
 
+from support.processes import run_python
 from support.waiting import SCALE, eventually
 from support.workers import Worker, lines, sleeps
 
@@ -31,13 +32,8 @@ def test_a_worker_stopped_while_importing_the_app_exits_with_zero(folder: Path) 
 
 @pytest.mark.parametrize("quiet", [(), ("-q",)], ids=["aloud", "quiet"])
 def test_a_multiprocess_worker_refuses_the_memory_broker(folder: Path, quiet: tuple[str]) -> None:
-    done = subprocess.run(
-        [sys.executable, "-m", "celeriac", "-A", "jobs", "-b", "memory://", *quiet, "worker"],
-        cwd=folder,
-        capture_output=True,
-        text=True,
-        timeout=20 * SCALE,
-        check=False,
+    done = run_python(
+        ["-m", "celeriac", "-A", "jobs", "-b", "memory://", *quiet, "worker"], cwd=folder, timeout_s=20 * SCALE
     )
     assert done.returncode == 78
     assert "-P solo" in done.stderr

@@ -42,9 +42,8 @@ def test_a_worker_whose_node_cannot_connect_exits_cleanly_on_repeated_sigterm(fo
     jobs.app.close()
     with closing(sqlite3.connect(folder / "celeriac.db")) as other:
         other.execute("begin exclusive")
-        command = [sys.executable, "-m", "celeriac", "-A", "jobs", "-q", "worker", "-c", "1"]
-        with (folder / "quiet.log").open("wb") as log:
-            process = subprocess.Popen(command, cwd=folder, stdout=log, stderr=subprocess.STDOUT)
+        worker = Worker(folder, "-c", "1", program=("-m", "celeriac", "-A", "jobs", "-q"), log_level=None)
+        process = worker.process
         try:
             eventually(lambda: Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text())
 
@@ -53,10 +52,9 @@ def test_a_worker_whose_node_cannot_connect_exits_cleanly_on_repeated_sigterm(fo
                 return process.poll() is not None
 
             eventually(told_again, within_s=4)
-            assert process.returncode == 0, (folder / "quiet.log").read_text()
+            assert process.returncode == 0, worker.output()
         finally:
-            process.kill()
-            process.wait(10)
+            worker.kill_all()
 
 
 def test_a_low_open_file_limit_is_reported_at_start(folder: Path) -> None:

@@ -14,6 +14,7 @@ from typing import Any
 
 import redis
 
+from support.processes import Process
 from support.scenarios.inspectors import RedisInspector
 from support.scenarios.rabbit import RabbitInspector
 from support.scenarios.stage import Stage
@@ -171,22 +172,9 @@ def requesters_that_die_leave_nothing(stage: Stage, *, askers: int, within_s: fl
     with closing(server_of(stage)) as server:
         assert stage.command_json("inspect", "ping")
         before = _weights(server)
-        running: list[subprocess.Popen[bytes]] = []
+        running: list[Process] = []
         for number in range(askers):
-            words = [
-                sys.executable,
-                "-m",
-                "celeriac",
-                "-A",
-                "jobs",
-                "inspect",
-                "--timeout",
-                "5",
-                "stats",
-                "-d",
-                "nobody",
-            ]
-            running.append(subprocess.Popen(words, cwd=stage.folder, stdout=subprocess.DEVNULL))
+            running.append(stage.start_command("inspect", "--timeout", "5", "stats", "-d", "nobody"))
             if len(running) >= 8 or number == askers - 1:
                 # Some are killed before they have asked, most while they wait for an answer.
                 threading.Event().wait(chance.uniform(0.2, 0.9))

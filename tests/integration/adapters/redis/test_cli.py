@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import json
 import os
-import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from support.processes import run_python
 from support.servers.redis import HOST, ClusterTrio, RedisServer, Sentinel
 from support.servers.tls import Authority
 from support.waiting import SCALE
@@ -88,14 +87,11 @@ class Commands:
         return self(*words, "-d", "w1@h", "-t", "20")
 
     def __call__(self, *words: str) -> str:
-        done = subprocess.run(
-            [sys.executable, "-m", "celeriac", "-A", "jobs", "-b", self.broker, *words],
+        done = run_python(
+            ["-m", "celeriac", "-A", "jobs", "-b", self.broker, *words],
             cwd=self.folder,
             env=self.environment,
-            capture_output=True,
-            text=True,
-            timeout=30 * SCALE,
-            check=False,
+            timeout_s=30 * SCALE,
         )
         self.said += done.stdout + done.stderr
         assert done.returncode == 0, (words, done.stdout, done.stderr)

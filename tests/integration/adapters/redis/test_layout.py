@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 import time
 
 import pytest
 
 from celeriac.model.errors import BrokerMisconfigured
 from celeriac.model.message import Bury, Message, Release, Settlement
+from support.processes import run_python
 from support.waiting import MIN_WAIT_S
 
 
@@ -40,8 +39,8 @@ def test_a_command_refuses_an_unsupported_layout_and_changes_nothing(redis_url, 
     outside.set("celeriac:1:count", 1)
     outside.lpush("celery", "{}")
     before = {key: outside.dump(key) for key in outside.scan_iter()}
-    line = [sys.executable, "-m", "celeriac", "-b", redis_url, *command.split()]
-    done = subprocess.run(line, cwd=tmp_path, capture_output=True, text=True, timeout=4 * MIN_WAIT_S, check=False)
+    line = ["-m", "celeriac", "-b", redis_url, *command.split()]
+    done = run_python(line, cwd=tmp_path, timeout_s=4 * MIN_WAIT_S)
     assert done.returncode == 78, done.stderr
     assert "has keys of a development version" in done.stderr
     assert "Correct" not in done.stderr

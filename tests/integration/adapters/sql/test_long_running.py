@@ -1,7 +1,5 @@
 """Schedules, limits across workers and the size of the tables, with a SQL database as the only server."""
 
-import subprocess
-import sys
 import time
 from datetime import datetime
 from itertools import pairwise
@@ -13,6 +11,7 @@ from celeriac import Celeriac
 from celeriac.adapters.sql.broker import SqlBroker
 from celeriac.model.message import Ack, Claim, Message, Record, Settlement
 from support.databases import WAIT_S, new_url, working
+from support.processes import start_python
 from support.servers.sql import PostgresServer, sql
 from support.waiting import eventually
 from support.workers import lines
@@ -55,9 +54,11 @@ def test_two_schedulers_start_each_run_once(site):
     def sent():
         return len(lines(site.folder / "ticks"))
 
-    command = [sys.executable, "-m", "celeriac", "-A", "sql_jobs", "-b", site.url, "beat", "-l", "info"]
+    command = ["-m", "celeriac", "-A", "sql_jobs", "-b", site.url, "beat", "-l", "info"]
     logs = [site.folder / f"beat-{number}.log" for number in range(2)]
-    schedulers = [subprocess.Popen([*command, "--logfile", log], cwd=site.folder) for log in logs]
+    schedulers = [
+        start_python([*command, "--logfile", log], cwd=site.folder, log=log.with_suffix(".out")) for log in logs
+    ]
     try:
         eventually(lambda: all(map(lines, logs)) and sent() >= 12, WAIT_S)
         began_at = min(datetime.fromisoformat(lines(log)[0][1:20]).timestamp() for log in logs)

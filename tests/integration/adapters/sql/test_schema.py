@@ -1,7 +1,5 @@
 """Creating and upgrading tables, users who may not create any, and releases that share them during a deploy."""
 
-import subprocess
-import sys
 from contextlib import closing, nullcontext
 
 import pytest
@@ -21,6 +19,7 @@ from celeriac.exceptions import BackendMisconfigured, BrokerMisconfigured, Broke
 from celeriac.model.chords import ChordHeader
 from celeriac.model.message import Message
 from support.databases import WAIT_S, new_url, variants, working
+from support.processes import start_python
 from support.servers.sql import sql
 from support.waiting import eventually
 from support.workers import Worker, lines
@@ -226,15 +225,16 @@ def test_an_old_worker_goes_on_after_a_compatible_migration_of_its_file(make_app
 @pytest.mark.parametrize("kind", variants("postgres", "mariadb", first="sqlite"))
 def test_an_old_worker_and_scheduler_exit_after_an_incompatible_upgrade(request, kind, tmp_path):
     url = new_url(request, kind, tmp_path)
-    beat = [sys.executable, "-m", "celeriac", "-A", "sql_jobs", "-b", url, "beat"]
-    with working(tmp_path, url) as worker, subprocess.Popen(beat, cwd=tmp_path, stderr=subprocess.PIPE) as scheduler:
+    beat = ["-m", "celeriac", "-A", "sql_jobs", "-b", url, "beat"]
+    with working(tmp_path, url) as worker:
+        scheduler = start_python(beat, cwd=tmp_path, log=tmp_path / "beat.log")
         try:
             eventually(lambda: lines(tmp_path / "ticks"), WAIT_S)
             upgrade_as_a_newer_release(url, schema.RESULTS, False)
             assert worker.process.wait(WAIT_S) == scheduler.wait(WAIT_S) == 69
         finally:
             scheduler.kill()
-        for output in (worker.output(), scheduler.stderr.read().decode()):
+        for output in (worker.output(), (tmp_path / "beat.log").read_text()):
             assert "a newer release has upgraded" in output
             assert "Traceback" not in output
             assert "running and reachable" not in output
