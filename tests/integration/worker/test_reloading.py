@@ -39,7 +39,7 @@ def changing(folder: Path, *options: str) -> Iterator[tuple[Celeriac, Worker, Pa
     (folder / "parts").mkdir()
     source = folder / "parts" / "answers.py"
     source.write_text("ANSWER = 1")
-    worker = Worker(folder, "-c", "1", *options, app="changing")
+    worker = Worker(folder, "-c", "1", *options, app="changing", new_interpreter=True)
     app = Celeriac("client", broker=f"sqlite:///{folder}/celeriac.db", set_as_current=False)
     try:
         yield app, worker.ready(), source

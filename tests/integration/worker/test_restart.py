@@ -21,7 +21,7 @@ WAIT_S = 20 * SCALE
 
 @pytest.mark.parametrize("pool", ["prefork", "solo"])
 def test_hup_lets_the_running_task_finish_and_loads_the_new_code(tmp_path: Path, pool: str) -> None:
-    with running(tmp_path, "-P", pool, "-c", "1", "--purge") as (app, worker):
+    with running(tmp_path, "-P", pool, "-c", "1", "--purge", new_interpreter=True) as (app, worker):
         first = app.send_task("process_jobs.wait_for_file", ("first",))
         eventually(lambda: lines(tmp_path / "first"))
         with (tmp_path / "process_jobs.py").open("a") as file:

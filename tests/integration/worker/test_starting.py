@@ -21,7 +21,7 @@ Start = Callable[..., Worker]
 def test_a_worker_stopped_while_importing_the_app_exits_with_zero(folder: Path) -> None:
     with (folder / "jobs.py").open("a") as file:
         file.write("\n\nnote('importing')\nwhile True:\n    with suppress(BaseException):\n        time.sleep(60)\n")
-    worker = Worker(folder, "-c", "1")
+    worker = Worker(folder, "-c", "1", new_interpreter=True)
     try:
         # A signal in the instant before a sleep is heeded by Python after it only.
         eventually(lambda: lines(folder / "importing") and sleeps(worker.process.pid))

@@ -77,7 +77,7 @@ def test_a_node_may_open_what_the_hard_limit_allows_and_tasks_keep_the_soft_one(
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (500, hard))
     try:
-        worker = start("-c", "1")
+        worker = start("-c", "1", new_interpreter=True)  # to inherit the limit
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
     assert resource.prlimit(worker.node, resource.RLIMIT_NOFILE) == (hard, hard)

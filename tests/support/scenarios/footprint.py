@@ -23,7 +23,7 @@ def delayed_tasks_use_no_worker_memory(stage: Stage, *, tasks: int, watched_s: f
     assert stage.waiting() == tasks
     after_s = _start_s(stage)
     assert after_s < before_s * 2 + 1.0 * SCALE, f"start took {before_s:.2f} s, then {after_s:.2f} s"
-    worker = stage.start("-c", "1")
+    worker = stage.start("-c", "1", new_interpreter=True)
     eventually(lambda: stage.count("due") == tasks, 10 + tasks / 10_000)
     assert [jobs.add.delay(number, 1).get(timeout=10 * SCALE) for number in range(50)] == list(range(1, 51))
     settled_kib = _anonymous_kib(worker.node)
@@ -45,7 +45,7 @@ def _start_s(stage: Stage) -> float:
     took: list[float] = []
     for _ in range(2):
         began_at = time.monotonic()
-        worker = stage.start("-c", "1")
+        worker = stage.start("-c", "1", new_interpreter=True)
         took.append(time.monotonic() - began_at)
         worker.stop()
     return min(took)
@@ -65,7 +65,11 @@ def slow_imports_start_fine(stage: Stage, *, import_s: float) -> None:
     for start in ("fork", "exec"):
         began_at = time.monotonic()
         worker = stage.begin(
-            "-c", "1", settings=[f"worker_start={start}"], environment={"JOBS_IMPORT_S": str(import_s)}
+            "-c",
+            "1",
+            settings=[f"worker_start={start}"],
+            environment={"JOBS_IMPORT_S": str(import_s)},
+            new_interpreter=True,
         )
         result = jobs.trace.delay()
         worker.ready(import_s + 20)

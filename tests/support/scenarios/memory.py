@@ -46,7 +46,7 @@ def the_node_stays_as_it_is(
     if leak_bytes:
         (stage.folder / "leaking.py").write_text(_LEAK.format(leak_bytes=leak_bytes))
         options += ["-I", "leaking"]
-    worker = stage.start(*options)
+    worker = stage.start(*options, new_interpreter=True)
     jobs = stage.jobs
     jobs.noop.delay()
     node, main = worker.node, worker.process.pid

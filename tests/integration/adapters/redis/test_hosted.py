@@ -54,7 +54,8 @@ def start(tmp_path: Path) -> Iterator[Callable[..., Worker]]:
 
     def start_worker(broker: str, *options: str, backend: str | None = None, first: str = "") -> Worker:
         (tmp_path / "jobs.py").write_text(JOBS.format(broker=broker, backend=backend, first=first))
-        return site.start_worker("-c", "1", *options)
+        # `first` has to run before Celeriac is imported.
+        return site.start_worker("-c", "1", *options, new_interpreter=bool(first))
 
     yield start_worker
     site.close()
