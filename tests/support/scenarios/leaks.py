@@ -1,4 +1,4 @@
-"""What clients leave on a server: nothing that grows."""
+"""Clients do not leak keys, queues, connections or memory."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from support.waiting import SCALE, eventually
 
 _MARKER_S = 20.0
 """Longer than a publisher's marker lives."""
-_CONSTANT = (
+_FIXED_KEY_PREFIXES = (
     "_kombu.binding",
     "celeriac:1:kv:stats:",
     "celeriac:1:queues",
@@ -37,7 +37,7 @@ _CONSTANT = (
 
 
 def server_of(stage: Stage) -> redis.Redis:
-    """An outsider's connection to the stage's server."""
+    """Return a direct connection to the stage's Redis."""
     assert isinstance(stage.inspector, RedisInspector)
     return stage.inspector.server.client()
 
@@ -70,8 +70,11 @@ sys.stdin.readline()
 
 
 def calls_that_nobody_waits_for_leave_nothing(stage: Stage, *, calls: int, kept: bool, growth_kib_max: int) -> None:
-    """Many calls from one process whose results nobody reads: connections, channels, memory and threads of the client
-    stay, and no key is left without a lifetime; where results are ignored, no key at all."""
+    """Send many tasks from one process without reading their results.
+
+    The client's connections, subscriptions, memory and threads do not grow. Every per-task key has a TTL, and none
+    remains if results are ignored.
+    """
     with closing(server_of(stage)) as server:
         stage.start("-c", "2")
         with subprocess.Popen(
@@ -95,8 +98,8 @@ def calls_that_nobody_waits_for_leave_nothing(stage: Stage, *, calls: int, kept:
         assert after["rss_kib"] - before["rss_kib"] < growth_kib_max, (before, after)
         eventually(lambda: stage.waiting() == 0, calls / 500 + 30)
         if not kept:
-            eventually(lambda: not _left(server), _MARKER_S, what="no key of a call is left")
-        left = _left(server)
+            eventually(lambda: not _task_keys(server), _MARKER_S, what="no key of a call is left")
+        left = _task_keys(server)
         with server.pipeline(transaction=False) as look:
             for key in left:
                 look.ttl(key)
@@ -105,14 +108,18 @@ def calls_that_nobody_waits_for_leave_nothing(stage: Stage, *, calls: int, kept:
         assert not for_ever, for_ever[:10]
 
 
-def _left(server: redis.Redis) -> list[str]:
-    """The keys of calls."""
-    return [key.decode() for key in server.scan_iter("*", count=1000) if not key.decode().startswith(_CONSTANT)]
+def _task_keys(server: redis.Redis) -> list[str]:
+    """Return the per-task keys."""
+    return [
+        key.decode() for key in server.scan_iter("*", count=1000) if not key.decode().startswith(_FIXED_KEY_PREFIXES)
+    ]
 
 
 def calls_leave_nothing_on_rabbitmq(stage: Stage, *, calls: int, kept: bool, growth_kib_max: int) -> None:
-    """Many calls from one process whose results nobody reads: its connections, channels, memory and threads stay, and
-    when it has ended so have its queues."""
+    """Send many tasks from one process without reading their results.
+
+    The client's connections, channels, memory and threads do not grow, and its queues are deleted when it exits.
+    """
     inspector = stage.inspector
     assert isinstance(inspector, RabbitInspector)
     stage.start("-c", "2")
@@ -143,12 +150,12 @@ def calls_leave_nothing_on_rabbitmq(stage: Stage, *, calls: int, kept: bool, gro
     assert inspector.names_left() == before_it
 
 
-def _steady(look: Callable[[], tuple[int, int]], each_s: float) -> tuple[int, int]:
-    """Connections and channels, when those that were opened or lost lately are counted."""
+def _steady(look: Callable[[], tuple[int, int]], interval_s: float) -> tuple[int, int]:
+    """Poll the connection and channel counts until they are stable, and return them."""
     seen: list[tuple[int, int]] = []
 
     def is_steady() -> bool:
-        threading.Event().wait(each_s)
+        threading.Event().wait(interval_s)
         seen.append(look())
         return len(seen) >= 8 and len(set(seen[-8:])) == 1
 
@@ -157,7 +164,7 @@ def _steady(look: Callable[[], tuple[int, int]], each_s: float) -> tuple[int, in
 
 
 def _attached(server: redis.Redis) -> tuple[int, int]:
-    """Connections, and channels that somebody listens to."""
+    """Return the numbers of connections and of pub/sub subscriptions."""
 
     def look() -> tuple[int, int]:
         return len(server.client_list()), len(server.pubsub_channels("*")) + int(server.pubsub_numpat())
@@ -166,34 +173,33 @@ def _attached(server: redis.Redis) -> tuple[int, int]:
 
 
 def requesters_that_die_leave_nothing(stage: Stage, *, askers: int, within_s: float, chance: random.Random) -> None:
-    """Programs that ask the workers are killed while they ask: when a while has passed, the server has the keys that
-    it had before, and the sets of bindings are as they were."""
+    """Kill `inspect` commands while they run. The server's keys and binding sets return to their earlier state."""
     worker = stage.start("-c", "1")
     with closing(server_of(stage)) as server:
         assert stage.command_json("inspect", "ping")
-        before = _weights(server)
+        before = _key_sizes(server)
         running: list[Process] = []
         for number in range(askers):
             running.append(stage.start_command("inspect", "--timeout", "5", "stats", "-d", "nobody"))
             if len(running) >= 8 or number == askers - 1:
-                # Some are killed before they have asked, most while they wait for an answer.
+                # Some are killed before they send the request, most while they wait for the reply.
                 threading.Event().wait(chance.uniform(0.2, 0.9))
-                for each in running:
-                    each.kill()
-                    each.wait()
+                for process in running:
+                    process.kill()
+                    process.wait()
                 running.clear()
         deadline = time.monotonic() + within_s * SCALE
-        while (after := _weights(server)) != before and time.monotonic() < deadline:
+        while (after := _key_sizes(server)) != before and time.monotonic() < deadline:
             threading.Event().wait(0.2)
         assert after == before
         assert worker.process.poll() is None
 
 
-def _weights(server: redis.Redis) -> dict[str, int]:
-    """Every key, with how much is in a set."""
-    found: dict[str, int] = {}
+def _key_sizes(server: redis.Redis) -> dict[str, int]:
+    """Map each key to its cardinality if it is a set, and otherwise to 1."""
+    sizes: dict[str, int] = {}
     for key in server.scan_iter("*", count=1000):
         name = key.decode()
         if not name.startswith("celeriac:1:sent:"):
-            found[name] = server.scard(key) if server.type(key) == b"set" else 1
-    return found
+            sizes[name] = server.scard(key) if server.type(key) == b"set" else 1
+    return sizes

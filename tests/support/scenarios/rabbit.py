@@ -1,4 +1,4 @@
-"""What RabbitMQ shows to an outsider, with results on a Redis beside it or in the hands of the client alone."""
+"""Inspect RabbitMQ through its management API, with results in Redis or sent by rpc."""
 
 from __future__ import annotations
 
@@ -15,35 +15,37 @@ from support.scenarios.inspectors import FINAL, Counts, Entry, RedisInspector
 from support.servers.rabbit import RabbitError, RabbitServer, Vhost
 
 _QUEUE = "celery"
-_HOLD = "celeriac.hold."
-_FRONT = f"celeriac.front.{_QUEUE}"
-_DELAYS = "celery_delayed_"
+_HOLD_PREFIX = "celeriac.hold."
+_FRONT_QUEUE = f"celeriac.front.{_QUEUE}"
+_DELAY_PREFIX = "celery_delayed_"
 _SETTLE_S = 0.5
-"""What was done so long ago is in the counts of a server of stages."""
+"""The longest lag of the statistics of `rabbit_of_stages`."""
 
 
 class RabbitInspector:
-    """The queue `celery` of a virtual host.
+    """Inspects the queue `celery` of a virtual host.
 
-    :param vhost: of a server that counts several times a second
-    :param kept: shows the results where Redis keeps them; without, only who sent a task hears of its end
+    Args:
+        server: A server that updates its statistics several times a second.
+        vhost: The virtual host.
+        kept: The inspector of the Redis result store. Without it, results go to the sender by rpc.
     """
 
     may_repeat = True
 
     def __init__(self, server: RabbitServer, vhost: Vhost, kept: RedisInspector | None = None) -> None:
         self.server = server
-        """For what is done to servers."""
+        """For scenarios that kill, freeze or restart the server."""
         self.vhost = vhost
         self.kept = kept
         self.has_audit_log = kept is not None
         self.app: Any = None
-        """The client, which is asked for results where nobody else knows them."""
+        """The sending app, which alone can read rpc results."""
         self._finals: set[str] = set()
-        self._asked: Counter[str] = Counter()
+        self._rpc_states: Counter[str] = Counter()
 
     def urls(self, port: int = 0, **options: object) -> tuple[str, str]:
-        """The addresses of the broker, at the port of a proxy perhaps and with options, and of the results."""
+        """Return the broker and result URLs. `port` and `options` apply to the broker."""
         return self.vhost.url(port=port, **options), self.kept.urls()[1] if self.kept else "rpc://"
 
     def open_audit_log(self) -> None:
@@ -54,28 +56,28 @@ class RabbitInspector:
         return self.kept.entries() if self.kept else []
 
     def queues(self) -> dict[str, dict[str, Any]]:
-        """What the server says of each queue, by name: the counts of messages of a moment ago."""
-        found = self.server.http("GET", f"queues/{self.vhost.quoted}?disable_stats=true&enable_queue_totals=true")
-        return {each["name"]: each for each in found}
+        """Return each queue's details by name. The message counts lag slightly."""
+        queues = self.server.http("GET", f"queues/{self.vhost.quoted}?disable_stats=true&enable_queue_totals=true")
+        return {queue["name"]: queue for queue in queues}
 
     def counts(self) -> Counts:
-        # Counts of the server are those of a moment ago.
+        # Wait for the server's statistics to catch up.
         threading.Event().wait(_SETTLE_S)
         ready = due = claimed = dead = 0
-        for name, told in self.queues().items():
-            lies, held = int(told.get("messages_ready", 0)), int(told.get("messages_unacknowledged", 0))
+        for name, details in self.queues().items():
+            queued, unacked = int(details.get("messages_ready", 0)), int(details.get("messages_unacknowledged", 0))
             if name == _QUEUE:
-                ready, claimed = ready + lies, claimed + held
-            elif name.startswith((_HOLD, _FRONT)):
-                claimed += lies + held
-            elif name.startswith(_DELAYS):
-                due += lies + held
+                ready, claimed = ready + queued, claimed + unacked
+            elif name.startswith((_HOLD_PREFIX, _FRONT_QUEUE)):
+                claimed += queued + unacked
+            elif name.startswith(_DELAY_PREFIX):
+                due += queued + unacked
             elif name == f"{_QUEUE}.dead":
-                dead += lies
+                dead += queued
         return Counts(ready, due, claimed, dead)
 
     def states(self) -> Counter[str]:
-        return self.kept.states() if self.kept else self._asked
+        return self.kept.states() if self.kept else self._rpc_states
 
     def without_final(self, ids: Iterable[str]) -> set[str]:
         if self.kept:
@@ -85,37 +87,37 @@ class RabbitInspector:
             try:
                 state = self.app.AsyncResult(task_id).state
             except BackendUnavailable:
-                # A busy server, or one that has just started: whoever waits asks again.
+                # The server is busy or has just started. The caller polls again.
                 break
             if state in FINAL:
                 self._finals.add(task_id)
-                self._asked[state] += 1
+                self._rpc_states[state] += 1
         return left - self._finals
 
     def crashes_waiting(self) -> int:
-        """How many deaths of nodes the server itself has counted on messages that wait in their queue."""
-        looked = self.vhost.look(_QUEUE)
-        deaths = [each.properties.get("headers", {}).get("x-death", []) for each in looked]
-        return sum(int(death["count"]) for death in itertools.chain(*deaths) if death["queue"].startswith(_HOLD))
+        """Return how often the waiting messages were dead-lettered from a hold queue, according to ``x-death``."""
+        waiting_messages = self.vhost.look(_QUEUE)
+        deaths = [message.properties.get("headers", {}).get("x-death", []) for message in waiting_messages]
+        return sum(int(death["count"]) for death in itertools.chain(*deaths) if death["queue"].startswith(_HOLD_PREFIX))
 
     def assert_sound(self) -> None:
         assert _QUEUE in self.queues()
 
     def names_left(self) -> set[str]:
-        """The queues that are not there for ever: of nodes, of who asked, of who waits."""
+        """Return the names of the temporary queues: those of nodes, control clients and result consumers."""
         return {
             name
             for name in self.vhost.names()
-            if name not in (_QUEUE, _FRONT) and not name.startswith((_DELAYS, f"{_QUEUE}."))
+            if name not in (_QUEUE, _FRONT_QUEUE) and not name.startswith((_DELAY_PREFIX, f"{_QUEUE}."))
         }
 
     def channels(self) -> tuple[int, int]:
         """How many connections and channels clients have."""
         connections = self.vhost.connections()
-        return len(connections), sum(int(each.get("channels", 0)) for each in connections)
+        return len(connections), sum(int(connection.get("channels", 0)) for connection in connections)
 
     def close_channels(self) -> None:
-        """Have the server close every channel that consumes, with the error of a fault that its client made."""
+        """Make the server close every consumer channel with PRECONDITION_FAILED."""
         self.server.evaluate(
             '[C ! {channel_exit, N, rabbit_misc:amqp_error(precondition_failed, "forced by a test", [], none)} '
             "|| P <- rabbit_channel:list(), [{_, C}, {_, N}, {_, V}, {_, K}] <- "
@@ -124,7 +126,7 @@ class RabbitInspector:
         )
 
     def await_consumers(self, count: int, within_s: float) -> None:
-        """Wait until so many consumers are on `celery`, as the server sees it."""
+        """Wait until the server reports at least `count` consumers on `celery`."""
         ends_at = time.monotonic() + within_s
         while True:
             with suppress(RabbitError):

@@ -20,22 +20,22 @@ _TIMING_KEYS = ("countdown", "eta", "max_retries")
 
 
 _OF_TASK: Any = object()
-"""Stands for an option that a step leaves to its task."""
+"""The sentinel for an option that a step inherits from its task."""
 
 
 class Step:
-    """The name of a step, a loop or a call, with options that take the place of the task's.
+    """The name of a step, a loop or a call, with options that override the task's.
 
     Args:
         name: The name under which it is recorded.
-        autoretry_for: Like every further option, it has the meaning of the task option with its name. The task's own
-            value applies to each that is left out.
+        autoretry_for: Exceptions that cause a retry. This and the following retry options have the same meaning as
+            the task's options, and default to them.
         dont_autoretry_for: Exceptions excluded from `autoretry_for`.
-        max_retries: The most retries, or None for no limit.
+        max_retries: The maximum number of retries, or None for no limit.
         default_retry_delay: The seconds before a retry. Without `retry_backoff`, it turns the task's backoff off.
         retry_backoff: The first delay in seconds of an exponential backoff.
         retry_backoff_max: The longest delay in seconds of that backoff.
-        retry_jitter: Whether to randomize it.
+        retry_jitter: Whether to randomize the backoff.
         retry_kwargs: Options of the retry's message.
         soft_time_limit: The seconds for one attempt of a step, or for one item of a loop.
         **unknown: Always refused.
@@ -78,10 +78,12 @@ class Step:
         try:
             if unknown:
                 raise TypeError(f"it has no option {next(iter(unknown))}; its options are {', '.join(options)}")
-            checked = {option: _checked(option, value) for option, value in options.items() if value is not _OF_TASK}
+            valid_options = {
+                option: _checked(option, value) for option, value in options.items() if value is not _OF_TASK
+            }
         except (TypeError, ValueError) as error:
             raise type(error)(f"step {name!r:.220}: {error}") from None
-        self.options: Mapping[str, Any] = MappingProxyType(checked)
+        self.options: Mapping[str, Any] = MappingProxyType(valid_options)
 
     def __repr__(self) -> str:
         options = "".join(f", {option}={value!r}" for option, value in self.options.items())
@@ -122,8 +124,8 @@ class StepRetries(Struct, frozen=True):
 
     def allows(self, error: BaseException, retries: int) -> bool:
         """Return whether a step that has had `retries` retries gets another one after this error."""
-        is_left = self.max_retries is None or retries < self.max_retries
-        return is_left and retries_automatically(error, self.autoretry_for, self.dont_autoretry_for)
+        has_retries_left = self.max_retries is None or retries < self.max_retries
+        return has_retries_left and retries_automatically(error, self.autoretry_for, self.dont_autoretry_for)
 
     def delay_s(self, retries: int) -> float:
         """Return the delay before the next attempt of a step that has had `retries` retries."""
@@ -138,7 +140,7 @@ def retries_of(task: Any, options: Mapping[str, Any]) -> StepRetries:
 
     arguments = dict(option("retry_kwargs") or {})
     retry_backoff = option("retry_backoff")
-    # What the step says must not lose against another option of the task.
+    # A step's option also overrides any task option that would normally take precedence over it.
     if "retry_kwargs" not in options and "max_retries" in options:
         arguments.pop("max_retries", None)
     if "retry_kwargs" not in options and "default_retry_delay" in options:
@@ -166,6 +168,7 @@ def warn_of_unused_retries(task: Any, name: str, options: Mapping[str, Any]) -> 
     """Warn if a step has retry options, but no error that they could apply to."""
     if "autoretry_for" in options or task.autoretry_for or options.get("max_retries") == 0:
         return
-    if unused := [option for option in options if option != "soft_time_limit"]:
-        text = f"task {task.name}, step {name!r}: {unused[0]} has no effect; name the errors to retry in autoretry_for"
+    if unused_options := [option for option in options if option != "soft_time_limit"]:
+        option = unused_options[0]
+        text = f"task {task.name}, step {name!r}: {option} has no effect; name the errors to retry in autoretry_for"
         warnings.warn(text, NoEffectWarning, stacklevel=1)

@@ -1,7 +1,7 @@
-"""The index of the durable tasks that have waited and not ended, in the sorted keys of the state store.
+"""The index of unfinished durable tasks that have been suspended, in the sorted keys of the state store.
 
-A task is added before each of its suspensions is written, and removed after its end. So the index may have a task too
-many, but none too few. A task that never waits costs no write here.
+A task is added before each suspension is written, and removed after it ends. The index may therefore have stale
+entries, but never misses a suspended task. A task that never waits causes no write here.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class IndexEntry(NamedTuple):
 
 
 def add_to_index(stored: StoredJournal) -> None:
-    """List a task, if the state store has sorted keys. Idempotent. Raises BackendUnavailable."""
+    """Add a task to the index, if the state store has sorted keys. Idempotent. Raises BackendUnavailable."""
     index = _index(stored)
     if index is not None:
         index.write_sorted({index_key(stored): msgspec.msgpack.encode((stored.task_id, stored.journal.task))})
@@ -42,7 +42,7 @@ def add_to_index(stored: StoredJournal) -> None:
 def remove_from_index(stored: StoredJournal) -> None:
     """Remove a task that has ended. Never raises a store's error."""
     if stored.journal.has_timers:
-        with suppress(BackendError):  # a listing leaves it out
+        with suppress(BackendError):  # listings skip stale entries
             index = _index(stored)
             if index is not None:
                 index.write_sorted({}, delete=[index_key(stored)])
@@ -72,22 +72,22 @@ def scan_index(app: AppLike, after: bytes = INDEX_PREFIX, limit: int = 500) -> l
 
 def read_journals(app: AppLike, entries: Sequence[IndexEntry]) -> dict[bytes, StoredJournal]:
     """Return the journals of the unfinished tasks by key, and remove the other entries. Raises like `scan_index`."""
-    found = _unfinished(app, entries)
-    stale = [entry for entry in entries if entry.key not in found]
-    if stale:
+    journals = _unfinished(app, entries)
+    stale_entries = [entry for entry in entries if entry.key not in journals]
+    if stale_entries:
         with suppress(BackendError):  # the store may be read-only for this process
-            _required_index(app).write_sorted({}, delete=[entry.key for entry in stale])
+            _required_index(app).write_sorted({}, delete=[entry.key for entry in stale_entries])
         # A failed task may have been retried, and have added its entry again, since its journal was read.
-        for stored in _unfinished(app, stale).values():
+        for stored in _unfinished(app, stale_entries).values():
             add_to_index(stored)
-    return found
+    return journals
 
 
 def _unfinished(app: AppLike, entries: Sequence[IndexEntry]) -> dict[bytes, StoredJournal]:
     keys = {entry.key for entry in entries}
     journals = journals_of(app, [*{entry.task_id for entry in entries}])
-    by_key = {index_key(stored): stored for stored in journals if stored.journal.is_unfinished}
-    return {key: stored for key, stored in by_key.items() if key in keys}
+    journals_by_key = {index_key(stored): stored for stored in journals if stored.journal.is_unfinished}
+    return {key: stored for key, stored in journals_by_key.items() if key in keys}
 
 
 def _required_index(app: AppLike) -> SortedStore:
@@ -105,7 +105,7 @@ def _index(stored: StoredJournal) -> SortedStore | None:
 
 
 def index_key(stored: StoredJournal) -> bytes:
-    """Return a key that sorts by the task's start. An id may be longer than a key."""
+    """Return a key that sorts by the task's start time. The id is hashed, because it may be too long for a key."""
     journal = stored.journal
     digest = hashlib.blake2b(msgspec.msgpack.encode((stored.task_id, journal.task)), digest_size=12).digest()
     return INDEX_PREFIX + struct.pack(">Q", int(journal.started_at * 1e6)) + digest

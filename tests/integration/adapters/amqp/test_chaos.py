@@ -18,8 +18,8 @@ from support.waiting import SCALE
 
 
 def prove(folder: Path, url: str, *words: str) -> tuple[int, dict[str, Any]]:
-    """Exit code and report of a small proof."""
-    # A server learns of a death when a time is over: kills are so far apart that few tasks meet two.
+    """Run a small chaos test, and return its exit code and report."""
+    # A dead worker's tasks return only after a timeout. Space the kills so that few tasks are hit twice.
     small = ["--workers", "2", "--kill-each", "2.5s", "--task-time", "100ms", "--recovery-max", f"{10 * SCALE}s"]
     done = subprocess.run(
         [sys.executable, "-m", "celeriac", "-b", url, "chaos", *small, "--json", *words],
@@ -36,7 +36,7 @@ def prove(folder: Path, url: str, *words: str) -> tuple[int, dict[str, Any]]:
 
 
 @pytest.mark.proof
-def test_a_worker_that_keeps_its_promises_passes_and_leaves_nothing_of_the_proof(
+def test_a_correct_worker_loses_no_task_and_chaos_deletes_its_queues(
     tmp_path: Path, rabbit_url: str, rabbit_vhost: Vhost
 ):
     code, report = prove(tmp_path, rabbit_url, "--tasks", "500", "--seed", "5")

@@ -1,4 +1,4 @@
-"""A channel, connection or node that does not serve is left, even if it is reachable."""
+"""Clients replace a stalled channel, connection or cluster node, even if it is reachable."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ SHORT_S = 0.5 * SCALE
 
 @pytest.fixture
 def node(rabbit_server: Rabbit) -> Iterator[NodeRelay]:
-    with closing(NodeRelay(rabbit_server.port)) as made:
-        yield made
+    with closing(NodeRelay(rabbit_server.port)) as relay:
+        yield relay
 
 
 def sends(broker: AmqpBroker, queue: str = "q") -> bool:
@@ -133,7 +133,7 @@ def test_clients_and_idle_workers_leave_a_node_in_the_minority(
     url = f"{rabbit_vhost.url(port=node.port)};{rabbit_vhost.url()}"
     worker = open_broker(url, timeout_s=SHORT_S)
     worker.wakeups.listen(["q"])
-    # Another timeout, so that it shares no knowledge with the worker, like another process.
+    # A different timeout keeps the client from sharing the worker's cluster state, as if in another process.
     client = open_broker(url, timeout_s=1.1 * SHORT_S)
     node.is_in_minority = True
 
@@ -168,7 +168,7 @@ def test_results_go_to_the_latest_consumer_while_the_server_still_has_an_earlier
         assert {event.consumer_tag for _, event in listener._events} == {"results-2"}
 
 
-def test_a_worker_stays_while_no_node_serves(
+def test_a_worker_keeps_its_connection_while_all_nodes_are_in_a_minority(
     rabbit_server: Rabbit, rabbit_vhost: Vhost, node: NodeRelay, open_broker: Opener
 ) -> None:
     with closing(NodeRelay(rabbit_server.port)) as other:
@@ -189,7 +189,7 @@ def test_a_worker_stays_while_no_node_serves(
 def test_a_consumer_that_stalls_during_an_election_gets_a_new_channel(
     rabbit_vhost: Vhost, node: NodeRelay, open_broker: Opener
 ) -> None:
-    # The second name is of the same node, so the connection has no reason to move.
+    # Both URLs lead to the same node, so there is no reason to fail over.
     first = rabbit_vhost.url(port=node.port)
     worker = open_broker(f"{first};{first.replace('127.0.0.1', 'localhost')}", timeout_s=SHORT_S)
     eventually(lambda: sends(worker))

@@ -1,4 +1,4 @@
-"""Results as replies on a real server: the queue they come to, and waiting for them through what goes wrong."""
+"""The rpc result backend on a real server: the reply queue, and waiting through faults."""
 
 from __future__ import annotations
 
@@ -34,14 +34,14 @@ from support.waiting import SCALE, eventually, limit_s
 
 WAIT_S = 20.0 * SCALE
 SHORT_S = 2.0 * SCALE
-"""A server that lives answers within this."""
+"""A short timeout that a healthy server still meets."""
 
 
 def rpc(url: str) -> str:
     return "rpc" + url.removeprefix("amqp")
 
 
-def made(url: str, **options: Any) -> RpcBackend:
+def make_rpc_backend(url: str, **options: Any) -> RpcBackend:
     backend = RpcBackend(url, {**PATIENT, **options})
     backend.open()
     return backend
@@ -49,22 +49,22 @@ def made(url: str, **options: Any) -> RpcBackend:
 
 @pytest.fixture
 def backend(rabbit_url: str) -> Iterator[RpcBackend]:
-    backend = made(rpc(rabbit_url))
+    backend = make_rpc_backend(rpc(rabbit_url))
     yield backend
     backend.close()
 
 
 @pytest.fixture
 def writer(rabbit_vhost: Vhost) -> Iterator[RpcBackend]:
-    """Another process, as far as the server can tell: on connections, and with a queue, of its own."""
-    backend = made(rpc(rabbit_vhost.url(heartbeat="11")))
+    """A second backend with its own connections and reply queue, like another process."""
+    backend = make_rpc_backend(rpc(rabbit_vhost.url(heartbeat="11")))
     yield backend
     backend.close()
 
 
 @pytest.fixture
 def proxied(rabbit_vhost: Vhost, proxy: FaultyProxy) -> Iterator[RpcBackend]:
-    backend = made(rpc(rabbit_vhost.url(port=proxy.port, timeout_s=SHORT_S)))
+    backend = make_rpc_backend(rpc(rabbit_vhost.url(port=proxy.port, timeout_s=SHORT_S)))
     yield backend
     backend.close()
 
@@ -74,7 +74,7 @@ def success(task_id: str, reply_to: str) -> Record:
 
 
 def waiting(backend: RpcBackend, *ids: str) -> BackgroundCall[Sequence[Record]]:
-    # What is sent to a queue that is not there yet is lost, and who has sent a task has seen to that.
+    # A result for a missing queue is dropped, so declare the queue first, as sending a task does.
     backend.waits.declare_reply_queue()
     call: BackgroundCall[Sequence[Record]] = BackgroundCall(lambda: backend.waits.wait(ids, WAIT_S, True))
     call.allow_to_block()
@@ -82,7 +82,7 @@ def waiting(backend: RpcBackend, *ids: str) -> BackgroundCall[Sequence[Record]]:
     return call
 
 
-# the queue
+# The reply queue
 
 
 def test_the_reply_queue_is_declared_before_the_send_and_consumed_only_during_a_wait(
@@ -94,11 +94,11 @@ def test_the_reply_queue_is_declared_before_the_send_and_consumed_only_during_a_
         (queue,) = rabbit_vhost.names() - {"celery"}
         (message,) = rabbit_vhost.take("celery")
         assert message.properties["reply_to"] == queue
-        known = rabbit_vhost.queue(queue)
-        assert (known["durable"], known["exclusive"]) == (True, False)
-        assert known["arguments"] == rabbit_vhost.filled_in({"x-expires": 86_400_000, "x-message-ttl": 86_400_000})
+        details = rabbit_vhost.queue(queue)
+        assert (details["durable"], details["exclusive"]) == (True, False)
+        assert details["arguments"] == rabbit_vhost.filled_in({"x-expires": 86_400_000, "x-message-ttl": 86_400_000})
         assert rabbit_vhost.put(queue, b'{"status": "SUCCESS", "result": 7}', {"correlation_id": "x"})
-        assert [one.properties["correlation_id"] for one in rabbit_vhost.look(queue)] == ["x"], "nobody reads it"
+        assert [reply.properties["correlation_id"] for reply in rabbit_vhost.look(queue)] == ["x"], "nobody reads it"
         assert app.AsyncResult("x").get(timeout=WAIT_S) == 7
     eventually(lambda: rabbit_vhost.names() == {"celery"}, what="it is deleted when the app is closed")
 
@@ -135,25 +135,25 @@ def test_a_forked_child_has_a_queue_of_its_own_and_leaves_its_parents_alone(
     backend: RpcBackend, rabbit_url: str, writer: RpcBackend
 ) -> None:
     call = waiting(backend, "a")
-    reader, rope = os.pipe()
+    reader, write_fd = os.pipe()
     pid = os.fork()
     if not pid:
         try:
-            child = made(rpc(rabbit_url))
+            child = make_rpc_backend(rpc(rabbit_url))
             child.write([success("b", child.waits.address)])
-            found = child.waits.wait(["b"], WAIT_S)
-            told = f"{child.waits.address} {[record.id for record in found]}"
+            records = child.waits.wait(["b"], WAIT_S)
+            report = f"{child.waits.address} {[record.id for record in records]}"
             child.close()
         except BaseException as exc:
-            told = repr(exc)
-        os.write(rope, told.encode())
+            report = repr(exc)
+        os.write(write_fd, report.encode())
         os._exit(0)
     os.waitpid(pid, 0)
-    told = os.read(reader, 4096).decode()
+    report = os.read(reader, 4096).decode()
     os.close(reader)
-    os.close(rope)
-    assert told.endswith(" ['b']")
-    assert not told.startswith(backend.waits.address)
+    os.close(write_fd)
+    assert report.endswith(" ['b']")
+    assert not report.startswith(backend.waits.address)
     writer.write([success("a", backend.waits.address)])
     assert [record.id for record in call.result(WAIT_S)] == ["a"]
 
@@ -166,7 +166,7 @@ def test_writing_a_result_to_a_missing_reply_queue_does_not_raise(writer: RpcBac
     assert [record.id for record in backend.waits.wait(["b"], WAIT_S)] == ["b"]
 
 
-def test_results_leave_over_the_connection_of_the_broker(
+def test_results_are_published_on_the_brokers_connection(
     backend: RpcBackend, writer: RpcBackend, rabbit_vhost: Vhost
 ) -> None:
     broker = AmqpBroker(rabbit_vhost.url(), {})
@@ -180,10 +180,10 @@ def test_results_leave_over_the_connection_of_the_broker(
     assert len(backend.waits.wait(["a", "b"], WAIT_S)) == 2
 
 
-# what goes wrong
+# Faults
 
 
-def test_a_result_written_during_a_disconnect_is_received_after_reconnecting(
+def test_a_result_written_during_a_disconnect_is_not_lost(
     proxied: RpcBackend, writer: RpcBackend, proxy: FaultyProxy
 ) -> None:
     call = waiting(proxied, "a")
@@ -196,7 +196,7 @@ def test_a_result_written_during_a_disconnect_is_received_after_reconnecting(
     assert [record.id for record in call.result(WAIT_S)] == ["a"]
 
 
-def test_a_result_in_transit_during_a_disconnect_is_redelivered(
+def test_a_result_in_transit_during_a_disconnect_is_not_lost(
     proxied: RpcBackend, writer: RpcBackend, proxy: FaultyProxy
 ) -> None:
     call = waiting(proxied, "a")
@@ -216,7 +216,7 @@ def test_a_waiter_gets_its_result_after_another_thread_has_reconnected(
     call, listener = waiting(proxied, "a"), proxied._store.mailbox.listener
     eventually(lambda: listener._consumes)
     with proxied._store.mailbox.lock:
-        listener._reached_until = 0.0  # as after half a lifetime of the queue
+        listener._reached_until = 0.0  # as if half of the queue's expiry time had passed
         proxy.reset()
         eventually(lambda: reached(proxied))
     writer.write([success("a", proxied.waits.address)])
@@ -236,17 +236,17 @@ def test_a_waiter_detects_a_silent_connection_and_reconnects(
     monkeypatch.setattr(rpc_listener, "_SILENCE_S", 0.2)
     monkeypatch.setattr(rpc_listener, "_FENCE_TIMEOUT_S", 0.5)
     call = waiting(proxied, "a")
-    proxy.stall()  # what is connected now stays so for ever; who comes anew gets through
+    proxy.stall()  # for longer than the silence and fence timeouts together
     writer.write([success("a", proxied.waits.address)])
     threading.Timer(1.0, proxy.heal).start()
     assert [record.id for record in call.result(WAIT_S)] == ["a"]
 
 
-def test_a_result_sent_over_a_connection_that_stays_silent_is_redelivered(
+def test_a_result_sent_over_a_connection_that_stays_silent_is_not_lost(
     rabbit_vhost: Vhost, writer: RpcBackend, proxy: FaultyProxy
 ) -> None:
     url = f"{rabbit_vhost.url(port=proxy.port)};{rabbit_vhost.url()}"
-    with closing(made("rpc://", broker={"url": url, "options": {**PATIENT, "heartbeat": 1}})) as backend:
+    with closing(make_rpc_backend("rpc://", broker={"url": url, "options": {**PATIENT, "heartbeat": 1}})) as backend:
         call = waiting(backend, "a")
         eventually(lambda: backend._store.mailbox.listener._consumes)
         proxy.stall()
@@ -306,7 +306,7 @@ def test_a_read_from_a_silent_server_times_out(proxied: RpcBackend, writer: RpcB
     assert [record.id for record in proxied.waits.wait(["a"], WAIT_S)] == ["a"]
 
 
-def test_many_threads_wait_at_one_connection_through_its_loss(
+def test_threads_that_share_a_connection_get_their_results_after_a_reset(
     proxied: RpcBackend, writer: RpcBackend, proxy: FaultyProxy
 ) -> None:
     names = [f"id-{number}" for number in range(8)]
@@ -343,7 +343,7 @@ def test_a_custom_state_never_overtakes_the_started_state(rabbit_url: str) -> No
             result.get(timeout=WAIT_S)
 
 
-# what it cannot do
+# Limitations and settings
 
 
 def test_groups_cannot_be_saved_and_the_error_names_the_setting(rabbit_url: str) -> None:
@@ -361,7 +361,7 @@ def test_a_broker_that_cannot_carry_results_is_refused() -> None:
         app.make_backend()
 
 
-def test_persistent_results_are_a_matter_of_the_setting(rabbit_vhost: Vhost) -> None:
+def test_result_persistent_sets_the_delivery_mode(rabbit_vhost: Vhost) -> None:
     rabbit_vhost.declare("somebody")
     for persistent in (None, True):
         app = Celeriac(
@@ -380,7 +380,7 @@ def test_the_result_command_refuses_the_rpc_backend(rabbit_url: str, capsys: pyt
     assert "result_backend" in capsys.readouterr().err
 
 
-def test_a_queue_that_refuses_results_holds_up_those_of_others_for_moments_only(
+def test_a_full_reply_queue_delays_other_results_only_briefly(
     backend: RpcBackend,
     writer: RpcBackend,
     rabbit_vhost: Vhost,
@@ -403,7 +403,7 @@ def test_a_queue_that_refuses_results_holds_up_those_of_others_for_moments_only(
     assert "results are dropped" in caplog.text
     assert backend.waits.wait(["a"], WAIT_S, True)
 
-    # Once it has taken one, a refusal is tried again as the first was.
+    # After the queue has accepted a result, a new nack is retried again.
     rabbit_vhost.delete("full")
     rabbit_vhost.declare("full", x_max_length=1, x_overflow="reject-publish")
     writer.write(records)
@@ -419,7 +419,9 @@ def test_the_reply_queue_is_replicated_on_a_cluster_unless_configured_otherwise(
     rabbit_vhost: Vhost, writer: RpcBackend, servers: int, chosen: str | None, kind: str
 ) -> None:
     urls = [rabbit_vhost.url(port=port) for port in range(servers)]
-    with closing(made("rpc://", broker={"url": urls, "options": PATIENT}, reply_queue_type=chosen)) as backend:
+    with closing(
+        make_rpc_backend("rpc://", broker={"url": urls, "options": PATIENT}, reply_queue_type=chosen)
+    ) as backend:
         backend.waits.declare_reply_queue()
         assert rabbit_vhost.queue(backend.waits.address)["type"] == kind
         # More than a quorum queue sends without an acknowledgement.
@@ -430,4 +432,4 @@ def test_the_reply_queue_is_replicated_on_a_cluster_unless_configured_otherwise(
 
 def test_an_unknown_type_of_queue_is_named(rabbit_url: str) -> None:
     with pytest.raises(BackendMisconfigured, match="reply_queue_type is 'stream'"):
-        made(rpc(rabbit_url), reply_queue_type="stream")
+        make_rpc_backend(rpc(rabbit_url), reply_queue_type="stream")

@@ -1,4 +1,4 @@
-"""`confirm_publish=False`: who does not wait for the server, who still does, and what is not lost."""
+"""`confirm_publish=False`: which sends skip the publisher confirm, and what is still guaranteed."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def confirmed(monkeypatch):
     return sizes
 
 
-def test_the_sender_returns_while_the_server_is_silent_and_close_delivers_in_order(make_app, proxy, rabbit_vhost):
+def test_sends_return_while_the_server_is_silent_and_closing_loses_none(make_app, proxy, rabbit_vhost):
     app = make_app("?confirm_publish=false")
     app.send_task("t", ("warm",))
     proxy.stall()
@@ -50,7 +50,7 @@ def test_the_sender_returns_while_the_server_is_silent_and_close_delivers_in_ord
         app.send_task("t", (number,))
     proxy.heal()
     app.close()
-    assert [json.loads(each.body)[0] for each in rabbit_vhost.take("celery")] == [["warm"], [0], [1], [2]]
+    assert [json.loads(message.body)[0] for message in rabbit_vhost.take("celery")] == [["warm"], [0], [1], [2]]
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Messages on AMQP: priorities, what does not fit, typed headers, and what a copy leaves out."""
+"""Encoding messages for AMQP: priorities, invalid values, typed headers and copies."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def test_a_priority_comes_back_as_it_was_given(priority):
     )
 
 
-# ------------------------------------------------------------------------------------------------- what does not fit
+# --------------------------------------------------------------------------------------------------- invalid values
 
 
 @pytest.mark.parametrize(
@@ -149,7 +149,7 @@ def test_the_callers_app_id_is_preserved_with_and_without_delivery_marks():
     assert again(message, DeliveryMarks(1)).message == message
 
 
-def test_properties_that_amqp_cannot_hold_travel_beside_it():
+def test_properties_that_amqp_cannot_encode_survive_a_round_trip():
     message = a_message(properties=b'{"type":"\\ud800","message_id":"%s","timestamp":-1,"user_id":5}' % (b"m" * 300))
     properties = sent(message)
     assert (properties.type, properties.message_id, properties.timestamp, properties.user_id) == ("", "", None, "")
@@ -174,7 +174,7 @@ def test_a_leniently_decoded_table_can_be_encoded_again(entry):
     assert encode_table(table)
 
 
-def test_an_app_id_that_looks_like_ours_is_not_taken_for_it():
+def test_a_callers_app_id_is_not_mistaken_for_delivery_marks():
     message = a_message(properties=b'{"app_id":"celeriac/1 5 5 -"}')
     arrival = again(message)
     assert (arrival.message, arrival.marks) == (message, NO_MARKS)
@@ -210,23 +210,23 @@ def test_a_message_republished_by_celery_loses_our_marks_and_extra_header():
 )
 def test_typed_headers_come_back_as_they_were(value):
     headers = encode_text({"task": "t.add", "id": "i1", "custom": value}).encode()
-    found = again(a_message(headers=headers)).message
-    assert json.loads(found.headers) == json.loads(headers)
+    message = again(a_message(headers=headers)).message
+    assert json.loads(message.headers) == json.loads(headers)
 
 
 def test_datetimes_decimals_and_bytes_are_written_as_native_table_values():
     moment = datetime(2026, 11, 20, 10, 0, tzinfo=timezone.utc)
-    given = {"task": "t.add", "when": moment, "much": Decimal("1.50"), "raw": b"\xff"}
-    table = sent(a_message(headers=encode_text(given).encode())).table()
-    assert table == given
+    headers = {"task": "t.add", "when": moment, "much": Decimal("1.50"), "raw": b"\xff"}
+    table = sent(a_message(headers=encode_text(headers).encode())).table()
+    assert table == headers
 
 
 def test_headers_of_other_clients_with_every_type_are_read():
     moment = datetime(2026, 11, 20, 10, 0, tzinfo=timezone.utc)
     arrival = foreign({"task": "t.add", "id": "i1", "when": moment, "raw": b"\xff", "nan": math.inf})
-    told = json.loads(arrival.message.headers)
-    assert told["when"] == {"__type__": "datetime", "__value__": "2026-11-20T10:00:00+00:00"}
-    assert told["nan"] == math.inf
+    headers = json.loads(arrival.message.headers)
+    assert headers["when"] == {"__type__": "datetime", "__value__": "2026-11-20T10:00:00+00:00"}
+    assert headers["nan"] == math.inf
     assert protocol2.decode_head(arrival.message).task == "t.add"
 
 
@@ -234,7 +234,7 @@ def test_headers_of_other_clients_with_every_type_are_read():
 
 
 @pytest.mark.parametrize(("queue", "is_shown"), [("celeriac.hold.w.q", False), ("wait", True)])
-def test_a_task_sees_no_header_of_the_server_but_the_deaths_in_the_owners_queues(queue, is_shown):
+def test_server_headers_are_hidden_except_x_death_for_user_queues(queue, is_shown):
     deaths = [{"queue": queue, "reason": "expired", "count": 2, "exchange": ""}, "odd", {"queue": 5}]
     counts = {"x-delivery-count": 4, "x-acquired-count": 5}  # as a quorum queue of RabbitMQ 4.3.5 redelivers
     arrival = foreign({"task": "t", "id": "i", "x-death": deaths, "x-first-death-queue": queue, **counts})
@@ -244,7 +244,7 @@ def test_a_task_sees_no_header_of_the_server_but_the_deaths_in_the_owners_queues
     assert json.loads(arrival.message.headers) == {"task": "t", "id": "i", **shown}
 
 
-def test_a_message_of_protocol_1_is_named_by_its_body_and_ours_by_itself():
+def test_a_protocol_1_message_keeps_its_id_and_task_name():
     call = Call(id="i1", task="t.add", queue="q", args=(2, 3), kwargs={})
     message = protocol1.encode_call(call)
     theirs = foreign({}, message.body, content_type="application/json", content_encoding="utf-8")
@@ -254,7 +254,7 @@ def test_a_message_of_protocol_1_is_named_by_its_body_and_ours_by_itself():
     assert again(secret).message == secret
 
 
-def test_a_message_without_an_id_says_so():
+def test_a_message_without_an_id_is_marked_unreadable():
     message = foreign({"task": "t"}).message
     assert message.content_type == UNREADABLE
     assert message.id.startswith("unreadable-")
@@ -263,7 +263,7 @@ def test_a_message_without_an_id_says_so():
     assert again(message).message == message
 
 
-def test_a_header_table_that_cannot_be_read_says_so():
+def test_a_message_with_an_invalid_header_table_is_marked_unreadable():
     header = header_of(b"\x20\x00\x00\x00\x00\x07\x01aF\xff\xff\xff\xff")
     message = decode_message(header, b"body", "q").message
     assert (message.content_type, message.body) == (UNREADABLE, b"body")
@@ -305,7 +305,7 @@ def test_a_copy_drops_expiration_user_id_and_x_death_and_keeps_the_rest():
     assert decode_message(third, b"", "q").message == decode_message(header, b"", "q").message
 
 
-# ----------------------------------------------------------------------------------------------------- the quick way
+# --------------------------------------------------------------------------------------------------- the fast codec
 
 
 @pytest.mark.parametrize(
@@ -328,10 +328,10 @@ def test_usual_messages_use_the_fast_codec_on_classic_and_quorum_queues(call):
     message = protocol2.encode_call(call)
     properties = encode_properties_fast(message, None, 2, 0)
     assert properties is not None
-    found = decode_message_fast(header_of(properties), message.body, "q")
-    assert found is not None
-    assert json.loads(found[0].headers) == json.loads(message.headers)
-    assert replace(found[0], headers=b"") == replace(message, headers=b"")
+    decoded = decode_message_fast(header_of(properties), message.body, "q")
+    assert decoded is not None
+    assert json.loads(decoded[0].headers) == json.loads(message.headers)
+    assert replace(decoded[0], headers=b"") == replace(message, headers=b"")
     _, read = decode_properties(header_of(properties))
     table = {**read.table(), "x-delivery-count": 2}
     ends = encode_properties(

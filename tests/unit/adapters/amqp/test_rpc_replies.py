@@ -1,4 +1,4 @@
-"""Results as messages: as Celery's workers write them, read back whoever wrote them, and kept within a bound."""
+"""Encoding and decoding rpc results in Celery's format, and the bounded cache of replies."""
 
 from __future__ import annotations
 
@@ -35,24 +35,24 @@ def header_of(properties: bytes, body: bytes) -> bytes:
 def sent(case: str, number: int) -> tuple[bytes, bytes, dict[str, object]]:
     vector = json.loads((VECTORS / case).read_text())
     raw = vector["raw"]["result_messages"][number]
-    told = vector["decoded"]["result_messages"][number]
-    return raw_bytes(raw["header_frame_payload"]), raw_bytes(raw["body"]), told
+    decoded = vector["decoded"]["result_messages"][number]
+    return raw_bytes(raw["header_frame_payload"]), raw_bytes(raw["body"]), decoded
 
 
 @pytest.mark.parametrize(("case", "number"), CASES)
 def test_a_captured_celery_reply_is_decoded_as_the_tasks_record(case: str, number: int) -> None:
-    header, body, told = sent(case, number)
+    header, body, decoded = sent(case, number)
     record = decode_reply(header, body)
     assert isinstance(record, Record)
-    assert record.id == told["properties"]["correlation_id"]  # type: ignore[index]
-    if isinstance(told["body"], dict) and "status" in told["body"]:
-        assert record.state == told["body"]["status"]
+    assert record.id == decoded["properties"]["correlation_id"]  # type: ignore[index]
+    if isinstance(decoded["body"], dict) and "status" in decoded["body"]:
+        assert record.state == decoded["body"]["status"]
     accept = frozenset({"json", "pickle", "msgpack", "yaml"})
     assert decode_record(record, accept).task_id == record.id
 
 
 @pytest.mark.parametrize(("case", "number"), CASES)
-def test_we_send_such_a_record_as_celerys_workers_do(case: str, number: int) -> None:
+def test_a_record_is_encoded_like_the_captured_celery_reply(case: str, number: int) -> None:
     header, body, _ = sent(case, number)
     record = decode_reply(header, body)
     assert isinstance(record, Record)
@@ -72,7 +72,7 @@ def test_there_are_more_than_twenty_captured_replies() -> None:
     st.sampled_from(["application/json", "application/x-msgpack", "application/x-yaml", "application/x-none"]),
     st.booleans(),
 )
-def test_any_record_comes_back_as_it_was(
+def test_any_record_survives_a_round_trip(
     task_id: str, state: str, payload: bytes, content_type: str, persistent: bool
 ) -> None:
     if "\0" in state or "\0" in task_id:
@@ -83,7 +83,7 @@ def test_any_record_comes_back_as_it_was(
 
 
 @pytest.mark.parametrize("serializer", ["json", "pickle", "yaml", "msgpack"])
-def test_a_compressed_result_says_so_in_its_headers_as_celerys_messages_do(serializer: str) -> None:
+def test_a_compressed_result_has_celerys_compression_header(serializer: str) -> None:
     head = RecordHead("a", serializer=serializer_named(serializer), compression="zlib")
     record = encode_state(head, "SUCCESS", "x" * 1000, 1.0)
     properties, body = encode_reply(record, persistent=True)
@@ -123,7 +123,7 @@ def test_an_id_that_is_too_long_is_refused() -> None:
         encode_reply(Record("x" * 256, "SUCCESS", b"1"), persistent=False)
 
 
-# what is kept
+# The reply cache
 
 
 def record(name: str, state: str = "SUCCESS", size: int = 10) -> Record:
@@ -150,9 +150,9 @@ def test_the_oldest_record_beyond_the_count_limit_is_dropped_and_reads_as_an_err
         kept.put(record(name))
     assert len(kept) == 3
     assert kept.get("b") == record("b"), "somebody waits for it"
-    told = kept.get("a")
-    assert told is not None
-    error = decode_record(told, frozenset({"json"})).result
+    evicted = kept.get("a")
+    assert evicted is not None
+    error = decode_record(evicted, frozenset({"json"})).result
     assert isinstance(error, BackendRejected)
     assert "result_backend" in str(error)
     kept.put(record("a"))
@@ -164,7 +164,7 @@ def test_the_oldest_record_beyond_the_byte_limit_is_dropped(monkeypatch: pytest.
     kept = ReplyCache(set(), None)
     for name in "abc":
         kept.put(record(name, size=4000))
-    assert [name for name in "abc" if (found := kept.get(name)) and found.state == "SUCCESS"] == ["b", "c"]
+    assert [name for name in "abc" if (cached := kept.get(name)) and cached.state == "SUCCESS"] == ["b", "c"]
     kept.clear()
     assert (len(kept), kept.get("a")) == (0, None)
 
