@@ -1,4 +1,4 @@
-"""Real workers, started as users start them, in a directory of their own."""
+"""Real workers, each started from the command line in a temporary folder."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -19,31 +19,32 @@ import pytest
 from celeriac import AsyncResult, Celeriac
 from celeriac.system.files import TRY_EXCLUSIVE, lock_file
 from support.paths import APPS
+from support.processes import Process, run_python, start_python
 from support.waiting import SCALE, eventually
 
 
 def lines(path: Path) -> list[str]:
-    """The lines that tasks have noted; not one that is just being written."""
+    """Return the complete lines of a file, or none if it does not exist yet."""
     text = path.read_text() if path.exists() else ""
     return text[: text.rfind("\n") + 1].splitlines()
 
 
 def children_of(pid: int) -> list[int]:
-    """Process ids of the direct children."""
+    """Return the process ids of the direct children."""
     with suppress(OSError):
         return [int(word) for word in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
     return []
 
 
 def name_of(pid: int) -> str:
-    """The short name of a process; empty when it is gone."""
+    """Return the short name of a process, or an empty string if it has ended."""
     with suppress(OSError):
         return Path(f"/proc/{pid}/comm").read_text().strip()
     return ""
 
 
 def is_alive(pid: int) -> bool:
-    """True unless the process is gone or a zombie."""
+    """Return whether the process exists and is not a zombie."""
     with suppress(OSError):
         return Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0] not in "ZX"
     return False
@@ -54,69 +55,89 @@ def _states_of_threads(pid: int) -> set[str]:
 
 
 def stands_still(pid: int) -> bool:
-    """True if a process that was told to stop has: each of its threads ends first what it is at in the kernel."""
+    """Return whether SIGSTOP has taken effect in all threads. A system call can delay it."""
     return _states_of_threads(pid) == {"T"}
 
 
 def sleeps(pid: int) -> bool:
-    """True if all threads of a process wait in the kernel."""
+    """Return whether all threads of a process wait in the kernel."""
     return _states_of_threads(pid) == {"S"}
 
 
 def stop_between_writes(pid: int, folder: Path) -> None:
-    """Stop a process, but not while it keeps the store of this folder to itself: then everybody would stand still."""
+    """Send SIGSTOP while the process does not hold SQLite's write lock, which would block all others."""
 
     def stopped() -> bool:
         os.kill(pid, signal.SIGSTOP)
         eventually(lambda: stands_still(pid))
-        if not (folder / "celeriac.db-lock").exists():  # a server's store, which no client can keep to itself
+        if not (folder / "celeriac.db-lock").exists():  # the broker is a server, which has no such lock
             return True
-        gate = os.open(folder / "celeriac.db-lock", os.O_RDWR)
+        lock = os.open(folder / "celeriac.db-lock", os.O_RDWR)
         try:
-            lock_file(gate, TRY_EXCLUSIVE)
+            lock_file(lock, TRY_EXCLUSIVE)
         except BlockingIOError:
             os.kill(pid, signal.SIGCONT)
             return False
         finally:
-            os.close(gate)
+            os.close(lock)
         return True
 
     eventually(stopped)
 
 
 class Worker:
-    """One worker: main process, node, children."""
+    """A running worker with its main process, node and children. The caller has to end it.
+
+    Args:
+        folder: The working directory, which also gets the log.
+        *options: The command line after ``worker``.
+        environment: Environment variables.
+        inherit_environment: Whether it also gets the variables of this process.
+        app: The value of ``-A``.
+        program: Python's arguments before ``worker``, in place of ``-m celeriac -A APP``.
+        python: The interpreter.
+        log_level: The value of ``-l``, or None to leave that option out.
+        log_name: The name of the log, without ``.log``. Defaults to a unique name.
+        new_interpreter: Do not fork. Tests of startup, imports and memory need that.
+    """
 
     def __init__(
         self,
         folder: Path,
         *options: str,
-        environment: dict[str, str] | None = None,
+        environment: Mapping[str, str] | None = None,
+        inherit_environment: bool = True,
         app: str = "jobs",
         program: Sequence[str] | None = None,
-        python: str = sys.executable,
+        python: str | Path = sys.executable,
+        log_level: str | None = "info",
+        log_name: str = "",
+        new_interpreter: bool = False,
     ) -> None:
+        program = program or ("-m", "celeriac", "-A", app)
+        log_options = ("-l", log_level) if log_level else ()
+        log_name = log_name or f"worker-{time.monotonic_ns()}"
+        inherited = os.environ if inherit_environment else {}
         self.folder = folder
-        self.log = folder / f"worker-{time.monotonic_ns()}.log"
-        with self.log.open("wb") as log:
-            self.process = subprocess.Popen(
-                [python, *(program or ("-m", "celeriac", "-A", app)), "worker", "-l", "info", *options],
-                cwd=folder,
-                stdout=log,
-                stderr=subprocess.STDOUT,
-                start_new_session=True,
-                env={**os.environ, **(environment or {})},
-            )
+        self.log = folder / f"{log_name}.log"
+        self.process = start_python(
+            [*program, "worker", *log_options, *options],
+            cwd=folder,
+            log=self.log,
+            env={**inherited, **(environment or {})},
+            python=python,
+            new_interpreter=new_interpreter,
+        )
 
-    def ready(self) -> Worker:
-        """Wait until it takes work."""
-        eventually(lambda: " ready" in self.output() or self.process.poll() is not None, 20)
+    def ready(self, within_s: float = 20) -> Worker:
+        """Wait until the worker has logged that it is ready."""
+        eventually(lambda: " ready" in self.output() or self.process.poll() is not None, within_s)
         assert self.process.poll() is None, self.output()
         return self
 
     def output(self) -> str:
-        """All it has logged."""
-        return self.log.read_text(errors="replace")
+        """Return the log."""
+        return self.log.read_text("utf-8", "replace")
 
     @property
     def node(self) -> int:
@@ -134,7 +155,7 @@ class Worker:
         return [pid for pid in self.tree()[1:] if name_of(pid) not in ("celeriac-node", "celeriac-super")]
 
     def tree(self) -> list[int]:
-        """All its processes, without those that tasks have started."""
+        """Return the ids of its processes, except those that tasks have started."""
         pids = [self.process.pid]
         for pid in pids:
             is_parent = pid == self.process.pid or name_of(pid) == "celeriac-super"
@@ -142,12 +163,12 @@ class Worker:
         return pids
 
     def stop(self, signum: int = signal.SIGTERM, within_s: float = 15.0) -> int:
-        """Ask it to end; its exit code."""
+        """Send a signal, wait for the worker to exit, and return its exit code."""
         self.process.send_signal(signum)
         return self.process.wait(within_s * SCALE)
 
     def kill_all(self) -> None:
-        """End every process of it at once, unless it has ended."""
+        """Kill all its processes, unless it has exited."""
         if self.process.poll() is not None:
             return
         for pid in self.tree():
@@ -157,47 +178,109 @@ class Worker:
 
 
 def stop_well(workers: Sequence[Worker]) -> None:
-    """Ask all to end, and see that they do as asked. One whose node was killed that very moment could not: so not before
-    each has a living one."""
+    """Stop the workers and check their exit codes. A clean exit needs a node, so wait until killed ones are replaced."""
     eventually(lambda: all(is_alive(worker.node) for worker in workers))
     codes = [worker.stop() for worker in workers]
     assert not any(codes), f"workers ended with {codes}: " + "\n".join(worker.output()[-3000:] for worker in workers)
 
 
-class Stage:
-    """A directory with a database, the tasks of `pool_jobs`, and workers on both."""
+class Site:
+    """A folder with an app, a client for it, and the processes that run there. `close` ends them all.
 
-    def __init__(self, folder: Path) -> None:
+    Args:
+        folder: The working directory of the processes.
+        module: The app: a file to copy into the folder, or the name of a module that is there already.
+        broker: The broker's URL. Defaults to the SQLite file in the folder.
+        backend: The result backend's URL. Defaults to `broker`, or to ``rpc://`` on RabbitMQ.
+        environment: Variables for the processes, in addition to those of the test process.
+        client: The app that sends tasks. Defaults to a new one without tasks.
+    """
+
+    def __init__(
+        self,
+        folder: Path,
+        module: Path | str = "jobs",
+        broker: str = "",
+        backend: str = "",
+        *,
+        environment: Mapping[str, str] | None = None,
+        client: Celeriac | None = None,
+    ) -> None:
+        if isinstance(module, Path):
+            shutil.copy(module, folder)
+            module = module.stem
         self.folder = folder
-        shutil.copy(APPS / "pool_jobs.py", folder / "pool_jobs.py")
-        self.app = Celeriac("client", broker=f"sqlite:///{folder}/celeriac.db", set_as_current=False)
+        self.module = module
+        self.url = broker or f"sqlite:///{folder}/celeriac.db"
+        self.environment = dict(environment or {})
+        if broker:
+            backend = backend or ("rpc://" if broker.startswith("amqp") else broker)
+            self.environment["CELERY_BROKER_URL"] = broker
+        if backend:
+            self.environment["CELERY_RESULT_BACKEND"] = backend
+        self.app = client or Celeriac("client", broker=self.url, backend=backend or None, set_as_current=False)
         self.workers: list[Worker] = []
+        self.processes: list[Process] = []
+        """The processes that are not in `workers`, such as schedulers."""
 
-    def start(self, *options: str) -> Worker:
-        """A worker that is ready."""
-        worker = Worker(self.folder, *options, app="pool_jobs")
+    @property
+    def worker(self) -> Worker:
+        """The worker that was started last."""
+        return self.workers[-1]
+
+    def start_worker(
+        self, *options: str, is_awaited: bool = True, environment: Mapping[str, str] | None = None, **keywords: Any
+    ) -> Worker:
+        """Start a worker, and by default wait until it is ready. The other arguments are those of `Worker`."""
+        keywords.setdefault("app", self.module)
+        worker = Worker(self.folder, *options, environment={**self.environment, **(environment or {})}, **keywords)
         self.workers.append(worker)
-        return worker.ready()
+        return worker.ready() if is_awaited else worker
+
+    def start_command(self, command: str, *options: str, **environment: str) -> Process:
+        """Start ``celeriac -A APP COMMAND``. Its output is appended to ``COMMAND.log``."""
+        process = start_python(
+            ["-m", "celeriac", "-A", self.module, command, *options],
+            cwd=self.folder,
+            log=self.folder / f"{command}.log",
+            env=os.environ | self.environment | environment,
+        )
+        self.processes.append(process)
+        return process
+
+    def cli(self, *arguments: str) -> subprocess.CompletedProcess[str]:
+        """Run ``celeriac -A APP`` with these arguments to its end."""
+        command = ["-m", "celeriac", "-A", self.module, *arguments]
+        return run_python(command, cwd=self.folder, env=os.environ | self.environment)
 
     def send(self, task: str, *args: Any, **options: Any) -> AsyncResult[Any]:
-        """Send the task of `pool_jobs` with that name."""
-        return self.app.send_task(f"pool_jobs.{task}", args, **options)
+        """Send the task ``APP.task``."""
+        return self.app.send_task(f"{self.module}.{task}", args, **options)
 
-    def close(self) -> None:
-        """End all workers, close the client."""
+    def lines(self, name: str) -> list[str]:
+        """Return the complete lines of a file in the folder."""
+        return lines(self.folder / name)
+
+    def release(self, name: str) -> None:
+        """Create the file ``NAME.go``, for which a task waits."""
+        (self.folder / f"{name}.go").touch()
+
+    def logs(self) -> str:
+        """Return the end of each worker's log, for the message of an assertion."""
+        return "\n".join(f"--- {worker.log.name}\n{worker.output()[-3000:]}" for worker in self.workers)
+
+    def kill_workers(self) -> None:
+        """Kill all processes of all workers."""
         for worker in self.workers:
             worker.kill_all()
+
+    def close(self) -> None:
+        """Kill all processes, and close the client."""
+        self.kill_workers()
+        for process in self.processes:
+            process.kill()
+            process.wait(10 * SCALE)
         self.app.close()
-
-
-@contextmanager
-def staged(folder: Path) -> Iterator[Stage]:
-    """A stage, cleared at the end."""
-    stage = Stage(folder)
-    try:
-        yield stage
-    finally:
-        stage.close()
 
 
 @pytest.fixture
@@ -210,22 +293,14 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.fixture
 def start(folder: Path) -> Iterator[Callable[..., Worker]]:
-    """Starts workers and ends them all."""
-    workers: list[Worker] = []
-
-    def start_worker(*options: str, environment: dict[str, str] | None = None, is_awaited: bool = True) -> Worker:
-        worker = Worker(folder, *(options or ("-c", "2")), environment=environment)
-        workers.append(worker)
-        return worker.ready() if is_awaited else worker
-
-    yield start_worker
-    for worker in workers:
-        worker.kill_all()
+    """A function that starts a worker for `jobs`. The workers are killed after the test."""
+    with closing(Site(folder)) as site:
+        yield lambda *options, **keywords: site.start_worker(*(options or ("-c", "2")), **keywords)
 
 
 @pytest.fixture
 def jobs(folder: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ModuleType]:
-    """The tasks, as their client sees them."""
+    """The module `jobs`, imported into the test process."""
     monkeypatch.syspath_prepend(str(folder))
     sys.modules.pop("jobs", None)
     import jobs as module
@@ -236,10 +311,10 @@ def jobs(folder: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ModuleType]:
 
 
 @pytest.fixture
-def stage(tmp_path: Path) -> Iterator[Stage]:
-    """For workers with pools of any kind."""
-    with staged(tmp_path) as made:
-        yield made
+def site(tmp_path: Path) -> Iterator[Site]:
+    """A site for `pool_jobs`, which has tasks for every pool."""
+    with closing(Site(tmp_path, APPS / "pool_jobs.py")) as site:
+        yield site
 
 
 @pytest.fixture(params=["sqlite", "redis", "rabbit"])
@@ -251,25 +326,7 @@ def broker_url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
 
 
 @contextmanager
-def running(
-    folder: Path,
-    *options: str,
-    url: str = "",
-    environment: dict[str, str] | None = None,
-    program: Sequence[str] | None = None,
-    is_awaited: bool = True,
-) -> Iterator[tuple[Celeriac, Worker]]:
+def running(folder: Path, *options: str, url: str = "", **keywords: Any) -> Iterator[tuple[Celeriac, Worker]]:
     """Start a worker for the tasks of `process_jobs`, on SQLite unless `url` is given; yield a client and the worker."""
-    shutil.copy(APPS / "process_jobs.py", folder)
-    url = url or f"sqlite:///{folder}/celeriac.db"
-    backend = "rpc://" if url.startswith("amqp") else url
-    addresses = {"CELERY_BROKER_URL": url, "CELERY_RESULT_BACKEND": backend}
-    worker = Worker(
-        folder, *options, app="process_jobs", environment={**addresses, **(environment or {})}, program=program
-    )
-    app = Celeriac("client", broker=url, backend=backend, set_as_current=False)
-    try:
-        yield app, worker.ready() if is_awaited else worker
-    finally:
-        worker.kill_all()
-        app.close()
+    with closing(Site(folder, APPS / "process_jobs.py", url or f"sqlite:///{folder}/celeriac.db")) as site:
+        yield site.app, site.start_worker(*options, **keywords)
