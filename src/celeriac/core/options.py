@@ -266,7 +266,10 @@ def check_lane_options(policy: TaskPolicy, options: Mapping[str, Any]) -> None:
         keys.append("limit_by")
     if len(keys) > 1:
         raise ValueError(f"task {policy.name}: {keys[0]} cannot be combined with {keys[1]}; use one of them")
-    for name in ("priority", "countdown", "eta") if keys in (["ordered_by"], ["order_key"]) else ():
+    is_ordered = "ordered_by" in keys or "order_key" in keys
+    if not is_ordered:
+        return
+    for name in ("priority", "countdown", "eta"):
         if options.get(name) not in (None, 0, "normal"):
             raise ValueError(
                 f"{name} cannot be combined with {keys[0]}: the calls of {policy.name} run in the order in which they "
