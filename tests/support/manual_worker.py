@@ -34,7 +34,7 @@ class Shop:
 
     def __init__(self, url: str) -> None:
         self.app = app = Celeriac("resume", broker=url)
-        app.conf.update(result_backend=url, workflow_form="stored", workflow_stored_steps_min=3)
+        app.conf.result_backend = url
         self.broken: Counter[str] = Counter()
         """How many more runs of each task fail."""
         self.succeeded: Counter[str] = Counter()
@@ -75,7 +75,7 @@ class Shop:
         slot = ExecutionSlot(ProcessEnv(RunEnvironment("celery@test"), config.results))
         ended = perform(self.app.load_tasks(), delivery.message, slot, history=history_of(delivery))
         slot.close()
-        settlement = Settlement(delivery.receipt, ended.verdict, ended.records, ended.follow_ups, ended.obsolete_keys)
+        settlement = Settlement(delivery.receipt, ended.verdict, ended.records, ended.follow_ups)
         committer = Committer(self.broker, self.app.result_consumer.backend(), lambda _, text: pytest.fail(text))
         return lambda: committer.commit([settlement], None)
 

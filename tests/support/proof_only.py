@@ -58,7 +58,6 @@ _VARIANTS = {
     "test_a_worker_runs_without_optional_names": "rabbit",
     "test_hup_lets_the_running_task_finish_and_loads_the_new_code": "solo",
     "test_a_message_consumer_acknowledges_buries_and_hands_back": "sqlite",
-    "test_long_chains_and_wide_chords_complete_and_leave_no_stored_plan": "sqlite embedded|redis stored|rabbitmq stored",
     "test_an_installed_third_party_adapter_runs_tasks_and_returns_results": "solo",
     "test_a_cluster_with_several_pools_obeys_the_same_rules": _ALL,
     "test_the_simulated_clusters_with_several_pools_cover_every_pool_event": _ALL,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from celeriac.client.plans import StoredPlans
 from celeriac.model.call import Call
 from celeriac.model.context import RunEnvironment
 from celeriac.model.policy import TaskPolicy
@@ -50,17 +49,10 @@ class SampleTask:
     def has_chord_store(self):
         return False
 
-    def plans(self):
-        return StoredPlans(no_keys)
-
     @property
     def hooks(self):
         """Names of what was called, in order."""
         return [call if isinstance(call, str) else call[0] for call in self.calls]
-
-
-def no_keys():
-    raise NotImplementedError("no result store")
 
 
 def seat_of(**options):

@@ -148,21 +148,13 @@ class Bench:
             (what[0], self.numbers.get(what[1])) if what[0] in {"sent", "inline"} else what for what in whats
         )
 
-    def known(self, runs):
-        """The runs, without the numbers of tasks that no message has named: they were stored."""
-        numbers = set(self.numbers.values())
-        found = Counter()
-        for what, times in runs.items():
-            found[what if what[0] not in {"sent", "inline"} or what[1] in numbers else (what[0], None)] += times
-        return found
-
 
 def numbers_in(signatures):
     """The tasks that are named there: their ids, and their numbers."""
     waiting = list(signatures)
     while waiting:
         signature = waiting.pop()
-        if signature is not None and "options" in signature:  # else it stands for what is stored
+        if signature is not None:
             options, kwargs = signature["options"], signature["kwargs"]
             waiting += [options.get("chord"), *(options.get("chain") or ())]
             if signature["subtask_type"] in {"chain", "group", "chord"}:
@@ -198,8 +190,6 @@ class Case:
         self.settings = {
             "task_serializer": self.chance.choice(["json", "msgpack", "pickle"]),
             "task_allow_error_cb_on_chord_header": self.chance.random() < 0.5,
-            "workflow_form": self.chance.choice(["stored", "embedded"]),
-            "workflow_stored_steps_min": self.chance.randint(1, 3),
         }
         on_headers = self.settings["task_allow_error_cb_on_chord_header"]
         interpreter = Interpreter(on_headers, on_worker)
@@ -225,7 +215,7 @@ class Case:
                 assert shown(result) == self.expected
                 repeats = crash is not None and crash[0] in {"after_body", "before_commit"}
                 # What ran and was lost has run again, under the same ids; nothing else has.
-                assert bench.runs(set(bench.log) if repeats else None) == bench.known(self.runs)
+                assert bench.runs(set(bench.log) if repeats else None) == self.runs
                 (depth,) = bench.app.producer.broker().admin.depth(["celery"])
                 assert (depth.ready, depth.delayed, depth.claimed) == (0, 0, 0)
                 return sum(run.state != "CRASHED" for run in sandbox.ran)

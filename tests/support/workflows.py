@@ -15,25 +15,17 @@ from support.workers import Worker
 
 on_stores = pytest.mark.parametrize("folder", ["sqlite", "redis"], indirect=True)
 """A test that is run on each of these."""
-in_both_forms = pytest.mark.parametrize(
-    "folder",
-    [f"{store} {form}" for store in ("sqlite", "redis", "rabbitmq") for form in ("stored", "embedded")],
-    indirect=True,
-)
-"""A test that is run on each of these, in each form that what follows a task can have."""
 
 
 @pytest.fixture
 def folder(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A working directory with the tasks in it; they are on SQLite, unless the test asks for another store."""
-    store, _, form = getattr(request, "param", "sqlite").partition(" ")
+    store = getattr(request, "param", "sqlite")
     if store in ("redis", "postgres"):
         monkeypatch.setenv("FLOWS_STORE", request.getfixturevalue(f"{store}_url"))
     elif store == "rabbitmq":
         monkeypatch.setenv("FLOWS_STORE", request.getfixturevalue("rabbit_url"))
         monkeypatch.setenv("FLOWS_RESULTS", request.getfixturevalue("redis_url"))
-    if form:
-        monkeypatch.setenv("FLOWS_FORM", form)
     shutil.copy(APPS / "flows.py", tmp_path / "flows.py")
     monkeypatch.chdir(tmp_path)
     return tmp_path

@@ -24,7 +24,6 @@ from celeriac.app.retry import collect_retry, raise_original, retry_in_batch, sh
 from celeriac.app.sending import publish_call
 from celeriac.canvas.errbacks import takes_errors
 from celeriac.canvas.signature import Signature
-from celeriac.canvas.workflow_form import make_plan_builder
 from celeriac.client.blobs import make_blobs
 from celeriac.client.blocking import blocking_detector, run_in_thread, warn_if_send_blocks
 from celeriac.client.calls import can_roll_back, make_follow_ups
@@ -68,13 +67,11 @@ from celeriac.model.context import (
     get_current_run,
     leave_run,
 )
-from celeriac.model.derived_ids import DerivedIds
 from celeriac.model.durable import Duplicate, DurableControl, DurableJob
 from celeriac.model.errors import BackendUnavailable, Retry
 from celeriac.model.hidden import hides_all
 from celeriac.model.ids import as_text
 from celeriac.model.message import Message, Record
-from celeriac.model.plans import PlanBuilder, PlanStore
 from celeriac.model.policy import Batching, TaskPolicy
 from celeriac.model.ports import AtomicKvStore
 from celeriac.model.progress import Progress, is_amount
@@ -836,17 +833,9 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         """Record finished header tasks of one chord, without completing it."""
         return self.app.result_consumer.chord_store().add_results(parts)
 
-    def plans(self) -> PlanStore:
-        """Return the store of workflow plans in the app's result backend."""
-        return self.app.result_consumer.plans
-
     def id_secret(self, run: Run) -> str:
         """Return the secret for the ids of the tasks that follow from a run. May raise BackendError."""
         return read_id_secret(self.app, run)
-
-    def plan_builder(self, ids: DerivedIds) -> PlanBuilder | None:
-        """Return the builder of stored workflow plans, or None if workflows are embedded in messages."""
-        return make_plan_builder(self.app, ids, get_current_run())
 
     def follow_ups(
         self, name: str, args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any]

@@ -9,7 +9,6 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac.canvas.sending import check_node_options, split_start_actions
-from celeriac.canvas.workflow_form import make_plan_builder
 from celeriac.client.embedded_calls import check_workflow
 from celeriac.client.encrypted_calls import as_encrypted, has_encrypted_task
 from celeriac.client.protocols import AppLike, TaskLike
@@ -29,26 +28,21 @@ from celeriac.model.canvas import (
     with_tasks,
 )
 from celeriac.model.chords import ChordHeader
-from celeriac.model.context import get_current_run
 from celeriac.model.derived_ids import DerivedIds
 from celeriac.model.durable import CALLER_HEADER, NOTIFY_TASK, Caller
 from celeriac.model.message import Message
-from celeriac.model.plans import PlanPage
 from celeriac.wire.serialization.serializers import by_content_type
 from celeriac.wire.step_values import converters_of
 
 
 class Children(Struct, frozen=True):
-    """The first messages of called workflows, and what must be stored before they are sent."""
+    """The first messages of called workflows, and the chords to register before they are sent."""
 
     messages: list[Message] = []
     headers: list[ChordHeader] = []
-    pages: dict[str, PlanPage] = {}
 
-    def write_metadata(self, app: AppLike) -> None:
-        """Store the plans and the sizes of the chords. Idempotent."""
-        if self.pages:
-            app.result_consumer.plans.write(self.pages)
+    def register_chords(self, app: AppLike) -> None:
+        """Store the sizes of the chords. Idempotent."""
         if self.headers:
             app.result_consumer.chord_store().register_chords(self.headers)
 
@@ -60,7 +54,7 @@ def members_of(node: Node) -> tuple[Node, ...]:
 
 def check_call(app: AppLike, node: Node) -> None:
     """Raise the errors of `apply_async` for a workflow that cannot be sent."""
-    check_node_options(node, app, warn_long_chains=False)
+    check_node_options(node, app)
     check_workflow(app, node)
 
 
@@ -82,15 +76,12 @@ def add_member(
         node = as_encrypted(node)
     ids = _ids_of_call(caller, f"CALL {caller.member} {caller.attempt}")
     frozen = freeze(node, ids, None, fields.reply_to)
-    plan_builder = make_plan_builder(app, ids, get_current_run())
-    sends, headers = split_start_actions(app, starts(frozen, plan_builder=plan_builder))
+    sends, headers = split_start_actions(app, starts(frozen))
     if headers:
         app.result_consumer.require_chords()
     for send in sends:
         children.messages.extend(task.follow_ups(send.leaf.task, send.leaf.args, send.leaf.kwargs, options_of(send)))
     children.headers.extend(headers)
-    if plan_builder is not None:
-        children.pages.update(plan_builder.pages)
     return tuple(_task_ids(frozen))
 
 

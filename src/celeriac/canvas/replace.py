@@ -9,7 +9,6 @@ from typing import Any
 from celeriac.canvas.mapping import as_node
 from celeriac.canvas.sending import split_start_actions
 from celeriac.canvas.signature import Signature
-from celeriac.canvas.workflow_form import make_plan_builder
 from celeriac.client.embedded_calls import check_workflow
 from celeriac.client.encrypted_calls import as_encrypted, has_encrypted_task
 from celeriac.client.protocols import TaskLike
@@ -42,9 +41,8 @@ def replace_task(task: TaskLike, sig: Mapping[str, Any]) -> Any:
     if has_encrypted_task(task.app, (node,)):
         node = as_encrypted(node)
     ids = _derived_ids(task, fields.id, f"REPLACED {fields.replaced_task_nesting}")
-    plan_builder = make_plan_builder(task.app, ids, get_current_run())
     sends, headers = split_start_actions(
-        task.app, replacement(node, _describe_replaced_task(amend_fields(fields, request)), ids, plan_builder)
+        task.app, replacement(node, _describe_replaced_task(amend_fields(fields, request)), ids)
     )
     if headers and not request.is_eager:
         task.app.result_consumer.require_chords()
@@ -53,8 +51,6 @@ def replace_task(task: TaskLike, sig: Mapping[str, Any]) -> Any:
         for send in sends
         for message in task.follow_ups(send.leaf.task, send.leaf.args, send.leaf.kwargs, options_of(send))
     ]
-    if plan_builder is not None and plan_builder.pages:
-        retry_backend_call(partial(task.plans().write, plan_builder.pages))
     raise Replaced(messages, headers)
 
 

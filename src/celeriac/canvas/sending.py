@@ -11,7 +11,6 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac.canvas.results import build_result
-from celeriac.canvas.workflow_form import make_plan_builder, require_store, workflow_settings
 from celeriac.client.blocking import blocking_detector, count_internal_frames, run_in_thread, warn_if_send_blocks
 from celeriac.client.calls import make_message
 from celeriac.client.embedded_calls import check_workflow
@@ -40,8 +39,9 @@ from celeriac.model.chords import ChordHeader
 from celeriac.model.context import get_worker_run
 from celeriac.model.derived_ids import SEED_PROPERTY, DerivedIds
 from celeriac.model.errors import CeleriacWarning, EncodeError
-from celeriac.model.plans import PlanPage
 from celeriac.result import AsyncResult, ResultBase
+from celeriac.settings import Settings
+from celeriac.settings.adapters import broker_url
 from celeriac.settings.serializers import result_serializer
 from celeriac.wire.serialization.compression import get_compression
 from celeriac.wire.serialization.serializers import serializer_named
@@ -52,6 +52,22 @@ _LONG_CHAIN_STEPS = 200
 
 WORKFLOW_OPTIONS = frozenset({"task_id", "link", "link_error", "add_to_parent"})
 """Call options that apply to the workflow as a whole and are not passed on to its tasks."""
+
+
+class _WorkflowSettings(Struct, frozen=True):
+    """The settings that every send of a workflow reads."""
+
+    always_eager: bool
+    is_indexed: bool
+    """Whether workers may be recording the index of workflows, as they do by default on SQLite."""
+
+
+def _workflow_settings(conf: Settings) -> _WorkflowSettings:
+    is_indexed = conf["worker_task_history"]
+    if is_indexed is None:
+        scheme = broker_url(conf).partition(":")[0].lower()
+        is_indexed = scheme in ("memory", "sqlite")
+    return _WorkflowSettings(always_eager=bool(conf["task_always_eager"]), is_indexed=bool(is_indexed))
 
 
 def send_node(
@@ -68,22 +84,20 @@ def send_node(
         leaf = with_links(node, options)
         assert isinstance(leaf, Leaf)
         return send_leaf(app, SendCall(leaf), args, kwargs, without(options, "link", "link_error"))
-    settings = app.conf.derived(workflow_settings)
-    if settings.always_eager:
+    if app.conf.derived(_workflow_settings).always_eager:
         return apply_node(node, app, args, kwargs, options)
     if blocking_detector.is_on:
         warn_if_send_blocks()
-    if isinstance(node, Chain) and not (options or node.options or node.immutable or settings.must_store):
-        length = len(node.steps)
-        is_short = length <= _LONG_CHAIN_STEPS and (not settings.is_stored or length <= settings.steps_min)
+    if isinstance(node, Chain) and not (options or node.options or node.immutable):
+        is_short = len(node.steps) <= _LONG_CHAIN_STEPS
         result = _send_flat_chain(node.steps, app, args, kwargs) if is_short else None
         if result is not None:
             return result
     ready = _prepare_workflow(node, app, args, kwargs, options)
     if ready is None:
         return None
-    if ready.pages or ready.headers:
-        ready.write_metadata(app)
+    if ready.headers:
+        ready.register_chords(app)
     return ready.send(app, options)
 
 
@@ -106,7 +120,7 @@ def _send_flat_chain(
         if task is None or task.models() is not None:
             return None
         if step.options:
-            check_node_options(step, app, warn_long_chains=False)
+            check_node_options(step, app)
         leaf = freeze(step, next_id, None, reply_to)
         frozen.append(leaf)
         result = AsyncResult(
@@ -120,20 +134,16 @@ def _send_flat_chain(
 
 
 class _PreparedWorkflow(Struct, frozen=True):
-    """A workflow that is ready to send: its first calls, and the data to store before them."""
+    """A workflow that is ready to send: its first calls, and the chords to register before them."""
 
     result: ResultBase
     sends: Sequence[SendCall]
-    pages: Mapping[str, PlanPage]
     headers: Sequence[ChordHeader]
     is_chain: bool
 
-    def write_metadata(self, app: AppLike) -> None:
-        """Write the plans and chord sizes that must be stored before the first message is sent."""
-        if self.pages:  # before any message that refers to them
-            app.result_consumer.plans.write(self.pages)
-        if self.headers:  # a worker needs the header size to count a finished task
-            app.result_consumer.chord_store().register_chords(self.headers)
+    def register_chords(self, app: AppLike) -> None:
+        """Store the sizes of the chords. Call it before `send`: a worker needs them to count a finished task."""
+        app.result_consumer.chord_store().register_chords(self.headers)
 
     def send(self, app: AppLike, options: Mapping[str, Any]) -> ResultBase:
         """Send the first calls in one batch and return the workflow's result."""
@@ -160,11 +170,9 @@ def _prepare_workflow(
     node: Node, app: AppLike, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
 ) -> _PreparedWorkflow | None:
     """Prepare a workflow without sending or writing anything. Return None for an empty chain."""
-    require_store(app)
     ids = DerivedIds.random()
-    plan_builder = make_plan_builder(app, ids)
-    frozen, has_chords = validate_and_freeze(node, app, options, ids, warn_long_chains=plan_builder is None)
-    if app.conf.derived(workflow_settings).is_indexed and ends_in_group(frozen):
+    frozen, has_chords = validate_and_freeze(node, app, options, ids)
+    if app.conf.derived(_workflow_settings).is_indexed and ends_in_group(frozen):
         frozen = with_final_group_options(frozen, {SEED_PROPERTY: ids.seed})
     result = build_result(frozen, app)
     if result is None:
@@ -173,12 +181,9 @@ def _prepare_workflow(
         app.result_consumer.require_chords()
     if "serializer" in options and has_encrypted_task(app, (frozen,)):
         options = without(options, "serializer")
-    actions = starts(
-        frozen, tuple(args), kwargs, options=options and without(options, *WORKFLOW_OPTIONS), plan_builder=plan_builder
-    )
+    actions = starts(frozen, tuple(args), kwargs, options=options and without(options, *WORKFLOW_OPTIONS))
     sends, headers = split_start_actions(app, actions)
-    pages = {} if plan_builder is None else plan_builder.pages
-    return _PreparedWorkflow(result, sends, pages, headers, isinstance(node, Chain))
+    return _PreparedWorkflow(result, sends, headers, isinstance(node, Chain))
 
 
 def split_start_actions(app: AppLike, actions: Iterable[StartAction]) -> tuple[list[SendCall], list[ChordHeader]]:
@@ -212,8 +217,8 @@ async def aapply_node(
     ready = _prepare_workflow(node, app, args, kwargs, options)
     if ready is None:
         return None
-    if ready.pages or ready.headers:
-        await app.producer.run_sync(lambda: ready.write_metadata(app))
+    if ready.headers:
+        await app.producer.run_sync(lambda: ready.register_chords(app))
     return await app.producer.sending(lambda: ready.send(app, options))
 
 
@@ -238,7 +243,7 @@ def apply_node(
         task = app.tasks[leaf.task]
         return cast("ResultBase", task.apply(leaf.args, dict(leaf.kwargs), throw=throw, **options_of(SendCall(leaf))))
     ids = DerivedIds.random()
-    frozen, _ = validate_and_freeze(node, app, options, ids, warn_long_chains=make_plan_builder(app, ids) is None)
+    frozen, _ = validate_and_freeze(node, app, options, ids)
     if handle_of(frozen) is None:
         return None
     sends, headers = split_start_actions(app, starts(frozen, tuple(args), kwargs, without(options, *WORKFLOW_OPTIONS)))
@@ -249,9 +254,7 @@ def apply_node(
     return build_result(frozen, app, run_all_eagerly(app, messages, headers, throw))
 
 
-def validate_and_freeze(
-    node: Node, app: AppLike, options: Mapping[str, Any], ids: DerivedIds, *, warn_long_chains: bool
-) -> tuple[Node, bool]:
+def validate_and_freeze(node: Node, app: AppLike, options: Mapping[str, Any], ids: DerivedIds) -> tuple[Node, bool]:
     """Validate a workflow, add the callbacks in `options`, and assign its task ids.
 
     An invalid option anywhere in the workflow raises UnknownOption, TypeError, ValueError or EncodeError here, instead
@@ -264,7 +267,7 @@ def validate_and_freeze(
         raise TypeError("link: a group has no result of its own to pass to a callback; link to its members instead")
     try:
         linked = with_links(node, options) if options else node
-        has_chords = check_node_options(linked, app, warn_long_chains=warn_long_chains)
+        has_chords = check_node_options(linked, app)
         check_workflow(app, linked)
         if has_encrypted_task(app, (linked,)):
             linked = as_encrypted(linked)
@@ -289,9 +292,8 @@ class LongChainWarner:
             self.is_on = False
             warnings.warn(
                 f"a chain of {len(chain.steps)} steps is slow: each message carries all remaining steps, so the cost grows "
-                f"with the square of its length. Above {_LONG_CHAIN_STEPS} steps, split the chain and let the last task of "
-                "each part send the next, or set workflow_form to 'stored' if no Celery worker consumes these tasks. "
-                "This warning is shown once",
+                f"with the square of its length. Above {_LONG_CHAIN_STEPS} steps, use a durable task, or split the chain "
+                "and let the last task of each part send the next. This warning is shown once",
                 CeleriacWarning,
                 stacklevel=count_internal_frames() + 1,
             )
@@ -301,7 +303,7 @@ long_chain_warner = LongChainWarner()
 """The warner of this process."""
 
 
-def check_node_options(node: Node, app: AppLike, *, warn_long_chains: bool) -> bool:
+def check_node_options(node: Node, app: AppLike) -> bool:
     """Validate the options of every part of a workflow, and return True if it contains a chord.
 
     Validating now reports a mistake to the caller instead of to the worker that sends that part. Raises the same errors
@@ -318,12 +320,12 @@ def check_node_options(node: Node, app: AppLike, *, warn_long_chains: bool) -> b
             serializer_named(serializer)
         if compression:
             get_compression(compression)
-    if warn_long_chains and isinstance(node, Chain) and len(node.steps) > _LONG_CHAIN_STEPS:
+    if isinstance(node, Chain) and len(node.steps) > _LONG_CHAIN_STEPS:
         long_chain_warner.warn(node)
     has_chords = isinstance(node, Chord) and not is_empty(node.body)
     for part in node.links + node.errlinks if isinstance(node, Leaf) else parts_of(node):
         if not isinstance(part, Leaf) or part.options or part.links or part.errlinks:
-            has_chords |= check_node_options(part, app, warn_long_chains=warn_long_chains)
+            has_chords |= check_node_options(part, app)
     return has_chords
 
 

@@ -20,7 +20,6 @@ from celeriac.canvas.sending import (
     validate_and_freeze,
     without,
 )
-from celeriac.canvas.workflow_form import make_plan_builder, require_store
 from celeriac.client.blocking import blocking_detector, warn_if_send_blocks
 from celeriac.client.embedded_calls import check_workflow
 from celeriac.client.encrypted_calls import as_encrypted, has_encrypted_task
@@ -32,7 +31,6 @@ from celeriac.model.canvas import Chord, Leaf, Node, apply_partial
 from celeriac.model.chords import ChordHeader
 from celeriac.model.derived_ids import DerivedIds
 from celeriac.model.errors import EncodeError
-from celeriac.model.plans import PlanBuilder, PlanPage
 from celeriac.result import ResultBase
 
 _FLUSH_S = 0.05
@@ -76,13 +74,11 @@ class _Outbox:
     in-process broker has no round trip, so there each member is published at once.
     """
 
-    def __init__(self, app: AppLike, plan_builder: PlanBuilder | None) -> None:
+    def __init__(self, app: AppLike) -> None:
         self._app = app
-        self._plan_builder = plan_builder
         self._batch = Batch(app.producer, current_batch())
         self._lock = threading.Lock()
-        """Guards the pages and headers, and keeps flushes in order."""
-        self._pages: dict[str, PlanPage] = {}
+        """Guards the headers, and keeps flushes in order."""
         self._headers: dict[str, ChordHeader] = {}
         self._error: Exception | None = None
         self._done = threading.Event()
@@ -113,12 +109,9 @@ class _Outbox:
 
     def _add(self, actions: Sequence[StartAction]) -> None:
         sends, headers = split_start_actions(self._app, actions)
-        pages = {} if self._plan_builder is None else self._plan_builder.pages
-        if pages or headers:  # before the messages that need them, which the other thread may take at any time
+        if headers:  # before the messages that need them, which the other thread may take at any time
             with self._lock:
-                self._pages.update(pages)
                 self._headers.update((header.group_id, header) for header in headers)
-            pages.clear()
         for send in sends:
             self._batch.collect(send_call, self._app, send)
 
@@ -132,13 +125,9 @@ class _Outbox:
             if self._error is not None:  # later members may need what the failed flush did not store
                 raise self._error
             messages, on_published = self._batch.take()
-            pages = self._pages
             headers = self._headers
-            self._pages = {}
             self._headers = {}
             try:
-                if pages:
-                    self._app.result_consumer.plans.write(pages)
                 if headers:
                     self._app.result_consumer.chord_store().register_chords(list(headers.values()))
                 self._app.producer.send_many(messages, self._batch.retries, on_published)
@@ -161,10 +150,8 @@ def stream_chord(
     """
     if blocking_detector.is_on:
         warn_if_send_blocks()
-    require_store(app)
     ids = DerivedIds.random()
-    plan_builder = make_plan_builder(app, ids)
-    frozen, _ = validate_and_freeze(chord, app, options, ids, warn_long_chains=plan_builder is None)
+    frozen, _ = validate_and_freeze(chord, app, options, ids)
     app.result_consumer.require_chords()
     header, _ = split_chord(chord)
     members: list[Node] = []
@@ -175,7 +162,7 @@ def stream_chord(
     def checked() -> Iterator[Node]:
         for part in source:
             if not isinstance(part, Leaf) or part.options or part.links or part.errlinks:
-                check_node_options(part, app, warn_long_chains=plan_builder is None)
+                check_node_options(part, app)
                 check_workflow(app, part)
             if not is_encrypted and has_encrypted_task(app, (part,)):  # earlier members may have been sent
                 raise EncodeError("a streamed chord has an encrypted member; give its body serializer='encrypted', too")
@@ -189,7 +176,7 @@ def stream_chord(
 
     sent = apply_partial(frozen, options=without(options, *WORKFLOW_OPTIONS))
     assert isinstance(sent, Chord)
-    _Outbox(app, plan_builder).send(streamed_starts(sent, ready(), plan_builder))
+    _Outbox(app).send(streamed_starts(sent, ready()))
     result = build_result(replace(sent, header=replace(sent.header, members=tuple(members))), app)
     assert result is not None, "a chord with a body has a result"
     add_to_parent_task(result, options)

@@ -16,13 +16,11 @@ from math import inf
 
 from celeriac.client.listener import ResultListener, StallCallback
 from celeriac.client.opening import OpenAttempts
-from celeriac.client.plans import StoredPlans
 from celeriac.model.clock import SystemClock
 from celeriac.model.context import get_current_run, peek_run, uncommitted_record
 from celeriac.model.errors import TimeoutError  # noqa: A004 - Celery's public name
 from celeriac.model.facts import BackendFacts
 from celeriac.model.message import Record
-from celeriac.model.plans import PlanStore
 from celeriac.model.ports import (
     Backend,
     ChordStore,
@@ -149,8 +147,6 @@ class ResultConsumer:
         self._is_open = False
         self.listener = ResultListener(self.watch, self._on_stall)
         """The listener for callers that cannot block."""
-        self.plans: PlanStore = StoredPlans(self.keys)
-        """The workflow plans stored in the backend."""
 
     def backend(self) -> Backend:
         """Return this process's backend, opening it if necessary.
@@ -255,8 +251,8 @@ class ResultConsumer:
         backend = self.backend()
         if backend.kv is None:
             raise NotImplementedError(
-                f"the rest of this task's workflow is in a result store, but result_backend={backend.facts.name}:// "
-                "cannot store workflows; all clients and workers need the same result_backend"
+                f"result_backend={backend.facts.name}:// is not a key-value store; set result_backend to one that is, "
+                "for instance redis://"
             )
         return backend.kv
 

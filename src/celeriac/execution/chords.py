@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any, Protocol, TypeVar
@@ -22,12 +22,11 @@ from celeriac.core.workflow.chords import HeaderEntry, body_starts, results_of
 from celeriac.core.workflow.start import BeginChord, Handle, StartAction
 from celeriac.logs.errors import log_server_error
 from celeriac.model import states
-from celeriac.model.canvas import NODES, Node
+from celeriac.model.canvas import NODES, FollowingSteps, Node
 from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.derived_ids import DerivedIds
 from celeriac.model.errors import BackendError, BackendUnavailable, ChordError, EncodeError, SchemaTooNew
 from celeriac.model.message import Message, Record
-from celeriac.model.plans import FollowingSteps, NextStep, PlanBuilder
 from celeriac.model.ports import Clock, Serializer
 from celeriac.model.run import ChordCounter, ResultPolicy, WorkflowTask
 from celeriac.wire.chords import (
@@ -39,10 +38,9 @@ from celeriac.wire.chords import (
     sign_part,
     verify_part,
 )
-from celeriac.wire.plans import cursor_of
 from celeriac.wire.result_formats import ResultFormats
 from celeriac.wire.serialization.encryption import WITHOUT_KEYS
-from celeriac.wire.signatures import iter_task_ids, node_of
+from celeriac.wire.signatures import iter_task_ids, node_of, plain
 
 R = TypeVar("R")
 
@@ -162,18 +160,6 @@ class ChordWorkflow(Protocol):
         """Return ids for steps that have none."""
         ...
 
-    def plan_builder(self, ids: DerivedIds) -> PlanBuilder | None:
-        """Return a builder for stored plans, or None if all remaining steps are sent in the message."""
-        ...
-
-    def open(self, following: FollowingSteps) -> FollowingStep:
-        """Return the next step. Raises DecodeError or BackendUnavailable."""
-        ...
-
-    def remaining_steps(self, following: FollowingSteps) -> Sequence[Any]:
-        """Return the signatures of all remaining steps, as far as they can be read."""
-        ...
-
     def messages_of(self, actions: Iterable[StartAction]) -> list[Message]:
         """Encode the messages of the start actions. Raises CeleriacError."""
         ...
@@ -194,13 +180,11 @@ class ChordPosition(Struct, frozen=True):
     reply_to: str = ""
 
 
-class FollowingStep(Struct, frozen=True):
+class NextStep(Struct, frozen=True):
     """The next step of a workflow and the steps after it."""
 
     node: Node
     rest: FollowingSteps
-    obsolete_keys: tuple[str, ...] = ()
-    """The plan pages that are obsolete once the step is sent."""
 
 
 class HeaderOutcome(Struct, frozen=True, gc=False):
@@ -212,32 +196,26 @@ class HeaderOutcome(Struct, frozen=True, gc=False):
 
 def chord_position(task_id: str, group_id: str, index: object, chord: Any, reply_to: str = "") -> ChordPosition:
     """Return the chord position given by a message or signature. Raises DecodeError if the body is invalid."""
-    following: FollowingSteps = (chord,)
-    if cursor_of(chord) is None:  # a stored body is read only by the last header task
-        body = node_of(chord)
-        following = (body,)
-        if "chain" in body.options:
-            rest: Sequence[Any] = body.options["chain"] or ()
-            options = {name: value for name, value in body.options.items() if name != "chain"}
-            following = (*rest, replace(body, options=options))
+    body = node_of(chord)
+    following: FollowingSteps = (body,)
+    if "chain" in body.options:
+        rest: FollowingSteps = body.options["chain"] or ()
+        options = {name: value for name, value in body.options.items() if name != "chain"}
+        following = (*rest, replace(body, options=options))
     return ChordPosition(task_id, group_id, index if isinstance(index, int) else None, following, reply_to)
 
 
-def resolve_next_step(following: FollowingSteps, turn: Callable[[FollowingSteps], NextStep]) -> FollowingStep:
+def resolve_next_step(following: FollowingSteps) -> NextStep:
     """Return the next step. A step that ends in a group is merged with its successor, which joins the group.
 
-    Other clients may not have merged them. Raises DecodeError, and any exception of `turn`.
+    Other clients may not have merged them. Raises DecodeError.
     """
-    turned = turn(following)
-    node = _node(turned.step)
-    rest = turned.rest
-    obsolete_keys = turned.obsolete_keys
+    node = _node(following[-1])
+    rest = following[:-1]
     while rest and ends_in_group(node):
-        turned = turn(rest)
-        node = concatenate(node, _node(turned.step))
-        rest = turned.rest
-        obsolete_keys = (*obsolete_keys, *turned.obsolete_keys)
-    return FollowingStep(node, rest, obsolete_keys)
+        node = concatenate(node, _node(rest[-1]))
+        rest = rest[:-1]
+    return NextStep(node, rest)
 
 
 def _node(step: Any) -> Node:
@@ -278,9 +256,8 @@ def join_chords(workflow: ChordWorkflow, ends: Iterable[HeaderOutcome]) -> Itera
                 continue
             new_id = workflow.derived_ids(position.task_id, f"JOINED {position.group_id}")
             results = _decode_results(workflow, position.group_id, completed)
-            body = workflow.open(position.following)
-            plan_builder = workflow.plan_builder(new_id)
-            actions = body_starts(body.node, results, new_id, position.reply_to, body.rest or None, plan_builder)
+            body = resolve_next_step(position.following)
+            actions = body_starts(body.node, results, new_id, position.reply_to, body.rest or None)
         except BackendUnavailable:
             raise
         except Exception as exc:  # noqa: BLE001 - reported as the failure of the body
@@ -295,7 +272,7 @@ def join_chords(workflow: ChordWorkflow, ends: Iterable[HeaderOutcome]) -> Itera
                 continue
         yield from workflow.body_failed(position, error)
         # The body may itself be in the header of an outer chord, which would otherwise wait forever.
-        outer = skipped_positions(workflow.remaining_steps(position.following), position.reply_to)
+        outer = skipped_positions(map(plain, position.following), position.reply_to)
         keep_s = 0.0 if completed is None else completed.keep_s
         waiting.extend(header_outcome(workflow.env, each, states.FAILURE, error, keep_s=keep_s) for each in outer)
 

@@ -20,7 +20,6 @@ from celeriac.core.workflow.chords import first_tasks
 from celeriac.core.workflow.start import BeginChord, Handle, SendCall, StartAction, options_of
 from celeriac.execution.chords import (
     ChordPosition,
-    FollowingStep,
     HeaderOutcome,
     WorkflowEnv,
     chord_position,
@@ -55,11 +54,9 @@ from celeriac.model.errors import (
     TimeLimitExceeded,
 )
 from celeriac.model.message import Message, Record
-from celeriac.model.plans import FollowingSteps, NextStep, PlanBuilder, PlanPage
 from celeriac.model.result_handle import tuple_if_handle
 from celeriac.model.run import ChordCounter, Outcome, Runnable
 from celeriac.wire.exceptions import caught_error_record, format_exception
-from celeriac.wire.plans import MARK
 from celeriac.wire.records import RecordHead
 from celeriac.wire.serialization.serializers import JSON
 from celeriac.wire.signatures import iter_task_ids, node_of, plain
@@ -96,14 +93,17 @@ class Workflow(Struct, eq=False):
     """The results of successors that were added to the run's children."""
     headers: list[ChordHeader] = []
     """The headers of the chords that these messages start."""
-    plan_builders: list[PlanBuilder] = []
-    """The builders of the plans that these messages refer to."""
-    obsolete_keys: tuple[str, ...] = ()
-    """The plan pages that are obsolete once the outcome is committed."""
-    cached_remaining: tuple[FollowingSteps, Sequence[Any]] | None = None
-    """The last argument and result of `remaining_steps`, as a cache."""
     errbacks_ran: bool = False
     """Whether the end of this run has called or sent error callbacks: its own, or those of a chord's body."""
+
+    def preload_id_secret(self) -> None:
+        """Read the secret for the ids of callbacks before the body, so that an outage only delays the task.
+
+        Raises BackendError if the state store fails.
+        """
+        if self.links.callbacks:
+            with suppress(ImproperlyConfigured):  # it fails the task if the callbacks are sent
+                self.run.task.id_secret(self.run)
 
     def succeed(self, value: Any) -> None:
         """Encode the successors of a successful run. Any error fails the task, so no step is silently skipped.
@@ -121,20 +121,14 @@ class Workflow(Struct, eq=False):
         step = None if links.callbacks else links.next_step[0]
         if type(step) is Leaf and step.options.get("task_id") and "reply_to" in step.options:
             # The usual step of a chain: one task that already has its id.
-            rest = links.rest or ()
-            is_embedded = len(rest) > 1 or (rest and not (type(rest[0]) is dict and MARK in rest[0]))
-            plan_builder = self.plan_builder(self.derived_ids(self.fields.id, states.SUCCESS)) if is_embedded else None
-            if plan_builder is not None and len(rest) >= plan_builder.steps_min:
-                rest = plan_builder.bind(rest, step)
             args = step.args if step.immutable else (value, *step.args)
-            self.messages = tuple(self._encoded(SendCall(step, rest), args))
+            self.messages = tuple(self._encoded(SendCall(step, links.rest or ()), args))
             self.children = [((step.options["task_id"], None), None)]
         else:
             ids = self.derived_ids(self.fields.id, states.SUCCESS)
-            followed = after_success(links, value, ids, self.plan_builder(ids))
+            followed = after_success(links, value, ids)
             self.messages = tuple(self.messages_of(followed.starts))
             self.children = [*map(_tuple_of, followed.children)]
-        self.obsolete_keys = links.obsolete_keys
         for child in self.children:
             run.task.add_trail(child)
 
@@ -142,9 +136,7 @@ class Workflow(Struct, eq=False):
         """Discard everything that was encoded for a success."""
         self.messages = ()
         self.records = ()
-        self.obsolete_keys = ()
         self.headers.clear()
-        self.plan_builders.clear()
         if self.children:
             kept = self.run.context.children
             kept[:] = [child for child in kept if child not in self.children]
@@ -154,7 +146,7 @@ class Workflow(Struct, eq=False):
         """Encode the consequences of an outcome other than success.
 
         FAILURE, including a final rejection, calls or sends the error callbacks. FAILURE and REVOKED propagate to the
-        rest of the chain. Raises BackendError if the rest of the chain cannot be read.
+        rest of the chain. Raises BackendError if the secret for the ids of error callbacks cannot be read.
         """
         self.discard_success()
         run = self.run
@@ -164,7 +156,7 @@ class Workflow(Struct, eq=False):
             return
         if run.ended_by is not None:  # the node determines the final state and concludes it in another run
             return
-        remaining = self.remaining_steps(self.fields.chain or ())
+        remaining = [*map(plain, self.fields.chain or ())]
         if state == states.IGNORED:  # `Ignore` itself would end the caller without a result
             error = TaskError(f"task {self.fields.task}[{self.fields.id}] has raised Ignore, so it has no result")
         else:
@@ -180,29 +172,24 @@ class Workflow(Struct, eq=False):
             leave_run(token)
 
     def count_in_chord(self, outcome: Outcome) -> None:
-        """Count this task and its skipped successors in their chords, then store new plans and register new chords.
+        """Count this task and its skipped successors in their chords, then register new chords.
 
         Call it last. Raises BackendError if the result store fails.
         """
         if self.run.retry_calls:
             return
-        if outcome.state == states.SUCCESS and self.position is None and not (self.plan_builders or self.headers):
+        if outcome.state == states.SUCCESS and self.position is None and not self.headers:
             return
         token = enter_run(self.run)
         try:
             ends = self._ends(outcome)
-            obsolete_keys = self.obsolete_keys
             records = list[Record]()
             for item in join_chords(self, ends) if ends else ():
                 if isinstance(item, Message):
                     self.messages = (*self.messages, item)
                 else:
                     records.append(item)
-            if records:  # a body has failed; it needs its plan pages if a header task is retried
-                self.records = (*self.records, *records)
-                self.obsolete_keys = obsolete_keys
-            if self.plan_builders and (pages := self.pages()):
-                retry_backend_call(partial(self.run.task.plans().write, pages))
+            self.records = (*self.records, *records)
             if self.headers:
                 retry_backend_call(partial(self._counter().register_chords, self.headers))
         finally:
@@ -229,7 +216,7 @@ class Workflow(Struct, eq=False):
         if error is None or outcome.state == states.RETRY or self.run.ended_by is not None:  # the last as in `end`
             return ()
         state = states.REVOKED if outcome.state == states.REVOKED else states.FAILURE
-        skipped = skipped_positions(self.remaining_steps(self.fields.chain or ()), self.fields.reply_to)
+        skipped = skipped_positions(map(plain, self.fields.chain or ()), self.fields.reply_to)
         keep_s = self._keep_s(outcome.state, error)
         # Only the first entry names this task, because Redis would count equal entries as one.
         ends = [
@@ -287,44 +274,14 @@ class Workflow(Struct, eq=False):
     def _id_secret(self) -> str:
         return retry_backend_call(partial(self.run.task.id_secret, self.run))
 
-    def plan_builder(self, ids: DerivedIds) -> PlanBuilder | None:
-        """Return a plan builder for steps with these ids, or None if plans are not stored."""
-        if self.env.counter is not None:  # eager execution: nothing is stored
-            return None
-        plan_builder = self.run.task.plan_builder(ids)
-        if plan_builder is not None:
-            self.plan_builders.append(plan_builder)
-        return plan_builder
-
-    def pages(self) -> Mapping[str, PlanPage]:
-        """Return the plan pages that must be written before the outcome is committed."""
-        return {key: page for plan_builder in self.plan_builders for key, page in plan_builder.pages.items()}
-
-    def open(self, following: FollowingSteps) -> FollowingStep:
-        """Return the next step after a chord header."""
-        opened = resolve_next_step(following, partial(_read_step, self.env, self.run.task, retries_backend=True))
-        self.obsolete_keys += opened.obsolete_keys
-        return opened
-
-    def remaining_steps(self, following: FollowingSteps) -> Sequence[Any]:
-        """Return the signatures of all remaining steps. They will not run, so their plan pages are marked obsolete."""
-        if self.cached_remaining is not None:
-            known_for, signatures = self.cached_remaining
-            if known_for is following:
-                return signatures
-        found = retry_backend_call(partial(self.run.task.plans().remaining_steps, following, self.env.accept))
-        signatures = [plain(each) for each in found.signatures]
-        self.cached_remaining = (following, signatures)
-        self.obsolete_keys += found.pages
-        return signatures
-
     def body_failed(self, position: ChordPosition, error: BaseException) -> Iterator[Record | Message]:
         """Yield the failure records and error callback messages of a chord body that will not run."""
         reported = f"{type(error).__name__}: {error}\n"
-        yield from self._ended(self.remaining_steps(position.following), states.FAILURE, error, reported)
-        yield from self._errors_for_callers(self.remaining_steps(position.following), error)
+        remaining = [*map(plain, position.following)]
+        yield from self._ended(remaining, states.FAILURE, error, reported)
+        yield from self._errors_for_callers(remaining, error)
         try:
-            body = self.open(position.following).node
+            body = resolve_next_step(position.following).node
         except DecodeError:  # the body is unreadable, so its error callbacks are unknown
             return
         for leaf in first_tasks(body):
@@ -412,7 +369,7 @@ class Workflow(Struct, eq=False):
                 sent.append(errback)
         try:
             new_id = self.derived_ids(failed_id, states.FAILURE)
-            actions = errback_starts(sent, failed_id, self.links.reply_to, new_id, self.plan_builder(new_id))
+            actions = errback_starts(sent, failed_id, self.links.reply_to, new_id)
         except BackendUnavailable:  # the run is repeated, so that they are not lost
             raise
         except Exception as exc:  # noqa: BLE001 - logged; the task has already failed
@@ -461,43 +418,21 @@ def _call_to_end(task: Runnable, args: Sequence[Any], kwargs: Mapping[str, Any])
         runner.close()
 
 
-def read_workflow(
-    env: WorkflowEnv, tasks: Mapping[str, Runnable], run: Run, fields: RequestFields, *, retries_backend: bool = False
-) -> Workflow:
+def read_workflow(env: WorkflowEnv, tasks: Mapping[str, Runnable], run: Run, fields: RequestFields) -> Workflow:
     """Read the workflow of a task from its message.
-
-    With `retries_backend`, retry for several minutes if the result store is unavailable.
 
     Raises:
         DecodeError: The links are invalid.
         NotImplementedError: The task is in a chord and the result store does not support chords.
-        BackendUnavailable: The plan, or the secret for the ids of callbacks, is in a store that is unavailable.
     """
     callbacks = tuple(map(node_of, fields.callbacks)) if fields.callbacks else ()
     errbacks = tuple(map(node_of, fields.errbacks)) if fields.errbacks else ()
-    if callbacks and not retries_backend:
-        with suppress(ImproperlyConfigured):  # it fails the task if the callbacks are sent
-            run.task.id_secret(run)  # now, so that an outage delays the task instead of failing it after its body
-    chain = fields.chain
-    position = None
-    signature = chain[-1] if chain else None
-    step = node_of(signature) if type(signature) is dict and MARK not in signature else None
-    if not chain:
-        links = Links(callbacks, errbacks, next_step=(), rest=None, obsolete_keys=(), reply_to=fields.reply_to)
-    elif type(step) is Leaf:
-        links = Links(
-            callbacks, errbacks, next_step=(step,), rest=chain[:-1], obsolete_keys=(), reply_to=fields.reply_to
-        )
+    if fields.chain:
+        step = resolve_next_step(fields.chain)
+        links = Links(callbacks, errbacks, next_step=(step.node,), rest=step.rest, reply_to=fields.reply_to)
     else:
-        following = resolve_next_step(chain, partial(_read_step, env, run.task, retries_backend=retries_backend))
-        links = Links(
-            callbacks,
-            errbacks,
-            next_step=(following.node,),
-            rest=following.rest,
-            obsolete_keys=following.obsolete_keys,
-            reply_to=fields.reply_to,
-        )
+        links = Links(callbacks, errbacks, reply_to=fields.reply_to)
+    position = None
     if fields.chord:
         if not (run.task if env.counter is None else env.counter).has_chord_store():
             raise NotImplementedError(
@@ -506,14 +441,7 @@ def read_workflow(
             )
         if fields.group:
             position = chord_position(fields.id, fields.group, fields.group_index, fields.chord, fields.reply_to)
-            if type(position.following[-1]) is dict:  # the body is stored
-                run.task.plans().renew(position.following, env.clock.wall())
     return Workflow(env, tasks, run, fields, links, position=position)
-
-
-def _read_step(env: WorkflowEnv, task: Runnable, following: FollowingSteps, *, retries_backend: bool) -> NextStep:
-    turn = partial(task.plans().next_step, following, env.accept, env.clock.wall())
-    return retry_backend_call(turn) if retries_backend else turn()
 
 
 def fallback_workflow(env: WorkflowEnv, tasks: Mapping[str, Runnable], run: Run, fields: RequestFields) -> Workflow:

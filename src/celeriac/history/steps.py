@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -16,27 +16,19 @@ from celeriac.model.derived_ids import SEED_PROPERTY, block_of, in_same_block, i
 from celeriac.model.durable import Caller, caller_of
 from celeriac.model.errors import DecodeError
 from celeriac.model.message import Head, Message
-from celeriac.model.plans import PlanStore
-from celeriac.wire.plans import cursor_of
 from celeriac.wire.signatures import iter_task_ids, node_of
 
 _NESTING_MAX = 200
 _KNOWN_MAX = 20_000
 
 
-def following_steps(request: RequestFields, plans: PlanStore | None, accept: Collection[str]) -> list[WorkflowStep]:
+def following_steps(request: RequestFields) -> list[WorkflowStep]:
     """Return the tasks that follow a request if all succeed. Those that have no id yet are left out.
-
-    Args:
-        request: The decoded message.
-        plans: The reader of stored workflows, or None to stop where the stored part begins.
-        accept: The serializers that a stored workflow may have.
 
     Raises:
         DecodeError: A signature is invalid.
-        BackendUnavailable: A stored workflow cannot be read.
     """
-    return _walk_from(request, plans, accept).steps
+    return _walk_from(request).steps
 
 
 class Successors(NamedTuple):
@@ -47,20 +39,15 @@ class Successors(NamedTuple):
     """The durable tasks that wait for it or for one of those steps."""
 
 
-def successors_of(request: RequestFields, plans: PlanStore | None, accept: Collection[str]) -> Successors:
+def successors_of(request: RequestFields) -> Successors:
     """Like `following_steps`, with the durable tasks that have called the workflow."""
-    walk = _walk_from(request, plans, accept)
+    walk = _walk_from(request)
     own = caller_of({"headers": request.headers})  # the request may itself be the report to a caller
     return Successors(walk.steps, walk.callers if own is None else [own, *walk.callers])
 
 
-def _walk_from(request: RequestFields, plans: PlanStore | None, accept: Collection[str]) -> _Walk:
-    def expand(signature: Mapping[str, Any]) -> Sequence[Any]:
-        if cursor_of(signature) is None:
-            return [signature]
-        return [] if plans is None else plans.remaining_steps([signature], frozenset(accept)).signatures
-
-    walk = _Walk(expand)
+def _walk_from(request: RequestFields) -> _Walk:
+    walk = _Walk()
     for callback in request.callbacks or ():
         walk.follow([callback], (request.id,))
     walk.follow(list(reversed(request.chain or ())), (request.id,))
@@ -142,10 +129,10 @@ def _place_at_end(request: RequestFields, groups: tuple[str, ...]) -> WorkflowPl
 
 
 def _total(request: RequestFields) -> int | None:
-    """Return the number of tasks in a chain, if this is its first step and its message has all others."""
+    """Return the number of tasks in a chain, if this is its first step."""
     chain = request.chain or ()
     is_first = not position_of(request.id) if is_derived(request.id) else not request.parent_id
-    if not is_first or any(cursor_of(step) is not None for step in chain):
+    if not is_first:
         return None
     options = [each for _, each in iter_task_ids(chain)]
     # A chain in a group has siblings.
@@ -174,14 +161,6 @@ def _end_of(signature: Any) -> _End:
     """Return what runs last from a signature on."""
     group_id = None
     for _ in range(_NESTING_MAX):
-        cursor = cursor_of(signature)
-        if cursor is not None:
-            if not cursor.parts:
-                return _End(
-                    cursor.named[-1] if cursor.named and is_derived(cursor.last) else cursor.last, seed=cursor.seed
-                )
-            signature = cursor.parts[0]["chord"]
-            continue
         node = signature if isinstance(signature, (Leaf, Chain, Chord, Group)) else node_of(signature)
         options = node.options
         if options.get("chord") or options.get("chain"):
@@ -213,18 +192,16 @@ def _seed_in(options: Mapping[str, Any]) -> str:
 class _Walk:
     """A traversal of signatures that collects their tasks."""
 
-    def __init__(self, expand: Callable[[Any], Sequence[Any]]) -> None:
-        self._expand = expand
+    def __init__(self) -> None:
         self.steps: list[WorkflowStep] = []
         self.callers: list[Caller] = []
 
     def follow(self, signatures: Sequence[Any], after: tuple[str, ...]) -> tuple[str, ...]:
         """Collect signatures that run in sequence, and return the ids of the last tasks."""
         for signature in signatures:
-            for step in self._expand(signature):
-                node = node_of(step)
-                # The body of a chord carries the steps after it.
-                after = self.follow(list(reversed(node.options.get("chain") or ())), self._visit(node, after))
+            node = node_of(signature)
+            # The body of a chord carries the steps after it.
+            after = self.follow(list(reversed(node.options.get("chain") or ())), self._visit(node, after))
         return after
 
     def _visit(self, node: Node, after: tuple[str, ...]) -> tuple[str, ...]:

@@ -197,7 +197,7 @@ def message_unreadable(message_id: str, task: str, error: BaseException) -> None
 
 
 def message_postponed(message_id: str, task: str, error: BaseException) -> None:
-    """Log that a message is requeued because its blob or stored plan is unavailable."""
+    """Log that a message is requeued because a store that it needs is unavailable."""
     data = {"id": message_id, "name": task, "exc": format_exception(error)}
     _write(logging.WARNING, "task.data_unavailable", LOG_PUT_OFF, data)
 

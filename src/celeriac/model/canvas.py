@@ -72,6 +72,9 @@ Node = Union[Leaf, Chain, Group, Chord]
 NODES = (Leaf, Chain, Group, Chord)
 """The node classes, for `isinstance`."""
 
+FollowingSteps = Sequence[Any]
+"""The steps after a task, in reverse order. An item is a node or a signature."""
+
 _KEPT = frozenset({"group_id"})
 """Options that later values do not override once a node has them."""
 _CONFLICTS = {

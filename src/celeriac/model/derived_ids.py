@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
 
 from celeriac.model.ids import SHORT_TIME_MS
@@ -79,10 +79,6 @@ class DerivedIds:
         if not self._block or (count and not count % _BLOCK_SIZE):
             self._block = self._derive_block(count // _BLOCK_SIZE)
         self._prefix, self._hashes = _row(self._block, count % _BLOCK_SIZE, self.seed)
-
-    def plan_id(self, number: int) -> str:
-        """Return the name of a stored plan with these tasks. It takes no position, and is no secret."""
-        return _hash(f"{self._origin_id}/{self._purpose}/plan {number}", 16)
 
     def _derive_block(self, number: int) -> str:
         digits = _hash(f"{self._origin_id}/{self._purpose}/block {number}", 8)
@@ -167,12 +163,3 @@ def ids_before(task_id: str, seed: str, limit: int) -> list[str]:
 def in_same_block(first: str, last: str) -> bool:
     """Return whether two derived ids belong to the same block. Such ids sort by their position."""
     return is_derived(last) and first[:_BLOCK_CHARS] == last[:_BLOCK_CHARS]
-
-
-def ids_between(first: str, last: str, seed: str) -> Iterator[str]:
-    """Yield the ids from `first` to `last` inclusive, or only these two if they are not of one block with this seed."""
-    if in_same_block(first, last) and is_from_seed(last, seed):
-        for position in range(position_of(first), position_of(last) + 1):
-            yield id_at(block_of(last), position, seed)
-    else:
-        yield from dict.fromkeys((first, last))

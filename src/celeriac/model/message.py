@@ -243,11 +243,6 @@ class Settlement(Struct, frozen=True, gc=False):
     verdict: Verdict
     records: tuple[Record, ...] = ()
     follow_ups: tuple[Message, ...] = ()
-    obsolete_keys: tuple[str, ...] = ()
-    """Keys in the result store that are obsolete once this is committed as an Ack; a dead letter still needs them.
-
-    The caller deletes them after the commit. Brokers ignore them.
-    """
     head: Head | None = None
     """The task whose outcome this is, for the log. Brokers ignore it."""
 

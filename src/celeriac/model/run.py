@@ -13,11 +13,9 @@ from celeriac.model.blobs import BodyOffloader
 from celeriac.model.call import RequestFields
 from celeriac.model.canvas import Leaf
 from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
-from celeriac.model.derived_ids import DerivedIds
 from celeriac.model.durable import Duplicate, DurableControl, DurableJob
 from celeriac.model.failures import FailureLimits
 from celeriac.model.message import Message, Record, Verdict
-from celeriac.model.plans import PlanBuilder, PlanStore
 from celeriac.model.policy import TaskPolicy
 from celeriac.model.ports import AtomicKvStore
 
@@ -153,8 +151,6 @@ class JobResult(Struct, frozen=True, gc=False):
     follow_ups: tuple[Message, ...] = ()
     summary: OutcomeSummary | None = None
     """The summary for task events. Set only if the job's frame requests it."""
-    obsolete_keys: tuple[str, ...] = ()
-    """See `Settlement.obsolete_keys`."""
     retires: bool = False
     """Whether the process must be replaced, because the job has left a blocked thread in it."""
     split: str | None = None
@@ -205,16 +201,8 @@ class WorkflowTask(ChordCounter, Protocol):
         """
         ...
 
-    def plans(self) -> PlanStore:
-        """Return the app's reader and writer of plans."""
-        ...
-
     def id_secret(self, run: Any) -> str:
         """Return the secret for the ids of the tasks that follow from a `Run`. May raise BackendError."""
-        ...
-
-    def plan_builder(self, ids: DerivedIds) -> PlanBuilder | None:
-        """Return a plan builder for steps with these ids, or None if messages carry the whole workflow."""
         ...
 
     def large_bodies(self) -> BodyOffloader:

@@ -80,7 +80,7 @@ def _uncommitted_step(message: Message) -> FailedStep:
 
 
 class _Membership:
-    """Decides whether a message is in the workflow of a task or a group, without reading stored workflows."""
+    """Decides whether a message is in the workflow of a task or a group."""
 
     def __init__(self, connections: Connections, task_id: str, end_id: str) -> None:
         self._task_id = task_id
@@ -103,5 +103,5 @@ class _Membership:
         if place is not None and block_of(place.end_id) in self._blocks:
             return True
         with suppress(DecodeError):  # its signatures are malformed
-            return any(step.id == self._task_id for step in following_steps(request, None, self._formats))
+            return any(step.id == self._task_id for step in following_steps(request))
         return False

@@ -9,21 +9,20 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from msgspec import Struct, field
 
 from celeriac.client.blobs import make_blobs
 from celeriac.client.journals.call_outcomes import resume_member
-from celeriac.client.plans import StoredPlans
 from celeriac.core.workflow.chords import first_tasks
 from celeriac.execution.chords import ChordPosition, chord_position, resolve_next_step, skipped_positions
 from celeriac.model.blobs import BLOB
+from celeriac.model.canvas import FollowingSteps
 from celeriac.model.chords import ChordFailures
 from celeriac.model.durable import NOTIFY_TASK, Caller, caller_of
 from celeriac.model.errors import ContentDisallowed, DecodeError, ImproperlyConfigured, SecurityError
 from celeriac.model.message import DeadLetter
-from celeriac.model.plans import FollowingSteps
 from celeriac.model.ports import ChordStore
 from celeriac.model.states import FAILURE, PENDING
 from celeriac.operations.connections import Connections
@@ -43,12 +42,11 @@ _POLL_S = 0.02
 _RENEW_EACH_S = 1.0
 
 _NOT_DECODED = (
-    "the message or its stored steps have a format that is not decoded here, such as pickle in the console, so any later "
+    "the message has a format that is not decoded here, such as pickle in the console, so any later "
     "steps show the old failure until they have run; retry on the command line to reset them"
 )
 _ARGUMENTS_GONE = "the arguments cannot be read from the blob store (task_blob_expires_s), so the task will fail again"
 _UNREADABLE = "the message is malformed, so the task will fail again"
-_STEPS_GONE = "the later steps are no longer in the result store, so the workflow will fail again"
 _REPLIES = "the result backend sends results to their callers, so the failures of the later steps cannot be reset"
 _NO_STORE = "the result store cannot count a member of a chord again, so a body that has failed will not run"
 _RESULTS_GONE = "the result store no longer has the results of the chord, so its body will not run"
@@ -124,7 +122,6 @@ class _Batch:
         self._letters = letters
         self._accept = connections.message_formats()
         self._results = connections.results()
-        self._plans = StoredPlans(self._results.keys)  # not the process's own, which caches pages that may have expired
         facts = self._results.facts()
         self._sends_replies = facts is not None and facts.addressed
         self._steps = {letter.message.id: self._read_message(letter) for letter in letters}
@@ -152,7 +149,7 @@ class _Batch:
             if message.content_type == BLOB:
                 message = self._connections.app.conf.derived(make_blobs).restore_message(message)
             fields = decode_request(message, self._accept)
-            steps = self._read_steps(fields.chain or ())
+            steps = _steps_of(fields.chain or ())
             if fields.chord and fields.group:
                 steps.positions.append(chord_position(fields.id, fields.group, fields.group_index, fields.chord))
         except ContentDisallowed:
@@ -163,20 +160,6 @@ class _Batch:
         steps.has_errbacks = any(not isinstance(each, Mapping) or each.get("task") != NOTIFY_TASK for each in errbacks)
         return steps
 
-    def _read_steps(self, following: FollowingSteps) -> _Steps:
-        try:
-            signatures: list[Any] = [*map(plain, self._plans.remaining_steps(following, self._accept).signatures)]
-            if any(isinstance(each, Mapping) and each.get("task") == "" for each in signatures):  # placeholders
-                self._plans.next_step(following, self._accept, 0.0)  # its error has the reason
-                return _Steps(obstacle=_STEPS_GONE)
-        except ContentDisallowed:
-            return _Steps(obstacle=_NOT_DECODED)
-        except (DecodeError, SecurityError, NotImplementedError):
-            return _Steps(obstacle=_STEPS_GONE)
-        tasks = [task for each in signatures for task in iter_task_ids(each)]
-        callers = [caller for _, options in tasks if (caller := caller_of(options))]
-        return _Steps([task_id for task_id, _ in tasks], [*skipped_positions(signatures, "")], callers)
-
     def _read_chords(self, level: Sequence[_Steps]) -> list[_Steps]:
         """Read the chords that these steps are members of, and return the bodies of those that are new."""
         bodies = []
@@ -186,10 +169,10 @@ class _Batch:
                 known.failures = _merged(known.failures, failures)
                 continue
             following = positions[0].following
-            body = self._read_steps(following)
-            if body.obstacle is None and failures is not None and failures.has_failed:
+            body = _steps_of(following)
+            if failures is not None and failures.has_failed:
                 with suppress(DecodeError):  # then no error callback was found when the chord failed
-                    first = resolve_next_step(following, lambda rest: self._plans.next_step(rest, self._accept, 0.0))
+                    first = resolve_next_step(following)
                     errbacks = (each for leaf in first_tasks(first.node) for each in leaf.errlinks)
                     body.has_errbacks = any(getattr(each, "task", None) != NOTIFY_TASK for each in errbacks)
             self._chords[group_id] = _Chord(body, failures)
@@ -234,7 +217,6 @@ class _Batch:
                     seen.add(group_id)
                     if steps is own:
                         counts[group_id] = len(ids & chord.failures.failed_ids), chord.failures.total
-                    obstacle = obstacle or chord.body.obstacle
                     has_errbacks |= chord.body.has_errbacks
                     waiting.append(chord.body)
         return Resumption(task_id, obstacle, has_errbacks, counts)
@@ -323,6 +305,13 @@ class _Batch:
         for some in self._batched(ids):
             heads = (RecordHead(task_id, expires_s=expires_s, serializer=serializer) for task_id in some)
             self._results.backend().write([encode_state(head, PENDING) for head in heads])
+
+
+def _steps_of(following: FollowingSteps) -> _Steps:
+    signatures = [*map(plain, following)]
+    tasks = [task for signature in signatures for task in iter_task_ids(signature)]
+    callers = [caller for _, options in tasks if (caller := caller_of(options))]
+    return _Steps([task_id for task_id, _ in tasks], [*skipped_positions(signatures, "")], callers)
 
 
 def _by_chord(level: Iterable[_Steps]) -> dict[str, list[ChordPosition]]:

@@ -11,7 +11,6 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from typing import Any
 
 from celeriac.execution.chords import ChordPosition, chord_position, skipped_positions
 from celeriac.model.errors import BackendError, DecodeError, ImproperlyConfigured
@@ -21,7 +20,6 @@ from celeriac.operations.connections import Connections
 from celeriac.operations.messages import head_of, request_of
 from celeriac.runtime.backoff import Backoff
 from celeriac.runtime.batches import batched
-from celeriac.wire.plans import cursor_of
 
 COMMIT_WAIT_S = 2.0
 """The longest wait for a worker's commit. A live worker needs milliseconds, and a lost one never commits."""
@@ -107,9 +105,5 @@ def _positions_of(connections: Connections, message: Message) -> list[ChordPosit
     with suppress(DecodeError):  # a worker cannot follow these links either
         if request.chord and request.group:
             positions.append(chord_position(request.id, request.group, request.group_index, request.chord))
-        for step in request.chain or ():
-            # A cursor has the options of the chord members among its stored steps, so these need not be read.
-            cursor = cursor_of(step)
-            signatures: list[Any] = [step] if cursor is None else [{"options": options} for options in cursor.parts]
-            positions += skipped_positions(signatures, "")
+        positions += skipped_positions(request.chain or (), "")
     return positions

@@ -409,7 +409,7 @@ class Delete(_WaitingAction):
                     app.conf.derived(make_blobs).restore_message(message) if message.content_type == BLOB else message
                 )
                 request = decode_request(whole, formats)
-                self._following[key] = successors_of(request, app.result_consumer.plans, formats)
+                self._following[key] = successors_of(request)
         except ContentDisallowed:
             if not formats.issuperset(app.conf["accept_content"]):
                 del self._following[key]

@@ -129,7 +129,6 @@ def pack_done(job: JobFrame, performed: JobResult, retiring: bool, perform: Perf
                 follow_ups=performed.follow_ups,
                 retiring=retiring,
                 summary=performed.summary,
-                obsolete_keys=performed.obsolete_keys,
                 split=performed.split,
                 usage=performed.usage,
             )

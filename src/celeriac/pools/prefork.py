@@ -182,7 +182,6 @@ class PreforkHost:
                     follow_ups=performed.follow_ups,
                     retiring=retiring,
                     summary=performed.summary,
-                    obsolete_keys=performed.obsolete_keys,
                     header_result=self._part,
                     split=performed.split,
                     usage=usage,

@@ -150,9 +150,8 @@ def steps_after(app: AppLike, message: Message) -> Sequence[WorkflowStep]:
     try:
         if not decode_head(message, DATA_FORMATS).linked:
             return ()
-        formats = data_formats(app)
-        return following_steps(decode_request(message, formats), app.result_consumer.plans, formats)
-    except (CeleriacError, NotImplementedError):
+        return following_steps(decode_request(message, data_formats(app)))
+    except CeleriacError:
         return ()
 
 

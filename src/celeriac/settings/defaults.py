@@ -49,8 +49,6 @@ _ROWS: tuple[Setting, ...] = (
     Setting("task_blob_bytes_min", "positive?", None, "", _USED, "size in bytes from which message and result bodies are stored in task_blob_store; None: never"),
     Setting("task_blob_store", "any?", None, "", _USED, "storage for large bodies: a directory that all machines share, or a Redis, SQLite or S3 URL"),
     Setting("task_blob_expires_s", "secs", 2592000.0, "", _USED, "seconds that a message body stays in task_blob_store after its last use; no task may wait longer"),
-    Setting("workflow_form", ("stored", "embedded"), None, "", _USED, "where a workflow's remaining steps are kept: stored once in the result store, or embedded in each message as in Celery; None: stored on memory and SQLite, embedded elsewhere"),
-    Setting("workflow_stored_steps_min", "positive", 8, "", _USED, "minimum number of remaining steps or chord header tasks for the stored form; smaller workflows are embedded, which is faster"),
     Setting("worker_start", ("fork", "exec", "auto"), "fork", "", _USED, "how a worker starts its child processes: fork, exec, or auto (exec if importing the app starts threads)"),
     Setting("worker_allowed_overrides", "texts", (), "", _USED, "with the compatibility package: replaced methods, such as Request.execute, that do not stop the worker although they are never called"),
     Setting("worker_async_slots", "positive", 1000, "", _USED, "number of coroutines that one asyncio child process runs at once; -P asyncio alone uses worker_concurrency if that is set"),

@@ -130,7 +130,6 @@ def _finished(child: _Child, job: fx.Job, result: JobResult) -> ev.JobFinished:
         result.runtime_s,
         result.records,
         result.follow_ups,
-        obsolete_keys=result.obsolete_keys,
     )
 
 
@@ -447,7 +446,7 @@ class SandboxNode:
                 records = (*records, final)
             if item.confirm and item.receipt is not None:
                 confirm.append(item.receipt)
-            settlements.append(Settlement(item.receipt, item.verdict, records, item.follow_ups, item.obsolete_keys))
+            settlements.append(Settlement(item.receipt, item.verdict, records, item.follow_ups))
         messages = [
             self._held.pop(one.receipt) for one in settlements if one.receipt is not None and one.receipt in self._held
         ]

@@ -99,7 +99,6 @@ class DoneFrame(Struct, frozen=True, gc=False, array_like=True, tag="done"):
     follow_ups: tuple[Message, ...] = ()
     retiring: bool = False
     summary: OutcomeSummary | None = None
-    obsolete_keys: tuple[str, ...] = ()
     header_result: HeaderResult | None = None
     """The task's result for its chord, which the node must count before it commits the outcome."""
     split: str | None = None

@@ -33,7 +33,6 @@ from celeriac.wire.headers import (
     parse_header_timestamp,
     parse_headers_lenient,
 )
-from celeriac.wire.plans import MARK
 from celeriac.wire.saferepr import saferepr
 from celeriac.wire.serialization.compression import compress, decompress
 from celeriac.wire.serialization.encryption import ENCRYPTED
@@ -207,7 +206,7 @@ def _chord_links(call: Call) -> bytes | None:
     known, encoded = _last_chord
     if chord is known:
         return encoded
-    if not isinstance(chord, NODES) and not (type(chord) is dict and MARK in chord):
+    if not isinstance(chord, NODES):
         return None
     try:
         encoded = b", %b]" % encode_text(links_of(call)).encode("ascii")

@@ -1,4 +1,4 @@
-"""Workflow behaviour that programs written for Celery rely on, through one real worker for each broker and workflow form."""
+"""Workflow behaviour that programs written for Celery rely on, through one real worker for each broker."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ from support.workers import Worker, lines
 WAIT_S = 20 * SCALE
 
 
-@pytest.fixture(scope="module", params=["sqlite stored", "redis stored", "redis embedded", "rabbitmq embedded"])
+@pytest.fixture(scope="module", params=["sqlite", "redis", "rabbitmq"])
 def flows(request, tmp_path_factory):
     """The module of tasks, with a running worker."""
-    store, form = request.param.split()
+    store = request.param
     folder = tmp_path_factory.mktemp("semantics")
     shutil.copy(APPS / "flows.py", folder / "flows.py")
     with ExitStack() as stack:
@@ -37,7 +37,7 @@ def flows(request, tmp_path_factory):
             broker = stack.enter_context(vhosts_of(request.getfixturevalue("rabbit_server")).lent(False)).url()
         patch = stack.enter_context(pytest.MonkeyPatch.context())
         patch.chdir(folder)
-        for name, value in {"FLOWS_STORE": broker, "FLOWS_RESULTS": results, "FLOWS_FORM": form}.items():
+        for name, value in {"FLOWS_STORE": broker, "FLOWS_RESULTS": results}.items():
             patch.setenv(name, value)
         worker = Worker(folder, "-c", "2", "--without-mingle", app="flows")
         stack.callback(worker.kill_all)
@@ -45,7 +45,6 @@ def flows(request, tmp_path_factory):
         module = importlib.util.module_from_spec(spec)
         spec.loader.exec_module(module)
         stack.callback(module.app.close)
-        module.app.conf.workflow_stored_steps_min = 1
         worker.ready()
         yield module
 
@@ -66,7 +65,7 @@ def test_get_raises_the_exception_of_the_failed_member(flows):
         flows.app.AsyncResult(result.id).get(timeout=WAIT_S)
 
 
-@pytest.mark.parametrize("flows", ["sqlite stored"], indirect=True)
+@pytest.mark.parametrize("flows", ["sqlite"], indirect=True)
 def test_get_without_a_timeout_does_not_wait_for_the_other_members(flows):
     result = chord([flows.add.s(1, 1).set(queue="unconsumed"), flows.fail.s("member")])(flows.total.s())
     with pytest.raises(ValueError, match="member"):

@@ -8,7 +8,7 @@ import pytest
 
 from celeriac import Celeriac, chain, chord, group
 from celeriac.beat.store import ScheduleStore
-from celeriac.model.derived_ids import DerivedIds, block_of, id_at, ids_before, ids_between, position_of
+from celeriac.model.derived_ids import DerivedIds, block_of, id_at, ids_before, position_of
 from celeriac.model.ids import created_at, new_id
 from celeriac.testing import start_worker
 from support.waiting import eventually, limit_s
@@ -52,7 +52,7 @@ def test_the_ids_of_a_workflow_share_only_their_block():
 def test_only_the_seed_gives_the_other_ids():
     generate = DerivedIds.random()
     ids = [generate() for _ in range(20_000)]
-    assert sorted(ids) == ids == list(ids_between(ids[0], ids[-1], generate.seed))
+    assert sorted(ids) == ids == [id_at(block_of(ids[0]), position, generate.seed) for position in range(len(ids))]
     assert ids_before(ids[2], generate.seed, 9) == [ids[1], ids[0]]
     assert ids_before(ids[2], "another", 9) == []
     assert id_at(block_of(ids[0]), 1, "another") != ids[1]

@@ -84,7 +84,7 @@ def check_reasons(app: Celeriac, gate: str) -> None:
     assert reason_of(app, retried.id, "not_due").text.endswith("(retry 1)")
 
     step, hold = app.signature("add", (1,)), app.signature("hold", (gate,))
-    for length in (2, 20):  # the second is stored as a plan on SQLite
+    for length in (2, 20):
         last = chain(app.signature("add", (0, 0), queue="held"), *(step.clone() for _ in range(length))).delay()
         assert "which has to finish first, is waiting in queue 'held'" in reason_of(app, last.id, "earlier_step").text
     held = hold.freeze().id

@@ -32,7 +32,7 @@ SHAPES: dict[str, Callable[[Shop], Any]] = {
     "generated ids": lambda shop: chord([shop.step.s("a"), shop.step.s("b")], shop.step.s("body")),
     "chosen ids": lambda shop: chord([shop.s("a"), shop.s("b")], shop.s("body")),
     "chains": lambda shop: chord([shop.s("a") | shop.s("a2"), shop.s("b") | shop.s("b2")], shop.s("body")),
-    "stored chains": lambda shop: chord(
+    "chains with generated ids": lambda shop: chord(
         [shop.step.s(name) | shop.step.s("2") | shop.step.s("3") | shop.step.s("4") for name in "ab"],
         shop.step.s("body"),
     ),

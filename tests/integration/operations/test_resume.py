@@ -16,7 +16,6 @@ import pytest
 import sqlalchemy as sa
 
 from celeriac import Celeriac, chain, chord, group
-from celeriac.client.plans import StoredPlans
 from celeriac.exceptions import ChordError, MaxRetriesExceededError, Reject, SoftTimeLimitExceeded
 from celeriac.operations import FailureFilter, letter_actions, resume
 from celeriac.operations.resume import prepare_resume
@@ -204,7 +203,7 @@ def test_the_warning_about_other_members_covers_the_whole_selection(shop, monkey
 
 def test_a_chord_on_a_store_that_cannot_count_again_says_so(shop, tmp_path):
     (tmp_path / "results").mkdir()
-    shop.app.conf.update(result_backend=f"file://{tmp_path}/results", workflow_form="embedded")
+    shop.app.conf.update(result_backend=f"file://{tmp_path}/results")
     result = shop.start(chord(map(shop.s, "ab"), shop.s("body")), "a")
     assert "cannot count a member of a chord again" in shop.preview("a").obstacle
     shop.retry("a")
@@ -237,18 +236,15 @@ def test_a_pickled_member_resumes_its_chord_although_the_console_cannot_reset_it
     [
         ("celery-taskset-meta-*", "no longer has the results"),
         ("celery-taskset-meta-*.j", "no longer has the results"),
-        ("*celeriac-plan-*", "later steps are no longer"),
         ("*:failures", "as Celery does"),
     ],
 )
 def test_a_workflow_that_cannot_resume_says_why_and_stays_failed(shop, redis_server, pattern, expected):
     result = shop.start(chord(map(shop.s, "abc"), shop.s("body")), "a")
     with redis_server.client() as client:
-        client.delete(*(key for key in client.keys(pattern) if b"taskset" in key or b"plan" in key))
+        client.delete(*(key for key in client.keys(pattern) if b"taskset" in key))
     assert expected in shop.preview("a").obstacle
     assert any(expected in text for text in shop.app.operations.failures.retry("a").warnings)
-    results = shop.app.result_consumer
-    results.plans = StoredPlans(results.keys)  # as a worker that has not cached the pages
     shop.work()
     assert (result.state, shop.succeeded["body"]) == ("FAILURE", 0)
 
@@ -293,7 +289,6 @@ def run_at_random(shop: Shop, seed: int, failing_share: float) -> tuple[Any, Cou
     chance, numbers = random.Random(seed), count()
     shop.succeeded.clear()
     shop.replacements.clear()
-    shop.app.conf.workflow_form = chance.choice(["stored", "embedded"])
     workflow = random_workflow(shop, chance, map(str, numbers), 3)
     names = [str(number) for number in range(next(numbers))]
     shop.broken.update({name: chance.randint(1, 2) for name in names if chance.random() < failing_share})

@@ -133,7 +133,6 @@ EXAMPLES = {
     "record": Example({"status": "FAILURE", "result": 1, "task_id": "other", "children": []}),
     "exception record": Example({"exc_type": "ValueError", "exc_message": ["x"], "exc_module": "builtins"}),
     "signature": Example(_SIGNATURE),
-    "workflow reference": Example({"task": "celeriac.plan", "celeriac_plan": {"plan": "x"}}),
 }
 
 

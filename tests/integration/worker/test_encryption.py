@@ -181,8 +181,6 @@ def test_no_planted_secret_can_be_read_anywhere(store, of_worker, tmp_path, requ
         "task_crash_limit": 1,
         "task_blob_store": str(tmp_path / "blobs"),
         "task_blob_bytes_min": 5000,
-        "workflow_form": "stored",
-        "workflow_stored_steps_min": 2,
         "worker_log_json": True,
         "error_mail_to": ["ops@example.com"],
         "error_mail_server": f"smtp://127.0.0.1:{smtp.port}?tls=off",

@@ -22,7 +22,6 @@ from celeriac.model.call import Call
 from celeriac.model.chords import HeaderResult
 from celeriac.model.message import Message
 from celeriac.wire.chords import sign_part
-from celeriac.wire.plans import cursor_of, decode_page, encode_page
 from celeriac.wire.protocol2 import decode_request, encode_call
 from celeriac.wire.serialization.serializers import SERIALIZERS
 from support.mutations import examples, mutated_json
@@ -256,7 +255,7 @@ def test_a_signing_worker_runs_nothing_that_was_forged_in_a_store(
     from celeriac.wire.serialization.registry import enable_insecure_serializers, unregister
     from support.signers import make_signer
 
-    settings = make_signer(tmp_path, "friend").settings(security_signed_headers=True, workflow_stored_steps_min=2)
+    settings = make_signer(tmp_path, "friend").settings(security_signed_headers=True)
     blobs = {"task_blob_store": str(tmp_path / "blobs"), "task_blob_bytes_min": 10_000}
     site = make_site(broker=f"sqlite:///{tmp_path}/celeriac.db", **settings, **blobs)
     app: Any = site.app
@@ -275,18 +274,6 @@ def test_a_signing_worker_runs_nothing_that_was_forged_in_a_store(
         assert chord(header(), same.clone()).delay().get(timeout=30) == [0, 1, 2]
         assert app.send_task("t.same", ["x" * 20_000]).get(timeout=30) == "x" * 20_000
 
-        # The stored rest of a chain, and the stored body of a chord: unsigned, or signed for another workflow.
-        for workflow in (chain(same.clone((1,)), same.clone(), same.clone()), chord(header(), same.clone())):
-            for serializer, plan in (("json", None), ("auth", "another")):
-                result, messages = held_back(workflow.clone())
-                fields = decode_request(messages[0], {"auth"})
-                mark = cursor_of(fields.chord or fields.chain[-1])
-                steps = decode_page(store.kv.get_many([mark.key])[0], mark, {"auth"})
-                store.kv.set(mark.key, encode_page(SERIALIZERS[serializer], plan or mark.plan, 0, steps), None)
-                broker.publish(messages)
-                result.get(timeout=30, propagate=False)
-                assert result.state == "FAILURE"
-
         # A header result: unsigned, or signed for another chord.
         entry = b'[1, "first", "SUCCESS", "forged"]'
         for forged, reason in ((entry, "not signed"), (sign_part("another", entry), "changed or moved")):
@@ -297,7 +284,6 @@ def test_a_signing_worker_runs_nothing_that_was_forged_in_a_store(
                 app.AsyncResult(result.id).get(timeout=30)
 
         # An unsigned body, in the message or in the blob store, is refused again when it is revived.
-        broker.admin.drop([letter.message.id for letter in broker.admin.dead(None, 100)])
         calls = [Call(id=f"size-{size}", task="t.same", queue="celery", args=("x" * size,)) for size in (1, 20_000)]
         messages = make_blobs(app.conf).offload_messages([encode_call(call) for call in calls])
         assert messages[1].content_type == BLOB

@@ -1,5 +1,5 @@
 """The app of workflows under test; its database is ``celeriac.db`` in the working directory, unless FLOWS_STORE names
-another store, and FLOWS_RESULTS one for results. FLOWS_FORM is the form of what follows a task."""
+another store, and FLOWS_RESULTS one for results."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ from celeriac.canvas import chain, group
 app = Celeriac(
     "flows", broker=os.environ.get("FLOWS_STORE", "sqlite:///celeriac.db"), backend=os.environ.get("FLOWS_RESULTS")
 )
-app.conf.workflow_form = os.environ.get("FLOWS_FORM")
 
 LIMIT_S = 0.5 * float(os.environ.get("CELERIAC_TEST_SCALE", "1"))
 """A hard limit. It holds for what runs on the task's failure path, too, which has to begin within it."""

@@ -1,4 +1,4 @@
-"""Workflow behaviour that programs written for Celery rely on, in the sandbox (both workflow forms) and in eager mode."""
+"""Workflow behaviour that programs written for Celery rely on, in the sandbox and in eager mode."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from celeriac import Celeriac, chain, chord, group, shared_task, signature
 from celeriac.exceptions import ChordError, EncodeError, TaskRevokedError, TimeoutError  # noqa: A004
 from celeriac.testing import Sandbox
 
-in_sandbox = pytest.mark.parametrize("jobs", ["stored", "embedded"], indirect=True)
+in_sandbox = pytest.mark.parametrize("jobs", ["sandbox"], indirect=True)
 
 
-@pytest.fixture(params=["stored", "embedded", "eager"])
+@pytest.fixture(params=["sandbox", "eager"])
 def jobs(request, app):
     """Tasks of an app that runs in the sandbox or eagerly."""
     calls = []
@@ -46,7 +46,6 @@ def jobs(request, app):
         made.drain = lambda: None
         yield made
         return
-    app.conf.update(workflow_form=request.param, workflow_stored_steps_min=1)
     with Sandbox(app) as sandbox:
         made.sandbox, made.drain = sandbox, sandbox.drain
         yield made

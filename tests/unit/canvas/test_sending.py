@@ -80,16 +80,15 @@ def test_the_result_of_a_long_chain_needs_no_deep_stack(tasks, drain):
         failed.get(timeout=1)
 
 
-def test_a_long_embedded_chain_warns_once_at_the_call_site(tasks, peek, monkeypatch):
+def test_a_long_chain_warns_once_at_the_call_site(tasks, peek, monkeypatch):
     monkeypatch.setattr(long_chain_warner, "is_on", True)
-    tasks.app.conf.workflow_form = "embedded"
 
     def work(steps):
         return chain(tasks.add.s(0, 0), *(tasks.add.s(1) for _ in range(steps - 1)))
 
     work(200).delay()
     with pytest.warns(
-        CeleriacWarning, match="a chain of 201 steps is slow: .* the cost grows .* workflow_form"
+        CeleriacWarning, match="a chain of 201 steps is slow: .* the cost grows .* durable task"
     ) as caught:
         group(tasks.add.s(1, 1), work(201)).delay()
     assert [warning.filename for warning in caught] == [__file__]
@@ -357,16 +356,15 @@ def test_tilde_sends_and_waits(tasks, app):
 
 
 def test_chord_registration_does_not_block_the_event_loop(app, tasks, drain, monkeypatch):
-    app.conf["workflow_stored_steps_min"] = 1
     threads = []
-    for store, name in ((app.result_consumer.chord_store(), "register_chords"), (app.result_consumer.plans, "write")):
-        write = getattr(store, name)
-        monkeypatch.setattr(
-            store, name, lambda noted, write=write: (threads.append(threading.get_ident()), write(noted))
-        )
+    store = app.result_consumer.chord_store()
+    register = store.register_chords
+    monkeypatch.setattr(
+        store, "register_chords", lambda headers: (threads.append(threading.get_ident()), register(headers))
+    )
     result = asyncio.run(chord([tasks.add.s(1, 1), tasks.add.s(2, 2)], tasks.keep.s()).adelay())
     drain(app)
     assert tasks.seen[-1] == ("keep", [2, 4])
     assert result.parent.get(timeout=1) == [2, 4]
-    assert len(threads) >= 2
-    assert threading.get_ident() not in threads[:2]
+    assert len(threads) == 1
+    assert threading.get_ident() not in threads

@@ -8,12 +8,11 @@ from celeriac import Celeriac, Task, chord
 from celeriac.exceptions import DecodeError
 
 
-@pytest.fixture(params=["embedded", "stored", "in place"])
+@pytest.fixture(params=["worker", "in place"])
 def run(request, app, drain):
     """Have a workflow run to its end; its result."""
     if request.param == "in place":
         return lambda workflow: workflow.apply()
-    app.conf.update(workflow_form=request.param, workflow_stored_steps_min=1)
 
     def by_a_worker(workflow):
         result = workflow.delay()
@@ -98,12 +97,9 @@ class AppOfTenant(Celeriac):
         return super().send_task(name, args, kwargs, headers={"tenant": "ann"}, **options)
 
 
-@pytest.mark.parametrize("form", ["embedded", "stored"])
 @pytest.mark.parametrize(("app_class", "base"), [(Celeriac, OfTenant), (AppOfTenant, Task)])
-def test_every_step_uses_a_custom_apply_async_and_is_committed_with_the_previous_step(
-    app, drain, app_class, base, form
-):
-    with app_class("own", broker=app.conf.broker_url, workflow_form=form, workflow_stored_steps_min=1) as own:
+def test_every_step_uses_a_custom_apply_async_and_is_committed_with_the_previous_step(app, drain, app_class, base):
+    with app_class("own", broker=app.conf.broker_url) as own:
 
         @own.task(bind=True, base=base)
         def whose(self, before, gives_way=False):

@@ -16,13 +16,12 @@ from celeriac.exceptions import EncodeError
 from celeriac.model.call import Call
 from celeriac.model.canvas import Leaf
 from celeriac.model.context import Context
-from celeriac.wire.plans import MARK
 from celeriac.wire.protocol2 import decode_request, encode_call, links_of
 
 NOW = 1_700_000_000.0
 OWN = {"serializer": "json", "time_limit": 30, "priority": 3, "expires": 60, "colour": "red"}
 DEFAULTS = SendDefaults("shop.täsk", OWN, Router(None, None, "q"), "q", origin="gen1@host", reply_to="me")
-BOOKMARK = {"task": "t", MARK: {"plan": "p"}}
+SIGNATURE = {"task": "t", "options": {"task_id": "s"}}
 OPTIONS = {
     "task_id": 'an "id"',
     "group_id": "g",
@@ -30,7 +29,7 @@ OPTIONS = {
     "time_limit": 0,
     "soft_time_limit": 5,
     "link": Leaf("t"),
-    "chain": (BOOKMARK,),
+    "chain": (SIGNATURE,),
     "headers": {"tenant": "acme"},
     "reply_to": "who waits",
     "countdown": 10,
@@ -79,10 +78,10 @@ def test_an_invalid_position_is_refused(more: dict[str, Any]):
 
 
 @pytest.mark.parametrize("args", [(), [1, "ä"]])
-@pytest.mark.parametrize("chain", [None, (), (Leaf("shop.läst", ("x",)), BOOKMARK)])
+@pytest.mark.parametrize("chain", [None, (), (Leaf("shop.läst", ("x",)), SIGNATURE)])
 def test_the_body_is_that_of_the_standard_encoder_whichever_chord_came_before(args: Any, chain: Any):
     body, changing = Leaf("shop.bödy", ("x",), {"y": 1}, {"task_id": "b"}), {"task": "t", "args": []}
-    for number, chord in enumerate([body, body, None, BOOKMARK, BOOKMARK, changing, changing, body]):
+    for number, chord in enumerate([body, body, None, SIGNATURE, SIGNATURE, changing, changing, body]):
         changing["args"] = [number]
         call = Call(id="1", task="t", queue="q", args=args, chain=chain, chord=chord)
         assert encode_call(call).body == json.dumps((args, {}, links_of(call))).encode()

@@ -481,7 +481,6 @@ def test_a_caught_error_takes_the_same_branch_in_a_replay(app, sandbox, did):
     assert (task.delay().get(), did) == ([[402], 402, "402: no funds"], ["charge", "refund", "local"])
 
 
-@pytest.mark.parametrize("form", ["embedded", "stored"])
 @pytest.mark.parametrize(
     ("workflow", "expected"),
     [
@@ -498,8 +497,7 @@ def test_a_caught_error_takes_the_same_branch_in_a_replay(app, sandbox, did):
         (lambda ok, bad: group(ok.s(1), ok.s(1).set(countdown=10, expires=1)), ChordError),
     ],
 )
-def test_a_call_delivers_every_outcome_of_its_workflow(app, did, form, workflow, expected):
-    app.conf.workflow_form = form
+def test_a_call_delivers_every_outcome_of_its_workflow(app, did, workflow, expected):
     ok = app.task(name="ok")(lambda value: value)
     bad = app.task(name="bad")(lambda: did("bad", DeclinedError(402, "no funds")))
 
@@ -532,10 +530,8 @@ def test_the_retry_of_a_failed_call_repeats_it_unless_the_child_was_retried(app,
     assert (result.get(), len(did)) == (5, 2)
 
 
-@pytest.mark.parametrize("form", ["embedded", "stored"])
 @pytest.mark.parametrize("way", ["outermost", "all", "inside out"])
-def test_a_retry_resumes_the_failed_tasks_of_a_call_and_repeats_no_other(app, did, form, way):
-    app.conf.workflow_form = form
+def test_a_retry_resumes_the_failed_tasks_of_a_call_and_repeats_no_other(app, did, way):
     broken = [True]
     label = app.task(name="label")(lambda n: did(f"label {n}", KeyError() if broken and n else n))
 

@@ -171,11 +171,10 @@ WORKFLOWS = {
 }
 
 
-@pytest.mark.parametrize("form", ["embedded", "stored"])
 @pytest.mark.parametrize("name", WORKFLOWS)
-def test_a_workflow_with_one_encrypted_task_is_encrypted_as_a_whole(name, form, tmp_path):
+def test_a_workflow_with_one_encrypted_task_is_encrypted_as_a_whole(name, tmp_path):
     url = f"sqlite:///{tmp_path}/q.db"
-    with make_app(**SOME, broker_url=url, workflow_form=form, workflow_stored_steps_min=1) as app:
+    with make_app(**SOME, broker_url=url) as app:
         echo, private = app.tasks["echo"], app.tasks["private"]
         result = WORKFLOWS[name](lambda value=1: echo.si(value), lambda: private.si(Card(SECRET, Decimal(1)))).delay()
         assert {message.content_type for message in waiting(app)} == {ENCRYPTED}
@@ -186,7 +185,6 @@ def test_a_workflow_with_one_encrypted_task_is_encrypted_as_a_whole(name, form, 
         ] == []
 
 
-@pytest.mark.parametrize("form", ["embedded", "stored"])
 @pytest.mark.parametrize(
     "send",
     [
@@ -197,9 +195,9 @@ def test_a_workflow_with_one_encrypted_task_is_encrypted_as_a_whole(name, form, 
         lambda clear, private: chord((clear() for _ in range(2)), private).apply_async(serializer="json"),
     ],
 )
-def test_no_way_of_sending_embeds_an_encrypted_step_in_the_clear(send, form, tmp_path):
+def test_no_way_of_sending_embeds_an_encrypted_step_in_the_clear(send, tmp_path):
     url = f"sqlite:///{tmp_path}/q.db"
-    with make_app(**SOME, broker_url=url, workflow_form=form) as app:
+    with make_app(**SOME, broker_url=url) as app:
         echo = app.tasks["echo"]
         send(lambda: echo.si(1), echo.si(SECRET).set(serializer="encrypted"))
         assert {message.content_type for message in waiting(app)} == {ENCRYPTED}

@@ -1,7 +1,7 @@
 """Result backends on key-value stores, with Celery's keys and values.
 
 Results are stored as ``celery-task-meta-ID`` and groups as ``celery-taskset-meta-ID``. The keys of the part `kv`, which
-hold chords, stored workflows and the state of brokers, start with ``celeriac-kv-``. Their values start with the expiry
+hold chords and the state of brokers, start with ``celeriac-kv-``. Their values start with the expiry
 time, so that they expire precisely on any store. That time is read from the clocks of the clients.
 """
 # ruff: noqa: SLF001 - the part `kv` calls the hooks of its backend

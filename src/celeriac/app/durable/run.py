@@ -348,7 +348,7 @@ class DurableRun:
             retry.__cause__ = error
             return retry
         children = suspension.children or Children()
-        self.writer.use_store(partial(children.write_metadata, task.app))
+        self.writer.use_store(partial(children.register_chords, task.app))
         call = as_continuation(next_run_of(task, amend_fields(self.fields, self.run.context)), new_id())
         delay_s = self._write_wait(suspension, call, children)
         timer = encode_continuation(task, delayed(call, self.now(), delay_s))

@@ -52,8 +52,6 @@ class SettleItem(Struct, frozen=True, gc=False):
     """Whether the node must report the commit with a `Confirmed` event."""
     ended: FinalState | None = None
     """The final state that the engine decided, for task events. Unlike `final`, it is set even if it is not stored."""
-    obsolete_keys: tuple[str, ...] = ()
-    """See `Settlement.obsolete_keys`."""
     is_move: bool = False
     """Whether the follow-up is the same message in another lane, so that the task has neither run nor ended."""
 

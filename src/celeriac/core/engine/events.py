@@ -63,8 +63,6 @@ class JobFinished(Struct, frozen=True, gc=False):
     follow_ups: tuple[Message, ...] = ()
     retiring: bool = False
     """Whether the child has reached its task or memory limit. It then returns its unstarted jobs and exits."""
-    obsolete_keys: tuple[str, ...] = ()
-    """See `Settlement.obsolete_keys`."""
 
 
 class JobWaiting(Struct, frozen=True, gc=False):

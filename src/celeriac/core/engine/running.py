@@ -113,9 +113,7 @@ def _settle_finished(state: EngineState, job: InFlightJob, event: JobFinished, n
         has_committed = job.task.is_atomic and job.is_failure_path and event.state == SUCCESS
         if not has_committed and (job.verdict is not None or type(verdict) is Bury):
             verdict = final_verdict(job, verdict)
-        item = SettleItem(
-            job.receipt, verdict, event.records, event.follow_ups, head=job.head, obsolete_keys=event.obsolete_keys
-        )
+        item = SettleItem(job.receipt, verdict, event.records, event.follow_ups, head=job.head)
         out.items.append(item)
 
 

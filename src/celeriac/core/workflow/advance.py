@@ -18,8 +18,7 @@ from typing import Any
 from msgspec import Struct
 
 from celeriac.core.workflow.start import Handle, NewId, StartAction, freeze, handle_of, starts
-from celeriac.model.canvas import Chain, Group, Node
-from celeriac.model.plans import FollowingSteps, PlanBuilder
+from celeriac.model.canvas import Chain, FollowingSteps, Group, Node
 
 
 class Links(Struct, frozen=True):
@@ -31,8 +30,6 @@ class Links(Struct, frozen=True):
     """The next step of the chain. Empty if the task is the last step or not in a chain."""
     rest: FollowingSteps | None = None
     """The steps after the next one, in reverse order, as they were received."""
-    obsolete_keys: tuple[str, ...] = ()
-    """The keys of plan pages that are obsolete once the next step is sent."""
     reply_to: str = ""
 
 
@@ -44,7 +41,7 @@ class SuccessActions(Struct, frozen=True):
     """Results to record as children of the task."""
 
 
-def after_success(links: Links, value: Any, new_id: NewId, plan_builder: PlanBuilder | None = None) -> SuccessActions:
+def after_success(links: Links, value: Any, new_id: NewId) -> SuccessActions:
     """Return the actions to take after a task has returned `value`.
 
     A single callback is sent by itself. Several are sent as one group, except that callbacks that are groups stay
@@ -55,7 +52,7 @@ def after_success(links: Links, value: Any, new_id: NewId, plan_builder: PlanBui
 
     def begin(node: Node, rest: FollowingSteps | None = None) -> None:
         frozen = freeze(node, new_id, None, links.reply_to)
-        actions.extend(starts(frozen, (value,), rest=rest, plan_builder=plan_builder))
+        actions.extend(starts(frozen, (value,), rest=rest))
         # The later steps of a chain are reachable from its first step.
         child = handle_of(frozen.steps[0] if isinstance(frozen, Chain) and frozen.steps else frozen)
         if child is not None:
@@ -72,11 +69,9 @@ def after_success(links: Links, value: Any, new_id: NewId, plan_builder: PlanBui
     return SuccessActions(tuple(actions), tuple(children))
 
 
-def errback_starts(
-    errbacks: Sequence[Node], failed_id: str, reply_to: str, new_id: NewId, plan_builder: PlanBuilder | None = None
-) -> tuple[StartAction, ...]:
+def errback_starts(errbacks: Sequence[Node], failed_id: str, reply_to: str, new_id: NewId) -> tuple[StartAction, ...]:
     """Return the actions that send error callbacks as one group, with the failed task's id as first argument."""
     if not errbacks:
         return ()
     group = freeze(Group(tuple(errbacks)), new_id, None, reply_to)
-    return tuple(starts(group, (failed_id,), plan_builder=plan_builder))
+    return tuple(starts(group, (failed_id,)))

@@ -14,9 +14,8 @@ from typing import Any
 from msgspec import Struct
 
 from celeriac.core.workflow.start import NewId, StartAction, freeze, starts
-from celeriac.model.canvas import Chain, Chord, Leaf, Node, parts_of
+from celeriac.model.canvas import Chain, Chord, FollowingSteps, Leaf, Node, parts_of
 from celeriac.model.errors import ChordError, DecodeError
-from celeriac.model.plans import FollowingSteps, PlanBuilder
 from celeriac.model.states import PROPAGATE_STATES
 
 
@@ -69,10 +68,9 @@ def body_starts(
     new_id: NewId,
     reply_to: str,
     rest: FollowingSteps | None,
-    plan_builder: PlanBuilder | None = None,
 ) -> tuple[StartAction, ...]:
     """Return the actions that start a chord's body, followed by `rest`."""
-    return tuple(starts(freeze(body, new_id, None, reply_to), (results,), rest=rest, plan_builder=plan_builder))
+    return tuple(starts(freeze(body, new_id, None, reply_to), (results,), rest=rest))
 
 
 def first_tasks(body: Node) -> Iterator[Leaf]:

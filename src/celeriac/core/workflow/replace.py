@@ -10,8 +10,7 @@ from msgspec.structs import replace
 
 from celeriac.core.workflow.build import concatenate, ends_in_group
 from celeriac.core.workflow.start import NewId, StartAction, as_part, freeze, starts
-from celeriac.model.canvas import Leaf, Node, add_error_link, add_link, is_empty, with_tasks
-from celeriac.model.plans import FollowingSteps, PlanBuilder
+from celeriac.model.canvas import FollowingSteps, Leaf, Node, add_error_link, add_link, is_empty, with_tasks
 
 E_EMPTY = "a task cannot be replaced by an empty chain: nothing would give its result; return it instead"
 
@@ -32,9 +31,7 @@ class ReplacedTask(Struct, frozen=True):
     reply_to: str = ""
 
 
-def replacement(
-    node: Node, standing: ReplacedTask, new_id: NewId, plan_builder: PlanBuilder | None = None
-) -> Iterator[StartAction]:
+def replacement(node: Node, standing: ReplacedTask, new_id: NewId) -> Iterator[StartAction]:
     """Return the actions that start `node` in place of a task.
 
     A node that ends in a group produces the list of the group's results.
@@ -54,7 +51,7 @@ def replacement(
     frozen = freeze(node, new_id, standing.task_id, standing.reply_to)
     if standing.place:
         frozen = as_part(frozen, standing.place)
-    return starts(frozen, rest=standing.rest, plan_builder=plan_builder)
+    return starts(frozen, rest=standing.rest)
 
 
 def _in_place(leaf: Leaf, standing: ReplacedTask) -> Leaf:

@@ -10,9 +10,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac.core.workflow.build import chain_of, flat_members, flatten, split_chord, strip_empty_group
-from celeriac.model.canvas import Chain, Chord, Group, Leaf, Node, apply_partial, is_empty
+from celeriac.model.canvas import Chain, Chord, FollowingSteps, Group, Leaf, Node, apply_partial, is_empty
 from celeriac.model.chords import SIZE_UNKNOWN
-from celeriac.model.plans import FollowingSteps, PlanBuilder
 
 NewId = Callable[[], str]
 
@@ -157,7 +156,6 @@ def starts(
     kwargs: Mapping[str, Any] | None = None,
     options: Mapping[str, Any] | None = None,
     rest: FollowingSteps | None = None,
-    plan_builder: PlanBuilder | None = None,
 ) -> Iterator[StartAction]:
     """Yield the actions that start a frozen node.
 
@@ -167,24 +165,21 @@ def starts(
         kwargs: Keyword arguments that override the node's own.
         options: Options for the first step of a chain, every member of a group, or the whole of a chord.
         rest: The steps after the node, in reverse order. Must be empty if the node ends in a group.
-        plan_builder: If given, messages carry a cursor instead of a long list of remaining steps.
     """
     if args or kwargs or options:
         node = apply_partial(node, args, kwargs, options)
     if isinstance(node, Leaf):
-        if plan_builder is not None and rest and len(rest) >= plan_builder.steps_min:
-            rest = plan_builder.bind(rest, node)
         yield SendCall(node, rest)
     elif isinstance(node, Chain):
-        yield from _begin_chain(node, rest, plan_builder)
+        yield from _begin_chain(node, rest)
     elif isinstance(node, Chord):
-        yield from _begin_chord(node, rest, plan_builder)
+        yield from _begin_chord(node, rest)
     else:
         assert not rest, "a group with a successor must be a chord"
-        yield from _begin_group(node, plan_builder)
+        yield from _begin_group(node)
 
 
-def _begin_chain(chain: Chain, rest: FollowingSteps | None, plan_builder: PlanBuilder | None) -> Iterator[StartAction]:
+def _begin_chain(chain: Chain, rest: FollowingSteps | None) -> Iterator[StartAction]:
     """Start the first step of a chain, which carries the later steps."""
     is_plain = not chain.options and not chain.immutable and {*map(type, chain.steps)} == {Leaf}
     steps = chain.steps if is_plain else chain_of((chain,)).steps
@@ -193,33 +188,31 @@ def _begin_chain(chain: Chain, rest: FollowingSteps | None, plan_builder: PlanBu
     first, *later = steps
     if later or rest is not None:
         rest = (*(rest or ()), *reversed(later))
-    yield from starts(first, rest=rest, plan_builder=plan_builder)
+    yield from starts(first, rest=rest)
 
 
-def _begin_group(group: Group, plan_builder: PlanBuilder | None) -> Iterator[StartAction]:
+def _begin_group(group: Group) -> Iterator[StartAction]:
     group_id = group.options["task_id"]
     for member in flat_members(group):
         part = member if _is_part(member) else _placed(member, {"group_id": group_id})
-        yield from starts(part, plan_builder=plan_builder)
+        yield from starts(part)
 
 
-def _begin_chord(chord: Chord, rest: FollowingSteps | None, plan_builder: PlanBuilder | None) -> Iterator[StartAction]:
+def _begin_chord(chord: Chord, rest: FollowingSteps | None) -> Iterator[StartAction]:
     """Start a chord. Every header task carries the body and its successors, and the last to finish sends it."""
     header, body = split_chord(chord)
     members = flat_members(header)
     if not members:
-        yield from starts(body, ([],), rest=rest, plan_builder=plan_builder)
+        yield from starts(body, ([],), rest=rest)
         return
     join = _join_of(header.options["task_id"], members)
-    place = _header_place(join, body, rest, members[0], plan_builder)
+    place = _header_place(join.group_id, body, rest)
     yield join
     for member in members:
-        yield from starts(as_part(member, place), plan_builder=plan_builder)
+        yield from starts(as_part(member, place))
 
 
-def streamed_starts(
-    chord: Chord, members: Iterable[Node], plan_builder: PlanBuilder | None
-) -> Iterator[Sequence[StartAction]]:
+def streamed_starts(chord: Chord, members: Iterable[Node]) -> Iterator[Sequence[StartAction]]:
     """Begin a frozen chord whose frozen members arrive one at a time. Each item holds the starts of one member.
 
     The size is known only at the end, and must be stored before the last member is counted. So each member is held back
@@ -230,15 +223,14 @@ def streamed_starts(
     flat = flatten(members, header.options)
     seen = list(islice(flat, 1))
     if not seen:
-        yield tuple(starts(body, ([],), plan_builder=plan_builder))
+        yield tuple(starts(body, ([],)))
         return
-    unfinished = BeginChord(group_id, SIZE_UNKNOWN)
-    place = _header_place(unfinished, body, rest=None, first=seen[0], plan_builder=plan_builder)
-    yield (unfinished,)
+    place = _header_place(group_id, body, rest=None)
+    yield (BeginChord(group_id, SIZE_UNKNOWN),)
     for member in flat:
-        yield tuple(starts(as_part(seen[-1], place), plan_builder=plan_builder))
+        yield tuple(starts(as_part(seen[-1], place)))
         seen.append(member)
-    yield (_join_of(group_id, seen), *starts(as_part(seen[-1], place), plan_builder=plan_builder))
+    yield (_join_of(group_id, seen), *starts(as_part(seen[-1], place)))
 
 
 def _join_of(group_id: str, members: Sequence[Node]) -> BeginChord:
@@ -250,24 +242,16 @@ def _join_of(group_id: str, members: Sequence[Node]) -> BeginChord:
     return BeginChord(group_id, size, Handle(group_id, members=tuple(handles)) if is_deep else None)
 
 
-def _header_place(
-    join: BeginChord, body: Node, rest: FollowingSteps | None, first: Node, plan_builder: PlanBuilder | None
-) -> dict[str, Any]:
+def _header_place(group_id: str, body: Node, rest: FollowingSteps | None) -> dict[str, Any]:
     """Return the options that make a task a part of this chord."""
     if not _is_part(body):
-        body = _placed(body, {"group_id": join.group_id})
-    return {"group_id": join.group_id, "chord": _chord_reference(body, rest, first, join.size, plan_builder)}
+        body = _placed(body, {"group_id": group_id})
+    return {"group_id": group_id, "chord": _body_with_successors(body, rest)}
 
 
-def _chord_reference(
-    body: Node, rest: FollowingSteps | None, first: Node, size: int, plan_builder: PlanBuilder | None
-) -> Any:
-    """Return the chord reference for header tasks: the body with its successors, or a cursor for both."""
+def _body_with_successors(body: Node, rest: FollowingSteps | None) -> Node:
+    """Return the first step of a chord's body, with all later steps in its option `chain`."""
     head, *later = chain_of((body,)).steps if isinstance(body, (Chain, Chord)) else (body,)
-    behind = (*(rest or ()), *reversed(later))
-    if plan_builder is not None and max(size, len(behind) + 1) >= plan_builder.steps_min:
-        (bound,) = plan_builder.bind((*behind, head), first)
-        return bound
     # When the header fails, a Celery worker reads `task_id`, `link_error` and `chain` from the options of the body itself.
     # It does not look inside a chain or a chord.
     options = dict(head.options)
@@ -277,7 +261,7 @@ def _chord_reference(
     if last is not head and isinstance(last, Leaf):
         options["task_id"] = last.options["task_id"]
     if later or rest is not None:
-        options["chain"] = behind
+        options["chain"] = (*(rest or ()), *reversed(later))
     return replace(head, options=options)
 
 

@@ -26,7 +26,7 @@ class Backend(StoreAdapter):
     chords: ChordStore | None = None
     """Counts the header results of chords."""
     kv: KvStore | None = None
-    """Stores keys and values, such as large workflows."""
+    """Stores keys and values, such as large message bodies."""
     sorted: SortedStore | None = None
     """Stores sorted keys, which the task history needs."""
     waits: ResultWaits | None = None

@@ -41,5 +41,6 @@ def answer_duplicate(tasks: Mapping[str, Runnable], builder: OutcomeBuilder, dup
 def _open_workflow(tasks: Mapping[str, Runnable], builder: OutcomeBuilder) -> None:
     try:
         builder.workflow = read_workflow(builder.env, tasks, builder.run, builder.fields)
+        builder.workflow.preload_id_secret()
     except (DecodeError, NotImplementedError):
         builder.workflow = fallback_workflow(builder.env, tasks, builder.run, builder.fields)

@@ -31,7 +31,7 @@ Clients see a dead letter as FAILURE. Reviving it makes the task PENDING again.
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Mapping
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager
 from contextvars import copy_context
 from functools import partial
 from typing import Any
@@ -417,11 +417,13 @@ def _open_workflow(
 ) -> JobResult | None:
     """Read what follows a linked task. Return the job's result instead if that fails and the task must not run."""
     env = builder.env
-    retries_backend = final_state is not None or builder.policy.acks_late is False
+    can_postpone = final_state is None and builder.policy.acks_late is not False
     try:
-        builder.workflow = read_workflow(env, tasks, builder.run, builder.fields, retries_backend=retries_backend)
+        builder.workflow = read_workflow(env, tasks, builder.run, builder.fields)
+        if can_postpone:
+            builder.workflow.preload_id_secret()
     except (DecodeError, BackendError, NotImplementedError) as error:
-        if isinstance(error, BackendUnavailable) and not retries_backend:
+        if isinstance(error, BackendUnavailable) and can_postpone:
             return _postpone(tasks, message, env, error, final_state)
         builder.workflow = fallback_workflow(env, tasks, builder.run, builder.fields)
         if final_state is None:
@@ -446,9 +448,6 @@ def _open_journal(tasks: Mapping[str, Runnable], builder: OutcomeBuilder, job: D
     if not isinstance(opened, JobResult):
         run.durable = opened
         return None
-    if isinstance(opened.verdict, Release) and fields.is_linked:
-        with suppress(CeleriacError, NotImplementedError):  # the run that continues reports it
-            read_workflow(builder.env, tasks, run, fields)  # renews the stored plans of a task that keeps waiting
     return opened
 
 
@@ -525,7 +524,7 @@ def _postpone(
     error: BackendUnavailable,
     final_state: FinalState | None,
 ) -> JobResult:
-    """Requeue a message whose blob or stored plan is unavailable, or fail it if it is already acknowledged.
+    """Requeue a message whose blob store or state store is unavailable, or fail it if it is already acknowledged.
 
     For a run that is only being concluded, the node knows whether it is acknowledged.
     """
@@ -549,7 +548,6 @@ def _run_failure_path(builder: OutcomeBuilder, final: FinalState) -> JobResult:
         builder.run.is_over = True
     if builder.requeue_after_s:  # nothing of this outcome is committed yet
         return JobResult(states.REJECTED, Release(builder.requeue_after_s))
-    obsolete_keys = () if builder.workflow is None else builder.workflow.obsolete_keys
     verdict = builder.failure_verdict(outcome.error) if final.state == states.FAILURE else ACK
     return JobResult(
         final.state,
@@ -557,7 +555,6 @@ def _run_failure_path(builder: OutcomeBuilder, final: FinalState) -> JobResult:
         runtime_s=0.0,
         records=builder.records(),
         follow_ups=builder.messages(),
-        obsolete_keys=obsolete_keys,
     )
 
 
@@ -590,7 +587,7 @@ def _fail_unknown(
         return JobResult(final.state, ACK, 0.0, records)
     run = Run(sender, context_of(fields, TaskPolicy(fields.task), env.run_environment), collects=True)
     try:
-        workflow = read_workflow(env, tasks, run, fields, retries_backend=True)
+        workflow = read_workflow(env, tasks, run, fields)
     except (DecodeError, BackendError, NotImplementedError):
         workflow = fallback_workflow(env, tasks, run, fields)
     outcome = _outcome_of(final)
@@ -607,7 +604,6 @@ def _fail_unknown(
         runtime_s=0.0,
         records=(*records, *workflow.records),
         follow_ups=workflow.messages,
-        obsolete_keys=workflow.obsolete_keys,
     )
 
 

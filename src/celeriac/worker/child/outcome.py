@@ -159,7 +159,7 @@ class OutcomeBuilder(Struct, eq=False):
         tasks = self.env.tasks if self.workflow is None else self.workflow.tasks
         try:
             fields = amend_fields(self.fields, self.run.context)
-            self.workflow = read_workflow(self.env, tasks, self.run, fields, retries_backend=True)
+            self.workflow = read_workflow(self.env, tasks, self.run, fields)
         except Exception as error:  # noqa: BLE001 - it may have put anything there
             if outcome.state == states.SUCCESS:
                 return raised_outcome(error, outcome.runtime_s)
@@ -210,7 +210,7 @@ class OutcomeBuilder(Struct, eq=False):
         """Propagate a failure to the task's successors, and count the task in its chord.
 
         If the store is unavailable, requeue the message and commit nothing. A permanent error fails a chain step
-        whose successors could not be stored. Any other outcome is kept.
+        whose next chord could not be registered. Any other outcome is kept.
         """
         try:
             if outcome.state != states.SUCCESS:
@@ -236,7 +236,7 @@ class OutcomeBuilder(Struct, eq=False):
         workflow = self.workflow
         if workflow is None:
             return isinstance(outcome.raised, Replaced)
-        if workflow.position is not None or workflow.headers or workflow.pages():
+        if workflow.position is not None or workflow.headers:
             return True
         return outcome.state != states.SUCCESS and (bool(self.fields.chain) or workflow.calls_in_place())
 
@@ -328,8 +328,6 @@ class OutcomeBuilder(Struct, eq=False):
         messages = self.messages()
         if self.env.results.blob_bytes_min is not None:
             records, messages = self._offload_blobs(records, messages)
-        # A retry starts from the same plan pages, so keep them.
-        obsolete_keys = () if self.workflow is None or self.run.retry_calls else self.workflow.obsolete_keys
         return JobResult(
             state,
             verdict,
@@ -337,7 +335,6 @@ class OutcomeBuilder(Struct, eq=False):
             records=records,
             follow_ups=messages,
             summary=summary,
-            obsolete_keys=obsolete_keys,
             split=_split_of(self.policy.stats_by, self.fields) if self.policy.stats_by else None,
         )
 

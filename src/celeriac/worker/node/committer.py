@@ -136,7 +136,7 @@ class Committer:
         """By `id()`, uncommitted settlements with follow-ups, and those of them that have yet to be published."""
 
     def commit(self, settlements: Sequence[Settlement], claim: Claim | None) -> Commit:
-        """Commit the settlements, then delete the keys that they no longer need, and failures that no longer fit.
+        """Commit the settlements, then delete the failures that no longer fit.
 
         A settlement that the store rejects even without its payload is returned in `Commit.left`, as is one with a
         follow-up for a full queue. One of `UNAVAILABLE_ERRORS` is raised if the store is unavailable, possibly after
@@ -163,10 +163,9 @@ class Committer:
             return self._commit_around_full_queues(settlements, claim, exc)
         if settled.stale:
             log_dropped([one for one in settlements if one.receipt in settled.stale], tasks.LEASE_LOST)
-        to_clean_up = [one for one in settlements if one.obsolete_keys or type(one.verdict) is Bury]
-        if to_clean_up:
-            self._delete_obsolete_keys(to_clean_up, settled)
-            self._trim_failures(to_clean_up)
+        failures = [one for one in settlements if type(one.verdict) is Bury and one.verdict.failed]
+        if failures and self._trimmer is not None:
+            self._trimmer.trim()
         return Commit(settled)
 
     def full_queues(self, settlements: Sequence[Settlement]) -> set[str]:
@@ -202,18 +201,6 @@ class Committer:
         if not waiting:
             return done
         return replace(done, left=(*waiting, *done.left), error=done.error or error)
-
-    def _trim_failures(self, settlements: Sequence[Settlement]) -> None:
-        if self._trimmer is not None and any(type(one.verdict) is Bury and one.verdict.failed for one in settlements):
-            self._trimmer.trim()
-
-    def _delete_obsolete_keys(self, settlements: Sequence[Settlement], settled: SettleResult) -> None:
-        """Delete the `obsolete_keys` of acknowledged settlements. If this fails or never runs, the keys expire."""
-        acked = [one for one in settlements if type(one.verdict) is Ack and one.receipt not in settled.stale]
-        keys = [key for one in acked for key in one.obsolete_keys]
-        if keys and self._backend is not None and self._backend.kv is not None:
-            with suppress(*UNAVAILABLE_ERRORS):
-                self._backend.kv.delete_many(keys)
 
     def _one_by_one(self, settlements: Sequence[Settlement], claim: Claim | None) -> Commit:
         """Commit a rejected batch one settlement at a time, so that the acceptable ones succeed."""

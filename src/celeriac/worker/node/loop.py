@@ -384,7 +384,6 @@ class Node:
             records=frame.records,
             follow_ups=frame.follow_ups and on_server_clock(frame.follow_ups, self._context.broker.server_clock()),
             retiring=frame.retiring,
-            obsolete_keys=frame.obsolete_keys,
         )
 
     def _from_spawner(self, events: list[ev.Event]) -> None:
@@ -526,7 +525,7 @@ class Node:
             verdict = item.verdict
             if type(verdict) is Bury and verdict.failed and self._context.broker.failures is None:
                 verdict = self._instead_of_keeping(verdict, item.head)
-            settlements.append(Settlement(receipt, verdict, records, item.follow_ups, item.obsolete_keys, item.head))
+            settlements.append(Settlement(receipt, verdict, records, item.follow_ups, item.head))
         self._consumer.settle(settlements, confirm)
 
     def _instead_of_keeping(self, failure: Bury, head: Head | None) -> Verdict:

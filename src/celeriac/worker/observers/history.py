@@ -265,7 +265,7 @@ class HistoryRecorder(NodeObserver):
         """Return the later tasks that a message names, unless the run of an earlier step has recorded them."""
         if request is not None and (run.state != SUCCESS or run.group_id or not run.parent_id):
             with suppress(CeleriacError):
-                return following_steps(request, None, self._accept)
+                return following_steps(request)
         return ()
 
     def _write(self) -> None:
