@@ -128,6 +128,18 @@ def _for_serializer(app: AppLike, resolved: ResolvedOptions, call: Call) -> tupl
     return call, serializer
 
 
+def _too_large(call: Call, size_bytes: int, bytes_max: int) -> EncodeError:
+    contents = f"the arguments of {call.task}"
+    advice = "store large data elsewhere and pass a reference"
+    if call.chain or call.chord is not None:
+        contents += " and the later steps of its workflow"
+        advice += ", use a durable task for a long sequence"
+    return EncodeError(
+        f"{contents} are {size_bytes} bytes encoded, over the limit of {bytes_max} (setting task_body_bytes_max): "
+        f"{advice}, or raise the limit"
+    )
+
+
 def _ready_to_publish(
     resolved: ResolvedOptions,
     call: Call,
@@ -138,10 +150,7 @@ def _ready_to_publish(
     """Check the size of a call's message, and add the options that apply after encoding."""
     bytes_max = resolved.send.body_bytes_max
     if bytes_max is not None and len(message.body) > bytes_max:
-        raise EncodeError(
-            f"the arguments of {message.task} are {len(message.body)} bytes encoded, over the limit of {bytes_max} "
-            "(setting task_body_bytes_max): store large data elsewhere and pass a reference, or raise the limit"
-        )
+        raise _too_large(call, len(message.body), bytes_max)
     retries = resolved.retries
     if options and ("retry" in options or "retry_policy" in options):
         retries = publish_retries_for_call(options, retries)

@@ -10,7 +10,7 @@ import pytest
 from celeriac import Task
 from celeriac.canvas import chain, chord, group
 from celeriac.core.engine.effects import FinalState
-from celeriac.exceptions import TaskRevokedError
+from celeriac.exceptions import EncodeError, TaskRevokedError
 from celeriac.model.context import RunEnvironment
 from celeriac.model.message import Settlement
 from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
@@ -143,6 +143,25 @@ def test_a_step_that_was_cancelled_revokes_all_behind_it(tasks, work):
     work(final_state=FinalState("REVOKED", "TaskRevokedError", ("revoked",)))
     assert {handle.state for handle in (result, *result.parents())} == {"REVOKED"}
     assert isinstance(result.result, TaskRevokedError)
+
+
+def test_a_workflow_over_the_size_limit_names_its_later_steps_and_sends_nothing(tasks, same, work):
+    tasks.app.conf.task_body_bytes_max = 2000
+    long_chain = chain(same.si(step) for step in range(50))
+    large_chord = chord([same.s(1), same.s(2)], same.s("x" * 2000))
+    for workflow in (long_chain, large_chord, group(same.s(1), long_chain)):
+        with pytest.raises(EncodeError, match=r"t.same and the later steps of its workflow .* durable task"):
+            workflow.delay()
+    assert work() == []
+
+
+def test_a_step_that_outgrows_the_size_limit_fails_the_rest_of_its_chain(tasks, same, work):
+    tasks.app.conf.task_body_bytes_max = 10_000
+    result = chain(tasks.mul.s("x", 6000), same.s(), same.s("y" * 6000)).delay()
+    work()
+    for step in (result, *result.parents()):
+        with pytest.raises(EncodeError, match="later steps of its workflow"):
+            step.get(timeout=1, follow_parents=False)
 
 
 def test_a_chain_runs_without_a_result_backend(tasks, work):
