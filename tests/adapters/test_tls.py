@@ -18,7 +18,7 @@ from celeriac import Celeriac, chord
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
 from celeriac.adapters.base.tls import TlsOptions, parse_tls_options
 from celeriac.adapters.table import BACKENDS, BROKERS, backend_row, broker_row
-from celeriac.model.errors import BackendMisconfigured, BrokerMisconfigured
+from celeriac.model.errors import BackendMisconfigured, BrokerMisconfigured, MissingDependency
 from celeriac.settings.adapters import make_backend, make_broker, make_state
 from support.databases import WAIT_S, working
 from support.servers.catalog import HOME
@@ -45,10 +45,8 @@ def opened(make, **given):
     """Open the broker or store that `make` builds from these settings. Skips the test if the driver is missing."""
     try:
         store = make(settings(**given))
-    except MISCONFIGURED as exc:
-        if "pip install" in str(exc):
-            pytest.skip("`make test-adapters` has the driver")
-        raise
+    except MissingDependency:
+        pytest.skip("`make test-adapters` has the driver")
     with closing(store):
         store.open()
         yield store

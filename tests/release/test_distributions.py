@@ -74,7 +74,7 @@ def test_the_wheel_alone_runs_the_first_program_and_says_how_to_get_the_console(
         assert any("ready" in line for line in worker.stderr)
         assert run(programs / "python", "hello.py", cwd=tmp_path).stdout == "5\n"
 
-    advice = run(*celeriac, "console", cwd=tmp_path, status=2).stderr.rpartition("run: ")[2]
+    advice = run(*celeriac, "console", cwd=tmp_path, status=78).stderr.rpartition("run: ")[2]
     run(*shlex.split(advice), cwd=tmp_path)
     with running(*celeriac, "console", "--port", "0", cwd=tmp_path) as console:
         url = next(line.split()[2] for line in console.stderr if line.startswith("Console at"))

@@ -11,10 +11,11 @@ from typing import Any, NamedTuple
 from urllib.parse import quote
 from weakref import WeakValueDictionary
 
+from celeriac.adapters.base.errors import MissingDriver
 from celeriac.adapters.base.options import refuse_tls_options
 from celeriac.adapters.table import BACKENDS, BROKERS, SQL_EXTRAS, Adapter, backend_row, broker_row, find_row
 from celeriac.model.errors import BackendMisconfigured, BrokerMisconfigured, ImproperlyConfigured
-from celeriac.model.extras import install_advice
+from celeriac.model.extras import install_command
 from celeriac.model.ports import Backend, BlobStore, Broker, Clock
 from celeriac.model.urls import mask_url, parse_url
 from celeriac.system.fork import around_fork
@@ -244,8 +245,10 @@ def _load(target: Any, url: str, error: _Misconfigured) -> Any:
         with _importing:
             return getattr(importlib.import_module(module), name)
     except (ImportError, AttributeError) as exc:
-        advice = f"; {install_advice(extra)}" if extra and isinstance(exc, ImportError) else ""
-        raise error(f"cannot load {path}{distribution} for {mask_url(url)}: {exc}{advice}") from exc
+        reason = f"cannot load {path}{distribution} for {mask_url(url)}: {exc}"
+        if extra and isinstance(exc, ImportError):
+            raise MissingDriver(reason, install_command(extra)) from exc
+        raise error(reason) from exc
 
 
 def _extra_of(row: Adapter, url: str) -> str:

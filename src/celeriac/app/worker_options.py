@@ -239,7 +239,7 @@ def _compression(method: str | None) -> str | None:
         try:
             get_compression(method)
         except EncodeError as exc:
-            raise ImproperlyConfigured(f"setting result_compression: {exc}") from None
+            raise ImproperlyConfigured(f"setting result_compression: {exc}") from exc
     return method or None
 
 

@@ -18,6 +18,7 @@ from celeriac.model.errors import (
     ImproperlyConfigured,
     InvalidArgument,
     LoginRefused,
+    MissingDependency,
     NotRegistered,
     OperationalError,
     SchemaTooNew,
@@ -103,15 +104,21 @@ def to_command_error(error: CeleriacError) -> CommandError:
     text = " ".join(str(error).split()) or type(error).__name__
     for kind, exit_code, hint in _HINTS:
         if isinstance(error, kind):
-            if " pip install " in str(error):  # a package is missing, and the settings are right
-                cause, _, command = str(error).rpartition("; run: ")
-                if cause:
-                    return CommandError(" ".join(cause.split()), f"To install it, run: {command}", exit_code)
+            if dependency := _missing_dependency(error):
+                reason = str(error).replace(str(dependency), dependency.reason)
+                return CommandError(" ".join(reason.split()), f"To install it, run: {dependency.command}", exit_code)
             if "manage.py migrate" in text:  # the message has the next step
                 return CommandError(text, exit_code=exit_code)
             is_either = kind is BrokerMisconfigured and isinstance(error, BackendMisconfigured)
             return CommandError(text, _EITHER_URL if is_either else hint, exit_code)
     return CommandError(f"{type(error).__name__}: {text}")
+
+
+def _missing_dependency(error: BaseException | None) -> MissingDependency | None:
+    """Return the `MissingDependency` that an error is or was caused by, if any."""
+    while error is not None and not isinstance(error, MissingDependency):
+        error = error.__cause__
+    return error
 
 
 def require_fork(feature: str, instead: str) -> None:

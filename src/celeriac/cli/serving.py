@@ -8,8 +8,8 @@ from typing import Any, TypeVar
 
 import click
 
-from celeriac.cli.failure import EXIT_USAGE, CommandError
-from celeriac.model.extras import install_advice
+from celeriac.model.errors import MissingDependency
+from celeriac.model.extras import install_command
 from celeriac.web.security import Access
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
@@ -47,9 +47,9 @@ def read_access(params: Mapping[str, Any], **further: Any) -> Access:
     """Return the access rules that the options and `further` describe. Call it before importing Starlette.
 
     Raises:
-        CommandError: The ``web`` extra is not installed.
+        MissingDependency: The ``web`` extra is not installed.
     """
     for package in ("starlette", "uvicorn"):
         if importlib.util.find_spec(package) is None:
-            raise CommandError(f"This command needs {package}.", f"To install it, {install_advice('web')}", EXIT_USAGE)
+            raise MissingDependency(f"This command needs {package}", install_command("web"))
     return Access(token=params["token"], allowed_hosts=params["allow_host"], read_only=params["read_only"], **further)

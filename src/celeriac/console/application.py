@@ -35,7 +35,7 @@ from celeriac.console.cluster import SAMPLE_S, Cluster
 from celeriac.console.endpoint import ApiEndpoint
 from celeriac.control.warning_channels import warning_channels
 from celeriac.model.errors import CeleriacError, ImproperlyConfigured, OperationalError
-from celeriac.model.extras import install_advice
+from celeriac.model.extras import install_command
 from celeriac.model.urls import mask_url
 from celeriac.operations import InvalidArgument, NotFound
 from celeriac.operations.unfinished import note_step
@@ -99,7 +99,7 @@ def console_app(app: Celeriac, *, access: Access | None = None, authorize: Autho
 
     def metrics(_request: Request) -> Response:
         if find_spec("prometheus_client") is None:
-            return PlainTextResponse(f"metrics need prometheus-client; {install_advice('web')}\n", 501)
+            return PlainTextResponse(f"metrics need prometheus-client; run: {install_command('web')}\n", 501)
         return Response(cluster_metrics().render(), media_type=cluster_metrics().content_type)
 
     async def keep_sampling() -> None:

@@ -46,6 +46,25 @@ class ImproperlyConfigured(CeleriacError):
     """A setting, URL or option is invalid. The message names it and the fix."""
 
 
+class MissingDependency(ImproperlyConfigured):
+    """A feature needs a package that is not installed.
+
+    A serializer or compression method raises `EncodeError` or `DecodeError` instead, with this error as its cause.
+
+    Args:
+        reason: Which feature needs which package.
+        command: The shell command that installs the package.
+    """
+
+    def __init__(self, reason: str, command: str) -> None:
+        super().__init__(reason, command)
+        self.reason = reason
+        self.command = command
+
+    def __str__(self) -> str:
+        return f"{self.reason}; run: {self.command}"
+
+
 class UnknownOption(CeleriacError, TypeError):
     """An option name looks like a misspelling of a known one. Nothing was sent."""
 

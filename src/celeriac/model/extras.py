@@ -5,19 +5,24 @@ from __future__ import annotations
 from celeriac.model.shell import quote
 
 
-def install_advice(extra: str) -> str:
-    """Return ``run: COMMAND``, where the command adds an extra from the source that Celeriac was installed from.
+def install_command(extra: str) -> str:
+    """Return the command that adds an extra from the source that Celeriac was installed from.
 
     The command never asks an index for the name ``celeriac``, which may be somebody else's package there.
     """
+    if requirements := _from_origin(extra) or _packages_of(extra):
+        return pip_command(*requirements)
+    return f'{pip_command()} ".[{extra}]"  # in your clone of Celeriac'
+
+
+def pip_command(*requirements: str) -> str:
+    """Return the command that installs these requirements for this interpreter, with uv if it has no pip."""
     import sys  # both are imported lazily: only errors need them
     from importlib import metadata
 
     python = quote(sys.executable)
     pip = f"{python} -m pip install" if any(metadata.distributions(name="pip")) else f"uv pip install --python {python}"
-    if wanted := _from_origin(extra) or _packages_of(extra):
-        return f"run: {pip} {' '.join(map(quote, wanted))}"
-    return f'run: {pip} ".[{extra}]"  # in your clone of Celeriac'
+    return " ".join([pip, *map(quote, requirements)])
 
 
 def _from_origin(extra: str) -> list[str]:

@@ -8,7 +8,7 @@ import re
 from contextlib import suppress
 from typing import Any
 
-from celeriac.model.extras import install_advice
+from celeriac.model.extras import install_command
 from celeriac.wire.records import ResultMeta
 
 _CHAIN = re.compile(r"\n\n(?:The above exception was the direct cause|During handling of the above exception).*:\n\n")
@@ -21,7 +21,7 @@ def _parser() -> Any:
         from tblib import Traceback  # pyright: ignore[reportMissingImports]
     except ImportError:
         logging.getLogger("celeriac").warning(
-            "task_remote_tracebacks has no effect without tblib; %s", install_advice("tblib")
+            "task_remote_tracebacks has no effect without tblib; run: %s", install_command("tblib")
         )
         return None
     return Traceback

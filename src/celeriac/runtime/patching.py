@@ -18,8 +18,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
-from celeriac.model.errors import ImproperlyConfigured
-from celeriac.model.extras import install_advice
+from celeriac.model.errors import ImproperlyConfigured, MissingDependency
+from celeriac.model.extras import install_command
 from celeriac.model.policy import GREEN_POOLS
 from celeriac.system.daemons import unpatched_fork
 from celeriac.system.fork import before_worker_fork
@@ -125,7 +125,7 @@ def patch(pool: str) -> None:
             warnings.simplefilter("ignore")  # eventlet announces its deprecation on every import
             importlib.import_module(pool)
     except ImportError as exc:
-        raise ImproperlyConfigured(f"-P {pool} needs the {pool} package ({exc}); {install_advice(pool)}") from exc
+        raise MissingDependency(f"-P {pool} needs the {pool} package ({exc})", install_command(pool)) from exc
     if pool == "gevent":
         importlib.import_module("gevent.monkey").patch_all()
         return

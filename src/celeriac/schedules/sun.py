@@ -6,8 +6,8 @@ import importlib
 import math
 from typing import Any
 
-from celeriac.model.errors import ImproperlyConfigured
-from celeriac.model.extras import install_advice
+from celeriac.model.errors import MissingDependency
+from celeriac.model.extras import install_command
 
 SOLAR_EVENTS = {
     "dawn_astronomical": ("next_rising", -18.0),
@@ -31,11 +31,11 @@ _WINDOWS_MAX = 4 * 370
 
 
 def load_ephem() -> Any:
-    """Import ``ephem``. Raises ImproperlyConfigured if it is not installed."""
+    """Import ``ephem``. Raises MissingDependency if it is not installed."""
     try:
         return importlib.import_module("ephem")
     except ImportError as exc:
-        raise ImproperlyConfigured(f"solar schedules need the package ephem; {install_advice('solar')}") from exc
+        raise MissingDependency("solar schedules need the package ephem", install_command("solar")) from exc
 
 
 def next_solar_event(event: str, lat: float, lon: float, after: float) -> float | None:

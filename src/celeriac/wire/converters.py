@@ -19,8 +19,8 @@ from uuid import UUID
 
 import msgspec
 
-from celeriac.model.errors import ImproperlyConfigured
-from celeriac.model.extras import install_advice
+from celeriac.model.errors import MissingDependency
+from celeriac.model.extras import install_command
 from celeriac.model.introspection import resolved_hints
 from celeriac.wire.serialization.models import is_model, is_pydantic, plain_model, pydantic_from_plain
 
@@ -57,12 +57,12 @@ def make_converter(annotation: Any) -> Converter | None:
 
 
 def import_pydantic() -> Any:
-    """Return the pydantic module. Raises ImproperlyConfigured if it is not installed."""
+    """Return the pydantic module. Raises MissingDependency if it is not installed."""
     try:
         return importlib.import_module("pydantic")
     except ImportError:
-        raise ImproperlyConfigured(
-            f"the task option pydantic requires the pydantic package; {install_advice('pydantic')}"
+        raise MissingDependency(
+            "the task option pydantic requires the pydantic package", install_command("pydantic")
         ) from None
 
 

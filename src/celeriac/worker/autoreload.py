@@ -15,8 +15,8 @@ from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
-from celeriac.model.errors import ImproperlyConfigured
-from celeriac.model.extras import install_advice
+from celeriac.model.errors import ImproperlyConfigured, MissingDependency
+from celeriac.model.extras import install_command
 from celeriac.runtime.restart import request_restart
 from celeriac.system.files import anonymous_file, read_at
 from celeriac.system.processes import CAN_FORK
@@ -38,7 +38,7 @@ def require_watchfiles() -> None:
             '--autoreload does not work on this system; use: watchfiles --filter python "celeriac -A proj worker"'
         )
     if importlib.util.find_spec("watchfiles") is None:
-        raise ImproperlyConfigured(f"--autoreload needs the watchfiles package; {install_advice('autoreload')}")
+        raise MissingDependency("--autoreload needs the watchfiles package", install_command("autoreload"))
 
 
 class Reloader:

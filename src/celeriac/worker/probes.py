@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 from celeriac.control.counts import QueueCounter, QueueCounts, ReadyAge
 from celeriac.logs.errors import log_server_error
 from celeriac.model.errors import BrokerUnavailable, ImproperlyConfigured
-from celeriac.model.extras import install_advice
+from celeriac.model.extras import install_command
 from celeriac.model.message import Depth
 from celeriac.model.ports import Broker
 from celeriac.runtime.throttle import LogOnce
@@ -95,7 +95,7 @@ class ProbeServer:
         if path != "/metrics":
             return 404, _TEXT, b"path: expected /healthz, /readyz or /metrics\n"
         if self.metrics is None:
-            return 501, _TEXT, f"metrics need prometheus-client; {install_advice('web')}\n".encode()
+            return 501, _TEXT, f"metrics need prometheus-client; run: {install_command('web')}\n".encode()
         with self._rendering:
             engine = None if status is None else status.engine
             is_ready = self._unready(status) is None

@@ -1,13 +1,16 @@
 """The advice for a missing extra follows from how Celeriac was installed."""
 
 import json
+import pickle
 import shlex
 import subprocess
 import sys
 
 import pytest
 
-from celeriac.model.extras import install_advice
+from celeriac.cli.failure import to_command_error
+from celeriac.exceptions import ImproperlyConfigured, MissingDependency
+from celeriac.model.extras import install_command
 
 GIT = {"url": "https://code.example/c.git", "vcs_info": {"vcs": "git", "commit_id": "abc"}}
 METADATA = """Name: celeriac
@@ -38,7 +41,7 @@ def test_the_advice_names_the_source_of_the_installation(origin, expected, tmp_p
     if origin is not None:
         (info / "direct_url.json").write_text(json.dumps(origin).replace("HERE", here.as_uri()))
     monkeypatch.syspath_prepend(here)
-    words = shlex.split(install_advice("web"))
+    words = shlex.split(install_command("web"))
     assert words[words.index(sys.executable) :] in (
         [sys.executable, *installer, *(word.replace("HERE", str(here)) for word in expected)]
         for installer in (["-m", "pip", "install"], [])  # uv names the interpreter last
@@ -47,7 +50,7 @@ def test_the_advice_names_the_source_of_the_installation(origin, expected, tmp_p
 
 def test_without_an_installation_the_advice_is_to_install_from_a_clone(monkeypatch):
     monkeypatch.setattr(sys, "path", [])
-    assert install_advice("web").endswith(' ".[web]"  # in your clone of Celeriac')
+    assert install_command("web").endswith(' ".[web]"  # in your clone of Celeriac')
 
 
 @pytest.mark.posix("expects a POSIX shell and POSIX paths")
@@ -58,3 +61,29 @@ def test_a_sql_broker_names_the_extra_that_has_its_driver(scheme, extra, tmp_pat
     last = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False).stderr.splitlines()[-1]
     assert last.startswith("Next:  To install it, run: ")
     assert last.endswith(f'[{extra}]"')
+
+
+@pytest.mark.parametrize(
+    ("package", "arguments", "extra", "exit_code"),
+    [
+        ("yaml", ["call", "add", "--serializer", "yaml"], "yaml", 65),
+        ("starlette", ["console"], "web", 78),
+    ],
+)
+def test_the_next_step_for_a_missing_package_is_to_install_it(package, arguments, extra, exit_code, tmp_path):
+    program = f"import sys; sys.modules[{package!r}] = None; from celeriac.cli import main; sys.exit(main())"
+    command = [sys.executable, "-c", program, "-b", "sqlite:///tasks.db", *arguments]
+    process = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert process.stderr.endswith(f"Next:  To install it, run: {install_command(extra)}\n")
+    assert process.stderr.count("run: ") == 1
+    assert process.returncode == exit_code
+
+
+def test_an_error_that_only_quotes_an_install_command_is_not_a_missing_package():
+    error = ImproperlyConfigured("unknown queue a; run: python -m pip install b")
+    assert to_command_error(error).hint.startswith("Correct the setting")
+
+
+def test_a_missing_dependency_can_be_pickled():
+    error = pickle.loads(pickle.dumps(MissingDependency("a needs b", "pip install b")))
+    assert str(error) == "a needs b; run: pip install b"

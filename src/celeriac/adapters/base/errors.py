@@ -13,6 +13,7 @@ from celeriac.model.errors import (
     BrokerRejected,
     BrokerUnavailable,
     LoginRefused,
+    MissingDependency,
 )
 
 
@@ -33,6 +34,10 @@ class StoreMisconfigured(BrokerMisconfigured, BackendMisconfigured):
 
 class StoreLoginRefused(StoreMisconfigured, LoginRefused):
     """The store did not accept the user or password."""
+
+
+class MissingDriver(StoreMisconfigured, MissingDependency):
+    """The package through which a store is reached is not installed."""
 
 
 class TlsError(StoreMisconfigured, StoreUnavailable):

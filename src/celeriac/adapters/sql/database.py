@@ -16,7 +16,7 @@ from sqlalchemy import event
 from sqlalchemy import exc as sa_exc
 from sqlalchemy.engine.default import DefaultDialect
 
-from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.base.errors import MissingDriver, StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.options import DEFAULT_CONNECT_TIMEOUT_S, load_credential_provider, parse_seconds_option
 from celeriac.adapters.base.server_order import close_unused
 from celeriac.adapters.sql import dialects, hosts
@@ -25,7 +25,7 @@ from celeriac.adapters.sql.dialects import MYSQL, POSTGRESQL, SQLITE
 from celeriac.adapters.sql.pool import SqlPool, shared_pool
 from celeriac.adapters.sql.statements import SqlAttempt, array_parameter, use_pipelines
 from celeriac.adapters.sql.tls import LIBPQ_DRIVERS, DatabaseTls
-from celeriac.model.extras import install_advice
+from celeriac.model.extras import install_command, pip_command
 from celeriac.model.shield import shielded
 from celeriac.runtime.background import run_within
 from celeriac.system.fork import after_fork_each
@@ -192,8 +192,7 @@ class Database:
             given["connect_args"] = defaults | given.get("connect_args", {})
             engine = sa.create_engine(self.url, **{"hide_parameters": True, **given, "future": True})
         except ImportError as exc:
-            advice = dialects.INSTALL.get(self.family) or install_advice(self.family)
-            raise StoreMisconfigured(f"{self.description} needs a driver ({exc}); {advice}") from exc
+            raise _driver_error(self.family, f"{self.description} needs a driver ({exc})") from exc
         except (TypeError, ValueError, sa_exc.ArgumentError) as exc:
             raise StoreMisconfigured(f"{self.description}: {exc}; check the URL and the engine options") from exc
         if engine.dialect.is_async:
@@ -460,3 +459,12 @@ def fit_mysql_row(row: Any, limit: int) -> Any:
             "max_allowed_packet"
         )
     return dict(zip(row, values, strict=True)) if isinstance(row, dict) else tuple(values)
+
+
+def _driver_error(family: str, reason: str) -> StoreMisconfigured:
+    """Return the error for a driver that cannot be imported."""
+    if family == dialects.SQLITE:
+        return StoreMisconfigured(f"{reason}; use a Python with the sqlite3 module")
+    if family == dialects.ORACLE:  # it has no extra
+        return MissingDriver(reason, pip_command("oracledb"))
+    return MissingDriver(reason, install_command(family))

@@ -36,11 +36,6 @@ _DRIVERS = {
     ORACLE: {"oracledb": "oracledb", "cx_oracle": "cx_Oracle"},
 }
 """For URLs that name no driver: SQLAlchemy's name of each driver and its module, in order of preference."""
-INSTALL = {
-    ORACLE: "run: pip install oracledb",
-    SQLITE: "use a Python with the sqlite3 module",
-}
-"""How to get the driver of a family that has no extra of its name."""
 
 STALL_S = 30
 """Seconds after which a slow statement or an abandoned transaction is given up."""

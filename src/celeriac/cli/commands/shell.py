@@ -13,8 +13,9 @@ import click
 import celeriac
 from celeriac import canvas
 from celeriac.cli.command import CliCommand, ignored_option
-from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.invocation import Invocation, load_app
+from celeriac.model.errors import MissingDependency
+from celeriac.model.extras import pip_command
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
@@ -50,8 +51,7 @@ def shell(invocation: Invocation, /, kind: str | None, without_tasks: bool) -> i
     if kind is None:
         kind = _best()
     elif kind in _PACKAGES and importlib.util.find_spec(_PACKAGES[kind]) is None:
-        hint = f"Install it in this environment ({sys.prefix}), or use --python."
-        raise CommandError(f"{_PACKAGES[kind]} is not installed.", hint, EXIT_USAGE)
+        raise MissingDependency(f"{_PACKAGES[kind]} is not installed (--python needs no package)", pip_command(kind))
     names = namespace(app, with_tasks=not without_tasks)
     banner = "" if invocation.quiet else _banner(app)
     _SHELLS[kind](names, banner)

@@ -14,8 +14,8 @@ from typing import Any, Protocol
 
 from msgspec import Struct
 
-from celeriac.model.errors import DecodeError, EncodeError
-from celeriac.model.extras import install_advice
+from celeriac.model.errors import DecodeError, EncodeError, MissingDependency
+from celeriac.model.extras import install_command
 
 DECOMPRESSED_BYTES_MAX = 256 * 1024 * 1024
 """Maximum size of a decompressed body. Without a limit, a few kilobytes could exhaust memory."""
@@ -172,16 +172,16 @@ def _find_method(method: str) -> Compression | None:
     return _COMPRESSIONS.get(_ALIASES.get(method, method))
 
 
-def _install_hint(found: Compression) -> str:
-    """Return installation instructions if the method's library is missing, else an empty string."""
-    if not found.needs:
-        return ""
-    module, extra = found.needs.split()
+def _require_library(method: Compression, error: type[EncodeError | DecodeError]) -> None:
+    """Raise `error` if the method's library is not installed."""
+    if not method.needs:
+        return
+    module, extra = method.needs.split()
     try:
         importlib.import_module(module)
     except ImportError:
-        return f"compression {found.name!r} needs the module {module}; {install_advice(extra)}"
-    return ""
+        cause = MissingDependency(f"compression {method.name!r} needs the module {module}", install_command(extra))
+        raise error(str(cause)) from cause
 
 
 def get_compression(method: str) -> Compression:
@@ -193,9 +193,7 @@ def get_compression(method: str) -> Compression:
     found = _find_method(method)
     if found is None:
         raise EncodeError(f"unknown compression {method!r}; available: {', '.join(sorted(_ALIASES))}")
-    missing = _install_hint(found)
-    if missing:
-        raise EncodeError(missing)
+    _require_library(found, EncodeError)
     return found
 
 
@@ -223,9 +221,7 @@ def decompress(data: bytes, method: str, bytes_max: int | None = None) -> bytes:
     found = _find_method(method)
     if found is None:
         raise DecodeError(f"unknown compression {method[:60]!r} in header 'compression'")
-    missing = _install_hint(found)
-    if missing:
-        raise DecodeError(missing)
+    _require_library(found, DecodeError)
     try:
         decompressor = found.new_decompressor()
         plain = decompressor.decompress(data, bytes_max + 1)

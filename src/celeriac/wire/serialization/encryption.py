@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import Any
 
-from celeriac.model.errors import DecodeError, EncodeError, ImproperlyConfigured
-from celeriac.model.extras import install_advice
+from celeriac.model.errors import DecodeError, EncodeError, ImproperlyConfigured, MissingDependency
+from celeriac.model.extras import install_command
 from celeriac.wire.serialization.json import JsonSerializer
 
 ENCRYPTED = "application/x-celeriac-encrypted"
@@ -46,7 +46,7 @@ class EncryptedSerializer:
         try:
             from cryptography.fernet import Fernet, InvalidToken, MultiFernet
         except ImportError:
-            raise ImproperlyConfigured(f"encryption_keys needs cryptography; {install_advice('auth')}") from None
+            raise MissingDependency("encryption_keys needs cryptography", install_command("auth")) from None
         fernets = []
         for index, key in enumerate(keys):
             try:

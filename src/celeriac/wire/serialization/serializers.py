@@ -12,8 +12,8 @@ from typing import Any
 
 import msgspec
 
-from celeriac.model.errors import ContentDisallowed, DecodeError, EncodeError
-from celeriac.model.extras import install_advice
+from celeriac.model.errors import ContentDisallowed, DecodeError, EncodeError, MissingDependency
+from celeriac.model.extras import install_command
 from celeriac.model.ports import Serializer
 from celeriac.wire.serialization.compression import decompress
 from celeriac.wire.serialization.diagnose import describe_encode_error
@@ -227,7 +227,8 @@ class YamlSerializer:
         """Serialize a value, or raise `EncodeError` naming the offending element."""
         yaml = _yaml()
         if yaml is None:
-            raise EncodeError(f"serializer 'yaml' needs PyYAML; {install_advice('yaml')}")
+            cause = MissingDependency("serializer 'yaml' needs PyYAML", install_command("yaml"))
+            raise EncodeError(str(cause)) from cause
         dumper = _yaml_dumper(yaml)
         try:
             data = bytes(yaml.dump(value, Dumper=dumper).encode("utf-8"))
@@ -251,7 +252,8 @@ class YamlSerializer:
         """Deserialize a value, or raise `DecodeError`."""
         yaml = _yaml()
         if yaml is None:
-            raise DecodeError(f"content type 'application/x-yaml' needs PyYAML; {install_advice('yaml')}")
+            cause = MissingDependency("content type 'application/x-yaml' needs PyYAML", install_command("yaml"))
+            raise DecodeError(str(cause)) from cause
         try:
             value = yaml.safe_load(data.decode("utf-8"))
             if b"*" in data:

@@ -16,8 +16,14 @@ from typing import Any
 
 from msgspec import Struct, msgpack
 
-from celeriac.model.errors import CeleriacWarning, ImproperlyConfigured, SecurityError, SignatureError
-from celeriac.model.extras import install_advice
+from celeriac.model.errors import (
+    CeleriacWarning,
+    ImproperlyConfigured,
+    MissingDependency,
+    SecurityError,
+    SignatureError,
+)
+from celeriac.model.extras import install_command
 from celeriac.wire.serialization.registry import SERIALIZERS, serializer_named
 from celeriac.wire.serialization.serializers import load_body
 
@@ -38,7 +44,7 @@ def _library(name: str) -> Any:
     try:
         return importlib.import_module(f"cryptography.{name}")
     except ImportError:
-        raise ImproperlyConfigured(f"signed messages need cryptography; {install_advice('auth')}") from None
+        raise MissingDependency("signed messages need cryptography", install_command("auth")) from None
 
 
 class Certificate(Struct, frozen=True):
