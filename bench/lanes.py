@@ -25,8 +25,8 @@ from bench import ROOT
 from bench.processes import cpu_s, tree
 from bench.stores import empty_store
 from celeriac import Celeriac
-from celeriac.chaos.runner import make_audit_log
 from celeriac.model.message import Ack, Claim, Settlement
+from celeriac_conformance.chaos.runner import make_audit_log
 
 ROUNDS = 3
 TASK_S = 0.05

@@ -24,7 +24,7 @@ from typing import Any
 
 import click
 
-from celeriac.cli.command_table import COMMANDS
+from celeriac.cli.command_table import COMMANDS, CONFORMANCE_COMMANDS
 from celeriac.cli.program import program
 from celeriac.settings.defaults import SETTINGS, Setting
 
@@ -163,8 +163,8 @@ def _help_sections(context: click.Context) -> Iterator[str]:
     yield f"{'#' * max(len(words), 2)} `{' '.join(words)}`\n\n```text\n{context.get_help()}\n```\n"
     group = context.command
     if isinstance(group, click.Group):
-        # COMMANDS leaves out what other installed packages add.
-        for name in COMMANDS if group is program else group.list_commands(context):
+        # Commands of other installed packages are left out.
+        for name in (*COMMANDS, *CONFORMANCE_COMMANDS) if group is program else group.list_commands(context):
             command = group.get_command(context, name)
             if command is not None and not command.hidden:
                 yield from _help_sections(click.Context(command, context, name, **command.context_settings))

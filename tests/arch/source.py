@@ -93,11 +93,11 @@ class Definition:
 
 
 @functools.cache
-def modules() -> tuple[Module, ...]:
-    """All modules of the package, sorted by name."""
+def modules(package: Path = PACKAGE) -> tuple[Module, ...]:
+    """All modules of a package, sorted by name."""
     found = []
-    for path in sorted(PACKAGE.rglob("*.py")):
-        parts = list(path.relative_to(PACKAGE.parent).with_suffix("").parts)
+    for path in sorted(package.rglob("*.py")):
+        parts = list(path.relative_to(package.parent).with_suffix("").parts)
         if parts[-1] == "__init__":
             parts.pop()
         text = path.read_text(encoding="utf-8")

@@ -56,6 +56,6 @@ def test_no_public_name_loads_a_driver_or_starts_a_thread_by_being_touched():
 
 def test_the_test_tools_for_applications_load_neither_pytest_nor_the_conformance_suites():
     found = _import("from celeriac.testing import *; import celeriac.testing.fixtures")
-    unwanted = ("pytest", "hypothesis", "celeriac_conformance", "celeriac.chaos")
+    unwanted = ("pytest", "hypothesis", "celeriac_conformance")
     assert "celeriac.testing.sandbox" in found["modules"]
     assert not [name for name in found["modules"] if name.startswith(unwanted)]

@@ -26,7 +26,7 @@ LAYERS = (
     {"operations"},
     {"app"},
     {"public"},
-    {"testing", "chaos", "web"},
+    {"testing", "web"},
     {"console"},
     {"cli", "contrib"},
 )
@@ -266,8 +266,7 @@ def test_only_the_registry_and_test_support_load_adapters():
     wrong = [
         f"{module.where}:{found.line} imports {found.target}"
         for module in modules()
-        if module.package not in {"adapters", "testing", "chaos", "contrib"}
-        and not module.name.startswith("celeriac.backends.")
+        if module.package not in {"adapters", "testing", "contrib"} and not module.name.startswith("celeriac.backends.")
         for found in imports(module)
         if package_of(found.target) == "adapters" and found.target not in {REGISTRY, *TABLES}
     ]

@@ -8,7 +8,7 @@ from collections import defaultdict
 
 import pytest
 
-from arch.source import PACKAGE, Definition, all_definitions, count_branches, modules, parameters
+from arch.source import PACKAGE, Definition, all_definitions, count_branches, definitions, modules, parameters
 from support.paths import ROOT
 
 BRANCHES_MAX = 20
@@ -73,7 +73,13 @@ def test_branches_are_counted(body, branches):
 
 
 def test_a_function_has_at_most_20_branches():
-    counts = {one.key: count_branches(one.node) for one in all_definitions() if isinstance(one.node, Functions)}
+    chaos_modules = modules(ROOT / "conformance/src/celeriac_conformance/chaos")
+    counts = {
+        definition.key: count_branches(definition.node)
+        for module in (*modules(), *chaos_modules)
+        for definition in definitions(module)
+        if isinstance(definition.node, Functions)
+    }
     assert {key: count for key, count in counts.items() if count > BRANCHES_MAX} == {}
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from celeriac.chaos.runner import ChaosPlan, as_json, run
+from celeriac_conformance.chaos.runner import ChaosPlan, as_json, run
 from support.proof_size import sized
 from support.waiting import SCALE
 

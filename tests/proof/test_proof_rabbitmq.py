@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from celeriac.chaos.runner import ChaosPlan, as_json, run
+from celeriac_conformance.chaos.runner import ChaosPlan, as_json, run
 from celeriac_conformance.proxy import FaultyProxy
 from support.proof_size import sized
 from support.scenarios import (

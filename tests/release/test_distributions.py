@@ -97,3 +97,15 @@ def test_all_extras_resolve_together(name, python, tmp_path):
     )
     assert "does not have an extra" not in done.stderr
     assert "\npsycopg-binary==" in done.stdout
+
+
+def test_chaos_says_how_to_install_it_and_then_runs(tmp_path):
+    programs = tmp_path / "venv" / "bin"
+    run(sys.executable, "-m", "venv", programs.parent, cwd=tmp_path)
+    run(programs / "python", "-m", "pip", "install", wheel_of("celeriac"), cwd=tmp_path)
+    options = ("--tasks", "300", "--workers", "2", "--kill-each", "0.3s", "--task-time", "30ms")
+    chaos = (programs / "celeriac", "chaos", *options)
+
+    advice = run(*chaos, cwd=tmp_path, status=78).stderr.rpartition("run: ")[2]
+    run(*shlex.split(advice, comments=True), cwd=ROOT)
+    assert run(*chaos, cwd=tmp_path).stdout.endswith("PASSED\n")

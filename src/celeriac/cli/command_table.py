@@ -17,7 +17,7 @@ _GROUPS = {
     "Watch": ("console", "status", "top", "history", "inspect", "events"),
     "Find and fix problems": ("failures", "retry", "task", "why", "workflows", "durable", "control"),
     "Manage queues and stores": ("queues", "limits", "purge", "migrate", "list", "schema", "serve"),
-    "Develop and check": ("doctor", "report", "shell", "chaos", "upgrade", "logtool", "graph"),
+    "Develop and check": ("doctor", "report", "shell", "upgrade", "logtool", "graph"),
 }
 
 _MODULES = {found.name.replace("_", "-"): found.name for found in pkgutil.iter_modules(commands.__path__)}
@@ -31,6 +31,9 @@ HELP_GROUPS = {
 
 COMMANDS = tuple(name for names in HELP_GROUPS.values() for name in names)
 """The names of the built-in commands, in the order of ``--help``."""
+
+CONFORMANCE_COMMANDS = ("chaos",)
+"""The commands that the distribution celeriac-conformance adds."""
 
 UNSUPPORTED = {
     "amqp": "Use `celeriac queues`, `celeriac purge` and `celeriac list bindings`, or RabbitMQ's rabbitmqadmin.",

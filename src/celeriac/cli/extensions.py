@@ -51,6 +51,13 @@ class ExtensionCommand(CliCommand):
         return super().invoke(ctx)
 
 
+class StandaloneCommand(CliCommand):
+    """A class for another package's command that can run without an app.
+
+    Its ``ctx.obj`` is an `Invocation`, and the app is imported only if the command calls `load_app`.
+    """
+
+
 def extension_context(invocation: Invocation) -> ExtensionContext:
     """Import the app and return the context object for another package's command."""
     return structs.replace(ExtensionContext(**structs.asdict(invocation)), app=import_app(invocation))

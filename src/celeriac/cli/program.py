@@ -16,11 +16,12 @@ import click
 
 from celeriac import __version__
 from celeriac.cli.command import DeferredRun, GlobalOptionHint, check_command
-from celeriac.cli.command_table import COMMANDS, HELP_GROUPS, UNSUPPORTED, CommandTable, module_of
-from celeriac.cli.extensions import extension_context
+from celeriac.cli.command_table import COMMANDS, CONFORMANCE_COMMANDS, HELP_GROUPS, UNSUPPORTED, CommandTable, module_of
+from celeriac.cli.extensions import StandaloneCommand, extension_context
 from celeriac.cli.failure import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE, CommandError, to_command_error
 from celeriac.cli.invocation import Invocation
-from celeriac.model.errors import CeleriacError, CeleriacWarning, NoEffectWarning
+from celeriac.model.errors import CeleriacError, CeleriacWarning, MissingDependency, NoEffectWarning
+from celeriac.model.extras import pip_command
 from celeriac.runtime.restart import remember_launch
 from celeriac.system.terminal import is_output_closed
 
@@ -76,6 +77,11 @@ class _LazyGroup(GlobalOptionHint, click.Group):
         name = args[0]
         if name in UNSUPPORTED:
             raise CommandError(f"`celeriac {name}` is not supported.", UNSUPPORTED[name], EXIT_USAGE)
+        if name in CONFORMANCE_COMMANDS and name not in _commands:
+            raise MissingDependency(
+                f"`celeriac {name}` needs the package celeriac-conformance",
+                f"{pip_command('./conformance')}  # in your clone of Celeriac",
+            )
         if not _commands.is_built_in(name):
             check_command(name, self.list_commands(ctx))
         return super().resolve_command(ctx, args)
@@ -196,8 +202,13 @@ def program(ctx: click.Context, /, **params: Any) -> None:
         warnings.simplefilter("ignore", NoEffectWarning)
     if ctx.invoked_subcommand is None:
         click.echo(ctx.get_help())
-    elif not _commands.is_built_in(ctx.invoked_subcommand):
+    elif _expects_loaded_app(ctx.invoked_subcommand):
         ctx.obj = extension_context(ctx.obj)
+
+
+def _expects_loaded_app(name: str) -> bool:
+    """Return whether a command reads the app from ``ctx.obj``, instead of loading it."""
+    return not _commands.is_built_in(name) and not isinstance(_commands[name], StandaloneCommand)
 
 
 def _change_to(folder: str) -> None:

@@ -17,9 +17,9 @@ from typing import Any, get_args
 
 import pytest
 
-from celeriac.chaos.runner import ChaosPlan, ChaosProgress, run
-from celeriac.chaos.tasks import Workload
-from celeriac.chaos.workers import ChaosCluster, ChaosWorkerConfig
+from celeriac_conformance.chaos.runner import ChaosPlan, ChaosProgress, run
+from celeriac_conformance.chaos.tasks import Workload
+from celeriac_conformance.chaos.workers import ChaosCluster, ChaosWorkerConfig
 from support.paths import BROKEN_WORKER
 from support.servers.redis import RedisServer
 from support.waiting import SCALE, eventually
@@ -183,7 +183,7 @@ def test_a_worker_whose_proof_was_ended_while_it_started_ends_too(chaos: Chaos) 
         "parent": int(gone.stdout),
     }
     done = subprocess.run(
-        [sys.executable, "-m", "celeriac", "-A", "celeriac.chaos.app", "worker"],
+        [sys.executable, "-m", "celeriac", "-A", "celeriac_conformance.chaos.app", "worker"],
         cwd=chaos.folder,
         env={**os.environ, "CELERIAC_CHAOS": json.dumps(scene)},
         capture_output=True,

@@ -3,8 +3,8 @@
 from contextlib import closing
 
 from celeriac import Celeriac
-from celeriac.chaos.separate_results import SeparateResultsLog, results_url
 from celeriac.model.message import Record
+from celeriac_conformance.chaos.separate_results import SeparateResultsLog, results_url
 
 URL = "gcpubsub://projects/shop"
 

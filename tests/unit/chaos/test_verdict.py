@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from msgspec import structs
 
-from celeriac.chaos.tasks import CHARGE, REFUND, SHIP, ChaosTaskRun
-from celeriac.chaos.verdict import (
+from celeriac_conformance.chaos.tasks import CHARGE, REFUND, SHIP, ChaosTaskRun
+from celeriac_conformance.chaos.verdict import (
     ClaimInterval,
     Completion,
     Evidence,

@@ -10,11 +10,11 @@ import pytest
 import sqlalchemy as sa
 
 from celeriac.adapters.sql import schema
-from celeriac.adapters.sql.audit import SqlAuditLog
 from celeriac.adapters.sql.backend import SqlBackend
 from celeriac.exceptions import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
 from celeriac.model.chords import ChordHeader, HeaderResult
 from celeriac.model.message import Ack, Bury, Claim, Message, Record, Settlement
+from celeriac_conformance.chaos.audit.sql import SqlAuditLog
 from support.databases import WAIT_S, new_url, variants
 from support.servers.ports import free_port
 from support.servers.sql import sql

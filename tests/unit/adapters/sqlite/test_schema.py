@@ -71,9 +71,8 @@ def test_a_file_can_be_used_back_to_its_last_incompatible_migration(tmp_path: Pa
 
 
 def test_every_insert_names_its_columns_so_that_a_newer_release_can_add_one() -> None:
-    own_tables = {"schema.py", "audit.py"}  # these insert into tables that they have just created
     for module in Path(sqlite.__file__).parent.glob("*.py"):
-        if module.name not in own_tables:
+        if module.name != "schema.py":  # it inserts into tables that it has just created
             assert not re.findall(r"into \w+ (?:values|select)", module.read_text()), module.name
 
 

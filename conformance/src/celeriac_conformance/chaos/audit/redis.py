@@ -11,7 +11,6 @@ import threading
 from collections.abc import Mapping
 from typing import Any
 
-from celeriac.adapters.base.audit import ClaimEntry, RecordEntry, check_mark
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
 from celeriac.adapters.redis.client.connection import RedisConnection
 from celeriac.adapters.redis.client.errors import ServerError
@@ -20,6 +19,7 @@ from celeriac.adapters.redis.client.transport import NOTHING
 from celeriac.adapters.redis.client.url import RedisAddress
 from celeriac.adapters.redis.keys import RedisKeys
 from celeriac.adapters.redis.results import RecordLayout
+from celeriac_conformance.chaos.audit.base import ClaimEntry, RecordEntry, check_mark
 
 _RECEIVE_S = 0.5
 _SCAN = 1000

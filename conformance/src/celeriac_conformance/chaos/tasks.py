@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from celeriac import durable
 from celeriac.app.base import Celeriac
 from celeriac.app.task import Task
-from celeriac.chaos.separate_results import results_url
+from celeriac_conformance.chaos.separate_results import results_url
 
 CONFIG_VARIABLE = "CELERIAC_CHAOS"
 """Environment variable with a worker's configuration.

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from contextlib import closing
 
-from celeriac.adapters.sqlite.audit import SqliteAuditLog
 from celeriac.adapters.table import broker_row
 from celeriac.app.base import Celeriac
+from celeriac_conformance.chaos.audit.sqlite import SqliteAuditLog
 
 BROKERS_WITHOUT_RESULTS = frozenset({"azurestoragequeues", "gcpubsub", "kafka"})
 """Names in `celeriac.adapters.table.BROKERS`."""

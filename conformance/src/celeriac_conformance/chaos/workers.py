@@ -17,12 +17,12 @@ from typing import Any
 
 from msgspec import Struct
 
-from celeriac.chaos.tasks import CONFIG_VARIABLE, Workload
-from celeriac.chaos.verdict import KillKind, ProcessKill
 from celeriac.system.processes import CAN_FORK, is_running, send_signal
 from celeriac.system.signals import Signals
+from celeriac_conformance.chaos.tasks import CONFIG_VARIABLE, Workload
+from celeriac_conformance.chaos.verdict import KillKind, ProcessKill
 
-WORKER_APP = "celeriac.chaos.app"
+WORKER_APP = "celeriac_conformance.chaos.app"
 COMMAND = (sys.executable, "-m", "celeriac")
 KINDS: tuple[KillKind, ...] = ("child", "child", "node", "main")
 """Process kinds to choose a victim from. "child" is listed twice, so that task processes are killed most often."""

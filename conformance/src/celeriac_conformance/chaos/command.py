@@ -15,7 +15,15 @@ from typing import TYPE_CHECKING, Any, get_args
 
 import click
 
-from celeriac.chaos.runner import (
+from celeriac.cli.command import DeferredRun
+from celeriac.cli.extensions import StandaloneCommand
+from celeriac.cli.failure import EXIT_FAILED, EXIT_USAGE, CommandError
+from celeriac.cli.invocation import Invocation, load_app, notice
+from celeriac.cli.output.text import counted
+from celeriac.cli.params import DurationType
+from celeriac.model.urls import parse_url
+from celeriac.settings.adapters import broker_url
+from celeriac_conformance.chaos.runner import (
     SUPPORTED_NAMES,
     SUPPORTED_SCHEMES,
     ChaosOutcome,
@@ -24,15 +32,8 @@ from celeriac.chaos.runner import (
     as_json,
     run,
 )
-from celeriac.chaos.tasks import TASKS_OF_POOL, Workload
-from celeriac.chaos.workers import COMMAND, ChaosError
-from celeriac.cli.command import CliCommand, DeferredRun
-from celeriac.cli.failure import EXIT_FAILED, EXIT_USAGE, CommandError
-from celeriac.cli.invocation import Invocation, load_app, notice
-from celeriac.cli.output.text import counted
-from celeriac.cli.params import DurationType
-from celeriac.model.urls import parse_url
-from celeriac.settings.adapters import broker_url
+from celeriac_conformance.chaos.tasks import TASKS_OF_POOL, Workload
+from celeriac_conformance.chaos.workers import COMMAND, ChaosError
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -69,7 +70,7 @@ _DURATION_TYPE = DurationType(may_be_zero=False)
 _COUNT = click.IntRange(min=1)
 
 
-@click.command(cls=CliCommand, epilog=_EPILOG)
+@click.command(cls=StandaloneCommand, epilog=_EPILOG)
 @click.option("--tasks", type=_COUNT, default=50_000, show_default=True, metavar="N", help="Number of tasks.")
 @click.option("--workers", type=_COUNT, default=8, show_default=True, metavar="N", help="Number of workers.")
 @click.option(

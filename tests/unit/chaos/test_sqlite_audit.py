@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from celeriac.adapters.sqlite.audit import SqliteAuditLog
 from celeriac.adapters.sqlite.broker import SqliteBroker
 from celeriac.model.message import Ack, Message, Record, Release, Settlement
+from celeriac_conformance.chaos.audit.sqlite import SqliteAuditLog
 
 _MARK = "proof-1-"
 

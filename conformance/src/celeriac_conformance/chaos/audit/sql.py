@@ -13,12 +13,12 @@ from typing import Any
 
 import sqlalchemy as sa
 
-from celeriac.adapters.base.audit import ClaimEntry, RecordEntry, check_mark
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured
 from celeriac.adapters.sql import failures
 from celeriac.adapters.sql.database import Database
 from celeriac.adapters.sql.dialects import MYSQL, POSTGRESQL
 from celeriac.adapters.sql.schema import DEAD, message
+from celeriac_conformance.chaos.audit.base import ClaimEntry, RecordEntry, check_mark
 
 _IS_AUDITED = "left({0}task_id, {{length}}) = '{{mark}}'".format
 
@@ -76,7 +76,7 @@ _DELETE = tuple(
 
 
 class SqlAuditLog:
-    """The audit log of a database whose tables exist. Implements `celeriac.adapters.base.audit.AuditLog`.
+    """The audit log of a database whose tables exist. Implements `celeriac_conformance.chaos.audit.base.AuditLog`.
 
     Args:
         mark: Prefix of the audited task ids: 4 to 40 characters of ``a-z 0-9 -``.

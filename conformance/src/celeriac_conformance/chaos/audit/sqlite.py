@@ -11,9 +11,9 @@ from __future__ import annotations
 
 import sqlite3
 
-from celeriac.adapters.base.audit import ClaimEntry, RecordEntry, check_mark
 from celeriac.adapters.sqlite.connection import SqliteConnection
 from celeriac.adapters.sqlite.schema import run_script
+from celeriac_conformance.chaos.audit.base import ClaimEntry, RecordEntry, check_mark
 
 _TIMEOUT_S = 20.0
 """Generous, because the log is read while many processes write."""
@@ -45,7 +45,7 @@ end;
 
 
 class SqliteAuditLog:
-    """The audit log of one existing database. Implements `celeriac.adapters.base.audit.AuditLog`.
+    """The audit log of one existing database. Implements `celeriac_conformance.chaos.audit.base.AuditLog`.
 
     Args:
         path: Path of the database.

@@ -1,4 +1,4 @@
-"""The app that chaos test workers run: ``celeriac -A celeriac.chaos.app worker``."""
+"""The app that chaos test workers run: ``celeriac -A celeriac_conformance.chaos.app worker``."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ import json
 import os
 import sys
 
-from celeriac.chaos.tasks import CONFIG_VARIABLE, make_app
 from celeriac.system.processes import die_with_parent
+from celeriac_conformance.chaos.tasks import CONFIG_VARIABLE, make_app
 
 _CHILD_ENTRY_POINT = "celeriac.cli.spawned"
 """Only a child started by exec has imported this module. Its parent is the worker's main process."""

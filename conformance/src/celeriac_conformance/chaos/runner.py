@@ -1,7 +1,7 @@
 """The chaos test: run many tasks on several workers while killing their processes at random.
 
 `run` sends tasks to a dedicated queue. Until all tasks are done, it repeatedly kills a process of a random worker with
-SIGKILL and restarts dead workers. Then `celeriac.chaos.verdict` compares the results that a client reads, the
+SIGKILL and restarts dead workers. Then `celeriac_conformance.chaos.verdict` compares the results that a client reads, the
 store's audit log and the tasks' own run logs.
 
 - *Lost*: an accepted task that has no final state once all activity has stopped, or that was given up without having
@@ -12,7 +12,7 @@ store's audit log and the tasks' own run logs.
 - *Out of order*: a task that was started before an earlier one of its key was over, or that repeated a recorded step.
 - *Wrong refund*: a durable task that was revoked after its charge and did not refund it, or that refunded in any other case.
 - *Recovery*: the time from the kill of a process until every task that it held is running again or done; see
-  `celeriac.chaos.verdict.recoveries`.
+  `celeriac_conformance.chaos.verdict.recoveries`.
 """
 
 from __future__ import annotations
@@ -32,21 +32,21 @@ from typing import Any, Literal, NamedTuple
 import msgspec
 from msgspec import Struct
 
-from celeriac.adapters.base.audit import AuditLog, RecordEntry
-from celeriac.adapters.sqlite.audit import SqliteAuditLog
 from celeriac.adapters.sqlite.connection import database_path
 from celeriac.adapters.table import AMQP_SCHEMES, BROKERS, broker_row
 from celeriac.app.base import Celeriac
-from celeriac.chaos.separate_results import BROKERS_WITHOUT_RESULTS, SeparateResultsLog, results_url
-from celeriac.chaos.tasks import TASKS_OF_POOL, Workload, make_app, read_run_logs
-from celeriac.chaos.verdict import ChaosReport, ClaimInterval, Completion, Evidence, FinalResult, judge
-from celeriac.chaos.workers import COMMAND, ChaosCluster, ChaosError, ChaosWorkerConfig
 from celeriac.client.journals.store import journal_key
 from celeriac.model.errors import CeleriacError
 from celeriac.model.message import Record
 from celeriac.model.states import READY_STATES
 from celeriac.runtime.batches import batched
 from celeriac.wire.records import decode_record
+from celeriac_conformance.chaos.audit.base import AuditLog, RecordEntry
+from celeriac_conformance.chaos.audit.sqlite import SqliteAuditLog
+from celeriac_conformance.chaos.separate_results import BROKERS_WITHOUT_RESULTS, SeparateResultsLog, results_url
+from celeriac_conformance.chaos.tasks import TASKS_OF_POOL, Workload, make_app, read_run_logs
+from celeriac_conformance.chaos.verdict import ChaosReport, ClaimInterval, Completion, Evidence, FinalResult, judge
+from celeriac_conformance.chaos.workers import COMMAND, ChaosCluster, ChaosError, ChaosWorkerConfig
 
 _REDIS = frozenset({"redis", "rediss", "valkey", "valkeys", "redis+socket", "unix"})
 _MYSQL_DRIVERS = ("", "+pymysql", "+mysqldb")
@@ -336,15 +336,15 @@ def make_audit_log(url: str, mark: str, ids: Sequence[str], folder: str) -> tupl
         path = str(Path(database_path(url)).absolute())
         return f"sqlite:///{path}", SqliteAuditLog(path, mark, id_length)
     if scheme in _SQL:
-        from celeriac.adapters.sql.audit import SqlAuditLog  # loads SQLAlchemy
+        from celeriac_conformance.chaos.audit.sql import SqlAuditLog  # loads SQLAlchemy
 
         return url, SqlAuditLog(url, mark)
     if scheme in _REDIS:
-        from celeriac.adapters.redis.audit import RedisAuditLog  # loads the driver
+        from celeriac_conformance.chaos.audit.redis import RedisAuditLog  # loads the driver
 
         return url, RedisAuditLog(url, mark, id_length)
     if scheme in AMQP_SCHEMES:
-        from celeriac.adapters.amqp.audit import AmqpAuditLog  # loads the codec
+        from celeriac_conformance.chaos.audit.amqp import AmqpAuditLog  # loads the codec
 
         return url, AmqpAuditLog(url, mark, len(ids))
     if scheme in _WITHOUT_RESULTS:
@@ -437,7 +437,7 @@ class _Producer(threading.Thread):
                 self.sent = end
                 while self._disturbances and self._disturbances[0].after_done <= self.done:
                     self._disturb(heapq.heappop(self._disturbances))
-        except BaseException as exc:  # noqa: BLE001 - raised again in the main thread
+        except BaseException as exc:  # raised again in the main thread
             self._error = exc
 
     def _send(self, number: int) -> None:

@@ -22,10 +22,10 @@ from celeriac.adapters.amqp.codec.frames import Deliver
 from celeriac.adapters.amqp.consumer.dispatch import front_queue_name
 from celeriac.adapters.amqp.dead_letters import dead_queue
 from celeriac.adapters.amqp.rpc.replies import decode_reply
-from celeriac.adapters.base.audit import ClaimEntry, RecordEntry
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreRejected
 from celeriac.model.message import Record
 from celeriac.model.states import READY_STATES
+from celeriac_conformance.chaos.audit.base import ClaimEntry, RecordEntry
 
 _MARK = re.compile(r"[a-z0-9-]{4,64}")
 _POLL_S = 0.2

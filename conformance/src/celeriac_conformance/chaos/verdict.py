@@ -17,8 +17,8 @@ from typing import Literal
 
 from msgspec import Struct
 
-from celeriac.chaos.tasks import CHARGE, REFUND, SHIP, ChaosTaskRun
 from celeriac.model.states import READY_STATES, REVOKED, SUCCESS
+from celeriac_conformance.chaos.tasks import CHARGE, REFUND, SHIP, ChaosTaskRun
 
 KillKind = Literal["main", "node", "child"]
 CRASHES_MAX = 3

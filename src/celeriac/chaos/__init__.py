@@ -1,1 +1,0 @@
-"""The implementation of ``celeriac chaos``. Start reading at `celeriac.chaos.runner`."""
