@@ -24,7 +24,7 @@ asked = []
 class NoDrivers:
     def find_spec(self, name, path, target):
         top = name.partition(".")[0]  # the module copy looks for Jython's org
-        if top not in {*sys.stdlib_module_names, "celeriac", "msgspec", "typing_extensions", "org"} and top[0] != "_":
+        if top not in {*sys.stdlib_module_names, "celeriac", "msgspec", "psutil", "typing_extensions", "org"} and top[0] != "_":
             asked.append(top)
             raise ModuleNotFoundError(f"No module named {name!r}", name=name)
 

@@ -90,7 +90,7 @@ CLI_DEPENDENCIES = {"click", "rich"}
 """Only the command line may import these, so that worker processes never load them."""
 
 OPTIONAL = {
-    ("psutil", "celeriac.system.windows"),
+    ("psutil", "celeriac.system.readings"),
     ("pybase64", "celeriac.wire.envelope"),
     ("celery", "celeriac.cli.commands.doctor"),  # asks the compatibility package which names it refuses
     ("yaml", "celeriac.wire"),

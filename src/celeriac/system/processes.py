@@ -41,12 +41,10 @@ reap = _side.reap
 reap_orphans = _side.reap_orphans
 open_resident_bytes = _side.open_resident_bytes
 resident_bytes = _side.resident_bytes
-resident_bytes_of = _side.resident_bytes_of
 resource_usage = _side.resource_usage
 send_signal = _side.send_signal
 signal_thread = _side.signal_thread
 spawn = _side.spawn
-thread_count = _side.thread_count
 try_reap = _side.try_reap
 
 # Exit codes from sysexits.h.

@@ -10,6 +10,7 @@ from typing import Any
 
 from celeriac.core.engine.effects import LogMessage
 from celeriac.logs.format import on_one_line
+from celeriac.model.extras import pip_command
 from celeriac.model.message import Head
 from celeriac.model.policy import EnginePolicy, TaskPolicy
 from celeriac.pools.pool import HostedPool
@@ -55,6 +56,16 @@ def warn_of_single_items(tasks: Iterable[TaskPolicy]) -> None:
             ", ".join(names),
             extra={"action": "batches_of_one"},
         )
+
+
+def warn_without_psutil() -> None:
+    """Log what a worker cannot do without psutil."""
+    log.warning(
+        "Without psutil, this worker does not report the memory of its processes, refuse a SQLite file on a network "
+        "file system, or detect native threads for worker_start='auto'. To install it, run: %s",
+        pip_command("psutil"),
+        extra={"action": "psutil_missing"},
+    )
 
 
 def log_pool_warnings(config: WorkerConfig, tasks: Sequence[TaskPolicy]) -> None:

@@ -11,7 +11,8 @@ from functools import cache
 from typing import Any
 
 from celeriac.model.errors import ImproperlyConfigured
-from celeriac.system.processes import descriptor_shortage, thread_count
+from celeriac.system.processes import descriptor_shortage
+from celeriac.system.readings import thread_count
 from celeriac.system.signals import Signals, reset_in_forks
 
 STOP_SIGNALS = (Signals.SIGTERM, Signals.SIGINT, Signals.SIGQUIT)

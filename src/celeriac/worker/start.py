@@ -10,19 +10,22 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from celeriac.logs.setup import setup_logs
+from celeriac.model.errors import MissingDependency
+from celeriac.model.extras import pip_command
 from celeriac.model.run import Runnable
 from celeriac.runtime.known_servers import create_known_servers
 from celeriac.runtime.patching import patch_late, patch_suspended
 from celeriac.runtime.restart import export_to_restart, remember_launch, restart_process
 from celeriac.runtime.signals import worker_process_init
-from celeriac.system.processes import CAN_FORK, listening_descriptors, name_process
+from celeriac.system.processes import CAN_FORK, listening_descriptors, name_process, resident_bytes
+from celeriac.system.readings import load_psutil
 from celeriac.system.signals import Signals, set_handler
 from celeriac.worker.autoreload import Reloader
 from celeriac.worker.bootsteps.controller import WorkController
 from celeriac.worker.config import WorkerConfig, with_pools_of
 from celeriac.worker.ipc import WorkerEnded
 from celeriac.worker.launcher import Rendezvous
-from celeriac.worker.log import announce_ready, announce_start, log_pool_warnings
+from celeriac.worker.log import announce_ready, announce_start, log_pool_warnings, warn_without_psutil
 from celeriac.worker.main_process import run_in_main
 from celeriac.worker.main_signals import MainSignals
 from celeriac.worker.preloads import with_preloads
@@ -46,6 +49,7 @@ def run_worker(
 
     Raises:
         ImproperlyConfigured: The limit on open files is too low, or a bootstep is invalid.
+        MissingDependency: There is a memory limit, and this system needs psutil to enforce it.
     """
     config = worker.config
     beside = beside or nullcontext()
@@ -61,6 +65,7 @@ def run_worker(
         config = after_logging()
     name_process("celeriac-main")
     patch_late(config.green_pool)
+    _check_psutil(config)  # after the patch, because psutil keeps the `time.sleep` that it finds at import
     worker.main_pid = os.getpid()
     worker.reloader = reloader = Reloader(config.workdir, config.loaded_at or time.time())
     if config.pool_restarts:
@@ -94,6 +99,15 @@ def run_worker(
             export_to_restart(name, value)
         restart_process(runs_exit_handlers=True)
     return code
+
+
+def _check_psutil(config: WorkerConfig) -> None:
+    """If psutil is missing, log what does not work, and refuse a memory limit that could not be enforced."""
+    if load_psutil() is not None:
+        return
+    if config.memory_per_child_max_kib and not resident_bytes():
+        raise MissingDependency("worker_max_memory_per_child needs psutil on this system", pip_command("psutil"))
+    warn_without_psutil()
 
 
 def _make_starter(worker: WorkController, known_servers_fd: int) -> ProcessStarter:

@@ -1,4 +1,5 @@
-"""Workers run on builds of Python that lack optional names of the standard library, and without Linux's facilities.
+"""Workers run on builds of Python that lack optional names of the standard library, without Linux's facilities, and
+without psutil.
 
 `.ci/interpreters` also runs this file under each supported version of Python.
 """
@@ -7,6 +8,8 @@ from __future__ import annotations
 
 import os
 import signal
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -34,6 +37,11 @@ for name in [name for name in vars(select) if name.lower().startswith("epoll")]:
     delattr(select, name)
 system = os.uname()
 os.uname = lambda: os.uname_result(("POSIX", *system[1:]))
+"""
+
+NO_PSUTIL = """
+import sys
+sys.modules["psutil"] = None
 """
 
 POOLS = {"sqlite": "prefork,asyncio", "redis": "solo", "rabbit": "threads"}
@@ -79,3 +87,45 @@ def test_a_worker_runs_without_optional_names(tmp_path: Path, broker_url: str, p
         assert worker.stop() == 0
         assert "wakeups are unavailable" not in worker.output()
         assert "Traceback" not in worker.output()
+
+
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+def test_without_psutil_a_worker_says_so_and_a_kill_loses_no_task(tmp_path: Path, pool: str) -> None:
+    environment = hiding(tmp_path, NO_PSUTIL)
+    with running(tmp_path, "-P", pool, "-c", "1", environment=environment) as (app, worker):
+        result = app.send_task("process_jobs.wait_for_file", ("runs",))
+        eventually(lambda: lines(tmp_path / "runs"))
+        (status,) = eventually(app.operations.workers.list)
+        assert {process.resident_bytes for process in status.processes} == {None}
+        assert worker.output().count("Without psutil, this worker does not report the memory") == 1
+        pids = worker.tree()
+        worker.stop(signal.SIGKILL)
+        eventually(lambda: not any(map(is_alive, pids)))
+        (tmp_path / "runs.go").touch()
+        with running(tmp_path, "-P", pool, "-c", "1", environment=environment) as (_, second):
+            assert result.get(timeout=30 * SCALE) == "done"
+            assert second.stop() == 0
+            assert "Traceback" not in worker.output() + second.output()
+
+
+@pytest.mark.parametrize("program", [NO_PSUTIL, SITECUSTOMIZE + NOT_LINUX], ids=["no_psutil", "not_linux"])
+def test_a_memory_limit_takes_effect_with_either_linux_or_psutil(tmp_path: Path, program: str) -> None:
+    environment = hiding(tmp_path, program)
+    with running(tmp_path, "-c", "1", "--max-memory-per-child", "1000", environment=environment) as (app, worker):
+        assert app.send_task("process_jobs.add", (2, 3)).get(timeout=20 * SCALE) == 5
+        eventually(lambda: "A child is replaced after 1 tasks" in worker.output())
+
+
+def test_a_memory_limit_is_refused_with_neither_linux_nor_psutil(tmp_path: Path) -> None:
+    process = subprocess.run(
+        [sys.executable, "-m", "celeriac", "worker", "--max-memory-per-child", "1000"],
+        cwd=tmp_path,
+        env=os.environ | hiding(tmp_path, SITECUSTOMIZE + NOT_LINUX + NO_PSUTIL),
+        capture_output=True,
+        text=True,
+        timeout=30 * SCALE,
+        check=False,
+    )
+    assert "Error: worker_max_memory_per_child needs psutil on this system" in process.stderr
+    assert "Next:  To install it, run: " in process.stderr
+    assert process.returncode == 78

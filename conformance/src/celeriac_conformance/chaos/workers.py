@@ -10,14 +10,18 @@ import subprocess
 import sys
 import time
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from msgspec import Struct
 
+from celeriac.model.errors import MissingDependency
+from celeriac.model.extras import pip_command
+from celeriac.system.machine import SYSTEM_NAME
 from celeriac.system.processes import CAN_FORK, is_running, send_signal
+from celeriac.system.readings import load_psutil
 from celeriac.system.signals import Signals
 from celeriac_conformance.chaos.tasks import CONFIG_VARIABLE, Workload
 from celeriac_conformance.chaos.verdict import KillKind, ProcessKill
@@ -73,8 +77,10 @@ class ChaosCluster:
     """
 
     def __init__(self, config: ChaosWorkerConfig, count: int) -> None:
-        if not (CAN_FORK and Path("/proc/self/task").exists()):
-            raise ChaosError("chaos needs fork, and /proc to find processes: run it on Linux")
+        if not CAN_FORK or SYSTEM_NAME != "Linux":
+            raise ChaosError("chaos needs fork, and process names to tell a worker's processes apart: run it on Linux")
+        if load_psutil() is None:
+            raise MissingDependency("chaos needs psutil", pip_command("psutil"))
         self._config = config
         self._environment = config.environment()
         self._workers: list[subprocess.Popen[bytes]] = []
@@ -223,33 +229,29 @@ class ChaosCluster:
 
     def _all(self) -> list[int]:
         """Return the ids of all processes that have this test's configuration in their environment, even orphans."""
-        mark = f"{CONFIG_VARIABLE}={self._environment[CONFIG_VARIABLE]}".encode()
-        return [pid for pid in _pids(os.listdir("/proc")) if pid != os.getpid() and mark in _environ(pid)]
+        mark = self._environment[CONFIG_VARIABLE]
+        return [pid for pid in load_psutil().pids() if pid != os.getpid() and _config_of(pid) == mark]
 
 
-def _pids(names: Iterable[str]) -> list[int]:
-    return [int(name) for name in names if name.isdigit()]
-
-
-def _environ(pid: int) -> bytes:
-    """Return a process's environment, or b"" if the process is gone, a zombie or owned by another user."""
-    with suppress(OSError):
-        return Path(f"/proc/{pid}/environ").read_bytes()
-    return b""
+def _config_of(pid: int) -> str:
+    """Return the test configuration in a process's environment, or an empty string."""
+    psutil = load_psutil()
+    with suppress(psutil.Error, OSError):  # it has ended, or belongs to another user
+        return str(psutil.Process(pid).environ().get(CONFIG_VARIABLE, ""))
+    return ""
 
 
 def _members(main: int, kind: KillKind) -> list[int]:
     """Return the ids of a main process's children of the given kind."""
-    return [pid for pid in _children_of(main) if (_name_of(pid) == _NODE) == (kind == "node")]
-
-
-def _children_of(pid: int) -> Sequence[int]:
-    with suppress(OSError):
-        return [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text(encoding="ascii").split()]
+    psutil = load_psutil()
+    with suppress(psutil.Error, OSError):  # it has ended
+        pids = sorted(child.pid for child in psutil.Process(main).children())
+        return [pid for pid in pids if (_name_of(pid) == _NODE) == (kind == "node")]
     return []
 
 
 def _name_of(pid: int) -> str:
-    with suppress(OSError):
-        return Path(f"/proc/{pid}/comm").read_text(errors="replace").strip()
+    psutil = load_psutil()
+    with suppress(psutil.Error, OSError):  # it has ended
+        return str(psutil.Process(pid).name())
     return ""

@@ -1,4 +1,4 @@
-"""The /proc file system of Linux."""
+"""The /proc file system of Linux, for what psutil cannot read, or not fast enough."""
 
 from __future__ import annotations
 

@@ -3,7 +3,7 @@
 | Linux | Elsewhere |
 |---|---|
 | a signal at the parent's death | a thread that watches the parent's process id |
-| /proc | `getrusage` for memory, and no check for what only /proc can tell |
+| /proc | psutil for this process's memory, and no check for what only /proc can tell |
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from typing import Any, NoReturn
 
 from celeriac.system.fork import before_worker_fork
 from celeriac.system.posix.proc import IS_LINUX, read_proc
+from celeriac.system.readings import is_zombie, resident_bytes_of
 
 # Values from the kernel's ABI. Python lacks some of the names when it was built against old C headers.
 _PR_SET_PDEATHSIG = 1
@@ -32,11 +33,7 @@ _PR_SET_CHILD_SUBREAPER = 36
 _PR_GET_CHILD_SUBREAPER = 37
 _F_SETSIG = 10
 
-# Positions in /proc/PID/stat, counted from the end of the process name.
-_STAT_STATE = 0
 _STATM_BYTES = 64
-_STAT_THREADS = 17
-
 _TGKILL = {"x86_64": 234, "aarch64": 131}
 _OOM_SCORE_CHILD = 300
 _PARENT_POLL_S = 0.2
@@ -171,19 +168,14 @@ def is_root() -> bool:
 
 
 def is_running(pid: int) -> bool:
-    """Return whether a process exists. Without /proc, one that has ended counts until its parent has reaped it."""
+    """Return whether a process exists. Without psutil, one that has ended counts until its parent has reaped it."""
     try:
         os.kill(pid, 0)
     except ProcessLookupError:
         return False
     except PermissionError:
         pass  # it belongs to another user
-    stat = read_proc(f"{pid}/stat")
-    if not stat:
-        return True
-    fields = stat.rpartition(")")[2].split()
-    # The state is that of the first thread, which is a zombie for a moment while another thread calls exec.
-    return fields[_STAT_STATE] != "Z" or fields[_STAT_THREADS] != "1"
+    return not is_zombie(pid)
 
 
 def signal_thread(pid: int, native_id: int, signum: int) -> bool:
@@ -269,29 +261,16 @@ def listening_descriptors() -> list[int]:
 def prefer_for_oom() -> None:
     """Make this process the OOM killer's first choice among the worker's processes."""
     if IS_LINUX:
-        with suppress(OSError), open("/proc/self/oom_score_adj", "w", encoding="ascii") as file:  # noqa: PTH123 - as above
+        with suppress(OSError), open("/proc/self/oom_score_adj", "w", encoding="ascii") as file:  # noqa: PTH123 - pathlib is slow to import
             file.write(str(_OOM_SCORE_CHILD))
 
 
-def thread_count() -> int:
-    """Return the number of threads in this process. Only Linux also counts those that Python does not know."""
-    stat = read_proc("self/stat")
-    return int(stat.rpartition(")")[2].split()[_STAT_THREADS]) if stat else threading.active_count()
-
-
 def resident_bytes() -> int:
-    """Return the resident set size in bytes, or its peak if the system does not report the current value."""
-    size = resident_bytes_of(os.getpid())
-    if size is not None:
-        return size
-    peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-    return peak if sys.platform == "darwin" else peak * 1024
-
-
-def resident_bytes_of(pid: int) -> int | None:
-    """Return the resident set size of a process in bytes, or None if it has exited or the system is not Linux."""
-    sizes = read_proc("self/statm" if pid == os.getpid() else f"{pid}/statm")
-    return int(sizes.split()[1]) * resource.getpagesize() if sizes else None
+    """Return this process's resident set size in bytes, or 0 if there is neither /proc nor psutil."""
+    # A memory limit is checked after every task, and psutil takes twice as long.
+    if sizes := read_proc("self/statm"):
+        return int(sizes.split()[1]) * resource.getpagesize()
+    return resident_bytes_of(os.getpid()) or 0
 
 
 def open_resident_bytes() -> Callable[[], int]:

@@ -15,6 +15,8 @@ from contextlib import suppress
 from functools import cache
 from typing import TYPE_CHECKING, NamedTuple, NoReturn
 
+from celeriac.system.readings import load_psutil, resident_bytes_of
+
 if TYPE_CHECKING:
     import subprocess
 
@@ -193,37 +195,27 @@ def has_terminal() -> bool:
 
 
 def resident_bytes() -> int:
-    """Return the size of the working set in bytes."""
-    import psutil
-
-    return int(psutil.Process().memory_info().rss)
-
-
-def resident_bytes_of(pid: int) -> int | None:
-    """Return the size of a process's working set in bytes, or None if it has exited."""
-    import psutil
-
-    try:
-        return int(psutil.Process(pid).memory_info().rss)
-    except psutil.Error:
-        return None
+    """Return the size of the working set in bytes, or 0 without psutil."""
+    return resident_bytes_of(os.getpid()) or 0
 
 
 def open_resident_bytes() -> Callable[[], int]:
     """Return a `resident_bytes` that is cheap enough for every task."""
-    import psutil
-
+    psutil = load_psutil()
+    if psutil is None:
+        return resident_bytes
     process = psutil.Process()
     return lambda: int(process.memory_info().rss)
 
 
 def resource_usage() -> dict[str, float]:
     """Return those fields of getrusage(2), less ``ru_``, that have a counterpart."""
-    import psutil
-
     times = os.times()
-    memory = psutil.Process().memory_info()
-    return {"utime": times.user, "stime": times.system, "maxrss": getattr(memory, "peak_wset", memory.rss) // 1024}
+    usage = {"utime": times.user, "stime": times.system}
+    if psutil := load_psutil():
+        memory = psutil.Process().memory_info()
+        usage["maxrss"] = getattr(memory, "peak_wset", memory.rss) // 1024
+    return usage
 
 
 def descriptor_shortage(children: int) -> str | None:
@@ -231,9 +223,6 @@ def descriptor_shortage(children: int) -> str | None:
     if children <= _CHILDREN_MAX:
         return None
     return f"a worker can have {_CHILDREN_MAX} processes on this system, not {children}: start more workers"
-
-
-thread_count = threading.active_count
 
 
 def signal_thread(_pid: int, _native_id: int, _signum: int) -> bool:

@@ -30,7 +30,8 @@ from celeriac.model.run import Runnable
 from celeriac.model.states import REVOKED
 from celeriac.pools.inspection import InspectedChild
 from celeriac.runtime.recent import RecentSet
-from celeriac.system.processes import resident_bytes_of, resource_usage
+from celeriac.system.processes import resource_usage
+from celeriac.system.readings import resident_bytes_of
 from celeriac.system.signals import signal_number
 from celeriac.wire.protocol2 import decode_head, decode_request
 from celeriac.wire.serialization.encryption import ENCRYPTED

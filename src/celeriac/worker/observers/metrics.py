@@ -14,7 +14,7 @@ from celeriac.core.engine.effects import FinalState
 from celeriac.core.engine.state import EngineState, InFlightJob
 from celeriac.model.message import Delivery, Head
 from celeriac.model.states import FAILURE, RETRY, SUCCESS
-from celeriac.system.processes import resident_bytes_of
+from celeriac.system.readings import resident_bytes_of
 from celeriac.wire.ipc import DoneFrame
 from celeriac.worker.control.snapshot import pool_use
 from celeriac.worker.observers.base import NodeObserver

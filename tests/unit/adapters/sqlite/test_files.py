@@ -8,16 +8,17 @@ import pytest
 
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.sqlite.connection import check_location, database_path
+from celeriac.system.readings import Mount, mounts
 from celeriac.system.windows.machine import network_file_system
 
-MOUNTS = """\
-22 1 254:0 / / rw,relatime shared:1 - ext4 /dev/vda rw
-40 22 0:35 / /mnt/share rw,relatime shared:9 - nfs4 server:/export rw,vers=4.2
-41 22 0:36 / /mnt/my\\040disk rw - cifs //server/disk rw
-42 40 254:9 / /mnt/share/local rw - xfs /dev/vdb rw
-43 22 0:37 / /data rw - ext4 /dev/vdc rw
-44 22 0:38 / /data rw master:3 propagate_from:2 - fuse.sshfs me@host: rw
-"""
+MOUNTS = [
+    Mount("/", "ext4"),
+    Mount("/mnt/share", "nfs4"),
+    Mount("/mnt/my disk", "cifs"),
+    Mount("/mnt/share/local", "xfs"),
+    Mount("/data", "ext4"),
+    Mount("/data", "fuse.sshfs"),
+]
 
 
 @pytest.mark.posix("reads a table of mounts")
@@ -50,20 +51,21 @@ def test_on_windows_a_unc_path_is_on_a_share(path: str, is_share: bool) -> None:
 def test_a_network_file_system_is_refused_by_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from celeriac.system.posix import machine
 
-    monkeypatch.setattr(machine, "_NETWORK", frozenset({machine.file_system_of(str(tmp_path), _own_mounts())}))
+    monkeypatch.setattr(machine, "_NETWORK", frozenset({machine.file_system_of(str(tmp_path), mounts())}))
     with pytest.raises(StoreMisconfigured, match=r"network file system \(\w+\)"):
         check_location(str(tmp_path / "x.db"))
 
 
-def _own_mounts() -> str:
-    return Path("/proc/self/mountinfo").read_text(encoding="utf-8")
+@pytest.mark.skipif(not Path("/proc/self").exists(), reason="needs /proc")
+def test_the_mounts_include_file_systems_without_a_device_as_network_ones_are() -> None:
+    assert Mount("/proc", "proc") in mounts()
 
 
 @pytest.mark.posix("reads a table of mounts")
 def test_a_local_file_system_is_accepted(tmp_path: Path) -> None:
     from celeriac.system.posix.machine import file_system_of
 
-    assert file_system_of(str(tmp_path), _own_mounts()) not in {"", "nfs"}
+    assert file_system_of(str(tmp_path), mounts()) not in {"", "nfs"}
     check_location(str(tmp_path / "x.db"))
 
 
