@@ -48,7 +48,6 @@ from celeriac.adapters.sql.messages import (
     rows_of,
 )
 from celeriac.adapters.sql.results import Results
-from celeriac.adapters.sql.single_ack import SingleAck, is_single_ack
 from celeriac.adapters.sql.transactions import SqlTransactions
 from celeriac.adapters.sql.wakeups import SqlWakeups
 from celeriac.model.facts import BrokerFacts
@@ -121,7 +120,6 @@ class SqlBroker(Broker):
         self._listener = Listener(db, lambda: CHANNEL, options)
         self._write_once = db.execute if db.family == POSTGRESQL else db.write
         """Runs a body that is a single statement on PostgreSQL."""
-        self._single_ack: SingleAck | None = None
         self._claim_numbers = itertools.count()
 
         self.wakeups = self._wakeups = SqlWakeups(
@@ -177,8 +175,6 @@ class SqlBroker(Broker):
         self._tables.require(schema.BROKER)
         if self._results is not None:
             self._results.prepare()
-        if self.database.family == POSTGRESQL:
-            self._single_ack = SingleAck(self._messages, self._results)
 
     def close(self) -> None:
         """Close all connections. Claims remain until their lease expires. Idempotent."""
@@ -280,9 +276,9 @@ class SqlBroker(Broker):
             len(deliveries), claim.limit, has_lanes=self._has_lanes(claim), skips_lanes=bool(self._lane_claims.skipped)
         )
 
-    def _has_lanes(self, claim: Claim | None) -> bool:
+    def _has_lanes(self, claim: Claim) -> bool:
         """Return whether one of the queues had messages in lanes when it was last read."""
-        return claim is not None and not self._lane_claims.queues.isdisjoint(claim.queues)
+        return not self._lane_claims.queues.isdisjoint(claim.queues)
 
     def _hold(self, deliveries: Sequence[Delivery]) -> None:
         self._bounds.claims += len(deliveries)
@@ -333,19 +329,11 @@ class SqlBroker(Broker):
     def _commit(
         self, settlements: Sequence[Settlement], follow_ups: Sequence[list[Row]], claim: Claim | None
     ) -> _Committed:
-        """Commit in the cheapest way that these settlements allow, together with the claim if that is possible."""
-        if self._ordered and any(each.receipt in self._ordered for each in settlements):
-            if self.database.family == MYSQL:
-                # There, transactions that both free and take ordered lanes often deadlock on the index of held lanes.
-                return self._commit_transaction(settlements, follow_ups, None)._replace(is_claim_left=True)
-        elif self._single_ack and not self._has_lanes(claim) and is_single_ack(settlements, claim):
-            return self._commit_acks(partial(self._commit_single_ack, self._single_ack, settlements[0]), claim)
+        """Commit the settlements, together with the claim if that is possible."""
+        if self.database.family == MYSQL and self._lanes_of(settlements):
+            # There, transactions that both free and take ordered lanes often deadlock on the index of held lanes.
+            return self._commit_transaction(settlements, follow_ups, None)._replace(is_claim_left=True)
         return self._commit_transaction(settlements, follow_ups, claim)
-
-    def _commit_single_ack(self, statement: SingleAck, settlement: Settlement, claim: Claim | None) -> _Committed:
-        settled = self.database.execute(statement, self._owner, self._lease_s, settlement, claim)
-        # The statement claims nothing from a queue in which it finds lanes.
-        return _Committed(settled, is_claim_left=not settled.deliveries and self._has_lanes(claim))
 
     def _commit_transaction(
         self, settlements: Sequence[Settlement], follow_ups: Sequence[list[Row]], claim: Claim | None

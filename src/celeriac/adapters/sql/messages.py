@@ -262,9 +262,9 @@ class Messages:
             attempt=m.attempt + 1,
             due_at=NOW + sa.bindparam("lease_s", type_=SECONDS),
         )
-        self.unbounded_claim = _claim_statement(mark, plain.correlate(None), delivered)
-        """PostgreSQL's claim. `claimed` reads its rows."""
-        self.bounded_claim = _claim_statement(mark, self.bounds.next_ready, delivered)
+        self._unbounded_claim = _claim_statement(mark, plain.correlate(None), delivered)
+        """PostgreSQL's claim. `_claimed` reads its rows."""
+        self._bounded_claim = _claim_statement(mark, self.bounds.next_ready, delivered)
         """The same, with the parameters of `ScanBounds.spans_of`."""
         self.lanes = LaneClaims(db, mark, delivered, ordered_priority)
         self._mark = mark.where(db.among(m.id, "ids"))
@@ -327,9 +327,9 @@ class Messages:
         queue = values["source"]
         if self.claims_in_one_statement:
             spans = self.bounds.spans_of((queue,)) or {}
-            statement = self.bounded_claim if spans else self.unbounded_claim
+            statement = self._bounded_claim if spans else self._unbounded_claim
             run = fetch_and_commit if is_last else fetch
-            return self.claimed(queue, run(conn, statement, values | spans))
+            return self._claimed(queue, run(conn, statement, values | spans))
         found = conn.execute(self._next, values).all()
         if not found:
             return []
@@ -340,7 +340,7 @@ class Messages:
         conn.execute(self._mark, {"ids": ids, "owner_id": values["owner_id"], "lease_s": values["lease_s"]})
         return _deliveries_of(sorted(conn.execute(self._delivered, {"ids": ids}), key=_DELIVERY_ORDER))
 
-    def claimed(self, queue: str, rows: Sequence[Any]) -> list[Delivery] | None:
+    def _claimed(self, queue: str, rows: Sequence[Any]) -> list[Delivery] | None:
         """Return the deliveries of PostgreSQL's claim, or None if it claimed nothing because the queue has lanes."""
         first = rows[0]
         if first.in_lane is not None:

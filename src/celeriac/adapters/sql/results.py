@@ -23,7 +23,7 @@ from celeriac.adapters.sql import chords, schema
 from celeriac.adapters.sql.database import BATCH_ROWS, Database, Row, delete_some
 from celeriac.adapters.sql.dialects import BYTES, MOMENT, MYSQL, NEVER, POSTGRESQL, SECONDS, SERIAL, TEXT, name_type
 from celeriac.adapters.sql.rows import columns_of, record_of
-from celeriac.adapters.sql.statements import BulkInsert, column_parameter, fetch, notify
+from celeriac.adapters.sql.statements import BulkInsert, fetch, notify
 from celeriac.model.errors import BackendRejected
 from celeriac.model.message import Record
 from celeriac.model.states import PENDING, READY_STATES, SUCCESS
@@ -42,7 +42,7 @@ def result_channel(reply_to: str) -> str:
     return f"celeriac_{reply_to}"
 
 
-def notify_senders(conn: sa.Connection, records: Sequence[Record]) -> None:
+def _notify_senders(conn: sa.Connection, records: Sequence[Record]) -> None:
     """Wake the processes that wait for these records, after the commit."""
     notify(conn, [(result_channel(each.reply_to), each.id) for each in records if _ADDRESS.fullmatch(each.reply_to)])
 
@@ -113,18 +113,7 @@ class ResultTable:
             values = {name: insert.excluded[name] for name in self._names if name != key.name}
             return insert.on_conflict_do_update(index_elements=[key], set_=values, where=replaceable)
 
-        self._upsert = upsert
         self._insert = BulkInsert(db.family, table, self._names, upsert)
-
-    def write_after(self, source: sa.CTE) -> sa.CTE:
-        """Return PostgreSQL's clause that writes the row of `parameters_of`, if `source` has a row."""
-        values = sa.select(*(column_parameter(self.table.c[name]) for name in self._names)).select_from(source)
-        return self._upsert(postgresql.insert(self.table).inline().from_select(self._names, values)).cte("stored")
-
-    def parameters_of(self, key: str, row: Row) -> Row:
-        """Return the parameters of `write_after`."""
-        values = {f"{name}_": row.get(name) for name in self._names}
-        return values | {f"{self._key.name}_": key, "now": time.time()}
 
     def write(self, conn: sa.Connection, rows: Mapping[str, Row]) -> None:
         """Insert or replace rows, which are given by their ids. A SUCCESS is not replaced."""
@@ -220,11 +209,7 @@ class Results:
             self.tasks.write(conn, tasks)
         if groups:
             self.groups.write(conn, groups)
-        notify_senders(conn, records)
-
-    def parameters_of(self, record: Record) -> Row:
-        """Return the parameters with which ``tasks.write_after`` stores the record of a task."""
-        return self.tasks.parameters_of(record.id, _row_of(record, time.time()))
+        _notify_senders(conn, records)
 
     def record_rejection(self, records: Sequence[Record], error: Exception) -> None:
         """Store a FAILURE in place of final records that the database has refused, so that nobody waits for them."""

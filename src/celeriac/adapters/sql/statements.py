@@ -283,7 +283,7 @@ class BulkInsert:
         if family == POSTGRESQL:
             arrays = [array_parameter(table.c[name], f"{name}_") for name in columns]
             source = sa.func.unnest(*arrays).table_valued(*columns).render_derived()
-            row = sa.select(*(column_parameter(table.c[name]) for name in columns))
+            row = sa.select(*(_column_parameter(table.c[name]) for name in columns))
             insert = postgresql.insert(table).inline()
             self._one = finish(insert.from_select(columns, row))
             self._many = finish(insert.from_select(columns, sa.select(source)))
@@ -298,7 +298,7 @@ class BulkInsert:
             submit(conn, self._many, {f"{name}_": [row[name] for row in rows] for name in self._columns} | parameters)
 
 
-def column_parameter(column: sa.Column[Any]) -> sa.BindParameter[Any]:
+def _column_parameter(column: sa.Column[Any]) -> sa.BindParameter[Any]:
     """Return the parameter for a value of a column. Its name is the column's with an underscore."""
     return sa.bindparam(f"{column.name}_", type_=_unbounded_type(column))
 
