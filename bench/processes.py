@@ -1,9 +1,12 @@
-"""Reading what the kernel knows of a worker's processes."""
+"""Reading what the kernel knows of a worker's processes, and sending them signals."""
 
 from __future__ import annotations
 
 import contextlib
 import os
+import signal
+import subprocess
+from collections.abc import Iterable
 from pathlib import Path
 
 
@@ -23,6 +26,19 @@ def tree(root: int) -> list[int]:
     for pid in found:
         found.extend(child for child, parent in parents.items() if parent == pid)
     return found
+
+
+def signal_all(pids: Iterable[int], number: int) -> None:
+    """Send a signal to those of the processes that still exist."""
+    for pid in pids:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, number)
+
+
+def kill_tree(process: subprocess.Popen[bytes]) -> None:
+    """Kill a process and its descendants."""
+    signal_all(tree(process.pid), signal.SIGKILL)
+    process.wait()
 
 
 def cpu_s(pid: int) -> float:

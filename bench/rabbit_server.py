@@ -67,6 +67,11 @@ class RabbitServer:
             answer.read()
 
 
+def rabbit_program() -> str | None:
+    """Return the path of rabbitmq-server, or None if it is not installed."""
+    return next((path for path in map(shutil.which, _PROGRAMS) if path), None)
+
+
 def _free_port() -> int:
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
@@ -90,7 +95,7 @@ def _as_rabbit(folder: Path) -> list[str]:
 @contextlib.contextmanager
 def rabbit_server(folder: Path) -> Iterator[RabbitServer]:
     """A server on free ports, as long as the block lasts. Raises BenchError."""
-    program = next((found for found in map(shutil.which, _PROGRAMS) if found), None)
+    program = rabbit_program()
     if program is None:
         raise BenchError("no rabbitmq-server on the PATH; on Debian and Ubuntu: apt-get install rabbitmq-server")
     if Path("/usr/lib/rabbitmq/bin/rabbitmq-server").exists():
@@ -102,6 +107,7 @@ def rabbit_server(folder: Path) -> Iterator[RabbitServer]:
     (home / "rabbitmq.conf").write_text(
         f"listeners.tcp.local = 127.0.0.1:{port}\n"
         f"management.tcp.ip = 127.0.0.1\nmanagement.tcp.port = {management}\n"
+        "distribution.listener.interface = 127.0.0.1\n"
         "collect_statistics_interval = 60000\n"
     )
     (home / "enabled_plugins").write_text("[rabbitmq_management].\n")
@@ -112,6 +118,7 @@ def rabbit_server(folder: Path) -> Iterator[RabbitServer]:
             env={
                 **os.environ,
                 "HOME": str(home),
+                "ERL_EPMD_ADDRESS": "127.0.0.1",
                 "RABBITMQ_NODENAME": f"bench-{secrets.token_hex(4)}@localhost",
                 "RABBITMQ_DIST_PORT": str(spread),
                 "RABBITMQ_MNESIA_BASE": str(home / "mnesia"),

@@ -9,7 +9,7 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -81,8 +81,8 @@ def _redis_command() -> tuple[str, dict[str, str]]:
 
 
 @contextlib.contextmanager
-def redis_server(folder: Path) -> Iterator[Server]:
-    """A server without persistence, as long as the block lasts. Raises BenchError."""
+def redis_server(folder: Path, wrapper: Sequence[str] = ()) -> Iterator[Server]:
+    """A server without persistence, as long as the block lasts. `wrapper` precedes its command. Raises BenchError."""
     command, extra = _redis_command()
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
@@ -90,6 +90,7 @@ def redis_server(folder: Path) -> Iterator[Server]:
     with (folder / "redis.log").open("wb") as log:
         server = subprocess.Popen(
             [
+                *wrapper,
                 command,
                 "--port",
                 str(port),
@@ -107,7 +108,7 @@ def redis_server(folder: Path) -> Iterator[Server]:
             stderr=log,
         )
     try:
-        for _ in range(100):
+        for _ in range(1200):
             with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", port), timeout=1):
                 break
             if server.poll() is not None:

@@ -13,13 +13,13 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
 from bench import ROOT
 from bench.ordinary.work import Counter
-from bench.processes import cpu_s, tree, tree_cpu_s
+from bench.processes import cpu_s, kill_tree, signal_all, tree, tree_cpu_s
 from bench.rabbit_server import RabbitServer
 from bench.redis_server import BenchError, redis_server
 
@@ -109,7 +109,7 @@ class System:
             process = subprocess.Popen(
                 [self._python, *words.split()], cwd=self._folder, env=env, stdin=pipe, stdout=pipe or log, stderr=log
             )
-        self._stack.callback(_kill, process)
+        self._stack.callback(kill_tree, process)
         return process
 
     def _failure(self, what: str) -> BenchError:
@@ -159,12 +159,12 @@ class System:
                 lock = stack.enter_context(_writer_lock(self._database).open("rb"))
                 fcntl.flock(lock, fcntl.LOCK_EX)
                 stack.enter_context(closing(sqlite3.connect(self._database, timeout=30))).execute("BEGIN IMMEDIATE")
-            _signal(self._pids, signal.SIGSTOP)
+            signal_all(self._pids, signal.SIGSTOP)
             time.sleep(_COMMIT_S)
         try:
             yield
         finally:
-            _signal(self._pids, signal.SIGCONT)
+            signal_all(self._pids, signal.SIGCONT)
 
     def measure(self, name: str, count: int) -> dict[str, Cost]:
         """Run a workload of `count` units, and return the cost per unit of each of its rows."""
@@ -190,10 +190,12 @@ class System:
 
 
 def extract(commit: str, folder: Path) -> Path:
-    """Write the sources of a commit to a folder, and return that."""
+    """Write the sources of a commit to a folder, and return that. Raises BenchError."""
     command = ["git", "archive", commit, "src", "shim/src", "examples"]
-    archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=True).stdout
-    subprocess.run(["tar", "-x", "-C", folder], input=archive, check=True)
+    archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=False)
+    if archive.returncode:
+        raise BenchError(f"the baseline {commit!r} must be a commit of this clone: {archive.stderr.decode().strip()}")
+    subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
     return folder
 
 
@@ -204,14 +206,3 @@ def demo_ratio(source: Path) -> float:
     text = subprocess.run(command, env=env, capture_output=True, text=True, timeout=600, check=True).stdout
     workers_s, plain_s = re.findall(r"(?:files in|took) ([\d.]+) s", text)
     return float(workers_s) / float(plain_s)
-
-
-def _signal(pids: Sequence[int], number: int) -> None:
-    for pid in pids:
-        with suppress(ProcessLookupError):
-            os.kill(pid, number)
-
-
-def _kill(process: subprocess.Popen[bytes]) -> None:
-    _signal(tree(process.pid), signal.SIGKILL)
-    process.wait()
