@@ -77,6 +77,9 @@ if settings().derandomize and hasattr(providers, "_get_local_constants"):
     # Hypothesis also draws the constants of the modules that are loaded, which depend on the tests that ran before.
     providers._get_local_constants = lambda: providers._local_constants
 
+_GC_THRESHOLD = 20_000
+"""Allocations between garbage collections. Python's default is 700 or 2,000."""
+
 
 @pytest.fixture(scope="module", autouse=True)
 def _close_apps() -> Iterator[None]:
@@ -128,4 +131,5 @@ def pytest_pycollect_makeitem(collector: pytest.Collector, obj: object) -> list[
 def pytest_collection_finish() -> None:
     """Keep the thousands of collected tests out of every later garbage collection, which would take a second each."""
     gc.freeze()
+    gc.set_threshold(_GC_THRESHOLD)
     gc.enable()

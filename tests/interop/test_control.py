@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
 from collections.abc import Callable
 from typing import Any
 
@@ -11,6 +10,7 @@ import pytest
 from celeriac import Celeriac
 from interop.stage import OURS, REDIS, RPC, THEIRS, Client, MixedFleet, app_of, eventually, package_of
 from interop.worlds import on
+from support.processes import run_python
 from support.waiting import SCALE
 
 pytestmark = [on(REDIS, RPC)]
@@ -171,14 +171,11 @@ def test_tasks_are_revoked_by_their_stamps(fleet: MixedFleet, asker: str, node: 
 
 def _line(stage: MixedFleet, side: str, *words: str) -> str:
     """What a command line of either package prints."""
-    done = subprocess.run(
-        [stage.place.python(side), "-m", package_of(side), "-A", app_of(side), *words],
+    done = run_python(
+        ["-m", package_of(side), "-A", app_of(side), *words],
         cwd=stage.folder,
         env=stage.place.environment(side, side),
-        capture_output=True,
-        text=True,
-        timeout=60 * SCALE,
-        check=False,
+        python=stage.place.python(side),
     )
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout

@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import os
-import subprocess
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
-from support.paths import ROOT, celery_python
-from support.waiting import SCALE
+from support.paths import SHIM_PYTHON, celery_python
+from support.processes import run_python
 from support.workers import Worker
 
-PYTHON = ROOT / ".venvs" / "shim" / "bin" / "python"
+PYTHON = SHIM_PYTHON
 PROJECTS = Path(__file__).parent / "projects"
 
 # They are other people's programs, with tests of their own.
@@ -53,16 +52,11 @@ class Project:
         }
 
     def run(self, *words: str, code: int = 0) -> str:
-        """What a command prints; it has to end with this exit code."""
-        done = subprocess.run(
-            words,
-            cwd=self.folder,
-            env=self.environment,
-            capture_output=True,
-            text=True,
-            timeout=50 * SCALE,
-            check=False,
-        )
+        """Run ``python`` or a script of the environment, check its exit code, and return its output."""
+        program, *arguments = words
+        if program != "python":
+            arguments.insert(0, str(self.python.with_name(program)))
+        done = run_python(arguments, cwd=self.folder, env=self.environment, python=self.python)
         assert done.returncode == code, (
             f"{words} ended with {done.returncode}\n{done.stdout}\n{done.stderr}\n{self.log}"
         )

@@ -9,14 +9,13 @@ import pytest
 
 from shim.conftest import PYTHON
 from support.paths import ROOT
-from support.waiting import SCALE
+from support.processes import run_python
 
 
 @pytest.fixture
 def run(tmp_path):
     def run(program, *arguments, code=0):
-        command = [PYTHON, "-c", textwrap.dedent(program), *arguments]
-        done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60 * SCALE, check=False)
+        done = run_python(["-c", textwrap.dedent(program), *arguments], cwd=tmp_path, python=PYTHON)
         assert done.returncode == code, done.stderr
         return done
 

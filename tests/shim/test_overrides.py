@@ -2,7 +2,6 @@
 
 import json
 import re
-import subprocess
 import textwrap
 
 import pytest
@@ -12,14 +11,14 @@ from shim.conftest import PYTHON
 from shim.test_names import say
 from support.doctor import assert_marked_lines, doctor, messages, write
 from support.paths import ROOT, celery_python
-from support.waiting import SCALE
+from support.processes import run_python
 
 TOOL = ROOT / "scripts" / "celery_methods.py"
 STORING_NOTES = ["done vault.describe", "done vault.join", "stored FAILURE", "stored SUCCESS"]
 
 
 def run(folder, python, *words, code=0):
-    done = subprocess.run([python, *words], cwd=folder, capture_output=True, text=True, timeout=60 * SCALE, check=False)
+    done = run_python(words, cwd=folder, python=python)
     assert done.returncode == code, done.stdout + done.stderr
     return done
 

@@ -1,4 +1,4 @@
-"""A process that imports Celeriac once, and then forks a copy for each ``python -m MODULE`` that a test starts.
+"""A process that imports some libraries once, and then forks a copy for each Python program that a test starts.
 
 Usage: ``python fork_server.py DESCRIPTOR MODULE...``. It imports the modules, and answers each line of JSON on that
 socket with one line until the socket closes. `support.processes` is its client.
@@ -17,6 +17,8 @@ import runpy
 import socket
 import sys
 import time
+from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 
@@ -60,17 +62,36 @@ def run(request: dict[str, Any]) -> None:
     os.environ.update(request["env"])
     time.tzset()
     folders = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
-    sys.path[:0] = map(os.path.abspath, [os.curdir, *folders])
+    sys.path[:0] = map(os.path.abspath, folders)
     importlib.invalidate_caches()
-    _, module, *arguments = request["arguments"]
     sys.orig_argv = [sys.executable, *request["arguments"]]
-    sys.argv = [module, *arguments]
-    runpy.run_module(module, run_name="__main__", alter_sys=True)
+    run_main(*request["arguments"])
+
+
+def run_main(target: str, *arguments: str) -> None:
+    """Run ``-m MODULE``, ``-c CODE`` or a script as the module ``__main__``."""
+    main = sys.modules["__main__"] = ModuleType("__main__")
+    if target == "-m":
+        sys.path.insert(0, str(Path.cwd()))
+        sys.argv = list(arguments)
+        runpy.run_module(arguments[0], run_name="__main__", alter_sys=True)
+    elif target == "-c":
+        sys.path.insert(0, "")
+        sys.argv = [target, *arguments[1:]]
+        exec(compile(arguments[0], "<string>", "exec", dont_inherit=True), vars(main))
+    else:
+        script = Path(target).absolute()
+        sys.path.insert(0, str(script.resolve().parent))
+        sys.argv = [target, *arguments]
+        main.__file__ = str(script)
+        exec(compile(script.read_bytes(), script, "exec", dont_inherit=True), vars(main))
 
 
 if __name__ == "__main__":
     del sys.path[0]  # this folder
+    gc.disable()
     for name in sys.argv[2:]:
         importlib.import_module(name)
     gc.freeze()
+    gc.enable()
     run(serve(int(sys.argv[1])))

@@ -1,7 +1,7 @@
 """Starting Python processes, and keeping their logs for the report of a failed test.
 
-Importing Celeriac is most of the cost of a test's worker or command. On Linux, ``python -m celeriac`` is therefore forked
-from `fork_server.py`, which has imported it already. With ``CELERIAC_TEST_FORK=0`` every process is a new interpreter.
+Imports are most of the cost of a test's worker, command or program. On Linux, these are therefore forked from
+`fork_server.py`, which has done the imports already. With ``CELERIAC_TEST_FORK=0`` every process is a new interpreter.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import atexit
 import json
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -21,12 +22,13 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
+from support.paths import SHIM_PYTHON, celery_python
 from support.waiting import SCALE
 
 _CAN_FORK = sys.platform == "linux" and os.environ.get("CELERIAC_TEST_FORK") != "0"
 _TIMEOUT_S = 60 * SCALE
 _POLL_S = 0.02
-_PRELOADED = (
+_CELERIAC_MODULES = (
     "celeriac.adapters.amqp.broker",
     "celeriac.adapters.redis.backend",
     "celeriac.adapters.redis.broker",
@@ -42,11 +44,22 @@ _PRELOADED = (
     "celeriac.worker.child.main",
     "celeriac.worker.node.build",
     "celeriac.worker.start",
+    "importlib.metadata",
+    "psutil",
 )
 """None of these may import asyncio, since a worker looks whether the app has done that."""
-_READ_AT_STARTUP = ("PYTHON", "LANG", "LC_", "LD_", "AUTOSCALE_KEEPALIVE")
-"""Prefixes of the variables that the interpreter or a preloaded module reads only once."""
-_GREEN_POOLS = ("gevent", "eventlet")
+_MODULES_BY_PYTHON = {
+    sys.executable: _CELERIAC_MODULES,
+    str(SHIM_PYTHON): ("celery", "celery.app.base", *_CELERIAC_MODULES),
+    str(celery_python()): ("celery.bin.celery", "celery.apps.worker", "celery.worker.consumer", "redis"),
+}
+"""What the fork server imports. Any other interpreter is always started anew."""
+_SQL_MODULES = ("celeriac.adapters.sql.backend", "celeriac.adapters.sql.broker", "psycopg")
+_SQL_URL = re.compile(r"(postgresql|mysql)[+\w]*://")
+_DEPENDS_ON_IMPORTS = re.compile(r"gevent|eventlet|sys\.modules|sys\.meta_path|^pytest$")
+"""Signs that a program patches, lists or rewrites modules, so that nothing may be imported before it."""
+_READ_AT_STARTUP = re.compile(r"PYTHON(?!PATH)|LANG|LC_|LD_|C_FORCE_ROOT|AUTOSCALE_KEEPALIVE")
+"""The variables that the interpreter or an imported module reads only once. Each set of values has its own server."""
 _LOG_LINES_MAX = 100
 
 _logs: dict[Process, Path] = {}
@@ -55,15 +68,15 @@ _logs: dict[Process, Path] = {}
 class _ForkServer:
     """The connection to one fork server, which ends with this process."""
 
-    def __init__(self, python: str) -> None:
+    def __init__(self, python: str, modules: tuple[str, ...], variables: frozenset[tuple[str, str]]) -> None:
         self._lock = threading.Lock()
         self._socket, server_socket = socket.socketpair()
         self._socket.settimeout(_TIMEOUT_S)
         program = Path(__file__).with_name("fork_server.py")
         with server_socket:
             self._process = subprocess.Popen(
-                [python, program, str(server_socket.fileno()), *_PRELOADED],
-                env=_SERVER_ENVIRONMENT,
+                [python, program, str(server_socket.fileno()), *modules],
+                env=dict(variables),
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 pass_fds=[server_socket.fileno()],
@@ -201,7 +214,7 @@ def _start(
     python, *arguments = map(str, command)
     env = dict(os.environ if env is None else env)
     with streams[0].open("rb") as stdin, streams[1].open("ab") as stdout, streams[2].open("ab") as stderr:
-        if new_interpreter or not _may_fork(python, arguments, env):
+        if new_interpreter or not _may_fork(python, arguments, cwd, env):
             return subprocess.Popen(
                 command,
                 cwd=cwd,
@@ -212,26 +225,32 @@ def _start(
                 start_new_session=True,
                 creationflags=getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0),
             )
-    server = _fork_server(python)
+    server = _server_for(python, arguments, env)
     paths = [stream.absolute() for stream in streams]
     pid = server.request(arguments=arguments, cwd=Path(cwd).absolute(), env=env, streams=paths)
     return ForkedProcess(server, pid)
 
 
-def _may_fork(python: str, arguments: list[str], env: Mapping[str, str]) -> bool:
+def _may_fork(python: str, arguments: list[str], cwd: Path, env: Mapping[str, str]) -> bool:
     """Return whether a forked process would behave like a new interpreter."""
-    if not _CAN_FORK or python != sys.executable or arguments[:2] != ["-m", "celeriac"]:
+    if not _CAN_FORK or python not in _MODULES_BY_PYTHON:
         return False
-    # A green pool patches the standard library before anything imports it.
-    if any(word.endswith(_GREEN_POOLS) for word in (*arguments, *env.values())):
+    if "LD_PRELOAD" in env:
         return False
-    if any(Path(folder, "sitecustomize.py").exists() for folder in env.get("PYTHONPATH", "").split(os.pathsep)):
+    texts = [*arguments, *env.values()]
+    script = Path(cwd, arguments[0])
+    if script.is_file():
+        texts.append(script.read_text())
+    elif arguments[0] not in ("-m", "-c"):
         return False
-    return _startup_variables(env) == _SERVER_ENVIRONMENT
+    if any(map(_DEPENDS_ON_IMPORTS.search, texts)):
+        return False
+    return not any(Path(folder, "sitecustomize.py").exists() for folder in env.get("PYTHONPATH", "").split(os.pathsep))
 
 
-def _startup_variables(env: Mapping[str, str]) -> dict[str, str]:
-    return {name: value for name, value in env.items() if name.startswith(_READ_AT_STARTUP) and name != "PYTHONPATH"}
-
-
-_SERVER_ENVIRONMENT = _startup_variables(os.environ)
+def _server_for(python: str, arguments: list[str], env: Mapping[str, str]) -> _ForkServer:
+    modules = _MODULES_BY_PYTHON[python]
+    if python == sys.executable and any(map(_SQL_URL.search, [*arguments, *env.values()])):
+        modules += _SQL_MODULES
+    variables = frozenset((name, value) for name, value in env.items() if _READ_AT_STARTUP.match(name))
+    return _fork_server(python, modules, variables)
