@@ -34,12 +34,11 @@ from celeriac_conformance.kv_suite import KvSuite
 from support.processes import run_python
 from support.servers import catalog
 from support.servers.ports import free_port
-from support.waiting import SCALE, eventually
+from support.waiting import WAIT_S, eventually
 from support.workers import Site, Worker
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
-WAIT_S = 30 * SCALE
 
 
 @dataclass(frozen=True)

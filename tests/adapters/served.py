@@ -13,14 +13,13 @@ import msgspec
 import pytest
 
 from adapters import harness
-from adapters.harness import WAIT_S
 from celeriac import chord
 from celeriac.adapters.remote import calls
 from celeriac.adapters.table import backend_row
 from celeriac.model.errors import BrokerMisconfigured, BrokerUnavailable
 from celeriac.model.message import Ack, Message, Settlement
 from support.servers.ports import free_port
-from support.waiting import eventually
+from support.waiting import WAIT_S, eventually
 
 PASSWORD = "0123456789abcdef"
 

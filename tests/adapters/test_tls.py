@@ -20,13 +20,13 @@ from celeriac.adapters.base.tls import TlsOptions, parse_tls_options
 from celeriac.adapters.table import BACKENDS, BROKERS, backend_row, broker_row
 from celeriac.model.errors import BackendMisconfigured, BrokerMisconfigured, MissingDependency
 from celeriac.settings.adapters import make_backend, make_broker, make_state
-from support.databases import WAIT_S, working
+from support.databases import working
 from support.servers.catalog import HOME
 from support.servers.ports import free_port
 from support.servers.process import Process
 from support.servers.sql import MariaDbServer, PostgresServer, sql
 from support.servers.tls import Authority
-from support.waiting import eventually
+from support.waiting import WAIT_S, eventually
 
 MISCONFIGURED = (BrokerMisconfigured, BackendMisconfigured)
 TLS_1_2, TLS_1_3 = ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3
@@ -104,8 +104,9 @@ UNUSABLE = {"ssl_ca_certs": "/no/such/file", "ssl_ciphers": "NONSENSE", "ssl_min
 
 @pytest.mark.parametrize("url", list({each.id: each for each in urls(BROKERS + BACKENDS)}.values()))
 @pytest.mark.filterwarnings("ignore")  # the driver of Cassandra warns when it is imported
-def test_no_system_ignores_a_tls_option(url):
+def test_no_system_ignores_a_tls_option(url, authority, monkeypatch):
     """None of these values can be used, so an adapter fails whether it applies the option or refuses it."""
+    monkeypatch.setenv("SSL_CERT_FILE", str(authority.cert))  # loading the system's certificates is slow
     url += "?master_name=tasks" if url.startswith("sentinel") else ""
     # These build their context later than `open`, or only when another server has answered.
     is_late = url.startswith(("rpc", "sentinel"))

@@ -12,7 +12,8 @@ from starlette.applications import Starlette
 from starlette.routing import Mount
 
 from celeriac.console import Access, console_app
-from support.console import WAIT_S, serving
+from support.console import serving
+from support.waiting import WAIT_S
 
 
 @pytest.fixture(scope="module")

@@ -12,8 +12,8 @@ import pytest
 
 from celeriac import Celeriac, chord
 from celeriac.operations import workers
-from support.console import NODE, WAIT_S, runs_of, shop_on
-from support.waiting import eventually
+from support.console import NODE, runs_of, shop_on
+from support.waiting import WAIT_S, eventually
 
 playwright = pytest.importorskip("playwright.sync_api", reason="needs Playwright; run `make test-console`")
 expect = playwright.expect

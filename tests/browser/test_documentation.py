@@ -8,8 +8,9 @@ from collections.abc import Iterator
 import pytest
 from starlette.staticfiles import StaticFiles
 
-from support.console import WAIT_S, serving
+from support.console import serving
 from support.paths import ROOT
+from support.waiting import WAIT_S
 
 playwright = pytest.importorskip("playwright.sync_api", reason="needs Playwright; run `make test-console`")
 

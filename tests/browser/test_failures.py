@@ -11,8 +11,9 @@ import pytest
 
 from celeriac import Celeriac
 from celeriac.operations import letter_actions
-from support.console import WAIT_S, runs_of
+from support.console import runs_of
 from support.deploy import await_failures, deployed, seed_failures
+from support.waiting import WAIT_S
 from support.workers import lines
 
 expect = pytest.importorskip("playwright.sync_api", reason="needs Playwright; run `make test-console`").expect

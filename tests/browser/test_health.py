@@ -13,7 +13,8 @@ import pytest
 from celeriac import Celeriac
 from celeriac.beat import catalog
 from celeriac.control.worker_registry import WorkerRecord, WorkerRegistry
-from support.console import NODE, WAIT_S, runs_of, shop_on
+from support.console import NODE, runs_of, shop_on
+from support.waiting import WAIT_S
 
 playwright = pytest.importorskip("playwright.sync_api", reason="needs Playwright; run `make test-console`")
 expect = playwright.expect

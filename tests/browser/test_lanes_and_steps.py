@@ -8,8 +8,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from celeriac import Celeriac, durable
-from support.console import WAIT_S, look
+from support.console import look
 from support.memory_app import drain
+from support.waiting import WAIT_S
 
 __all__ = ["drain"]
 

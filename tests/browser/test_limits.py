@@ -8,7 +8,8 @@ import pytest
 
 from celeriac import Celeriac, Limit
 from celeriac.testing import start_worker
-from support.console import WAIT_S, look
+from support.console import look
+from support.waiting import WAIT_S
 
 playwright = pytest.importorskip("playwright.sync_api", reason="needs Playwright; run `make test-console`")
 expect = playwright.expect

@@ -9,8 +9,9 @@ import pytest
 
 from celeriac import Celeriac
 from celeriac.console import Access, console_app
-from support.console import WAIT_S, look, serving
+from support.console import look, serving
 from support.logins import nginx, site_with_login
+from support.waiting import WAIT_S
 
 playwright = pytest.importorskip("playwright.sync_api", reason="needs Playwright; run `make test-console`")
 expect = playwright.expect

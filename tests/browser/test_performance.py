@@ -9,8 +9,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from support.console import WAIT_S, look
+from support.console import look
 from support.paths import ROOT
+from support.waiting import WAIT_S
 
 playwright = pytest.importorskip("playwright.sync_api", reason="needs Playwright; run `make test-console`")
 expect = playwright.expect

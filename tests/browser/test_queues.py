@@ -7,7 +7,8 @@ from collections.abc import Iterator
 import pytest
 
 from celeriac import Celeriac
-from support.console import WAIT_S, look
+from support.console import look
+from support.waiting import WAIT_S
 
 playwright = pytest.importorskip("playwright.sync_api", reason="needs Playwright; run `make test-console`")
 expect = playwright.expect

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from celeriac import Celeriac
-from support.console import WAIT_S
 from support.paths import APPS
+from support.waiting import WAIT_S
 from support.workers import Worker
 
 playwright = pytest.importorskip("playwright.sync_api", reason="needs Playwright; run `make test-console`")

@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from celeriac import Celeriac, chain, chord, group
-from support.console import WAIT_S, shop_on
+from support.console import shop_on
+from support.waiting import WAIT_S
 
 expect = pytest.importorskip("playwright.sync_api", reason="needs Playwright; run `make test-console`").expect
 expect.set_options(timeout=WAIT_S * 1000)

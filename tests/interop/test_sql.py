@@ -10,9 +10,10 @@ from celeriac import Celeriac
 from celeriac.contrib.migrate import migrate_tasks
 from celeriac.result import GroupResult
 from interop.stage import PROGRAMS
-from support.databases import WAIT_S, new_url, variants, working
+from support.databases import new_url, variants, working
 from support.paths import celery_python
 from support.servers.sql import sql
+from support.waiting import WAIT_S
 from support.workers import lines
 
 

@@ -8,8 +8,9 @@ import pytest
 
 from celeriac import Celeriac
 from celeriac.exceptions import ContentDisallowed
-from support.databases import WAIT_S, new_url, working
+from support.databases import new_url, working
 from support.paths import ROOT
+from support.waiting import WAIT_S
 
 pytestmark = [pytest.mark.proof, pytest.mark.timeout(1800)]
 

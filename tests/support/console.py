@@ -19,10 +19,9 @@ from celeriac import Celeriac
 from celeriac.history import TaskRun
 from support.apps.shop_jobs import make_app
 from support.paths import APPS
-from support.waiting import SCALE, eventually
+from support.waiting import WAIT_S, eventually
 from support.workers import Worker
 
-WAIT_S = 30 * SCALE
 NODE = "shop@test"
 
 

@@ -11,10 +11,7 @@ from typing import Any
 import pytest
 
 from support.paths import APPS
-from support.waiting import SCALE
 from support.workers import Worker
-
-WAIT_S = 30 * SCALE
 
 
 def variants(*in_proof: str, first: str = "postgres") -> list[Any]:

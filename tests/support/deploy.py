@@ -17,10 +17,9 @@ from celeriac.model.message import Bury, ErrorSummary, Settlement
 from celeriac.runtime.batches import batched
 from celeriac.wire.protocol2 import encode_call
 from support.apps.deploy_jobs import make_app
-from support.console import WAIT_S
 from support.databases import new_url
 from support.paths import APPS
-from support.waiting import eventually
+from support.waiting import WAIT_S, eventually
 from support.workers import Worker
 
 

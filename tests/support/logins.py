@@ -15,10 +15,10 @@ from pathlib import Path
 
 import httpx
 
-from support.console import WAIT_S
 from support.paths import APPS, ROOT
 from support.servers.ports import free_port
 from support.servers.process import Process, needs
+from support.waiting import WAIT_S
 
 USERS = ["writer", "reader", "stranger", "typo", "forgotten", "support", "unlisted", "customer"]
 """The users of `guarded_site`. Each has the password ``password``."""

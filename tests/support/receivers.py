@@ -15,9 +15,7 @@ from typing import Any
 from aiosmtpd.controller import Controller
 
 from support.servers.ports import free_port
-from support.waiting import SCALE
-
-WAIT_S = 20 * SCALE
+from support.waiting import WAIT_S
 
 
 class Inbox(list[Any]):

@@ -10,11 +10,11 @@ from contextlib import suppress
 import sqlalchemy as sa
 
 from celeriac.adapters.sql.deadlines import BULK
-from support.databases import WAIT_S, new_url
+from support.databases import new_url
 from support.paths import APPS
 from support.processes import run_python
 from support.servers.sql import sql
-from support.waiting import eventually
+from support.waiting import WAIT_S, eventually
 from support.workers import Site, lines
 
 ON_POSTGRESQL = (

@@ -14,9 +14,9 @@ from celeriac.exceptions import BrokerUnavailable
 from celeriac.model.atomic import AtomicCall
 from celeriac.model.message import Receipt, Record
 from integration.atomic.bank import Bank, signal_all
-from support.databases import WAIT_S, variants
+from support.databases import variants
 from support.servers.sql import sql
-from support.waiting import eventually
+from support.waiting import WAIT_S, eventually
 from support.workers import Worker, lines
 
 pytest.importorskip("django", reason="django:// needs Django")

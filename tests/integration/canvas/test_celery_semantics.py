@@ -14,10 +14,8 @@ from celeriac import chord, group
 from celeriac.exceptions import ChordError, TaskRevokedError
 from support.paths import APPS
 from support.servers.vhosts import vhosts_of
-from support.waiting import SCALE, eventually
+from support.waiting import WAIT_S, eventually
 from support.workers import Worker, lines
-
-WAIT_S = 20 * SCALE
 
 
 @pytest.fixture(scope="module", params=["sqlite", "redis", "rabbitmq"])

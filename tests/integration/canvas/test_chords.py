@@ -7,9 +7,8 @@ import pytest
 from celeriac.canvas import chain, chord, group
 from celeriac.exceptions import ChordError, TaskRevokedError, WorkerLostError
 from support.scenarios import chords
+from support.waiting import WAIT_S
 from support.workflows import on_stores
-
-WAIT_S = 20
 
 
 @on_stores

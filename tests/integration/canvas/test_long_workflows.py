@@ -5,8 +5,7 @@ from __future__ import annotations
 import pytest
 
 from celeriac.canvas import chain, group
-
-WAIT_S = 20
+from support.waiting import WAIT_S
 
 
 @pytest.mark.parametrize("folder", ["sqlite", "redis", "rabbitmq"], indirect=True)

@@ -6,8 +6,7 @@ import pytest
 
 from celeriac.canvas import chord
 from celeriac.exceptions import ChordError
-from support.databases import WAIT_S
-from support.waiting import eventually
+from support.waiting import WAIT_S, eventually
 from support.workers import lines
 from support.workflows import on_stores
 

@@ -8,10 +8,8 @@ import pytest
 
 from celeriac.canvas import chain, group
 from celeriac.exceptions import CeleriacWarning, TaskRevokedError, TimeLimitExceeded, WorkerLostError
-from support.waiting import eventually
+from support.waiting import WAIT_S, eventually
 from support.workers import lines
-
-WAIT_S = 20
 
 
 def test_chains_groups_and_callbacks_complete(flows, start, folder):

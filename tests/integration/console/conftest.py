@@ -9,8 +9,8 @@ import pytest
 from celeriac import Celeriac
 from celeriac.operations import workers
 from celeriac.result import diagnosis
-from support.console import WAIT_S, shop_on
-from support.waiting import SCALE
+from support.console import shop_on
+from support.waiting import SCALE, WAIT_S
 
 
 @pytest.fixture(scope="module")

@@ -17,9 +17,10 @@ from celeriac import Celeriac
 from celeriac.console import Access, console_app
 from celeriac.console.application import action_names
 from celeriac.exceptions import ImproperlyConfigured
-from support.console import WAIT_S, serving
+from support.console import serving
 from support.logins import GuardedConsole, site_with_login
 from support.paths import ROOT
+from support.waiting import WAIT_S
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs gunicorn, and the address 127.0.0.2")
 

@@ -20,8 +20,8 @@ from celeriac import Celeriac, chain, chord
 from celeriac.cli import main
 from celeriac.console import Access, cluster, console_app
 from celeriac.model.message import Record
-from support.console import NODE, WAIT_S, runs_of, serving, shop_on
-from support.waiting import eventually
+from support.console import NODE, runs_of, serving, shop_on
+from support.waiting import WAIT_S, eventually
 
 
 class Api:

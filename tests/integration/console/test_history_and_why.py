@@ -15,8 +15,8 @@ from celeriac.history.writer import HistoryWriter
 from celeriac.result.diagnosis import Reason
 from celeriac.testing.worker import start_worker
 from support.apps.shop_jobs import make_app
-from support.console import NODE, WAIT_S, runs_of, shop_on
-from support.waiting import eventually
+from support.console import NODE, runs_of, shop_on
+from support.waiting import WAIT_S, eventually
 from support.workers import Worker
 
 

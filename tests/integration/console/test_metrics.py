@@ -16,10 +16,10 @@ from prometheus_client.parser import text_string_to_metric_families
 from celeriac.cli.commands.doctor.topology_checks import check_outside_counts
 from celeriac.console import Access, console_app
 from support.apps.counted_jobs import make_app
-from support.console import WAIT_S, serving
+from support.console import serving
 from support.counted import address_of, send, working
 from support.paths import APPS, ROOT
-from support.waiting import eventually
+from support.waiting import WAIT_S, eventually
 
 
 def scrape(client: httpx.Client, **headers: str) -> dict[str, float]:

@@ -17,10 +17,10 @@ import yaml
 from celeriac.console import Access, console_app
 from celeriac.model.message import Bury, Settlement
 from support.apps.counted_jobs import make_app
-from support.console import WAIT_S, serving
+from support.console import serving
 from support.counted import address_of, send, working
 from support.paths import ROOT
-from support.waiting import eventually
+from support.waiting import WAIT_S, eventually
 
 FILES = ROOT / "examples/deploy/monitoring"
 SCALER = yaml.safe_load((FILES / "keda.yaml").read_text())["spec"]["triggers"][0]["metadata"]["query"]

@@ -21,10 +21,9 @@ from celeriac.exceptions import TaskRevokedError, TimeLimitExceeded
 from support.databases import new_url
 from support.events import Listener
 from support.paths import APPS, celery_python
-from support.waiting import SCALE, eventually
+from support.waiting import SCALE, WAIT_S, eventually
 from support.workers import Site, Worker, lines
 
-WAIT_S = 30 * SCALE
 PROOF = pytest.mark.proof
 
 

@@ -14,9 +14,9 @@ from celeriac.console import console_app
 from celeriac.control import counts
 from celeriac.control.worker_registry import Holding, WorkerRegistry
 from support.apps.counted_jobs import make_app
-from support.console import WAIT_S, serving
+from support.console import serving
 from support.counted import counts_of, send, working
-from support.waiting import eventually
+from support.waiting import WAIT_S, eventually
 
 STORES = [
     "sqlite",

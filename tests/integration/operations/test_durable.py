@@ -20,9 +20,10 @@ from celeriac.operations import InvalidArgument, NotFound, WaitingFilter
 from celeriac.operations import durable as durable_operations
 from celeriac.result import diagnosis
 from celeriac.testing import Sandbox
-from support.console import WAIT_S, serving
+from support.console import serving
 from support.deploy import url_of
 from support.memory_app import drain, plain_environment
+from support.waiting import WAIT_S
 
 __all__ = ["drain", "plain_environment"]
 

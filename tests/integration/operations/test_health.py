@@ -17,8 +17,8 @@ from celeriac.model.message import Bury, Settlement
 from celeriac.operations import health, workers
 from celeriac.worker.observers.presence import make_presence
 from support.apps.shop_jobs import make_app
-from support.console import NODE, WAIT_S, serving, shop_on
-from support.waiting import eventually
+from support.console import NODE, serving, shop_on
+from support.waiting import WAIT_S, eventually
 
 
 @pytest.fixture(params=["sqlite", "redis", pytest.param("postgres", marks=pytest.mark.proof)])

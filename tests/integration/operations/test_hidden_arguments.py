@@ -13,7 +13,8 @@ from celeriac.exceptions import MaxRetriesExceededError
 from celeriac.model.hidden import MASK, HiddenArguments
 from celeriac.operations import FailureFilter
 from support.apps.shop_jobs import make_app
-from support.console import NODE, WAIT_S, runs_of, serving, shop_on
+from support.console import NODE, runs_of, serving, shop_on
+from support.waiting import WAIT_S
 
 SECRET = "s3cret, (it's]"
 

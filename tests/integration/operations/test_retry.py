@@ -25,12 +25,12 @@ from celeriac.operations import DeadLetterFilter, FailureFilter, letter_actions
 from celeriac.result import diagnosis
 from celeriac.wire.serialization.registry import enable_insecure_serializers, unregister
 from support.apps.deploy_jobs import make_app
-from support.console import WAIT_S, serving
+from support.console import serving
 from support.deploy import await_failures, deployed, seed_failures, url_of
 from support.memory_app import plain_environment
 from support.paths import APPS
 from support.signers import make_signer
-from support.waiting import eventually
+from support.waiting import WAIT_S, eventually
 from support.workers import lines
 
 __all__ = ["plain_environment"]

@@ -25,10 +25,10 @@ from celeriac.model.inspection import LINE_CHARS_MAX, LOG_BYTES_MAX
 from celeriac.operations import CurrentRun, NotFound, TaskStack, running, workers
 from celeriac.result import diagnosis
 from celeriac.testing import start_worker
-from support.console import WAIT_S, runs_of, serving
+from support.console import runs_of, serving
 from support.deploy import url_of
 from support.paths import APPS
-from support.waiting import SCALE, eventually
+from support.waiting import SCALE, WAIT_S, eventually
 from support.workers import Site, stands_still
 
 proof = pytest.mark.proof

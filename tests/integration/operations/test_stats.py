@@ -18,10 +18,10 @@ from celeriac.cli import main
 from celeriac.core.stats import Summary, SummaryTable
 from celeriac.history.stats import StatsWriter
 from support.apps.stats_jobs import LEAK_BYTES
-from support.console import WAIT_S
 from support.databases import new_url
 from support.paths import APPS
 from support.servers.ports import free_port
+from support.waiting import WAIT_S
 from support.workers import Worker
 
 

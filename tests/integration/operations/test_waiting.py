@@ -23,10 +23,10 @@ from celeriac.model.message import Ack, Bury, Release, Settlement
 from celeriac.operations import InvalidArgument, WaitingFilter, queue_counts, queues
 from celeriac.result import diagnosis
 from celeriac.wire.serialization.registry import enable_insecure_serializers, unregister
-from support.console import WAIT_S, serving, shop_on
+from support.console import serving, shop_on
 from support.memory_app import drain, plain_environment
 from support.signers import make_signer
-from support.waiting import eventually
+from support.waiting import WAIT_S, eventually
 
 __all__ = ["drain", "plain_environment"]
 

@@ -17,9 +17,9 @@ from celeriac.console import console_app
 from celeriac.exceptions import ImproperlyConfigured
 from celeriac.operations.warning_monitor import WarningMonitor
 from support.apps.shop_jobs import make_app
-from support.console import WAIT_S, serving, shop_on
+from support.console import serving, shop_on
 from support.receivers import smtp_server, webhook_server
-from support.waiting import eventually
+from support.waiting import WAIT_S, eventually
 
 AT_ONCE_S = 1e-6
 

@@ -14,9 +14,9 @@ from celeriac.console import console_app
 from celeriac.operations import InvalidArgument, WaitingFilter, WorkflowSummary
 from celeriac.testing.worker import start_worker
 from support.apps.shop_jobs import make_app
-from support.console import WAIT_S, serving, shop_on
+from support.console import serving, shop_on
 from support.databases import new_url
-from support.waiting import eventually
+from support.waiting import WAIT_S, eventually
 
 pytestmark = pytest.mark.usefixtures("_generous_wait")
 

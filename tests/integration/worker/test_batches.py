@@ -13,11 +13,9 @@ import pytest
 from celeriac import chord, group
 from celeriac.exceptions import TaskRevokedError, TimeLimitExceeded, WorkerLostError
 from support.paths import APPS
-from support.waiting import SCALE, eventually
+from support.waiting import SCALE, WAIT_S, eventually
 from support.workers import Site, is_alive, lines
 
-WAIT_S = 25 * SCALE
-"""Less than the `wait` of the tasks, so that a batch that does not fill is noticed."""
 proof = pytest.mark.proof
 STORES = ["redis", *(pytest.param(name, marks=proof) for name in ("sqlite", "postgres", "rabbit"))]
 

@@ -15,10 +15,9 @@ import pytest
 from celeriac import Exchange, Queue
 from celeriac.exceptions import TimeLimitExceeded
 from support.paths import APPS
-from support.waiting import SCALE, eventually
+from support.waiting import WAIT_S, eventually
 from support.workers import Site, lines
 
-WAIT_S = 20 * SCALE
 ORDERS = Queue("orders", Exchange("shop"), "order.new")
 
 

@@ -12,10 +12,9 @@ from celeriac.control.client import ControlChannel
 from celeriac.control.messages import Request, control_topic, encode_request
 from celeriac.model.clock import SystemClock
 from celeriac.worker.node.threads import ControlListener, EventQueue
-from support.waiting import SCALE, eventually
+from support.waiting import WAIT_S, eventually
 from support.workers import Worker
 
-WAIT_S = 20 * SCALE
 SKEW_S = 3600
 
 _JOBS = """

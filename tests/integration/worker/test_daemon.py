@@ -19,10 +19,8 @@ import pytest
 from celeriac import Celeriac
 from celeriac.exceptions import TaskRevokedError
 from support.paths import APPS
-from support.waiting import SCALE, eventually
+from support.waiting import WAIT_S, eventually
 from support.workers import is_alive, lines, running
-
-WAIT_S = 30 * SCALE
 
 # With this security bit, root's capabilities survive setuid, so the interpreter may be in a private directory.
 KEEP_ACCESS = "\nctypes.CDLL(None).prctl(28, 4, 0, 0, 0)\n"

@@ -22,11 +22,11 @@ from celeriac.console import console_app
 from celeriac.exceptions import DecodeError
 from celeriac.operations import FailureFilter
 from support.apps.secret_jobs import make_app
-from support.console import WAIT_S, runs_of, serving
+from support.console import runs_of, serving
 from support.paths import APPS
 from support.processes import run_python
 from support.servers.ports import free_port
-from support.waiting import eventually
+from support.waiting import WAIT_S, eventually
 from support.workers import Worker
 
 SECRET = "4242-planted-9797"

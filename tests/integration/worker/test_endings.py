@@ -24,12 +24,11 @@ from msgspec.structs import asdict, astuple, replace
 from celeriac import AsyncResult, chord
 from support.paths import APPS, ROOT, celery_python
 from support.servers.redis import RedisServer
-from support.waiting import SCALE, eventually
+from support.waiting import SCALE, WAIT_S, eventually
 from support.workers import Site, Worker
 
 pytestmark = pytest.mark.filterwarnings("ignore:expires=.* is in the past")
 
-WAIT_S = 20 * SCALE
 LIMIT_S = 0.5 * SCALE
 
 

@@ -17,10 +17,9 @@ import pytest
 from celeriac import Celeriac, maybe_patch_concurrency
 from celeriac.exceptions import TimeLimitExceeded
 from support.paths import APPS
-from support.waiting import SCALE, eventually
+from support.waiting import WAIT_S, eventually
 from support.workers import Worker, lines
 
-WAIT_S = 30 * SCALE
 POOLS = ["gevent", "eventlet"]
 
 

@@ -12,10 +12,9 @@ import pytest
 from celeriac import Celeriac
 from celeriac.app.migrate import migrate_tasks
 from support.paths import APPS
-from support.waiting import SCALE, eventually
+from support.waiting import SCALE, WAIT_S, eventually
 from support.workers import Site, Worker, lines
 
-WAIT_S = 30 * SCALE
 proof = pytest.mark.proof
 STORES = ["sqlite", "redis", "postgres"]
 MAINLY_REDIS = ["redis", pytest.param("sqlite", marks=proof), pytest.param("postgres", marks=proof)]

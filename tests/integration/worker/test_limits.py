@@ -13,10 +13,8 @@ import pytest
 from celeriac import Celeriac
 from celeriac.testing import start_worker
 from support.paths import APPS
-from support.waiting import SCALE, eventually
+from support.waiting import WAIT_S, eventually
 from support.workers import Site, Worker, lines
-
-WAIT_S = 30 * SCALE
 
 
 @pytest.fixture

@@ -17,10 +17,8 @@ from celeriac import Celeriac, uuid
 from celeriac.testing import start_worker
 from support.receivers import smtp_server
 from support.servers.tls import Authority
-from support.waiting import SCALE, eventually
+from support.waiting import WAIT_S, eventually
 from support.workers import Worker
-
-WAIT_S = 20 * SCALE
 
 TASKS = """
 import os

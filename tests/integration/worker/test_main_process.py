@@ -20,10 +20,9 @@ from celeriac.exceptions import TimeLimitExceeded, WorkerLostError
 from celeriac.system.posix.proc import read_proc
 from celeriac.system.processes import is_running
 from support.paths import APPS
-from support.waiting import SCALE, eventually
+from support.waiting import WAIT_S, eventually
 from support.workers import Site, Worker, is_alive, lines, name_of
 
-WAIT_S = 30 * SCALE
 START = ["import", "worker_init", "worker_process_init", "worker_ready"]
 LIFE = [*START, "worker_shutting_down", "worker_shutdown"]
 

@@ -14,10 +14,8 @@ from celeriac.result import diagnosis
 from support.console import serving
 from support.deploy import url_of
 from support.paths import APPS
-from support.waiting import SCALE, eventually
+from support.waiting import SCALE, WAIT_S, eventually
 from support.workers import Site, lines
-
-WAIT_S = 30 * SCALE
 
 
 @pytest.fixture(params=["sqlite", "redis", "postgres"])

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from integration.worker.test_repeats import WAIT_S, open_site, result_of
-from support.waiting import eventually
+from integration.worker.test_repeats import open_site, result_of
+from support.waiting import WAIT_S, eventually
 from support.workers import lines
 
 

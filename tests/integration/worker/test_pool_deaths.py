@@ -9,10 +9,8 @@ import signal
 import pytest
 
 from celeriac.exceptions import WorkerLostError
-from support.waiting import SCALE, eventually
+from support.waiting import WAIT_S, eventually
 from support.workers import Site, is_alive, lines
-
-WAIT_S = 30 * SCALE
 
 
 def test_tasks_of_a_killed_asyncio_child_complete_in_another_child(site: Site) -> None:

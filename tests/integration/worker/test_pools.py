@@ -7,10 +7,8 @@ import signal
 
 import pytest
 
-from support.waiting import SCALE, eventually
+from support.waiting import SCALE, WAIT_S, eventually
 from support.workers import Site, lines
-
-WAIT_S = 20 * SCALE
 
 
 def test_functions_and_coroutines_share_one_worker(site: Site) -> None:

@@ -14,10 +14,9 @@ import pytest
 
 from celeriac import Celeriac
 from celeriac.exceptions import TaskRevokedError, TimeLimitExceeded
-from support.waiting import SCALE, eventually
+from support.waiting import SCALE, WAIT_S, eventually
 from support.workers import Worker, children_of, is_alive, lines, running
 
-WAIT_S = 20 * SCALE
 Running = tuple[Celeriac, Worker]
 _REGIONAL = """
 import os

@@ -10,10 +10,8 @@ from pathlib import Path
 import pytest
 
 from celeriac import Celeriac
-from support.waiting import SCALE, eventually
+from support.waiting import WAIT_S, eventually
 from support.workers import Worker, lines
-
-WAIT_S = 30 * SCALE
 
 APP = """
 import time

@@ -22,10 +22,8 @@ from celeriac.exceptions import WorkerLostError
 from celeriac_conformance.proxy import FaultyProxy
 from support.paths import APPS
 from support.servers.vhosts import vhosts_of
-from support.waiting import SCALE, eventually
+from support.waiting import WAIT_S, eventually
 from support.workers import Site, Worker, lines, stop_between_writes
-
-WAIT_S = 30
 
 
 class RepeatSite(Site):
@@ -113,7 +111,7 @@ def site(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
 
 
 def result_of(handle: Any) -> Any:
-    return handle.get(timeout=WAIT_S * SCALE)
+    return handle.get(timeout=WAIT_S)
 
 
 def assert_worker_loss_is_logged(site: RepeatSite, task_id: str) -> None:

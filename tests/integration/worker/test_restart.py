@@ -13,10 +13,8 @@ from pathlib import Path
 import pytest
 
 from support.paths import APPS
-from support.waiting import SCALE, eventually
+from support.waiting import WAIT_S, eventually
 from support.workers import lines, running
-
-WAIT_S = 20 * SCALE
 
 
 @pytest.mark.parametrize("pool", ["prefork", "solo"])

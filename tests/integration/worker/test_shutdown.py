@@ -10,10 +10,9 @@ import pytest
 from celeriac import chord
 from celeriac.exceptions import TimeLimitExceeded, WorkerLostError
 from support.paths import APPS
-from support.waiting import SCALE, eventually
+from support.waiting import WAIT_S, eventually
 from support.workers import lines
 
-WAIT_S = 30 * SCALE
 proof = pytest.mark.proof
 POOLS = [
     ("prefork", "function"),

@@ -12,10 +12,9 @@ import pytest
 
 from celeriac import chain, chord
 from support.paths import APPS
-from support.waiting import SCALE
+from support.waiting import SCALE, WAIT_S
 from support.workers import Site, lines
 
-WAIT_S = 20 * SCALE
 PUBLISH = "before_task_publish after_task_publish task_sent"
 SUCCEEDED = "on_success task_success after_return"
 FAILED = "on_failure task_failure after_return"

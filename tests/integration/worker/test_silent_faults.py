@@ -11,10 +11,8 @@ import pytest
 
 from celeriac import chord
 from support.doctor import doctor, write
-from support.waiting import SCALE, eventually
+from support.waiting import WAIT_S, eventually
 from support.workers import Worker, lines
-
-WAIT_S = 30 * SCALE
 
 SITE = """
 SECRET_KEY = "x"

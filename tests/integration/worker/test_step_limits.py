@@ -10,10 +10,9 @@ import pytest
 from celeriac import Celeriac
 from celeriac.exceptions import TimeLimitExceeded
 from support.paths import APPS
-from support.waiting import SCALE
+from support.waiting import WAIT_S
 from support.workers import Worker
 
-WAIT_S = 20 * SCALE
 GREEN = ("gevent", "eventlet")
 ON_MAIN_THREAD = ("prefork", "solo")
 

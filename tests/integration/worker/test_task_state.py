@@ -12,10 +12,9 @@ import pytest
 from celeriac.exceptions import ImproperlyConfigured, SoftTimeLimitExceeded, TimeLimitExceeded
 from integration.worker.test_green_pools import require
 from support.paths import APPS
-from support.waiting import SCALE, eventually
+from support.waiting import SCALE, WAIT_S, eventually
 from support.workers import Site, is_alive
 
-WAIT_S = 30 * SCALE
 LIMIT_S = 0.25 * SCALE
 GREEN = ("gevent", "eventlet")
 

@@ -17,10 +17,8 @@ from celeriac import Celeriac, chain, group
 from celeriac.cli import main
 from celeriac.exceptions import TimeoutError  # noqa: A004 - Celery's public name
 from celeriac.result import diagnosis
-from support.waiting import eventually
+from support.waiting import WAIT_S, eventually
 from support.workers import Worker
-
-WAIT_S = 60
 
 PROGRAM = """
 import pathlib

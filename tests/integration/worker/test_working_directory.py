@@ -13,10 +13,8 @@ import pytest
 from celeriac import Celeriac
 from celeriac.cli import main
 from celeriac.settings.adapters import make_state
-from support.waiting import eventually
+from support.waiting import WAIT_S, eventually
 from support.workers import Site, Worker
-
-WAIT_S = 60
 
 PROGRAM = """
 import os

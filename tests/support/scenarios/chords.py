@@ -14,12 +14,11 @@ from typing import Any
 
 from celeriac.canvas import chord
 from celeriac.exceptions import ChordError
-from support.waiting import eventually
+from support.waiting import WAIT_S, eventually
 from support.workers import Worker, children_of, lines, stop_well
 
 FAILS_EVERY = 5
 """One in this many chords has a header task that fails."""
-WAIT_S = 60.0
 _PER_PART_S = 0.01
 """The time allowed for each header task, enough for a busy machine."""
 _NOISE_MB = 8.0

@@ -20,14 +20,13 @@ from celeriac.settings.serializers import accepted_content
 from celeriac.testing import Sandbox, start_worker
 from celeriac.wire.protocol2 import decode_request
 from celeriac.wire.serialization.encryption import ENCRYPTED
-from support.waiting import SCALE, eventually
+from support.waiting import WAIT_S, eventually
 
 SECRET = "4242-planted-9797"
 # Fixed, because they are part of the ids of tests, which parallel runs compare.
 KEY, OTHER = urlsafe_b64encode(b"1" * 32), urlsafe_b64encode(b"2" * 32).decode()
 ON = {"task_serializer": "encrypted", "result_serializer": "encrypted", "accept_content": ["encrypted"]}
 SOME = {"accept_content": ["json", "encrypted"]}
-WAIT_S = 20 * SCALE
 
 
 @dataclass

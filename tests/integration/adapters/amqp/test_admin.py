@@ -20,9 +20,8 @@ from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.exceptions import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
 from celeriac.model.message import Ack, Bury, Delivery, Message, Release, Settlement, Verdict
 from support.servers.rabbit import Vhost
-from support.waiting import eventually
+from support.waiting import WAIT_S, eventually
 
-WAIT_S = 30.0
 Open = Callable[..., AmqpBroker]
 
 

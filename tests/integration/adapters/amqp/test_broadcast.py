@@ -22,9 +22,8 @@ from celeriac.model.ports import Subscription
 from celeriac_conformance.clients import BackgroundCall
 from celeriac_conformance.proxy import FaultyProxy
 from support.servers.rabbit import PATIENT, Vhost
-from support.waiting import SCALE, eventually
+from support.waiting import SCALE, WAIT_S, eventually
 
-WAIT_S = 20.0
 EVENT = {"type": "worker-online", "hostname": "w@h", "timestamp": 1.5, "clock": 1, "pid": 1, "utcoffset": 0.0}
 
 

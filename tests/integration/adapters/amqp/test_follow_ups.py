@@ -16,11 +16,10 @@ from celeriac.model.errors import BackendUnavailable, BrokerUnavailable
 from celeriac.model.message import Ack, Message, Release, Settlement
 from celeriac.worker.node import consumer
 from celeriac.worker.node.committer import Committer
-from support.waiting import eventually
+from support.waiting import WAIT_S, eventually
 
 PARENTS = 6
 CHILDREN = [f"child-{number}" for number in range(PARENTS)]
-WAIT_S = 20.0
 
 
 def message(name, queue, **fields):

@@ -14,9 +14,8 @@ from celeriac.model.entities import Broadcast, Entities, Exchange, Queue
 from celeriac.model.errors import BrokerMisconfigured
 from celeriac.model.message import Ack, Bury, Message, Release, Routing, Settlement
 from support.servers.ports import free_port
-from support.waiting import eventually
+from support.waiting import WAIT_S, eventually
 
-WAIT_S = 20.0
 SHOP = Exchange("shop", "topic")
 PAID = Routing("shop", "order.paid")
 REJECT = Bury("rejected", by_task=True)

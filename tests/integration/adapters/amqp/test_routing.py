@@ -21,9 +21,9 @@ from celeriac.worker.control.snapshot import take_snapshot
 from celeriac.worker.node.startup import log_broker_notices
 from support.paths import VECTORS
 from support.servers.rabbit import Vhost
+from support.waiting import WAIT_S
 
 TASKS = Exchange("tasks", "topic")
-WAIT_S = 30.0
 
 
 @pytest.fixture

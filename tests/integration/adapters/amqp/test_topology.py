@@ -23,11 +23,10 @@ from celeriac.exceptions import BrokerMisconfigured, BrokerRejected, CeleriacWar
 from celeriac.model.entities import Entities
 from celeriac.model.message import Message
 from support.servers.rabbit import PATIENT, Vhost
-from support.waiting import SCALE
+from support.waiting import SCALE, WAIT_S
 
 TASKS = Exchange("tasks", "topic")
 QUORUM = {"x-queue-type": "quorum"}
-WAIT_S = 30.0
 
 
 class Client:

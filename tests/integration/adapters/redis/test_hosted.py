@@ -14,10 +14,9 @@ from celeriac.adapters.redis import wakeups
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.message import Ack, Message, Settlement
 from support.servers.ports import free_port
-from support.waiting import SCALE, eventually
+from support.waiting import WAIT_S, eventually
 from support.workers import Site, Worker, lines
 
-WAIT_S = 20.0 * SCALE
 JOBS = """
 import sys
 from pathlib import Path

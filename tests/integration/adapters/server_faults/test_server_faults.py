@@ -14,13 +14,11 @@ from celeriac_conformance.clients import BackgroundCall
 from celeriac_conformance.fault_suite import FaultTestBase
 from support.servers import faults
 from support.servers.sql import sql
-from support.waiting import SCALE, eventually
+from support.waiting import SCALE, WAIT_S, eventually
 from support.workers import Site, lines
 
 LEASE_S = 2 * SCALE
 TIMEOUT_S = 0.5 * SCALE
-WAIT_S = 60
-"""A server may need 30 s to give up a silent connection, and with it that connection's locks or deliveries."""
 
 
 class Fleet(FaultTestBase):

@@ -16,9 +16,9 @@ from celeriac.adapters.sql.deadlines import Timeout
 from celeriac.exceptions import BackendUnavailable, BrokerMisconfigured, BrokerUnavailable, TimeoutError  # noqa: A004
 from celeriac.model.message import Ack, Claim, Record, Settlement
 from integration.adapters.sql.test_faults import end_connections, message
-from support.databases import WAIT_S, new_url, variants, working
+from support.databases import new_url, variants, working
 from support.servers.sql import Pgpool, sql
-from support.waiting import SCALE, eventually
+from support.waiting import SCALE, WAIT_S, eventually
 
 _OTHERS = (
     "SELECT count(*) FROM pg_stat_activity "

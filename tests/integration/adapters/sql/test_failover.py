@@ -14,10 +14,10 @@ from celeriac.exceptions import BackendUnavailable, BrokerMisconfigured, BrokerU
 from celeriac.model.message import Record
 from celeriac_conformance.proxy import FaultyProxy
 from integration.adapters.sql.test_faults import message
-from support.databases import WAIT_S, new_url
+from support.databases import new_url
 from support.servers.ports import free_port
 from support.servers.sql import PostgresServer, sql
-from support.waiting import SCALE, eventually
+from support.waiting import SCALE, WAIT_S, eventually
 
 TIMEOUT_S = 1.0 * SCALE
 

@@ -15,10 +15,10 @@ from celeriac.exceptions import BrokerMisconfigured, BrokerRejected, BrokerUnava
 from celeriac.model.chords import ChordHeader, HeaderResult
 from celeriac.model.message import Ack, Bury, Claim, Message, Record, Settlement
 from celeriac_conformance.chaos.audit.sql import SqlAuditLog
-from support.databases import WAIT_S, new_url, variants
+from support.databases import new_url, variants
 from support.servers.ports import free_port
 from support.servers.sql import sql
-from support.waiting import eventually
+from support.waiting import WAIT_S, eventually
 
 
 def message(name="a"):

@@ -13,9 +13,9 @@ from msgspec.structs import replace
 from celeriac.adapters.sql import bounds, lanes
 from celeriac.exceptions import BrokerRejected
 from celeriac.model.message import Ack, Claim, Message, Release, Settlement
-from support.databases import WAIT_S, new_url, variants
+from support.databases import new_url, variants
 from support.servers.sql import sql
-from support.waiting import eventually
+from support.waiting import WAIT_S, eventually
 
 
 def message(name, lane=None, ordered=True, **fields):

@@ -10,10 +10,10 @@ import pytest
 from celeriac import Celeriac
 from celeriac.adapters.sql.broker import SqlBroker
 from celeriac.model.message import Ack, Claim, Message, Record, Settlement
-from support.databases import WAIT_S, new_url, working
+from support.databases import new_url, working
 from support.processes import start_python
 from support.servers.sql import PostgresServer, sql
-from support.waiting import eventually
+from support.waiting import WAIT_S, eventually
 from support.workers import lines
 
 pytestmark = pytest.mark.proof

@@ -15,9 +15,9 @@ from celeriac.model.chords import ChordHeader, HeaderResult
 from celeriac.model.ids import random_id
 from celeriac.model.message import Ack, Claim, Record, Settlement
 from integration.adapters.sql.test_faults import message
-from support.databases import WAIT_S
 from support.servers.sql import Pgpool, sql
 from support.sql_probe import SqlProbe
+from support.waiting import WAIT_S
 
 NEXT = Claim(("q",), 4)
 

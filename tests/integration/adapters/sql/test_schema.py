@@ -18,10 +18,10 @@ from celeriac.cli.program import run
 from celeriac.exceptions import BackendMisconfigured, BrokerMisconfigured, BrokerUnavailable, ImproperlyConfigured
 from celeriac.model.chords import ChordHeader
 from celeriac.model.message import Message
-from support.databases import WAIT_S, new_url, variants, working
+from support.databases import new_url, variants, working
 from support.processes import start_python
 from support.servers.sql import sql
-from support.waiting import eventually
+from support.waiting import WAIT_S, eventually
 from support.workers import Worker, lines
 
 CELERYS_TABLES = {"celery_taskmeta", "celery_tasksetmeta"}

@@ -14,9 +14,9 @@ from celeriac import Celeriac, chord, group
 from celeriac.exceptions import BackendRejected, TaskRevokedError
 from celeriac.model.message import Message
 from celeriac.result import GroupResult
-from support.databases import WAIT_S, new_url, variants, working
+from support.databases import new_url, variants, working
 from support.servers.sql import PostgresServer, sql
-from support.waiting import SCALE, eventually
+from support.waiting import SCALE, WAIT_S, eventually
 from support.workers import lines
 
 
