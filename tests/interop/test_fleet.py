@@ -11,6 +11,7 @@ import pytest
 
 from interop.stage import BOTH, OURS, REDIS, RPC, THEIRS, Client, MixedFleet, Place, Worker, eventually
 from interop.worlds import left, on
+from support.reruns import never_rerun
 from support.waiting import SCALE, limit_s
 
 pytestmark = [pytest.mark.delays, on(REDIS, RPC)]
@@ -101,7 +102,8 @@ def test_a_celery_worker_does_not_restore_claims_of_our_live_worker(
     theirs = stage.start(THEIRS, "-c", "1", name="restorer", queues=f"{queue}-other").ready()
     for number, task_id in enumerate(ids):
         assert client.play("result", task_id=task_id) == number
-    assert _counted(stage) == Counter(range(4))
+    with never_rerun():
+        assert _counted(stage) == Counter(range(4))
     for worker in (ours, theirs):
         worker.stop()
 
@@ -138,7 +140,8 @@ def test_tasks_released_by_our_worker_are_run_by_celery(make_stage: Callable[...
     stage.start(THEIRS, "-c", "1", name="taker", queues=queue).ready()
     for number, task_id in enumerate(ids):
         assert client.play("result", task_id=task_id) == number
-    assert _counted(stage) == Counter(range(20))
+    with never_rerun():
+        assert _counted(stage) == Counter(range(20))
     assert {line.split()[1] for line in stage.notes("counted")} == {OURS, THEIRS}
 
 
@@ -152,7 +155,8 @@ def test_tasks_released_by_a_celery_worker_are_run_by_ours(make_stage: Callable[
     stage.start(OURS, "-c", "1", name="taker", queues=queue).ready()
     for number, task_id in enumerate(ids):
         assert client.play("result", task_id=task_id) == number
-    assert _counted(stage) == Counter(range(20))
+    with never_rerun():
+        assert _counted(stage) == Counter(range(20))
     assert {line.split()[1] for line in stage.notes("counted")} == {OURS, THEIRS}
 
 

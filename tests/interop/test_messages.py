@@ -13,6 +13,7 @@ import redis
 from interop.stage import BOTH, OURS, REDIS, RPC, THEIRS, Client, MixedFleet, Place, eventually
 from interop.worlds import on
 from support.mutations import examples, mutated, mutated_json
+from support.reruns import never_rerun
 from support.servers.redis import RedisServer
 from support.waiting import limit_s
 
@@ -74,7 +75,8 @@ def test_lower_numbers_are_run_first_and_equals_in_the_order_they_were_sent(
         last = client.send("noted", str(number), "order", priority=number)
     stage.start(runner, "-c", "1", "--prefetch-multiplier", "1", name=queue, queues=queue).ready()
     eventually(lambda: len(stage.notes("order")) == 8)
-    assert stage.notes("order") == sorted("03690369")
+    with never_rerun():
+        assert stage.notes("order") == sorted("03690369")
     assert last
 
 

@@ -12,6 +12,7 @@ import pytest
 from interop.stage import BOTH, OURS, RPC, THEIRS, Client, MixedFleet, eventually
 from interop.worlds import left, on
 from support.mutations import examples, mutated, mutated_json
+from support.reruns import never_rerun
 from support.servers.rabbit import Message, Vhost
 
 pytestmark = [on(RPC)]
@@ -108,7 +109,8 @@ def test_messages_from_clients_in_other_languages_are_run(fleet: MixedFleet, sid
         properties = {"content_type": "application/json", "content_encoding": "utf-8", "headers": headers}
         assert vhost.put(side, json.dumps([[f"{number}", name], {}, {}]).encode(), properties)
     eventually(lambda: len(fleet.notes(name)) == 20)
-    assert sorted(map(int, fleet.notes(name))) == list(range(20))
+    with never_rerun():
+        assert sorted(map(int, fleet.notes(name))) == list(range(20))
 
 
 _JSON = {"content_type": "application/json", "content_encoding": "utf-8"}
@@ -169,7 +171,8 @@ def test_a_result_for_a_closed_client_does_not_disturb_the_worker(
         assert other.call("add", 1, 2) == 3
     finally:
         other.close()
-    assert len(stage.notes("counted")) == 3
+    with never_rerun():
+        assert len(stage.notes("counted")) == 3
     assert worker.process.poll() is None
 
 

@@ -12,6 +12,7 @@ import pytest
 
 from interop.stage import OURS, RPC, THEIRS, Client, MixedFleet, eventually
 from interop.worlds import ALONE, Servers, left, on
+from support.reruns import never_rerun
 from support.servers.rabbit import RabbitError, Vhost
 from support.waiting import SCALE, limit_s
 
@@ -43,7 +44,8 @@ def test_higher_numbers_are_run_first_and_equals_in_the_order_they_were_sent(
     assert _vhost(stage).queue("ordered")["arguments"] == _vhost(stage).filled_in({"x-max-priority": 10})
     stage.start(runner, "-c", "1", "--prefetch-multiplier", "1", name="one", queues="ordered").ready()
     eventually(lambda: len(stage.notes("order")) == 8)
-    assert stage.notes("order") == sorted("99663300", reverse=True)
+    with never_rerun():
+        assert stage.notes("order") == sorted("99663300", reverse=True)
 
 
 def test_a_queue_that_exists_with_other_arguments_is_used_as_it_is(make_stage: Callable[..., MixedFleet]) -> None:
@@ -223,7 +225,8 @@ def test_routing_by_topic_headers_and_key_brings_a_task_where_it_belongs(
     client.send("noted", "paris", "topic", exchange="regions", routing_key="eu.fr.paris")
     client.send("noted", "tokyo", "topic", exchange="regions", routing_key="as.jp")
     eventually(lambda: len(stage.notes("topic")) == 3)
-    assert Counter(stage.notes("topic")) == {"paris": 2, "tokyo": 1}
+    with never_rerun():
+        assert Counter(stage.notes("topic")) == {"paris": 2, "tokyo": 1}
     client.send("noted", "rose", "headers", exchange="colours", routing_key="", headers={"colour": "red"})
     assert client.call("add", 1, 2) == 3
     assert client.call("add", 1, 2, queue="plain") == 3

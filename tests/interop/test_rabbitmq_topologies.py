@@ -14,6 +14,7 @@ import pytest
 
 from interop.stage import OURS, RPC, THEIRS, MixedFleet, PlayError, eventually
 from interop.worlds import on
+from support.reruns import never_rerun
 
 pytestmark = [pytest.mark.delays, on(RPC)]
 
@@ -228,4 +229,5 @@ def test_our_only_worker_makes_room_for_its_follow_ups_in_a_full_queue(
     stage.client(OURS, "full").send("who", link=callbacks)
     stage.start(OURS, "-c", "1", name="only", queues="full").ready()
     eventually(lambda: len(stage.notes("callbacks")) >= len(callbacks))
-    assert sorted(map(int, stage.notes("callbacks"))) == list(range(10))
+    with never_rerun():
+        assert sorted(map(int, stage.notes("callbacks"))) == list(range(10))

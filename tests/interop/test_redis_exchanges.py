@@ -9,6 +9,7 @@ import pytest
 
 from interop.stage import OURS, REDIS, THEIRS, MixedFleet, eventually
 from interop.worlds import on
+from support.reruns import never_rerun
 
 pytestmark = [pytest.mark.timeout(180), on(REDIS)]
 
@@ -32,14 +33,16 @@ def test_routing_by_topic_and_key_brings_a_task_where_it_belongs(
     client.send("noted", "tokyo", "topic", exchange="regions", routing_key="as.jp")
     assert client.call("add", 1, 2, queue="plain") == 3
     eventually(lambda: len(stage.notes("topic")) == 5)
-    assert Counter(stage.notes("topic")) == {"rome": 2, "paris": 2, "tokyo": 1}
+    with never_rerun():
+        assert Counter(stage.notes("topic")) == {"rome": 2, "paris": 2, "tokyo": 1}
 
 
 def test_a_broadcast_of_ours_is_run_by_every_worker_of_both(make_stage: Callable[..., MixedFleet]) -> None:
     stage = fleet_of_both(make_stage)
     stage.client(OURS, "plain").send("counted", 1, queue="everyone")
     eventually(lambda: len(stage.notes("counted")) == 4)
-    assert Counter(stage.notes("counted")) == {f"1 {OURS}": 2, f"1 {THEIRS}": 2}
+    with never_rerun():
+        assert Counter(stage.notes("counted")) == {f"1 {OURS}": 2, f"1 {THEIRS}": 2}
 
 
 def test_a_broadcast_of_celery_is_run_by_every_worker_of_ours(make_stage: Callable[..., MixedFleet]) -> None:

@@ -12,6 +12,7 @@ from celeriac.result import GroupResult
 from interop.stage import PROGRAMS
 from support.databases import new_url, variants, working
 from support.paths import celery_python
+from support.reruns import never_rerun
 from support.servers.sql import sql
 from support.waiting import WAIT_S
 from support.workers import lines
@@ -38,7 +39,8 @@ def test_each_reads_the_others_results_and_celerys_chords_complete(request, data
         with working(tmp_path, redis_url, backend):
             seen = json.loads(client.communicate("\n")[0])
     assert seen["chord"] == 16
-    assert lines(tmp_path / "totals") == ["[2, 4]"]
+    with never_rerun():
+        assert lines(tmp_path / "totals") == ["[2, 4]"]
     assert seen["failed chord"].startswith("ChordError")
     assert "raised ValueError" in (tmp_path / "reported").read_text()
     assert seen["failure"] == ["ValueError('boom', 42)", True]

@@ -19,6 +19,7 @@ from celeriac.system.processes import is_running, send_signal
 from celeriac.system.signals import Signals
 from celeriac.testing.worker import start_worker
 from support.paths import APPS
+from support.reruns import never_rerun
 from support.waiting import SCALE, eventually, limit_s
 from support.workers import Site, lines
 
@@ -195,7 +196,8 @@ def test_a_key_stops_the_worker_after_its_running_task(site: PortableSite, key: 
     site.release("task")
     assert worker.wait(WAIT_S) == exit_code
     assert result.get(timeout=WAIT_S) == "done"
-    assert len(lines(site.folder / "task")) == 1
+    with never_rerun():
+        assert len(lines(site.folder / "task")) == 1
 
 
 @costly
@@ -210,7 +212,8 @@ def test_the_outcomes_of_a_child_that_exits_are_kept(site: PortableSite) -> None
     for result in results:
         result.get(timeout=WAIT_S)
     runs = [lines(site.folder / name) for name in names]
-    assert [len(each) for each in runs] == [1] * len(names)
+    with never_rerun():
+        assert [len(each) for each in runs] == [1] * len(names)
     assert len({each[0] for each in runs}) == 2
 
 

@@ -10,7 +10,8 @@ from __future__ import annotations
 import re
 import subprocess
 import sys
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -25,13 +26,22 @@ _USES_PROCESSES = re.compile(
 )
 _STATES_A_GUARANTEE = re.compile(
     r"_(los(t|s|es?)|(?<!at_)once|twice|again|repeat[a-z]*|duplicate[a-z]*|redeliver[a-z]*"
-    r"|survive[sd]?|kill[a-z]*|crash[a-z]*|dies|deaths?|guarantees)(?![a-z])"
+    r"|survive[sd]?|kill[a-z]*|crash[a-z]*|dies|deaths?|guarantees|chaos)(?![a-z])"
 )
 """Words in the name of a test or its file. In such a test even a timeout may mean that a task was lost."""
 
 
 class LostOrRepeated(AssertionError):
     """A task was lost, or ran too often. A test that fails with this is never run again."""
+
+
+@contextmanager
+def never_rerun() -> Iterator[None]:
+    """Raise `LostOrRepeated` if a block or a decorated function fails, also by a timeout."""
+    try:
+        yield
+    except (Exception, pytest.fail.Exception) as error:
+        raise LostOrRepeated(str(error)) from error
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -72,7 +82,8 @@ def _refusal(item: pytest.Item, call: pytest.CallInfo[None]) -> str:
         return "uses no process or server"
     if call.excinfo is not None and call.excinfo.errisinstance(LostOrRepeated):
         return "lost or repeated a task"
-    if call.when != "setup" and _STATES_A_GUARANTEE.search(name):
+    is_of_broker_suite = item.function.__module__.startswith("celeriac_conformance.broker")
+    if call.when != "setup" and (is_of_broker_suite or _STATES_A_GUARANTEE.search(name)):
         return "checks that no task is lost or repeated"
     return ""
 

@@ -15,6 +15,7 @@ from celeriac.model.atomic import AtomicCall
 from celeriac.model.message import Receipt, Record
 from integration.atomic.bank import Bank, signal_all
 from support.databases import variants
+from support.reruns import never_rerun
 from support.servers.sql import sql
 from support.waiting import WAIT_S, eventually
 from support.workers import Worker, lines
@@ -181,7 +182,8 @@ def test_a_successor_takes_over_from_a_frozen_worker_that_holds_row_locks(make_b
     eventually(lambda: f"[{open_.id}] rejected" in frozen.output(), WAIT_S)
     signal_all(pids, signal.SIGCONT)
     assert frozen.stop() == 0
-    assert (bank.take_effects(), bank.runs(committed), bank.runs(open_)) == (3, 1, 2)
+    with never_rerun():
+        assert (bank.take_effects(), bank.runs(committed), bank.runs(open_)) == (3, 1, 2)
 
 
 def test_a_run_whose_message_was_taken_away_does_not_commit(bank):
@@ -195,7 +197,8 @@ def test_a_run_whose_message_was_taken_away_does_not_commit(bank):
         eventually(lambda: "no longer claimed" in bank.workers[0].output(), WAIT_S)
     finally:
         signal_all([node], signal.SIGCONT)
-    assert bank.take_effects() == 0
+    with never_rerun():
+        assert bank.take_effects() == 0
 
 
 def test_a_delivery_ends_the_session_of_an_earlier_one(bank):
@@ -209,7 +212,8 @@ def test_a_delivery_ends_the_session_of_an_earlier_one(bank):
     assert current.begin(AtomicCall("transfer", result.id, Receipt(key, attempt))) is None
     current.rollback()
     (bank.folder / f"{result.id}.go").touch()
-    assert (result.get(WAIT_S), bank.take_effects(), bank.runs(result)) == (5, 1, 2)
+    with never_rerun():
+        assert (result.get(WAIT_S), bank.take_effects(), bank.runs(result)) == (5, 1, 2)
 
 
 def claimed_call(bank):
@@ -347,7 +351,8 @@ assert transfer.delay(0, 1, 5, during="call").get() == 5
 
 def test_plain_calls_eager_runs_and_the_sandbox_have_a_transaction(bank):
     bank.python("-c", WITHOUT_WORKER)
-    assert bank.take_effects() == 4
+    with never_rerun():
+        assert bank.take_effects() == 4
 
 
 def test_a_worker_on_another_broker_refuses_to_start(make_bank, tmp_path):

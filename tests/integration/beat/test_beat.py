@@ -17,6 +17,7 @@ from celeriac.beat.ticks import overlap_key
 from celeriac.exceptions import TaskRevokedError
 from celeriac.worker.child.ticks import OVERLAP_LEASE_S
 from support.processes import Process
+from support.reruns import never_rerun
 from support.waiting import SCALE, eventually
 from support.workers import Site, is_alive
 
@@ -102,7 +103,8 @@ def test_runs_of_an_entry_do_not_overlap_if_its_policy_is_skip(site):
         running.get(timeout=30 * SCALE)
         following = schedules.trigger(task)
         following.get(timeout=30 * SCALE)
-        assert list(dict.fromkeys(here.lines(task))) == [running.id, following.id]
+        with never_rerun():
+            assert list(dict.fromkeys(here.lines(task))) == [running.id, following.id]
 
 
 @pytest.mark.filterwarnings("ignore:.*not registered")

@@ -16,6 +16,7 @@ from celeriac.model.attempts import Cause
 from celeriac.model.chords import ChordHeader, HeaderResult
 from celeriac.model.message import Ack, Receipt, Release, Settlement
 from celeriac.worker.node.chords import PendingHeaderResults
+from support.reruns import never_rerun
 from support.waiting import eventually
 from support.workers import lines
 
@@ -130,7 +131,8 @@ def test_a_chord_that_the_store_refuses_fails_and_calls_its_error_callbacks(flow
         with pytest.raises(error, match="too big"):
             result.get(timeout=30)
     eventually(lambda: len(lines(folder / "refunds")) >= 3)
-    assert sorted(line.split()[1] for line in lines(folder / "refunds")) == ["1", "2", "3"]
+    with never_rerun():
+        assert sorted(line.split()[1] for line in lines(folder / "refunds")) == ["1", "2", "3"]
 
 
 @on_stores

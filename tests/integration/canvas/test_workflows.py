@@ -8,6 +8,7 @@ import pytest
 
 from celeriac.canvas import chain, group
 from celeriac.exceptions import CeleriacWarning, TaskRevokedError, TimeLimitExceeded, WorkerLostError
+from support.reruns import never_rerun
 from support.waiting import WAIT_S, eventually
 from support.workers import lines
 
@@ -26,7 +27,8 @@ def test_chains_groups_and_callbacks_complete(flows, start, folder):
     assert linked.get(timeout=WAIT_S) == 4
     (children,) = linked.children
     assert children.get(timeout=WAIT_S) == [8, ["told"]]
-    assert lines(folder / "kept") == ["('told',)"]
+    with never_rerun():
+        assert lines(folder / "kept") == ["('told',)"]
 
 
 def test_a_workflow_sent_from_a_task_is_found_from_its_result(flows, start):
@@ -73,7 +75,8 @@ def test_an_error_callback_that_overruns_the_limit_of_its_task_is_given_up(flows
     result = flows.fail.signature(("why",), time_limit=flows.LIMIT_S, link_error=flows.on_error3_late.s()).delay()
     with pytest.raises(TimeLimitExceeded):
         result.get(timeout=WAIT_S)
-    assert len(lines(folder / "late")) == 4, "once where the task failed, and three tries more"
+    with never_rerun():
+        assert len(lines(folder / "late")) == 4, "once where the task failed, and three tries more"
     assert "giving up" in worker.log.read_text()
 
 

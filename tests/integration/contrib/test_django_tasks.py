@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from support.projects import SampleProject
+from support.reruns import never_rerun
 from support.waiting import eventually
 
 pytest.importorskip("django_tasks", reason="the task API needs django-tasks")
@@ -28,7 +29,8 @@ def test_the_default_priority_is_between_positive_and_negative_ones(request, tmp
     ) as site:
         site.run("-c", "from shop import job; [job.using(priority=each).enqueue() for each in [-50, 0, 50] * 2]")
         site.start_worker("shop", "--prefetch-multiplier", "1")
-        assert runs(site, 6) == ["50", "50", "0", "0", "-50", "-50"]
+        with never_rerun():
+            assert runs(site, 6) == ["50", "50", "0", "0", "-50", "-50"]
 
 
 def test_a_schedule_runs_a_task_in_the_queue_and_with_the_priority_of_its_definition(tmp_path):

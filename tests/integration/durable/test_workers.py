@@ -21,6 +21,7 @@ from celeriac.exceptions import TaskRevokedError, TimeLimitExceeded
 from support.databases import new_url
 from support.events import Listener
 from support.paths import APPS, celery_python
+from support.reruns import never_rerun
 from support.waiting import SCALE, WAIT_S, eventually
 from support.workers import Site, Worker, lines
 
@@ -98,7 +99,8 @@ def test_a_stopping_worker_suspends_a_loop_after_its_item_and_the_history_says_s
     assert old.stop() == 0
     result.get(WAIT_S)
     assert new.stop() == 0
-    assert lines(tmp_path / "items") == ["0", "1", "2", "3"]
+    with never_rerun():
+        assert lines(tmp_path / "items") == ["0", "1", "2", "3"]
     runs = jobs.app.history.runs(result.id)
     assert [(run.state, [name for name, _ in run.durable_steps]) for run in runs] == [
         ("SUSPENDED", []),
@@ -141,7 +143,8 @@ def test_waiting_holds_no_permit_and_counts_against_no_time_limit(cluster, tmp_p
     for result in results:
         waits_at(jobs, result, "go")
     assert [result.notify("go", 1) and result.get(WAIT_S) for result in results] == [1, 1, 1]
-    assert (slow.get(WAIT_S), lines(tmp_path / "slow")) == ("SoftTimeLimitExceeded", ["gate"])
+    with never_rerun():
+        assert (slow.get(WAIT_S), lines(tmp_path / "slow")) == ("SoftTimeLimitExceeded", ["gate"])
 
 
 @pytest.mark.parametrize("store", ["redis"])
@@ -160,7 +163,8 @@ def test_a_frozen_run_that_wakes_after_the_end_starts_no_further_step(cluster, t
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGCONT)
     eventually(lambda: "taken the task over" in frozen.output(), WAIT_S)
-    assert lines(tmp_path / "gated") == ["first", "gate", "gate", "last", "last"]
+    with never_rerun():
+        assert lines(tmp_path / "gated") == ["first", "gate", "gate", "last", "last"]
 
 
 @pytest.mark.parametrize("store", ["sqlite"])
@@ -176,7 +180,8 @@ def test_a_step_is_recorded_after_an_outage_of_the_store_and_the_body_sees_no_er
     (tmp_path / "gated.open").touch()
     eventually(lambda: "trying again" in worker.output(), WAIT_S)
     server.start()
-    assert (result.get(WAIT_S), lines(tmp_path / "gated")) == ("last", ["first", "gate", "last"])
+    with never_rerun():
+        assert (result.get(WAIT_S), lines(tmp_path / "gated")) == ("last", ["first", "gate", "last"])
 
 
 @pytest.mark.parametrize("store", ["sqlite", "redis", "rabbit"])
@@ -225,14 +230,16 @@ def test_a_step_is_limited_and_no_step_starts_after_a_termination_or_a_hard_limi
     jobs, start = cluster
     start("-P", pool)
     courier, slow = (jobs.async_courier, jobs.async_slow_step) if pool == "asyncio" else (jobs.courier, jobs.slow_step)
-    assert (slow.delay("slow").get(WAIT_S), lines(tmp_path / "slow")) == ("limited", ["gate", "gate"])
+    with never_rerun():
+        assert (slow.delay("slow").get(WAIT_S), lines(tmp_path / "slow")) == ("limited", ["gate", "gate"])
     terminated = courier.delay("terminated")
     eventually(lambda: lines(tmp_path / "terminated"), WAIT_S)
     terminated.revoke(terminate=True)
     assert isinstance(terminated.get(WAIT_S, propagate=False), TaskRevokedError)
     late = courier.apply_async(["late"], time_limit=0.3 * SCALE)
     assert isinstance(late.get(WAIT_S, propagate=False), TimeLimitExceeded)
-    assert lines(tmp_path / "terminated") == lines(tmp_path / "late") == ["gate"]
+    with never_rerun():
+        assert lines(tmp_path / "terminated") == lines(tmp_path / "late") == ["gate"]
 
 
 @pytest.mark.parametrize("store", ["postgres"])
@@ -291,4 +298,5 @@ def test_a_task_that_celerys_workers_or_clients_revoke_cleans_up(cluster, tmp_pa
     (tmp_path / "step.open").touch()
     for work, result in results.items():
         assert isinstance(result.get(WAIT_S, propagate=False), TaskRevokedError)
-        assert [line for line in lines(tmp_path / work) if line != "gate"] == ["charge", "refund"]
+        with never_rerun():
+            assert [line for line in lines(tmp_path / work) if line != "gate"] == ["charge", "refund"]

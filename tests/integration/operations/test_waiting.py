@@ -25,6 +25,7 @@ from celeriac.result import diagnosis
 from celeriac.wire.serialization.registry import enable_insecure_serializers, unregister
 from support.console import serving, shop_on
 from support.memory_app import drain, plain_environment
+from support.reruns import never_rerun
 from support.signers import make_signer
 from support.waiting import WAIT_S, eventually
 
@@ -422,7 +423,8 @@ def test_a_rotation_misses_no_task_while_others_are_put_at_the_front(app, monkey
         flood(app, ["other"] * 100)
         flood(app, ["acme"] * 100, countdown=3600)
     assert app.operations.queues.running_now("celery", ACME).run().count == 1200
-    assert len(set(waiting(app, state="ready"))) == app.operations.queues.get("celery").ready == 2400
+    with never_rerun():
+        assert len(set(waiting(app, state="ready"))) == app.operations.queues.get("celery").ready == 2400
 
 
 @on_sqlite

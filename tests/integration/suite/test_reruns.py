@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from support.processes import start_python
-from support.reruns import LostOrRepeated
+from support.reruns import never_rerun
 
 
 @pytest.mark.parametrize("number", range({count}))
@@ -60,7 +60,7 @@ RED = {
     "four tests": ({"count": 4}, 1, "the limit is 3"),
     "unit": ({"folder": "unit"}, 1, "uses no process"),
     "simulation": ({"folder": "simulation"}, 1, "uses no process"),
-    "exception": ({"check": "if run == 1: raise LostOrRepeated"}, 1, "lost or repeated"),
+    "assertion": ({"check": "with never_rerun(): assert run > 1"}, 1, "lost or repeated"),
     "name": ({"name": "a_task_runs_once"}, 1, "lost or repeated"),
 }
 

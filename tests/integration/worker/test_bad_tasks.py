@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from celeriac.control.messages import CONTROL_TOPIC, Request, encode_request
 from celeriac.exceptions import EncodeError, SoftTimeLimitExceeded, TimeLimitExceeded, WorkerLostError
 from celeriac.model.message import Message
+from support.reruns import never_rerun
 from support.waiting import eventually
 from support.workers import Worker, lines
 
@@ -180,7 +181,8 @@ def test_a_stray_write_to_the_workers_sockets_fails_only_that_task(
     with pytest.raises(WorkerLostError):
         jobs.scribble.delay("trace").get(timeout=15)
     assert works(jobs)
-    assert len(lines(folder / "trace")) == 3
+    with never_rerun():
+        assert len(lines(folder / "trace")) == 3
 
 
 def test_an_invalid_terminate_signal_does_not_harm_the_worker(jobs: ModuleType, start: Start, folder: Path) -> None:

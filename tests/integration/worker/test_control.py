@@ -19,6 +19,7 @@ import pytest
 from celeriac.app.control import Control
 from celeriac.canvas import group, signature
 from celeriac.exceptions import SoftTimeLimitExceeded, TaskRevokedError, TimeLimitExceeded
+from support.reruns import never_rerun
 from support.waiting import SCALE, eventually, limit_s
 from support.workers import Site, Worker, children_of, is_alive, lines, name_of, stop_between_writes
 
@@ -201,7 +202,8 @@ def test_shutdown_of_one_leaves_the_other(jobs: ModuleType, pair: Pair, control:
     assert busy.process.wait(15 * SCALE) == 0
     assert "Got shutdown from remote" in busy.output()
     assert running.get(timeout=5 * SCALE) == "trace"
-    assert lines(Path("trace")) == ["begin", "end"]
+    with never_rerun():
+        assert lines(Path("trace")) == ["begin", "end"]
     assert idle.process.poll() is None
     assert jobs.add.delay(1, 1).get(timeout=10 * SCALE) == 2
     control.shutdown()
@@ -219,7 +221,8 @@ def test_a_solo_worker_replies_during_a_task_and_obeys_shutdown(
     assert control.shutdown(destination="w1@h", reply=True, timeout=LONG_S)
     jobs.let_go("trace")
     assert worker.process.wait(15 * SCALE) == 0
-    assert lines(Path("trace")) == ["begin", "end"]
+    with never_rerun():
+        assert lines(Path("trace")) == ["begin", "end"]
 
 
 def test_the_steps_behind_a_revoked_step_of_unknown_name_are_revoked(jobs: ModuleType, start: Start) -> None:

@@ -11,6 +11,7 @@ import pytest
 
 from celeriac import Celeriac, signature
 from celeriac.exceptions import CeleriacError, TaskError
+from support.reruns import never_rerun
 from support.waiting import SCALE, eventually
 from support.workers import Worker, lines, running
 
@@ -72,7 +73,8 @@ def test_the_steps_after_such_an_outcome_fail_too(client: Client) -> None:
     result = (first | signature("process_jobs.add", (1,), app=client.app)).delay()
     eventually(lambda: result.state == "FAILURE")
     assert "processing its outcome raised SystemExit(5)" in str(result.result)
-    assert lines(client.worker.folder / first.args[0]) == ["run"]
+    with never_rerun():
+        assert lines(client.worker.folder / first.args[0]) == ["run"]
 
 
 def test_an_error_in_logging_does_not_change_the_outcome(client: Client) -> None:

@@ -13,6 +13,7 @@ from types import ModuleType
 
 import pytest
 
+from support.reruns import never_rerun
 from support.waiting import SCALE, eventually, limit_s
 from support.workers import Worker, is_alive, lines
 
@@ -65,7 +66,8 @@ def test_term_finishes_what_runs_and_hands_back_the_rest(jobs: ModuleType, start
     start("-c", "4")
     for result in results:
         result.get(timeout=15)
-    assert all(lines(folder / f"trace-{n}") == ["begin", "end"] for n in range(6))
+    with never_rerun():
+        assert all(lines(folder / f"trace-{n}") == ["begin", "end"] for n in range(6))
 
 
 def test_tasks_that_outlast_the_grace_period_are_handed_back_unpenalised(
@@ -102,7 +104,8 @@ def test_sigterm_to_the_process_group_causes_a_warm_shutdown(jobs: ModuleType, s
     jobs.let_go("trace")
     assert worker.process.wait(10 * SCALE) == 0
     assert result.state == "SUCCESS"
-    assert lines(folder / "trace") == ["begin", "end"]
+    with never_rerun():
+        assert lines(folder / "trace") == ["begin", "end"]
 
 
 def test_repeated_signals_do_not_postpone_the_end_of_a_stuck_node(jobs: ModuleType, start: Start) -> None:

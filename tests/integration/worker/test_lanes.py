@@ -12,6 +12,7 @@ import pytest
 from celeriac import Celeriac
 from celeriac.app.migrate import migrate_tasks
 from support.paths import APPS
+from support.reruns import never_rerun
 from support.waiting import SCALE, WAIT_S, eventually
 from support.workers import Site, Worker, lines
 
@@ -88,7 +89,8 @@ def test_an_order_holds_across_workers_pools_prefetch_and_a_shutdown(cluster, tm
     assert first.stop() == 0
     for result in results:
         result.get(WAIT_S)
-    assert [lines(tmp_path / key) for key in "abcd"] == [in_turn(range(30))] * 4
+    with never_rerun():
+        assert [lines(tmp_path / key) for key in "abcd"] == [in_turn(range(30))] * 4
 
 
 @proof
@@ -100,7 +102,8 @@ def test_the_next_task_starts_only_after_a_time_limit_has_ended_its_predecessor(
     last = jobs.post.delay("ann", 1)
     start("-P", pool)
     last.get(WAIT_S)
-    assert lines(tmp_path / "ann") == ["+slow", "-slow", "+1", "-1"]
+    with never_rerun():
+        assert lines(tmp_path / "ann") == ["+slow", "-slow", "+1", "-1"]
 
 
 @pytest.mark.parametrize("cluster", MAINLY_REDIS, indirect=True)
@@ -116,7 +119,8 @@ def test_a_backlog_delays_no_other_tenant_and_a_deleted_one_leaves_no_delay(clus
     worker = start()
     for result in (*posts, *small):
         result.get(WAIT_S)
-    assert lines(tmp_path / "ann") == in_turn(range(10))
+    with never_rerun():
+        assert lines(tmp_path / "ann") == in_turn(range(10))
     # The order of the runs says less: a task that was given to the blocked child starts only after its recall.
     taken = re.findall(r"export\[(.+)\] received", worker.output())
     assert taken.index(small[0].id) < 20

@@ -13,6 +13,7 @@ import pytest
 from celeriac import Celeriac
 from celeriac.testing import start_worker
 from support.paths import APPS
+from support.reruns import never_rerun
 from support.waiting import WAIT_S, eventually
 from support.workers import Site, Worker, lines
 
@@ -77,9 +78,11 @@ def test_limits_hold_and_other_tasks_pass(cluster, tmp_path):
         result.get(WAIT_S)
 
     assert most_at_once(lines(tmp_path / "gated")) == 2
-    assert sorted(map(int, lines(tmp_path / "hourly"))) == list(range(30))
+    with never_rerun():
+        assert sorted(map(int, lines(tmp_path / "hourly"))) == list(range(30))
     assert sorted(lines(tmp_path / "per_user")) == ["ann", "bo"]
-    assert lines(tmp_path / "unique") == ["7"]
+    with never_rerun():
+        assert lines(tmp_path / "unique") == ["7"]
 
 
 def test_limits_work_on_the_memory_broker():
@@ -92,7 +95,8 @@ def test_limits_work_on_the_memory_broker():
             results = [task.delay(key) for key in "aab"]
             results[0].get(WAIT_S)
             results[2].get(WAIT_S)
-        assert sorted(ran) == ["a", "b"]
+        with never_rerun():
+            assert sorted(ran) == ["a", "b"]
 
 
 def test_other_tasks_run_while_the_state_store_is_unavailable(caplog):

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from integration.worker.test_repeats import open_site, result_of
+from support.reruns import never_rerun
 from support.waiting import WAIT_S, eventually
 from support.workers import lines
 
@@ -23,4 +24,5 @@ def test_a_backlog_keeps_its_order_while_a_coroutine_behind_it_is_found(
         assert result_of(coroutine) == "found"
         (tmp_path / f"{sent[0].id}.end").touch()
         eventually(lambda: len(lines(tmp_path / "runs")) == len(sent), WAIT_S)
-        assert [line.split()[0] for line in lines(tmp_path / "runs")] == [each.id for each in sent]
+        with never_rerun():
+            assert [line.split()[0] for line in lines(tmp_path / "runs")] == [each.id for each in sent]

@@ -7,6 +7,7 @@ import signal
 
 import pytest
 
+from support.reruns import never_rerun
 from support.waiting import SCALE, WAIT_S, eventually
 from support.workers import Site, lines
 
@@ -146,7 +147,8 @@ def test_a_child_of_many_slots_is_replaced_after_its_number_of_tasks(site: Site,
         pids |= {value[2] for value in values}
     assert len(pids) >= 3
     noted = lines(site.folder / "replaced")
-    assert sorted(line for line in noted if line.endswith("begin")) == sorted(f"{n} begin" for n in range(60))
+    with never_rerun():
+        assert sorted(line for line in noted if line.endswith("begin")) == sorted(f"{n} begin" for n in range(60))
 
 
 @pytest.mark.parametrize("kind", ["async", pytest.param("on_thread", marks=pytest.mark.proof)])
@@ -160,7 +162,8 @@ def test_recycling_goes_on_beside_long_tasks_and_ends_none_of_them(site: Site, k
     (site.folder / "go").touch()
     pids = {result.get(timeout=30 * SCALE)[2] for result in held}
     assert len(pids) == 6
-    assert len(lines(site.folder / "held")) == 2 * len(held)
+    with never_rerun():
+        assert len(lines(site.folder / "held")) == 2 * len(held)
     assert worker.output().count("still finishing long tasks") == 1
     eventually(lambda: not pids & {site.send(f"where_{kind}").get(timeout=30 * SCALE)["pid"], *worker.children})
 
@@ -240,6 +243,7 @@ def test_a_stop_lets_what_runs_finish_in_time_and_hands_back_the_rest(
     (site.folder / "go").touch()
     assert worker.process.wait(15 * SCALE) == 0
     assert [result.get(timeout=WAIT_S)[0] for result in short] == [0, 1, 2]
-    assert len(lines(site.folder / "short")) == 6
+    with never_rerun():
+        assert len(lines(site.folder / "short")) == 6
     site.start_worker(*options, "--", "task_crash_limit=1")
     assert long.get(timeout=WAIT_S) == "second"

@@ -14,6 +14,7 @@ import pytest
 
 from celeriac import Celeriac
 from celeriac.exceptions import TaskRevokedError, TimeLimitExceeded
+from support.reruns import never_rerun
 from support.waiting import SCALE, WAIT_S, eventually
 from support.workers import Worker, children_of, is_alive, lines, running
 
@@ -106,7 +107,8 @@ def check_orphans_and_stacks(app: Celeriac, worker: Worker) -> None:
     eventually(lambda: "in wait_for_file" in worker.output())
     (worker.folder / "waits.go").touch()
     assert result.get(timeout=WAIT_S) == "done"
-    assert lines(worker.folder / "waits") == ["run"]
+    with never_rerun():
+        assert lines(worker.folder / "waits") == ["run"]
     eventually(lambda: orphan not in children_of(worker.process.pid))
 
 

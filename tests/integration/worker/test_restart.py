@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from support.paths import APPS
+from support.reruns import never_rerun
 from support.waiting import WAIT_S, eventually
 from support.workers import lines, running
 
@@ -29,7 +30,8 @@ def test_hup_lets_the_running_task_finish_and_loads_the_new_code(tmp_path: Path,
         waiting = app.send_task("process_jobs.added")
         (tmp_path / "first.go").touch()
         assert (first.get(timeout=WAIT_S), waiting.get(timeout=WAIT_S)) == ("done", "new")
-        assert lines(tmp_path / "first") == ["run"]
+        with never_rerun():
+            assert lines(tmp_path / "first") == ["run"]
 
         # SIGTERM cancels a restart, and the shutdown stays warm.
         second = app.send_task("process_jobs.wait_for_file", ("second",))

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 from celeriac.exceptions import MaxRetriesExceededError, TaskRevokedError, WorkerLostError
+from support.reruns import never_rerun
 from support.waiting import SCALE, eventually
 from support.workers import Worker, lines, running, sleeps, stands_still
 
@@ -37,7 +38,8 @@ def test_retries_keep_the_id_and_count_up(jobs: ModuleType, start: Start, folder
     start()
     result = jobs.retry_until.delay(2, "tries")
     assert result.get(timeout=10) == 2
-    assert lines(folder / "tries") == ["0", "1", "2"]
+    with never_rerun():
+        assert lines(folder / "tries") == ["0", "1", "2"]
 
 
 def test_exhausted_retries_fail_the_task(jobs: ModuleType, start: Start, folder: Path) -> None:
@@ -45,7 +47,8 @@ def test_exhausted_retries_fail_the_task(jobs: ModuleType, start: Start, folder:
     result = jobs.retry_until.delay(9, "tries")
     with pytest.raises(MaxRetriesExceededError):
         result.get(timeout=10)
-    assert lines(folder / "tries") == ["0", "1", "2"]
+    with never_rerun():
+        assert lines(folder / "tries") == ["0", "1", "2"]
 
 
 def test_automatic_retries_end_in_success(jobs: ModuleType, start: Start) -> None:
@@ -78,7 +81,8 @@ def test_higher_priority_goes_first(jobs: ModuleType, start: Start, folder: Path
         last = jobs.record.apply_async(("order", "last"), priority=0)
     start("-c", "1")
     last.get(timeout=10)
-    assert lines(folder / "order") == ["9", "high", "None", "low", "0", "last"]
+    with never_rerun():
+        assert lines(folder / "order") == ["9", "high", "None", "low", "0", "last"]
 
 
 def test_progress_is_visible_while_the_task_runs(jobs: ModuleType, start: Start, folder: Path) -> None:
@@ -237,7 +241,8 @@ def test_solo_hands_back_what_outlasts_the_grace_period(jobs: ModuleType, start:
     jobs.let_go("trace")
     start("-P", "solo")
     assert result.get(timeout=10) == "trace"
-    assert lines(folder / "trace") == ["begin", "begin", "end"]
+    with never_rerun():
+        assert lines(folder / "trace") == ["begin", "begin", "end"]
 
 
 def test_solo_may_be_stopped_at_any_moment_of_its_start(start: Start) -> None:

@@ -10,6 +10,7 @@ import pytest
 from celeriac import chord
 from celeriac.exceptions import TimeLimitExceeded, WorkerLostError
 from support.paths import APPS
+from support.reruns import never_rerun
 from support.waiting import WAIT_S, eventually
 from support.workers import lines
 
@@ -85,7 +86,8 @@ def test_an_acknowledged_step_that_outlasts_the_grace_period_fails_its_workflow(
     assert isinstance(error, WorkerLostError) if shape == "chain" else "WorkerLostError" in str(error)
     assert eventually(lambda: lines(site.folder / "errback")) == ["marked"]
     assert not lines(site.folder / "last")
-    assert lines(site.folder / "noted").count("begin") == 1
+    with never_rerun():
+        assert lines(site.folder / "noted").count("begin") == 1
 
 
 @pytest.mark.parametrize("pool", ["prefork", *(pytest.param(pool, marks=proof) for pool in ("threads", "solo"))])

@@ -14,6 +14,7 @@ from typing import Any
 
 from celeriac.canvas import chord
 from celeriac.exceptions import ChordError
+from support.reruns import never_rerun
 from support.waiting import WAIT_S, eventually
 from support.workers import Worker, children_of, lines, stop_well
 
@@ -25,6 +26,7 @@ _NOISE_MB = 8.0
 """Memory growth below this is noise."""
 
 
+@never_rerun()
 def every_chord_fires_once(
     flows: Any, start: Callable[..., Worker], folder: Path, chords: int, width: int, kills: int
 ) -> None:

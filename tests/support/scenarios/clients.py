@@ -14,6 +14,7 @@ import pytest
 
 from celeriac.exceptions import CeleriacError
 from celeriac.exceptions import TimeoutError as ResultTimeout
+from support.reruns import never_rerun
 from support.scenarios.stage import Background, Stage
 from support.waiting import SCALE, eventually
 from support.workers import lines
@@ -31,6 +32,7 @@ while True:
 """
 
 
+@never_rerun()
 def confirmed_is_stored(stage: Stage, *, clients: int, chance: random.Random) -> None:
     """Kill clients while they send. Every id that they printed after `delay` is in the store."""
     stage.jobs.noop.delay()
@@ -215,6 +217,7 @@ while True:
 """
 
 
+@never_rerun()
 def clients_die_anywhere(stage: Stage, *, rounds: int, chance: random.Random) -> None:
     """Kill clients while they send and wait. Their tasks run once, and other clients are unaffected."""
     stage.start("-c", "2")

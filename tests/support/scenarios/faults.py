@@ -18,6 +18,7 @@ from pathlib import Path
 import pytest
 
 from celeriac.exceptions import CeleriacError, WorkerLostError
+from support.reruns import never_rerun
 from support.scenarios.stage import Background, Stage
 from support.waiting import SCALE, eventually, limit_s
 from support.workers import Worker, is_alive, lines
@@ -165,6 +166,7 @@ time_t time(time_t *out) {
 """
 
 
+@never_rerun()
 def clock_jumps_do_no_harm(stage: Stage, *, jumps: list[int], lease_s: float, task_s: float) -> None:
     """The wall clock of all workers jumps by hours in both directions while tasks of `task_s` seconds run.
 
@@ -276,6 +278,7 @@ def small_disk(room_kib: int) -> Iterator[Path]:
         folder.rmdir()
 
 
+@never_rerun()
 def a_full_disk_is_waited_out(stage: Stage, *, room_kib: int, tasks: int) -> None:
     """Fill the database's disk under a running worker.
 
@@ -322,6 +325,7 @@ def _fill(path: Path) -> None:
                 size //= 4
 
 
+@never_rerun()
 def a_file_size_limit_is_waited_out(stage: Stage, *, tasks: int) -> None:
     """Like `a_full_disk_is_waited_out`, but with RLIMIT_FSIZE, which causes a different error."""
     worker = _worker_at(stage, stage.folder / "celeriac.db")

@@ -7,11 +7,13 @@ import random
 import signal
 import time
 
+from support.reruns import never_rerun
 from support.scenarios.stage import Run, Stage
 from support.waiting import SCALE, eventually
 from support.workers import name_of, stop_between_writes
 
 
+@never_rerun()
 def long_tasks_run_once(stage: Stage, *, lease_s: float, task_s: float) -> None:
     """Tasks that outlast their lease run once on two live workers, whether immediate, delayed or prefetched."""
     stage.jobs.noop.delay()
@@ -31,6 +33,7 @@ def long_tasks_run_once(stage: Stage, *, lease_s: float, task_s: float) -> None:
     assert all(len(entries) == 1 for entries in stage.finals().values())
 
 
+@never_rerun()
 def late_outcomes_of_a_stopped_node_are_dropped(stage: Stage, *, rounds: int, lease_s: float, seed: int) -> None:
     """Suspend a node before it acknowledges its tasks, and resume it after another worker has taken them over.
 

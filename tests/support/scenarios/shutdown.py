@@ -6,11 +6,13 @@ import random
 import signal
 import time
 
+from support.reruns import never_rerun
 from support.scenarios.stage import Stage
 from support.waiting import SCALE, eventually
 from support.workers import Worker, lines
 
 
+@never_rerun()
 def stop_storm_repeats_nothing(stage: Stage, *, tasks: int, stops: int, run_s: float, seed: int) -> None:
     """Start and stop workers continually under load. Every task starts once and finishes."""
     jobs = stage.jobs
@@ -47,6 +49,7 @@ def _assert_ended_well(worker: Worker) -> None:
     assert code == 0 or (code == -signal.SIGTERM and " ready" not in worker.output()), (code, worker.output())
 
 
+@never_rerun()
 def stopping_finishes_what_fits(stage: Stage, *, grace_s: float, rounds: int) -> None:
     """On SIGTERM, short tasks finish and the worker exits with 0 in time.
 

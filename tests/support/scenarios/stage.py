@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
+from support.reruns import never_rerun
 from support.scenarios.inspectors import FINAL, Entry, RedisInspector, SqliteInspector, StoreInspector
 from support.scenarios.rabbit import RabbitInspector
 from support.servers.rabbit import RabbitServer
@@ -123,6 +124,7 @@ class Stage(Site):
             found[task_id][index] = found[task_id][index]._replace(ended_at=float(at))
         return found
 
+    @never_rerun()
     def await_final(self, ids: Iterable[str], within_s: float) -> None:
         """Wait until each of `ids` has a final record and no message is left."""
         wanted = set(ids)
@@ -145,6 +147,7 @@ class Stage(Site):
         """Check that the store is consistent."""
         self.inspector.assert_sound()
 
+    @never_rerun()
     def assert_never_two_at_a_time(self) -> None:
         """Check that no two runs of one task overlapped."""
         for task_runs in self.runs().values():

@@ -16,7 +16,7 @@ from support.servers.rabbit import Rabbit, RabbitServer, Vhost, running
 from support.servers.redis import ClusterTrio, RedisServer, SentinelTrio
 from support.servers.shared import of_all
 from support.servers.tls import Authority
-from support.servers.vhosts import vhosts_of
+from support.servers.vhosts import declare_delays, vhosts_of
 
 OF_STAGES = pytest.StashKey[RabbitServer]()
 
@@ -107,8 +107,11 @@ def rabbit_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Rabbit]:
 
 @pytest.fixture
 def rabbit_vhost(rabbit_server: Rabbit, request: pytest.FixtureRequest) -> Iterator[Vhost]:
-    """An empty virtual host for this test. With the `delays` mark, the delay queues may already exist."""
-    with vhosts_of(rabbit_server).lent(request.node.get_closest_marker("delays") is not None) as vhost:
+    """An empty virtual host for this test. With the `delays` mark, the delay queues already exist."""
+    has_delays = request.node.get_closest_marker("delays") is not None
+    with vhosts_of(rabbit_server).lent(has_delays) as vhost:
+        if has_delays:
+            declare_delays(vhost)
         yield vhost
 
 

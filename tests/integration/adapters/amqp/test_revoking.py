@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from celeriac.exceptions import TaskRevokedError
+from support.reruns import never_rerun
 from support.scenarios.stage import Stage, empty_stage, inspector
 from support.waiting import SCALE, eventually
 from support.workers import folder, jobs, lines
@@ -31,7 +32,8 @@ def test_a_revoked_waiting_task_does_not_run_and_get_raises(stage: Stage):
             doomed.get(timeout=20 * SCALE)
     assert spared.get(timeout=20 * SCALE)
     running.get(timeout=20 * SCALE)
-    assert set(stage.runs()) == {spared.id}
+    with never_rerun():
+        assert set(stage.runs()) == {spared.id}
     assert "state_backend" in worker.output(), "the start says what is not kept"
 
 

@@ -13,6 +13,7 @@ from celeriac.exceptions import BrokerRejected
 from celeriac.model.entities import Entities
 from celeriac.model.message import Message
 from support.brokers import opened
+from support.reruns import never_rerun
 from support.servers.rabbit import PATIENT, Rabbit, Vhost
 from support.waiting import eventually
 from support.workers import Worker, lines
@@ -90,7 +91,8 @@ def test_a_queue_with_a_retired_feature_stops_no_other_queue(
             app.send_task("jobs.note", ["transient"], queue="transient")
             eventually(lambda: len(lines(tmp_path / "noted")) == 3, 20)
         assert worker.stop() == 0
-        assert sorted(lines(tmp_path / "noted")) == ["after", "before", "transient"]
+        with never_rerun():
+            assert sorted(lines(tmp_path / "noted")) == ["after", "before", "transient"]
         assert "does not answer" not in worker.output()
     finally:
         worker.kill_all()

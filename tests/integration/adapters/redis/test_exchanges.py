@@ -18,6 +18,7 @@ from celeriac.adapters.redis import diagnostics, exchanges
 from celeriac.adapters.redis.broker import RedisBroker
 from celeriac.exceptions import BrokerRejected
 from celeriac.model.message import Ack, Message, Settlement
+from support.reruns import never_rerun
 from support.waiting import eventually
 from support.workers import Worker, lines
 
@@ -287,12 +288,14 @@ def test_a_broadcast_task_runs_on_every_worker_and_each_retries_its_own_copy(tas
     finally:
         for worker in workers:
             worker.kill_all()
-    assert sorted(noted) == sorted(
-        [["topic", "0", next(main for what, _, main in noted if what == "topic")]]
-        + [[what, "0", main] for what in ("all", "later", "again") for main in mains]
-        + [["again", "1", main] for main in mains]
-    )
-    assert len(lines(tasks.noted)) == 9
+    with never_rerun():
+        assert sorted(noted) == sorted(
+            [["topic", "0", next(main for what, _, main in noted if what == "topic")]]
+            + [[what, "0", main] for what in ("all", "later", "again") for main in mains]
+            + [["again", "1", main] for main in mains]
+        )
+    with never_rerun():
+        assert len(lines(tasks.noted)) == 9
 
 
 def test_the_key_prefix_applies_to_bindings(redis_url: str, outside: Any) -> None:

@@ -16,6 +16,7 @@ from celeriac.model.errors import BrokerRejected, BrokerUnavailable
 from celeriac.model.message import Message
 from support.forking import in_child
 from support.interrupts import interrupted_everywhere
+from support.reruns import never_rerun
 from support.waiting import eventually, limit_s
 
 
@@ -191,6 +192,7 @@ def test_the_timeout_of_a_greenlet_ends_only_its_own_send(proxy, outside):
     command = [sys.executable, "-c", GREENLETS, f"redis://127.0.0.1:{proxy.port}/0"]
     sent = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True, timeout=limit_s(60.0)).stdout)
     stored = popped(outside)
-    assert len(stored) == len(set(stored))
+    with never_rerun():
+        assert len(stored) == len(set(stored))
     assert set(sent) <= set(stored)
     assert 12 * 20 <= len(sent) < 16 * 20

@@ -12,6 +12,7 @@ import pytest
 
 from celeriac import chain
 from celeriac_conformance.proxy import FaultyProxy
+from support.reruns import never_rerun
 from support.servers.redis import HOST, RedisServer
 from support.waiting import eventually
 from support.workers import Site, Worker, folder, jobs, lines
@@ -87,7 +88,8 @@ def test_a_task_stays_claimed_until_its_result_is_stored(pair: Pair):
     pair.way.heal()
     assert sent.get(timeout=30) == "once"
     eventually(lambda: pair.claimed() == 0)
-    assert lines(pair.folder / "ran") == ["once"]
+    with never_rerun():
+        assert lines(pair.folder / "ran") == ["once"]
 
 
 def test_follow_ups_and_the_acknowledgement_are_committed_only_after_the_result_is_stored(pair: Pair):
@@ -110,4 +112,5 @@ def test_follow_ups_and_the_acknowledgement_are_committed_only_after_the_result_
     sent.get(timeout=40)
     eventually(lambda: pair.left() == 0, 20)
     assert pair.stored(sent.parent.id)
-    assert (len(lines(pair.folder / "first")), len(lines(pair.folder / "second"))) == (2, 1)
+    with never_rerun():
+        assert (len(lines(pair.folder / "first")), len(lines(pair.folder / "second"))) == (2, 1)

@@ -12,6 +12,7 @@ from celeriac import Celeriac, chord, group
 from celeriac.exceptions import BrokerUnavailable, OperationalError, TimeoutError  # noqa: A004 - Celery's name
 from celeriac_conformance.clients import BackgroundCall
 from celeriac_conformance.fault_suite import FaultTestBase
+from support.reruns import never_rerun
 from support.servers import faults
 from support.servers.sql import sql
 from support.waiting import SCALE, WAIT_S, eventually
@@ -152,7 +153,8 @@ class StoreOutages(Fleet):
             (self.folder / "go").touch()
             eventually(lambda: "a workflow waits" in worker.output())
         assert result.get(WAIT_S) == "body"
-        assert (self.runs("hold"), self.runs("body")) == (1, 1)
+        with never_rerun():
+            assert (self.runs("hold"), self.runs("body")) == (1, 1)
 
     def test_a_worker_does_not_start_with_a_wrong_password(self):
         with self.password_changed():
@@ -224,7 +226,8 @@ class FullServer(Fleet):
             (self.folder / "go").touch()
             eventually(lambda: self.runs("limited") == 4 if self.drains else "trying again" in worker.output())
         result.get(WAIT_S)
-        assert [self.runs(name) for name in ("hold", "part", "body", "limited")] == [1, 3, 1, 4]
+        with never_rerun():
+            assert [self.runs(name) for name in ("hold", "part", "body", "limited")] == [1, 3, 1, 4]
 
 
 class Refusals(Fleet):
@@ -242,7 +245,8 @@ class Refusals(Fleet):
         eventually(lambda: result.state == "FAILURE")
         eventually(lambda: self.runs(f"alarm {name}"))
         assert self.task("mark", "other").delay().get(WAIT_S) == "other"
-        assert (self.runs(name), self.runs(f"alarm {name}"), self.runs("never")) == (1, 1, 0)
+        with never_rerun():
+            assert (self.runs(name), self.runs(f"alarm {name}"), self.runs("never")) == (1, 1, 0)
 
     def test_a_refused_follow_up_fails_its_workflow_and_no_other_task(self):
         self.worker().ready()
@@ -262,7 +266,8 @@ class Refusals(Fleet):
         }
         for name, flow in flows.items():
             self.assert_fails(flow, "cannot be sent", name)
-        assert self.runs("sibling") == 1
+        with never_rerun():
+            assert self.runs("sibling") == 1
         broker = self._stack.enter_context(closing(self.app.make_broker()))
         broker.open()
         eventually(lambda: len(broker.admin.dead("celery", 9)) == len(flows) - 1)  # one was acknowledged early
@@ -333,7 +338,8 @@ class TestOnRabbit(faults.OnRabbit, Outages, FullServer, Refusals):
         time.sleep(8)  # a copy that nobody holds would be back by now
         (self.folder / "go").touch()
         assert held.get(WAIT_S) == "held"
-        assert self.runs("hold") == 1
+        with never_rerun():
+            assert self.runs("hold") == 1
 
     def settings(self, url):
         return {"broker_url": url, "result_backend": f"sqlite:///{self.folder}/results.db"}

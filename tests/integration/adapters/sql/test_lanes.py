@@ -14,6 +14,7 @@ from celeriac.adapters.sql import bounds, lanes
 from celeriac.exceptions import BrokerRejected
 from celeriac.model.message import Ack, Claim, Message, Release, Settlement
 from support.databases import new_url, variants
+from support.reruns import never_rerun
 from support.servers.sql import sql
 from support.waiting import WAIT_S, eventually
 
@@ -124,7 +125,8 @@ def test_consumers_that_settle_and_claim_in_batches_keep_every_lane_in_order(url
     expected = defaultdict(list)
     for each in sent:
         expected[each.lane] += [each.id] * (2 if each.id.endswith("7") else 1)
-    assert runs == expected
+    with never_rerun():
+        assert runs == expected
 
 
 def test_a_single_acknowledgement_claims_from_lanes_that_are_new_to_the_consumer(url, opened):
