@@ -27,12 +27,12 @@ class Pair(Site):
         self.queues = queues
         self.results = results
         self.way = FaultyProxy((HOST, results.port))
-        super().__init__(folder, "jobs", queues.url(), f"redis://{HOST}:{self.way.port}/0", client=jobs.app)
+        super().__init__(folder, broker=queues.url(), client=jobs.app)
 
     def start(self) -> Worker:
         """A worker that reaches the results by way of the proxy; the client does so without it."""
         self.jobs.app.conf.update(broker_url=self.queues.url(), result_backend=self.results.url())
-        return self.start_worker("-c", "1")
+        return self.start_worker("-c", "1", environment={"CELERY_RESULT_BACKEND": f"redis://{HOST}:{self.way.port}/0"})
 
     def claimed(self) -> int:
         with self.queues.client() as client:
