@@ -48,7 +48,25 @@ _FAST = {
 # The rest of `make test-all`. Of a file that both tiers list, it runs the tests that `_SLOW_TESTS` matches.
 _SLOW = {
     "simulation": ("property", "simulation", "unit/inventory"),
-    "other": ("adapters", "conformance", "integration", "interop", "portable", "shim"),
+    "rabbitmq": ("integration/adapters/amqp",),
+    "stores": ("integration/adapters",),
+    "conformance": ("adapters", "conformance"),
+    "celery": ("interop", "shim"),
+    "workers": ("integration/worker",),
+    "pools": (
+        "integration/atomic",
+        "integration/worker/test_green_pools.py",
+        "integration/worker/test_main_process.py",
+        "integration/worker/test_pool_deaths.py",
+        "integration/worker/test_pool_limits.py",
+        "integration/worker/test_pool_waiting.py",
+        "integration/worker/test_pools.py",
+        "integration/worker/test_preload.py",
+        "integration/worker/test_processes.py",
+        "integration/worker/test_task_state.py",
+    ),
+    "operations": ("integration/console", "integration/operations", "integration/web"),
+    "other": ("integration", "portable"),
 }
 PROCESSES = {"fast": _FAST, "slow": _SLOW}
 
