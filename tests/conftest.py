@@ -20,6 +20,7 @@ from support.proof_size import IS_QUICK, quick_sample
 from support.servers.fixtures import (
     authority,
     cluster,
+    last_cleanup,
     make_rabbit,
     make_redis,
     mariadb_server,
@@ -42,6 +43,7 @@ pytest_plugins = ["support.reruns", "support.tier_plugin"]
 __all__ = [
     "authority",
     "cluster",
+    "last_cleanup",
     "make_rabbit",
     "make_redis",
     "mariadb_server",

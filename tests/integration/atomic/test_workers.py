@@ -17,7 +17,7 @@ from integration.atomic.bank import Bank, signal_all
 from support.databases import variants
 from support.reruns import never_rerun
 from support.servers.sql import sql
-from support.waiting import WAIT_S, eventually
+from support.waiting import SCALE, WAIT_S, eventually
 from support.workers import Worker, lines
 
 pytest.importorskip("django", reason="django:// needs Django")
@@ -131,7 +131,7 @@ def test_a_kill_after_the_commit_loses_neither_the_result_nor_the_next_step(bank
 def test_a_task_that_is_ended_fails_before_its_commit_and_succeeds_after_it(bank, ending):
     def end(point, mark):
         faults = {point: "kill", "times": 2} if ending == "crash limit" else {point: "pause"}
-        result = bank.transfer(**faults).apply_async(time_limit=2 if ending == "time limit" else None)
+        result = bank.transfer(**faults).apply_async(time_limit=2 * SCALE if ending == "time limit" else None)
         if ending == "terminate":
             eventually(lambda: lines(bank.folder / f"{result.id}.{mark}"), WAIT_S)
             result.revoke(terminate=True, signal="SIGKILL")

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -105,14 +106,24 @@ def rabbit_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Rabbit]:
         yield server
 
 
+@pytest.fixture(autouse=True)
+def last_cleanup() -> Iterator[ExitStack]:
+    """Clean-up that runs after that of the test's other fixtures, in whatever order the test has requested them."""
+    with ExitStack() as stack:
+        yield stack
+
+
 @pytest.fixture
-def rabbit_vhost(rabbit_server: Rabbit, request: pytest.FixtureRequest) -> Iterator[Vhost]:
-    """An empty virtual host for this test. With the `delays` mark, the delay queues already exist."""
+def rabbit_vhost(rabbit_server: Rabbit, request: pytest.FixtureRequest, last_cleanup: ExitStack) -> Vhost:
+    """An empty virtual host for this test. With the `delays` mark, the delay queues already exist.
+
+    It is emptied for the next test only after this one's workers and brokers have ended.
+    """
     has_delays = request.node.get_closest_marker("delays") is not None
-    with vhosts_of(rabbit_server).lent(has_delays) as vhost:
-        if has_delays:
-            declare_delays(vhost)
-        yield vhost
+    vhost = last_cleanup.enter_context(vhosts_of(rabbit_server).lent(has_delays))
+    if has_delays:
+        declare_delays(vhost)
+    return vhost
 
 
 @pytest.fixture

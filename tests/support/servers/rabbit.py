@@ -116,11 +116,7 @@ class Rabbit:
         return vhost
 
     def drop_vhost(self, name: str) -> None:
-        """Delete a virtual host with its queues and connections. Idempotent.
-
-        Connections and queues are removed first. Deleting a virtual host while a quorum queue is being declared in it
-        can break at-least-once dead-lettering until RabbitMQ restarts.
-        """
+        """Close the connections of a virtual host, delete its queues, and then delete it. Idempotent."""
         vhost = Vhost(self, name)
         with suppress(RabbitError):
             vhost.disconnect()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -34,19 +35,16 @@ def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> 
 
 
 @pytest.fixture
-def vhost(rabbit_of_stages: RabbitServer) -> Iterator[Vhost]:
+def vhost(rabbit_of_stages: RabbitServer, last_cleanup: ExitStack) -> Vhost:
     """A virtual host on a server that the test may stop or kill, and whose log it can read."""
     new_vhost = rabbit_of_stages.make_vhost()
-    yield new_vhost
-    new_vhost.drop()
+    last_cleanup.callback(new_vhost.drop)
+    return new_vhost
 
 
 @pytest.fixture
 def open_broker() -> Iterator[Callable[..., AmqpBroker]]:
-    """Open a broker that is closed after the test: ``open_broker(url, amqp_relay_s=0.3)``.
-
-    Request this fixture after the virtual host's, so that the broker is closed before the virtual host is emptied.
-    """
+    """Open a broker that is closed after the test: ``open_broker(url, amqp_relay_s=0.3)``."""
 
     def make(url: str, **options: Any) -> AmqpBroker:
         return AmqpBroker(url, {**PATIENT, **options})

@@ -34,7 +34,7 @@ class Client:
 
     def __init__(self, url: str, entities: Entities | None = None) -> None:
         self.connection = SharedAmqpConnection(AmqpAddress.parse(url, PATIENT), "test")
-        # Default to classic delay queues: deleting a virtual host while quorum queues start breaks RabbitMQ.
+        # Default to classic delay queues, which are quicker to create and to clean up.
         self.topology = AmqpTopology(self.connection, entities or Entities(delay_kind="classic"))
         self.publisher = AmqpPublisher(SharedAmqpConnection(AmqpAddress.parse(url, PATIENT), "test-send"))
 
