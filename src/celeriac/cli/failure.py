@@ -104,7 +104,8 @@ def to_command_error(error: CeleriacError) -> CommandError:
     text = " ".join(str(error).split()) or type(error).__name__
     for kind, exit_code, hint in _HINTS:
         if isinstance(error, kind):
-            if dependency := _missing_dependency(error):
+            dependency = _missing_dependency(error)
+            if dependency is not None and dependency.command:
                 reason = str(error).replace(str(dependency), dependency.reason)
                 return CommandError(" ".join(reason.split()), f"To install it, run: {dependency.command}", exit_code)
             if "manage.py migrate" in text:  # the message has the next step

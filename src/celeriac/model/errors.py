@@ -53,16 +53,13 @@ class MissingDependency(ImproperlyConfigured):
 
     Args:
         reason: Which feature needs which package.
-        command: The shell command that installs the package.
+        command: The shell command that installs the package. It is appended to the message.
     """
 
-    def __init__(self, reason: str, command: str) -> None:
-        super().__init__(reason, command)
+    def __init__(self, reason: str, command: str = "") -> None:
+        super().__init__(f"{reason}; run: {command}" if command else reason)
         self.reason = reason
         self.command = command
-
-    def __str__(self) -> str:
-        return f"{self.reason}; run: {self.command}"
 
 
 class UnknownOption(CeleriacError, TypeError):
