@@ -235,10 +235,10 @@ def _import_graph(*, with_types: bool) -> dict[str, set[str]]:
     }
 
 
-@pytest.mark.parametrize("module", modules(), ids=lambda module: module.name)
-def test_a_package_imports_only_earlier_layers(module: Module):
+def test_a_package_imports_only_earlier_layers():
     wrong = [
         f"{module.where}:{found.line} imports {found.target}"
+        for module in modules()
         for found in imports(module)
         if package_of(found.target) not in {None, *ALLOWED_IMPORTS[module.package]} and not _is_exception(module, found)
     ]

@@ -26,7 +26,8 @@ _FAST = {
         "conformance/test_mutants.py",
         "conformance/test_port_table.py",
         "simulation",
-        "unit/pools",
+        "unit/durable",
+        "unit/worker",
     ),
     "sqlite": ("conformance/test_sqlite.py",),
     "servers": (
@@ -47,7 +48,8 @@ _FAST = {
 }
 # The rest of `make test-all`. Of a file that both tiers list, it runs the tests that `_SLOW_TESTS` matches.
 _SLOW = {
-    "simulation": ("property", "simulation", "unit/inventory"),
+    "simulation": ("property", "simulation"),
+    "unit": ("unit/inventory", "unit/pools"),
     "rabbitmq": ("integration/adapters/amqp",),
     "stores": ("integration/adapters",),
     "conformance": ("adapters", "conformance"),
@@ -73,8 +75,10 @@ PROCESSES = {"fast": _FAST, "slow": _SLOW}
 _SLOW_TESTS = re.compile(
     # These need another server, or Celery.
     r"\[.*(rabbit|quorum|classic|mariadb|mysql)|celerys_worker"
-    # Long simulations, all but ten seeds of the generated programs, and the trials of each of Celery's options.
-    r"|simulation/test_(lanes|named_limits)\.py|test_durable_programs\.py.*\d\d\]|inventory/test_\w+_options\.py"
+    # Long simulations and random trials. Ten seeds of the generated programs stay in the fast tier.
+    r"|simulation/test_(lanes|named_limits)\.py|property/test_amqp|test_durable_programs\.py.*\d\d\]"
+    # These fork a process for each case, or try each of Celery's options.
+    r"|unit/(pools|inventory)/"
 )
 
 
