@@ -5,8 +5,6 @@ from __future__ import annotations
 import ast
 import sys
 
-import pytest
-
 from arch.source import Import, Module, imports, modules, names, package_of
 
 CLIENT_SIDE = ("utils", "settings", "_state", "security", "client", "result", "canvas", "schedules", "beat")

@@ -46,6 +46,8 @@ _CELERIAC_MODULES = (
     "celeriac.worker.start",
     "importlib.metadata",
     "psutil",
+    "rich.console",
+    "rich.table",
 )
 """None of these may import asyncio, since a worker looks whether the app has done that."""
 _MODULES_BY_PYTHON = {
@@ -55,7 +57,8 @@ _MODULES_BY_PYTHON = {
 }
 """What the fork server imports. Any other interpreter is always started anew."""
 _SQL_MODULES = ("celeriac.adapters.sql.backend", "celeriac.adapters.sql.broker", "psycopg")
-_SQL_URL = re.compile(r"(postgresql|mysql)[+\w]*://")
+_SQL_DATABASE = re.compile(r"(postgresql|mysql)[+\w]*://|django\.db\.backends")
+_DJANGO_MODULES = ("django.core.management", "django.db.models", "django.urls")
 _DEPENDS_ON_IMPORTS = re.compile(r"gevent|eventlet|sys\.modules|sys\.meta_path|^pytest$")
 """Signs that a program patches, lists or rewrites modules, so that nothing may be imported before it."""
 _READ_AT_STARTUP = re.compile(r"PYTHON(?!PATH)|LANG|LC_|LD_|C_FORCE_ROOT|AUTOSCALE_KEEPALIVE")
@@ -237,6 +240,9 @@ def _may_fork(python: str, arguments: list[str], cwd: Path, env: Mapping[str, st
         return False
     if "LD_PRELOAD" in env:
         return False
+    # The shim's server has imported `celery`, which changes Celeriac. This command line does not ask for that.
+    if python == str(SHIM_PYTHON) and arguments[:2] == ["-m", "celeriac"]:
+        return False
     texts = [*arguments, *env.values()]
     script = Path(cwd, arguments[0])
     if script.is_file():
@@ -250,7 +256,9 @@ def _may_fork(python: str, arguments: list[str], cwd: Path, env: Mapping[str, st
 
 def _server_for(python: str, arguments: list[str], env: Mapping[str, str]) -> _ForkServer:
     modules = _MODULES_BY_PYTHON[python]
-    if python == sys.executable and any(map(_SQL_URL.search, [*arguments, *env.values()])):
+    if python == sys.executable and any(map(_SQL_DATABASE.search, [*arguments, *env.values()])):
         modules += _SQL_MODULES
+    if python == sys.executable and "DJANGO_SETTINGS_MODULE" in env:
+        modules += _DJANGO_MODULES
     variables = frozenset((name, value) for name, value in env.items() if _READ_AT_STARTUP.match(name))
     return _fork_server(python, modules, variables)

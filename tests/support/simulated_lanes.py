@@ -131,11 +131,13 @@ class Cluster:
         return ev.Now(self.clock.monotonic(), self.clock.wall())
 
     def send(self, keys, task="t", knows_lanes=True, queue="q"):
+        messages = []
         for key in keys:
             args = (key, next(self.ids))
             lane = lane_of(self.tasks[task], args, {}) if knows_lanes and self.has_lanes else ""
             call = Call(id=str(args[1]), task=task, queue=queue, args=args, lane=lane, ordered=lane.startswith(ORDER))
-            self.broker.publish([encode_call(call)])
+            messages.append(encode_call(call))
+        self.broker.publish(messages)
 
     def run(self, for_s):
         until = self.clock.monotonic() + for_s

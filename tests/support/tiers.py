@@ -53,10 +53,12 @@ _SLOW = {
     "rabbitmq": ("integration/adapters/amqp",),
     "stores": ("integration/adapters",),
     "conformance": ("adapters", "conformance"),
-    "celery": ("interop", "shim"),
+    "celery": ("integration/contrib", "integration/suite", "interop", "portable", "shim"),
     "workers": ("integration/worker",),
     "pools": (
+        "integration/adapters/server_faults",
         "integration/atomic",
+        "integration/web",
         "integration/worker/test_green_pools.py",
         "integration/worker/test_main_process.py",
         "integration/worker/test_pool_deaths.py",
@@ -67,8 +69,8 @@ _SLOW = {
         "integration/worker/test_processes.py",
         "integration/worker/test_task_state.py",
     ),
-    "operations": ("integration/console", "integration/operations", "integration/web"),
-    "other": ("integration", "portable"),
+    "operations": ("integration/console", "integration/operations"),
+    "other": ("integration",),
 }
 PROCESSES = {"fast": _FAST, "slow": _SLOW}
 

@@ -23,6 +23,9 @@ _PAUSE_S_MIN = 0.005
 _PAUSE_S_MAX = 0.25
 _PAUSE_FACTOR = 4.0
 """Sleep four times as long as the check took, to leave CPU for the worker."""
+_BACKOFF_FACTOR = 0.1
+_BACKOFF_S_MAX = 0.05
+"""Also sleep a tenth of the time waited so far, up to this. Each wakeup costs CPU, however cheap the check is."""
 
 
 def limit_s(bound_s: float) -> float:
@@ -33,13 +36,15 @@ def limit_s(bound_s: float) -> float:
 def eventually(condition: Callable[[], Any], within_s: float = 10.0, what: str = "") -> Any:
     """Poll `condition` and return its first true value. Fail the test if there is none in time."""
     within_s = limit_s(within_s * SCALE)
-    ends_at = time.monotonic() + within_s
+    started_at = time.monotonic()
     while True:
         checked_at = time.monotonic()
         value = condition()
         if value:
             return value
         now = time.monotonic()
-        if now > ends_at:
+        if now - started_at > within_s:
             pytest.fail(f"did not come true within {within_s:g} s: {what or condition}")
-        time.sleep(min(max(_PAUSE_S_MIN, _PAUSE_FACTOR * (now - checked_at)), _PAUSE_S_MAX))
+        pause_s = min(_PAUSE_FACTOR * (now - checked_at), _PAUSE_S_MAX)
+        backoff_s = min(_BACKOFF_FACTOR * (now - started_at), _BACKOFF_S_MAX)
+        time.sleep(max(_PAUSE_S_MIN, pause_s, backoff_s))

@@ -126,7 +126,7 @@ class Worker:
             log=self.log,
             env={**inherited, **(environment or {})},
             python=python,
-            new_interpreter=new_interpreter,
+            new_interpreter=new_interpreter or program[0] == "-c",  # such code prepares for the import of Celeriac
         )
 
     def ready(self, within_s: float = 20) -> Worker:

@@ -290,7 +290,7 @@ def test_a_shell_that_is_not_installed_is_named(celeriac: Program, folder: Path)
     for package, option in (("bpython", "-B"), ("IPython", "-I")):
         done = celeriac("shell", option)
         if done.returncode != 0:  # it is not installed here
-            assert done.returncode == 2
+            assert done.returncode == 78
             assert f"{package} is not installed" in done.stderr
 
 

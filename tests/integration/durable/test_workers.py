@@ -27,6 +27,8 @@ from support.workers import Site, Worker, lines
 
 PROOF = pytest.mark.proof
 
+pytestmark = pytest.mark.delays
+
 
 @pytest.fixture
 def store():

@@ -143,6 +143,7 @@ def test_queues_that_tasks_and_routes_name_are_listed_while_they_are_empty(app):
     assert [each.queue for each in app.operations.queues.list(configured=True)] == ["celery", "mail", "reports"]
 
 
+@pytest.mark.delays
 def test_on_rabbitmq_the_workers_tell_what_runs_and_what_a_limit_holds_back(rabbit_url, tmp_path):
     store = f"sqlite:///{tmp_path}/state.db"
     with make_app(rabbit_url, store) as app, working(tmp_path, rabbit_url, "-c", "2", state_store=store):

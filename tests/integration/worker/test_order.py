@@ -18,7 +18,7 @@ def test_a_backlog_keeps_its_order_while_a_coroutine_behind_it_is_found(
 ):
     with open_site(request, tmp_path, kind) as site:
         with site.app.batch():
-            sent = [site.send("hold"), *(site.send("step") for _ in range(300))]
+            sent = [site.send_noted("hold"), *(site.send_noted("step") for _ in range(300))]
             coroutine = site.app.send_task("coroutine")
         site.start("-c", "1", REPEAT_COROUTINE="1")
         assert result_of(coroutine) == "found"

@@ -175,9 +175,12 @@ def rabbit_of_stages(tmp_path_factory: pytest.TempPathFactory, pytestconfig: pyt
 @pytest.fixture(scope="session")
 def postgres_server() -> Iterator[Any]:
     """A PostgreSQL for this test process. Leave it running."""
-    from support.servers.sql import PostgresServer, memory_folder
+    from support.servers.sql import PostgresServer, memory_folder, sql
 
     with PostgresServer(parent=memory_folder()) as server:
+        # It would visit the databases of all earlier tests every minute, and change statistics at random moments.
+        sql(server.root, "ALTER SYSTEM SET autovacuum = off")
+        sql(server.root, "SELECT pg_reload_conf()")
         yield server
 
 

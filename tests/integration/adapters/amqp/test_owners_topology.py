@@ -131,6 +131,7 @@ def test_a_crashed_task_of_a_full_queue_runs_again_with_its_crash_counted(rabbit
     assert ids_in(rabbit_vhost, "orders") == ["filler"]
 
 
+@pytest.mark.delays
 def test_only_tasks_that_are_not_due_are_found_as_delayed(rabbit_vhost, open_broker, tmp_path):
     broker = open_broker(rabbit_vhost.url(), state=SqliteBackend(f"sqlite:///{tmp_path}/state.db", {}))
     broker.publish([message("now"), message("due", eta_at=time.time()), message("later", eta_at=time.time() + 3600)])
@@ -147,6 +148,7 @@ def test_a_delayed_task_is_sent_while_the_state_store_is_unavailable(rabbit_vhos
     assert caplog.text.count("show as REVOKED only when they are due") == 1
 
 
+@pytest.mark.delays
 def test_a_revoked_countdown_is_revoked_at_once_and_a_task_that_may_be_running_is_not(rabbit_vhost, tmp_path):
     backend = f"sqlite:///{tmp_path}/results.db"
     with Celeriac(broker=rabbit_vhost.url(), backend=backend, set_as_current=False) as app:

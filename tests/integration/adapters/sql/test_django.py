@@ -5,8 +5,6 @@ from __future__ import annotations
 import json
 import os
 import shutil
-import subprocess
-import sys
 from pathlib import Path
 
 import psycopg
@@ -14,6 +12,8 @@ import pytest
 import sqlalchemy as sa
 
 from support.databases import new_url, variants
+from support.processes import run_python
+from support.waiting import SCALE
 from support.workers import Worker
 
 pytest.importorskip("django", reason="django:// needs Django")
@@ -61,10 +61,7 @@ def run(folder, environment, scenario):
 
 
 def python(folder, environment, *arguments):
-    command = [sys.executable, *arguments]
-    done = subprocess.run(
-        command, cwd=folder, env=os.environ | environment, capture_output=True, text=True, check=False
-    )
+    done = run_python(arguments, cwd=folder, env=os.environ | environment, timeout_s=150 * SCALE)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 
