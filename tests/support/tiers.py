@@ -20,11 +20,12 @@ TESTS = ROOT / "tests"
 # `make test`. Its only servers are Redis and PostgreSQL, and it needs neither Celery nor the compatibility package.
 _FAST = {
     "unit": ("unit",),
-    "formats": ("arch", "golden", "property", "typing", "unit/adapters", "unit/wire"),
+    "formats": ("arch", "golden", "typing", "unit/adapters", "unit/canvas", "unit/wire"),
     "engine": (
-        "conformance/test_memory.py",
         "conformance/test_mutants.py",
         "conformance/test_port_table.py",
+        "property/test_durable_programs.py",
+        "property/test_workflows.py",
         "simulation",
         "unit/durable",
         "unit/worker",
@@ -33,7 +34,6 @@ _FAST = {
     "servers": (
         "conformance/test_redis.py",
         "conformance/test_redis_bus.py",
-        "conformance/test_redis_results.py",
         "integration/adapters/sql/test_worker.py",
     ),
     "workers": (
@@ -48,8 +48,8 @@ _FAST = {
 }
 # The rest of `make test-all`. Of a file that both tiers list, it runs the tests that `_SLOW_TESTS` matches.
 _SLOW = {
-    "simulation": ("property", "simulation"),
-    "unit": ("unit/inventory", "unit/pools"),
+    "simulation": ("simulation",),
+    "unit": ("golden", "property", "unit/inventory", "unit/pools"),
     "rabbitmq": ("integration/adapters/amqp",),
     "stores": ("integration/adapters",),
     "conformance": ("adapters", "conformance"),
@@ -77,10 +77,10 @@ PROCESSES = {"fast": _FAST, "slow": _SLOW}
 _SLOW_TESTS = re.compile(
     # These need another server, or Celery.
     r"\[.*(rabbit|quorum|classic|mariadb|mysql)|celerys_worker"
-    # Long simulations and random trials. Ten seeds of the generated programs stay in the fast tier.
-    r"|simulation/test_(lanes|named_limits)\.py|property/test_amqp|test_durable_programs\.py.*\d\d\]"
-    # These fork a process for each case, or try each of Celery's options.
-    r"|unit/(pools|inventory)/"
+    # Long simulations. Ten seeds of the generated programs stay in the fast tier.
+    r"|simulation/test_(lanes|named_limits)\.py|test_durable_programs\.py.*\d\d\]"
+    # These fork a process for each case, or try each of Celery's options or captured frames.
+    r"|unit/(pools|inventory)/|golden/test_(amqp|envelopes)\.py"
 )
 
 
