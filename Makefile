@@ -172,6 +172,7 @@ coverage: $(STAMP) ## the lines and branches that the fast tier runs, in workers
 	CELERIAC_TEST_FORK=0 $(PY) -m coverage run -m pytest -q $(TESTS) || status=$$?; \
 	$(PY) -m coverage combine --quiet; \
 	$(PY) -m coverage html; \
+	echo "$$($(PY) -m coverage report --format=total)% covered"; \
 	exit $$status
 
 .PHONY: test-console

@@ -1,7 +1,7 @@
 """A process that imports some libraries once, and then forks a copy for each Python program that a test starts.
 
 Usage: ``python fork_server.py DESCRIPTOR MODULE...``. It imports the modules, and answers each line of JSON on that
-socket with one line until the socket closes. `support.processes` is its client.
+socket with one line until the socket closes. Then it kills the children that are left. `support.processes` is its client.
 
 The fork server of `multiprocessing` cannot do this job: its children skip the exit handlers, and a worker behaves
 differently in them.
@@ -14,9 +14,11 @@ import importlib
 import json
 import os
 import runpy
+import signal
 import socket
 import sys
 import time
+from contextlib import suppress
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -24,17 +26,23 @@ from typing import Any
 
 def serve(descriptor: int) -> dict[str, Any]:
     """Answer requests. This returns only in a forked child, with the request that the child has to run."""
-    with socket.socket(fileno=descriptor) as connection, connection.makefile() as requests:
+    children = set()
+    # A client that is killed during a request resets the connection.
+    with socket.socket(fileno=descriptor) as connection, connection.makefile() as requests, suppress(ConnectionError):
         for line in requests:
             request = json.loads(line)
             if "poll" in request:
                 pid, status = os.waitpid(request["poll"], os.WNOHANG)
                 reply = os.waitstatus_to_exitcode(status) if pid else None
+                children.discard(pid)
             else:
                 reply = fork_session()
                 if reply == 0:
                     return request
+                children.add(reply)
             connection.sendall(f"{json.dumps(reply)}\n".encode())
+    for pid in children:
+        os.killpg(pid, signal.SIGKILL)
     os._exit(0)
 
 

@@ -85,7 +85,7 @@ class _ForkServer:
                 pass_fds=[server_socket.fileno()],
                 start_new_session=True,
             )
-        atexit.register(self._close)
+        atexit.register(self._close, os.getpid())
 
     def request(self, **fields: Any) -> Any:
         with self._lock:
@@ -94,9 +94,11 @@ class _ForkServer:
         assert reply, "the fork server has ended; its error is in the captured stderr"
         return json.loads(reply)
 
-    def _close(self) -> None:
+    def _close(self, owner_pid: int) -> None:
+        if os.getpid() != owner_pid:  # a test has forked
+            return
+        self._socket.shutdown(socket.SHUT_RDWR)
         self._socket.close()
-        self._process.kill()
         self._process.wait(_TIMEOUT_S)
 
 

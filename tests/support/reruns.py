@@ -7,6 +7,7 @@ pytest-rerunfailures cannot do this: it repeats a test in the same process, and 
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 import sys
@@ -80,12 +81,20 @@ def _refusal(item: pytest.Item, call: pytest.CallInfo[None]) -> str:
     name = item.nodeid.partition("[")[0]
     if not _USES_PROCESSES.match(name):
         return "uses no process or server"
-    if call.excinfo is not None and call.excinfo.errisinstance(LostOrRepeated):
+    if call.excinfo is not None and _includes_loss(call.excinfo.value):
         return "lost or repeated a task"
     is_of_broker_suite = item.function.__module__.startswith("celeriac_conformance.broker")
     if call.when != "setup" and (is_of_broker_suite or _STATES_A_GUARANTEE.search(name)):
         return "checks that no task is lost or repeated"
     return ""
+
+
+def _includes_loss(error: BaseException | None) -> bool:
+    """Return whether an error is a `LostOrRepeated`, groups one, or has replaced one, as a failed clean-up does."""
+    if error is None:
+        return False
+    related_errors = (error.__context__, *getattr(error, "exceptions", ()))
+    return isinstance(error, LostOrRepeated) or any(map(_includes_loss, related_errors))
 
 
 class _Reruns:
@@ -146,6 +155,7 @@ class _Reruns:
                 run = subprocess.run(
                     [sys.executable, "-m", "pytest", "-rp", "--color=no", "-p", "no:cacheprovider", node_id],
                     cwd=self._config.rootpath,
+                    env=os.environ | {"PYTEST_ADDOPTS": ""},  # it could select further tests
                     capture_output=True,
                     errors="replace",
                     check=False,

@@ -91,6 +91,8 @@ class _Summary:
         if self._durations_s:
             times = ", ".join(f"{name} {duration_s:.0f}" for name, duration_s in self._durations_s.most_common())
             terminalreporter.write_line(f"Seconds by process: {times}")
+        else:
+            terminalreporter.write_line("No test of this tier has run; tests/support/tiers.py lists its files.")
         skips = terminalreporter.stats.get("skipped", ())
         reasons = {report.nodeid: report.longrepr[2].removeprefix("Skipped: ") for report in skips}
         missing = Counter(reason for reason in reasons.values() if any(text in reason for text in _MISSING_MARKERS))

@@ -276,6 +276,10 @@ class Site:
 
     def close(self) -> None:
         """Kill all processes, and close the client."""
+        if "COVERAGE_RUN" in os.environ:  # a process writes its coverage data when it exits
+            for worker in self.workers:
+                with suppress(subprocess.TimeoutExpired):  # a task is still running
+                    worker.stop(within_s=5)
         self.kill_workers()
         for process in self.processes:
             process.kill()

@@ -5,7 +5,10 @@ import signal
 
 import pytest
 
+from support.paths import ROOT
 from support.processes import run_python, start_python
+from support.waiting import eventually
+from support.workers import is_alive
 
 PROGRAM = """
 import atexit, os, sys, time
@@ -31,3 +34,15 @@ def test_a_signal_to_the_new_group_gives_a_negative_exit_code(tmp_path):
     assert process.poll() is None
     os.killpg(process.pid, signal.SIGTERM)
     assert process.wait() == -signal.SIGTERM
+
+
+def test_a_forked_process_ends_when_the_test_process_is_killed(tmp_path):
+    program = """
+import os, pathlib
+from support.processes import start_python
+print(start_python(["-c", "import time; time.sleep(600)"], cwd=pathlib.Path(), log=pathlib.Path("log")).pid, flush=True)
+os.kill(os.getpid(), 9)
+"""
+    env = {**os.environ, "PYTHONPATH": str(ROOT / "tests"), "CELERIAC_TEST_FORK": "1"}
+    pid = int(run_python(["-c", program], cwd=tmp_path, env=env).stdout)
+    eventually(lambda: not is_alive(pid))

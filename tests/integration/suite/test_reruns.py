@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from support.processes import start_python
-from support.reruns import never_rerun
+from support.reruns import LostOrRepeated, never_rerun
 
 
 @pytest.mark.parametrize("number", range({count}))
@@ -61,6 +61,7 @@ RED = {
     "unit": ({"folder": "unit"}, 1, "uses no process"),
     "simulation": ({"folder": "simulation"}, 1, "uses no process"),
     "assertion": ({"check": "with never_rerun(): assert run > 1"}, 1, "lost or repeated"),
+    "clean-up": ({"check": "try: raise LostOrRepeated\n    finally: raise TimeoutError"}, 1, "lost or repeated"),
     "name": ({"name": "a_task_runs_once"}, 1, "lost or repeated"),
 }
 
