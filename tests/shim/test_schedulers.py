@@ -24,3 +24,7 @@ def test_django_celery_beat_follows_its_tables_and_its_admin_works(project, opti
     assert printed.splitlines() == ["True", "30 3 * * * (m/h/dM/MY/d) Europe/Oslo False"]
     assert "Traceback" not in site.log
     assert (site.folder / "ran-subclass").exists() == bool(options)
+
+
+def test_django_celery_beat_sends_a_due_task_once_while_another_row_is_edited(project):
+    assert project("django_beat").run("python", "edits.py").split() == ["1"] * 16

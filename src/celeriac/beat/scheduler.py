@@ -193,6 +193,8 @@ class Scheduler:
     _last_sync: float | None = None
     _tasks_since_sync = 0
     _ticked_at = 0.0
+    _entries_for_heap: Mapping[str, Any] | None = None
+    """The entries that `tick` has read, while it calls `populate_heap`."""
     _future_runs: frozenset[str] = frozenset()
     """The entries whose last run was reported to lie in the future."""
 
@@ -281,9 +283,10 @@ class Scheduler:
         now = time.time()
         was_set_back = now < self._ticked_at - CLOCK_SKEW_MAX_S
         self._ticked_at = now
-        if self._heap is None or was_set_back or not self.schedules_equal(self.old_schedulers, entries):
-            self.old_schedulers = dict(entries)
-            self.populate_heap()
+        # Always asked, because a subclass may reset its mark of a change there.
+        has_changed = not self.schedules_equal(self.old_schedulers, entries)
+        if has_changed or was_set_back or self._heap is None:
+            self._rebuild_heap(entries)
         heap: list[event_t] = self._heap or []
         if not heap:
             return self.max_interval
@@ -300,10 +303,24 @@ class Scheduler:
         heapq.heapreplace(heap, event_t(self._when(entry, next_s), priority, entry))
         return min(max(heap[0].time - time.time(), 0), self.max_interval)
 
+    def _rebuild_heap(self, entries: Mapping[str, Any]) -> None:
+        """Call `populate_heap` without reading `schedule` again.
+
+        A subclass may load the entries anew at each read, and then has the next tick rebuild the heap once more. That
+        heap would lack a run that this tick sends, so the task would be sent twice.
+        """
+        self.old_schedulers = dict(entries)
+        self._entries_for_heap = entries
+        try:
+            self.populate_heap()
+        finally:
+            self._entries_for_heap = None
+
     def populate_heap(self, **kwargs: Any) -> None:
         """Rebuild the heap from the entries."""
+        entries = self.schedule if self._entries_for_heap is None else self._entries_for_heap
         events = []
-        for entry in list(self.schedule.values()):
+        for entry in list(entries.values()):
             is_due, next_s = self.is_due(entry)
             events.append(event_t(self._when(entry, 0 if is_due else next_s), 5, entry))
         self._heap = sorted(events)
