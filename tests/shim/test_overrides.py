@@ -260,3 +260,39 @@ assert group.main(["purge"], standalone_mode=False) == 0
 click.Group(commands=[worker])(["worker", "-c", "1", "-n", "own"])
 """
     assert run(tmp_path, PYTHON, "-c", program).stdout.splitlines()[:2] == ["own purge", "celery@own"]
+
+
+def test_json_is_written_and_read_as_by_kombu_after_each_change_of_its_types(tmp_path):
+    program = """
+        from dataclasses import make_dataclass
+        from datetime import date, datetime, time
+        from decimal import Decimal
+        from fractions import Fraction
+        from unittest import mock
+        from uuid import UUID
+        from kombu.utils import json as kombu
+
+        kombu.register_type(Fraction, "fraction", str, Fraction)
+        import celery
+        from celeriac.wire.serialization.json import decode, encode_bytes, encode_text
+
+        values = [datetime(2030, 1, 2), date(2030, 1, 2), time(3), Decimal("1.5"), UUID(int=7), b"x", Fraction(1, 3)]
+
+        def compare():
+            assert encode_text(values) == kombu.dumps(values)
+            large = [values, "x" * 20_000]
+            assert repr(decode(encode_bytes(large))) == repr(kombu.loads(kombu.dumps(large)))
+
+        for value, marker in zip(values, "datetime date time decimal uuid bytes fraction".split()):
+            for codec in (None, str), (marker, repr), (marker, str, len), ("own", repr, len):
+                with mock.patch.dict(kombu._encoders), mock.patch.dict(kombu._decoders):
+                    kombu.register_type(type(value), *codec)
+                    compare()
+                compare()
+
+        default = kombu.JSONEncoder.default
+        kombu.JSONEncoder.default = lambda self, value: value.int if type(value) is UUID else default(self, value)
+        compare()
+        assert encode_text(make_dataclass("Point", ["x"])(1)) == '{"x": 1}'
+    """
+    run(tmp_path, PYTHON, "-c", textwrap.dedent(program))

@@ -86,8 +86,10 @@ _DECODERS: dict[str, Decoder] = {
 }
 
 
-LOOKUP_HOOKS: list[Callable[[type | str], None]] = []
-"""Hooks called with an unknown class or marker. Each may `register_type` it from another registry in the process."""
+ENCODE_HOOKS: list[Callable[[Any], Any]] = []
+"""Other registries in the process, which decide first. Each converts a value that JSON lacks, or returns NotImplemented."""
+DECODER_HOOKS: list[Callable[[str], Decoder | None]] = []
+"""Their counterparts. Each returns the decoder for a marker, or None."""
 
 
 def register_type(
@@ -109,25 +111,17 @@ def register_type(
         _DECODERS[marker] = decode
 
 
-def _known_encoder(cls: type) -> Encoder | None:
-    return next((_ENCODERS[one] for one in cls.__mro__ if one in _ENCODERS), None)
-
-
 def _encoder_for(cls: type) -> Encoder | None:
-    found = _known_encoder(cls)
-    if found is None and LOOKUP_HOOKS:
-        for hook in LOOKUP_HOOKS:
-            hook(cls)
-        found = _known_encoder(cls)
-    return found
+    return next((_ENCODERS[one] for one in cls.__mro__ if one in _ENCODERS), None)
 
 
 def _decoder_for(marker: object) -> Decoder | None:
     if not isinstance(marker, str):
         return None
-    if marker not in _DECODERS:
-        for hook in LOOKUP_HOOKS:
-            hook(marker)
+    for hook in DECODER_HOOKS:
+        decoder = hook(marker)
+        if decoder is not None:
+            return decoder
     return _DECODERS.get(marker)
 
 
@@ -144,6 +138,12 @@ def _default(markers: list[str], written: list[str], value: Any) -> Any:
 
     The JSON for each placeholder is appended to `written`, and the marker of each typed mapping to `markers`.
     """
+    for hook in ENCODE_HOOKS:
+        converted = hook(value)
+        if converted is not NotImplemented:
+            if type(converted) is dict and _TYPE in converted:
+                markers.append(converted[_TYPE])
+            return converted
     cls = type(value)
     if cls in _AS_TEXT and (cls is not uuid.UUID or "__json__" not in vars(cls)):
         before, text_of, after = _AS_TEXT[cls]
@@ -312,7 +312,7 @@ def _hook(mapping: dict[str, Any]) -> Any:
     if _TYPE not in mapping or len(mapping) != _TYPED_KEYS or _VALUE not in mapping:
         return mapping
     marker = mapping[_TYPE]
-    decode = (type(marker) is str and _DECODERS.get(marker)) or _decoder_for(marker)
+    decode = _decoder_for(marker)
     if decode is None:
         raise ValueError(f"unknown type {str(marker)[:60]!r}; register it with register_type")
     return decode(mapping[_VALUE])
