@@ -168,7 +168,7 @@ RULES = (
     ),
     Rule(
         "celeriac.worker.bootsteps.controller:WorkerConsumer",
-        "bucket_for_task reset_rate_limits task_buckets cancel_active_requests",
+        "bucket_for_task task_buckets cancel_active_requests",
         "use app.control.rate_limit() and app.control.revoke()",
     ),
     Rule(

@@ -23,7 +23,8 @@ NEVER_CALLED = {
     "celeriac.result:ResultSet": "_failed_join_report",
     "celeriac.schedules:crontab": "remaining_delta",
     "celeriac.worker.request:Request": "send_event terminate",
-    "celeriac.worker.bootsteps.controller:WorkerConsumer": "connect connection_for_read connection_for_write ensure_connected",
+    "celeriac.worker.bootsteps.controller:WorkerConsumer": """connect connection_for_read connection_for_write
+        ensure_connected reset_rate_limits""",
     "celery.app.amqp:AMQP": "TaskConsumer",
     "celery.app.amqp:Router": "expand_destination lookup_route",
     "celery.app.base:Celery": "_get_backend connection_for_read connection_for_write type_checker",

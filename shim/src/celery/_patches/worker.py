@@ -13,6 +13,7 @@ from typing import Any
 
 from celeriac.app.base import Celeriac
 from celeriac.app.events import send_from_task
+from celeriac.core.engine.prefetch import NOMINAL_MULTIPLIER
 from celeriac.logs.setup import level_of
 from celeriac.model.context import Context
 from celeriac.model.errors import ImproperlyConfigured
@@ -29,9 +30,6 @@ from celery.utils.time import maybe_iso8601
 # A child gives billiard its name and index only if that is loaded, and a task may import it later.
 with suppress(ModuleNotFoundError):
     importlib.import_module("billiard.process")
-
-_CELERY_PREFETCH_MULTIPLIER = 4
-"""What a worker reports whose prefetching adapts. Programs calculate with the value, so it cannot be None."""
 
 
 def _path(path: str) -> derived:
@@ -60,7 +58,7 @@ class _WorkController:
     schedule_filename = _option("schedule_filename", "beat_schedule_filename")
     autoscaler_cls = _option("autoscaler_cls", "worker_autoscaler")
     loglevel = derived(lambda self: level_of(self.config.loglevel))
-    prefetch_multiplier = derived(lambda self: self.config.policy.prefetch_multiplier or _CELERY_PREFETCH_MULTIPLIER)
+    prefetch_multiplier = derived(lambda self: self.config.policy.prefetch_multiplier or NOMINAL_MULTIPLIER)
     startup_time = derived(lambda self: datetime.fromtimestamp(self.created_at, timezone.utc))
     state = derived(lambda _: importlib.import_module("celery.worker.state"))
     max_concurrency = derived(lambda self: self.autoscale and self.autoscale[0])

@@ -9,6 +9,7 @@ from msgspec import Struct
 from celeriac.core.engine.deferral import expected_capacity, limit_request, postpone_search
 from celeriac.core.engine.effects import RequestMessages
 from celeriac.core.engine.events import Now
+from celeriac.core.engine.prefetch import prefetch_count
 from celeriac.core.engine.state import EngineState, PoolState, StepOutput
 
 _LIMITED_PER_SLOT = 3
@@ -97,9 +98,19 @@ def _room_in(state: EngineState, pool: PoolState, now: Now) -> _Room:
                 needs_refill = True
     if not has_ready_child:
         capacity += expected_capacity(pool, now)
+    elif pool.prefetch_extra is not None:
+        return _room_under_count(state, pool, waiting)
     elif pool.once_share and not state.pinned:
         capacity = min(capacity, _capacity_for_at_most_once(idle_slots, pool.once_share))
     return _Room(capacity, idle_slots, needs_refill)
+
+
+def _room_under_count(state: EngineState, pool: PoolState, waiting: int) -> _Room:
+    """Return the room under a prefetch that user code has set."""
+    # A job that waits for other tasks does not count, or it could keep those from being claimed.
+    held = sum(len(child.in_flight) - child.waits for child in pool.hosts)
+    capacity = prefetch_count(state, pool.prefetch_extra) - held - waiting
+    return _Room(capacity, idle_slots=capacity, needs_refill=True)
 
 
 def _capacity_for_at_most_once(idle_slots: int, once_share: float) -> int:

@@ -152,6 +152,12 @@ class RateLimitChanged(Struct, frozen=True, gc=False):
     rate: str | float
 
 
+class PrefetchChanged(Struct, frozen=True, gc=False):
+    """User code has fixed the default pool's prefetch at `extra` messages more than its base. None undoes that."""
+
+    extra: int | None
+
+
 class BucketAnswer(Struct, frozen=True, gc=False):
     """The state of one bucket after a request. Times are POSIX seconds."""
 
@@ -221,6 +227,7 @@ Event = Union[
     TasksTerminatedToKeep,
     TimeLimitsChanged,
     RateLimitChanged,
+    PrefetchChanged,
     PermitsAnswered,
     OverridesChanged,
     ResizeRequested,

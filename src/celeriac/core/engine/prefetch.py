@@ -9,9 +9,11 @@ from itertools import islice
 from math import ceil, inf
 
 from celeriac.core.engine.dispatch import queued_jobs, recall
-from celeriac.core.engine.events import JobFinished, Now
+from celeriac.core.engine.events import JobFinished, Now, PrefetchChanged
 from celeriac.core.engine.state import EPSILON_S, ChildState, EngineState, InFlightJob, StepOutput
 
+NOMINAL_MULTIPLIER = 4
+"""What user code sees of an adaptive prefetch: Celery's default, because programs calculate with the value."""
 _SLOWER = 0.5
 _FASTER = 0.25
 """The weight of the newest batch in the average. A slowdown counts more, because it delays the queued jobs."""
@@ -33,6 +35,21 @@ def first_depth(state: EngineState, child: ChildState) -> int:
     if multiplier is None:
         return child.slots
     return multiplier * child.slots if multiplier > 0 else max(child.slots, state.policy.depth_max)
+
+
+def prefetch_count(state: EngineState, extra: int | None = None) -> int:
+    """Return the default pool's prefetch with `extra` messages. Without, it is the base, and 0 means no limit."""
+    pool = state.default_pool
+    multiplier = state.policy.prefetch_multiplier
+    slots = pool.target * (pool.slots or pool.policy.slots)
+    base = slots * (NOMINAL_MULTIPLIER if multiplier is None else multiplier)
+    return base if extra is None else max(1, base + extra)
+
+
+def on_prefetch(state: EngineState, event: PrefetchChanged, now: Now, out: StepOutput) -> None:
+    """Change the number of messages that the default pool holds. Those that it has already still run."""
+    state.default_pool.prefetch_extra = event.extra
+    state.pinned = event.extra is not None or state.policy.prefetch_multiplier is not None
 
 
 def least_time_s(job: InFlightJob, event: JobFinished) -> float:
@@ -61,7 +78,7 @@ def update_prefetch(state: EngineState, now: Now) -> None:
         child.done_s = 0.0
         child.blocked = False
         child.progress_at = t
-        if not state.pinned:
+        if policy.prefetch_multiplier is None:
             _set_depth(state, child, average)
         if child.in_flight:
             child.check_at = min(child.check_at, t + policy.overrun_s)

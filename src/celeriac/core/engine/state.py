@@ -240,6 +240,7 @@ class PoolState:
         "noted_at",
         "once_share",
         "policy",
+        "prefetch_extra",
         "shared",
         "slots",
         "spares",
@@ -278,6 +279,8 @@ class PoolState:
         """The backlog of jobs that must run in a process of their own."""
         self.capacity = 0
         """How many more jobs fitted at the last request for messages."""
+        self.prefetch_extra: int | None = None
+        """The latest `PrefetchChanged.extra`. It is relative, so that the prefetch follows the size of the pool."""
         self.limited_ready = 0
         """The number of limited jobs that need an idle slot now. No job is prefetched into a child meanwhile."""
         self.awaits_slot = False

@@ -34,6 +34,7 @@ from celeriac.core.engine.events import (
     OutcomeRefused,
     OverridesChanged,
     PermitsAnswered,
+    PrefetchChanged,
     RateLimitChanged,
     ResizeRequested,
     StopRequested,
@@ -44,7 +45,7 @@ from celeriac.core.engine.events import (
 )
 from celeriac.core.engine.limits import apply_limits, on_overrides, on_permits, on_rate_limit
 from celeriac.core.engine.pool_size import dispatch_suspects, on_resize, start_dormant_pool
-from celeriac.core.engine.prefetch import check_overruns, update_prefetch
+from celeriac.core.engine.prefetch import check_overruns, on_prefetch, update_prefetch
 from celeriac.core.engine.running import (
     ALARMS_MANY,
     fire_alarms,
@@ -83,6 +84,7 @@ _HANDLERS: dict[type[Event], Callable[[EngineState, Any, Now, StepOutput], None]
     TasksTerminatedToKeep: on_terminated_to_keep,
     TimeLimitsChanged: on_limits,
     RateLimitChanged: on_rate_limit,
+    PrefetchChanged: on_prefetch,
     PermitsAnswered: on_permits,
     OverridesChanged: on_overrides,
     ResizeRequested: on_resize,

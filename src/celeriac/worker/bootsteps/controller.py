@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol, cast
@@ -36,6 +37,18 @@ class NodeAccess(Protocol):
 
     def command(self, name: str, **arguments: Any) -> Any:
         """Run a built-in remote command on this node and return its reply."""
+        ...
+
+    def prefetch_count(self) -> int:
+        """Return the number of messages that the default pool may hold, or 0 for no limit."""
+        ...
+
+    def set_prefetch_count(self, count: int) -> None:
+        """Fix that number. 0 restores the configured prefetch."""
+        ...
+
+    def set_rate_limits(self, rates: Mapping[str, Any]) -> None:
+        """Give the tasks these values of `rate_limit`, by name. Raises ValueError for an invalid one."""
         ...
 
     def send_event(self, kind: str, fields: Mapping[str, Any]) -> None:
@@ -178,7 +191,7 @@ class WorkerConsumer(MissingAttributeHints):
         "connection": "use app.connection_for_read(), or a ConsumerStep to consume messages",
         "task_consumer": "use add_task_queue() and cancel_task_queue()",
         **dict.fromkeys(("strategies", "update_strategies", "on_task_message"), "use task_received or Task.Request"),
-        **dict.fromkeys(("task_buckets", "bucket_for_task", "reset_rate_limits"), "use the remote command rate_limit"),
+        **dict.fromkeys(("task_buckets", "bucket_for_task"), "set task.rate_limit and call reset_rate_limits()"),
     }
 
     def __init__(self, controller: WorkController) -> None:
@@ -187,7 +200,7 @@ class WorkerConsumer(MissingAttributeHints):
         self.hostname = controller.hostname
         self.hub = controller.hub
         self.timer = controller.timer
-        self.qos = PrefetchView(controller)
+        self.qos = Prefetch(controller)
         self.steps: list[Any] = []
         self.blueprint = Blueprint()
         self.event_dispatcher = NodeEventDispatcher(controller)
@@ -216,6 +229,16 @@ class WorkerConsumer(MissingAttributeHints):
         """Stop taking tasks from a queue. Reserved tasks still run."""
         self.controller.running_node().command("cancel_consumer", queue=queue)
 
+    def reset_rate_limits(self) -> None:
+        """Apply the current `rate_limit` of every task, unless `worker_disable_rate_limits` is set.
+
+        Raises:
+            ValueError: One of them is not a rate.
+        """
+        if not self.app.conf["worker_disable_rate_limits"]:
+            rates = {name: task.rate_limit for name, task in self.app.tasks.items()}
+            self.controller.running_node().set_rate_limits(rates)
+
     def notify_heartbeat(self) -> None:
         """Have `heartbeat_sent` sent on the thread for user code."""
         if heartbeat_sent.receivers:
@@ -230,21 +253,52 @@ class WorkerConsumer(MissingAttributeHints):
         return f"<Consumer: {self.hostname} ({self.blueprint.human_state()})>"
 
 
-class PrefetchView(MissingAttributeHints):
-    """The type of ``consumer.qos``."""
+class Prefetch:
+    """The type of ``consumer.qos``: how many messages the default pool may hold, including those of running tasks.
 
-    instead: ClassVar[Mapping[str, str]] = dict.fromkeys(
-        ("increment_eventually", "decrement_eventually", "set", "update"),
-        "prefetching adapts to the duration of tasks; set worker_prefetch_multiplier to fix it",
-    )
+    An adaptive prefetch counts as four for each slot, and is fixed from the first change on.
+    """
 
     def __init__(self, controller: WorkController) -> None:
         self._controller = controller
+        self._lock = threading.Lock()
 
     @property
     def value(self) -> int:
-        """The number of messages that the worker holds or has requested."""
-        return self._controller.running_node().snapshot().prefetch_count
+        """The number of messages, or 0 for no limit. Assigning it calls `set`."""
+        return self._controller.running_node().prefetch_count()
+
+    @value.setter
+    def value(self, count: int) -> None:
+        self.set(count)
+
+    def set(self, pcount: int) -> int:
+        """Fix the number of messages, and return it. 0 restores the configured prefetch.
+
+        Raises:
+            ValueError: It is negative or not an integer.
+        """
+        if type(pcount) is not int or pcount < 0:
+            raise ValueError(f"the prefetch count is {pcount!r}; use an integer of 0 or more")
+        self._controller.running_node().set_prefetch_count(pcount)
+        return pcount
+
+    def increment_eventually(self, n: int = 1) -> int:
+        """Raise the number by `n` unless there is no limit, and return it."""
+        return self._change(max(n, 0))
+
+    def decrement_eventually(self, n: int = 1) -> int:
+        """Lower the number by `n`, at most to 1, unless there is no limit, and return it."""
+        return self._change(-n)
+
+    def update(self) -> int:
+        """Return `value`. Every change has been sent to the node already."""
+        return self.value
+
+    def _change(self, difference: int) -> int:
+        with self._lock:
+            count = self.value
+            return self.set(max(1, count + difference)) if count else 0
 
 
 class NodeEventDispatcher:

@@ -16,7 +16,8 @@ from typing import Any
 
 from celeriac.control.commands import COMMANDS, checked_arguments
 from celeriac.control.messages import Request
-from celeriac.core.engine.events import StopRequested
+from celeriac.core.engine.events import PrefetchChanged, StopRequested
+from celeriac.core.engine.prefetch import prefetch_count
 from celeriac.runtime.signals import worker_ready, worker_shutdown, worker_shutting_down
 from celeriac.worker.autoscale import PoolScaling
 from celeriac.worker.bootsteps.controller import WorkController
@@ -63,6 +64,11 @@ class UserComponents(NodeObserver):
         self._consumer = worker.consumer
         self._hub = worker.hub
         self._mailbox = context.mailbox
+        self._state = context.state
+        self._prefetch_extra: int | None = None
+        """The latest change that was posted, which the engine may not have seen yet."""
+        self._rate_limited: set[str] = set()
+        """The tasks for which a rate was posted."""
         self._commands = commands
         self._emitter = emitter
         self._end_worker = end_worker
@@ -110,6 +116,25 @@ class UserComponents(NodeObserver):
         if (cancelled := cancelled_by(Request(name, arguments))) is not None:
             self._mailbox.post(cancelled)  # as the listener does for a request from outside
         return self._commands.answer(name, checked, self.snapshot())
+
+    def prefetch_count(self) -> int:
+        """Return the number of messages that the default pool may hold, or 0 for no limit."""
+        return prefetch_count(self._state, self._prefetch_extra)
+
+    def set_prefetch_count(self, count: int) -> None:
+        """Fix that number. 0 restores the configured prefetch."""
+        self._prefetch_extra = count - prefetch_count(self._state) if count else None
+        self._mailbox.post(PrefetchChanged(self._prefetch_extra))
+
+    def set_rate_limits(self, rates: Mapping[str, Any]) -> None:
+        """Give the tasks these values of `rate_limit`, by name. Raises ValueError for an invalid one."""
+        snapshot = self.snapshot()
+        for name in rates.keys() & self._state.tasks.keys():
+            if rates[name] or name in self._rate_limited or self._state.tasks[name].limits is not None:
+                self._rate_limited.add(name)
+                reply = self._commands.answer("rate_limit", {"task_name": name, "rate_limit": rates[name]}, snapshot)
+                if "error" in reply:
+                    raise ValueError(f"{name}.rate_limit: {reply['error']}")
 
     def send_event(self, kind: str, fields: Mapping[str, Any]) -> None:
         """Publish an event, if the broker can broadcast."""

@@ -5,7 +5,16 @@ from __future__ import annotations
 import pytest
 
 from celeriac.core.engine.effects import RecallJobs, RequestMessages, RunJobs, Settle
-from celeriac.core.engine.events import Confirmed, Delivered, JobFinished, JobsReturned, LeaseLost, Now, TasksCancelled
+from celeriac.core.engine.events import (
+    Confirmed,
+    Delivered,
+    JobFinished,
+    JobsReturned,
+    LeaseLost,
+    Now,
+    PrefetchChanged,
+    TasksCancelled,
+)
 from celeriac.core.engine.step import step, wake_at
 from celeriac.model.message import Ack, Receipt, Record, Release
 from celeriac.model.states import REVOKED
@@ -97,6 +106,21 @@ def test_a_pinned_prefetch_is_exact(driver):
     node.deliver(*["late"] * 4)
     node.t += 10
     assert node.asked() is None
+
+
+@pytest.mark.parametrize(
+    ("multiplier", "extra", "count"), [(1, 3, 5), (None, 1, 9), (None, -7, 1), (0, 3, 3), (1, -9, 1)]
+)
+def test_a_changed_prefetch_is_exact_also_behind_long_jobs(driver, multiplier, extra, count):
+    node = driver(slots=2, prefetch_multiplier=multiplier)
+    node.up(slots=2)
+    node.step(PrefetchChanged(extra))
+    assert node.asked() == count
+    jobs = node.deliver(*["late"] * count)
+    node.tick(10.0)
+    assert (node.asked(), node.state.asked, list(node.items())) == (None, 0, [])
+    node.finished(jobs[0])
+    assert node.asked() == 1
 
 
 def test_an_unlimited_prefetch_takes_up_to_the_greatest_depth(driver):
