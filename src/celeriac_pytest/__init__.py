@@ -7,6 +7,7 @@ declares the fixtures; each imports its implementation from `celeriac.testing` w
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -16,6 +17,19 @@ if TYPE_CHECKING:
     from celeriac import Celeriac
     from celeriac.testing import Sandbox
     from celeriac.worker.embedded import EmbeddedWorker
+
+
+def _exempt_from_rewriting() -> None:
+    """Let Celeriac be loaded from its bytecode.
+
+    pytest rewrites the assertions in every package of a plugin's distribution, which takes seconds. It has no public
+    way to exempt a package: even a module that opts out in its docstring is parsed and compiled again.
+    """
+    for finder in sys.meta_path:
+        getattr(finder, "_must_rewrite", set[str]()).discard("celeriac")
+
+
+_exempt_from_rewriting()  # now, because other plugins and conftest.py may import the app
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -164,6 +164,24 @@ def test_nothing():
     assert "1 passed" in run_pytest(tmp_path, plugin="celeriac_pytest")
 
 
+def test_pytest_does_not_rewrite_the_package(tmp_path: Path):
+    # pytest makes this call for a distribution that was installed from its wheel.
+    (tmp_path / "as_installed.py").write_text("""
+import pytest
+
+pytest.register_assert_rewrite("celeriac")
+pytest_plugins = ["celeriac_pytest"]
+""")
+    (tmp_path / "test_loaders.py").write_text("""
+import celeriac.states
+
+def test_loaders():
+    assert type(__loader__).__name__ == "AssertionRewritingHook"
+    assert type(celeriac.states.__loader__).__name__ == "SourceFileLoader"
+""")
+    assert "1 passed" in run_pytest(tmp_path, plugin="as_installed")
+
+
 def test_the_plugin_is_declared_under_the_name_that_celerys_users_know():
     declared = re.search(
         r'^\[project\.entry-points\.pytest11\]\ncelery = "(\w+)"$',
