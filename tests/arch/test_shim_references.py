@@ -35,6 +35,7 @@ INTERNALS = {
     "celeriac.result.backend:ResultStore": "_meta",
     "celeriac.settings:Settings": "_configured",
     "celeriac.worker.control.handlers:CommandHandlers": "_tasks answer",
+    "celeriac.worker.node.loop:Node": "_announce_stop _stops",
     "celeriac.worker.request:Request": "_fields",
 }
 """By class: the undocumented attributes that the package overrides, or uses on an instance."""

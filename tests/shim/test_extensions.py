@@ -30,3 +30,11 @@ def test_replaced_components_a_late_base_class_and_a_tracer_work_as_in_celery(ev
         "[['extra', 'portal'], 4, True]",
     ]
     assert printed == dict.fromkeys(printed, expected)
+
+
+def test_printing_an_unanswered_ping_and_a_remapped_sigterm_behave_as_in_celery(everywhere, monkeypatch, tmp_path):
+    monkeypatch.setenv("REMAP_SIGTERM", "SIGQUIT")
+    printed = everywhere("operated", "plant", "client.py")  # which checks that the worker exits with 0
+    expected = ["[True, None, 'w', 'celery.redirected', 2]", "[] True", "None True"]
+    assert printed == dict.fromkeys(printed, expected)
+    assert [file.read_text() for file in tmp_path.rglob("shutdown")] == ["Cold 1"] * len(printed)

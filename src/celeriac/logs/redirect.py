@@ -12,6 +12,8 @@ from celeriac.model.context import Run, leave_run, peek_run, set_current_run
 
 _LINE_CHARS_MAX = 8192
 """An unterminated line longer than this is logged in pieces."""
+UNFINISHED_LINES: dict[int, RedirectedStream] = {}
+"""The stream of each unterminated line, by the id of the per-thread state that holds the line."""
 
 
 class _Pending(threading.local):
@@ -35,24 +37,18 @@ class RedirectedStream(io.TextIOBase):
         original: The stream that this one replaces.
     """
 
+    # Plain attributes, because libraries assign them.
+    encoding = "utf-8"
+    errors = "backslashreplace"
+    mode = "w"
+    name = None
+
     def __init__(self, logger: logging.Logger, level: int, original: TextIO) -> None:
         super().__init__()
         self.original = original
         self._logger = logger
         self._level = level
         self._pending = _Pending()
-        self._unfinished: set[int] = set()
-        """An id for each thread whose `_pending` has text."""
-
-    @property
-    def encoding(self) -> str:  # type: ignore[override]
-        """The encoding, always UTF-8."""
-        return "utf-8"
-
-    @property
-    def errors(self) -> str:  # type: ignore[override]
-        """The error handler, which escapes characters that cannot be encoded."""
-        return "backslashreplace"
 
     @property
     def buffer(self) -> Any:
@@ -86,16 +82,17 @@ class RedirectedStream(io.TextIOBase):
             rest = ""
         pending.text = rest
         pending.run = peek_run() if rest else None
-        (self._unfinished.add if rest else self._unfinished.discard)(id(vars(pending)))
+        if rest:
+            UNFINISHED_LINES[id(vars(pending))] = self
+        else:
+            UNFINISHED_LINES.pop(id(vars(pending)), None)
         for line in lines:
             self._log(line)
         return len(text)
 
     def flush(self) -> None:
         """Log the buffered partial line."""
-        if (
-            not self._unfinished
-        ):  # green pools flush after each task, and a greenlet's first use of `_pending` is costly
+        if not UNFINISHED_LINES:  # a greenlet's first use of `_pending` is costly
             return
         pending = self._pending
         try:
@@ -106,7 +103,7 @@ class RedirectedStream(io.TextIOBase):
             token = set_current_run(pending.run)
             pending.text = ""
             pending.run = None
-            self._unfinished.discard(id(vars(pending)))
+            UNFINISHED_LINES.pop(id(vars(pending)), None)
             try:
                 self._log(text)
             finally:
@@ -127,6 +124,12 @@ class RedirectedStream(io.TextIOBase):
                 self._logger.log(self._level, "%s", line, extra={"action": "task.printed"})
         finally:
             pending.logging = False
+
+
+def flush_unfinished_lines() -> None:
+    """Log the unterminated lines of this thread."""
+    for stream in set(UNFINISHED_LINES.copy().values()):
+        stream.flush()
 
 
 def original_stream(stream: TextIO) -> TextIO:

@@ -20,18 +20,18 @@ worker_logger = logging.getLogger("celery.worker")
 class LoggingProxy(RedirectedStream):
     """A file that logs each line written to it, by default at the logger's level."""
 
-    mode, name = "w", None
-
     def __init__(self, logger: logging.Logger, loglevel: int | str | None = None) -> None:
         self.logger = logger
         self.loglevel = mlevel(loglevel or logger.level or logging.ERROR)
         super().__init__(logger, self.loglevel, sys.__stderr__)
 
-    def write(self, text: str, /) -> int:
-        """Log the text at once, even if it does not end a line."""
-        written = super().write(text)
+    def write(self, data: Any) -> int:
+        """Log text, bytes or the text of any object at once, even if it does not end a line."""
+        is_binary = isinstance(data, (bytes, bytearray, memoryview))
+        text = bytes(data).decode(errors="replace") if is_binary else str(data)
+        super().write(text)
         self.flush()
-        return written
+        return len(data if is_binary else text)
 
 
 def logger_isa(l: logging.Logger | None, p: logging.Logger, max: int = 1000) -> bool:  # noqa: A002, E741 - Celery's names

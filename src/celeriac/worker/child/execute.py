@@ -46,6 +46,7 @@ from celeriac.execution.failures import exception_of, failure_record, summarize_
 from celeriac.execution.signals import RUN_SIGNALS, RunSignals, get_receivers
 from celeriac.execution.workflow import fallback_workflow, read_workflow
 from celeriac.logs import tasks as log_tasks
+from celeriac.logs.redirect import UNFINISHED_LINES, flush_unfinished_lines
 from celeriac.model import states
 from celeriac.model.attempts import Cause, attempt_of, cause_of
 from celeriac.model.blobs import BLOB
@@ -141,6 +142,8 @@ def perform(
         outcome = raised_outcome(error)
     finally:
         slot.run = None
+        if UNFINISHED_LINES:
+            flush_unfinished_lines()
     if builder.signals is not None:
         builder.send_postrun(outcome)
     run.is_over = True
@@ -193,6 +196,8 @@ async def perform_async(
         outcome = raised_outcome(error)
     finally:
         slot.run = None
+        if UNFINISHED_LINES:
+            flush_unfinished_lines()
     if builder.signals is not None:  # on the loop, in the context in which `task_prerun` was sent
         builder.send_postrun(outcome)
     builder.run.is_over = True
