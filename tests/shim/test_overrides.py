@@ -95,7 +95,7 @@ class Unused(Request):
     def execute(self): pass
 
 class Cached(AsyncResult):
-    def _get_task_meta(self): pass  # error: Cached._get_task_meta has no effect
+    def _get_task_meta(self): pass  # warning: Cached._get_task_meta has no effect
 
 setattr(Mingle, "start", lambda self, parent: None)  # warning: Mingle.start has no effect
 setattr(Task, "start_strategy", lambda self, *args: None)  # error: Task.start_strategy has no effect
@@ -144,6 +144,7 @@ app = Celery("shop", broker="sqlite:///store.db", backend="sqlite:///store.db")
 def replace_encode(**_):
     Backend.encode = lambda self, data: b""
 """
+SCALER = "from celery.worker.autoscale import Autoscaler\nclass Scaler(Autoscaler):\n    def body(self): pass"
 STOP_WHEN_READY = "signals.worker_ready.connect(lambda sender, **_: sender.controller.stop(), weak=False)"
 
 
@@ -158,12 +159,14 @@ STOP_WHEN_READY = "signals.worker_ready.connect(lambda sender, **_: sender.contr
         ),
         ("signals.worker_init.connect(replace_encode)", 78, "replaced after the worker had been configured"),
         ("signals.worker_process_init.connect(replace_encode)", 1, "replaced after the worker had been configured"),
+        (f"{SCALER}\n{STOP_WHEN_READY}", 0, "the override of Scaler.body has no effect"),
+        (f"{SCALER}\napp.conf.worker_autoscaler = 'shop:Scaler'", 78, "add ['Scaler.body'] to the setting"),
     ],
-    ids=["never called", "allowed", "late", "in a child"],
+    ids=["never called", "allowed", "late", "in a child", "unused subclass", "selected subclass"],
 )
 def test_an_override_without_effect_is_logged_and_stops_the_worker_unless_it_is_allowed(tmp_path, lines, code, said):
     write(tmp_path, shop=f"{WORKER}\n{lines}\n")
-    done = run(tmp_path, PYTHON, "-m", "celery", "-A", "shop", "worker", "-c", "1", code=code)
+    done = run(tmp_path, PYTHON, "-m", "celery", "-A", "shop", "worker", "--autoscale", "1,1", code=code)
     attempts = 3 if "worker_process_init" in lines else 1  # a child is started three times
     assert done.stderr.count(said) == attempts, done.stderr
 

@@ -27,6 +27,7 @@ logger = logging.getLogger("celery.worker")
 
 _SELECTED = (Celeriac, TaskBase, Request, BasePool, ResultStore)
 """A subclass of these counts only if the app uses it. Packages define several, of which an app selects one or none."""
+_COMPONENTS = ("amqp_cls", "control_cls", "events_cls", "loader_cls", "log_cls")
 _NEVER = "Celery calls it, and Celeriac never does"
 _ONLY_IN_SUBCLASS = "it is called only in a subclass that the app selects; override it there"
 _NOT_ON_STORE = (
@@ -44,6 +45,8 @@ class Override(NamedTuple):
     attribute: str
     method: Any
     reason: str
+    is_used: bool = True
+    """False in a subclass that the app does not select. Other code may use it, but the worker does not."""
 
     @property
     def name(self) -> str:
@@ -57,28 +60,37 @@ class Override(NamedTuple):
 
     def is_allowed(self, app: Celeriac) -> bool:
         """Return whether the app's workers run in spite of it."""
-        return self.name in app.conf["worker_allowed_overrides"]
+        return not self.is_used or self.name in app.conf["worker_allowed_overrides"]
 
     def __str__(self) -> str:
         return f"the override of {self.name} has no effect: {self.reason}"
 
 
-def find_overrides(app: Celeriac, pools: Iterable[Any]) -> list[Override]:
-    """Return the methods without effect, for an app whose tasks are imported, and the names or paths of its pools."""
-    selected = {type(app), *(task.__class__ for task in app.tasks.values()), *_pool_classes(pools), Request}
+def find_overrides(app: Celeriac, worker_classes: Iterable[Any]) -> list[Override]:
+    """Return the methods without effect, for an app whose tasks are imported.
+
+    Args:
+        app: The app.
+        worker_classes: What the worker's options select, such as its pools, as classes, names or paths.
+    """
+    components = [getattr(app, name, None) for name in _COMPONENTS]
+    named = _classes([*worker_classes, *components, *app.steps["worker"], *app.steps["consumer"]])
+    selected = {type(app), *(task.__class__ for task in app.tasks.values()), *named, Request}
     with suppress(ImproperlyConfigured):  # the worker reports an invalid class
         selected.update(request_classes(app.tasks).values())
     used = {base for cls in selected for base in cls.__mro__}
     found = [*_in_classes(used), *_in_place_of_subclasses(used), *_in_result_backend(app)]
+    found.sort(key=lambda one: one.is_used)  # a base class counts as used if one of its subclasses is
     unique = {(one.owner, one.attribute): one for one in found}
     return sorted(unique.values(), key=lambda one: one.name)
 
 
-def _pool_classes(pools: Iterable[Any]) -> Iterator[type]:
-    for given in pools:
-        pool = POOL_ALIASES.get(given, given)
-        with suppress(ImportError, AttributeError, ValueError):  # a built-in pool, or a path that the worker reports
-            cls = pkgutil.resolve_name(pool) if isinstance(pool, str) and {":", "."} & {*pool} else pool
+def _classes(references: Iterable[Any]) -> Iterator[type]:
+    for given in references:
+        reference = POOL_ALIASES.get(given, given)
+        is_path = isinstance(reference, str) and {":", "."} & {*reference} and not reference.startswith("celery.")
+        with suppress(ImportError, AttributeError, ValueError):  # a path that the worker reports
+            cls = pkgutil.resolve_name(reference) if is_path else reference
             if isinstance(cls, type):
                 yield cls
 
@@ -123,12 +135,13 @@ def _in_classes(used: set[type]) -> Iterator[Override]:
         if issubclass(base, ResultStore):
             continue
         for cls in _descendants(base):
-            if cls in used or _is_own(cls) or not issubclass(cls, _SELECTED):
+            is_used = cls in used or _is_own(cls)
+            if is_used or not issubclass(cls, _SELECTED):
                 # Its bases include mixins. Those of the class in the inventory may be those of another library.
                 classes = [one for one in cls.__mro__ if one not in base.__mro__ or _is_own(one)]
                 for owner, name, method in _foreign_in(classes, names):
                     if name not in _provided_below(base, cls):
-                        yield _uncalled(base, owner, name, method)
+                        yield _uncalled(base, owner, name, method)._replace(is_used=is_used)
 
 
 def _in_place_of_subclasses(used: set[type]) -> Iterator[Override]:
@@ -193,14 +206,17 @@ def _replaced_too_late(app: Celeriac, config: WorkerConfig) -> Iterator[Override
         yield Override(owner, name, method, _TOO_LATE)
 
 
-def require_effect(app: Celeriac, config: WorkerConfig, logged: Mapping[str, Override]) -> dict[str, Override]:
+def require_effect(worker: Any, logged: Mapping[str, Override]) -> dict[str, Override]:
     """Log each method without effect that is not in `logged`, and return all by name.
 
     Raises:
-        ImproperlyConfigured: One of them is not in `worker_allowed_overrides`.
+        ImproperlyConfigured: One that the worker uses is not in `worker_allowed_overrides`.
     """
-    pools = [pool.class_path for pool in config.policy.pools]
-    found = {one.name: one for one in (*find_overrides(app, pools), *_replaced_too_late(app, config))}
+    app = worker.app
+    config = worker.config
+    classes = [pool.class_path for pool in config.policy.pools]
+    classes += [config.autoscaler, *map(type, (worker, *worker.steps, *worker.consumer.steps))]
+    found = {one.name: one for one in (*find_overrides(app, classes), *_replaced_too_late(app, config))}
     for name, one in found.items():
         if name not in logged:
             place = f"{one.code.co_filename}:{one.code.co_firstlineno}" if one.code else one.owner.__module__

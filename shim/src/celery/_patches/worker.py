@@ -69,11 +69,11 @@ class _WorkController:
         from celery._overrides.check import require_effect  # it imports this module's classes
 
         _create_steps(self, config, tasks)
-        logged = require_effect(self.app, config, logged={})
+        logged = require_effect(self, logged={})
 
         def check_child(**_: Any) -> None:
             try:
-                require_effect(self.app, config, logged)
+                require_effect(self, logged)
             except ImproperlyConfigured as error:
                 raise SystemExit(str(error)) from None  # the signal would only log an `Exception`
 

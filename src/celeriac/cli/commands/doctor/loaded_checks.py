@@ -42,7 +42,7 @@ def _place_of_code(code: Any) -> Place | None:
 
 def _check_overrides(app: Celeriac) -> Iterator[Finding]:
     check = importlib.import_module("celery._overrides.check")
-    for one in check.find_overrides(app, [app.conf["worker_pool"]]):
+    for one in check.find_overrides(app, [app.conf["worker_pool"], app.conf["worker_autoscaler"]]):
         place = _place_of_code(one.code)
         if one.is_allowed(app):
             yield Finding("warning", "override", str(one), place)
