@@ -299,3 +299,36 @@ def test_json_is_written_and_read_as_by_kombu_after_each_change_of_its_types(tmp
         assert encode_text(make_dataclass("Point", ["x"])(1)) == '{"x": 1}'
     """
     run(tmp_path, PYTHON, "-c", textwrap.dedent(program))
+
+
+def test_a_replaced_install_of_the_django_fixup_keeps_connections_open_between_tasks(tmp_path):
+    write(tmp_path, settings="DATABASES = {'default': {'ENGINE': 'django.db.backends.sqlite3', 'NAME': 'site.db'}}")
+    program = """
+        import os
+        from unittest import mock
+        os.environ["DJANGO_SETTINGS_MODULE"] = "settings"
+        from celery import Celery
+        from celery.contrib.testing.worker import start_worker
+        from celery.fixups.django import DjangoWorkerFixup
+        from django.db import connection
+
+        app = Celery(broker="memory://", backend="cache+memory://")
+
+        @app.task
+        def connect():
+            was_open = connection.connection is not None
+            connection.ensure_connection()
+            return was_open
+
+        def run_twice():
+            with start_worker(app, perform_ping_check=False):
+                return [connect.delay().get(timeout=60) for _ in range(2)]
+
+        with mock.patch.object(DjangoWorkerFixup, "install"):
+            assert run_twice() == [False, True]
+        assert run_twice() == [False, False]
+        connect()
+        DjangoWorkerFixup(app).close_database()
+        assert not connect()
+    """
+    run(tmp_path, PYTHON, "-c", textwrap.dedent(program))

@@ -61,7 +61,7 @@ _SQL_DATABASE = re.compile(r"(postgresql|mysql)[+\w]*://|django\.db\.backends")
 _DJANGO_MODULES = ("django.core.management", "django.db.models", "django.urls")
 _DEPENDS_ON_IMPORTS = re.compile(r"gevent|eventlet|sys\.modules|sys\.meta_path|^pytest$")
 """Signs that a program patches, lists or rewrites modules, so that nothing may be imported before it."""
-_READ_AT_STARTUP = re.compile(r"PYTHON(?!PATH)|LANG|LC_|LD_|C_FORCE_ROOT|AUTOSCALE_KEEPALIVE")
+_READ_AT_STARTUP = re.compile(r"PYTHON(?!PATH)|LANG|LC_|LD_|C_FORCE_ROOT|AUTOSCALE_KEEPALIVE|REMAP_SIGTERM")
 """The variables that the interpreter or an imported module reads only once. Each set of values has its own server."""
 _LOG_LINES_MAX = 100
 

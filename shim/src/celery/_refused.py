@@ -202,7 +202,7 @@ RULES = (
         "use app.control.pool_grow() and its like; a pool of your own overrides on_start, on_apply and on_stop",
     ),
     Rule(
-        "celery.fixups.django celery.fixups.django:DjangoFixup",
+        "celery.fixups.django celery.fixups.django:DjangoFixup celery.fixups.django:DjangoWorkerFixup",
         "*",
         "set DJANGO_SETTINGS_MODULE: the integration is automatic",
     ),

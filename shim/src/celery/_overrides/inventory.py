@@ -29,6 +29,7 @@ NEVER_CALLED = {
     "celery.app.amqp:Router": "expand_destination lookup_route",
     "celery.app.base:Celery": "_get_backend connection_for_read connection_for_write type_checker",
     "celery.backends.database:DatabaseBackend": "ResultSession",
+    "celery.fixups.django:DjangoWorkerFixup": "close_cache close_database",
     "celery.loaders.default:Loader": "setup_settings",
 }
 """Methods that exist for programs to call, and with which Celery does work that Celeriac does without them."""

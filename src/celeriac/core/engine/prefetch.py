@@ -46,7 +46,7 @@ def prefetch_count(state: EngineState, extra: int | None = None) -> int:
     return base if extra is None else max(1, base + extra)
 
 
-def on_prefetch(state: EngineState, event: PrefetchChanged, now: Now, out: StepOutput) -> None:
+def on_prefetch(state: EngineState, event: PrefetchChanged, _now: Now, _out: StepOutput) -> None:
     """Change the number of messages that the default pool holds. Those that it has already still run."""
     state.default_pool.prefetch_extra = event.extra
     state.pinned = event.extra is not None or state.policy.prefetch_multiplier is not None
