@@ -21,6 +21,7 @@ from support.paths import ROOT
 
 PROJECTS = Path(__file__).parent / "projects"
 ENVIRONMENTS = ROOT / ".venvs" / "ecosystem"
+UV = shutil.which("uv") or shutil.which("uv", path=Path(sys.executable).parent)
 _INSTALL_TIMEOUT_S = 900
 
 collect_ignore = ["projects"]
@@ -52,8 +53,8 @@ def install_python(name: str, *requirements: str, interpreter: str = sys.executa
     folder = ENVIRONMENTS / name
     python = folder / "bin" / "python"
     pip = [sys.executable, "-m", "pip", "--python", str(python), "install", "--no-compile"]
-    if shutil.which("uv"):  # many times faster
-        pip = ["uv", "pip", "install", "--python", str(python)]
+    if UV:  # many times faster
+        pip = [UV, "pip", "install", "--python", str(python)]
     create = [interpreter, "-m", "venv", "--without-pip", str(folder)]
     _install(folder, create, [*pip, "--quiet", "-e", str(ROOT), *requirements])
     return python

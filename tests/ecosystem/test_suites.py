@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import pytest
 
-from ecosystem.conftest import PROJECTS, download_source, install_python, install_with_shim
+from ecosystem.conftest import PROJECTS, download_source, install_on
 from support.projects import SampleProject
 from support.waiting import SCALE
 
@@ -19,6 +19,8 @@ class Suite(NamedTuple):
     failing: dict[str, str]
     """For each library, the names of the tests that fail with it."""
     broker_url: str = ""
+    requirements: tuple[str, ...] = ()
+    """What else to install, for a suite that needs an environment of its own."""
 
 
 SUITES = {
@@ -61,15 +63,29 @@ SUITES = {
         },
     ),
     "opentelemetry-instrumentation-celery==0.66b2": Suite("tests", 30, {"celery": "", "shim": ""}),
+    "django-user-tasks==4.0.0": Suite(
+        "tests/test_models.py tests/test_signals.py tests/test_tasks.py --ds=user_tasks_settings -o addopts=",
+        52,
+        {"celery": "", "shim": ""},
+        "memory://",
+        ("testfixtures",),
+    ),
+    "allianceauth==5.5.0": Suite(
+        """--ds=alliance_settings --no-migrations allianceauth/analytics/tests/test_tasks.py
+        allianceauth/authentication/task_statistics/tests/test_signals.py
+        allianceauth/authentication/tests/core/test_celery_workers.py allianceauth/crontab/tests/test_utils.py
+        allianceauth/services/modules/discord/tests/test_tasks.py allianceauth/services/tests/test_tasks.py""",
+        60,
+        {"celery": "", "shim": ""},
+        requirements=("requests-mock", "--override", str(PROJECTS / "suites" / "without_mysql.txt")),
+    ),
 }
-PINS = (
-    *SUITES,
-    "django==5.2.20",
+PINS = ("celery[redis]==5.7.0", "django==5.2.20", "pytest==8.4.2", "pytest-django==4.14.0")
+SHARED_REQUIREMENTS = (
+    *(package for package, suite in SUITES.items() if not suite.requirements),
     "ephem",
     "opentelemetry-test-utils==0.66b2",
     "psycopg[binary]",
-    "pytest==8.4.2",
-    "pytest-django==4.14.0",
     "pytz",
 )
 
@@ -80,19 +96,24 @@ def library(request):
 
 
 @pytest.fixture
-def python(library):
-    if library == "celery":
-        return install_python("suites-celery", "celery[redis]==5.7.0", *PINS)
-    return install_with_shim("suites-shim", *PINS)
+def python(library, package):
+    requirements = SUITES[package].requirements
+    if requirements:
+        return install_on(library, package.partition("==")[0], *PINS, package, *requirements)
+    return install_on(library, "suites", *PINS, *SHARED_REQUIREMENTS)
 
 
 @pytest.mark.parametrize("package", SUITES)
-def test_only_the_known_tests_of_a_suite_fail(package, library, python, tmp_path, postgres_server):
+def test_only_the_known_tests_of_a_suite_fail(package, library, python, tmp_path, postgres_server, redis_url):
     suite = SUITES[package]
     failing = suite.failing[library].split()
     shutil.unpack_archive(download_source(package), tmp_path)
     [folder] = tmp_path.iterdir()
-    environment = {"CELERY_BROKER_URL": suite.broker_url, "DATABASE_PORT": str(postgres_server.port)}
+    environment = {
+        "CELERY_BROKER_URL": suite.broker_url,
+        "DATABASE_PORT": str(postgres_server.port),
+        "REDIS_URL": redis_url,
+    }
     with SampleProject(PROJECTS / "suites", folder, python, environment) as site:
         site.start("suite", "-m", "pytest", "-q", *suite.arguments.split())
         site.processes["suite"].wait(600 * SCALE)
