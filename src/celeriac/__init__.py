@@ -11,6 +11,7 @@ from celeriac.app.report import bugreport
 from celeriac.app.task import CoroutineTask, Task
 from celeriac.canvas import Signature, chain, chord, chunks, group, maybe_signature, signature, subtask, xmap, xstarmap
 from celeriac.core.limits import Limit
+from celeriac.model.context import detached
 from celeriac.model.entities import Binding, Broadcast, Exchange, Queue
 from celeriac.model.ids import new_id as uuid
 from celeriac.result import AsyncResult, EagerResult, GroupResult, ResultSet
@@ -46,6 +47,7 @@ __all__ = [
     "chunks",
     "current_app",
     "current_task",
+    "detached",
     "group",
     "maybe_patch_concurrency",
     "maybe_signature",

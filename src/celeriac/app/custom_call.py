@@ -22,6 +22,7 @@ from types import CodeType, CoroutineType, FunctionType, MethodType
 from typing import Any
 
 from celeriac.client.protocols import TaskLike
+from celeriac.core.execute import run_body
 from celeriac.model.context import get_worker_run
 from celeriac.model.errors import CeleriacWarning, ImproperlyConfigured
 from celeriac.runtime.event_loop import process_loop, running_loop
@@ -142,7 +143,7 @@ class _BlockingRun(partial):  # type: ignore[type-arg]
                 self.task.name,
                 extra={"action": "other_event_loop"},
             )
-        return run.run_coroutine(value)
+        return run_body(run, value)
 
 
 def _runs_coroutines(function: Any, task: TaskLike, depth: int) -> bool:

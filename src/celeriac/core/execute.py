@@ -11,6 +11,7 @@ because of how it ended. Only the classes in `Run.propagates` leave `execute`.
 from __future__ import annotations
 
 import builtins
+import inspect
 import traceback
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from functools import partial
@@ -18,7 +19,7 @@ from types import CoroutineType, TracebackType
 from typing import Any, TypeVar
 
 from celeriac.model import states
-from celeriac.model.context import Run, leave_run, peek_run, set_current_run
+from celeriac.model.context import Run, await_body, leave_run, peek_run, set_current_run
 from celeriac.model.durable import Revoked, Suspended
 from celeriac.model.errors import Ignore, Reject, Retry, SoftTimeLimitExceeded, Terminated, TimeLimitExceeded
 from celeriac.model.ports import Clock
@@ -81,7 +82,7 @@ def execute(
                     task.before_start(task_id, args, kwargs)
                 value = task.perform(args, kwargs) if run.durable is None else run.durable.perform(args, kwargs)
                 if type(value) is CoroutineType and run_coroutine is not None:
-                    value = run_coroutine(value)
+                    value = run_body(run, value)
             finally:
                 run.in_body = False
                 if run.guard is not None:
@@ -136,7 +137,7 @@ async def execute_async(
                 task.before_start(task_id, args, kwargs)
             value = task.perform(args, kwargs) if run.durable is None else run.durable.perform(args, kwargs)
             if type(value) is CoroutineType:
-                value = await value
+                value = await await_body(run, value)
         finally:
             run.in_body = False
     except run.propagates:
@@ -149,6 +150,17 @@ async def execute_async(
     if hooks or run.on_outcome is not None:
         call_hooks(run, outcome, args, kwargs, hook_failed)
     return outcome
+
+
+def run_body(run: Run, coroutine: Coroutine[Any, Any, Any]) -> Any:
+    """Like `await_body`, for a run that is not on an event loop."""
+    assert run.run_coroutine is not None
+    try:
+        return run.run_coroutine(await_body(run, coroutine))
+    except BaseException:
+        if inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED:
+            coroutine.close()  # interrupted before its first step
+        raise
 
 
 def raised_outcome(error: BaseException, runtime_s: float = 0.0) -> Outcome:

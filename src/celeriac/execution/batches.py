@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack
 from functools import partial
@@ -86,6 +86,11 @@ def limits_of_batch(runs: Iterable[Run]) -> list[tuple[float, BaseException]]:
         hard_s = min(hard_s, hard or inf)
     limits: list[tuple[float, BaseException]] = [(soft_s, SoftTimeLimitExceeded())] if soft_s < hard_s else []
     return [*limits, (hard_s, TimeLimitExit(hard_s))] if hard_s < inf else limits
+
+
+async def await_batch(task: Any, body: Coroutine[Any, Any, Any]) -> Any:
+    """Await the body of a batch in a run of its own."""
+    return await awaited_in(Run(task, Context()), body)
 
 
 class _Member(NamedTuple):
@@ -223,6 +228,6 @@ class BatchBuffer:
     async def _await_body(self, items: BatchItems) -> object:
         try:
             with self._scopes():
-                return await awaited_in(Run(self._task, Context()), self._body(items))
+                return await await_batch(self._task, self._body(items))
         except BaseException as error:  # noqa: BLE001 - it is the outcome of every item
             return Raised(unwrap_interrupt(error), error.__traceback__)

@@ -208,8 +208,11 @@ class CoroutineRunner:
 def _prepared(loop: asyncio.AbstractEventLoop) -> asyncio.AbstractEventLoop:
     """Set a persistent loop up for tasks when it is first used, and return it."""
     if loop not in _loops:
-        from celeriac.execution.thread_calls import track_thread_calls  # imported lazily: it loads asyncio
+        # Imported lazily: they load asyncio.
+        from celeriac.execution.subtasks import track_subtasks
+        from celeriac.execution.thread_calls import track_thread_calls
 
+        track_subtasks(loop)
         track_thread_calls(loop)
         _loops.add(loop)
     return loop

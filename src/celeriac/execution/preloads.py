@@ -18,6 +18,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from celeriac.execution.coroutines import CoroutineRunner, call_on_new_thread, run_in_thread
+from celeriac.model.context import detached
 from celeriac.runtime.event_loop import preload_loop, running_loop, share_a_loop
 from celeriac.system.fork import after_fork
 
@@ -52,7 +53,8 @@ class Preloads:
                 return
             self._loading.add(function)
             try:
-                self._loaded[function] = self._call(function)
+                with detached():
+                    self._loaded[function] = self._call(function)
             finally:
                 self._loading.discard(function)
 

@@ -7,7 +7,7 @@ only if the level is enabled. A logging error never affects the task.
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from celeriac.core.retry import missed_by_name
@@ -16,6 +16,7 @@ from celeriac.logs.setup import write_info
 from celeriac.model import states
 from celeriac.model.attempts import Cause
 from celeriac.model.call import RequestFields
+from celeriac.model.context import Run
 from celeriac.model.message import Head, Message
 from celeriac.model.run import Outcome, Runnable
 from celeriac.wire.exceptions import format_exception, shown_error
@@ -53,6 +54,7 @@ LOG_NOT_OFFLOADED = (
 LOG_TICK_LEFT_OUT = "Task %(name)s[%(id)s] is not run: %(reason)s"
 LOG_REPEATED = "Task %(name)s[%(id)s] is starting again (attempt %(attempt)d): %(reason)s"
 LOG_MAYBE_REPEATED = "Task %(name)s[%(id)s] may have run before (attempt %(attempt)d): %(reason)s"
+LOG_SUBTASKS_LEFT = "Task %(name)s[%(id)s] leaves asyncio tasks running (%(subtasks)s): %(reason)s"
 LOG_DROPPED = "Task %(name)s[%(id)s]: the outcome of this run is dropped: %(reason)s"
 
 LEASE_LOST = "this worker lost its lease on the message, which is delivered again"
@@ -222,6 +224,12 @@ def durable_duplicate(fields: RequestFields) -> None:
 def durable_note(fields: RequestFields, reason: str) -> None:
     """Warn of a difference between a durable task and its journal."""
     _write(logging.WARNING, "task.journal", LOG_DURABLE, _data(fields, reason=reason))
+
+
+def subtasks_left(run: Run, names: Sequence[str], reason: str) -> None:
+    """Warn of asyncio tasks that outlive the failed or stopped run that has created them."""
+    data = {"id": run.context.id or "", "name": run.task.name, "subtasks": ", ".join(names), "reason": reason}
+    _write(logging.WARNING, "task.subtasks_left", LOG_SUBTASKS_LEFT, data)
 
 
 def tick_left_out(message: Message, reason: str) -> None:

@@ -6,8 +6,8 @@ coroutines therefore each see their own run, and a task that another task calls 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Mapping, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Coroutine, Generator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar, Token
 from datetime import datetime
 from typing import Any
@@ -404,9 +404,12 @@ class Run(Struct, eq=False):
     """The transaction of an atomic task, while its body runs."""
     step_limits: Any = None
     """The `celeriac.execution.step_limits.StepLimits` of a run in which a step has had a time limit."""
+    subtasks: Any = None
+    """The `celeriac.execution.subtasks.Subtasks` of a run that has created an asyncio task."""
 
 
 _current: ContextVar[Run | None] = ContextVar("celeriac_run", default=None)
+_detached_from: ContextVar[Run | None] = ContextVar("celeriac_detached_from", default=None)
 
 TASK_SCOPED: list[ContextVar[Any]] = []
 """Celeriac's context variables that a ``with`` block sets.
@@ -446,10 +449,46 @@ async def awaited_in(run: Run, coroutine: Coroutine[Any, Any, Any]) -> Any:
     """Await a coroutine with `run` as the current run."""
     token = enter_run(run)
     try:
-        return await coroutine
+        return await await_body(run, coroutine)
     finally:
         run.is_over = True
         leave_run(token)
+
+
+async def await_body(run: Run, coroutine: Coroutine[Any, Any, Any]) -> Any:
+    """Await the body of a run. If it raises, or returns after an interruption, cancel the run's subtasks."""
+    try:
+        value = await coroutine
+    except GeneratorExit:  # its loop is gone
+        raise
+    except BaseException:
+        if run.subtasks is not None and not run.is_copy:
+            await run.subtasks.cancel(run)
+        raise
+    if run.subtasks is not None and run.interrupted_by is not None:
+        await run.subtasks.cancel(run)
+    return value
+
+
+def owner_of_subtasks() -> Run | None:
+    """Return the run that owns new asyncio tasks. A task that is called as a function leaves them to its caller."""
+    run = get_current_run()
+    while run is not None and run.parent is not None and run.context.called_directly:
+        run = run.parent
+    return None if run is _detached_from.get() else run
+
+
+@contextmanager
+def detached() -> Generator[None]:
+    """Let the asyncio tasks that are created in this block go on when the current task fails or is stopped.
+
+    This includes the asyncio tasks that those create. Outside a task, it has no effect.
+    """
+    token = _detached_from.set(owner_of_subtasks() or _detached_from.get())
+    try:
+        yield
+    finally:
+        _detached_from.reset(token)
 
 
 def get_worker_run() -> Run | None:

@@ -118,6 +118,10 @@ class DurableControl(Protocol):
         """Run the body like `Runnable.perform`, and record how it has ended."""
         ...
 
+    async def finish_steps(self) -> None:
+        """Let the running steps end and be recorded, before the asyncio tasks that run them are cancelled."""
+        ...
+
     def has_raised(self, error: BaseException) -> bool:
         """Return whether a durable call has raised `error`. That call has had its automatic retries."""
         ...

@@ -20,6 +20,7 @@ from types import FrameType
 from typing import Any, NamedTuple, Protocol
 
 from celeriac.execution.coroutine_interrupts import InterruptibleCoroutine, is_between_steps
+from celeriac.execution.subtasks import track_subtasks
 from celeriac.execution.thread_calls import renew_asgiref_executor, track_thread_calls
 from celeriac.model.message import Record
 from celeriac.model.run import JobResult
@@ -134,6 +135,7 @@ class AsyncioHost:
         channel = self._channel
         loop = process_loop.take()
         self._loop = loop
+        track_subtasks(loop)
         track_thread_calls(loop)
         sys.setswitchinterval(_SWITCH_S)
         loop.set_exception_handler(_log_loop_error)

@@ -21,7 +21,7 @@ from celeriac.adapters.memory.broker import MemoryBroker
 from celeriac.core.engine import effects as fx
 from celeriac.core.engine import events as ev
 from celeriac.core.engine.step import new_state, start, step
-from celeriac.execution.batches import BatchItems, limits_of_batch
+from celeriac.execution.batches import BatchItems, await_batch, limits_of_batch
 from celeriac.execution.coroutines import CoroutineRunner
 from celeriac.execution.failures import final_record
 from celeriac.execution.step_limits import StepLimits
@@ -289,7 +289,7 @@ class SandboxNode:
             now = self._clock.monotonic()
             child.limits = [_TimeLimit(now + limit_s, error) for limit_s, error in limits_of_batch(runs)]
             try:
-                return child.slot.run_coroutine(task(items)) if task.runs_on_loop else task(items)
+                return child.slot.run_coroutine(await_batch(task, task(items))) if task.runs_on_loop else task(items)
             finally:
                 child.limits = []
 

@@ -35,7 +35,7 @@ from celeriac.execution.coroutines import run_in_thread
 from celeriac.logs import tasks as log_tasks
 from celeriac.model import states
 from celeriac.model.call import Call, RequestFields
-from celeriac.model.context import Run, amend_fields, environment_of
+from celeriac.model.context import Run, amend_fields, await_body, environment_of
 from celeriac.model.durable import TICKET_HEADER, Cancelled, OnRecord, RecordPoint, Revoked, Suspended
 from celeriac.model.errors import CeleriacError, EncodeError, Reject, Retry
 from celeriac.model.ids import new_id
@@ -45,6 +45,8 @@ from celeriac.runtime.event_loop import running_loop
 _FRESH_S = 0.05
 """A call that begins this soon after the last write does not read the journal for a revocation."""
 _STEPS_POLL_S = 0.01
+_STEPS_GRACE_S = 2.0
+"""How long the steps in subtasks get to end after a soft time limit, which must also stop a step that hangs."""
 
 
 class StepRetry(NamedTuple):
@@ -161,15 +163,8 @@ class DurableRun:
     async def _enclose_async(self, value: Coroutine[Any, Any, Any] | Any) -> Any:
         body_error = None
         try:
-            try:
-                if type(value) is CoroutineType:
-                    self._begin_body(value)
-                    self.writer.discount_loop_delay()
-                    value = await value
-            finally:
-                # `gather` leaves its other steps running when one fails. Wait for their records, or they would repeat.
-                self._has_returned = True
-                await self._wait_for_steps(ON_LOOP)
+            if type(value) is CoroutineType:
+                value = await await_body(self.run, self._await_with_steps(value))
         except self.run.propagates:
             raise
         except BaseException as error:  # noqa: BLE001 - raised again
@@ -179,6 +174,23 @@ class DurableRun:
         if ending is not None:
             raise ending
         return value
+
+    async def _await_with_steps(self, body: Coroutine[Any, Any, Any]) -> Any:
+        self._begin_body(body)
+        self.writer.discount_loop_delay()
+        try:
+            return await body
+        finally:
+            # `gather` leaves its other steps running when one fails. Wait for their records, or they would repeat.
+            self._has_returned = True
+            await self._wait_for_steps(ON_LOOP)
+
+    async def finish_steps(self) -> None:
+        """See `DurableControl`."""
+        await self._wait_for_steps(ON_LOOP)
+        deadline = time.monotonic() + (_STEPS_GRACE_S if self.run.ended_by is None else 0.0)
+        while self.running_keys and self.writer.may_write and time.monotonic() < deadline:
+            await ON_LOOP.sleep(_STEPS_POLL_S)
 
     def _begin_body(self, coroutine: Coroutine[Any, Any, Any] | None) -> None:
         self.transactions = TransactionCheck(cast("Any", self.task.app))

@@ -1,0 +1,129 @@
+"""The asyncio tasks that a run creates. They are cancelled when it fails or is stopped.
+
+Only those of the application's own code are cancelled. The loop outlives the run, and a library's tasks often serve other
+runs: they maintain a connection pool that this run happened to open, or return its connection to one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Iterable
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+from types import MethodType
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary, ref
+
+from celeriac.logs import tasks as log_tasks
+from celeriac.model.context import Run, owner_of_subtasks
+
+_UNWIND_S = 2.0
+"""How long cancelled subtasks get to end."""
+_HARD_UNWIND_S = 0.5
+"""The same after a hard limit or a termination. The node ends the process one second after those."""
+_POLL_S = 0.1
+_FORWARDING_MODULES = ("asyncio.tasks", "asyncio.taskgroups")
+"""The modules that create tasks for their callers, as `gather` does."""
+
+
+class _Origin(NamedTuple):
+    """The code that has created a subtask, and the asyncio task that ran that code."""
+
+    module: str
+    parent: ref[asyncio.Task[Any]] | None
+
+
+class Subtasks:
+    """The subtasks of one run. Like asyncio, it does not keep them alive."""
+
+    def __init__(self) -> None:
+        self.origins: WeakKeyDictionary[asyncio.Task[Any], _Origin] = WeakKeyDictionary()
+
+    async def cancel(self, run: Run) -> None:
+        """Cancel the application's subtasks, wait for them with a deadline, and log all that are still running."""
+        try:
+            if run.durable is not None and self._own(run):
+                await run.durable.finish_steps()
+            await self._unwind(run)
+        finally:  # a time limit may interrupt the wait
+            run.subtasks = None
+            for task in self._own(run):
+                task.cancel()
+        if pending := self._pending():
+            await asyncio.wait(pending, timeout=_POLL_S)
+        own = self._own(run)
+        if own:
+            log_tasks.subtasks_left(run, _names_of(own), "they did not end when they were cancelled")
+        if spared := self._pending() - own:
+            reason = "a library started them; open shared clients in a preload or in `with celeriac.detached():`"
+            log_tasks.subtasks_left(run, _names_of(spared), reason)
+
+    async def _unwind(self, run: Run) -> None:
+        """Cancel each subtask once, because a second cancellation would interrupt its ``finally`` blocks."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + (_UNWIND_S if run.ended_by is None else _HARD_UNWIND_S)
+        cancelled: set[asyncio.Task[Any]] = set()
+        while (own := self._own(run)) and (left_s := deadline - loop.time()) > 0:
+            # A running parent may cancel its subtasks itself, or need them for its clean-up.
+            outermost = {task for task in own if self._parent_of(task) not in own}
+            for task in outermost - cancelled:
+                if not getattr(task, "cancelling", int)():  # Python counts cancellations from 3.11 on
+                    task.cancel()
+                    cancelled.add(task)
+            await asyncio.wait(outermost, timeout=min(left_s, _POLL_S))
+
+    def _parent_of(self, task: asyncio.Task[Any]) -> asyncio.Task[Any] | None:
+        parent = self.origins[task].parent
+        return None if parent is None else parent()
+
+    def _pending(self) -> set[asyncio.Task[Any]]:
+        loop = asyncio.get_running_loop()
+        return {task for task in self.origins if not task.done() and task.get_loop() is loop}
+
+    def _own(self, run: Run) -> set[asyncio.Task[Any]]:
+        """Return the unfinished subtasks that the application has created."""
+        task_module = type(run.task).__module__
+        return {task for task in self._pending() if not _is_library(self.origins[task].module, task_module)}
+
+
+def track_subtasks(loop: asyncio.AbstractEventLoop) -> None:
+    """Record in each run the tasks that it creates on this loop. The task factory is left to user code. Idempotent."""
+    with suppress(TypeError):  # a loop whose class is written in C
+        vars(loop)["create_task"] = MethodType(_create_task, loop)
+
+
+def _create_task(loop: asyncio.AbstractEventLoop, coro: Any, **options: Any) -> asyncio.Task[Any]:
+    task: asyncio.Task[Any] = type(loop).create_task(loop, coro, **options)
+    run = owner_of_subtasks()
+    if run is None:
+        return task
+    frame = sys._getframe(1)  # noqa: SLF001 - documented
+    while frame.f_back is not None and frame.f_globals.get("__name__") in _FORWARDING_MODULES:
+        frame = frame.f_back
+    if run.subtasks is None:
+        run.subtasks = Subtasks()
+    parent = asyncio.current_task(loop)
+    run.subtasks.origins[task] = _Origin(frame.f_globals.get("__name__", ""), None if parent is None else ref(parent))
+    return task
+
+
+@cache
+def _is_library(module: str, task_module: str) -> bool:
+    """Return whether a module belongs to Python, to Celeriac or to an installed package that does not define the task."""
+    package = module.partition(".")[0]
+    if package == task_module.partition(".")[0]:
+        return False
+    if package == "celeriac" or package in sys.stdlib_module_names:
+        return True
+    path = Path(getattr(sys.modules.get(module), "__file__", None) or "")
+    depth = module.count(".") + (path.stem == "__init__")
+    if depth >= len(path.parents):
+        return False
+    folder = path.parents[depth]
+    return folder.name in ("site-packages", "dist-packages") or any(folder.glob("*.dist-info"))
+
+
+def _names_of(tasks: Iterable[asyncio.Task[Any]]) -> list[str]:
+    return sorted({getattr(task.get_coro(), "__qualname__", task.get_name()) for task in tasks})
