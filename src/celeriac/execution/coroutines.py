@@ -65,7 +65,7 @@ class CoroutineRunner:
             run_there: Callable[..., Any] = self if _may_wait_for_preload_loop() else asyncio.run
             return call_on_new_thread(partial(run_there, coroutine))
         run = get_worker_run()
-        # A loop in a greenlet would count as running in all greenlets.
+        # Outside a green pool, a loop in a greenlet would count as running in all greenlets.
         is_movable = (run is None or run.custom_call is None) and not has_green_threads()
         shared = loop_of_tasks()
         if shared.is_idle_here():

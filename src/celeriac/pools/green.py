@@ -1,7 +1,7 @@
 """The host of the gevent and eventlet pools.
 
 With the standard library patched, the threads and locks of the threads pool are greenlets and green locks. This module
-adds what differs: waiting for the node, a new greenlet for each task, and interrupting a task.
+adds what differs: waiting for the node, a new greenlet for each task, interrupting a task, and separate event loops.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from functools import partial
 from types import FrameType
 from typing import Any
 
-from greenlet import getcurrent  # type: ignore[import-untyped,unused-ignore]
+from greenlet import getcurrent, gettrace, settrace  # type: ignore[import-untyped,unused-ignore]
 
 from celeriac.execution.thread_interrupts import ThreadGuard
 from celeriac.model.errors import DecodeError
@@ -112,6 +112,60 @@ class _GreenChannel(NodeChannel):
         return []
 
 
+class _LoopSwitcher:
+    """Hides the running event loop of a greenlet from the others. asyncio keeps it for each real thread.
+
+    Only switches to and from the hub count. A coroutine may run code in a further greenlet, which has to see its loop.
+    """
+
+    def __init__(self, pool: str) -> None:
+        hub = _hub_of(pool)
+        self._hub = hub if pool == "gevent" else hub.greenlet
+        self._previous_tracer = settrace(self.trace)
+
+    def reinstall(self) -> None:
+        """Trace switches again if greenlet has removed the tracer, as it does when a signal handler raises in it."""
+        if gettrace() is None:
+            settrace(self.trace)
+
+    def trace(self, event: str, greenlets: tuple[Any, Any]) -> None:
+        """Save the loop of the greenlet that is left, and restore that of the one that resumes."""
+        asyncio = sys.modules.get("_asyncio")
+        if asyncio is not None and self._hub in greenlets:
+            origin, target = greenlets
+            if (loop := asyncio._get_running_loop()) is not None:  # noqa: SLF001 - meant for custom loops
+                origin.celeriac_restore_loop = _hide_loop(loop)
+            if (restore_loop := target.__dict__.pop("celeriac_restore_loop", None)) is not None:
+                restore_loop()
+        if self._previous_tracer is not None:
+            self._previous_tracer(event, greenlets)
+
+
+def _is_switching(frame: FrameType | None) -> bool:
+    while frame is not None and frame.f_code is not _LoopSwitcher.trace.__code__:
+        frame = frame.f_back
+    return frame is not None
+
+
+def _hide_loop(loop: object) -> Callable[[], None]:
+    """Clear what the thread knows of its running loop, and return the function that restores it."""
+    asyncio = sys.modules["asyncio"]
+    generator_hooks = sys.get_asyncgen_hooks()
+    task = asyncio.current_task()  # kept for each thread from Python 3.14 on
+    if task is not None:
+        asyncio._leave_task(loop, task)  # noqa: SLF001 - documented
+    asyncio._set_running_loop(None)  # noqa: SLF001 - meant for custom loops
+    sys.set_asyncgen_hooks(None, None)
+
+    def restore() -> None:
+        sys.set_asyncgen_hooks(*generator_hooks)
+        asyncio._set_running_loop(loop)  # noqa: SLF001 - as above
+        if task is not None:
+            asyncio._enter_task(loop, task)  # noqa: SLF001 - as above
+
+    return restore
+
+
 class GreenHost(ThreadsHost):
     """A host that runs jobs in greenlets. The standard library must be patched.
 
@@ -127,7 +181,7 @@ class GreenHost(ThreadsHost):
         self._green_channel = _GreenChannel(sockets)
         super().__init__(sockets, slot_range, make_runner, limits)
         self._executor.make_guard = partial(GreenGuard, _call_soon_of(pool))
-        self._executor.isolate = partial(_in_new_greenlet, importlib.import_module(pool).spawn)
+        self._executor.isolate = partial(_in_new_greenlet, importlib.import_module(pool).spawn, _LoopSwitcher(pool))
         self._raised: set[InterruptFrame] = set()
         """Interrupts that the signal handler has delivered and the control greenlet has not read yet."""
         set_handler(SOFT_SIGNAL, self._on_signal)
@@ -142,8 +196,10 @@ class GreenHost(ThreadsHost):
         else:
             super().break_in(order)
 
-    def _on_signal(self, _signum: int, _frame: FrameType | None) -> None:
+    def _on_signal(self, _signum: int, frame: FrameType | None) -> None:
         """Interrupt a task that blocks the hub, and with it the control greenlet. The node signals after each interrupt."""
+        if _is_switching(frame):  # the exception would leave the greenlet without its loop
+            return
         guard = shield.mine
         for order in self._green_channel.peek_control():
             if not isinstance(order, InterruptFrame) or order in self._raised:
@@ -157,7 +213,9 @@ class GreenHost(ThreadsHost):
                 guard.pending_interrupt = error
 
 
-def _in_new_greenlet(spawn: Callable[[Callable[[], None]], Any], perform: Performer, job: JobFrame) -> JobResult:
+def _in_new_greenlet(
+    spawn: Callable[[Callable[[], None]], Any], switcher: _LoopSwitcher, perform: Performer, job: JobFrame
+) -> JobResult:
     """Perform a job in a greenlet of its own, because thread-local data and context variables last as long as that."""
 
     def start(target: Callable[[], None]) -> None:
@@ -170,11 +228,16 @@ def _in_new_greenlet(spawn: Callable[[Callable[[], None]], Any], perform: Perfor
                 stream.flush()  # an unfinished line of redirected output is local to the greenlet
         return result
 
+    switcher.reinstall()
     return perform_elsewhere(start, perform_and_flush)
+
+
+def _hub_of(pool: str) -> Any:
+    return importlib.import_module("gevent" if pool == "gevent" else "eventlet.hubs").get_hub()
 
 
 def _call_soon_of(pool: str) -> CallSoon:
     if pool == "gevent":
-        call_soon: CallSoon = importlib.import_module("gevent").get_hub().loop.run_callback
+        call_soon: CallSoon = _hub_of(pool).loop.run_callback
         return call_soon
-    return partial(importlib.import_module("eventlet.hubs").get_hub().schedule_call_global, 0)
+    return partial(_hub_of(pool).schedule_call_global, 0)

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from celeriac import Celeriac, maybe_patch_concurrency
-from celeriac.exceptions import TimeLimitExceeded
+from celeriac.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
 from support.paths import APPS
 from support.waiting import WAIT_S, eventually
 from support.workers import Worker, lines
@@ -96,6 +96,18 @@ def test_a_task_can_run_a_program_and_wait_for_another_task(shared):
     _, app, _ = shared
     assert send(app, "run_program").get(WAIT_S) == "42\n"
     assert send(app, "ask").get(WAIT_S) in shared[2].children
+
+
+def test_the_event_loop_of_a_task_is_hidden_from_its_neighbours(shared):
+    _, app, worker = shared
+    results = [send(app, "run_loop", "loops", how) for how in 2 * ["awaits", "blocks", "async_to_sync"]]
+    eventually(lambda: len(lines(worker.folder / "loops")) == 6)
+    with pytest.raises(SoftTimeLimitExceeded):
+        send(app, "sleep_on_loop", soft_time_limit=0.2).get(WAIT_S)
+    with pytest.raises(RuntimeError, match="no running event loop"):
+        send(app, "get_loop").get(WAIT_S)
+    (worker.folder / "loops.go").touch()
+    assert [result.get(WAIT_S) for result in results] == [True] * 6
 
 
 def test_coroutines_get_a_child_of_their_own(shared):

@@ -12,6 +12,9 @@ import threading
 import time
 from pathlib import Path
 
+from asgiref.sync import async_to_sync
+from greenlet import greenlet
+
 from celeriac import Celeriac, current_task, signals
 from celeriac.exceptions import SoftTimeLimitExceeded
 
@@ -63,6 +66,39 @@ def meet(self, count):
     while len(_arrived) < count:
         time.sleep(0.05)
     return [threading.get_native_id(), current_task.request.id == own]
+
+
+async def _hold_loop(name, blocks):
+    """Wait for a file. Return whether the loop and its state are still its own, also in a further greenlet."""
+
+    def state():
+        return asyncio.get_running_loop(), asyncio.current_task(), sys.get_asyncgen_hooks()
+
+    before = state()
+    note(name)
+    while not await asyncio.to_thread(Path(f"{name}.go").exists):
+        if blocks:
+            time.sleep(0.05)  # noqa: ASYNC251 - switches to the hub in the middle of a step
+        else:
+            await asyncio.sleep(0.05)
+    return before == state() == greenlet(state).switch()
+
+
+@app.task
+def run_loop(name, how):
+    if how == "async_to_sync":
+        return async_to_sync(_hold_loop)(name, blocks=False)
+    return asyncio.run(_hold_loop(name, blocks=how == "blocks"))
+
+
+@app.task
+def sleep_on_loop():
+    asyncio.run(asyncio.sleep(_BOUND_S))
+
+
+@app.task
+def get_loop():
+    asyncio.get_running_loop()
 
 
 @app.task
