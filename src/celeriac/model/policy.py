@@ -18,6 +18,8 @@ MAIN_POOLS = ("solo", "threads", *GREEN_POOLS)
 BATCH_POOL = "batch:"
 """The prefix of the pool of a batch task, which its name follows."""
 _GROWTH_MIN = 64
+_WAITING_COROUTINES = 2000
+"""A coroutine that waits for a result costs little, and a pool that is full of them would deadlock."""
 _CHILDREN_PER_SLOT = 4
 """A child that exits slowly coexists with its replacement, which may do the same. So does one whose task waits."""
 _CHILDREN_PER_SHARED_CHILD = 12
@@ -170,6 +172,11 @@ class TaskPolicy(Struct, frozen=True, gc=False):
     def compares_calls(self) -> bool:
         """Whether a sender compares each call with earlier ones, for which it waits for the state store."""
         return self.unique is not None or self.debounce is not None
+
+
+def extra_slots_max(pool: str, slots: int, least: int) -> int:
+    """Return how many jobs a child with several slots may start in place of those that wait for results."""
+    return max(slots, _WAITING_COROUTINES if pool == "asyncio" else least)
 
 
 class PoolPolicy(Struct, frozen=True, gc=False):

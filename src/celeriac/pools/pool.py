@@ -18,7 +18,7 @@ from msgspec import Struct
 
 from celeriac.model.errors import DecodeError
 from celeriac.model.facts import PoolFacts
-from celeriac.model.policy import GREEN_POOLS, ISOLATED_CHILDREN_MAX, InterruptKind, PoolPolicy
+from celeriac.model.policy import GREEN_POOLS, ISOLATED_CHILDREN_MAX, InterruptKind, PoolPolicy, extra_slots_max
 from celeriac.pools.hosts import SOFT_SIGNAL
 from celeriac.pools.inspection import InspectedChild
 from celeriac.pools.slot_table import SlotTable
@@ -51,7 +51,7 @@ def facts_of(pool: PoolPolicy) -> PoolFacts:
 def records_of(facts: PoolFacts) -> int:
     """Return the number of slot table records that one child of this kind needs."""
     slots = facts.slots_per_child
-    return slots if facts.by_signal else slots + max(_EXTRA_MIN, slots)
+    return slots if facts.by_signal else slots + extra_slots_max(facts.name, slots, _EXTRA_MIN)
 
 
 def records_needed(pools: Sequence[PoolPolicy]) -> int:

@@ -51,7 +51,7 @@ _ROWS: tuple[Setting, ...] = (
     Setting("task_blob_expires_s", "secs", 2592000.0, "", _USED, "seconds that a message body stays in task_blob_store after its last use; no task may wait longer"),
     Setting("worker_start", ("fork", "exec", "auto"), "fork", "", _USED, "how a worker starts its child processes: fork, exec, or auto (exec if importing the app starts threads)"),
     Setting("worker_allowed_overrides", "texts", (), "", _USED, "with the compatibility package: replaced methods, such as Request.execute, that do not stop the worker although they are never called"),
-    Setting("worker_async_slots", "positive", 1000, "", _USED, "number of coroutines that one asyncio child process runs at once; -P asyncio alone uses worker_concurrency if that is set"),
+    Setting("worker_async_slots", "positive", 100, "", _USED, "number of coroutines that one asyncio child process runs at once; -P asyncio alone uses worker_concurrency if that is set"),
     Setting("worker_http_port", "count?", None, "", _USED, "port on which a worker serves /healthz, /readyz and /metrics (--http-port); None: no server"),
     Setting("worker_http_host", "text", "127.0.0.1", "", _USED, "address on which a worker serves its probes and metrics (--http-host)"),
     Setting("worker_http_stall_s", "secs", 30.0, "", _USED, "seconds for which consuming must have stalled before /healthz fails"),

@@ -75,7 +75,7 @@ class WorkerConfig(Struct, frozen=True):
     """True if the user chose no pools, so that `with_pools_of` adds those that tasks request."""
     added_threads: int = 1
     """Number of slots of an automatically added threads pool."""
-    added_async_slots: int = 1000
+    added_async_slots: int = 100
     preloads: dict[str, list[str]] = {}
     """By pool, the tasks whose preloads its processes call at their start. `with_preloads` chooses them."""
     pool_restarts: bool = False

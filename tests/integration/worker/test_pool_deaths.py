@@ -14,7 +14,7 @@ from support.workers import Site, is_alive, lines
 
 
 def test_tasks_of_a_killed_asyncio_child_complete_in_another_child(site: Site) -> None:
-    site.start_worker("-c", "1")
+    site.start_worker("-c", "1", "--async-slots", "200")
     with site.app.batch():
         results = [site.send("gather_async", number, "gathered") for number in range(200)]
     pids = eventually(lambda: len(lines(site.folder / "gathered")) >= 200 and set(lines(site.folder / "gathered")))

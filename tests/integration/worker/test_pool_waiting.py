@@ -33,6 +33,13 @@ def test_many_parents_wait_at_once(site: Site, options: tuple[str, ...]) -> None
     assert [result.get(timeout=WAIT_S) for result in results] == [15] * 6
 
 
+def test_three_times_as_many_coroutines_as_slots_await_results(site: Site) -> None:
+    with site.app.batch():
+        results = [site.send("tree_async", 1) for _ in range(300)]
+    site.start_worker("-c", "1")
+    assert [result.get(timeout=WAIT_S) for result in results] == [2] * 300
+
+
 def test_a_child_of_another_pool_is_waited_for(site: Site) -> None:
     site.start_worker("-c", "1")
     assert site.send("tree_async", 2).get(timeout=WAIT_S) == 3

@@ -92,7 +92,7 @@ def test_log_lines_name_the_child_and_its_pool(site: Site) -> None:
 
 
 def test_a_thousand_short_awaits_overlap_in_one_child(site: Site) -> None:
-    site.start_worker("-c", "1")
+    site.start_worker("-c", "1", "--async-slots", "1000")
     site.send("where_async").get(timeout=WAIT_S)
     with site.app.batch():
         results = [site.send("held_async", number, "thousand") for number in range(1000)]

@@ -18,7 +18,7 @@ from celeriac.core.engine.events import (
 )
 from celeriac.core.engine.state import EngineState
 from celeriac.model.message import Ack, Bury, Message, Receipt, Record, Verdict
-from celeriac.model.policy import PoolPolicy
+from celeriac.model.policy import PoolPolicy, extra_slots_max
 from celeriac.model.states import FAILURE, RETRY, SUCCESS
 from simulation.simulator.plan import TaskPlan
 from simulation.simulator.world import Fact, SimWorld
@@ -175,7 +175,7 @@ class SimChild:
     def _width(self) -> int:
         """How many bodies it may be in: where they share the process, those that wait do not count."""
         waits = 0 if self.pool.kills else sum(1 for body in self.running.values() if body.waiting)
-        return self.slots + min(waits, max(self.slots, self.world.plan.policy.extra_max))
+        return self.slots + min(waits, extra_slots_max(self.pool.name, self.slots, self.world.plan.policy.extra_max))
 
     def _begin(self, job: Job) -> None:
         world = self.world

@@ -132,10 +132,10 @@ def test_solo_has_one_slot():
     [
         ({"pool": "prefork", "concurrency": 3}, [("prefork", 3, 1)]),
         ({"pool": "threads", "concurrency": 3}, [("threads", 1, 3)]),
-        ({"pool": "asyncio"}, [("asyncio", 1, 1000)]),
+        ({"pool": "asyncio"}, [("asyncio", 1, 100)]),
         ({"pool": "asyncio", "concurrency": 3}, [("asyncio", 1, 3)]),
         ({"pool": "asyncio", "concurrency": 3, "async_slots": 7}, [("asyncio", 1, 7)]),
-        ({"pool": "prefork,asyncio", "concurrency": 3}, [("prefork", 3, 1), ("asyncio", 1, 1000)]),
+        ({"pool": "prefork,asyncio", "concurrency": 3}, [("prefork", 3, 1), ("asyncio", 1, 100)]),
         (
             {"pool": "asyncio,threads", "concurrency": 3, "async_slots": 7},
             [("asyncio", 1, 7), ("threads", 1, 3)],

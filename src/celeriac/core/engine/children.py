@@ -20,7 +20,7 @@ from celeriac.core.engine.state import (
     PoolState,
     StepOutput,
 )
-from celeriac.model.policy import ISOLATED_CHILDREN_MAX
+from celeriac.model.policy import ISOLATED_CHILDREN_MAX, extra_slots_max
 
 _RESPAWN_FIRST_S = 0.5
 """The delay before the second restart of a child that dies during startup. It doubles after that."""
@@ -125,7 +125,8 @@ def start_idle_timer(state: EngineState, child: ChildState, now: Now) -> None:
 
 def update_slots(state: EngineState, child: ChildState) -> None:
     """Give a child with several slots one more for each job that waits for results, up to the bound."""
-    child.slots = child.base + min(child.waits, max(state.policy.extra_max, child.base))
+    extra_max = extra_slots_max(child.pool_state.name, child.base, state.policy.extra_max)
+    child.slots = child.base + min(child.waits, extra_max)
 
 
 def resize_child(state: EngineState, child: ChildState, slots: int, now: Now, out: StepOutput) -> None:
