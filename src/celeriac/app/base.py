@@ -67,6 +67,7 @@ from celeriac.client.producer import MessageProducer
 from celeriac.client.resolved import ResolvedOptions
 from celeriac.client.results import ResultConsumer
 from celeriac.client.state import StateConnection
+from celeriac.client.unawaited import logged_unless_awaited
 from celeriac.core.route import Router
 from celeriac.model.blobs import BLOB
 from celeriac.model.call_options import CallOptions
@@ -650,6 +651,7 @@ class Celeriac(MissingAttributeHints):
         """
         return self._send_by_name(name, args, kwargs, {**options})
 
+    @logged_unless_awaited
     async def asend_task(
         self,
         name: str,

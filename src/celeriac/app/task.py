@@ -41,6 +41,7 @@ from celeriac.client.options import (
 )
 from celeriac.client.resolved import ResolvedOptions
 from celeriac.client.seeds import read_id_secret
+from celeriac.client.unawaited import logged_unless_awaited
 from celeriac.core.options import TASK_OPTIONS
 from celeriac.core.prepare import ArgumentCheck
 from celeriac.core.retry import (
@@ -188,6 +189,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         """
         return self.apply_async(args, kwargs)
 
+    @logged_unless_awaited
     async def adelay(self, *args: P.args, **kwargs: P.kwargs) -> Result[R]:
         """Send the task without blocking the event loop and return its `AsyncResult`.
 
@@ -274,6 +276,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         return own_result
 
     @typed_as(aapply_async_signature)
+    @logged_unless_awaited
     async def aapply_async(
         self,
         args: Sequence[Any] | None = None,

@@ -15,6 +15,7 @@ from celeriac.canvas.mapping import as_node, signature_if_task
 from celeriac.canvas.sending import aapply_node, apply_node, send_node
 from celeriac.canvas.signature import Signature
 from celeriac.client.protocols import AppLike, TaskLike
+from celeriac.client.unawaited import logged_unless_awaited
 from celeriac.core.workflow.build import new_chain
 from celeriac.model.call_options import CallOptions
 from celeriac.model.canvas import Chain, Group, Node, apply_partial
@@ -169,10 +170,12 @@ class group(Signature[list[R]], node=Group):  # noqa: N801 - Celery's public nam
         """
         return cast("GroupResult[R]", send_node(self.node, self.app, args or (), kwargs or {}, options))
 
+    @logged_unless_awaited
     async def adelay(self, *args: Any, **kwargs: Any) -> GroupResult[R]:  # type: ignore[override]
         """Send the group like `delay`, without blocking the event loop."""
         return await self.aapply_async(args, kwargs)
 
+    @logged_unless_awaited
     async def aapply_async(  # type: ignore[override]
         self, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Unpack[CallOptions]
     ) -> GroupResult[R]:

@@ -18,6 +18,7 @@ from celeriac.canvas.mapping import NodeMapping, as_node, signature_if_task
 from celeriac.canvas.results import build_result
 from celeriac.canvas.sending import aapply_node, apply_node, send_node
 from celeriac.client.protocols import AppLike, TaskLike
+from celeriac.client.unawaited import logged_unless_awaited
 from celeriac.core.workflow.build import concatenate
 from celeriac.core.workflow.start import NewId, freeze
 from celeriac.model.call_options import CallOptions
@@ -241,10 +242,12 @@ class Signature(NodeMapping, Generic[R_co]):
         """
         return cast("AsyncResult[R_co]", send_node(self.node, self.app, args or (), kwargs or {}, options))
 
+    @logged_unless_awaited
     async def adelay(self, *args: Any, **kwargs: Any) -> AsyncResult[R_co]:
         """Send the signature like `delay`, without blocking the event loop."""
         return await self.aapply_async(args, kwargs)
 
+    @logged_unless_awaited
     async def aapply_async(
         self, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Unpack[CallOptions]
     ) -> AsyncResult[R_co]:

@@ -55,6 +55,7 @@ LOG_TICK_LEFT_OUT = "Task %(name)s[%(id)s] is not run: %(reason)s"
 LOG_REPEATED = "Task %(name)s[%(id)s] is starting again (attempt %(attempt)d): %(reason)s"
 LOG_MAYBE_REPEATED = "Task %(name)s[%(id)s] may have run before (attempt %(attempt)d): %(reason)s"
 LOG_SUBTASKS_LEFT = "Task %(name)s[%(id)s] leaves asyncio tasks running (%(subtasks)s): %(reason)s"
+LOG_NOT_AWAITED = "Task %(name)s[%(id)s] never awaited %(call)s() at %(file)s:%(line)d, so nothing was sent"
 LOG_DROPPED = "Task %(name)s[%(id)s]: the outcome of this run is dropped: %(reason)s"
 
 LEASE_LOST = "this worker lost its lease on the message, which is delivered again"
@@ -230,6 +231,12 @@ def subtasks_left(run: Run, names: Sequence[str], reason: str) -> None:
     """Warn of asyncio tasks that outlive the failed or stopped run that has created them."""
     data = {"id": run.context.id or "", "name": run.task.name, "subtasks": ", ".join(names), "reason": reason}
     _write(logging.WARNING, "task.subtasks_left", LOG_SUBTASKS_LEFT, data)
+
+
+def call_not_awaited(run: Run, call: str, file: str, line: int) -> None:
+    """Log that a task has discarded the coroutine of a call such as `adelay`."""
+    data = {"id": run.context.id or "", "name": run.task.name, "call": call, "file": file, "line": line}
+    _write(logging.ERROR, "task.not_awaited", LOG_NOT_AWAITED, data)
 
 
 def tick_left_out(message: Message, reason: str) -> None:

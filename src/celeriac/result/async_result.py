@@ -13,6 +13,7 @@ from weakref import ref
 from celeriac._state import get_current_app
 from celeriac.client.producer import current_batch
 from celeriac.client.protocols import AppLike
+from celeriac.client.unawaited import logged_unless_awaited
 from celeriac.client.unique import forget_calls
 from celeriac.core.options import require_text
 from celeriac.model import states
@@ -483,6 +484,7 @@ class AsyncResult(ResultBase, Generic[R_co]):
         with nullcontext() if transaction is None else self.app.batch(transaction):
             return notify(self.app, recipient, name, value, key=key)
 
+    @logged_unless_awaited
     async def anotify(self, name: str, value: Any = None, *, key: str | None = None, transaction: Any = None) -> bool:
         """Send an event like `notify`, without blocking the event loop."""
         async with nullcontext() if transaction is None else self.app.batch(transaction):

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from celeriac.client.producer import current_batch
 from celeriac.client.protocols import AppLike
+from celeriac.client.unawaited import logged_unless_awaited
 from celeriac.model.errors import TimeoutError  # noqa: A004 - Celery's public name
 from celeriac.model.result_handle import ResultHandle
 
@@ -86,6 +87,7 @@ class ResultBase(ResultHandle):
         """Revoke the tasks so that they do not run. See `AsyncResult.revoke`."""
         raise NotImplementedError
 
+    @logged_unless_awaited
     async def arevoke(self, *, terminate: bool = False, signal: str | None = None) -> None:
         """Revoke the tasks like `revoke`, without blocking the event loop.
 

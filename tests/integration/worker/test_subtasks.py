@@ -1,7 +1,8 @@
-"""What becomes of the asyncio tasks that a coroutine task has created."""
+"""What becomes of the asyncio tasks that a coroutine task has created, and of the calls that it never awaits."""
 
 from __future__ import annotations
 
+import re
 from contextlib import closing
 
 import pytest
@@ -100,6 +101,18 @@ def test_a_pool_that_a_stopped_task_has_opened_serves_concurrent_and_later_tasks
     assert site.send("shares", library).get(WAIT_S) == 3
     if library == "psycopg":
         eventually(lambda: f"{opener.id}] leaves asyncio tasks running (AsyncConnectionPool" in site.worker.output())
+
+
+@pytest.mark.parametrize(("pool", "task"), [("asyncio", "forgets_async"), ("prefork", "forgets")])
+def test_a_forgotten_await_is_logged_with_its_line(site_of, pool, task):
+    site = site_of(pool)
+    source = site.lines("subtask_jobs.py")
+    forgotten = [str(number) for number, line in enumerate(source, 1) if line.endswith("# forgotten")]
+    result = site.send(task)
+    assert result.get(WAIT_S) is True
+    eventually(lambda: f"{result.id}] succeeded" in site.worker.output())
+    pattern = rf"ERROR.*{result.id}] never awaited a\w+\(\) at .*subtask_jobs.py:(\d+)"
+    assert re.findall(pattern, site.worker.output()) == forgotten
 
 
 def test_an_installed_app_is_told_from_the_libraries_beside_it(tmp_path):

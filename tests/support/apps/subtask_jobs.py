@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 from contextlib import suppress
 from pathlib import Path
 
-from celeriac import Celeriac, Task, detached, durable
+from celeriac import Celeriac, Task, detached, durable, group
 from celeriac.exceptions import SoftTimeLimitExceeded
 
 app = Celeriac("subtask_jobs")
@@ -143,6 +144,26 @@ async def leaves():
 @app.task
 async def survivors():
     return sorted(name for name, task in _background.items() if isinstance(task, asyncio.Task) and not task.done())
+
+
+@app.task
+def forgets():
+    survivors.adelay()  # forgotten
+    survivors.s().adelay()  # forgotten
+    group(survivors.s()).aapply_async()  # forgotten
+    app.asend_task(survivors.name)  # forgotten
+    app.AsyncResult("id").anotify("event")  # forgotten
+    app.AsyncResult("id").arevoke()  # forgotten
+    _result = survivors.aapply_async()  # forgotten
+    return inspect.iscoroutinefunction(survivors.adelay)
+
+
+@app.task
+async def forgets_async():
+    later = survivors.adelay()
+    await asyncio.gather(survivors.adelay(), survivors.s().aapply_async())
+    await later
+    return forgets()
 
 
 # Each of these opens a pool, and returns a function that occupies one of its connections for some seconds.
