@@ -46,7 +46,7 @@ class SqlProbe:
         self._note(others[-1].root_connection.info, [statement])
 
     def _note(self, info, statements):
-        statements = [re.sub(r"test_\w+\.", "", statement).strip() for statement in statements]
+        statements = [re.sub(r"(test_\w+|celeriac)\.", "", statement).strip() for statement in statements]
         if not statements or re.match("|".join(_TIMED), statements[0]):
             return
         self.requests.append(statements)

@@ -41,7 +41,9 @@ class Bank(Site):
             sql(self.url, statement)
         if self.is_django:
             self.python("-m", "django", "migrate")
-        self.app.conf.broker_url = self.url
+        has_own_schema = self.is_postgresql and not self.is_django
+        self.message_table = "celeriac.celeriac_message" if has_own_schema else "celeriac_message"
+        self.app.conf.broker_url = self.url + ("?schema=public" if self.is_postgresql and self.is_django else "")
         self.app.conf.update(settings)
 
     def variables(self, port=None):
@@ -78,7 +80,7 @@ class Bank(Site):
 
     def wait_until_idle(self, within_s=WAIT_S):
         """Wait until only dead letters and kept failures are left."""
-        eventually(lambda: not self.query("SELECT 1 FROM celeriac_message WHERE state < 3 LIMIT 1"), within_s)
+        eventually(lambda: not self.query(f"SELECT 1 FROM {self.message_table} WHERE state < 3 LIMIT 1"), within_s)
 
     def take_effects(self):
         """Return how many transfers of 5 were made and booked since the last call."""

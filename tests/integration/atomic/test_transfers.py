@@ -59,7 +59,7 @@ def test_every_balance_is_exact(request, tmp_path, kind):
             workers = [bank.start("-c", "3", port=proxy.port) for _ in range(2)]
             deadline = time.monotonic() + 1500 * SCALE
             fault_at = TRANSFERS - 50  # by progress, so that a slow machine gets as many faults as a fast one
-            while left := bank.query("SELECT count(*) FROM celeriac_message WHERE state < 3")[0][0]:
+            while left := bank.query(f"SELECT count(*) FROM {bank.message_table} WHERE state < 3")[0][0]:
                 assert time.monotonic() < deadline
                 time.sleep(0.3)
                 for index, each in enumerate(workers):
@@ -73,7 +73,7 @@ def test_every_balance_is_exact(request, tmp_path, kind):
                 )
                 faults[fault] += 1
                 inject(fault, chance.choice(workers), proxy, chance)
-        assert bank.query("SELECT task, reason FROM celeriac_message") == []
+        assert bank.query(f"SELECT task, reason FROM {bank.message_table}") == []
         assert dict(bank.query("SELECT id, balance FROM accounts")) == dict(expected)
         assert sorted(task_id for (task_id,) in bank.query("SELECT task_id FROM ledger")) == sorted(ids)
         assert bank.query("SELECT status, count(*) FROM celery_taskmeta GROUP BY status") == [("SUCCESS", TRANSFERS)]

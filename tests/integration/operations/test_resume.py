@@ -143,7 +143,9 @@ def test_a_failed_chord_and_the_chord_around_it_last_as_long_as_the_failure_is_k
                 (days,) = {round(client.ttl(key) / 86400) for key in client.keys(f"*{group_id}*")}
                 return days
         table, url = (
-            ("chord", url) if url.startswith("sqlite") else ("celeriac_chord", url.replace(":", "+psycopg:", 1))
+            ("chord", url)
+            if url.startswith("sqlite")
+            else ("celeriac.celeriac_chord", url.replace(":", "+psycopg:", 1))
         )
         with sa.create_engine(url, poolclass=sa.NullPool).connect() as conn:
             at = conn.scalar(sa.text(f"select expires_at from {table} where id=:id"), {"id": group_id})

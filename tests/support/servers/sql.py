@@ -31,12 +31,18 @@ _MEMORY_FREE_BYTES_MIN = 12 << 30
 
 
 def sql(url: str, statement: str, **parameters: Any) -> list[tuple[Any, ...]]:
-    """Run one statement on a connection of its own, commit it and return its rows."""
+    """Run one statement on a connection of its own, commit it and return its rows. Our tables need no schema."""
     url = url.removeprefix("db+").removeprefix("sqla+")
     url = url.replace("mysql:", "mysql+pymysql:", 1).replace("postgresql:", "postgresql+psycopg:", 1)
     with sa.create_engine(url, poolclass=sa.NullPool, isolation_level="AUTOCOMMIT").connect() as conn:
+        needs_path = url.startswith("postgresql") and "celeriac_" in statement and "celeriac." not in statement
+        if needs_path:  # a pooler accepts no search path at the login, and would keep that of a session
+            conn.exec_driver_sql("BEGIN; SET LOCAL search_path = public, celeriac")
         result = conn.execute(sa.text(statement), parameters)
-        return [tuple(row) for row in result] if result.returns_rows else []
+        rows = [tuple(row) for row in result] if result.returns_rows else []
+        if needs_path:
+            conn.exec_driver_sql("COMMIT")
+        return rows
 
 
 def _program(name: str) -> str:

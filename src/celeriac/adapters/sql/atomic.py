@@ -96,7 +96,8 @@ def _digest(*parts: object) -> bytes:
 
 def _lock_of(db: Database, subject: int | str) -> int:
     """Return the lock of a message's key or a call's name. MySQL's locks are shared by all databases of a server."""
-    return int.from_bytes(_digest(db.url.database, db.schema, subject)[:8], "big") >> 1
+    schema = db.schema or "public"  # django:// and ?schema=public reach the same tables
+    return int.from_bytes(_digest(db.url.database, schema, subject)[:8], "big") >> 1
 
 
 class SqlTaskTransaction(ABC):

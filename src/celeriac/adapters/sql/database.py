@@ -34,6 +34,8 @@ from celeriac.system.sockets import wait_readable
 T = TypeVar("T")
 Row = dict[str, Any]
 
+DEFAULT_SCHEMA = "celeriac"
+"""Where our tables are on PostgreSQL. Migration tools drop unknown tables from the application's schema."""
 BATCH_ROWS = 1000
 """The most rows that one statement looks up or cleans up. Oracle accepts no longer list."""
 ENGINE_OPTIONS = ("connect_args", "echo", "max_overflow", "pool_recycle", "pool_size", "pool_timeout", "poolclass")
@@ -96,14 +98,19 @@ class Database:
             ``join_caller`` is called with this object and whether the next body only reads. It returns None, or a
             function that takes the body and its arguments and runs it in a transaction of the caller.
             With ``for_tasks``, the connections are for the transactions of atomic tasks, and keep the server's defaults.
+            With ``has_own_schema`` off, `DEFAULT_SCHEMA` does not apply.
     """
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         self.family, parsed = dialects.parse_database_url(url, options.get("base_dir", ""))
-        self.schema: str | None = options.get("schema") or parsed.normalized_query.get("schema", (None,))[0]
+        self.named_schema = _named_schema(parsed, options)
+        """The schema that the user has chosen for all tables, including Celery's."""
+        has_own_schema = self.family == POSTGRESQL and options.get("has_own_schema", True)
+        self.schema = self.named_schema or (DEFAULT_SCHEMA if has_own_schema else None)
+        """The schema of Celeriac's own tables, or None for that of the connection."""
         self._tls = DatabaseTls(parsed.difference_update_query(["schema"]), options)
         self.url = self._tls.url
-        self.store_id = dialects.store_id(self.family, self.url, self.schema)
+        self.store_id = dialects.store_id(self.family, self.url, self.named_schema)
         self.is_shared = not dialects.is_in_memory(self.family, self.url)
         self.description = f"the database {unquote(self.store_id.partition('#')[0])}"
         """Names the database in error messages."""
@@ -178,7 +185,9 @@ class Database:
             given = {"poolclass": sa.pool.QueuePool, "pool_timeout": self._timeout_s, **given}
             given.setdefault("pool_use_lifo", True)  # a connection that is used again and again needs no test
         if self.schema:
-            given["execution_options"] = {"schema_translate_map": {None: self.schema}}
+            execution = given.get("execution_options") or {}
+            schemas = {**(execution.get("schema_translate_map") or {}), None: self.schema}
+            given["execution_options"] = {**execution, "schema_translate_map": schemas}
         return given
 
     def _create_engine(self) -> sa.Engine:
@@ -343,6 +352,13 @@ def put(conn: sa.Connection, key: sa.Column[Any], value: Any, **values: Any) -> 
     """Update the row whose `key` is `value`, or insert it. If two inserts race, one transaction is repeated."""
     if not conn.execute(sa.update(key.table).where(key == value).values(values)).rowcount:
         conn.execute(sa.insert(key.table).values({key.name: value, **values}))
+
+
+def _named_schema(url: sa.URL, options: Mapping[str, Any]) -> str | None:
+    """Return the schema that the options or the URL name. Celery's users name it in SQLAlchemy's own option."""
+    execution = (options.get("engine_options") or {}).get("execution_options") or {}
+    translated: str | None = (execution.get("schema_translate_map") or {}).get(None)
+    return options.get("schema") or url.normalized_query.get("schema", (translated,))[0]
 
 
 def _connect(

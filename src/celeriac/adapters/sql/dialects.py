@@ -215,7 +215,10 @@ _FIXES: tuple[tuple[set[object], tuple[str, ...], str], ...] = (
     (
         {"42501", 1044, 1142, 1143, 1227},
         ("readonly database", "ORA-01031"),
-        "grant SELECT, INSERT, UPDATE and DELETE on the tables and USAGE on their sequences, or CREATE if they are new",
+        (
+            "grant SELECT, INSERT, UPDATE and DELETE on the tables and USAGE on their schema and sequences, or CREATE "
+            "if they are new"
+        ),
     ),
     (
         {"42P01", "42703", 1054, 1146},

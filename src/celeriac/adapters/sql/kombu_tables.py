@@ -26,7 +26,7 @@ class KombuTables(Broker):
     """
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
-        self._db = Database(url, options)
+        self._db = Database(url, {**options, "has_own_schema": False})
         metadata = sa.MetaData()
         self._queue = sa.Table(
             options.get("queue_tablename", "kombu_queue"),

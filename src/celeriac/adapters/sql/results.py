@@ -81,6 +81,13 @@ def _table(name: str, schema_name: str | None, kind: str, *columns: sa.Column[An
     )
 
 
+def _leave_to_search_path(table: sa.Table) -> None:
+    """Exempt a table and its sequence from the engine's schema, so that they are found as Celery finds them."""
+    items: tuple[Any, ...] = (table, table.c.id.default)
+    for item in items:
+        item._use_schema_map = False  # noqa: SLF001 - SQLAlchemy's public map cannot leave a name unqualified
+
+
 class ResultTable:
     """The statements for one of the two tables.
 
@@ -183,6 +190,9 @@ class Results:
             task_table(names.get("task") or "celery_taskmeta", schemas.get("task")),
             group_table(names.get("group") or "celery_tasksetmeta", schemas.get("group")),
         )
+        if db.schema != db.named_schema:
+            for table in self.tables:
+                _leave_to_search_path(table)
         self._clean_at = -math.inf
 
     def prepare(self) -> None:

@@ -17,7 +17,7 @@ from sqlalchemy.ext.compiler import compiles
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.base.priorities import LEVELS
 from celeriac.adapters.base.versions import UnreleasedSchema, check_usable, oldest_version
-from celeriac.adapters.sql.database import Database
+from celeriac.adapters.sql.database import DEFAULT_SCHEMA, Database
 from celeriac.adapters.sql.deadlines import BULK, Timeout
 from celeriac.adapters.sql.dialects import BYTES, KEY, MYSQL, POSTGRESQL, SECONDS, SERIAL, STALL_S, name_type
 from celeriac.model.message import LANE_CHARS_MAX, Message
@@ -31,6 +31,11 @@ _ALTER_WAIT_S = 2
 """How long a change of a table waits for open transactions. Meanwhile, all other statements on the table wait for it."""
 _VACUUM = "autovacuum_vacuum_scale_factor = 0.01, autovacuum_vacuum_threshold = 1000, autovacuum_vacuum_cost_delay = 0"
 """Rows in these tables are short-lived, so PostgreSQL should reclaim their space early and at full speed."""
+_SEARCH_PATH = sa.text(
+    "SELECT quote_ident(name) FROM unnest(current_schemas(false)) AS name WHERE has_schema_privilege(name, 'CREATE')"
+)
+"""The schemas in PostgreSQL's search path in which the role may create tables."""
+_ROLE = sa.text("SELECT quote_ident(current_user), has_database_privilege(current_database(), 'CREATE')")
 
 METADATA = sa.MetaData()
 
@@ -343,10 +348,10 @@ class Tables:
             options |= {"schema_translate_map": {None: db.schema}, "render_schema_translate": True}
 
         def run(conn: sa.Connection) -> list[str]:
-            statements = [*_creation(conn, self._unversioned), *self._changes(conn, may_upgrade=may_upgrade)]
+            statements = _creation_of_celerys(conn, self._unversioned)
+            statements += self._changes(conn, may_upgrade=may_upgrade)
             if not is_dry_run:
-                for statement in statements:
-                    conn.execute(statement)
+                _execute_all(conn, statements)
             return [str(each.compile(dialect=conn.dialect, **options)).strip() for each in statements]
 
         with closing(db):
@@ -355,8 +360,7 @@ class Tables:
 
     def _upgrade(self, conn: sa.Connection) -> None:
         statements = list(self._changes(conn, may_upgrade=True))  # all of them are for the tables as they are now
-        for statement in statements:
-            conn.execute(statement)
+        _execute_all(conn, statements)
 
     def _versions(self, conn: sa.Connection) -> dict[str, int]:
         """Return the stored version of each component. Raises StoreTooNew or UnreleasedSchema."""
@@ -373,6 +377,11 @@ class Tables:
     def _changes(self, conn: sa.Connection, *, may_upgrade: bool) -> Iterator[Any]:
         """Yield the statements that bring all components to their versions. A version is recorded after its tables."""
         found = self._versions(conn)
+        db = self.database
+        is_in_default = db.family == POSTGRESQL and db.schema == DEFAULT_SCHEMA
+        # IF NOT EXISTS would need the right to create schemas even if this one exists.
+        if is_in_default and not conn.dialect.has_schema(conn, DEFAULT_SCHEMA):
+            yield sa.schema.CreateSchema(DEFAULT_SCHEMA)
         yield from _creation(conn, [versions])
         for component in self._components:
             version = found.get(component.name)
@@ -400,9 +409,32 @@ def _refuse_unreleased(conn: sa.Connection, db: Database) -> None:
 
 
 def create_tables(conn: sa.Connection, tables: Sequence[sa.Table]) -> None:
-    """Create those of the tables and their indexes that are missing."""
-    for statement in _creation(conn, tables):
+    """Create those of Celery's tables that are missing."""
+    _execute_all(conn, _creation_of_celerys(conn, tables))
+
+
+def _execute_all(conn: sa.Connection, statements: Sequence[Any]) -> None:
+    """Run statements. Raises StoreMisconfigured before the first if the role may not create the schema."""
+    if any(isinstance(each, sa.schema.CreateSchema) for each in statements):
+        role, may_create = conn.execute(_ROLE).one()
+        if not may_create:
+            raise StoreMisconfigured(
+                f"permission denied to create the schema {DEFAULT_SCHEMA}; let an administrator run "
+                f"`CREATE SCHEMA {DEFAULT_SCHEMA} AUTHORIZATION {role}`, or add ?schema=public to the URL"
+            )
+    for statement in statements:
         conn.execute(statement)
+
+
+def _creation_of_celerys(conn: sa.Connection, tables: Sequence[sa.Table]) -> list[Any]:
+    """Return the statements that create Celery's missing tables where they would be without our schema."""
+    statements = list(_creation(conn, tables))
+    if statements and conn.schema_for_object(versions) == DEFAULT_SCHEMA and conn.dialect.name == POSTGRESQL:
+        # Our schema comes first for a role of the same name, and other roles would not find the results there.
+        path = conn.scalars(_SEARCH_PATH).all()
+        if len(path) > 1 and path[0] == DEFAULT_SCHEMA:
+            statements.insert(0, sa.text(f"SET LOCAL search_path = {path[1]}"))
+    return statements
 
 
 def _creation(conn: sa.Connection, tables: Sequence[sa.Table], storage: str = "") -> Iterator[Any]:

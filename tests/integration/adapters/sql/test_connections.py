@@ -65,7 +65,7 @@ def test_sends_to_a_locked_table_do_not_pile_up_on_the_server(postgres_server, o
     url = postgres_server.new_database()
     broker = opened(url, connect_timeout_s=0.3 * SCALE)
     unsure = set()
-    with locked(url, "celeriac_message") as call:
+    with locked(url, "celeriac.celeriac_message") as call:
         for name in "abc":
             with pytest.raises(BrokerUnavailable, match="lock") as raised:
                 call(broker.publish, [message(name)])

@@ -154,7 +154,7 @@ def test_django_passes_over_a_silent_host(postgres_server, proxies):
     first.stall()
     command = [sys.executable, "-c", _DJANGO, url.rpartition("/")[2], f"{first.port},{second.port}"]
     subprocess.run(command, check=True, timeout=WAIT_S)
-    assert sql(url, "SELECT count(*) FROM celeriac_message") == [(0,)]
+    assert sql(url, "SELECT count(*) FROM public.celeriac_message") == [(0,)]
 
 
 @pytest.mark.proof

@@ -141,8 +141,9 @@ def test_missing_rights_are_named_and_data_rights_suffice_once_the_tables_exist(
     opened(url)
     with pytest.raises(BrokerMisconfigured, match=r"permission denied.*grant SELECT"):
         opened(limited)
-    sql(url, "GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO limited")
-    sql(url, "GRANT USAGE ON ALL SEQUENCES IN SCHEMA public TO limited")
+    sql(url, "GRANT USAGE ON SCHEMA celeriac TO limited")
+    sql(url, "GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public, celeriac TO limited")
+    sql(url, "GRANT USAGE ON ALL SEQUENCES IN SCHEMA public, celeriac TO limited")
     opened(limited).settle([Settlement(None, Ack(), (Record("a", "SUCCESS", b"1"),), (message(),))])
 
 

@@ -100,11 +100,11 @@ def test_no_recurring_statement_reads_the_deleted_rows(site):
     churn(site, 15)
     # Reading their entries in one index would take over 100 pages, and the rows themselves about 800.
     assert costly_statements(site) == {}
-    sql(site.url, "VACUUM ANALYZE celeriac_message")  # the planner now takes the table for empty
+    sql(site.url, "VACUUM ANALYZE celeriac.celeriac_message")  # the planner now takes the table for empty
     churn(site, 1)
     assert costly_statements(site) == {}
     site.other.publish([message("backlog", "elsewhere")] * 20)
-    sql(site.url, "VACUUM ANALYZE celeriac_message")
+    sql(site.url, "VACUUM ANALYZE celeriac.celeriac_message")
     churn(site, 1)
     site.other.publish([message("backlog", "elsewhere")] * 500)
     assert costly_statements(site) == {}
@@ -176,6 +176,7 @@ def test_a_role_without_access_to_the_statistics_still_claims(postgres_server, m
     monkeypatch.setattr(bounds, "CHECK_EACH_S", 0)
     url = postgres_server.new_database()
     sql(url, "CREATE USER blind; GRANT CREATE ON SCHEMA public TO blind; REVOKE SELECT ON pg_stat_activity FROM PUBLIC")
+    sql(url, "CREATE SCHEMA celeriac AUTHORIZATION blind")
     with closing(SqlBroker(url.replace("test@", "blind@"), {})) as broker:
         broker.open()
         broker.publish([message("a")])

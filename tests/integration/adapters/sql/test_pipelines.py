@@ -129,7 +129,7 @@ assert len(order) == 60 and set(order[:15]) == set("abc"), order
     subprocess.run([sys.executable, "-c", program, postgres_server.new_schema()], check=True, timeout=WAIT_S)
 
 
-@pytest.mark.parametrize("statement", ["ALTER TABLE celeriac_message SET (fillfactor = 90)", "ROLLBACK"])
+@pytest.mark.parametrize("statement", ["ALTER TABLE celeriac.celeriac_message SET (fillfactor = 90)", "ROLLBACK"])
 def test_no_statement_fails_after_psycopg_has_deallocated_all(postgres_server, opened, statement):
     broker = opened(postgres_server.new_database())
 

@@ -1,5 +1,6 @@
 """Creating and upgrading tables, users who may not create any, and releases that share them during a deploy."""
 
+import re
 from contextlib import closing, nullcontext
 
 import pytest
@@ -36,14 +37,16 @@ def url(request, tmp_path):
 def tables_in(url):
     with closing(Database(url, {})) as db:
         db.open(lambda: None)
-        return set(db.read(lambda conn: sa.inspect(conn).get_table_names(db.schema)))
+        inspector = sa.inspect(db.check_open())
+        return {name for each in (db.schema, db.named_schema) for name in inspector.get_table_names(each)}
 
 
 def with_data_rights(url):
     """Return the URL for a new user who may use the existing tables and create none."""
     user = url.rpartition("/")[2]
-    sql(url, f"CREATE USER {user}; GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO {user}")
-    sql(url, f"GRANT USAGE ON ALL SEQUENCES IN SCHEMA public TO {user}")
+    sql(url, f"CREATE USER {user}; GRANT USAGE ON SCHEMA celeriac TO {user}")
+    sql(url, f"GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public, celeriac TO {user}")
+    sql(url, f"GRANT USAGE ON ALL SEQUENCES IN SCHEMA public, celeriac TO {user}")
     return url.replace("test@", f"{user}@")
 
 
@@ -52,7 +55,9 @@ def command(app, action):
 
 
 def upgraded(component, is_compatible):
-    step = schema.Upgrade(lambda _: [sa.DDL("ALTER TABLE celeriac_kv ADD added integer")], is_compatible)
+    step = schema.Upgrade(
+        lambda _: [sa.DDL("ALTER TABLE %(fullname)s ADD added integer").against(schema.kv)], is_compatible
+    )
     return component._replace(upgrades=(*component.upgrades, step))
 
 
@@ -77,9 +82,65 @@ def upgrade_as_a_newer_release(url, component, is_compatible):
 def test_the_first_send_creates_all_tables_so_that_data_rights_suffice_afterwards(postgres_server, make_app, tmp_path):
     url = postgres_server.new_database()
     result = make_app(url).send_task("add", (1, 2))
-    assert tables_in(url) == ALL_TABLES
+    assert tables_in(f"{url}?schema=celeriac") == ALL_TABLES - CELERYS_TABLES
+    assert tables_in(f"{url}?schema=public") == CELERYS_TABLES
     with working(tmp_path, with_data_rights(url)):
         assert result.get(WAIT_S) == 3
+
+
+@pytest.mark.parametrize("remedy", ["statement", "parameter"])
+def test_a_role_that_may_not_create_the_schema_is_told_two_remedies(postgres_server, make_app, capsys, remedy):
+    url = postgres_server.new_database()
+    role = f"May-not-{remedy}"
+    sql(url, f'CREATE USER "{role}"; GRANT CREATE ON SCHEMA public TO "{role}"')
+    limited = url.replace("test@", f"{role}@")
+    with pytest.raises(BrokerMisconfigured) as raised:
+        make_app(limited).send_task("add")
+    statement, parameter = re.search(r"`(CREATE SCHEMA .*?)`, or add (\S+)", str(raised.value)).groups()
+    assert command(make_app(limited), "create") == 78
+    assert statement in capsys.readouterr().err
+    if remedy == "statement":
+        sql(url, statement)
+    else:
+        limited += parameter
+    assert make_app(limited).send_task("add").state == "PENDING"
+
+
+@pytest.mark.parametrize(
+    ("role", "path", "of_results"),
+    [
+        ("celeriac", "", "public"),
+        ("test", "celeriac,public", "public"),
+        ("test", "celeriac", "celeriac"),
+        ("test", "shop", "shop"),
+    ],
+)
+def test_celerys_tables_are_where_they_would_be_without_our_schema(postgres_server, make_app, role, path, of_results):
+    url = postgres_server.new_database()
+    sql(url, "CREATE SCHEMA shop")
+    if role != "test":
+        sql(url, f"CREATE USER {role} SUPERUSER")
+    app = make_app(url.replace("test@", f"{role}@") + (f"?options=-csearch_path%3D{path}" if path else ""))
+    task_id = app.send_task("add").id
+    app.backend.store_result(task_id, 1, "SUCCESS")
+    assert sql(url, "SELECT task_id FROM celeriac.celeriac_message") == [(task_id,)]
+    assert sql(url, f"SELECT task_id FROM {of_results}.celery_taskmeta") == [(task_id,)]
+
+
+def test_a_schema_in_the_options_of_the_engine_holds_all_tables(postgres_server, make_app):
+    url = postgres_server.new_schema()
+    options = {"execution_options": {"schema_translate_map": {None: url.rpartition("=")[2]}}}
+    make_app(postgres_server.root, broker_transport_options={"engine_options": options}).send_task("add")
+    assert tables_in(url) == ALL_TABLES
+
+
+def test_the_tables_of_an_atomic_task_are_not_moved_to_our_schema(postgres_server, opened):
+    url = postgres_server.new_database()
+    transaction = opened(url).transactions.task_transaction()
+    transaction.begin(None)
+    sa.Table("orders", sa.MetaData(), sa.Column("id", sa.Integer)).create(transaction.connection)
+    transaction.commit()
+    assert "orders" in tables_in(f"{url}?schema=public")
 
 
 def test_a_broker_without_results_has_a_state_store_without_celerys_tables(postgres_server, make_app):
@@ -101,7 +162,7 @@ def test_plain_tasks_need_only_celerys_tables(postgres_server, make_app, tmp_pat
             backend.chords.register_chords([ChordHeader("group", 1)])
 
 
-@pytest.mark.parametrize("kind", variants("mariadb", "mysql", first="schema"))
+@pytest.mark.parametrize("kind", ["schema", *variants("mariadb", "mysql")])
 def test_the_printed_statements_create_all_tables(request, kind, postgres_server, make_app, capsys, tmp_path):
     url = postgres_server.new_schema() if kind == "schema" else new_url(request, kind, tmp_path)
     app = make_app(url, broker_transport_options={"create_tables": False})
@@ -150,7 +211,9 @@ def test_an_upgrade_keeps_the_messages_and_adds_only_what_is_missing(url, opened
         sql(url, statement.replace("INDEX", "INDEX CONCURRENTLY" if url.startswith("postgresql") else "INDEX"))
     broker = opened(url)
     assert [each.message.id for each in broker.take(["q"], 10, 0)] == ["kept"]
-    indexes = broker.database.read(lambda conn: sa.inspect(conn).get_indexes(schema.message.name))
+    indexes = broker.database.read(
+        lambda conn: sa.inspect(conn).get_indexes(schema.message.name, broker.database.schema)
+    )
     assert {each["name"] for each in indexes} == {each.name for each in schema.message.indexes}
     assert sql(url, "SELECT version, oldest_version FROM celeriac_schema WHERE component = 'broker'") == [(2, 1)]
 

@@ -200,8 +200,10 @@ def test_a_connection_may_have_any_row_and_cursor_factory(postgres_server, make_
 
 @pytest.mark.parametrize("kind", OPENERS)
 def test_the_table_is_found_whatever_the_search_paths_are(postgres_server, make_app, kind):
-    ours, theirs = (postgres_server.new_schema().rpartition("=")[2] for _ in range(2))
-    url = f"{postgres_server.root}?options=-csearch_path%3D"
+    database = postgres_server.new_database()
+    ours, theirs = "public", "shop"
+    sql(database, f"CREATE SCHEMA {theirs}")
+    url = f"{database}?options=-csearch_path%3D"
     first = make_app(url + ours).send_task("add")
     app = make_app(f"{url}{theirs},{ours}")
     with OPENERS[kind](url + theirs) as transaction:

@@ -34,11 +34,11 @@ _POSTGRESQL = (
         RETURN NEW;
     END $$""",
     (
-        "CREATE TRIGGER {name} BEFORE INSERT ON {schema}celery_taskmeta FOR EACH ROW "
+        "CREATE TRIGGER {name} BEFORE INSERT ON {results} FOR EACH ROW "
         f"WHEN ({_IS_AUDITED('NEW.')}) EXECUTE FUNCTION {{log}}()"
     ),
     (
-        "CREATE TRIGGER {name} AFTER UPDATE OF owner OR DELETE ON {schema}celeriac_message FOR EACH ROW "
+        "CREATE TRIGGER {name} AFTER UPDATE OF owner OR DELETE ON {messages} FOR EACH ROW "
         f"WHEN ({_IS_AUDITED('OLD.')}) EXECUTE FUNCTION {{log}}()"
     ),
 )
@@ -47,14 +47,14 @@ _MYSQL_RESULT = "(task_id, state, result, at) VALUES (NEW.task_id, NEW.status, N
 _MYSQL_CLAIM = "(task_id, owner, at) VALUES (OLD.task_id, {0}, {{now}})".format
 # A write that a stored SUCCESS refuses is an UPDATE that keeps the row's values, so it fires a trigger too.
 _MYSQL_TRIGGERS = {
-    "insert": ("AFTER INSERT ON {schema}celery_taskmeta", _IS_AUDITED("NEW."), _MYSQL_RESULT),
-    "update": ("AFTER UPDATE ON {schema}celery_taskmeta", _IS_AUDITED("NEW."), _MYSQL_RESULT),
+    "insert": ("AFTER INSERT ON {results}", _IS_AUDITED("NEW."), _MYSQL_RESULT),
+    "update": ("AFTER UPDATE ON {results}", _IS_AUDITED("NEW."), _MYSQL_RESULT),
     "claim": (
-        "AFTER UPDATE ON {schema}celeriac_message",
+        "AFTER UPDATE ON {messages}",
         _IS_AUDITED("OLD.") + " AND NOT (OLD.owner <=> NEW.owner)",
         _MYSQL_CLAIM("NEW.owner"),
     ),
-    "delete": ("AFTER DELETE ON {schema}celeriac_message", _IS_AUDITED("OLD."), _MYSQL_CLAIM("NULL")),
+    "delete": ("AFTER DELETE ON {messages}", _IS_AUDITED("OLD."), _MYSQL_CLAIM("NULL")),
 }
 _MYSQL = (
     "CREATE TABLE {log} (number serial, task_id varchar(255), owner char(36), state text, result longblob, at double)",
@@ -70,9 +70,7 @@ _STOP = {
     MYSQL: tuple(f"DROP TRIGGER IF EXISTS {{prefix}}{name}`" for name in _MYSQL_TRIGGERS),
 }
 _DROP = "DROP TABLE IF EXISTS {log}"
-_DELETE = tuple(
-    f"DELETE FROM {{schema}}{name} WHERE {_IS_AUDITED('')}" for name in ("celeriac_message", "celery_taskmeta")
-)
+_DELETE = tuple(f"DELETE FROM {name} WHERE {_IS_AUDITED('')}" for name in ("{messages}", "{results}"))
 
 
 class SqlAuditLog:
@@ -94,7 +92,9 @@ class SqlAuditLog:
         schema = f"{quote}{self._db.schema.replace(quote, 2 * quote)}{quote}." if self._db.schema else ""
         stem = f"{quote}celeriac_{mark}"
         name = f"{stem}log{quote}"
-        self._names = {"schema": schema, "name": name, "log": schema + name, "prefix": schema + stem}
+        self._names = {"name": name, "log": schema + name, "prefix": schema + stem}
+        results_schema = schema if self._db.named_schema else ""
+        self._names |= {"messages": schema + message.name, "results": f"{results_schema}celery_taskmeta"}
         self._names |= {"mark": mark, "length": str(len(mark)), "now": "unix_timestamp(sysdate(6))"}
 
     def _query(self, *statements: str) -> list[Any]:
@@ -136,7 +136,7 @@ class SqlAuditLog:
 
     def waiting(self) -> int:
         """Return the number of audited messages still in the store, excluding dead letters."""
-        query = f"SELECT count(*) FROM {{schema}}celeriac_message WHERE {_IS_AUDITED('')} AND state < {DEAD}"
+        query = f"SELECT count(*) FROM {{messages}} WHERE {_IS_AUDITED('')} AND state < {DEAD}"
         return int(self._query(query)[0][0])
 
     def claims(self) -> list[ClaimEntry]:

@@ -46,7 +46,10 @@ class DatabaseBackend(ResultStore):
 
     def ResultSession(self) -> orm.Session:  # noqa: N802 - Celery's public name
         """Return a new session on the result database, whose tables then exist."""
-        engine = self.app.result_consumer.backend().database.check_open()
+        database = self.app.result_consumer.backend().database
+        engine = database.check_open()
+        if database.schema != database.named_schema:  # the results are not in the schema of Celeriac's tables
+            engine = engine.execution_options(schema_translate_map=None)
         level = "SERIALIZABLE" if engine.name == "sqlite" else "READ COMMITTED"
         return orm.Session(engine.execution_options(isolation_level=level))
 
