@@ -44,6 +44,7 @@ _AMQP_SETTINGS = (
 
 SQL_SCHEMES = (
     "postgresql", "postgresql+*", "postgres", "mysql", "mysql+*", "mariadb", "mariadb+*", "sqla+*", "sqlalchemy+*",
+    "sqlite+aiosqlite",
 )  # fmt: skip
 SQL_EXTRAS = {"postgresql": "postgresql", "postgres": "postgresql", "mysql": "mysql", "mariadb": "mysql"}
 """The extras that install a driver as well as SQLAlchemy, by the database's name in a scheme."""

@@ -17,7 +17,7 @@ from msgspec import Struct
 from celeriac.model.errors import ImproperlyConfigured
 
 _MASK = "**"
-_SCHEME = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*")
+_SCHEME = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*(?:_async)?")  # as in SQLAlchemy's postgresql+psycopg_async
 _ENTRY = re.compile(
     rf"(?:(?P<scheme>{_SCHEME.pattern})://)?(?:(?P<credentials>[^/?#]*)@)?(?P<hosts>[^/?#]*)(?P<tail>.*)", re.DOTALL
 )
@@ -191,7 +191,7 @@ def _family(scheme: str) -> str:
 def _url(entry: re.Match[str], first_scheme: str) -> Url:
     scheme = entry["scheme"] or first_scheme
     user, _, password = (entry["credentials"] or "").partition(":")
-    parts = urlsplit(f"{scheme}://{entry['hosts'].partition(',')[0]}{entry['tail']}")
+    parts = urlsplit(f"//{entry['hosts'].partition(',')[0]}{entry['tail']}")
     return Url(
         scheme=scheme.lower(),
         user=unquote(user) or None,

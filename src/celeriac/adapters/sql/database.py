@@ -198,16 +198,14 @@ class Database:
         if not is_own:
             defaults.pop("read_timeout", None)  # a task's statements may take as long as its time limit allows
         try:
+            if self.url.get_dialect().is_async:
+                raise StoreMisconfigured(f"{self.url.drivername} is an unknown asyncio driver; leave it out of the URL")
             given["connect_args"] = defaults | given.get("connect_args", {})
             engine = sa.create_engine(self.url, **{"hide_parameters": True, **given, "future": True})
         except ImportError as exc:
             raise _driver_error(self.family, f"{self.description} needs a driver ({exc})") from exc
         except (TypeError, ValueError, sa_exc.ArgumentError) as exc:
             raise StoreMisconfigured(f"{self.description}: {exc}; check the URL and the engine options") from exc
-        if engine.dialect.is_async:
-            raise StoreMisconfigured(
-                f"{self.description}: {engine.driver} is an asyncio driver; leave it out of the URL"
-            )
         if self._options.get("engine_setup"):
             self._options["engine_setup"](engine)
         self._tls.install(engine)

@@ -36,6 +36,21 @@ _DRIVERS = {
     ORACLE: {"oracledb": "oracledb", "cx_oracle": "cx_Oracle"},
 }
 """For URLs that name no driver: SQLAlchemy's name of each driver and its module, in order of preference."""
+_BLOCKING_DRIVERS = {
+    "asyncpg": "",
+    "psycopg_async": "psycopg",
+    "aiomysql": "pymysql",
+    "asyncmy": "pymysql",
+    "aiosqlite": "",
+    "oracledb_async": "oracledb",
+}
+"""The driver that replaces each asyncio driver. An empty name selects one that is installed."""
+_ASYNC_PARAMETERS = (
+    "async_fallback", "auth_plugin", "command_timeout", "echo", "iter_chunk_size", "max_cacheable_statement_size",
+    "max_cached_statement_lifetime", "prepared_statement_cache_size", "statement_cache_size",
+)  # fmt: skip
+"""Parameters of asyncio drivers that concern only the application's own connections."""
+_SSL_MODES = ("disable", "allow", "prefer", "require", "verify-ca", "verify-full")
 
 STALL_S = 30
 """Seconds after which a slow statement or an abandoned transaction is given up."""
@@ -57,7 +72,7 @@ BEGIN = {
 
 
 def parse_database_url(text: str, base_dir: str = "") -> tuple[str, sa.URL]:
-    """Return the database family and the SQLAlchemy URL, with an installed driver and an absolute SQLite path.
+    """Return the database family and the SQLAlchemy URL, with a blocking driver and an absolute SQLite path.
 
     Raises:
         StoreMisconfigured: The URL is malformed or names an unsupported database.
@@ -77,6 +92,9 @@ def parse_database_url(text: str, base_dir: str = "") -> tuple[str, sa.URL]:
     family = _FAMILIES.get(name)
     if family is None:
         raise StoreMisconfigured(f"{mask_url(text)}: {name} is not supported; use one of {', '.join(_FAMILIES)}")
+    if driver in _BLOCKING_DRIVERS:
+        url = _with_blocking_parameters(url, driver)
+        driver = _BLOCKING_DRIVERS[driver]
     if not driver and family in _DRIVERS:
         # SQLAlchemy 1.4 knows neither psycopg 3 nor oracledb.
         known = [each for each in _DRIVERS[family] if importlib.util.find_spec(f"sqlalchemy.dialects.{family}.{each}")]
@@ -84,6 +102,19 @@ def parse_database_url(text: str, base_dir: str = "") -> tuple[str, sa.URL]:
     if family == SQLITE and not is_in_memory(family, url) and "uri" not in url.query:
         url = url.set(database=str(Path(base_dir, url.database or "").absolute()))
     return family, url.set(drivername=f"{name}+{driver}" if driver else name)
+
+
+def _with_blocking_parameters(url: sa.URL, driver: str) -> sa.URL:
+    """Return the URL of an asyncio driver with the parameters that mean the same to a blocking one."""
+    query = {name: value for name, value in url.query.items() if name not in _ASYNC_PARAMETERS}
+    if driver == "asyncpg":
+        mode = str(query.get("ssl")).replace("_", "-")
+        if mode in _SSL_MODES:  # any other value is for our own option of that name
+            del query["ssl"]
+            query["sslmode"] = mode
+        if "timeout" in query:
+            query["connect_timeout"] = query.pop("timeout")
+    return url.set(query=query)
 
 
 def family_of(dialect: str) -> str:
