@@ -124,6 +124,7 @@ OPTIONAL = {
     ("starlette", "celeriac.console"),
     ("uvicorn", "celeriac.web"),
     ("httpx", "celeriac.web"),
+    ("alembic", "celeriac.contrib.alembic"),
     ("flask", "celeriac.contrib.flask"),
     ("starlette", "celeriac.contrib.starlette"),
     ("tornado", "celeriac.contrib.tornado"),

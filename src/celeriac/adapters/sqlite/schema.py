@@ -10,6 +10,7 @@ changes, is stored with the bytes.
 
 from __future__ import annotations
 
+import re
 import sqlite3
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
@@ -134,6 +135,11 @@ class MigrationStep(NamedTuple):
     is_compatible: bool
     """Whether the releases that use the previous version work correctly with this one. Every insert names its columns,
     so a new column that has a default is compatible."""
+
+
+def table_names() -> frozenset[str]:
+    """Return the names of the store's tables."""
+    return frozenset(re.findall(r"create table (\w+)", _SCHEMA))
 
 
 def run_script(conn: sqlite3.Connection, script: str) -> None:

@@ -100,6 +100,7 @@ def _as_data(one: Finding) -> dict[str, Any]:
 
 
 def _check(invocation: Invocation, source: Source, no_servers: bool, timeout_s: float) -> Iterator[Finding]:
+    from celeriac.cli.commands.doctor.alembic_checks import check_alembic
     from celeriac.cli.commands.doctor.app_checks import Loaded, check_servers, check_settings
     from celeriac.cli.commands.doctor.definition_checks import check_definitions, check_sender
     from celeriac.cli.commands.doctor.loaded_checks import check_loaded
@@ -117,6 +118,7 @@ def _check(invocation: Invocation, source: Source, no_servers: bool, timeout_s: 
     found = [*source.findings, *_check_names(source, loaded), *check_settings(loaded, source)]
     if loaded.app is not None:
         found += check_topology(loaded.app, source)
+        found += check_alembic(loaded.app.conf, source.own_files)
         found += check_outside_counts(loaded.app, {} if loaded.is_celery else loaded.tasks)
         found += check_options(loaded.app, loaded.tasks, source)
     yield from found

@@ -65,6 +65,7 @@ class Source:
         self.findings: list[Finding] = []
         self.names: list[tuple[str, Place, bool]] = []
         """Each use of a dotted name under ``celery``, and whether the file belongs to the project."""
+        self.own_files: list[Path] = []
         self.assignments: list[Assignment] = []
         self.queues: dict[str, Place] = {}
         """The queues that the project's calls name."""
@@ -80,6 +81,8 @@ class Source:
 
     def read(self, path: Path, *, is_own: bool) -> None:
         """Add the facts of a file, which belongs to the project or to an installed package."""
+        if is_own:
+            self.own_files.append(path)
         try:
             text = path.read_bytes()
             if not _RELEVANT.search(text):
