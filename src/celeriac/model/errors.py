@@ -182,6 +182,10 @@ class SchemaTooOld(ImproperlyConfigured):
     """A store has a schema from which there is no upgrade. The message says what to do with it."""
 
 
+class SchemaMissing(ImproperlyConfigured):
+    """A table of a store does not exist. If the store has worked before, something has dropped it."""
+
+
 class TimeoutError(TaskError, OSError):  # noqa: A001 - Celery's public name
     """The result did not arrive in time. The task goes on.
 

@@ -9,7 +9,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from celeriac.adapters.base.errors import StoreMisconfigured
-from celeriac.model.errors import SchemaTooNew, SchemaTooOld
+from celeriac.model.errors import SchemaMissing, SchemaTooNew, SchemaTooOld
+
+ALEMBIC_ADVICE = "if you use Alembic, add celeriac.contrib.alembic.include_name to its env.py"
+
+
+class TableMissing(StoreMisconfigured, SchemaMissing):
+    """A statement names a table that does not exist."""
 
 
 class StoreTooNew(StoreMisconfigured, SchemaTooNew):

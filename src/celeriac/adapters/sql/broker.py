@@ -126,6 +126,7 @@ class SqlBroker(Broker):
             db,
             self._listener,
             self._bounds,
+            tables=self._tables,
             clock=self._clock,
             outages=self._outages,
             lease_s=self._lease_s,

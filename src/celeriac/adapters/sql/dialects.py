@@ -18,6 +18,7 @@ from sqlalchemy.sql.functions import FunctionElement
 from sqlalchemy.types import TypeEngine
 
 from celeriac.adapters.base.errors import StoreLoginRefused, StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.base.versions import ALEMBIC_ADVICE, TableMissing
 from celeriac.adapters.sql.hosts import keepalives_for, parse_postgresql_url
 from celeriac.adapters.sql.tls import connect_error
 from celeriac.model.urls import mask_url
@@ -234,7 +235,6 @@ _CONFLICTS = {"40001", "40P01", 1213}
 _TOO_LARGE = {"54000", 1118, 1153, 1301, 1366, 1406, 3819, 4025}  # the last two: a CHECK constraint
 _LOCK_TIMEOUTS = {"55P03", 1205}
 _READ_ONLY = {"25006", 1290, 1792, 1836}
-_LOGIN_REFUSED: set[object] = {"28000", "28P01", 1045, 1698}
 _TRANSIENT_FIXES: tuple[tuple[set[object], str], ...] = (
     (set(_CONFLICTS), "other transactions use the same rows, try again"),
     (set(_LOCK_TIMEOUTS), "another session holds a lock on the table, try again"),
@@ -242,8 +242,9 @@ _TRANSIENT_FIXES: tuple[tuple[set[object], str], ...] = (
     ({"53100", 1021, 1114}, "its disk is full; make room"),
 )
 """The codes of errors that may pass, and the advice."""
-_FIXES: tuple[tuple[set[object], tuple[str, ...], str], ...] = (
+_FIXES: tuple[tuple[type[StoreMisconfigured], set[object], tuple[str, ...], str], ...] = (
     (
+        StoreMisconfigured,
         {"42501", 1044, 1142, 1143, 1227},
         ("readonly database", "ORA-01031"),
         (
@@ -252,22 +253,31 @@ _FIXES: tuple[tuple[set[object], tuple[str, ...], str], ...] = (
         ),
     ),
     (
-        {"42P01", "42703", 1054, 1146},
-        ("no such table", "no such column", "ORA-00942"),
+        TableMissing,
+        {"42P01", 1146},
+        ("no such table", "ORA-00942"),
+        f"run `celeriac schema create`; {ALEMBIC_ADVICE}",
+    ),
+    (
+        StoreMisconfigured,
+        {"42703", 1054},
+        ("no such column",),
         "run `celeriac schema create`, or restart the process if it may create the tables",
     ),
     (
+        StoreMisconfigured,
         {"3F000", 1046, 1049},
         ("does not exist", "no such database", "unable to open database file", "not a database"),
         "create the database, schema and user that the URL names, or correct the URL",
     ),
     (
-        _LOGIN_REFUSED,
+        StoreLoginRefused,
+        {"28000", "28P01", 1045, 1698},
         ("authentication failed", "no password supplied", "pg_hba.conf", "ORA-01017"),
         "check the user name and password in the URL",
     ),
 )
-"""Error codes, parts of messages that come without a code, and the fix."""
+"""The error to raise, its codes, parts of messages that come without a code, and the fix."""
 
 
 def _code(exc: BaseException) -> object:
@@ -339,9 +349,9 @@ def translate(exc: Exception, where: str) -> Exception:
         return StoreUnavailable(f"{where}: {text}; raise the server's max_connections, or use a pooler")
     if isinstance(exc, sa_exc.OperationalError) and (refused := connect_error(error, where)):
         return refused
-    for codes, parts, fix in _FIXES:
+    for error_class, codes, parts, fix in _FIXES:
         if code in codes or (code is None and any(part in text for part in parts)):
-            return (StoreLoginRefused if codes is _LOGIN_REFUSED else StoreMisconfigured)(f"{where}: {text}; {fix}")
+            return error_class(f"{where}: {text}; {fix}")
     if isinstance(exc, (sa_exc.ProgrammingError, sa_exc.NotSupportedError)):
         return StoreMisconfigured(f"{where}: {text}; check the URL's options and the server's version")
     return StoreUnavailable(f"{where} is unavailable: {text}; check that the server is running and reachable")

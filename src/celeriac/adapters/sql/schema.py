@@ -5,6 +5,7 @@ Columns that end in ``_at`` hold POSIX seconds on the database's clock.
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing
@@ -16,11 +17,13 @@ from sqlalchemy.ext.compiler import compiles
 
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.base.priorities import LEVELS
-from celeriac.adapters.base.versions import UnreleasedSchema, check_usable, oldest_version
+from celeriac.adapters.base.versions import ALEMBIC_ADVICE, TableMissing, UnreleasedSchema, check_usable, oldest_version
 from celeriac.adapters.sql.database import DEFAULT_SCHEMA, Database
 from celeriac.adapters.sql.deadlines import BULK, Timeout
-from celeriac.adapters.sql.dialects import BYTES, KEY, MYSQL, POSTGRESQL, SECONDS, SERIAL, STALL_S, name_type
+from celeriac.adapters.sql.dialects import BYTES, KEY, MYSQL, NOW, POSTGRESQL, SECONDS, SERIAL, STALL_S, name_type
 from celeriac.model.message import LANE_CHARS_MAX, Message
+
+log = logging.getLogger("celeriac.sql")
 
 T = TypeVar("T")
 
@@ -45,6 +48,7 @@ versions = sa.Table(
     sa.Column("component", name_type(50), primary_key=True),
     sa.Column("version", sa.Integer, nullable=False),
     sa.Column("oldest_version", sa.Integer, nullable=False),  # see `adapters.base.versions`
+    sa.Column("created_at", SECONDS, nullable=False),  # changes if the tables are dropped and created again
 )
 
 kv = sa.Table(
@@ -310,6 +314,7 @@ class Tables:
         self._unversioned = unversioned
         self._usable_until: dict[str, float] = {}
         self._noticed_at = time.monotonic()
+        self._created_at: float | None = None
 
     def require(self, component: Component, timeout: Timeout | None = None) -> None:
         """Make sure that a component's tables can be used. Most calls answer from memory.
@@ -322,13 +327,14 @@ class Tables:
         now = time.monotonic()
         if now < self._usable_until.get(component.name, now):
             return
-        if self.database.read(self._versions, timeout=timeout).get(component.name, 0) < component.version:
+        if self._read_versions(timeout).get(component.name, 0) < component.version:
             problem = f"the {component.name} tables are missing or outdated"
             fix = "run `celeriac schema upgrade` as a user who may create tables"
             if not self._may_create:
                 raise StoreMisconfigured(f"{problem} and the option create_tables is off; {fix}")
             try:
                 change_schema(self.database, self._upgrade)
+                self._read_versions(timeout)  # notes when they were created
             except StoreMisconfigured as exc:
                 raise StoreMisconfigured(f"{problem} and cannot be created ({exc}); {fix}") from exc
         self._usable_until[component.name] = now + RECHECK_S
@@ -338,7 +344,22 @@ class Tables:
         now = time.monotonic()
         if self._usable_until and now - self._noticed_at >= RECHECK_S:
             self._noticed_at = now
-            self.database.read(self._versions)
+            self._read_versions()
+
+    def note_creation(self, created_at: float | None) -> None:
+        """Log an error if the tables are not those seen before. `created_at` is the earliest, or None without tables."""
+        known_at = self._created_at
+        self._created_at = created_at
+        if known_at not in {None, created_at}:
+            text = "Celeriac's tables were dropped from %s, and the tasks and state in them are lost; %s"
+            log.error(text, self.database.description, ALEMBIC_ADVICE, extra={"action": "tables_dropped"})
+
+    def _read_versions(self, timeout: Timeout | None = None) -> dict[str, int]:
+        try:
+            return self.database.read(self._versions, timeout=timeout)
+        except TableMissing:
+            self.note_creation(None)
+            raise
 
     def migrate(self, *, may_upgrade: bool, is_dry_run: bool) -> list[str]:
         """Connect, create and upgrade all tables, and disconnect. Return the statements that this takes."""
@@ -369,6 +390,7 @@ class Tables:
                 return {}
             _refuse_unreleased(conn, self.database)
         found = {row.component: row for row in conn.execute(versions.select())}
+        self.note_creation(min((row.created_at for row in found.values()), default=None))
         for component in self._components:
             if stored := found.get(component.name):
                 check_usable(f"the {component.name} tables", stored.version, stored.oldest_version, component.version)
@@ -388,7 +410,7 @@ class Tables:
             numbers = {"version": component.version, "oldest_version": component.oldest_version}
             if version is None:
                 yield from _creation(conn, component.tables, _VACUUM)
-                yield versions.insert().values(component=component.name, **numbers)
+                yield versions.insert().values(component=component.name, created_at=NOW, **numbers)
             elif version < component.version:
                 if not may_upgrade:
                     raise StoreMisconfigured(f"the {component.name} tables are outdated; run `celeriac schema upgrade`")
@@ -396,11 +418,13 @@ class Tables:
                     yield from upgrade.statements(conn)
                 yield from _creation(conn, component.tables, _VACUUM)
                 yield versions.update().where(versions.c.component == component.name).values(numbers)
+            elif version == component.version:  # single tables may have been dropped
+                yield from _creation(conn, [each for each in component.tables if not has_table(conn, each)], _VACUUM)
 
 
 def _refuse_unreleased(conn: sa.Connection, db: Database) -> None:
     """Raise UnreleasedSchema for the tables of a development version, whose version numbers also began at 1."""
-    if versions.c.oldest_version.name not in column_names(conn, versions):
+    if not column_names(conn, versions).issuperset(versions.c.keys()):
         raise UnreleasedSchema(
             f"{db.description} has the tables of a development version of Celeriac, which cannot be upgraded; let that "
             "version finish its tasks, drop all tables whose names begin with celeriac_, and run `celeriac schema "

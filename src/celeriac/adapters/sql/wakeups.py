@@ -34,6 +34,7 @@ from celeriac.adapters.sql.schema import (
     POSITION,
     READY,
     RESULTS,
+    Tables,
     cancellation,
     lease,
     paused_queue,
@@ -104,8 +105,9 @@ _PROBE = sa.select(
         ),
     ),
     _has_due(PARKED),
+    sa.select(sa.func.min(versions.c.created_at)).scalar_subquery(),
 )
-"""Whether a message is ready, whether regular polls and sweeps are needed, and whether a message is parked."""
+"""Whether a message is ready, regular polls and sweeps are needed, and a message is parked; and the tables' creation."""
 
 
 class TransactionNotice:
@@ -143,6 +145,7 @@ class SqlWakeups(Wakeups):
         listener: Listener,
         bounds: ScanBounds,
         *,
+        tables: Tables,
         clock: ServerClock,
         outages: OutageWatch,
         lease_s: float,
@@ -151,6 +154,7 @@ class SqlWakeups(Wakeups):
         self._db = db
         self._listener = listener
         self._bounds = bounds
+        self._tables = tables
         self._outages = outages
         self._timeout = timeout
         self._probe_each_s = min(PROBE_EACH_S, lease_s / 3)
@@ -331,9 +335,10 @@ class SqlWakeups(Wakeups):
         now = time.monotonic()
         self._probe_at = now + self._probe_each_s
         values = {"queues": list(self._queues.values()), "soon_s": self._probe_each_s + _PROBE_LATE_S}
-        is_ready, needs_polls, self.saw_parked = self._db.read(
+        is_ready, needs_polls, self.saw_parked, created_at = self._db.read(
             lambda conn: conn.execute(_PROBE, values).one(), timeout=self._timeout
         )
+        self._tables.note_creation(created_at)
         self._quiet_until = -math.inf if needs_polls else self._probe_at + _PROBE_LATE_S
         if is_ready and now - self._notified_at > _ANSWER_S and self.is_quiet:
             if now - self._notified_at > self._probe_each_s + _PROBE_LATE_S:

@@ -20,6 +20,7 @@ from typing import Concatenate, ParamSpec, TypeVar
 
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.locks import ConnectionLock
+from celeriac.adapters.base.versions import ALEMBIC_ADVICE, TableMissing
 from celeriac.adapters.sqlite.driver import ClockedConnection, MachineClock
 from celeriac.adapters.sqlite.schema import MIGRATIONS, MigrationStep, check_version, migrate
 from celeriac.model.clock import Clock
@@ -299,6 +300,8 @@ class SqliteConnection:
         if "full" in text or "No space" in text:
             return StoreUnavailable(f"no space is left for {self.path!r}; free some disk space (SQLite: {text})")
         self._disconnect()
+        if "no such table" in text:
+            return TableMissing(f"{self.path!r} has {text}; restore it, or use a new file; {ALEMBIC_ADVICE}")
         return StoreUnavailable(f"access to {self.path!r} failed; the next attempt reopens it (SQLite: {text})")
 
     def _disconnect(self) -> None:

@@ -12,6 +12,7 @@ and logged.
 
 from __future__ import annotations
 
+import logging
 import selectors
 import sys
 import time
@@ -27,6 +28,7 @@ from msgspec import Struct
 from celeriac.model.errors import (
     BrokerMisconfigured,
     BrokerUnavailable,
+    SchemaMissing,
     SchemaTooNew,
 )
 from celeriac.model.message import (
@@ -43,6 +45,8 @@ from celeriac.model.ports import (
 from celeriac.runtime.backoff import Backoff
 from celeriac.worker.health import ConsumerStatus
 from celeriac.worker.node.committer import UNAVAILABLE_ERRORS, Commit, Committer, ErrorReporter, log_dropped
+
+log = logging.getLogger("celeriac.worker")
 
 
 class Arrived(Struct, frozen=True, gc=False):
@@ -500,7 +504,10 @@ class BrokerConsumer:
         text = str(exc)
         if text != self._logged_error:
             self._logged_error = text
-            self._report("broker_unavailable", f"the broker does not answer, trying again: {text}")
+            if isinstance(exc, SchemaMissing):
+                log.error("a table was dropped, trying again: %s", text, extra={"action": "tables_dropped"})
+            else:
+                self._report("broker_unavailable", f"the broker does not answer, trying again: {text}")
         self._state = QueueState.BUSY  # the failed request may have used up a wakeup
         self._retry_at = now + self._backoff.next_delay()
 

@@ -250,6 +250,46 @@ def test_the_tables_of_a_development_version_are_refused_until_they_are_dropped(
     make_app(url).send_task("add")
 
 
+def wait_for_error(worker, words):
+    eventually(lambda: re.search(f"ERROR.*{words}.*include_name", worker.output()), WAIT_S)
+
+
+def test_a_worker_logs_an_error_for_a_dropped_table_and_goes_on_when_it_is_back(url, make_app, tmp_path):
+    app = make_app(url)
+    with working(tmp_path, url) as worker:
+        assert app.send_task("add", (1, 2)).get(WAIT_S) == 3
+        sql(url, "DROP TABLE celery_taskmeta")
+        result = app.send_task("add", (2, 3))
+        wait_for_error(worker, "dropped.*celery_taskmeta")
+        assert command(app, "create") == 0
+        assert result.get(WAIT_S) == 5
+        sql(url, "DROP TABLE celeriac_message")
+        wait_for_error(worker, "dropped.*celeriac_message")
+        assert command(app, "create") == 0
+        assert app.send_task("add", (3, 4)).get(WAIT_S) == 7
+
+
+def test_a_worker_logs_an_error_for_a_table_that_is_dropped_from_its_file(tmp_path):
+    url = f"sqlite:///{tmp_path}/tasks.db"
+    with working(tmp_path, url) as worker:
+        sql(url, "DROP TABLE ready")
+        wait_for_error(worker, "dropped.*ready")
+
+
+def test_the_loss_of_all_tables_is_logged_once_even_if_they_are_back(postgres_server, opened, monkeypatch, caplog):
+    monkeypatch.setattr(schema, "RECHECK_S", 0)
+    url = postgres_server.new_database()
+    idle, busy, state = opened(url), opened(url), opened(url, SqlBackend)
+    sql(url, "DROP SCHEMA celeriac CASCADE")
+    with pytest.raises(BackendMisconfigured, match="celeriac schema create"):
+        state.kv.get_many(["a"])
+    opened(url)
+    for count, look in enumerate((idle.wakeups.probe, busy.sweep), 2):
+        look()
+        look()
+        assert [each.levelname for each in caplog.records if "were dropped" in each.message] == ["ERROR"] * count
+
+
 def test_the_command_says_if_there_is_no_sql_database(make_app, capsys):
     assert command(make_app(), "create") == 78
     assert "SQL database" in capsys.readouterr().err
