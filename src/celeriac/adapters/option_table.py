@@ -45,6 +45,7 @@ COMMON_ADVICE = _advice(
     ("deadletter_queue", "messages that cannot run are kept as dead letters; see `celeriac failures`"),
     ("polling_interval", "workers are woken when a message arrives"),
     ("visibility_timeout", "leases are renewed while a task runs; see worker_lease_s"),
+    ("queue_order_strategy", "it is for Redis, SQLite and SQL brokers; use a separate worker for the urgent queue"),
     ("connect_timeout", "use broker_connection_timeout"),
     ("heartbeat", "a dead connection is detected by its timeout; see broker_connection_timeout"),
     ("hostname port userid password virtual_host transport", "write it in its own place in the URL"),
@@ -61,11 +62,10 @@ _REDIS_CONNECTION = _names("""
 """)
 _REDIS_BROKER = _REDIS_CONNECTION | _names("""
     visibility_timeout priority_steps sep fanout_prefix fanout_patterns unacked_key unacked_index_key unacked_mutex_key
-    publish_replicas blocking_connections
+    publish_replicas blocking_connections queue_order_strategy
 """)
 _REDIS_BACKEND = _REDIS_CONNECTION | {"result_chord_ordered"}
 _REDIS_ADVICE = _advice(
-    ("queue_order_strategy", "queues always take turns; use priorities, or a separate worker for the urgent queue"),
     ("ack_emulation", "a message always stays in Redis until its outcome is stored"),
     (
         "unacked_mutex_expire unacked_restore_limit unacked_restore_interval unacked_restore_throttle",
@@ -117,7 +117,8 @@ _SQL_ADVICE = _advice(
     ("isolation_level execution_options pool_use_lifo echo_pool", "put arguments of create_engine into engine_options"),
     ("global_keyprefix", "use the option schema to separate applications"),
 )
-_SQL_BROKER = _SQL_CONNECTION | {"queue_tablename", "message_tablename"}
+_QUEUE_ORDER = _names("queue_order_strategy")
+_SQL_BROKER = _SQL_CONNECTION | _QUEUE_ORDER | {"queue_tablename", "message_tablename"}
 """The names of Celery's tables are for ``celeriac migrate``, which moves the messages out of them."""
 
 _WITH_STATE = _names("state_polling_interval")
@@ -144,7 +145,7 @@ BROKER_OPTIONS: Mapping[str, AdapterOptions] = {
     "azurestoragequeues": AdapterOptions(_SIMPLE | {"queue_name_prefix"}, "driver"),
     "consul": AdapterOptions(_SIMPLE | {"key_prefix", "value_bytes_max"}),
     "couchdb": AdapterOptions(_SIMPLE | {"value_bytes_max"}),
-    "django": AdapterOptions(_SQL_CONNECTION, advice=_SQL_ADVICE),
+    "django": AdapterOptions(_SQL_CONNECTION | _QUEUE_ORDER, advice=_SQL_ADVICE),
     "filesystem": AdapterOptions(
         _SIMPLE | _names("data_folder_in data_folder_out processed_folder store_processed"),
         advice={"control_folder": _IN_STATE_STORE},
@@ -166,7 +167,7 @@ BROKER_OPTIONS: Mapping[str, AdapterOptions] = {
             ("allow_create_topics", "a missing topic is always created; forbid that with an ACL"),
         ),
     ),
-    "memory": AdapterOptions(_names("clock")),
+    "memory": AdapterOptions(_QUEUE_ORDER | {"clock"}),
     "mongodb": AdapterOptions(
         _SIMPLE | {"default_database", "messages_collection"},
         "driver",
@@ -182,7 +183,7 @@ BROKER_OPTIONS: Mapping[str, AdapterOptions] = {
     "redis": AdapterOptions(_REDIS_BROKER, _REDIS_BROKER | FROM_THE_APP, _REDIS_ADVICE),
     "slmq": AdapterOptions(_SIMPLE | {"secure", "queue_name_prefix"}),
     "sql": AdapterOptions(_SQL_BROKER, "driver", _SQL_ADVICE),
-    "sqlite": AdapterOptions(),
+    "sqlite": AdapterOptions(_QUEUE_ORDER),
     "sqs": AdapterOptions(
         _SQS,
         advice=_advice(

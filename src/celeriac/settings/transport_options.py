@@ -31,7 +31,9 @@ def find_for_broker(conf: Mapping[str, Any], url: str, *, keeps_results: bool) -
     """
     row = broker_row(url)
     table = BROKER_OPTIONS.get(row.name)
-    if table is None:  # an adapter of another distribution
+    if table is None:  # an adapter of another distribution, which may read any option but has to serve all queues
+        if "queue_order_strategy" in conf["broker_transport_options"]:
+            yield "queue_order_strategy in broker_transport_options", COMMON_ADVICE["queue_order_strategy"]
         return
     of_backend = BACKEND_OPTIONS[row.name].in_url if keeps_results and row.name in BACKEND_OPTIONS else ()
     yield from _in_options("broker_transport_options", conf["broker_transport_options"], row, table)

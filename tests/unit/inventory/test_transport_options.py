@@ -41,6 +41,7 @@ VALUES: dict[str, Any] = {
     **{f"kafka_{role}_config": {"client.id": "shop"} for role in ("admin", "common", "consumer", "producer")},
     "login_method": "EXTERNAL",
     "priority_steps": [0, 5],
+    "queue_order_strategy": "priority",
     "result_chord_ordered": False,
     "secure": False,
     "sentinel_kwargs": {"password": "secret"},

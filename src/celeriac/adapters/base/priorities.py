@@ -1,16 +1,20 @@
-"""The order of delivery in the built-in stores: ten levels of priority, and queues that take turns."""
+"""The order of delivery in the built-in stores: ten levels of priority, and the order of queues."""
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.model.errors import BrokerRejected
 from celeriac.model.message import Message, Priority
+from celeriac.model.tolerance import refuse_or_warn
 
 LEVELS = 10
 NORMAL = 5
 _NAMED = {"low": 2, "normal": NORMAL, "high": 8}
+_STRATEGIES = ("round_robin", "priority", "sorted")
 _ALLOWED = "an integer from 0 to 9, or 'low', 'normal' or 'high'"
 
 
@@ -44,7 +48,21 @@ def validate_message(message: Message) -> int:
     return priority_level(message.priority)
 
 
-def rotated(queues: Sequence[str], turn: int) -> tuple[str, ...]:
-    """Return `queues` with another one first at each turn, so that a busy queue never starves the others."""
-    first = turn % len(queues) if queues else 0
-    return (*queues[first:], *queues[:first])
+class QueueOrder:
+    """The order in which a consumer tries its queues. `strategy` is the transport option ``queue_order_strategy``."""
+
+    def __init__(self, strategy: object = None) -> None:
+        if strategy and strategy not in _STRATEGIES:
+            text = f"queue_order_strategy={strategy!r} is not supported; use one of {', '.join(_STRATEGIES)}"
+            refuse_or_warn(StoreMisconfigured(text), "the queues take turns")
+        self._is_sorted = strategy == "sorted"
+        self.is_fixed = self._is_sorted or strategy == "priority"
+        """Whether a queue is served only while those before it are empty."""
+        self._turns = itertools.count(1)
+
+    def arrange(self, queues: Sequence[str]) -> tuple[str, ...]:
+        """Return `queues` for the next claim. By default another one is first each time, so that none is starved."""
+        if len(queues) < 2 or self.is_fixed:
+            return tuple(sorted(queues) if self._is_sorted else queues)
+        first = next(self._turns) % len(queues)
+        return (*queues[first:], *queues[:first])

@@ -27,7 +27,7 @@ from celeriac.adapters.base.dead_letters import DEAD_QUEUE, PARKED_QUEUE, DeadLe
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.options import parse_seconds_option
 from celeriac.adapters.base.outages import OutageWatch
-from celeriac.adapters.base.priorities import LEVELS, NORMAL, priority_level, rotated, validate_message
+from celeriac.adapters.base.priorities import LEVELS, NORMAL, QueueOrder, priority_level, validate_message
 from celeriac.adapters.base.queues import QueueHooks, QueueItem, Received, Traits
 from celeriac.model.attempts import Cause, after
 from celeriac.model.facts import BrokerFacts
@@ -153,7 +153,7 @@ class SimpleBroker(QueueHooks):
         self._outages = OutageWatch(self._lease_s, self.timeout_s)
         self._idle: dict[tuple[str, ...], _Idle] = {}
         self._keys = itertools.count(1 + secrets.randbits(52))
-        self._turn = itertools.count()
+        self._queue_order = QueueOrder()
 
     def _after_fork(self) -> None:
         super()._after_fork()
@@ -277,7 +277,7 @@ class SimpleBroker(QueueHooks):
         """Receive until `limit` undelivered messages are due. Return whether anything was received."""
         wanted = limit - len(self._due(queues))
         has_received = False
-        for queue in rotated(queues, next(self._turn)):
+        for queue in self._queue_order.arrange(queues):
             for source in self._sources(queue):
                 if wanted <= 0:
                     return has_received

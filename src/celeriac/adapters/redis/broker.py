@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from celeriac.adapters.base.errors import STORE_ERRORS
 from celeriac.adapters.base.options import DEFAULT_DEAD_EXPIRES_S, DEFAULT_LEASE_S
-from celeriac.adapters.base.priorities import ordered_priority, rotated
+from celeriac.adapters.base.priorities import QueueOrder, ordered_priority
 from celeriac.adapters.redis.admin import RedisAdmin
 from celeriac.adapters.redis.backlog import RedisBacklog
 from celeriac.adapters.redis.bus import RedisBus
@@ -100,7 +100,7 @@ class RedisBroker(Broker):
         self._maintenance = maintenance
         self._lease_s = float(options.get("lease_s", DEFAULT_LEASE_S))
         self._replicas = parse_publish_replicas(options)
-        self._turn = 0
+        self._queue_order = QueueOrder(options.get("queue_order_strategy"))
         self._consumed: set[str] = set()
         self._is_open = False
         self._enable_connections(False)
@@ -127,7 +127,14 @@ class RedisBroker(Broker):
         )
         self._leases = RedisLeases(self._claims, maintenance)
         self._listeners = ListenerPool(
-            partial(RedisQueueListener, self._claims, shared, keys, blocking_max=parse_blocking_connections(options))
+            partial(
+                RedisQueueListener,
+                self._claims,
+                shared,
+                keys,
+                blocking_max=parse_blocking_connections(options),
+                order=self._queue_order,
+            )
         )
         self.wakeups = RedisWakeups(self._claims, self._publisher, self._listeners)
         failure_keys = None if layout is None else FailureKeys(layout.task_prefix, layout.db, layout.formats)
@@ -270,9 +277,8 @@ class RedisBroker(Broker):
 
     def _step(self, settlements: Sequence[Settlement], queues: Sequence[str], limit: int) -> SettleResult:
         now = time.time()
-        self._turn += 1
         self._consumed.update(queues)
-        queues = rotated(queues, self._turn) if len(queues) > 1 else queues
+        queues = self._queue_order.arrange(queues) if len(queues) > 1 else queues
         listener = self.wakeups.listener if limit > 0 else None
         is_partial = listener is not None and not listener.begin_claim(queues)
         settled = self._claims.step(settlements, ClaimDemand(queues, limit))

@@ -19,7 +19,7 @@ from contextlib import suppress
 from typing import Any
 
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
-from celeriac.adapters.base.priorities import rotated
+from celeriac.adapters.base.priorities import QueueOrder
 from celeriac.adapters.redis.claims import RedisClaims, UnconfirmedClaim
 from celeriac.adapters.redis.client.connection import RedisConnection
 from celeriac.adapters.redis.client.errors import ServerError, translate_error
@@ -88,6 +88,7 @@ class RedisQueueListener:
     Args:
         shared: The connection that sends CLIENT UNBLOCK to end waits early.
         blocking_max: The maximum number of lists with a blocked connection. Further lists are polled.
+        order: The order in which the broker claims from the queues.
     """
 
     def __init__(
@@ -98,12 +99,17 @@ class RedisQueueListener:
         queues: Sequence[str],
         *,
         blocking_max: int,
+        order: QueueOrder,
     ) -> None:
         self._claims = claims
         self._shared = shared
         self._keys = keys
         self.queues = tuple(queues)
         self._queues = tuple(dict.fromkeys(queues))
+        if order.is_fixed and len(self._queues) > 1:
+            # A connection that blocks on a later queue would claim from it while an earlier one has messages.
+            self._queues = order.arrange(self._queues)
+            blocking_max = min(blocking_max, 1)
         lists = [(step, queue) for step in keys.steps for queue in self._queues]
         if claims.can_unblock is False:
             blocking_max = 0
@@ -121,7 +127,7 @@ class RedisQueueListener:
         self._by_fd: dict[int, _ListWaiter] = {}
         self._seen_error_epoch = claims.error_epoch
         self._limit = 1
-        self._turn = 0
+        self._blocked_order = QueueOrder()
         self._lane_backoff_until = 0.0
         self._polled_at = time.monotonic()
         self._is_polling = False
@@ -247,8 +253,7 @@ class RedisQueueListener:
         if not conn.is_open or waiter.owner is not claims.owner:
             self._prepare(waiter)
         owner = claims.owner
-        self._turn += 1
-        queues = rotated(self._blocked_queues, self._turn)
+        queues = self._blocked_order.arrange(self._blocked_queues)
         waiter.owner = owner
         waiter.queues = queues
         waiter.number = claims.new_number()

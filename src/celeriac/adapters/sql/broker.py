@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import math
 import threading
 import time
@@ -22,7 +21,7 @@ from celeriac.adapters.base.options import (
     reject_misspelled_options,
 )
 from celeriac.adapters.base.outages import OutageWatch
-from celeriac.adapters.base.priorities import ordered_priority, rotated
+from celeriac.adapters.base.priorities import QueueOrder, ordered_priority
 from celeriac.adapters.sql import leases, schema
 from celeriac.adapters.sql.admin import SqlAdmin
 from celeriac.adapters.sql.atomic import end_sessions
@@ -120,7 +119,7 @@ class SqlBroker(Broker):
         self._listener = Listener(db, lambda: CHANNEL, options)
         self._write_once = db.execute if db.family == POSTGRESQL else db.write
         """Runs a body that is a single statement on PostgreSQL."""
-        self._claim_numbers = itertools.count()
+        self._queue_order = QueueOrder(options.get("queue_order_strategy"))
 
         self.wakeups = self._wakeups = SqlWakeups(
             db,
@@ -242,7 +241,7 @@ class SqlBroker(Broker):
 
     def _take_once(self, claim: Claim) -> Sequence[Delivery]:
         self.wakeups.prepare_claim()
-        return self._claim(self._rotated(claim))
+        return self._claim(self._arranged(claim))
 
     def _claim(self, claim: Claim) -> Sequence[Delivery]:
         """Claim from the queues in their given order."""
@@ -266,10 +265,10 @@ class SqlBroker(Broker):
         values = claim_parameters(self._owner, self._lease_s, claim.queues[0], claim.limit)
         return self._messages.claim_plain(conn, values, is_last=True)
 
-    def _rotated(self, claim: Claim) -> Claim:
+    def _arranged(self, claim: Claim) -> Claim:
         """Return a claim in the order in which it is about to be made."""
         self.wakeups.woken.difference_update(claim.queues)
-        return Claim(rotated(claim.queues, next(self._claim_numbers)), claim.limit)
+        return Claim(self._queue_order.arrange(claim.queues), claim.limit)
 
     def _end_claim(self, deliveries: Sequence[Delivery], claim: Claim) -> None:
         self.wakeups.end_claim(
@@ -303,7 +302,7 @@ class SqlBroker(Broker):
         follow_ups = [rows_of(each.follow_ups, offset_s) if each.follow_ups else [] for each in settlements]
         claim = None
         if then_take is not None and then_take.limit > 0:
-            claim = self._rotated(then_take)
+            claim = self._arranged(then_take)
             self.wakeups.prepare_claim()
 
         try:

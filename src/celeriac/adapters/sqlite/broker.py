@@ -12,7 +12,7 @@ from typing import Any
 
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
 from celeriac.adapters.base.options import DEFAULT_DEAD_EXPIRES_S, DEFAULT_LEASE_S
-from celeriac.adapters.base.priorities import ordered_priority
+from celeriac.adapters.base.priorities import QueueOrder, ordered_priority
 from celeriac.adapters.sqlite.admin import SqliteAdmin
 from celeriac.adapters.sqlite.backlog import SqliteBacklog
 from celeriac.adapters.sqlite.bus import SqliteBus
@@ -41,7 +41,7 @@ class SqliteBroker(Broker):
     Args:
         url: A ``sqlite:///`` URL.
         options: ``lease_s``, ``connect_timeout_s``, ``durability`` (``"process"`` or ``"power"``), ``dead_expires_s``,
-            ``task_default_priority``.
+            ``task_default_priority``, ``queue_order_strategy``.
     """
 
     admin: SqliteAdmin
@@ -64,8 +64,7 @@ class SqliteBroker(Broker):
         self._owner = SqliteLeaseOwner(self._store.main.path, lease_s, self._store.oid, turns)
         self._store.owners.add(self._owner)
         self._sweeper = self._sweeper_class(self._store, dead_expires_s, lease_s)
-        self._rotation = 0
-        """Grows with each claim, so that the queues take turns."""
+        self._queue_order = QueueOrder(options.get("queue_order_strategy"))
         self._wakeups = SqliteWakeups(self._handle)
         self.admin = SqliteAdmin(self._handle)
         self.backlog = SqliteBacklog(self._handle)
@@ -155,8 +154,7 @@ class SqliteBroker(Broker):
     def _claim(self, request: Claim) -> Sequence[Delivery]:
         if not request.queues or request.limit <= 0:
             return ()
-        self._rotation += 1
-        return self._deliver(self._store.main.write(claim, self._owner, request, self._rotation))
+        return self._deliver(self._store.main.write(claim, self._owner, request, self._queue_order))
 
     def _wait_and_claim(self, request: Claim, deadline: float) -> Sequence[Delivery]:
         """Claim after each wakeup and poll interval, until there is a message or the monotonic time `deadline`."""
@@ -206,8 +204,7 @@ class SqliteBroker(Broker):
     def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> SettleResult:
         """Apply verdicts, write records, publish follow-ups and make the next claim, in one transaction."""
         store = self._handle.checked_store()
-        self._rotation += 1
-        transaction = SettleTransaction(self._owner, store.queues, settlements, then_take, self._rotation)
+        transaction = SettleTransaction(self._owner, store.queues, settlements, then_take, self._queue_order)
         if transaction.only_acks:
             try:
                 store.main.write(transaction.settle_all_acks)

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from celeriac.adapters.base.priorities import rotated
+from celeriac.adapters.base.priorities import QueueOrder
 from celeriac.adapters.sqlite import lanes
 from celeriac.adapters.sqlite.driver import ClockedConnection
 from celeriac.adapters.sqlite.leases import SqliteLeaseOwner
@@ -116,13 +116,12 @@ def claim(
     conn: ClockedConnection,
     owner: SqliteLeaseOwner,
     request: Claim,
-    rotation: int,
+    order: QueueOrder,
     statuses: dict[str, QueueStatus] | None = None,
 ) -> ClaimedRows:
     """Claim messages for `owner`.
 
-    `rotation` selects the first queue, so that the queues take turns. `statuses` is the result of `queue_status` in this
-    transaction, if no message has become ready since.
+    `statuses` is the result of `queue_status` in this transaction, if no message has become ready since.
     """
     if not request.queues or request.limit <= 0:
         return NOTHING_CLAIMED
@@ -131,7 +130,7 @@ def claim(
     taken: list[TakenRow] = []
     more: list[str] = []
     has_cancellations = False
-    for name in rotated(request.queues, rotation):
+    for name in order.arrange(request.queues):
         status = statuses.get(name)
         if status is None or not (status.has_ready or status.has_due):
             continue

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
+from celeriac.adapters.base.priorities import QueueOrder
 from celeriac.adapters.sqlite import lanes
 from celeriac.adapters.sqlite.claims import NOTHING_CLAIMED, QueueStatus, claim, queue_status
 from celeriac.adapters.sqlite.driver import ClockedConnection
@@ -36,13 +37,13 @@ class SettleTransaction:
         queues: QueueIds,
         settlements: Sequence[Settlement],
         then_take: Claim | None,
-        rotation: int,
+        order: QueueOrder,
     ) -> None:
         self._owner = owner
         self._queues = queues
         self._settlements = settlements
         self._request = then_take
-        self._rotation = rotation
+        self._order = order
         self._receipts: list[Receipt] = []
         self._packed: list[PackedMessage] = []
         self._packed_by_index: dict[int, list[PackedMessage]] = {}
@@ -85,7 +86,7 @@ class SettleTransaction:
             insert(conn, self._queues, self._packed)
         if request is not None:
             are_outdated = self._packed or freed
-            self.claimed_rows = claim(conn, self._owner, request, self._rotation, None if are_outdated else statuses)
+            self.claimed_rows = claim(conn, self._owner, request, self._order, None if are_outdated else statuses)
         if freed:
             self._touch_freed(conn, freed)
 
@@ -129,7 +130,7 @@ class SettleTransaction:
         self._store_effects(conn, effective, retries)
         self.touched |= released
         if self._request is not None:
-            self.claimed_rows = claim(conn, self._owner, self._request, self._rotation)
+            self.claimed_rows = claim(conn, self._owner, self._request, self._order)
         if freed:
             self._touch_freed(conn, freed)
 

@@ -87,7 +87,7 @@ class Broker(StoreAdapter):
         `facts.ordered`. Paused queues deliver nothing.
 
         Args:
-            queues: The queues to claim from. None of them may be starved.
+            queues: The queues to claim from. None of them may be starved, unless ``queue_order_strategy`` applies.
             limit: The maximum number of messages.
             wait_s: Seconds to wait for a message. 0 polls once.
 
