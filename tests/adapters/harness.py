@@ -21,6 +21,7 @@ from typing import Any, Literal
 import pytest
 
 from celeriac import Celeriac, chord, group
+from celeriac.adapters.registry import load_broker_class
 from celeriac.adapters.table import backend_row, broker_row
 from celeriac.exceptions import ChordError, OperationalError, TaskRevokedError
 from celeriac.model.ports import StateBackend
@@ -132,7 +133,7 @@ class Conformance(SystemTests):
         if self.system.role == "broker":
             url, options = settings["broker_url"], dict(settings.get("broker_transport_options", {}))
             row = broker_row(url)
-            if row.needs_state:
+            if load_broker_class(url).needs_state:
                 options["state"] = settings.get("state_backend") or (folder / "state").as_uri()
         else:
             url, options = settings["result_backend"], dict(settings.get("result_backend_transport_options", {}))

@@ -66,6 +66,8 @@ class AzureQueuesBroker(SimpleBroker):
     The credential is an access key, a SAS token, ``DefaultAzureCredential`` or ``ManagedIdentityCredential``.
     """
 
+    default_lease_s = 30.0
+
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         parsed = parse_url(url)
         self._account_url = parsed.text.rpartition("@")[2].partition("#")[0]

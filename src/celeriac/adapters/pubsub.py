@@ -115,6 +115,8 @@ class PubSubBroker(LongPollBroker):
     selects an emulator, without TLS.
     """
 
+    default_lease_s = 30.0
+
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         parsed = parse_url(url)
         project = parsed.path.strip("/")

@@ -287,6 +287,7 @@ def _decode(handle: int, encoded: bytes) -> Received:
 class QpidBroker(ConnectionBroker):
     """Queues on an AMQP 1.0 server. The transport options are ``queue_name_prefix``, ``heartbeat`` and ``login_method``."""
 
+    takes_several_urls = True
     handles_tls_options = True
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:

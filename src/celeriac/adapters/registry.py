@@ -37,16 +37,37 @@ BROKER_HOOKS: list[Callable[[Broker], None]] = []
 DISABLED = frozenset({"disabled", "disabled://"})
 
 
-def open_broker_class(url: str, options: Mapping[str, Any]) -> Broker:
-    """Return a new, unopened broker for a URL.
+def load_broker_class(url: str, class_path: str = "") -> type[Broker]:
+    """Return the class with the dotted name `class_path`, or else the built-in or installed one for a URL.
 
     Raises:
-        BrokerMisconfigured: No adapter supports the scheme, or its driver is missing.
+        BrokerMisconfigured: No adapter supports the scheme, its driver is missing, or the class is not a broker.
     """
-    path = _find(BROKERS, BROKER_GROUP, url, BrokerMisconfigured)
+    path = class_path or _find(BROKERS, BROKER_GROUP, url, BrokerMisconfigured)
     if path is None:
         raise BrokerMisconfigured(_unknown_scheme_message("broker_url", url, BROKERS, BROKER_GROUP))
-    cls = _load(path, url, BrokerMisconfigured)
+    try:
+        cls = _load(path, url, BrokerMisconfigured)
+    except BrokerMisconfigured as exc:
+        if "Transport" in class_path:  # probably kombu's, so that repairing the import would not help
+            raise _not_a_broker(class_path) from exc
+        raise
+    if not (isinstance(cls, type) and issubclass(cls, Broker)):
+        raise _not_a_broker(class_path or cls)
+    return cls
+
+
+def _not_a_broker(name: object) -> BrokerMisconfigured:
+    """Return the error for a class that is named as a broker and is none."""
+    return BrokerMisconfigured(
+        f"{name} is not a subclass of Broker, and a kombu transport class cannot be used; use a built-in broker URL, "
+        "or port the class as docs/guides/write-a-broker.md describes"
+    )
+
+
+def open_broker_class(url: str, options: Mapping[str, Any], class_path: str = "") -> Broker:
+    """Return a new, unopened broker for a URL. Raises as `load_broker_class` does."""
+    cls: Any = load_broker_class(url, class_path)
     _check_tls_options(cls, url, options)
     broker: Broker = cls(url, options)
     with suppress(TypeError):  # a class with slots has no weak references

@@ -75,6 +75,7 @@ class SqsBroker(LongPollBroker):
     Without keys in the URL, boto3 finds the credentials, such as those of an IAM role.
     """
 
+    default_lease_s = 30.0
     handles_tls_options = True
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:

@@ -339,6 +339,7 @@ class _Connection:
 class StompBroker(ConnectionBroker):
     """Queues on ActiveMQ Classic. The transport options are ``queue_name_prefix`` and ``heartbeat``."""
 
+    takes_several_urls = True
     handles_tls_options = True
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:

@@ -20,16 +20,6 @@ class Adapter(NamedTuple):
     """Settings that are passed as options of the same name, unless they are None."""
     keeps_results: bool = False
     """Whether the broker's URL is also the default result backend."""
-    several_urls: bool = False
-    """Whether the broker accepts several URLs, which it receives joined by semicolons."""
-    exchanges: bool = False
-    """Whether the broker routes by exchanges. With this or `needs_state`, the option ``entities`` returns the queues."""
-    needs_state: bool = False
-    """Whether the broker receives the option ``state``: the unopened store of ``state_backend``, or None."""
-    priority_max: int = 9
-    """The highest priority number that the broker accepts."""
-    lease_s: float = 6.0
-    """The default of ``worker_lease_s``."""
 
 
 REDIS_SCHEMES = ("redis", "rediss", "valkey", "valkeys", "redis+socket", "socket", "unix", "sentinel")
@@ -57,53 +47,27 @@ _COUCHDB_SCHEMES = ("couchdb", "couchdb+http", "couchdb+https")
 _LANE_SETTINGS = ("task_default_priority",)
 
 BROKERS: tuple[Adapter, ...] = (
-    Adapter(
-        "amqp",
-        AMQP_SCHEMES,
-        "amqp.broker:AmqpBroker",
-        "amqp",
-        _AMQP_SETTINGS,
-        several_urls=True,
-        exchanges=True,
-        needs_state=True,
-        priority_max=255,
-    ),
-    Adapter(
-        "azurestoragequeues",
-        ("azurestoragequeues",),
-        "azure_queues:AzureQueuesBroker",
-        "azurestoragequeues",
-        needs_state=True,
-        lease_s=30.0,
-    ),
-    Adapter("consul", _CONSUL_SCHEMES, "consul.broker:ConsulBroker", "consul", needs_state=True),
-    Adapter("couchdb", _COUCHDB_SCHEMES, "couchdb.broker:CouchBroker", "couchdb", needs_state=True),
+    Adapter("amqp", AMQP_SCHEMES, "amqp.broker:AmqpBroker", "amqp", _AMQP_SETTINGS),
+    Adapter("azurestoragequeues", ("azurestoragequeues",), "azure_queues:AzureQueuesBroker", "azurestoragequeues"),
+    Adapter("consul", _CONSUL_SCHEMES, "consul.broker:ConsulBroker", "consul"),
+    Adapter("couchdb", _COUCHDB_SCHEMES, "couchdb.broker:CouchBroker", "couchdb"),
     Adapter("django", ("django",), "sql.django:DjangoBroker", "django,sqlalchemy", _LANE_SETTINGS, keeps_results=True),
-    Adapter("filesystem", ("filesystem",), "filesystem.broker:FileBroker", needs_state=True),
-    Adapter("gcpubsub", ("gcpubsub",), "pubsub:PubSubBroker", "gcpubsub", needs_state=True, lease_s=30.0),
-    Adapter("ironmq", ("ironmq",), "ironmq:IronMqBroker", "ironmq", needs_state=True),
-    Adapter("kafka", _KAFKA_SCHEMES, "kafka.broker:KafkaBroker", "confluentkafka", several_urls=True, needs_state=True),
+    Adapter("filesystem", ("filesystem",), "filesystem.broker:FileBroker"),
+    Adapter("gcpubsub", ("gcpubsub",), "pubsub:PubSubBroker", "gcpubsub"),
+    Adapter("ironmq", ("ironmq",), "ironmq:IronMqBroker", "ironmq"),
+    Adapter("kafka", _KAFKA_SCHEMES, "kafka.broker:KafkaBroker", "confluentkafka"),
     Adapter("memory", ("memory",), "memory.broker:MemoryBroker", settings=_LANE_SETTINGS, keeps_results=True),
-    Adapter("mongodb", ("mongodb", "mongodb+srv"), "mongodb.broker:MongoBroker", "mongodb", needs_state=True),
+    Adapter("mongodb", ("mongodb", "mongodb+srv"), "mongodb.broker:MongoBroker", "mongodb"),
     Adapter("pyro", ("pyro",), "remote.pyro:PyroBroker", "pyro", keeps_results=True),
-    Adapter("qpid", ("qpid",), "qpid:QpidBroker", "qpid", several_urls=True, needs_state=True),
-    Adapter(
-        "redis",
-        REDIS_SCHEMES,
-        "redis.broker:RedisBroker",
-        "redis",
-        _LANE_SETTINGS,
-        keeps_results=True,
-        several_urls=True,
-        exchanges=True,
-    ),
-    Adapter("slmq", ("slmq",), "slmq:SlmqBroker", "slmq", needs_state=True),
+    Adapter("qpid", ("qpid",), "qpid:QpidBroker", "qpid"),
+    Adapter("redis", REDIS_SCHEMES, "redis.broker:RedisBroker", "redis", _LANE_SETTINGS, keeps_results=True),
+    Adapter("slmq", ("slmq",), "slmq:SlmqBroker", "slmq"),
     Adapter("sql", SQL_SCHEMES, "sql.broker:SqlBroker", "sqlalchemy", _LANE_SETTINGS, keeps_results=True),
     Adapter("sqlite", ("sqlite",), "sqlite.broker:SqliteBroker", settings=_LANE_SETTINGS, keeps_results=True),
-    Adapter("sqs", ("sqs",), "sqs:SqsBroker", "sqs", needs_state=True, lease_s=30.0),
-    Adapter("stomp", ("stomp", "stomp+ssl"), "stomp:StompBroker", "stomp", several_urls=True, needs_state=True),
+    Adapter("sqs", ("sqs",), "sqs:SqsBroker", "sqs"),
+    Adapter("stomp", ("stomp", "stomp+ssl"), "stomp:StompBroker", "stomp"),
     Adapter("zeromq", _ZEROMQ_SCHEMES, "remote.zeromq:ZeromqBroker", "zeromq", keeps_results=True),
-    Adapter("zookeeper", ("zookeeper",), "zookeeper:ZooKeeperBroker", "zookeeper", several_urls=True, needs_state=True),
+    Adapter("zookeeper", ("zookeeper",), "zookeeper:ZooKeeperBroker", "zookeeper"),
 )
 """The built-in brokers, sorted by name."""
 

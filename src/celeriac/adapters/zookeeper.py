@@ -75,6 +75,7 @@ def _escape(queue: str) -> str:
 class ZooKeeperBroker(SimpleBroker):
     """Queues in a ZooKeeper ensemble. With credentials in the URL, only that user has access to new nodes."""
 
+    takes_several_urls = True
     handles_tls_options = True
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:

@@ -10,11 +10,10 @@ from collections.abc import Callable, Iterable, Mapping
 from datetime import timezone, tzinfo
 from typing import Any
 
-from celeriac.adapters.table import broker_row
 from celeriac.core.route import Router
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.settings import Settings
-from celeriac.settings.adapters import broker_url, make_entities
+from celeriac.settings.adapters import broker_class, make_entities
 from celeriac.settings.sources import read_source, resolve
 
 
@@ -117,14 +116,14 @@ def _router(name: str) -> Any:
 
 def make_router(conf: Settings) -> Router:
     """Build the router for these settings. Raises ImproperlyConfigured."""
-    broker = broker_row(broker_url(conf, for_writing=True))
+    broker = broker_class(conf, for_writing=True)
     router = Router(
         routes=resolved_routes(conf["task_routes"]),
         queues=conf["task_queues"],
         default_queue=conf["task_default_queue"],
         create_missing=bool(conf["task_create_missing_queues"]),
         entities=conf.derived(make_entities),
-        has_exchanges=broker.exchanges,
+        has_exchanges=broker.has_exchanges,
         delivery_mode=conf["task_default_delivery_mode"],
     )
     router.priority_max = broker.priority_max

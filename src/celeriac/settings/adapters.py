@@ -7,7 +7,13 @@ import re
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, TypeGuard
 
-from celeriac.adapters.registry import can_keep_results, open_backend_class, open_broker_class, validate_broker_url
+from celeriac.adapters.registry import (
+    can_keep_results,
+    load_broker_class,
+    open_backend_class,
+    open_broker_class,
+    validate_broker_url,
+)
 from celeriac.adapters.table import Adapter, backend_row, broker_row
 from celeriac.model.entities import Entities, Exchange, Queue, queue_of
 from celeriac.model.errors import BackendMisconfigured, BrokerMisconfigured, ImproperlyConfigured
@@ -60,25 +66,62 @@ DEFAULT_URL = "sqlite:///celeriac.db"
 _SQLALCHEMY_SQLITE = re.compile(r"^(?:sqla|sqlalchemy)\+sqlite(?:\+pysqlite)?:", re.IGNORECASE)
 """Celery's scheme for a queue in a SQLite file, which the embedded broker serves."""
 
-_CLASS_PATH = re.compile(r"[\w.]+[.:]\w*Transport\w*")
+_CLASS_PREFIX = re.compile(r"(?P<path>[\w.]+[.:]_?[A-Z]\w*)(?:\+(?=[\w+]+://)|(?P<alone>://|$))")
+"""The dotted name of a class, before a URL (``shop.Broker+sqs://``) or in place of its scheme."""
+
+
+def _split_class(url: str) -> tuple[str, str]:
+    """Return the dotted name of the class that a URL names, or "", and the URL that the broker receives."""
+    found = _CLASS_PREFIX.match(url)
+    if found is None:
+        return "", _SQLALCHEMY_SQLITE.sub("sqlite:", url)
+    scheme = "" if found["alone"] is None else "custom://"
+    return found["path"], url.replace(found[0], scheme)
+
+
+def _configured_broker(conf: Settings, for_writing: bool) -> tuple[str, str]:
+    """Return `_split_class` of the setting. Several URLs are joined by semicolons."""
+    url = conf["broker_write_url" if for_writing else "broker_read_url"] or conf["broker_url"] or DEFAULT_URL
+    return _split_class(";".join(url) if isinstance(url, (list, tuple)) else str(url))
+
+
+def broker_class(conf: Settings, for_writing: bool = False) -> type[Broker]:
+    """Return the class of the configured broker, or `Broker` if it cannot be loaded.
+
+    `make_broker` reports that error, because eager calls and the sandbox need no driver.
+    """
+    class_path, url = _configured_broker(conf, for_writing)
+    try:
+        return load_broker_class(url, class_path)
+    except ImproperlyConfigured:
+        return Broker
 
 
 def broker_url(conf: Settings, for_writing: bool = False) -> str:
-    """Return the broker URL for consuming or, with `for_writing`, for publishing."""
-    url = conf["broker_write_url" if for_writing else "broker_read_url"] or conf["broker_url"] or DEFAULT_URL
-    if isinstance(url, (list, tuple)) or ";" in url:
-        urls = list(url) if isinstance(url, (list, tuple)) else url.split(";")
-        if broker_row(urls[0]).several_urls:
-            # Sentinels, cluster nodes or a failover list.
-            return ";".join(urls)
-        if len(urls) != 1:
-            validate_broker_url(";".join(urls))  # the semicolon may be part of a password or a connection string
+    """Return the broker URL for consuming or, with `for_writing`, for publishing, without the name of a class."""
+    _, url = _configured_broker(conf, for_writing)
+    if ";" in url:  # sentinels, cluster nodes or a failover list
+        validate_broker_url(url)  # the semicolon may be part of a password or a connection string
+        cls = broker_class(conf, for_writing)
+        if cls is not Broker and not cls.takes_several_urls:
             raise BrokerMisconfigured(
                 "broker_url: this broker does not accept several URLs; give one (for PostgreSQL, list the hosts in it, "
                 "as in postgresql://db1:5432,db2:5432/name)"
             )
-        url = urls[0]
-    return _SQLALCHEMY_SQLITE.sub("sqlite:", str(url))
+    return url
+
+
+def _locate_broker(conf: Settings, url: str) -> tuple[str, str]:
+    """Return `_split_class` of a URL, with the configured class if the URL is a configured one."""
+    class_path, url = _split_class(url)
+    for for_writing in (True, False):
+        own_path, own_url = _configured_broker(conf, for_writing)
+        is_configured = (class_path == own_path) if class_path else (url == own_url)
+        if is_configured:
+            return own_path, url
+    if class_path:  # a URL may come from data, which must not choose what is imported
+        raise BrokerMisconfigured(f"only broker_url can name the class {class_path}; give it an entry point instead")
+    return "", url
 
 
 def database_file(address: str, base_dir: str = "") -> str | None:
@@ -103,8 +146,7 @@ def backend_url(conf: Settings) -> Any:
 
 def worker_lease_s(conf: Settings) -> float:
     """Return the setting of this name in seconds, or else the default for the broker."""
-    url = conf["broker_read_url"] or conf["broker_url"]
-    return conf.seconds("worker_lease_s") or broker_row(url[0] if url and not isinstance(url, str) else url).lease_s
+    return conf.seconds("worker_lease_s") or broker_class(conf).default_lease_s
 
 
 def _is_rpc_in_broker(conf: Settings) -> bool:
@@ -115,13 +157,14 @@ def _is_rpc_in_broker(conf: Settings) -> bool:
 def make_broker(conf: Settings, for_writing: bool = False, url: str | None = None) -> Broker:
     """Return a new, unopened broker for `url` or the configured URL. Raises BrokerMisconfigured."""
     is_configured = url is None
-    url = broker_url(conf, for_writing) if url is None else _SQLALCHEMY_SQLITE.sub("sqlite:", url)
-    for name in (conf["broker_transport"], url.partition("://")[0].partition("+")[0]):
-        if name is not None and (not isinstance(name, str) or _CLASS_PATH.fullmatch(name)):
-            raise BrokerMisconfigured(
-                f"the kombu transport class {name} cannot be used; use a built-in broker URL, or port the class as "
-                "docs/guides/write-a-broker.md describes"
-            )
+    class_path, url = _locate_broker(conf, broker_url(conf, for_writing) if url is None else url)
+    transport = conf["broker_transport"]
+    if transport is not None and (not isinstance(transport, str) or _CLASS_PREFIX.match(transport)):
+        raise BrokerMisconfigured(
+            f"broker_transport: {transport} cannot be used; name a subclass of Broker in broker_url, and port a kombu "
+            "transport class as docs/guides/write-a-broker.md describes"
+        )
+    cls = load_broker_class(url, class_path)
     row = broker_row(url)
     options = _broker_options(conf, row)
     results = backend_url(conf)
@@ -130,11 +173,11 @@ def make_broker(conf: Settings, for_writing: bool = False, url: str | None = Non
         options["result_backend"] = {"url": results, "options": _backend_options(conf)}
     elif row.name == "sql":
         options["result_backend"] = None  # it would otherwise create the result tables
-    if row.exchanges or row.needs_state:
+    if cls.has_exchanges or cls.needs_state:
         options["entities"] = lambda: conf.derived(make_entities)
-    if row.needs_state:
+    if cls.needs_state:
         options["state"] = make_state(conf)
-    broker = open_broker_class(url, options)
+    broker = open_broker_class(url, options, class_path)
     if is_configured:
         conf.warn_once(_ineffective_for_broker(conf))
     return broker

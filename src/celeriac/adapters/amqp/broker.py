@@ -92,6 +92,10 @@ class AmqpBroker(Broker):
         StoreMisconfigured: The URL or an option is invalid.
     """
 
+    takes_several_urls = True
+    has_exchanges = True
+    needs_state = True
+    priority_max = 255
     handles_tls_options = True
     admin: AmqpAdmin
     bus: AmqpBus

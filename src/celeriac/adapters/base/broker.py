@@ -30,6 +30,8 @@ class BaseBroker(BaseAdapter, Broker):
         state_namespace: The part of the state's keys that identifies the queues. Defaults to `store_id`.
     """
 
+    needs_state = True
+
     def __init__(self, url: str, options: Mapping[str, Any], store_id: str, state_namespace: str = "") -> None:
         super().__init__(url, options)
         kv = options.get("state")

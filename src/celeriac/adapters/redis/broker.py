@@ -75,6 +75,8 @@ class RedisBroker(Broker):
         BrokerMisconfigured: The URL or an option is invalid.
     """
 
+    takes_several_urls = True
+    has_exchanges = True
     handles_tls_options = True
     admin: RedisAdmin
     backlog: RedisBacklog

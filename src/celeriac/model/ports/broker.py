@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import ClassVar, NamedTuple
 
 from celeriac.model.errors import BrokerRejected
 from celeriac.model.facts import BrokerFacts
@@ -44,6 +44,17 @@ class Broker(StoreAdapter):
     hooks whose defaults suit a simple store. Each further capability is a *part*: an attribute that holds an object or
     None. Facts and parts can be read before `open`, but the methods of a part need an open broker.
     """
+
+    takes_several_urls: ClassVar[bool] = False
+    """Whether the constructor accepts several URLs, joined by semicolons."""
+    has_exchanges: ClassVar[bool] = False
+    """Whether the broker routes by exchanges. With this or `needs_state`, the option ``entities`` returns the queues."""
+    needs_state: ClassVar[bool] = False
+    """Whether the constructor receives the option ``state``: the unopened store of ``state_backend``, or None."""
+    priority_max: ClassVar[int] = 9
+    """The highest priority number that the broker accepts."""
+    default_lease_s: ClassVar[float] = 6.0
+    """The default of ``worker_lease_s``."""
 
     facts: BrokerFacts
     """The broker's guarantees."""
