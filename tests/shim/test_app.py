@@ -472,6 +472,54 @@ def test_without_a_result_store_a_task_may_return_any_object(run):
     """)
 
 
+KOMBU_OBJECTS = """
+    import sys, kombu, kombu.pools, kombu.transport, pytest, redis
+    from celery import Celery, group
+    from celery.app.amqp import AMQP
+    server = sys.argv[1]
+    there = f"{server}/5"
+
+    class OwnAmqp(AMQP):
+        pass
+
+    class Signing(kombu.Producer):
+        def publish(self, *args, **kwargs):
+            pass
+
+    def taken(url, key="celery"):
+        return len(redis.from_url(url).lpop(key, 9) or ())
+
+    for app in (Celery(broker=server, backend=server), Celery(broker=server, amqp=OwnAmqp)):
+        task = app.task(name="t")(lambda: None)
+        for options in (
+            {"connection": app.connection_for_write(there)},
+            {"connection": app.connection(virtual_host="5")},
+            {"connection": kombu.Connection(there)},
+            {"connection": kombu.Connection(f"redis://127.0.0.1:1/5;{there}")},
+            {"producer": kombu.Producer(kombu.Connection(there).channel())},
+            {"producer": kombu.pools.producers[app.connection_for_write(there)].acquire()},
+        ):
+            task.apply_async(**options)
+            app.send_task("t", **options)
+            group(task.s(), task.s()).apply_async(**options)
+            assert (taken(server), taken(there)) == (0, 4), options
+        task.apply_async(connection=app.connection_for_write(transport_options={"global_keyprefix": "b:"}))
+        with pytest.raises(TypeError, match="Signing overrides publish"):
+            task.apply_async(producer=Signing(kombu.Connection(server)))
+        assert (taken(server), taken(server, "b:celery")) == (0, 1)
+    app.send_task("t", connection=kombu.Connection(there))
+    assert app.control.purge(kombu.Connection(there).channel()) == 1
+
+    kombu.transport.TRANSPORT_ALIASES["redis"] = "shop.transport:Transport"
+    with pytest.warns(Warning, match="TRANSPORT_ALIASES.*shop.transport"):
+        Celery(broker=server).send_task("t")
+"""
+
+
+def test_the_objects_of_kombu_choose_the_broker_and_its_replaced_classes_are_reported(run, redis_url):
+    run(KOMBU_OBJECTS, redis_url.rpartition("/")[0])
+
+
 def test_a_kombu_connection_of_the_app_does_not_reach_the_broker_during_a_sandbox(run):
     run("""
         import pytest

@@ -63,6 +63,7 @@ from celeriac.canvas.signature import Signature
 from celeriac.client.blobs import make_blobs, make_body_offloader
 from celeriac.client.blocking import LoopAwareBatchBlock, blocking_detector
 from celeriac.client.options import check_shared_limits, resolve_options_by_name
+from celeriac.client.other_brokers import producer_for
 from celeriac.client.producer import MessageProducer
 from celeriac.client.resolved import ResolvedOptions
 from celeriac.client.results import ResultConsumer
@@ -91,11 +92,16 @@ from celeriac.security import enable_signing
 from celeriac.settings import Settings
 from celeriac.settings.adapters import (
     DEFAULT_URL,
+    BrokerAddress,
     backend_url,
+    broker_address,
     broker_url,
     implicit_transactions,
+    is_own_broker,
+    is_same_server,
     make_backend,
     make_broker,
+    make_broker_at,
     make_state_store,
     result_formats,
 )
@@ -223,7 +229,9 @@ class Celeriac(MissingAttributeHints):
         self.clock = LogicalClock()
         self.times: AppClock = SystemClock()
         """The clock that timestamps and schedules this app's calls."""
-        self.producer = MessageProducer(self._make_open_broker, lambda: self.conf.derived(implicit_transactions))
+        self.producer = MessageProducer(
+            self._make_open_broker, lambda: self.conf.derived(implicit_transactions), self._make_other_producer
+        )
         self.result_consumer = ResultConsumer(self.make_backend, on_stall=partial(warn_if_stuck, self))
         self.state_store = StateConnection(self.make_state_store)
         self._backend = ResultStore(self)
@@ -763,13 +771,16 @@ class Celeriac(MissingAttributeHints):
 
     # Remote control and events
 
-    def revoke(self, task_id: str | Sequence[str], terminate: bool = False, signal: str | None = None) -> None:
+    def revoke(
+        self, task_id: str | Sequence[str], terminate: bool = False, signal: str | None = None, connection: Any = None
+    ) -> None:
         """Revoke tasks so that they do not run. Waiting tasks become REVOKED.
 
         Args:
             task_id: One task id or a sequence of ids.
             terminate: Whether to also terminate tasks that are already running.
             signal: The name of the signal used to terminate them.
+            connection: A connection to the broker that has the tasks. Defaults to the app's broker.
 
         Raises:
             ValueError: `signal` is not a signal.
@@ -777,7 +788,8 @@ class Celeriac(MissingAttributeHints):
             BackendUnavailable: The result backend cannot be reached.
             NotImplementedError: The broker does not support revocation.
         """
-        self.operations.tasks.revoke(task_id, terminate=terminate, signal=signal)
+        producer = producer_for(self, {"connection": connection})
+        self.operations.tasks.revoke(task_id, terminate=terminate, signal=signal, producer=producer)
 
     @cached_property
     def operations(self) -> Operations:
@@ -871,14 +883,26 @@ class Celeriac(MissingAttributeHints):
 
     def _make_open_broker(self) -> Broker:
         self._check_default_store()
-        self.producer.on_sent = None
-        self.producer.offload_bodies = make_body_offloader(self.conf)
-        self.producer.on_sending = self.result_consumer.before_sends()
+        self._set_send_hooks(self.producer)
+        return make_broker(self.conf, for_writing=True)
+
+    def _make_other_producer(self, address: BrokerAddress) -> MessageProducer | None:
+        if is_own_broker(self.conf, address):
+            return None
+        producer = MessageProducer(partial(make_broker_at, self.conf, address))
+        self._set_send_hooks(producer)
+        if not is_same_server(address.url, broker_url(self.conf)):
+            producer.on_sending = None  # no reply can come from there, and the app's own broker may be down
+        return producer
+
+    def _set_send_hooks(self, producer: MessageProducer) -> None:
+        producer.on_sent = None
+        producer.offload_bodies = make_body_offloader(self.conf)
+        producer.on_sending = self.result_consumer.before_sends()
         if self.conf["task_send_sent_event"]:
             from celeriac.app.events import make_sent_event_publisher  # imported lazily: rarely needed
 
-            self.producer.on_sent = make_sent_event_publisher(self)
-        return make_broker(self.conf, for_writing=True)
+            producer.on_sent = make_sent_event_publisher(self, producer)
 
     @property
     def pool(self) -> ConnectionPool:
@@ -947,8 +971,8 @@ class Celeriac(MissingAttributeHints):
     default_producer = producer_or_acquire
 
     def _connection(self, url: str | None, *, for_writing: bool) -> Connection:
-        shown = broker_url(self.conf, for_writing) if url is None else url
-        return Connection(self.make_broker(for_writing, url), mask_url(shown))
+        address = broker_address(self.conf, for_writing, url)
+        return Connection(self.make_broker(for_writing, url), mask_url(address.url), address)
 
     # Running a worker or the command line
 

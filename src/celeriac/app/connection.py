@@ -1,8 +1,8 @@
 """Explicit broker connections, with Celery's API.
 
 Sending needs none of this, because each process keeps a connection open and shares it between threads. The API exists
-for health checks (``with app.connection_for_read() as connection: connection.ensure_connection(max_retries=1)``) and
-for existing code that acquires a connection or producer before sending.
+for health checks (``with app.connection_for_read() as connection: connection.ensure_connection(max_retries=1)``),
+for sending to another broker, and for existing code that acquires a connection or producer before sending.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from celeriac.model.unsupported import MissingAttributeHints
 
 if TYPE_CHECKING:
     from celeriac.model.ports import Broker
+    from celeriac.settings.adapters import BrokerAddress
 
 _RETRIES_MAX = 100
 """The default number of connection retries, so that no program waits forever."""
@@ -27,6 +28,7 @@ class Connection(MissingAttributeHints):
     Args:
         broker: A new, unopened broker.
         uri: The broker's URL with the password masked.
+        address: Where a call goes that has this as its ``connection``.
     """
 
     instead: ClassVar[Mapping[str, str]] = dict.fromkeys(
@@ -34,7 +36,8 @@ class Connection(MissingAttributeHints):
         "it has no channels; use `celeriac queues --json` to count waiting messages and app.send_task() to send",
     )
 
-    def __init__(self, broker: Broker, uri: str) -> None:
+    def __init__(self, broker: Broker, uri: str, address: BrokerAddress | None = None) -> None:
+        self.broker_address = address
         self._broker = broker
         self._uri = uri
         self.connected = False

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from celeriac._state import get_current_app
 from celeriac.client.control import make_control_channel
 from celeriac.client.hidden import hide_in_answer
+from celeriac.client.other_brokers import producer_for
 from celeriac.control.client import NO_REPLY_TTL_S, ControlChannel, ControlReplies, request_replies, send_request
 from celeriac.control.messages import Reply, Request
 
@@ -63,16 +64,17 @@ class Control:
         callback: Callable[[dict[str, Any]], object] | None = None,
         pattern: str | None = None,
         matcher: Matcher | None = None,
+        connection: Any = None,
     ) -> ControlReplies:
         """Send a command and collect the replies, returning as soon as all nodes have replied. See `broadcast`."""
-        request = self._request(command, arguments, destination, pattern, matcher)
+        request = self._request(command, arguments, destination, pattern, matcher, connection)
 
         def on_reply(reply: Reply) -> None:
             hide_in_answer(self.app, command, reply.answer)
             if callback is not None:
                 callback(_as_dict(reply))
 
-        return request_replies(self._channel(), request, timeout, limit, on_reply)
+        return request_replies(self._channel(connection), request, timeout, limit, on_reply)
 
     def broadcast(
         self,
@@ -95,12 +97,12 @@ class Control:
             command: The command's name.
             arguments: The command's arguments.
             destination: A node name or a list of names. Defaults to all nodes.
-            connection: Ignored; accepted for compatibility with Celery.
+            connection: A connection to the broker of the nodes. Defaults to the app's broker.
             reply: Whether to wait for replies.
             timeout: The longest wait for replies, in seconds.
             limit: The maximum number of replies to wait for.
             callback: Called with each ``{node: answer}`` as it arrives.
-            channel: Ignored; accepted for compatibility with Celery.
+            channel: A channel, in place of `connection`.
             pattern: A pattern that selects nodes by name, if there is no `destination`.
             matcher: How to match `pattern`: ``"glob"`` (the default), ``"pcre"`` (a regular expression), or a function
                 of the node name and the pattern.
@@ -115,6 +117,7 @@ class Control:
             ValueError: `destination` or `matcher` is invalid.
         """
         given = {**(arguments or {}), **extra}
+        connection = connection or channel
         if reply:
             answers = self.ask(
                 command,
@@ -125,9 +128,12 @@ class Control:
                 callback=callback,
                 pattern=pattern,
                 matcher=matcher,
+                connection=connection,
             )
             return [_as_dict(one) for one in answers.replies]
-        send_request(self._channel(), self._request(command, given, destination, pattern, matcher))
+        send_request(
+            self._channel(connection), self._request(command, given, destination, pattern, matcher, connection)
+        )
         return None
 
     def ping(
@@ -170,7 +176,8 @@ class Control:
         def send(request: Request) -> None:
             replies.extend(self.broadcast(request.command, dict(request.arguments), destination, **options) or ())
 
-        self.app.operations.tasks.revoke(task_id, terminate=terminate, signal=str(signal), send=send)
+        producer = producer_for(self.app, {"connection": options.get("connection") or options.get("channel")})
+        self.app.operations.tasks.revoke(task_id, terminate=terminate, signal=str(signal), send=send, producer=producer)
         return replies if options.get("reply") else None
 
     def terminate(
@@ -208,12 +215,18 @@ class Control:
             The replies with ``reply=True``, otherwise None.
         """
         given = {"headers": dict(headers), "terminate": terminate, "signal": str(signal)}
+        connection = options.get("connection") or options.get("channel")
         pattern, matcher, callback = (options.get(name) for name in ("pattern", "matcher", "callback"))
-        request = self._request("revoke_by_stamped_headers", given, destination, pattern, matcher)
+        request = self._request("revoke_by_stamped_headers", given, destination, pattern, matcher, connection)
         on_reply = None if callback is None else (lambda reply: callback(_as_dict(reply)))
         timeout_s = options.get("timeout", TIMEOUT_S)
         answers = request_replies(
-            self._channel(), request, timeout_s, limit=options.get("limit"), on_reply=on_reply, life_s=NO_REPLY_TTL_S
+            self._channel(connection),
+            request,
+            timeout_s,
+            limit=options.get("limit"),
+            on_reply=on_reply,
+            life_s=NO_REPLY_TTL_S,
         )
         return [_as_dict(one) for one in answers.replies] if options.get("reply") else None
 
@@ -307,7 +320,7 @@ class Control:
 
     def election(self, id: str, topic: str, action: Any = None, connection: Any = None) -> None:  # noqa: A002 - Celery's names
         """Start an election among Celery workers. Celeriac workers do not take part."""
-        self.broadcast("election", {"id": id, "topic": topic, "action": action})
+        self.broadcast("election", {"id": id, "topic": topic, "action": action}, connection=connection)
 
     def shutdown(self, destination: str | Sequence[str] | None = None, **options: Any) -> list[dict[str, Any]] | None:
         """Shut down all workers, or the named ones. Running tasks may finish; reserved tasks are requeued."""
@@ -316,18 +329,25 @@ class Control:
     def purge(self, connection: Any = None) -> int:
         """Delete all waiting messages from the app's queues, as `app.operations.queues.purge` does.
 
+        Args:
+            connection: A connection to the broker that has the queues. Defaults to the app's broker.
+
         Returns:
             The number of deleted messages.
 
         Raises:
             NotImplementedError: The broker does not support purging.
         """
-        return sum(self.app.operations.queues.purge(queue) for queue in self.app.worker_config().queues)
+        producer = producer_for(self.app, {"connection": connection})
+        admin = self.app.operations.queues if producer is self.app.producer else producer.broker().admin
+        if admin is None:
+            raise NotImplementedError(f"the {producer.facts().name} broker does not support queue administration")
+        return sum(admin.purge(queue) for queue in self.app.worker_config().queues)
 
     discard_all = purge
 
-    def _channel(self) -> ControlChannel:
-        bus = self.app.producer.broker().bus
+    def _channel(self, connection: Any) -> ControlChannel:
+        bus = producer_for(self.app, {"connection": connection}).broker().bus
         if bus is None:
             raise NotImplementedError(
                 "this broker does not support broadcast, so remote control is unavailable; set state_backend"
@@ -341,6 +361,7 @@ class Control:
         destination: str | Sequence[str] | None,
         pattern: str | None,
         matcher: Matcher | None,
+        connection: Any,
     ) -> Request:
         if destination is not None and not isinstance(destination, (str, list, tuple, set, frozenset)):
             raise ValueError(f"destination must be a list of node names, not {destination!r}")
@@ -352,7 +373,9 @@ class Control:
                 command, arguments or {}, pattern=pattern, matcher=_check_matcher(pattern, matcher or "glob")
             )
         # A matcher function cannot be sent to the nodes, so ping them and match their names here.
-        online = [reply.node for reply in request_replies(self._channel(), Request("ping"), TIMEOUT_S).replies]
+        online = [
+            reply.node for reply in request_replies(self._channel(connection), Request("ping"), TIMEOUT_S).replies
+        ]
         return Request(command, arguments or {}, tuple(name for name in online if matcher(name, pattern)))
 
 
@@ -390,6 +413,7 @@ class Inspect:
         self.destination = destination
         self.timeout = timeout
         self.callback = callback
+        self.connection = connection
         self.limit = limit
         self.pattern = pattern
         self.matcher = matcher
@@ -404,6 +428,7 @@ class Inspect:
             callback=self.callback,
             pattern=self.pattern,
             matcher=self.matcher,
+            connection=self.connection,
         )
         if not answers.replies:
             return None

@@ -6,8 +6,11 @@ import json
 import logging
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from copy import copy
 from typing import TYPE_CHECKING, Any
 
+from celeriac.client.other_brokers import producer_for
+from celeriac.client.producer import MessageProducer
 from celeriac.events.dispatcher import BUFFER_LIMIT, Dispatcher
 from celeriac.events.messages import EVERYTHING, EXCHANGE
 from celeriac.events.receiver import Handler, Receiver
@@ -30,12 +33,21 @@ _Dispatcher = Dispatcher
 
 
 class Events:
-    """The event interface of an app. It has no state of its own."""
+    """The event interface of an app."""
 
     State = State
+    _connection: Any = None
 
     def __init__(self, app: Celeriac) -> None:
         self._app = app
+
+    def through(self, connection: Any) -> Events:
+        """Return this interface for the broker of a connection, channel or producer. None changes nothing."""
+        if connection is None:
+            return self
+        events = copy(self)
+        events._connection = connection  # noqa: SLF001 - our own class
+        return events
 
     # used by receivers and dispatchers
 
@@ -46,7 +58,7 @@ class Events:
             BrokerUnavailable: The broker cannot be reached.
             NotImplementedError: The broker does not support broadcast.
         """
-        bus = self._app.producer.broker().bus
+        bus = producer_for(self._app, {"connection": self._connection}).broker().bus
         if bus is None:
             raise NotImplementedError(
                 "this broker does not support broadcast, so events are unavailable; set state_backend"
@@ -75,7 +87,7 @@ class Events:
 
     def ask_for_heartbeats(self) -> None:
         """Ask all workers to send a heartbeat now. Raises BrokerUnavailable."""
-        self._app.control.broadcast("heartbeat")
+        self._app.control.broadcast("heartbeat", connection=self._connection)
 
     # Celery's names
 
@@ -94,7 +106,7 @@ class Events:
             handlers=handlers,
             routing_key=routing_key,
             node_id=node_id,
-            app=self,
+            app=self.through(channel),
             queue_prefix=queue_prefix,
             accept=accept,
         )
@@ -115,7 +127,7 @@ class Events:
     ) -> _Dispatcher:
         """Return a dispatcher that sends events. See `celeriac.events.dispatcher.Dispatcher`."""
         made = Dispatcher(
-            self,
+            self.through(connection or channel),
             hostname,
             enabled=enabled,
             buffer_while_offline=buffer_while_offline,
@@ -151,9 +163,9 @@ def send_from_task(app: Celeriac, kind: str, hostname: str | None, fields: dict[
         guard.leave()
 
 
-def make_sent_event_publisher(app: Celeriac) -> Callable[[Sequence[Message]], None]:
+def make_sent_event_publisher(app: Celeriac, producer: MessageProducer) -> Callable[[Sequence[Message]], None]:
     """Return a callback that sends a ``task-sent`` event for each published message and never raises."""
-    dispatcher = Dispatcher(Events(app), enabled=True)
+    dispatcher = Dispatcher(Events(app).through(producer), enabled=True)
 
     def publish(messages: Sequence[Message]) -> None:
         for message in messages:

@@ -9,13 +9,16 @@ from msgspec.structs import replace
 
 from celeriac.client.hidden import shown_reprs, with_hidden
 from celeriac.client.lanes import with_retry_lane, without_secret
+from celeriac.client.other_brokers import check_chord, check_message, check_task, producer_for
 from celeriac.client.protocols import TaskLike
 from celeriac.client.signals import before_publish, has_publish_receivers
 from celeriac.core.prepare import prepare_retry
-from celeriac.model.call import RequestFields
+from celeriac.model.call import Call, RequestFields
 from celeriac.model.context import Context, amend_fields, get_current_run
-from celeriac.model.errors import EncodeError, Reject, Retry
+from celeriac.model.errors import BrokerRejected, EncodeError, Reject, Retry
 from celeriac.model.hidden import ALL_HIDDEN, HiddenArguments, hides_all
+from celeriac.settings.serializers import app_serializer
+from celeriac.wire.protocol2 import encode_call
 from celeriac.wire.saferepr import saferepr
 from celeriac.wire.serialization.serializers import by_content_type
 
@@ -62,9 +65,30 @@ def collect_retry(
             on_published()  # now, while the run is current; the message is committed with its outcome
         policy = without_secret(task.policy) if request.is_eager else task.policy
         call = with_retry_lane(policy, call, fields.lane)
+        is_elsewhere = not request.is_eager and producer_for(task.app, options) is not task.app.producer
     except (TypeError, ValueError, EncodeError, LookupError) as exc:
         raise Reject(exc, requeue=False) from cause
-    run.retry_calls.append(call)
+    if is_elsewhere:
+        _send_elsewhere(task, call, fields, options)
+    else:
+        run.retry_calls.append(call)
+
+
+def _send_elsewhere(task: TaskLike, call: Call, fields: RequestFields, options: Mapping[str, Any]) -> None:
+    """Publish a retry now, because another broker cannot take part in the commit of the run's outcome."""
+    app = task.app
+    producer = producer_for(app, options)
+    message = encode_call(call, app_serializer(app.conf, call.serializer), fields.protocol)
+    check_task(task.resolved())
+    check_message(producer, message)
+    if call.chord is not None:
+        check_chord(app, options)
+    if message.ordered or app.producer.is_in_transaction():
+        raise BrokerRejected(
+            f"connection: {task.name} is ordered or in a transaction, so its retry cannot go to another broker; "
+            "leave the option out"
+        )
+    producer.send_now(message, task.resolved().retries)
 
 
 def _redacted_reprs(

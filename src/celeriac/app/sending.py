@@ -7,6 +7,7 @@ from typing import Any
 
 from celeriac.client.calls import make_call, record_child, send_debounced, send_unique
 from celeriac.client.debounce import is_debounced
+from celeriac.client.other_brokers import check_chord, check_message, check_task, producer_for
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.client.resolved import ResolvedOptions
 from celeriac.model.context import peek_run
@@ -26,7 +27,17 @@ def publish_call(
     For a duplicate of a unique call, nothing is published, and the result is that of the earlier call.
     """
     debounce = resolved.policy.debounce
-    if debounce is not None and task is not None and is_debounced(task, debounce, options):
+    # Tested by name, because every member of a group comes here with options.
+    may_choose_broker = options and ("connection" in options or "producer" in options or "publisher" in options)
+    if may_choose_broker and (producer := producer_for(app, options)) is not app.producer:
+        check_task(resolved)
+        if options.get("chord"):
+            check_chord(app, options)
+        encoded = make_call(app, resolved, args, kwargs, options, task)
+        check_message(producer, encoded.message)
+        app.producer.send_through(producer, encoded.message, encoded.retries, encoded.on_published)
+        task_id = encoded.message.id
+    elif debounce is not None and task is not None and is_debounced(task, debounce, options):
         encoded = send_debounced(task, resolved, args, kwargs, options)
         task_id = encoded.message.id
     else:

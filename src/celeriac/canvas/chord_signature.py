@@ -12,6 +12,7 @@ from celeriac.canvas.mapping import as_node, signature_if_task
 from celeriac.canvas.primitives import collect_parts, find_app, group
 from celeriac.canvas.signature import Signature
 from celeriac.canvas.streaming import HeaderSource, stream_chord
+from celeriac.client.other_brokers import broker_choice
 from celeriac.client.producer import current_batch
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.model.call_options import CallOptions
@@ -148,7 +149,7 @@ class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
         """
         lazy = self._lazy
         app = self.app
-        is_batched = current_batch() is not None or "transaction" in options
+        is_batched = current_batch() is not None or "transaction" in options or bool(broker_choice(options))
         if lazy is None or is_empty(lazy[0].body) or is_batched or app.conf["task_always_eager"]:
             return super().apply_async(args, kwargs, route_name, **options)
         return cast("AsyncResult[R]", stream_chord(*lazy, app, tuple(args or ()), kwargs or {}, options))

@@ -16,6 +16,7 @@ from celeriac.client.calls import make_message
 from celeriac.client.embedded_calls import check_workflow
 from celeriac.client.encrypted_calls import as_encrypted, has_encrypted_task
 from celeriac.client.options import resolve_options_by_name
+from celeriac.client.other_brokers import BROKER_CHOICES, broker_choice, check_chord
 from celeriac.client.producer import BatchBlock
 from celeriac.client.protocols import AppLike
 from celeriac.core.options import check_lane_options
@@ -50,7 +51,7 @@ from celeriac.wire.signatures import with_links
 _LONG_CHAIN_STEPS = 200
 """Longer chains trigger a warning, because their cost grows with the square of their length."""
 
-WORKFLOW_OPTIONS = frozenset({"task_id", "link", "link_error", "add_to_parent"})
+WORKFLOW_OPTIONS = frozenset({"task_id", "link", "link_error", "add_to_parent", *BROKER_CHOICES})
 """Call options that apply to the workflow as a whole and are not passed on to its tasks."""
 
 
@@ -148,20 +149,23 @@ class _PreparedWorkflow(Struct, frozen=True):
     def send(self, app: AppLike, options: Mapping[str, Any]) -> ResultBase:
         """Send the first calls in one batch and return the workflow's result."""
         child = self.result
+        choice = broker_choice(options) if options else None
         if self.is_chain and len(self.sends) == 1:
             # The rest of a chain is reachable through the children of its first task.
-            child = send_call(app, self.sends[0])
+            child = send_call(app, self.sends[0], choice)
         else:
             with app.batch():
                 for send in self.sends:
-                    send_call(app, send)
+                    send_call(app, send, choice)
         add_to_parent_task(child, options)
         return self.result
 
 
-def send_call(app: AppLike, send: SendCall) -> AsyncResult[Any]:
-    """Send one of the first calls of a workflow and return its result."""
+def send_call(app: AppLike, send: SendCall, choice: Mapping[str, Any] | None = None) -> AsyncResult[Any]:
+    """Send one of the first calls of a workflow and return its result. `choice` is the caller's `broker_choice`."""
     options = options_of(send)
+    if choice:
+        options.update(choice)
     options["add_to_parent"] = False
     return _send(app, send.leaf, options)
 
@@ -183,6 +187,8 @@ def _prepare_workflow(
         options = without(options, "serializer")
     actions = starts(frozen, tuple(args), kwargs, options=options and without(options, *WORKFLOW_OPTIONS))
     sends, headers = split_start_actions(app, actions)
+    if headers:
+        check_chord(app, options)
     return _PreparedWorkflow(result, sends, headers, isinstance(node, Chain))
 
 

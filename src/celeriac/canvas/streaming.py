@@ -131,6 +131,7 @@ class _Outbox:
                 if headers:
                     self._app.result_consumer.chord_store().register_chords(list(headers.values()))
                 self._app.producer.send_many(messages, self._batch.retries, on_published)
+                self._batch.send_elsewhere()
             except Exception as error:
                 self._error = error
                 raise

@@ -17,6 +17,7 @@ from celeriac.client.encrypted_calls import embeds_encrypted, is_encrypted_run
 from celeriac.client.hidden import with_hidden
 from celeriac.client.lanes import with_lane
 from celeriac.client.options import MAP_TASKS, publish_retries_for_call, resolve_options_by_name
+from celeriac.client.other_brokers import BROKER_CHOICES, producer_for
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.client.resolved import ResolvedOptions
 from celeriac.client.retry_policy import PublishRetries
@@ -27,6 +28,7 @@ from celeriac.model.call import Call
 from celeriac.model.context import Context, get_current_run, get_worker_run, peek_run
 from celeriac.model.durable import SENT_PROPERTY
 from celeriac.model.errors import BrokerRejected, EncodeError
+from celeriac.model.facts import BrokerFacts
 from celeriac.model.hidden import ALL_HIDDEN
 from celeriac.model.ids import new_id
 from celeriac.model.message import Message
@@ -86,15 +88,14 @@ def make_call(
             call = with_lane(app, resolved.policy, call, options, is_sent)
         message = encode_call(call, serializer, resolved.protocol)
         if call.confirm_publish is not None and is_sent:
-            message = _with_confirm_option(app, message, call.confirm_publish)
+            message = _with_confirm_option(producer_for(app, options).facts(), message, call.confirm_publish)
     finally:
         if in_task:
             shield.mine.leave()
     return _ready_to_publish(resolved, call, message, options, on_published)
 
 
-def _with_confirm_option(app: AppLike, message: Message, confirm_publish: bool) -> Message:
-    facts = app.producer.facts()
+def _with_confirm_option(facts: BrokerFacts, message: Message, confirm_publish: bool) -> Message:
     if facts.confirms_are_optional:
         return replace(message, confirm_publish=confirm_publish)
     if not confirm_publish:
@@ -249,7 +250,7 @@ def make_follow_ups(
     resolved = resolve_options_by_name(app, name) if task is None else task.resolved()
     if run is not None and is_encrypted_run(run):
         options["serializer"] = "encrypted"  # it carries this run's result and the rest of its workflow
-    is_own = resolved.own_apply_async or resolved.own_send_task
+    is_own = resolved.own_apply_async or resolved.own_send_task or not options.keys().isdisjoint(BROKER_CHOICES)
     is_eager = run is not None and run.context.is_eager
     if not (is_own or is_eager or resolved.names_shadow) and resolved.models is None:
         return (_as_published(make_call(app, resolved, args, kwargs, options, task)),)

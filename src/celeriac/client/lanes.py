@@ -10,6 +10,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from celeriac.client.key_secret import key_secret
+from celeriac.client.other_brokers import producer_for
 from celeriac.client.protocols import AppLike
 from celeriac.core.lanes import FAIR, LANE_HEADER, ORDER, keyed_lane, lane_of, limit_lane
 from celeriac.core.limits import LIMIT_KEYS_HEADER, joint_digest, limit_keys
@@ -54,7 +55,7 @@ def with_lane(app: AppLike, policy: TaskPolicy, call: Call, options: Mapping[str
     if own and lane != own:
         raise ValueError(f"task {call.task}: {option} is not the key that its arguments give; leave it out")
     if is_sent:
-        require_lanes(app.producer.facts(), call.task, is_ordered=lane.startswith(ORDER))
+        require_lanes(producer_for(app, options).facts(), call.task, is_ordered=lane.startswith(ORDER))
     return _in_lane(call, lane)
 
 

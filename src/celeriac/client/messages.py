@@ -13,7 +13,7 @@ from celeriac.model.ids import new_id
 from celeriac.model.message import Message
 from celeriac.model.ports import Broker
 from celeriac.settings import Settings
-from celeriac.settings.adapters import make_entities
+from celeriac.settings.adapters import broker_address, make_entities
 from celeriac.settings.serializers import app_serializer
 from celeriac.wire.headers import encode_mapping
 
@@ -35,6 +35,7 @@ class Producer:
     def __init__(self, conf: Settings, producer: MessageProducer) -> None:
         self._conf = conf
         self._producer = producer
+        self.broker_address = broker_address(conf, for_writing=True)
 
     def publish(
         self,

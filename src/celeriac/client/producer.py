@@ -30,11 +30,15 @@ from celeriac.system.processes import retain_heap
 
 if TYPE_CHECKING:
     from celeriac.client.async_producer import AsyncProducer
+    from celeriac.settings.adapters import BrokerAddress
 
 T = TypeVar("T")
 
 _generations = itertools.count(0, 1 << 20)
 """Spaced so widely that a generation plus a settings version never equals another generation."""
+
+_ADDRESSES_MAX = 64
+"""The number of other brokers to which a process stays connected."""
 
 
 class Batch:
@@ -53,6 +57,7 @@ class Batch:
         """The functions to call once the broker has accepted the messages."""
         self._lock = threading.Lock()
         self._messages: list[Message] = []
+        self._elsewhere: dict[MessageProducer, Batch] = {}
         self._is_open = True
         self._implicit: ImplicitTransactions | None = None
         self._began_in: object = None
@@ -88,6 +93,35 @@ class Batch:
         self.check_not_late()
         return False
 
+    def add_elsewhere(
+        self,
+        sender: MessageProducer,
+        message: Message,
+        retries: PublishRetries,
+        on_published: Callable[[], None] | None,
+    ) -> bool:
+        """Add a message for another broker. Return False, without adding it, if the batch has ended."""
+        with self._lock:
+            if not self._is_open:
+                return False
+            if sender not in self._elsewhere:
+                self._elsewhere[sender] = Batch(sender, None)
+            return self._elsewhere[sender].add((message,), retries, () if on_published is None else (on_published,))
+
+    def take_elsewhere(self) -> Collection[Batch]:
+        """Remove the messages for other brokers, and return them as one batch for each."""
+        if not self._elsewhere:
+            return ()
+        with self._lock:
+            batches = self._elsewhere.values()
+            self._elsewhere = {}
+            return batches
+
+    def send_elsewhere(self) -> None:
+        """Publish the messages for other brokers that were added so far."""
+        for batch in self.take_elsewhere():
+            batch.sender.send_batch(batch)
+
     @property
     def is_open(self) -> bool:
         """Whether the batch still accepts messages."""
@@ -96,7 +130,8 @@ class Batch:
     def holds(self, task_ids: Collection[str]) -> bool:
         """Return whether the batch is open and contains one of the tasks."""
         with self._lock:
-            return self._is_open and any(message.id in task_ids for message in self._messages)
+            is_elsewhere = any(batch.holds(task_ids) for batch in self._elsewhere.values())
+            return self._is_open and (is_elsewhere or any(message.id in task_ids for message in self._messages))
 
     def collect(self, call: Callable[..., object], *args: object) -> None:
         """Run ``call(*args)`` and add the messages that it sends."""
@@ -224,11 +259,16 @@ class MessageProducer:
     Args:
         make_broker: Returns a new broker that is not yet open.
         transactions: Returns the transactions that this broker joins by itself, if there are such.
+        make_other: Returns a new producer for an address, or None if this one serves it, as in a sandbox.
     """
 
     def __init__(
-        self, make_broker: Callable[[], Broker], transactions: Callable[[], ImplicitTransactions | None] = lambda: None
+        self,
+        make_broker: Callable[[], Broker],
+        transactions: Callable[[], ImplicitTransactions | None] = lambda: None,
+        make_other: Callable[[BrokerAddress], MessageProducer | None] = lambda _: None,
     ) -> None:
+        self._make_other = make_other
         self._make_broker = make_broker
         self.transactions = transactions
         self.generation: int
@@ -251,6 +291,8 @@ class MessageProducer:
         self.origin = f"gen{os.getpid()}@{platform.node()}"
         self.generation = next(_generations)
         self._async_producer: AsyncProducer | None = None
+        self._others: list[tuple[BrokerAddress, MessageProducer | None]] = []  # options are not hashable
+        self._others_lock = threading.Lock()
 
     def broker(self) -> Broker:
         """Return this process's broker, opening it if necessary.
@@ -270,9 +312,31 @@ class MessageProducer:
                     self._broker = broker
         return broker
 
+    def at(self, address: BrokerAddress) -> MessageProducer:
+        """Return the producer for an address, which may be this one. Does not connect."""
+        with self._others_lock:
+            for known, other in self._others:
+                if known == address:
+                    return other or self
+            other = self._make_other(address)
+            self._others.append((address, other))
+        self._close_others(kept=_ADDRESSES_MAX)
+        return other or self
+
+    def _close_others(self, kept: int) -> None:
+        with self._others_lock:
+            oldest = [self._others.pop(0) for _ in range(len(self._others) - kept)]
+        for _, other in oldest:
+            if other is not None:
+                other.close()
+
+    def unopened_broker(self) -> Broker:
+        """Return a broker that need not be open, to read its attributes. Raises BrokerMisconfigured."""
+        return self._broker or self._make_broker()
+
     def facts(self) -> BrokerFacts:
         """Return the facts of the broker without connecting to it. Raises BrokerMisconfigured."""
-        facts = self._facts or (self._broker or self._make_broker()).facts
+        facts = self._facts or self.unopened_broker().facts
         self._facts = facts
         return facts
 
@@ -313,6 +377,19 @@ class MessageProducer:
                 self.on_sent((message,))
         if on_published is not None:
             on_published()
+
+    def send_through(
+        self, other: MessageProducer, message: Message, retries: PublishRetries, on_published: Callable[[], None] | None
+    ) -> None:
+        """Publish a message on the broker of `other`, at once or when the caller's batch ends. Raises as `send` does."""
+        batch = self._own_batch()
+        if batch is not None and batch.is_transactional():
+            raise BrokerRejected(
+                f"connection: {message.task} goes to another broker, which a rollback cannot undo; send it after the "
+                "commit"
+            )
+        if batch is None or not batch.add_elsewhere(other, message, retries, on_published):
+            other.send(message, retries, on_published)
 
     def send_many(
         self, messages: Sequence[Message], retries: PublishRetries, on_published: Sequence[Callable[[], None]] = ()
@@ -379,12 +456,16 @@ class MessageProducer:
         return is_given or self.open_transaction() is not None
 
     def collect_messages(self, call: Callable[[], object]) -> list[Message]:
-        """Run `call` and return the messages that it sends, without publishing them. They count as published."""
+        """Run `call` and return the messages that it sends, without publishing them. They count as published.
+
+        Messages for other brokers are published now.
+        """
         batch = Batch(self, _batch.get())
         try:
             batch.collect(call)
         finally:
             messages = batch.end()
+        batch.send_elsewhere()
         _call_all(batch.on_published)
         return messages
 
@@ -427,6 +508,7 @@ class MessageProducer:
     def send_batch(self, batch: Batch) -> None:
         """Close a batch and publish its messages."""
         messages = batch.end()
+        batch.send_elsewhere()
         if not messages:
             return
         if batch.transaction is None:
@@ -438,6 +520,8 @@ class MessageProducer:
     async def asend_batch(self, batch: Batch) -> None:
         """Close a batch and publish its messages without blocking the event loop."""
         messages = batch.end()
+        for other in batch.take_elsewhere():
+            await other.sender.asend_batch(other)
         if batch.transaction is not None:
             self.send_batch(batch)  # the caller's connection must stay on the caller's thread
         elif messages and self.transactions() is not None:
@@ -448,6 +532,7 @@ class MessageProducer:
 
     def close(self) -> None:
         """Wait for pending asynchronous sends, then close the broker. The next send opens a new one."""
+        self._close_others(kept=0)
         if self._async_producer is not None:
             self._async_producer.close()
         with self._lock:

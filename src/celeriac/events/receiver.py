@@ -63,7 +63,7 @@ class Receiver:
     """A consumer of events that calls the handler for each event's type, or else the handler for ``*``.
 
     Args:
-        channel: Accepted for compatibility with Celery and ignored.
+        channel: The connection to the broker whose events `app.events.Receiver` receives. Defaults to the app's.
         handlers: A mapping from event type to a function that takes the event.
         routing_key: The events to receive, such as ``#`` for all or ``task.#`` for task events.
         node_id: The id of this receiver. Random by default.

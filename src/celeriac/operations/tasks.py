@@ -18,6 +18,7 @@ from celeriac.client.hidden import hidden_of
 from celeriac.client.journals.events import Recipient, notify
 from celeriac.client.journals.store import revoke_durable_tasks
 from celeriac.client.journals.views import JournalView, find_journal
+from celeriac.client.producer import MessageProducer
 from celeriac.control.client import NO_REPLY_TTL_S, request_replies, send_request
 from celeriac.control.messages import Request
 from celeriac.control.revocation import can_revoke_waiting, depths_for_revoking, free_lanes, unclaimed_unfinished_ids
@@ -384,6 +385,7 @@ class TaskOperations:
         terminate: bool = False,
         signal: str | None = None,
         send: Callable[[Request], object] | None = None,
+        producer: MessageProducer | None = None,
     ) -> None:
         """Revoke tasks: store the cancellations, notify the workers, and write REVOKED for those that are waiting.
 
@@ -395,6 +397,7 @@ class TaskOperations:
             signal: The name of the signal used to terminate them. SIGTERM by default.
             send: Sends a request to the workers, in place of a broadcast to all. `app.control.revoke` uses it to
                 select workers and to collect their replies.
+            producer: The producer for the broker that has the tasks, if that is not the app's.
 
         Raises:
             ValueError: `signal` is not a signal.
@@ -408,7 +411,7 @@ class TaskOperations:
         if cut_off := next(filter(is_cut_off, ids), None):
             text = "The id %s looks cut off: a task id usually has 36 characters. Only this exact id is revoked."
             log.warning(text, cut_off, extra={"action": "revoked_id_truncated"})
-        broker = app.producer.broker()  # senders revoke too, and need no second connection for it
+        broker = (producer or app.producer).broker()  # senders revoke too, and need no second connection for it
         if broker.admin is None:
             raise NotImplementedError(f"the {broker.facts.name} broker cannot store cancellations")
         if not broker.facts.cancels and broker.bus is None:

@@ -536,13 +536,13 @@ class AsyncResult(ResultBase, Generic[R_co]):
         A durable task that has begun gets `durable.Cancelled` at its next call, and is REVOKED after its clean-up.
 
         Args:
-            connection: Ignored; accepted for compatibility with Celery.
+            connection: A connection to the broker of the task. Defaults to the app's broker.
             terminate: Also stop the task if it is already running.
             signal: The name of the signal that `terminate` uses.
             wait: Ignored; accepted for compatibility with Celery.
             timeout: Ignored; accepted for compatibility with Celery.
         """
-        self.app.revoke(self.id, terminate=terminate, signal=signal)
+        self.app.revoke(self.id, terminate=terminate, signal=signal, connection=connection)
 
     def revoke_by_stamped_headers(
         self,
@@ -559,14 +559,16 @@ class AsyncResult(ResultBase, Generic[R_co]):
 
         Args:
             headers: The stamps, as names and values.
-            connection: Ignored; accepted for compatibility with Celery.
+            connection: A connection to the broker of the task. Defaults to the app's broker.
             terminate: Also stop matching tasks that are already running.
             signal: The name of the signal that `terminate` uses. Defaults to SIGTERM.
             wait: Passed on as the `reply` option.
             timeout: Seconds to wait for the workers. Defaults to 1.
         """
         given: dict[str, Any] = {"reply": wait} if timeout is None else {"reply": wait, "timeout": timeout}
-        self.app.control.revoke_by_stamped_headers(headers, terminate=terminate, signal=signal or "SIGTERM", **given)
+        self.app.control.revoke_by_stamped_headers(
+            headers, terminate=terminate, signal=signal or "SIGTERM", connection=connection, **given
+        )
 
     # Parents: the earlier steps of the workflow
 

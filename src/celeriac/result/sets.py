@@ -456,7 +456,7 @@ class ResultSet(ResultBase, Generic[R_co]):
         timeout: float | None = None,
     ) -> None:
         """Revoke all tasks in the set with a single request. The arguments are as for `AsyncResult.revoke`."""
-        self.app.revoke([leaf.id for leaf in self.leaves()], terminate=terminate, signal=signal)
+        self.app.revoke([leaf.id for leaf in self.leaves()], terminate=terminate, signal=signal, connection=connection)
 
     def as_list(self) -> list[str]:
         """Return the ids of all members and their parents."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, TypeGuard
+from typing import Any, NamedTuple, TypeGuard
 
 from celeriac.adapters.registry import (
     can_keep_results,
@@ -20,11 +20,16 @@ from celeriac.model.errors import BackendMisconfigured, BrokerMisconfigured, Imp
 from celeriac.model.failures import FailureLimits
 from celeriac.model.ports import Backend, Broker, ImplicitTransactions, StateBackend
 from celeriac.model.tls import find_tls_options
-from celeriac.model.urls import parse_url
+from celeriac.model.urls import mask_url, parse_url
 from celeriac.settings import Settings
 from celeriac.settings.near_misses import find_in_environment
 from celeriac.settings.serializers import key_ring_names, result_serializer_name
-from celeriac.settings.transport_options import find_for_backend, find_for_broker, find_for_store
+from celeriac.settings.transport_options import (
+    find_for_backend,
+    find_for_broker,
+    find_for_store,
+    find_replaced_transport,
+)
 from celeriac.wire.result_formats import ResultFormats
 from celeriac.wire.serialization.registry import find_serializer
 
@@ -154,10 +159,54 @@ def _is_rpc_in_broker(conf: Settings) -> bool:
     return conf["result_backend"] in ("rpc", "rpc://", "rpc:///") and broker_row(broker_url(conf)).keeps_results
 
 
+class BrokerAddress(NamedTuple):
+    """What a connection says about its broker."""
+
+    url: str
+    transport_options: Mapping[str, Any]
+    use_ssl: Any
+    """As the setting `broker_use_ssl`."""
+
+    def __repr__(self) -> str:
+        return mask_url(self.url)
+
+
+def broker_address(conf: Settings, for_writing: bool = False, url: str | None = None) -> BrokerAddress:
+    """Return the address for `url` or the configured URL, with the configured options."""
+    url = broker_url(conf, for_writing) if url is None else url
+    return BrokerAddress(url, conf["broker_transport_options"], conf["broker_use_ssl"])
+
+
+def is_own_broker(conf: Settings, address: BrokerAddress) -> bool:
+    """Return whether an address has the queues and login of the app's broker, and no other options. Does not connect."""
+    own = broker_address(conf, for_writing=True)
+    if address == own:
+        return True
+    if any(own.transport_options.get(name) != value for name, value in address.transport_options.items()):
+        return False
+    return _identity(conf, address) == _identity(conf, own)
+
+
+def _identity(conf: Settings, address: BrokerAddress) -> tuple[str | None, ...]:
+    """Return what all spellings of an address have in common."""
+    class_path, url = _locate_broker(conf, address.url)
+    # With a result backend on the same server, `store_id` would be that of the results.
+    options = {**_broker_options(conf, address, broker_row(url)), "result_backend": None}
+    parts = parse_url(url)
+    return open_broker_class(url, options, class_path).facts.store_id, parts.user, parts.password
+
+
 def make_broker(conf: Settings, for_writing: bool = False, url: str | None = None) -> Broker:
     """Return a new, unopened broker for `url` or the configured URL. Raises BrokerMisconfigured."""
-    is_configured = url is None
-    class_path, url = _locate_broker(conf, broker_url(conf, for_writing) if url is None else url)
+    broker = make_broker_at(conf, broker_address(conf, for_writing, url))
+    if url is None:
+        conf.warn_once(_ineffective_for_broker(conf))
+    return broker
+
+
+def make_broker_at(conf: Settings, address: BrokerAddress) -> Broker:
+    """Return a new, unopened broker for an address. Raises BrokerMisconfigured."""
+    class_path, url = _locate_broker(conf, address.url)
     transport = conf["broker_transport"]
     if transport is not None and (not isinstance(transport, str) or _CLASS_PREFIX.match(transport)):
         raise BrokerMisconfigured(
@@ -166,7 +215,7 @@ def make_broker(conf: Settings, for_writing: bool = False, url: str | None = Non
         )
     cls = load_broker_class(url, class_path)
     row = broker_row(url)
-    options = _broker_options(conf, row)
+    options = _broker_options(conf, address, row)
     results = backend_url(conf)
     if row.name and row.name == backend_row(results).name:
         # On the same server, broker and backend may share transactions.
@@ -177,10 +226,8 @@ def make_broker(conf: Settings, for_writing: bool = False, url: str | None = Non
         options["entities"] = lambda: conf.derived(make_entities)
     if cls.needs_state:
         options["state"] = make_state(conf)
-    broker = open_broker_class(url, options, class_path)
-    if is_configured:
-        conf.warn_once(_ineffective_for_broker(conf))
-    return broker
+    conf.warn_once(find_replaced_transport(url))
+    return open_broker_class(url, options, class_path)
 
 
 def implicit_transactions(conf: Settings) -> ImplicitTransactions | None:
@@ -215,6 +262,7 @@ def find_ineffective_options(conf: Settings) -> list[tuple[str, str]]:
 
 def _ineffective_for_broker(conf: Settings) -> Iterator[tuple[str, str]]:
     for url in (broker_url(conf), broker_url(conf, for_writing=True)):
+        yield from find_replaced_transport(url)
         yield from find_for_broker(conf, url, keeps_results=url == backend_url(conf))
     for setting in ("state_backend", "task_blob_store"):
         if conf[setting] not in (broker_url(conf), backend_url(conf)):
@@ -294,12 +342,15 @@ def _own_options(conf: Settings) -> dict[str, Any]:
         given = {**given, "has_results": False}
     else:
         given = {name: value for name, value in given.items() if name in (*_CONNECTION_OPTIONS, "global_keyprefix")}
-    return {**_options(conf), **_broker_tls(conf), **given}
+    return {**_options(conf), **_broker_tls(broker_address(conf)), **given}
 
 
 def _inherited_tls(conf: Settings, url: Any) -> dict[str, Any]:
     """Return the TLS settings of the result backend or broker on the same server, for a store that has none itself."""
-    for other, options in ((backend_url(conf), _backend_tls(conf)), (broker_url(conf), _broker_tls(conf))):
+    for other, options in (
+        (backend_url(conf), _backend_tls(conf)),
+        (broker_url(conf), _broker_tls(broker_address(conf))),
+    ):
         if options and (url == other or (is_same_server(url, other) and not find_tls_options(url, {}))):
             return options
     return {}
@@ -316,8 +367,8 @@ def is_same_server(*urls: Any) -> bool:
     return one[0] is not None and one == other
 
 
-def _broker_tls(conf: Settings) -> dict[str, Any]:
-    return find_tls_options("", {"broker_use_ssl": conf["broker_use_ssl"] or None, **conf["broker_transport_options"]})
+def _broker_tls(address: BrokerAddress) -> dict[str, Any]:
+    return find_tls_options("", {"broker_use_ssl": address.use_ssl or None, **address.transport_options})
 
 
 def _backend_tls(conf: Settings) -> dict[str, Any]:
@@ -373,10 +424,10 @@ def _row_settings(conf: Settings, row: Adapter) -> dict[str, Any]:
     return {name: conf[name] for name in row.settings if conf.get(name) is not None}
 
 
-def _broker_options(conf: Settings, row: Adapter) -> dict[str, Any]:
+def _broker_options(conf: Settings, address: BrokerAddress, row: Adapter) -> dict[str, Any]:
     derived = _BROKER_OPTIONS[row.name](conf) if row.name in _BROKER_OPTIONS else {}
-    options = {**_options(conf), **_broker_tls(conf), **derived, **_row_settings(conf, row)}
-    return {**options, **conf["broker_transport_options"]}
+    options = {**_options(conf), **_broker_tls(address), **derived, **_row_settings(conf, row)}
+    return {**options, **address.transport_options}
 
 
 def _backend_options(conf: Settings) -> dict[str, Any]:
@@ -407,7 +458,7 @@ def _sql_backend_options(conf: Settings) -> dict[str, Any]:
 
 def _rpc_options(conf: Settings) -> dict[str, Any]:
     """Return the options of a backend that sends results through the broker."""
-    broker = {"url": broker_url(conf), "options": _broker_options(conf, broker_row("amqp"))}
+    broker = {"url": broker_url(conf), "options": _broker_options(conf, broker_address(conf), broker_row("amqp"))}
     return {"result_persistent": bool(conf["result_persistent"]), "broker": broker}
 
 

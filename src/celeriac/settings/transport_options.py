@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 from urllib.parse import parse_qsl
@@ -40,6 +41,15 @@ def find_for_broker(conf: Mapping[str, Any], url: str, *, keeps_results: bool) -
     yield from _in_url("broker_url", url, row, table, () if of_backend == "driver" else of_backend)
     if ";" in url and row.name != "amqp" and conf["broker_failover_strategy"] not in (None, "round-robin"):
         yield "broker_failover_strategy", f"on {row.name}, the servers are tried in the order of broker_url"
+
+
+def find_replaced_transport(url: str) -> Iterator[tuple[str, str]]:
+    """Yield the same for a transport class that the program has registered with kombu for the scheme of `url`."""
+    scheme = url.partition(":")[0].partition("+")[0]
+    transport = getattr(sys.modules.get("kombu.transport"), "TRANSPORT_ALIASES", {}).get(scheme)
+    if transport is not None and not str(transport).startswith("kombu.transport."):
+        advice = f"tasks do not pass through {transport}; port it as docs/guides/write-a-broker.md describes"
+        yield f"{scheme!r} in kombu's TRANSPORT_ALIASES", advice
 
 
 def find_for_backend(conf: Mapping[str, Any], url: Any, *, is_brokers: bool) -> Iterator[tuple[str, str]]:

@@ -18,30 +18,37 @@ from celeriac.client.messages import Producer
 from celeriac.model.errors import BrokerUnavailable, OperationalError
 from celeriac.model.ports import Broker
 from celeriac.model.urls import mask_url
-from celeriac.settings.adapters import broker_url, make_broker
+from celeriac.settings.adapters import BrokerAddress, broker_url, make_broker_at
 
 _KOMBU_SCHEMES = {"amqp": "amqp", "amqps": "amqp", "pyamqp": "amqp"}
 _KOMBU_SCHEMES |= dict.fromkeys(("redis", "rediss", "redis+socket", "sentinel"), "redis")
 """The schemes for which kombu reads and writes the same queues as Celeriac, with the driver that it needs."""
+_URL_PARTS = frozenset({"userid", "password", "virtual_host", "port", "transport"})
 
 
 def connect(app: Celeriac, url: str | None, for_writing: bool, options: Mapping[str, Any]) -> Any:
     """Return an unopened connection to `url`, or to the app's broker."""
     conf = app.conf
     url = url or broker_url(conf, for_writing)
+    given = {name: value for name, value in options.items() if value is not None}
+    given["transport_options"] = {**conf["broker_transport_options"], **given.get("transport_options", {})}
+    address = BrokerAddress(url, given["transport_options"], given.get("ssl", conf["broker_use_ssl"]))
+    url_parts = sorted(_URL_PARTS.intersection(given))
     driver = _KOMBU_SCHEMES.get(url.partition("://")[0])
     if driver is None or find_spec(driver) is None or conf["broker_transport_options"].get("cluster"):
-        return AdapterConnection(make_broker(conf, for_writing, url), url)
-    given = {name: value for name, value in options.items() if value is not None}
+        if url_parts:
+            raise TypeError(f"{url_parts[0]} cannot be applied to a connection to {mask_url(url)}; write it in the URL")
+        return AdapterConnection(make_broker_at(conf, address), address)
     defaults = {
         "ssl": conf["broker_use_ssl"],
         "connect_timeout": conf["broker_connection_timeout"],
         "login_method": conf["broker_login_method"],
         "failover_strategy": conf["broker_failover_strategy"] or "round-robin",
     }
-    given["transport_options"] = {**conf["broker_transport_options"], **given.get("transport_options", {})}
     connection = KombuConnection(url, **{**defaults, **given})
-    connection.make_own = lambda: Connection(make_broker(conf, for_writing, url), mask_url(url))
+    if not url_parts:  # otherwise the address is read from the connection, as kombu has combined them
+        connection.broker_address = address
+    connection.make_own = lambda: Connection(make_broker_at(conf, address), mask_url(url))
     return connection
 
 
@@ -49,6 +56,7 @@ class KombuConnection(kombu.Connection):
     """A kombu connection that Celeriac's functions also accept, such as those of `celery.contrib.migrate`."""
 
     make_own: Any
+    broker_address: BrokerAddress | None = None
 
     @cached_property
     def _own(self) -> Connection:
@@ -121,8 +129,9 @@ class AdapterConnection(Connection):
         "kombu is used only on RabbitMQ, and on Redis with celery[redis]; publish with app.producer_or_acquire()",
     )
 
-    def __init__(self, broker: Broker, url: str) -> None:
-        super().__init__(broker, mask_url(url))
+    def __init__(self, broker: Broker, address: BrokerAddress) -> None:
+        url = address.url
+        super().__init__(broker, mask_url(url), address)
         self._url = url
         self.transport_cls = name = broker_row(url).name or url.partition("://")[0]
         self.transport = SimpleNamespace(driver_type=name, driver_name="celeriac")

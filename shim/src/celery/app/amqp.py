@@ -353,6 +353,7 @@ class AMQP:
         own.update(link=links["callbacks"], link_error=links["errbacks"])
         custom = {key: value for key, value in headers.items() if key not in STANDARD_HEADERS}
         options["headers"] = {**custom, **(options.get("headers") or {})}
+        options["producer"] = producer
         return Celeriac.send_task(self.app, name, args, kwargs, **{**own, **options})
 
 

@@ -29,7 +29,7 @@ class EventReceiver(Receiver):
         **_queue_options: Any,
     ) -> None:
         app = app_or_default(app or self.app)
-        super().__init__(channel, handlers, routing_key, node_id, app.events, queue_prefix, accept)
+        super().__init__(channel, handlers, routing_key, node_id, app.events.through(channel), queue_prefix, accept)
         self.app, self.connection, self.queue_prefix = app, channel, queue_prefix or app.conf["event_queue_prefix"]
         self.clock, self.adjust_clock, self.forward_clock = app.clock, app.clock.adjust, app.clock.forward
 
@@ -45,8 +45,9 @@ class EventDispatcher(Dispatcher):
         app: Celeriac | None = None,
         **options: Any,
     ) -> None:
-        for name in ("channel", "serializer", "delivery_mode"):
+        channel = options.pop("channel", None)
+        for name in ("serializer", "delivery_mode"):
             options.pop(name, None)
         self.app, self.connection = app_or_default(app), connection
-        super().__init__(self.app.events, hostname, enabled=enabled, **options)
+        super().__init__(self.app.events.through(connection or channel), hostname, enabled=enabled, **options)
         self.pid, self.serializer, self.headers = os.getpid(), "json", {"hostname": self.hostname}

@@ -1,0 +1,119 @@
+"""The options ``connection`` and ``producer``, with which a caller chooses another broker than the app's.
+
+Only the address of such an object is used. Messages go through a `MessageProducer` that the process keeps for it.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping
+from typing import Any
+from urllib.parse import quote
+
+from celeriac.client.producer import MessageProducer
+from celeriac.client.protocols import AppLike
+from celeriac.client.resolved import ResolvedOptions
+from celeriac.model.errors import BrokerRejected
+from celeriac.model.message import Message
+from celeriac.model.urls import netloc
+from celeriac.settings.adapters import BrokerAddress
+
+BROKER_CHOICES = ("connection", "producer", "publisher")
+"""The call options that choose a broker. The first that is given decides."""
+
+
+def producer_for(app: AppLike, options: Mapping[str, Any]) -> MessageProducer:
+    """Return the producer for the broker that `options` choose. That is `app.producer` for the app's own broker.
+
+    Raises:
+        TypeError: An option has a value that cannot be used.
+        BrokerMisconfigured: The address is invalid.
+    """
+    for name in BROKER_CHOICES:
+        given = options.get(name)
+        if given is not None:
+            return given if isinstance(given, MessageProducer) else app.producer.at(_address_of(name, given))
+    return app.producer
+
+
+def broker_choice(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return those of `options` that choose a broker."""
+    return {name: options[name] for name in BROKER_CHOICES if options.get(name) is not None}
+
+
+def _address_of(option: str, given: Any) -> BrokerAddress:
+    address = getattr(given, "broker_address", None)
+    if isinstance(address, BrokerAddress):
+        return address
+    kombu = sys.modules.get("kombu")  # the program has imported it if the object is kombu's
+    if kombu is not None:
+        if isinstance(given, kombu.Connection):
+            return _kombu_address(option, given)
+        if isinstance(given, kombu.Producer):
+            classes = type(given).__mro__
+            if any("publish" in vars(each) for each in (given, *classes[: classes.index(kombu.Producer)])):
+                raise TypeError(
+                    f"{option}: {type(given).__name__} overrides publish(), which is not called for tasks; pass its "
+                    "connection as connection=, and change messages in a receiver of before_task_publish"
+                )
+            return _address_of(option, given.connection or given.channel)
+        if isinstance(given, getattr(sys.modules.get("kombu.transport.base"), "StdChannel", ())):
+            return _address_of(option, given.connection and given.connection.client)
+    raise TypeError(
+        f"{option}: this {type(given).__name__} does not name a broker; use app.connection_for_write(url). To send a "
+        "task when a database connection or session commits, pass that as transaction="
+    )
+
+
+def _kombu_address(option: str, connection: Any) -> BrokerAddress:
+    """Return the address of a `kombu.Connection`. Its ``as_uri`` omits alternates, and adds a default login."""
+    scheme = connection.transport_cls or "amqp"
+    if not (isinstance(scheme, str) and scheme.isalnum()):
+        raise TypeError(f"{option}: the kombu transport class {scheme} cannot be used; use a built-in broker URL")
+    host = connection.hostname or ""
+    if connection.uri_prefix:
+        url = f"{connection.uri_prefix}+{host}"
+    elif "://" in host:
+        url = host
+    else:
+        path = "" if connection.virtual_host in (None, "/") else quote(str(connection.virtual_host), safe="")
+        url = f"{scheme}://{_kombu_login(connection)}{netloc(host, connection.port)}/{path}"
+    is_listed = any(host in each for each in connection.alt)  # not if the others were given as ``alternates``
+    urls = connection.alt if is_listed and len(connection.alt) > 1 else [url, *connection.alt]
+    return BrokerAddress(";".join(urls), dict(connection.transport_options), connection.ssl)
+
+
+def _kombu_login(connection: Any) -> str:
+    user = quote(connection.userid or "", safe="")
+    password = connection.password() if callable(connection.password) else connection.password
+    if password:
+        return f"{user}:{quote(password, safe='')}@"
+    return f"{user}@" if user else ""
+
+
+def check_task(resolved: ResolvedOptions) -> None:
+    """Raise BrokerRejected if a task cannot be sent to another broker."""
+    if resolved.policy.compares_calls or resolved.policy.is_durable:
+        raise BrokerRejected(
+            f"connection: {resolved.send.task} has unique_for, debounce or durable, whose state belongs to the app's "
+            "own broker; send it with an app that has the other broker as its broker_url"
+        )
+
+
+def check_chord(app: AppLike, options: Mapping[str, Any]) -> None:
+    """Raise BrokerRejected if the workers of the chosen broker would not find a chord in their result store."""
+    is_elsewhere = producer_for(app, options) is not app.producer
+    if is_elsewhere and app.conf["result_backend"] in (None, "rpc", "rpc://"):
+        raise BrokerRejected(
+            "connection: a chord is counted in the result store, which is the app's own broker; set result_backend to "
+            "the store that the workers of the other broker use"
+        )
+
+
+def check_message(producer: MessageProducer, message: Message) -> None:
+    """Raise BrokerRejected if a message was routed for the app's broker in a way that another cannot follow."""
+    if message.exchange and not producer.unopened_broker().has_exchanges:
+        raise BrokerRejected(
+            f"connection: the {producer.facts().name} broker has no exchanges, and {message.task} is routed to "
+            f"{message.exchange!r}; send it directly to a queue"
+        )
