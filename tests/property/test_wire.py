@@ -32,6 +32,8 @@ CONTENT_TYPES = [
     "x",
 ]
 
+EXCEPTION_KEYS = [f"exc_{key}" for key in ("type", "message", "module", "text", "absent", "group", "bases", "variant")]
+
 REFUSED = object()
 
 
@@ -264,9 +266,7 @@ def test_an_arbitrary_message_is_read_or_refused_with_a_decode_error(message):
     st.binary(max_size=100)
     | st.dictionaries(
         st.sampled_from(["status", "result", "task_id", "exc_type", "stamped_headers", "children"]),
-        odd
-        | st.sampled_from(["SUCCESS", "FAILURE"])
-        | st.dictionaries(st.sampled_from(["exc_type", "exc_message", "exc_module"]), odd),
+        odd | st.sampled_from(["SUCCESS", "FAILURE"]) | st.dictionaries(st.sampled_from(EXCEPTION_KEYS), odd),
     ).map(lambda value: json.dumps(value).encode())
 )
 def test_an_arbitrary_record_is_read_or_refused(payload):

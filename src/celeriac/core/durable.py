@@ -165,6 +165,8 @@ class Journal(Struct, frozen=True, omit_defaults=True):
     may_be_in_step: bool = False
     """Set when a run is revoked or taken over, until its step has ended. That step may have had its effect, so the next
     run repeats it before it raises `Cancelled`."""
+    class_replays: int = 0
+    """The runs since the last end of a step that were repeated, because the body loaded the class of an error late."""
     wait: Wait | None = None
     has_timers: bool = False
     end: str = ""
@@ -337,6 +339,11 @@ def revoked(journal: Journal, revocation: Revocation) -> Journal | None:
 def between_steps(journal: Journal) -> Journal:
     """Record that no step is running."""
     return replace(journal, may_be_in_step=False) if journal.may_be_in_step else journal
+
+
+def with_class_replays(journal: Journal, count: int) -> Journal:
+    """Set `Journal.class_replays`."""
+    return replace(journal, class_replays=count)
 
 
 # ---------------------------------------------------------------- entries

@@ -14,11 +14,11 @@ from msgspec.structs import replace
 from celeriac.core.engine.effects import FinalState
 from celeriac.core.execute import traceback_text
 from celeriac.model import errors
-from celeriac.model.errors import EncodeError, TaskError, UnpickleableExceptionWrapper
+from celeriac.model.errors import EncodeError, TaskError
 from celeriac.model.hidden import hides_all
 from celeriac.model.message import ErrorSummary, Head, Record
 from celeriac.model.run import ExceptionInfo, Outcome, ResultPolicy
-from celeriac.wire.exceptions import format_exception, name_of, shown_error
+from celeriac.wire.exceptions import format_exception, shortened_error, shown_error
 from celeriac.wire.records import RecordHead, encode_failure
 from celeriac.wire.serialization.serializers import accepted_serializer
 
@@ -44,8 +44,7 @@ def failure_record(
         record = encode_failure(head, error, traceback, done_at, state)
         require_fit(len(record.payload), bytes_max, "the exception")
     except Exception:  # noqa: BLE001 - encoding an exception calls user code
-        module, name = name_of(type(error))
-        short = UnpickleableExceptionWrapper(module, name, (), format_exception(error)[:_TEXT_CHARS_MAX])
+        short = shortened_error(error, _TEXT_CHARS_MAX)
         bare = RecordHead(head.task_id, expires_s=head.expires_s, reply_to=head.reply_to)
         tail = traceback[-_TEXT_CHARS_MAX:] if traceback else None
         try:

@@ -33,7 +33,7 @@ from celeriac.runtime.batches import batched
 from celeriac.settings.adapters import make_backend, result_formats
 from celeriac.settings.serializers import accepted_content
 from celeriac.wire.encrypted_results import token_of
-from celeriac.wire.exceptions import placeholder_class
+from celeriac.wire.exception_classes import placeholder_class
 from celeriac.wire.records import ResultMeta, decode_record
 from celeriac.wire.result_formats import ResultFormats
 from celeriac.wire.serialization.serializers import RUNS_CODE

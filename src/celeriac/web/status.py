@@ -18,6 +18,7 @@ from celeriac.model.errors import (
 )
 from celeriac.operations import InvalidArgument, TaskStatus
 from celeriac.web.security import RequestError
+from celeriac.wire.exception_classes import origin_of
 from celeriac.wire.records import SAVED_GROUP
 from celeriac.wire.saferepr import saferepr
 from celeriac.wire.serialization.serializers import RUNS_CODE
@@ -86,6 +87,13 @@ def server_errors(setting: str) -> Generator[None]:
         raise RequestError(setting, f"the server is unavailable; {advice}", 503) from exc
 
 
+def _error_text(error: BaseException, tracebacks: bool) -> str:
+    """Return the text of an error. Further lines that come from its attributes quote input, such as a query's values."""
+    text = str(error)
+    is_from_arguments = origin_of(error) is None or text == BaseException.__str__(error)
+    return text if tracebacks or is_from_arguments else text.partition("\n")[0]
+
+
 def status_to_dict(status: TaskStatus, *, tracebacks: bool = False) -> dict[str, Any]:
     """Return a status in the format of `read_status`."""
     value = status.value
@@ -94,7 +102,7 @@ def status_to_dict(status: TaskStatus, *, tracebacks: bool = False) -> dict[str,
         "id": status.id,
         "status": status.state,
         "ready": status.ready,
-        "result": str(value) if isinstance(value, BaseException) else _as_json_value(value),
+        "result": _error_text(value, tracebacks) if isinstance(value, BaseException) else _as_json_value(value),
         "progress": None if progress is None else progress.as_meta(),
     }
     if isinstance(value, BaseException):

@@ -12,8 +12,8 @@ from celeriac.model.errors import ContentDisallowed, DecodeError, SecurityError,
 from celeriac.model.ports import Serializer
 from celeriac.model.states import EXCEPTION_STATES
 from celeriac.wire.encrypted_results import check_clear_result, decrypt_result, encrypt_result, token_of
-from celeriac.wire.exceptions import ensure_picklable, exception_from, exception_record
-from celeriac.wire.records import COMPRESSED_MARK, decompress_record
+from celeriac.wire.exceptions import exception_from
+from celeriac.wire.records import COMPRESSED_MARK, decompress_record, stored_error
 from celeriac.wire.result_formats import ResultFormats
 from celeriac.wire.serialization.encryption import ENCRYPTED
 from celeriac.wire.serialization.json import decode
@@ -34,7 +34,7 @@ def encode_part(task_id: str, state: str, value: Any, serializer: Serializer) ->
         EncodeError: The value cannot be serialized.
     """
     if state in EXCEPTION_STATES:
-        value = ensure_picklable(value) if serializer.name == "pickle" else exception_record(value, serializer.dumps)
+        value = stored_error(value, serializer)
     if serializer.content_type == ENCRYPTED:
         value = encrypt_result(serializer, task_id, state, {"result": value})
         serializer = JSON

@@ -3,22 +3,50 @@
 Celeriac's exceptions are written under the names of their counterparts in Celery, kombu and billiard, and those names
 are read back as Celeriac's classes. A class without a counterpart is written under its own name in data formats. A
 pickle must name an importable class, so it uses the nearest base class that has a counterpart.
+
+A record has Celery's ``exc_type``, ``exc_module`` and ``exc_message``, which holds the arguments. Readers call the class with
+them. The writer tries that first, and where it would give another error, adds keys that Celery ignores:
+
+- ``exc_text``: the text of the error.
+- ``exc_absent``: the names of the attributes that would get a wrong value.
+- ``exc_group``: the message of an exception group, and the records of its members.
+- ``exc_variant``: for a class that is made at run time, its `variant_of`.
+- ``exc_bases`` and ``exc_defines``: for such a class and in journals, its bases and the names that it adds to them.
 """
 
 from __future__ import annotations
 
-import sys
+import builtins
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum
-from functools import lru_cache, partial
-from types import MemberDescriptorType, ModuleType
-from typing import Any
+from functools import partial
+from typing import Any, cast
 
 from celeriac.model import errors
 from celeriac.model.errors import DecodeError, SecurityError, UnpickleableExceptionWrapper
 from celeriac.model.hidden import ENCRYPTED_TEXT, hides_all
 from celeriac.wire.converters import make_strict_converter
+from celeriac.wire.exception_classes import (
+    ABSENT,
+    SCALARS,
+    ErrorClass,
+    Origin,
+    attributes_of,
+    default_of,
+    has_unnamed_code,
+    instantiate,
+    is_named,
+    loaded,
+    loaded_classes,
+    origin_of,
+    placeholder_class,
+    public_names,
+    set_args,
+    set_attributes,
+    stand_in,
+    variant_of,
+)
 from celeriac.wire.saferepr import saferepr
 from celeriac.wire.serialization.models import is_model, plain_model
 
@@ -129,28 +157,129 @@ def name_to_import(cls: type[BaseException]) -> Name:
     return "builtins", "Exception"
 
 
+CARRIED_RECORD = "__celeriac_record__"
+"""The attribute in which a pickled exception carries its record, if unpickling alone would change it."""
+
 _TEXT_CHARS_MAX = 4096
-_NAME_CHARS_MAX = 200
-_ABSENT = object()
+_ERROR_CHARS_MAX = 65_536
+_BASES_MAX = 32
+_NAMESAKES_MAX = 128
+"""Of more classes with one name, so many of the oldest and of the newest are used. The others mostly await collection."""
 _CONTAINERS: Mapping[str, type] = {cls.__name__: cls for cls in (list, tuple, set, frozenset, dict)}
-_UNRECORDED_SLOTS = frozenset({(BaseException, "__suppress_context__"), (AttributeError, "obj")})
-"""The first belongs to the traceback, and the second may be any object of the program."""
+_GROUP: Any = getattr(builtins, "BaseExceptionGroup", ())
 
 
-def exception_record(exc: BaseException, encodable: Callable[[Any], object]) -> dict[str, Any]:
-    """Return an exception's type, arguments and module as a dict. Never raises.
+def exception_record(
+    exc: BaseException, encodable: Callable[[Any], object], carried: Mapping[str, Any] | None = None
+) -> dict[str, Any]:
+    """Return the record of an exception, which holds none of its attributes. Never raises.
 
-    Arguments that `encodable` rejects are replaced by their repr. If the arguments cannot be read at all, only the name
-    is recorded.
+    Args:
+        exc: The exception. If its arguments cannot be read, they are left out.
+        encodable: Raises for a value that cannot be stored. Such an argument is replaced by its repr.
+        carried: The attributes that reach the reader in another way.
     """
     if isinstance(exc, UnpickleableExceptionWrapper):
         return {"exc_type": exc.exc_cls_name, "exc_message": [exc.text], "exc_module": exc.exc_module}
-    module, name = name_of(type(exc))
+    args = _args_of(exc)
+    if isinstance(exc, OSError) and type(exc).__module__ == "builtins" and origin_of(exc) is None:
+        args = cast("tuple[Any, ...]", exc.__reduce__()[1])  # with the file names, which `args` omits
+    message = [_encodable_or_text(arg, encodable) for arg in args]
+    record = _record(exc, message, carried or {}) | {"exc_message": message}
+    if members := members_of(exc):
+        title = _encodable_or_text(cast("Any", exc).message, encodable)
+        with suppress(RecursionError):  # the arguments still describe the members
+            record["exc_group"] = [title, [exception_record(member, encodable) for member in members]]
+    return record
+
+
+def members_of(error: BaseException) -> Sequence[BaseException]:
+    """Return the members of an exception group, which Python has from 3.11 on."""
+    return getattr(error, "exceptions", ()) if isinstance(error, _GROUP) else ()
+
+
+def identity_of(cls: ErrorClass) -> dict[str, Any]:
+    """Return the keys of a record by which `classes_of` finds a class."""
+    module, name = name_of(cls)
+    record = {"exc_type": name, "exc_message": [], "exc_module": module}  # in Celery's order
+    if (module, name) in READ_AS or is_named(cls):
+        return record
+    return {**record, **_lineage_of(cls), "exc_variant": variant_of(cls)}
+
+
+def _lineage_of(cls: ErrorClass) -> dict[str, Any]:
+    bases = [[*name_of(base)] for base in cls.__mro__[1:] if issubclass(base, Exception)]
+    return {"exc_bases": bases, "exc_defines": public_names(cls)}
+
+
+def _record(exc: BaseException, args: Sequence[Any], attributes: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the class of an exception, and the corrections for a reader that has these arguments and attributes."""
+    if origin := origin_of(exc):
+        return {key: value for key, value in origin.record.items() if str(key).startswith("exc_")}
+    cls = type(exc)
+    record = identity_of(cls)
+    if cls.__module__ == OWN_MODULE and isinstance(exc, (errors.TaskPredicate, errors.TimeoutError)):
+        return record  # their further attributes, and the diagnosis in the text, concern only this process
+    trial = instantiate(cls, _copied(args)) if _may_call(cls, record) else None
+    if trial is not None:
+        set_attributes(trial, attributes)
+    text = text_of(exc)
+    if text is not None and not _shows_text(trial, exc, text):
+        record["exc_text"] = text
+    if absent := sorted(wrong_attributes(trial, exc).keys() - attributes.keys()):
+        record["exc_absent"] = absent
+    return record
+
+
+def _copied(args: Sequence[Any]) -> list[Any]:
+    """Copy the containers among arguments, because a constructor may change them."""
+    return [arg.copy() if type(arg) in (list, dict, set) else arg for arg in args]
+
+
+def _shows_text(trial: BaseException | None, exc: BaseException, text: str) -> bool:
+    """Return whether the arguments give this text with any serializer, and also to a reader that lacks the class."""
+    args = _args_of(exc)
+    if trial is None or not all(type(arg) in SCALARS for arg in args) or not _is_same(_args_of(trial), args):
+        return False
+    is_always_loaded = type(exc).__module__ in ("builtins", OWN_MODULE)
+    return text_of(trial) == text and (is_always_loaded or text_of(Exception(*args)) == text)
+
+
+def text_of(error: BaseException) -> str | None:
+    """Return the text of an error in a form that can be stored, or None if it cannot be shown."""
+    try:
+        return str(error)[:_ERROR_CHARS_MAX].encode("utf-8", "backslashreplace").decode("utf-8")
+    except Exception:  # noqa: BLE001 - `__str__` is user code
+        return None
+
+
+def wrong_attributes(copy: BaseException | None, original: BaseException) -> dict[str, Any]:
+    """Return the attributes for which a copy, or else the class, has another value than the original."""
+    expected = attributes_of(original)
+    shown = {name: default_of(type(original), name) for name in map(str, expected)}
+    if copy is not None:
+        shown |= attributes_of(copy)
     return {
-        "exc_type": name,
-        "exc_message": [_encodable_or_text(arg, encodable) for arg in _args_of(exc)],
-        "exc_module": module,
+        name: value
+        for name, value in shown.items()
+        if value is not ABSENT and not _is_same(value, expected.get(name, ABSENT))
     }
+
+
+def _is_same(one: Any, other: Any) -> bool:
+    with suppress(Exception):  # comparisons are user code
+        if one is other or one == other:
+            return True
+        return type(one) is type(other) and bool(one.__reduce_ex__(2) == other.__reduce_ex__(2))  # it has no `__eq__`
+    return False
+
+
+def shortened_error(exc: BaseException, chars_max: int) -> BaseException:
+    """Return an error of the same class that has nothing but the beginning of the text."""
+    text = (text_of(exc) or format_exception(exc))[:chars_max]
+    record = _record(exc, [text], {}) | {"exc_message": [text], "exc_text": text}
+    record.pop("exc_group", None)
+    return _rebuilt(record, [text], {})
 
 
 def _encodable_or_text(value: Any, encodable: Callable[[Any], object]) -> Any:
@@ -159,19 +288,6 @@ def _encodable_or_text(value: Any, encodable: Callable[[Any], object]) -> Any:
     except Exception:  # noqa: BLE001 - hooks are user code
         return saferepr(value, _TEXT_CHARS_MAX)
     return value
-
-
-def ensure_picklable(exc: BaseException) -> BaseException:
-    """Return the exception if it survives pickling, else a wrapper that keeps its name and text."""
-    import pickle  # few programs need it
-
-    try:
-        pickle.loads(pickle.dumps(exc))  # our own bytes
-    except Exception:  # noqa: BLE001 - reduce hooks and constructors are user code
-        args = [saferepr(arg, _TEXT_CHARS_MAX) for arg in _args_of(exc)]
-        module, name = name_of(type(exc))
-        return UnpickleableExceptionWrapper(module, name, args, format_exception(exc))
-    return exc
 
 
 def format_exception(exc: BaseException) -> str:
@@ -194,41 +310,45 @@ def _args_of(exc: BaseException) -> tuple[Any, ...]:
 
 
 def exception_from(record: Any) -> BaseException:
-    """Rebuild an exception from its record, without importing anything.
+    """Rebuild an exception from its record or its unpickled form, without importing anything.
 
-    If the module is loaded and has a class of that name, it is instantiated with the recorded arguments. If the
-    constructor rejects them (its signature differs from what it passed to ``super().__init__``), it is bypassed: the
-    exception has the right class and text, but lacks the attributes that the constructor sets. An unknown class is
-    replaced by a placeholder with the same name.
+    It has the recorded text, and those attributes that its constructor derives correctly from the arguments. A class
+    that is not loaded is replaced by a stand-in with the same name.
 
     Raises:
         SecurityError: The name refers to something other than an exception class.
         DecodeError: The record is malformed or has no type.
     """
-    if isinstance(record, BaseException):
-        return record
     if isinstance(record, str):
         return Exception(record)
+    if not isinstance(record, BaseException):
+        return _read(record, {})
+    if CARRIED_RECORD not in vars(record):
+        return record
+    attributes = {} if isinstance(record, UnpickleableExceptionWrapper) else attributes_of(record)
+    attributes.pop(CARRIED_RECORD, None)
+    return _read(vars(record)[CARRIED_RECORD], attributes, pickled=record)
+
+
+def _read(record: Any, attributes: Mapping[str, Any], pickled: BaseException | None = None) -> BaseException:
     if not isinstance(record, dict):
         raise DecodeError(f"an exception record is a {type(record).__name__}, not a mapping")
     name = record.get("exc_type")
-    module = record.get("exc_module")
     if not isinstance(name, str) or not name:
         raise DecodeError("an exception record has no 'exc_type'")
-    cls = _class_of(module if isinstance(module, str) else "", name)
+    if not isinstance(record.get("exc_module"), str):
+        record = {**record, "exc_module": ""}
     message = record.get("exc_message")
     if message is None:
         message = ()
     args = message if isinstance(message, (list, tuple)) else (message,)
-    for make in (cls, partial(cls.__new__, cls)):
-        try:
-            made: Any = make(*args)
-            _ = str(made), repr(made)
-        except Exception:  # noqa: BLE001, S112 - constructors are user code
-            continue
-        if isinstance(made, BaseException):
-            return made
-    return Exception(f"{cls.__name__}({', '.join(saferepr(arg) for arg in args)})")
+    try:
+        if "exc_group" in record:
+            title, members = record["exc_group"]
+            args = (title, [exception_from(member) for member in members])
+        return _rebuilt(record, args, attributes, pickled)
+    except (AttributeError, LookupError, RecursionError, TypeError, ValueError) as error:
+        raise DecodeError(f"the record of the exception {name[:80]!r} is malformed: {error}") from None
 
 
 def caught_error_record(exc: BaseException, encodable: Callable[[Any], object]) -> dict[str, Any]:
@@ -242,28 +362,25 @@ def caught_error_record(exc: BaseException, encodable: Callable[[Any], object]) 
 
 def _caught_record(exc: BaseException, encodable: Callable[[Any], object], parents: tuple[int, ...]) -> dict[str, Any]:
     args = []
+    tagged_args = []
     for arg in _args_of(exc):
         try:
-            args.append(_tagged(arg, encodable, parents))
+            tagged_args.append(_tagged(arg, encodable, parents))
+            args.append(arg)
         except Exception:  # noqa: BLE001 - hooks are user code
-            args.append(["plain", saferepr(arg, _TEXT_CHARS_MAX)])
+            args.append(saferepr(arg, _TEXT_CHARS_MAX))
+            tagged_args.append(["plain", args[-1]])
     attributes = {}
-    for name in (*vars(exc), *_slots_of(type(exc))):
-        with suppress(Exception):  # an empty slot, or a value that cannot be encoded
-            value = vars(exc)[name] if name in vars(exc) else getattr(exc, name)
-            attributes[name] = _tagged(value, encodable, parents)
-    bases = [[*name_of(cls)] for cls in type(exc).__mro__[1:] if issubclass(cls, Exception)]
-    return {**exception_record(exc, encodable), "bases": bases, "args": args, "attributes": attributes}
-
-
-def _slots_of(cls: type) -> list[str]:
-    """Return the attributes that are not in an instance's dict: ``__slots__``, and fields such as OSError's errno."""
-    return [
-        name
-        for base in cls.__mro__
-        for name, member in vars(base).items()
-        if isinstance(member, MemberDescriptorType) and (base, name) not in _UNRECORDED_SLOTS
-    ]
+    tagged_attributes = {}
+    for name, value in attributes_of(exc).items():
+        with suppress(Exception):  # it cannot be encoded
+            tagged_attributes[name] = _tagged(value, encodable, parents)
+            attributes[name] = value
+    record = _record(exc, args, attributes)
+    if origin_of(exc) is None:
+        record |= _lineage_of(type(exc))
+    message = [_encodable_or_text(arg, encodable) for arg in args]
+    return {**record, "exc_message": message, "args": tagged_args, "attributes": tagged_attributes}
 
 
 def _tagged(value: Any, encodable: Callable[[Any], object], parents: tuple[int, ...]) -> list[Any]:
@@ -303,7 +420,7 @@ def _untagged(tagged: Sequence[Any]) -> Any:
         except TypeError:  # a key or a member of a set has stayed plain, and is not hashable
             return items
     plain = _untagged(content)
-    cls = _loaded(*class_name)
+    cls = loaded(*class_name)
     is_allowed = isinstance(cls, type) and (issubclass(cls, Enum) or is_model(cls) or _is_named_tuple(cls))
     convert = make_strict_converter(cls) if is_allowed else None
     try:
@@ -319,70 +436,88 @@ def _is_named_tuple(cls: type) -> bool:
 def caught_error_from(record: Mapping[str, Any]) -> Exception:
     """Rebuild the exception of `caught_error_record`, without importing anything.
 
-    An exception class that is not loaded, or cannot be instantiated, is replaced by its nearest base that can. An enum or
-    a model whose class is not loaded stays plain data.
+    An exception class that is not loaded is replaced by a stand-in with those of its bases that are. An enum or a model
+    whose class is not loaded stays plain data.
     """
-    error = _rebuilt(record) if "args" in record else exception_from(record)
+    if "args" in record:
+        attributes = {name: _untagged(tagged) for name, tagged in record["attributes"].items()}
+        error = _rebuilt(record, [*map(_untagged, record["args"])], attributes)
+    else:
+        error = exception_from(record)
     return error if isinstance(error, Exception) else errors.TaskError(format_exception(error))
 
 
-def _rebuilt(record: Mapping[str, Any]) -> BaseException:
-    args = tuple(map(_untagged, record["args"]))
-    attributes = {name: _untagged(tagged) for name, tagged in record["attributes"].items()}
-    for module, name in ((record["exc_module"], record["exc_type"]), *record["bases"]):
-        cls = _class_of(module, name)
-        if cls is Exception or cls is placeholder_class(module, name[:_NAME_CHARS_MAX]):
-            continue
-        for make in (cls, partial(cls.__new__, cls)):
-            with suppress(Exception):  # constructors are user code, and need not accept what they have passed on
-                error: BaseException = make(*args)
-                if type(error) is cls:
-                    return _restored(error, args, attributes)
-    is_plain = (record["exc_module"], record["exc_type"]) == name_of(Exception)
-    cls = Exception if is_plain else placeholder_class(record["exc_module"], record["exc_type"][:_NAME_CHARS_MAX])
-    return _restored(cls(), args, attributes)
-
-
-def _restored(error: BaseException, args: tuple[Any, ...], attributes: Mapping[str, Any]) -> BaseException:
-    """Overwrite what the constructor has set. Raises if the exception cannot be shown afterwards."""
-    slots = _slots_of(type(error))
-    with suppress(AttributeError):  # it is a property
-        object.__setattr__(error, "args", args)
-    for name, value in attributes.items():
-        if name not in slots:
-            vars(error)[name] = value
-        elif getattr(error, name, _ABSENT) is not value:  # OSError would show a filename that was set to None
-            with suppress(AttributeError):  # it is read-only, and comes from the arguments
-                object.__setattr__(error, name, value)
-    _ = str(error), repr(error)
+def _rebuilt(
+    record: Mapping[str, Any], args: Sequence[Any], attributes: Mapping[str, Any], pickled: BaseException | None = None
+) -> BaseException:
+    """Return an instance of the recorded class if that shows the error as it was, and otherwise one of a stand-in."""
+    text = str(record["exc_text"]) if "exc_text" in record else None
+    origin = Origin(record, exception_from, text, frozenset(map(str, record.get("exc_absent", ()))), pickled)
+    classes = classes_of(record)
+    error = instantiate(classes[-1], _copied(args)) if classes and _may_call(classes[-1], record) else None
+    if error is not None:
+        if text is not None:
+            set_args(error, args)
+        set_attributes(error, attributes, origin.absent)
+        if len(classes) == 1 and _is_intact(error, origin):
+            return error
+        attributes = attributes_of(error)
+    error = _stand_in_for(classes, args, origin)
+    set_attributes(error, attributes, origin.absent)
     return error
 
 
-def _loaded(module: str, name: str) -> Any:
-    """Return what has this qualified name in a module that is already loaded, or `_ABSENT`."""
-    found: Any = sys.modules.get(module or "builtins")
-    for part in name.split("."):
-        # Avoid `getattr`: a module's `__getattr__` could import something.
-        space = vars(found) if isinstance(found, (ModuleType, type)) else {}
-        if part not in space:
-            return _ABSENT
-        found = space[part]
-    return found
+def _is_intact(error: BaseException, origin: Origin) -> bool:
+    """Return whether an error can be shown and raised, has the recorded text, and shows no default of its class."""
+    try:
+        _ = str(error), repr(error), bool(error), getattr(error, "__notes__", None)
+    except Exception:  # noqa: BLE001 - user code that may need an absent attribute
+        return False
+    return origin.text in (None, text_of(error)) and all(
+        default_of(type(error), name) is ABSENT for name in origin.absent
+    )
 
 
-def _class_of(module: str, name: str) -> type[BaseException]:
-    found = READ_AS.get((module, name)) or _loaded(module, name)
-    if found is _ABSENT:
-        return placeholder_class(module, name[:_NAME_CHARS_MAX])
+def _stand_in_for(classes: Sequence[ErrorClass], args: Sequence[Any], origin: Origin) -> BaseException:
+    record = origin.record
+    make = partial(stand_in, record["exc_module"], record["exc_type"])
+    if classes and (error := make(classes, args, origin)):
+        return error
+    bases = [base for module, name in record.get("exc_bases", ())[:_BASES_MAX] for base in _classes_named(module, name)]
+    origin = origin._replace(absent=origin.absent.union(record.get("exc_defines", ())))
+    error = make(bases or [Exception], args, origin) or make([Exception], args, origin)
+    assert error is not None
+    return error
+
+
+def _may_call(cls: ErrorClass, record: Mapping[str, Any]) -> bool:
+    """Return whether a record may cause calls of this class's methods: only if a name in a module leads to them."""
+    return _look_up(record["exc_module"], record["exc_type"]) is cls or not has_unnamed_code(cls)
+
+
+def classes_of(record: Mapping[str, Any]) -> list[ErrorClass]:
+    """Return the loaded classes that a record may mean. A function can make several, as botocore does for each session.
+
+    Raises:
+        SecurityError: The name refers to something other than an exception class.
+    """
+    return _classes_named(record["exc_module"], record["exc_type"], record.get("exc_variant"))
+
+
+def _classes_named(module: str, name: str, variant: int | None = None) -> list[ErrorClass]:
+    found = _look_up(module, name)
+    if found is ABSENT or variant is not None:
+        namesakes = {id(cls): cls for cls in loaded_classes() if cls.__qualname__ == name and cls.__module__ == module}
+        classes = [cls for cls in namesakes.values() if variant in (None, variant_of(cls))]
+        del classes[_NAMESAKES_MAX:-_NAMESAKES_MAX]
+        if classes or found is ABSENT:
+            return classes
     if isinstance(found, type) and issubclass(found, BaseException):
-        return found
+        return [found]
     raise SecurityError(
         f"refused a result whose exception is {module[:80]!r}.{name[:80]!r}, which is not an exception class"
     )
 
 
-@lru_cache(maxsize=256)
-def placeholder_class(module: str, name: str) -> type[Exception]:
-    """Return a placeholder exception class with this name. The class is reused while it stays in the cache."""
-    plain = name.encode("utf-8", "replace").decode("utf-8").replace("\0", "?").rpartition(".")[2] or "Exception"
-    return type(plain, (Exception,), {"__module__": module or __name__, "__qualname__": plain})
+def _look_up(module: str, name: str) -> Any:
+    return READ_AS.get((module, name)) or loaded(module, name)

@@ -16,7 +16,7 @@ from celeriac.model.ports import Serializer
 from celeriac.model.result_handle import ResultHandle
 from celeriac.model.states import EXCEPTION_STATES, FAILURE, READY_STATES, RETRY, SUCCESS
 from celeriac.wire.encrypted_results import check_clear_result, decrypt_result, encrypt_result, token_of
-from celeriac.wire.exceptions import ensure_picklable, exception_from, exception_record
+from celeriac.wire.exceptions import exception_from, exception_record
 from celeriac.wire.saferepr import saferepr
 from celeriac.wire.serialization.compression import compress, decompress
 from celeriac.wire.serialization.encryption import ENCRYPTED
@@ -133,11 +133,19 @@ def encode_failure(
     """
     if state == RETRY and isinstance(exc, Retry) and isinstance(exc.exc, BaseException):
         exc = exc.exc
-    dumps = head.serializer.dumps
-    encoded = ensure_picklable(exc) if head.serializer.name == "pickle" else exception_record(exc, dumps)
+    encoded = stored_error(exc, head.serializer)
     if traceback is not None:  # source lines may hold lone surrogates, which only JSON can carry
         traceback = traceback.encode("utf-8", "backslashreplace").decode("utf-8")
     return _record(head, state, encoded, traceback, done_at)
+
+
+def stored_error(exc: BaseException, serializer: Serializer) -> Any:
+    """Return an exception in the form that this serializer stores, and that `exception_from` reads."""
+    if serializer.name != "pickle":
+        return exception_record(exc, serializer.dumps)
+    from celeriac.wire.serialization.exception_pickles import ensure_picklable  # few programs need pickle
+
+    return ensure_picklable(exc)
 
 
 COMPRESSED_MARK = b"\0celery-compressed\0"

@@ -117,15 +117,17 @@ if sys.version_info >= (3, 11):
         assert repr(others) == "ExceptionGroup('both', [KeyError(1)])"
 
 
-def test_classes_that_are_not_loaded_give_the_nearest_base_and_plain_values():
+def test_classes_that_are_not_loaded_give_their_bases_and_plain_values():
     class Local(enum.Enum):
         ONE = 1
 
     class LocalError(DeclinedError):
         pass
 
-    rebuilt = round_trip(LocalError(Local.ONE))
-    assert type(rebuilt) is DeclinedError
+    rebuilt = caught_error_from(caught_error_record(LocalError(Local.ONE), JSON.dumps) | {"exc_module": "elsewhere"})
+    assert isinstance(rebuilt, DeclinedError)
+    assert not isinstance(rebuilt, LocalError)
+    assert (type(rebuilt).__name__, str(rebuilt)) == ("LocalError", "declined: Local.ONE")
     assert rebuilt.reason == 1
 
 

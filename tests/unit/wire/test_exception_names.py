@@ -166,4 +166,4 @@ def test_an_exception_that_could_not_be_pickled_is_wrapped_under_celerys_name():
     head = RecordHead("id", serializer=PICKLE)
     record = encode_failure(head, Local(1, 2), None, 1.0)
     assert ("celery.utils.serialization", "UnpickleableExceptionWrapper") in globals_in(record.payload)
-    assert type(decode_record(record, {"pickle"}).result) is exceptions.UnpickleableExceptionWrapper
+    assert isinstance(decode_record(record, {"pickle"}).result, Local)

@@ -13,7 +13,8 @@ from celeriac.model import errors, states
 from celeriac.model.errors import ContentDisallowed, DecodeError, EncodeError, SecurityError
 from celeriac.model.message import Record
 from celeriac.wire import records
-from celeriac.wire.exceptions import ensure_picklable, exception_from, exception_record, name_of
+from celeriac.wire.exceptions import exception_from, exception_record, name_of
+from celeriac.wire.serialization.exception_pickles import ensure_picklable
 from celeriac.wire.serialization.serializers import JSON, SERIALIZERS
 
 HEAD = records.RecordHead("i1", expires_s=60.0, reply_to="me")
@@ -311,15 +312,12 @@ class LocalState(Exception):
 
 
 @pytest.mark.parametrize("exc", [LocalState("x"), WantsTwo(1, "b"), Unshowable(object)])
-def test_an_exception_that_pickle_refuses_is_carried_by_a_stand_in(exc):
+def test_an_exception_that_pickle_refuses_keeps_its_class_and_text(exc):
     head = records.RecordHead("i1", serializer=SERIALIZERS["pickle"])
     back = records.decode_record(records.encode_failure(head, exc, None, 1.0), {"pickle"}).result
-    if isinstance(exc, Unshowable):
-        assert isinstance(back, (Unshowable, errors.UnpickleableExceptionWrapper))
-        return
-    assert isinstance(back, errors.UnpickleableExceptionWrapper)
-    assert (back.exc_cls_name, back.exc_module) == (type(exc).__qualname__, type(exc).__module__)
-    assert str(exc) in str(back)
+    assert type(back) is type(exc)
+    assert back.args == exc.args
+    assert not vars(back).keys() & {"code", "exc_args"}
 
 
 def test_an_exception_that_pickle_carries_is_left_as_it_is():

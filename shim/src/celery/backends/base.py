@@ -26,7 +26,8 @@ from celeriac.model.urls import mask_url
 from celeriac.result import result_from_tuple
 from celeriac.result.backend import DisabledBackend, ResultStore, write_state
 from celeriac.settings.adapters import result_formats
-from celeriac.wire.exceptions import ensure_picklable, exception_from, exception_record
+from celeriac.wire.exceptions import exception_from
+from celeriac.wire.records import stored_error
 from celeriac.wire.serialization.serializers import load_body, serializer_named
 from celery._attributes import derived, extends
 from celery._overrides.results import PREFIX
@@ -99,8 +100,7 @@ class _ResultStore:
 
     def prepare_exception(self, exc: BaseException, serializer: str | None = None) -> Any:
         """Return an exception in the form in which it is stored."""
-        name = serializer or self.serializer
-        return ensure_picklable(exc) if name == "pickle" else exception_record(exc, serializer_named(name).dumps)
+        return stored_error(exc, serializer_named(serializer or self.serializer))
 
     def encode_result(self, result: Any, state: str) -> Any:
         """Return a return value or exception in the form in which it is stored."""

@@ -20,6 +20,7 @@ from celeriac.model.states import READY_STATES
 from celeriac.wire.records import COMPRESSED_MARK, SAVED_GROUP, decompress_record
 from celeriac.wire.result_formats import ResultFormats, built_in_type
 from celeriac.wire.serialization.compression import compress
+from celeriac.wire.serialization.exception_pickles import keep_carried_record
 from celeriac.wire.serialization.serializers import (
     JSON,
     PickleSerializer,
@@ -65,6 +66,7 @@ def _split(record: Record) -> dict[str, Any]:
 def _split_decoded(payload: bytes, serializer: Serializer) -> dict[str, Any]:
     """Decode a record, and encode each binary column by itself."""
     meta = serializer.loads(payload)
+    meta["result"] = keep_carried_record(meta["result"])
     stamps = None
     if names := meta.get("stamped_headers"):
         stamps = {"stamped_headers": names, "stamps": {name: meta[name] for name in names if name in meta}}
@@ -110,7 +112,7 @@ def record_of(record_id: str, state: str, row: Mapping[Any, Any], formats: Resul
         content_type = serializer.content_type
         for each in serializers.values():
             require_accepted(each.content_type, formats.accepted)
-        values = {name: serializers[name].loads(data) for name, data in encoded.items()}
+        values = {name: keep_carried_record(serializers[name].loads(data)) for name, data in encoded.items()}
         return Record(record_id, state, serializer.dumps(_join_decoded(meta, values)), content_type=content_type)
     except (CeleriacError, LookupError, TypeError, AttributeError):
         # Empty for JSON, because a result that looks like a record must not be taken for one.

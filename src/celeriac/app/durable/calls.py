@@ -25,7 +25,6 @@ from celeriac.core import durable as rules
 from celeriac.core.durable import CHECK_PREFIX, OpenStep, Payload, RecordedStep, StepKind, StepOutcome
 from celeriac.model.durable import Cancelled, Revoked
 from celeriac.model.errors import DecodeError, WaitTimeout
-from celeriac.wire.exceptions import caught_error_from
 
 running_step: ContextVar[DurableCall | None] = ContextVar("celeriac_step", default=None)
 """The step whose function is running in the current context."""
@@ -108,6 +107,7 @@ class DurableCall(ABC):
         branch = run.branches.current()
         if branch is not run.branches.body and (run.uncaught_calls or run.cancelled_calls):
             await self._driver.settle()  # an earlier call's error may be about to end the body
+        run.check_error_classes(branch)
         if run.is_ending:
             await run.stop(self._driver)
         if self.is_wait and (run.running_keys or branch is not run.branches.body):
@@ -182,10 +182,13 @@ class DurableCall(ABC):
             problem = "its tasks have not ended" if self.kind == "call" else "no event has arrived"
             error = WaitTimeout(self.describe(f"{problem} in time"))
         else:
-            error = caught_error_from(self._writer.decode(self.key, step.payload))
+            error = self._error_from(self._writer.decode(self.key, step.payload))
         original_error = self._original_error
         self.run.note_raised(error, original_error)
         return error if original_error is None else BaseException.with_traceback(error, original_error.__traceback__)
+
+    def _error_from(self, record: Any) -> Exception:
+        return self.run.errors.rebuild(self.key, record, is_remote=self.kind == "call")
 
     # Used by subclasses in `_advance`
 

@@ -236,10 +236,10 @@ class WorkflowCall(WaitCall):
                 self.key, step.payload, partial(workflows.result_as_annotated, self._app, self._node)
             )
         if not self._is_group:
-            return caught_error_from(self._writer.decode(self.key, step.payload))
+            return self._error_from(self._writer.decode(self.key, step.payload))
         values = self._writer.decode(self.key, step.payload, partial(self._with_types, step.failed_members))
         for member in step.failed_members:
-            values[member] = caught_error_from(values[member])
+            values[member] = self._error_from(values[member])
         return values
 
     def _with_types(self, failed_members: Sequence[int], values: list[Any]) -> list[Any]:

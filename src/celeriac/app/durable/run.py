@@ -5,7 +5,6 @@ A suspension is written after the body has unwound.
 
 from __future__ import annotations
 
-import builtins
 import math
 import time
 from collections.abc import Callable, Coroutine, Mapping, Sequence
@@ -20,6 +19,7 @@ from msgspec import Struct
 from celeriac.app.durable.branches import Branch, Branches, EndOrder, Use
 from celeriac.app.durable.continuations import as_continuation, delayed, encode_continuation, next_run_of
 from celeriac.app.durable.drivers import ON_LOOP, Driver
+from celeriac.app.durable.errors import RecordedErrors
 from celeriac.app.durable.unawaited import UnawaitedCalls
 from celeriac.app.durable.writer import JournalWriter, describe
 from celeriac.app.open_transactions import TransactionCheck
@@ -41,6 +41,7 @@ from celeriac.model.errors import CeleriacError, EncodeError, Reject, Retry
 from celeriac.model.ids import new_id
 from celeriac.model.result_handle import tuple_if_handle
 from celeriac.runtime.event_loop import running_loop
+from celeriac.wire.exceptions import members_of
 
 _FRESH_S = 0.05
 """A call that begins this soon after the last write does not read the journal for a revocation."""
@@ -82,6 +83,7 @@ class DurableRun:
         self.is_eager = isinstance(stored, UnstoredJournal)
         """Whether it runs in its sender's process, where it cannot be suspended."""
         self.writer = JournalWriter(stored, task.name, self._fresh_s())
+        self.errors = RecordedErrors(self.writer)
         self.branches = Branches()
         self.order = EndOrder()
         self.unawaited = UnawaitedCalls()
@@ -229,6 +231,8 @@ class DurableRun:
         if self.running_keys <= {key}:
             self.repeats_lost_steps = False
             self.writer.add(rules.between_steps)
+        if self.writer.journal.class_replays:
+            self.writer.add(partial(rules.with_class_replays, count=0))
 
     def note_recorded(self, key: str, duration_s: float) -> None:
         """Add a call with a final outcome to `new_steps`, and count it as progress."""
@@ -248,9 +252,26 @@ class DurableRun:
         """Remember an error that a call raises. If the body does not catch it, the task fails with `original_error`."""
         self._raised_errors[id(error)] = (error, error if original_error is None else original_error)
 
+    def check_error_classes(self, branch: Branch | None = None) -> None:
+        """End the run if an ``except`` clause may have missed an error, before `branch` makes a call or the body ends."""
+        if (
+            not self.errors.is_watching
+            or self.is_eager
+            or self.writer.ending is not None
+            or self.run.ended_by is not None
+        ):
+            return
+        with suppress(Suspended):  # the task has failed, and `writer.ending` says so
+            if self.errors.needs_replay():
+                self.writer.add(partial(rules.with_class_replays, count=self.writer.journal.class_replays + 1))
+                self._suspension = Suspension()
+                self.writer.ending = Suspended("to replay with the class of an error loaded")
+            elif branch is self.branches.body and not self.branches.is_handling_error(branch):
+                self.errors.forget()
+
     def has_raised(self, error: BaseException) -> bool:
         """See `DurableControl`."""
-        members = _members_of(error)
+        members = members_of(error)
         return id(error) in self._raised_errors or (bool(members) and all(map(self.has_raised, members)))
 
     def reach_point(self, point: RecordPoint, key: str) -> None:
@@ -270,6 +291,7 @@ class DurableRun:
         writer = self.writer
         run.in_body = False  # a time limit must not separate this write from the outcome
         self._has_returned = True
+        self.check_error_classes()
         if writer.ending is not None:
             run.retry_calls.clear()
         ending = writer.ending or self._ending_of_body(body_error)
@@ -287,6 +309,7 @@ class DurableRun:
             writer.may_write = False
             self.transactions = None
             self._raised_errors.clear()
+            self.errors.forget()
         return ending
 
     def _ending_of_body(self, error: BaseException | None) -> BaseException | None:
@@ -386,14 +409,8 @@ class DurableRun:
         return rules.delay_s(writer.journal, wait, self.now())
 
 
-def _members_of(error: BaseException) -> Sequence[BaseException]:
-    """Return the members of an exception group, which Python has from 3.11 on."""
-    is_group = isinstance(error, getattr(builtins, "BaseExceptionGroup", ()))
-    return getattr(error, "exceptions", ()) if is_group else ()
-
-
 def _is_cancellation(error: BaseException) -> bool:
-    members = _members_of(error)
+    members = members_of(error)
     return isinstance(error, Cancelled) or (bool(members) and all(map(_is_cancellation, members)))
 
 

@@ -4,11 +4,13 @@ from mysite import celery_app as app
 django.setup()
 from celery import chord, group
 from django_celery_results.models import TaskResult
-from shop.tasks import add, fail, total
+from shop.tasks import ApiError, add, decline, fail, total
 
 print(type(app.backend).__name__)
 result = add.apply_async((1, 2), argsrepr="hidden")
 print(result.get(timeout=40), repr(fail.delay().get(timeout=40, propagate=False)))
+error = decline.delay().get(timeout=40, propagate=False)
+print(error, isinstance(error, ApiError), hasattr(error, "status"))
 print(chord([add.s(1, 1), add.s(2, 2)], total.s())().get(timeout=40))
 saved = group(add.s(1, 1), add.s(2, 2))().save()
 print(app.GroupResult.restore(saved.id).get(timeout=40))

@@ -33,6 +33,19 @@ def fail():
     raise KeyError("missing")
 
 
+class ApiError(Exception):
+    def __init__(self, status=500):
+        self.status = status
+
+    def __str__(self):
+        return f"status {self.status}"
+
+
+@shared_task
+def decline():
+    raise ApiError(status=402)
+
+
 @shared_task
 async def count_rows():
     return await TaskResult.objects.acount() >= 0
