@@ -22,7 +22,7 @@ attributes = runpy.run_path(str(SHIM / "_refused.py"))["attributes"]
 
 INTERNALS = {
     "celeriac:AsyncResult": "_app _final _meta",
-    "celeriac:Celeriac": "_config_source _load_configuration _register _task_from_function _tasks",
+    "celeriac:Celeriac": "_config_source _load_configuration _read_source_again _register _task_from_function _tasks",
     "celeriac:Signature": "_by_kind base_kind linked_parts node set_node wrap_node",
     "celeriac:Task": """_autoretry_for _body _calls_itself _check_arguments _checks_arguments _first_body _from_settings
         _policy _read_models _resolved _retry_automatically perform policy""",

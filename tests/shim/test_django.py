@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+import sys
+from pathlib import Path
+
 import pytest
+
+from shim.conftest import PROJECTS, PYTHON, Project
 
 
 def test_a_worker_runs_checks_closes_connections_and_gets_only_committed_tasks(project):
@@ -31,3 +36,14 @@ def test_the_backends_of_django_celery_results_store_results_groups_and_chords(p
     site.run("python", "-m", "django", "migrate", "--settings", "mysite.settings")
     printed = site.run_with_worker("mysite", "python", "results_client.py").splitlines()
     assert printed == [expected[0], "3 KeyError('missing')", "6", "[2, 4]", *expected[1:], "PENDING"]
+
+
+@pytest.mark.parametrize(
+    ("library", "python"), [("celery", PYTHON), ("celeriac", Path(sys.executable))], ids=["shim", "native"]
+)
+def test_an_app_follows_the_settings_that_tests_change(tmp_path, library, python):
+    site = Project(PROJECTS / "changed_settings", tmp_path, python=python)
+    del site.environment["CELERY_BROKER_URL"], site.environment["CELERY_RESULT_BACKEND"]
+    site.environment |= {"LIBRARY": library, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    plugins = ("-p", "pytest_django.plugin") if library == "celeriac" else ()
+    site.run("python", "-m", "pytest", "-q", "--tb=short", *plugins)

@@ -16,10 +16,13 @@ ALL_TASKS = "*"
 """The mapping key whose annotations apply to every task."""
 DECORATOR_PREFIX = "@"
 """Prefix that marks a method to be decorated instead of replaced."""
+_REPLACED = "_before_annotations"
+"""The attribute of a task that holds the values which annotations have replaced, by name."""
+_NOT_SET = object()
 
 
 def annotate(task: TaskLike, annotations: Any) -> None:
-    """Apply the matching annotations to `task`.
+    """Apply the matching annotations to `task`, in place of those that were applied before.
 
     A function becomes a method, except as `preload`. A key such as ``"@run"`` names a decorator for the existing method.
 
@@ -27,6 +30,7 @@ def annotate(task: TaskLike, annotations: Any) -> None:
         ImproperlyConfigured: `annotations` is malformed.
         UnknownOption: An option name is misspelled.
     """
+    _undo_annotations(task)
     for wanted in _matching_annotations(task, annotations):
         for name, value in wanted.items():
             if name.startswith(DECORATOR_PREFIX):
@@ -38,6 +42,14 @@ def annotate(task: TaskLike, annotations: Any) -> None:
             else:
                 _check_name(task, name)
                 _set_attribute(task, name, MethodType(value, task) if isinstance(value, FunctionType) else value)
+
+
+def _undo_annotations(task: TaskLike) -> None:
+    for name, value in vars(task).pop(_REPLACED, {}).items():
+        if value is not _NOT_SET:
+            setattr(task, name, value)
+        elif name in vars(task):
+            delattr(task, name)
 
 
 def _check_name(task: TaskLike, name: str) -> None:
@@ -53,6 +65,8 @@ def _set_attribute(task: TaskLike, name: str, value: Any) -> None:
         raise ImproperlyConfigured(
             f"setting task_annotations: {name!r} of a task cannot be replaced; to replace the task's body, use 'run'"
         )
+    replaced = vars(task).setdefault(_REPLACED, {})
+    replaced.setdefault(name, vars(task).get(name, _NOT_SET))
     setattr(task, name, value)
 
 

@@ -100,6 +100,7 @@ from celeriac.settings.adapters import (
     result_formats,
 )
 from celeriac.settings.default_store import Doubt, django_settings, doubt_default_store, uses_default_store
+from celeriac.settings.django_changes import affects_connections, setting_names, watch_settings
 from celeriac.settings.near_misses import find_unread
 from celeriac.settings.sources import outside_namespace, read_source, resolve
 from celeriac.system.fork import after_fork_each
@@ -246,6 +247,7 @@ class Celeriac(MissingAttributeHints):
             namespace: Read only names with this prefix, such as ``CELERY``.
         """
         self._config_source = obj
+        self._resolved_source = None
         self.namespace = namespace if namespace is not None else self.namespace
         self.conf.reload(lambda: self._load_configuration(silent=silent))
         if force:
@@ -301,7 +303,23 @@ class Celeriac(MissingAttributeHints):
             if silent:
                 return {}
             raise
-        return read_source(source, self.namespace)
+        settings = read_source(source, self.namespace)
+        if source is not None and source is django_settings():
+            watch_settings(type(source), _on_django_change)
+        return settings
+
+    def _read_source_again(self) -> Mapping[str, Any]:
+        return read_source(self._resolved_source, self.namespace)
+
+    def _follow_source(self, source: object, keys: set[str]) -> None:
+        """Apply a change of these keys, if `source` is the app's configuration source."""
+        names = setting_names(keys, self.namespace)
+        if source is not self._resolved_source or not names:
+            return
+        # An invalid value raises at the next use. Raising here would keep Django from undoing an override.
+        self.conf.expire(self._read_source_again)
+        if any(map(affects_connections, names)):
+            self._close_connections()
 
     def _after_configure(self) -> None:
         self._merge_periodic_tasks()
@@ -1041,6 +1059,10 @@ class Celeriac(MissingAttributeHints):
 
     def close(self) -> None:
         """Close this process's broker and backend connections. They are reopened on the next use."""
+        self._close_connections()
+        unset_current(self)
+
+    def _close_connections(self) -> None:
         self.producer.close()
         self.result_consumer.close()
         self.state_store.close()
@@ -1049,7 +1071,6 @@ class Celeriac(MissingAttributeHints):
         if self._schedules is not None:
             self._schedules.close()
             self._schedules = None
-        unset_current(self)
 
     def __enter__(self) -> Celeriac:  # noqa: PYI034 - typing has Self from 3.11 only
         return self
@@ -1059,6 +1080,11 @@ class Celeriac(MissingAttributeHints):
 
     def __repr__(self) -> str:
         return f"<Celeriac {self.main or '__main__'}>"
+
+
+def _on_django_change(settings: object, keys: set[str]) -> None:
+    for app in list(_apps):
+        app._follow_source(settings, keys)  # noqa: SLF001 - our own class
 
 
 def _default_app() -> Celeriac:

@@ -921,11 +921,12 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         given = self.app.conf["task_annotations"]
         if given is self._annotations:
             return
+        earlier = self._annotations
         object.__setattr__(self, "_annotations", given)
-        if given:
+        if given or earlier:
             from celeriac.app.annotations import annotate  # imported lazily: rarely needed
 
-            annotate(self, given)
+            annotate(self, given or ())
             self._read_options()
 
     def models(self) -> TaskModels | None:

@@ -51,6 +51,8 @@ class Settings(MutableMapping[str, Any]):
         own["_on_loaded"] = on_loaded
         own["_load"] = load
         own["_source"] = None
+        own["_read_again"] = None
+        own["_mutable_defaults"] = {}
         own["_pending"] = {}
         own["_lock"] = threading.RLock()
         own["_is_loading"] = False
@@ -67,12 +69,13 @@ class Settings(MutableMapping[str, Any]):
     @property
     def defaults(self) -> Mapping[str, Any]:
         """The default of every known setting, and those added with `add_defaults`."""
-        return {**{name: row.default for name, row in SETTINGS.items()}, **self._added_defaults()}
+        built_in = {name: row.default for name, row in SETTINGS.items()}
+        return {**built_in, **self._mutable_defaults, **self._added_defaults()}
 
     @property
     def is_loaded(self) -> bool:
         """Whether the configuration has been read."""
-        return self.__dict__["_source"] is not None
+        return self._source is not None or self._read_again is not None
 
     def __getitem__(self, key: str) -> Any:
         name = OLD_NAMES.get(key, key)
@@ -94,7 +97,7 @@ class Settings(MutableMapping[str, Any]):
             default = SETTINGS[name].default
             # Store a copy of a mutable default, so that changing it in place takes effect.
             if isinstance(default, dict):
-                return self.changes.setdefault(name, dict(default))
+                return self._mutable_defaults.setdefault(name, dict(default))
             return default
         raise KeyError(key)
 
@@ -210,16 +213,27 @@ class Settings(MutableMapping[str, Any]):
 
         Settings passed to the app's constructor, or changed before the configuration was first read, are kept.
         """
-        if self.__dict__["_source"] is not None:
+        if self.is_loaded:
             self.__dict__["changes"] = dict(self._pending)
-        self.__dict__.update(_load=load, _source=None)
+        self.__dict__.update(_load=load, _source=None, _read_again=None, _mutable_defaults={})
         self._touch()
+
+    def expire(self, read_again: Callable[[], Mapping[str, Any]]) -> None:
+        """Take the configuration from `read_again` at the next read, because its source has changed.
+
+        Unlike `reload`, this keeps all changes and does not call `on_loaded`.
+        """
+        if self.is_loaded:
+            self.__dict__.update(_source=None, _read_again=read_again)
+            self._touch()
 
     # display
 
     def without_defaults(self) -> dict[str, Any]:
         """Return the settings that were configured or changed explicitly."""
-        return {**self._configured(), **self.changes}
+        source = self._configured()
+        edited = {name: value for name, value in self._mutable_defaults.items() if value != SETTINGS[name].default}
+        return {**edited, **source, **self.changes}
 
     def table(self, with_defaults: bool = False, censored: bool = True) -> dict[str, Any]:
         """Return the settings as a dict.
@@ -263,16 +277,18 @@ class Settings(MutableMapping[str, Any]):
             if source is None:
                 if own["_is_loading"]:
                     return {}
-                own["_pending"] = dict(self.changes)
+                is_first = not self.is_loaded
+                if is_first:
+                    own["_pending"] = dict(self.changes)
                 own["_is_loading"] = True
                 try:
-                    source = own["_load"]()
+                    source = own["_load"]() if is_first else own["_read_again"]()
                 finally:
                     own["_is_loading"] = False
                 own["_source"] = source
                 self._touch()
                 self._report({**self._added_defaults(), **self.without_defaults()})
-                if own["_on_loaded"] is not None:
+                if is_first and own["_on_loaded"] is not None:
                     own["_on_loaded"]()
         finally:
             own["_lock"].release()

@@ -14,6 +14,9 @@ from celeriac.settings.defaults import OLD_NAMES, SETTINGS
 from celeriac.settings.near_misses import describe_ineffective, find_outside_namespace
 from celeriac.settings.validate import check_name, checked_value, is_auto
 
+_DJANGO_INTERNAL = "default_settings"
+"""Overridden settings of Django list this attribute, but raise if it is read."""
+
 
 def resolve(source: Any) -> Any:
     """Import the object named ``pkg.module``, ``pkg.module:attr`` or ``pkg.module.attr``.
@@ -97,7 +100,7 @@ def _items(source: Any, prefix: str = "") -> Iterator[tuple[str, Any]]:
         yield from ((name, value) for name, value in source.items() if name.startswith(prefix))
         return
     for name in dir(source):
-        if name.startswith(prefix) and not name.startswith("_"):
+        if name.startswith(prefix) and not name.startswith("_") and name != _DJANGO_INTERNAL:
             yield name, getattr(source, name)
 
 

@@ -266,6 +266,9 @@ class Celery(celeriac.Celeriac):
             settings = read_source(self.loader.read_configuration() or {}, self.namespace)
         return self.prepare_config(settings)
 
+    def _read_source_again(self) -> Mapping[str, Any]:
+        return self.prepare_config(super()._read_source_again())
+
     def config_from_object(self, obj: Any, *args: Any, **options: Any) -> Any:
         """Replace the configuration, as `Celeriac.config_from_object` does. Return `conf` if it had been read."""
         was_read = self.configured
