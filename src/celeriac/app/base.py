@@ -211,6 +211,8 @@ class Celeriac(MissingAttributeHints):
         self.queue_selection = QueueSelection()
         self._has_sent_import_modules = False
         self._task_cls = task_cls
+        self._class_factories: list[tuple[BaseTask[Any, Any], Callable[..., type[BaseTask[Any, Any]]]]] = []
+        """Each task that was declared without `base`, and the function that makes its class from a base."""
         self._tasks = TaskRegistry()
         self._discoveries: list[TaskDiscovery] = []
         self._periodic_tasks: dict[str, dict[str, Any]] = {}
@@ -390,7 +392,7 @@ class Celeriac(MissingAttributeHints):
 
     @property
     def Task(self) -> type[BaseTask[Any, Any]]:  # noqa: N802 - Celery's public name
-        """The base class of the app's tasks."""
+        """The base class of the tasks that are declared without `base`. Assigning it also changes the existing ones."""
         cls = self._task_cls
         if cls is None:
             return BaseTask
@@ -399,6 +401,19 @@ class Celeriac(MissingAttributeHints):
             self._task_cls = cls
         assert isinstance(cls, type)
         return cls
+
+    @Task.setter
+    def Task(self, cls: type[BaseTask[Any, Any]]) -> None:  # noqa: N802 - Celery's public name
+        if not (isinstance(cls, type) and issubclass(cls, BaseTask)):
+            raise TypeError(f"app.Task must be a subclass of celeriac.Task, not {cls!r}")
+        self._task_cls = cls
+        # Modules hold references to the tasks, so each object stays and gets a new class.
+        for task, make_class in tuple(self._class_factories):
+            for derived in ("throws", "custom_call"):  # `bind` has derived them from the old class
+                vars(task).pop(derived, None)
+            task.__class__ = make_class(cls)
+            cls.__init__(task)
+            task.bind(self)
 
     @task_factory(task_options_signature)
     def task(self, *args: Any, **options: Any) -> Any:
@@ -457,7 +472,11 @@ class Celeriac(MissingAttributeHints):
         if options.get("pydantic"):
             context = {"celery_app": self, "celery_task_name": name}
             function = with_pydantic_validation(function, options, context, lambda: self.conf["task_hidden_arguments"])
-        return self._register(task_class(function, name, base or self.Task, bind, options)(), options.get("schedule"))
+        make_class = partial(task_class, function, name, bind=bind, options=options)
+        task = self._register(make_class(base or self.Task)(), options.get("schedule"))
+        if base is None:
+            self._class_factories.append((task, make_class))
+        return task
 
     def register_task(self, task: T | type[T], **options: Any) -> T:
         """Register a class-based task.

@@ -500,3 +500,37 @@ def test_a_call_may_run_the_coroutine_with_a_runner_that_it_creates(app):
         return 42
 
     assert answer.apply().get() == 42
+
+
+def test_an_assigned_base_class_applies_to_earlier_and_later_tasks_without_their_own(app):
+    async def coroutine():
+        return "value"
+
+    earlier = app.task(name="earlier", bind=True, max_retries=7)(lambda self: "value")
+    awaited = app.task(coroutine)
+    own = app.task(name="own", base=Task)(lambda: "value")
+    assert earlier.apply().get() == "value"
+
+    class InContext(app.Task):
+        max_retries = 1
+        throws = (KeyError,)
+
+        def __init__(self):
+            self.results = []
+
+        def __call__(self, *args, **kwargs):
+            return f"{self.run(*args, **kwargs)} in context"
+
+        def on_success(self, retval, *_):
+            self.results.append(retval)
+
+    app.Task = InContext
+    later = app.task(name="later")(lambda: "value")
+    for task in (earlier, awaited, later):
+        assert [task.apply().get()] == task.results == ["value in context"]
+    assert (earlier.max_retries, awaited.max_retries, earlier.throws) == (7, 1, (KeyError,))
+    assert own.apply().get() == "value"
+    app.Task = Task
+    assert awaited.apply().get() == "value"
+    with pytest.raises(TypeError, match=r"app\.Task must be a subclass of celeriac\.Task"):
+        app.Task = object
