@@ -85,3 +85,16 @@ def test_a_backend_that_needs_django_to_be_set_up_does_not_end_the_check(tmp_pat
     doctor(tmp_path, "doctor", 0, PYTHON)
     doctor(tmp_path, "upgrade settings config.py", 0, PYTHON)
     assert "settings are not configured" in messages(doctor(tmp_path, "-A shop doctor --json", 1, PYTHON), "server")
+
+
+@pytest.mark.parametrize("broken", ["billing", "settings"])
+def test_the_cause_of_a_failed_django_setup_is_reported(tmp_path, broken):
+    shop = """
+        from celery import Celery
+        app = Celery(broker="amqp://127.0.0.1:1//", backend="django-db")
+        app.config_from_object("django.conf:settings", namespace="CELERY")
+    """
+    write(tmp_path, shop=shop, settings="INSTALLED_APPS = ['django_celery_results', 'billing']")
+    write(tmp_path, **{broken: "import absent_library  # error: No module named 'absent_library'"})
+    findings = doctor(tmp_path, "-A shop doctor --json", 1, PYTHON, DJANGO_SETTINGS_MODULE="settings")
+    assert_marked_lines(tmp_path, findings)

@@ -234,3 +234,8 @@ def test_queue_arguments_that_work_differently_are_reported_on_rabbitmq(tmp_path
         "note: the queue books has x-single-active-consumer",
     }
     assert {": ".join(line.split(": ")[:2]) for line in found} == (expected if broker.startswith("amqp") else set())
+
+
+def test_a_name_that_only_the_compatibility_package_has_is_reported_with_that_advice(tmp_path):
+    write(tmp_path, shop="from celeriac.utils import get_full_cls_name  # error: install the compatibility package")
+    assert_marked_lines(tmp_path, doctor(tmp_path, "-A shop doctor --json", 1))

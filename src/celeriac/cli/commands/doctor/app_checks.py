@@ -62,6 +62,8 @@ class Loaded:
                 if isinstance(exc, CommandError) and exc.exit_code == EXIT_USAGE:
                     raise
                 self.failure = _import_failure(exc)
+                if self.settings is None:
+                    self.app = None  # each use of its settings would raise again
 
     def _load(self, invocation: Invocation) -> None:
         try:
@@ -94,6 +96,8 @@ def _import_failure(error: BaseException) -> Finding:
         and (not frame.f_code.co_filename.startswith(("<", library)) or "-packages" in frame.f_code.co_filename)
     ]
     text = f"the app cannot be loaded: {type(error).__name__}: {' '.join(str(error).split())}"
+    if isinstance(error, ImportError) and (error.name or "").partition(".")[0] == "celeriac":
+        text += ". If Celery has this name, import it from celery, and install the compatibility package"
     return Finding("error", "app", text, places[-1] if places else None)
 
 

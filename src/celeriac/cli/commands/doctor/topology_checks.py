@@ -90,7 +90,7 @@ def check_topology(app: Celeriac, source: Source) -> Iterator[Finding]:
             return
         entities = make_entities(conf)
         is_revoked_late = bool(backend_url(conf)) and make_state(conf) is None
-    except CeleriacError:  # the checks of the settings and the servers report it
+    except Exception:  # noqa: BLE001 - a result backend's class may be anyone's; the other checks report the cause
         return
     place = source.place_of("task_queues")
     for name in entities.names():
