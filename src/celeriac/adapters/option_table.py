@@ -1,7 +1,7 @@
 """The transport options and URL parameters that each built-in adapter applies, and advice on those of Celery's that it
 does not.
 
-Any name that is not listed as applied gets a warning. TLS options are not listed: an adapter applies or refuses them.
+Any name that is not listed as applied is reported. TLS options are not listed: an adapter applies or refuses them.
 """
 
 from __future__ import annotations

@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.tolerance import warn_no_effect
 from celeriac.settings.defaults import ENVIRONMENT, OLD_NAMES, SETTINGS
+from celeriac.settings.harmless import is_harmless
 from celeriac.settings.near_misses import describe_ineffective, find_near_misses
 from celeriac.settings.validate import censor, check_name, checked_value
 
@@ -252,8 +253,9 @@ class Settings(MutableMapping[str, Any]):
         return "\n".join(f"{name}: {value!r}" for name, value in sorted(self.table(with_defaults, censored).items()))
 
     def warn_once(self, findings: Iterable[tuple[str, str]]) -> None:
-        """Issue one NoEffectWarning for those pairs of a name and advice that have not been reported before."""
-        new = [finding for finding in dict.fromkeys(findings) if finding not in self._reported]
+        """Issue one NoEffectWarning for those pairs of a name and advice that are neither harmless nor reported yet."""
+        relevant = ((name, advice) for name, advice in findings if not is_harmless(name))
+        new = [finding for finding in dict.fromkeys(relevant) if finding not in self._reported]
         self._reported.update(new)
         if new:
             warn_no_effect(describe_ineffective(new))

@@ -359,12 +359,12 @@ def test_report_shows_settings_without_their_secrets(celeriac: Program, folder: 
         "from celeriac import Celeriac\n"
         "app = Celeriac('secretive')\n"
         "app.conf.security_key_password = 'hunter2'\n"
-        "app.conf.broker_pool_limit = 5\n"
+        "app.conf.broker_port = 5\n"
         "app.conf.result_expires = 77\n"
     )
     done = celeriac("-A", "secretive", "report", PYTHONWARNINGS="default")
     assert done.returncode == 0, done.stdout
-    assert done.stderr.startswith("Note: settings without effect here: broker_pool_limit")
+    assert done.stderr.startswith("Note: settings without effect here: broker_port")
     assert "hunter2" not in done.stdout
     assert celeriac("-A", "secretive", "queues", PYTHONWARNINGS="default").stderr.startswith("There is no database")
     for words in ("python:", "result_expires: 77", "durability: process", str(folder / "celeriac.db")):

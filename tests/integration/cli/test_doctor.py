@@ -54,6 +54,8 @@ SETTINGS = """
 broker_url = "memory://"
 task_acks_late = True
 broker_pool_limit = 3  # note: is not needed
+broker_port = 5673  # warning: put it in broker_url
+broker_transport_options = {"polling_interval": 1}  # note: workers are woken
 event_queue_durable = True  # warning: has no effect yet
 control_queue_exclusive = True
 """

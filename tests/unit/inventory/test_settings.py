@@ -16,6 +16,7 @@ from celeriac.beat.scheduler import Scheduler
 from celeriac.beat.service import Service
 from celeriac.settings.adapters import backend_url, make_backend, make_broker, make_entities
 from celeriac.settings.defaults import OLD_NAMES, SETTINGS
+from celeriac.settings.upgrade import review
 from celeriac.signals import task_retry
 from support.inventory import differences, entries, named_by_source, source_of_test, state_of, warnings_of
 
@@ -182,6 +183,8 @@ def reaches_its_backend(name: str, row: Adapter) -> bool:
 def outcome_of(name: str) -> str:
     if said := warnings_of(lambda: len(Celeriac(set_as_current=False, **{name: other_value(name)}).conf)):
         return "reported" if len(said) == 1 and f"{name}: " in said[0] else f"said {said}"
+    if review({name: other_value(name)}).of("moot"):  # which `doctor` prints
+        return "reported"
     if name in TESTED_BY:
         return "applied" if re.search(rf"\b{name}\b", source_of_test(TESTED_BY[name])) else "not in its test"
     for row in BACKENDS:

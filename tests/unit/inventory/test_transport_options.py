@@ -176,10 +176,10 @@ def test_each_option_that_an_adapter_reads_is_in_the_table():
     ("settings", "text"),
     [
         (
-            {"broker_url": "amqp://", "broker_transport_options": {"frame_max": 4096}},
-            "it is negotiated with the server",
+            {"broker_url": "amqp://", "broker_transport_options": {"read_timeout": 4}},
+            "use timeout_s",
         ),
-        ({"broker_url": "redis://", "broker_transport_options": {"unacked_restore_interval": 1}}, "worker_lease_s"),
+        ({"broker_url": "redis://", "broker_transport_options": {"deadletter_queue": "a"}}, "dead letters"),
         ({"broker_url": "redis://h?connect_timeout=1"}, "connect_timeout in broker_url: use broker_connection_timeout"),
         ({"broker_url": "redis://a;redis://b", "broker_failover_strategy": "shuffle"}, "in the order of broker_url"),
         ({"broker_url": "sqlite:///x.db?durability=power"}, "set it in the transport options"),
@@ -188,7 +188,7 @@ def test_each_option_that_an_adapter_reads_is_in_the_table():
         ({"broker_url": "redis://", "broker_transport_options": {"region": "eu"}}, "redis adapter has no such option"),
         ({"broker_url": "redis://", "broker_transport_options": {"sentinel_kwargs": {"db": 1}}}, "sentinel_kwargs.db"),
         ({"result_backend": "redis://", "result_backend_transport_options": {"retry_policy": {}}}, "retry_policy in"),
-        ({"broker_url": "amqp://", "state_backend": "redis://h?max_connections=1"}, "max_connections in state_backend"),
+        ({"broker_url": "amqp://", "state_backend": "redis://h?connect_timeout=1"}, "connect_timeout in state_backend"),
     ],
 )
 def test_an_option_without_effect_is_reported_once_however_many_connections_are_made(
@@ -228,3 +228,10 @@ def test_an_option_inside_another_is_reported(settings, what):
 )
 def test_options_that_take_effect_cause_no_warning(settings):
     assert find_ineffective_options(Settings(settings, dict)) == []
+
+
+def test_a_harmless_option_is_found_for_doctor_and_causes_no_warning():
+    options = {"health_check_interval": 5}
+    app = Celeriac(broker="redis://h?socket_keepalive=true", broker_transport_options=options, set_as_current=False)
+    assert warnings_of(lambda: (make_broker(app.conf), make_backend(app.conf), app.worker_config())) == []
+    assert len(find_ineffective_options(app.conf)) == 2

@@ -8,8 +8,8 @@ from celeriac import Celeriac
 from celeriac.adapters.redis.client.url import SCHEMES
 from celeriac.adapters.table import REDIS_SCHEMES, backend_row, broker_row
 from celeriac.exceptions import BrokerMisconfigured
-from celeriac.model.errors import NoEffectWarning
 from celeriac.settings.adapters import _backend_options, broker_url, make_broker
+from celeriac.settings.upgrade import review
 
 SERVER = "redis://:secret@box:7000/2"
 SENTINELS = "sentinel://one:1;sentinel://two:2/0"
@@ -115,10 +115,5 @@ def test_only_redis_settings_without_effect_give_a_warning():
     }
     moot = {"redis_max_connections": 1, "redis_retry_on_timeout": True, "redis_socket_keepalive": True}
 
-    settings = conf(**used, **moot)
-    with pytest.warns(NoEffectWarning) as seen:
-        len(settings)
-
-    (text,) = (str(warning.message) for warning in seen)
-    assert {name for name in (*used, *moot) if f" {name}: " in text} == set(moot)
-    assert "in this version yet" not in text
+    verdicts = {finding.name: finding.verdict for finding in review(used | moot).findings}
+    assert verdicts == dict.fromkeys(used, "used") | dict.fromkeys(moot, "moot")

@@ -238,11 +238,12 @@ def test_a_setting_without_effect_warns_when_it_is_assigned_late():
 
 
 def test_settings_without_effect_are_reported_once_with_what_replaces_them():
-    app = make(worker_lost_wait=3.0, worker_pool_putlocks=False, control_queue_durable=True)
-    with pytest.warns(CeleriacWarning, match="worker_pool_putlocks: the worker reserves only") as seen:
+    app = make(worker_lost_wait=3.0, broker_port=5673, control_queue_durable=True)
+    with pytest.warns(CeleriacWarning, match="here: broker_port: put it in broker_url") as seen:
         _ = app.conf.task_default_queue
     assert len(seen) == 1
     assert "control_queue_durable: has no effect in this version yet" in str(seen[0].message)
+    assert "worker_lost_wait" not in str(seen[0].message)
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         assert app.conf.worker_concurrency is None

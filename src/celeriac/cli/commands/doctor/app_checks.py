@@ -29,6 +29,7 @@ from celeriac.model.errors import BackendUnavailable, BrokerRejected, BrokerUnav
 from celeriac.model.urls import mask_url
 from celeriac.settings.adapters import backend_url, broker_url, is_same_server
 from celeriac.settings.defaults import SETTINGS
+from celeriac.settings.harmless import is_harmless
 from celeriac.settings.near_misses import find_near_misses
 from celeriac.settings.upgrade import DIFFERENCES, review
 
@@ -38,7 +39,8 @@ if TYPE_CHECKING:
 _VERDICTS: dict[str, tuple[Level, str]] = {
     "refused": ("error", "{1}"),
     "later": ("warning", "{0} has no effect yet ({1}); remove it if you can do without"),
-    "moot": ("note", "{0} is not needed: {1}"),
+    "moot": ("warning", "{0} has no effect: {1}"),
+    "harmless": ("note", "{0} is not needed: {1}"),
 }
 _SPELLED_OUT = ("task_acks_late", "broker_url")
 """The differing defaults that change what happens to every task. The others are only named."""
@@ -133,7 +135,8 @@ def _misspelled(name: str, place: Place | None) -> Iterator[Finding]:
 def _review(given: Mapping[str, Any], place_of: Callable[[str], Place | None]) -> Iterator[Finding]:
     for one in review({name: value for name, value in given.items() if name in SETTINGS}).findings:
         if one.verdict in _VERDICTS and one.value != SETTINGS[one.name].default:
-            level, text = _VERDICTS[one.verdict]
+            is_note = one.verdict == "moot" and is_harmless(one.name)
+            level, text = _VERDICTS["harmless" if is_note else one.verdict]
             yield Finding(level, "setting", text.format(one.name, one.explanation), place_of(one.name))
 
 
