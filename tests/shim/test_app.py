@@ -83,7 +83,7 @@ def test_assigning_none_to_a_setting_that_takes_a_string_warns_and_selects_its_d
         import pytest
         from celery import Celery
         app = Celery(broker="memory://", namespace="SHOP")
-        with pytest.warns(Warning, match="task_default_queue: None is not a string .'celery' is used"):
+        with pytest.warns(Warning, match="task_default_queue: None is not a name .'celery' is used"):
             for name in ("task_default_queue", "CELERY_DEFAULT_QUEUE", "SHOP_TASK_DEFAULT_QUEUE"):
                 app.conf.task_default_queue = "orders"
                 app.conf[name] = None
@@ -520,4 +520,47 @@ def test_a_backend_that_is_written_for_celery_gets_only_encrypted_results(run):
                 app.amqp.send_task_message(producer, "parse", message)
             assert app.AsyncResult("id").get(60) == ["planted 2", 2]
         assert b"celery-task-meta-id" in stored and "planted" not in repr(stored), stored
+    """)
+
+
+def test_a_worker_gets_the_same_configuration_from_text_as_from_numbers(run):
+    run("""
+        import warnings
+        from celery import Celery
+        warnings.simplefilter("error")
+        numbers = dict(worker_concurrency=3, task_time_limit=1.5, result_expires=60, task_crash_limit=5)
+        texts = {name: str(number) for name, number in numbers.items()}
+        by_defaults = Celery()
+        by_defaults.add_defaults(texts)
+        for app in (Celery(**texts), Celery(config_source=texts), by_defaults):
+            assert app.worker_config() == Celery(**numbers).worker_config() != Celery().worker_config()
+    """)
+
+
+def test_a_priority_above_that_of_a_rabbitmq_queue_is_sent_with_one_warning(run, rabbit_url):
+    program = """
+        import sys, warnings
+        from celery import Celery
+        app = Celery(broker=sys.argv[1], task_queues={"plain": {}, "ranked": {"max_priority": 5}})
+        for queue in ("plain", "ranked"):
+            with warnings.catch_warnings(record=True) as caught:
+                warnings.simplefilter("always")
+                for _ in range(2):
+                    app.send_task("job", queue=queue, priority=10)
+            assert len(caught) == 1, [str(warning.message) for warning in caught]
+            assert app.connection().default_channel.queue_purge(queue) == 2
+    """
+    run(program, rabbit_url)
+
+
+def test_old_names_are_read_beside_a_namespace_which_takes_precedence(run):
+    """Seen on Celery 5.7."""
+    run("""
+        import pytest
+        from celery import Celery
+        source = dict(CELERY_ALWAYS_EAGER=True, CELERYD_CONCURRENCY=3, CELERY_WORKER_CONCURRENCY=4)
+        conf = Celery(config_source=source, namespace="CELERY").conf
+        with pytest.warns(Warning, match="write CELERY_TASK_ALWAYS_EAGER") as caught:
+            assert (conf.task_always_eager, conf.worker_concurrency) == (True, 4)
+        assert len(caught) == 1
     """)

@@ -27,7 +27,7 @@ from celeriac import (
 )
 from celeriac._state import set_default_app_factory
 from celeriac.model.tolerance import tolerate_mistakes
-from celery import _import_hook, _integrations, _patches  # noqa: F401 - the last two are imported for their effect
+from celery import _import_hook, _integrations, _patches, _values  # noqa: F401 - two are imported for their effect
 from celery._patches.canvas import maybe_signature
 from celery.app.base import Celery, default_app
 
@@ -75,5 +75,5 @@ __all__ = [
 ]
 
 _import_hook.install()
-tolerate_mistakes()
+tolerate_mistakes(_values)
 set_default_app_factory(default_app)

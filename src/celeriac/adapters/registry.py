@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import re
 import threading
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -35,6 +36,8 @@ BROKER_HOOKS: list[Callable[[Broker], None]] = []
 """Functions that are called with each new broker."""
 
 DISABLED = frozenset({"disabled", "disabled://"})
+_BACKEND_CLASS = re.compile(r"[\w.]+[.:]\w+(?=$|(?:\+[\w+]+)?://)")
+"""The path of a class: alone, in place of a URL's scheme, or before the scheme and a plus sign."""
 
 
 def open_broker_class(url: str, options: Mapping[str, Any]) -> Broker:
@@ -70,8 +73,8 @@ def open_backend_class(
         return None
     if not isinstance(url, str):
         return _new_backend(url, f"{url.__module__}.{url.__qualname__}", options, app)
-    if "://" not in url and "." in url:  # a dotted path
-        return _new_backend(_load(aliases.get(url, url), url, BackendMisconfigured), url, options, app)
+    if named := _BACKEND_CLASS.match(url):
+        return _new_backend(_load(aliases.get(named[0], named[0]), url, BackendMisconfigured), url, options, app)
     scheme = _scheme(url, BackendMisconfigured)
     path = (
         aliases.get(scheme)
@@ -80,7 +83,6 @@ def open_backend_class(
         or (_find((), CELERY_BACKEND_GROUP, url, BackendMisconfigured) if scheme == "django-cache" else None)
         or _find(BACKENDS, BACKEND_GROUP, url, BackendMisconfigured)
         or _find((), CELERY_BACKEND_GROUP, url, BackendMisconfigured)
-        or (scheme if "." in scheme else None)
     )
     if path is None:
         raise BackendMisconfigured(_unknown_scheme_message("result_backend", url, BACKENDS, BACKEND_GROUP))

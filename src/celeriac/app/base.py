@@ -76,6 +76,7 @@ from celeriac.model.ids import as_text
 from celeriac.model.logical_clock import LogicalClock
 from celeriac.model.message import Record
 from celeriac.model.ports import Backend, Broker, StateBackend
+from celeriac.model.tolerance import convert_or_raise
 from celeriac.model.unsupported import MissingAttributeHints
 from celeriac.model.urls import mask_url
 from celeriac.result import AsyncResult as Result
@@ -713,9 +714,11 @@ class Celeriac(MissingAttributeHints):
                 stacklevel=3,
             )
         if args is not None and not isinstance(args, (tuple, list)):
-            raise TypeError(f"args of {name} must be a list or tuple, not {args!r}")
+            args = convert_or_raise("args", args, TypeError(f"args of {name} must be a list or tuple, not {args!r}"))
         if kwargs is not None and not isinstance(kwargs, Mapping):
-            raise TypeError(f"kwargs of {name} must be a mapping, not {kwargs!r}")
+            kwargs = convert_or_raise(
+                "kwargs", kwargs, TypeError(f"kwargs of {name} must be a mapping, not {kwargs!r}")
+            )
         if blocking_detector.is_on:
             blocking_detector.warn("calls of send_task()", "await asend_task()")
         if "task_id" in options:

@@ -77,6 +77,7 @@ from celeriac.model.ports import AtomicKvStore
 from celeriac.model.progress import Progress, is_amount
 from celeriac.model.run import JobResult
 from celeriac.model.states import READY_STATES
+from celeriac.model.tolerance import convert_or_raise
 from celeriac.result import AsyncResult as Result
 from celeriac.result import EagerResult
 from celeriac.result.backend import write_state
@@ -1036,9 +1037,9 @@ def _call_arguments(
     if args is None:
         args = ()
     elif not isinstance(args, (tuple, list)):
-        raise TypeError(f"args of {name} must be a list or tuple, not {args!r}")
+        args = convert_or_raise("args", args, TypeError(f"args of {name} must be a list or tuple, not {args!r}"))
     if kwargs is None:
         kwargs = {}
     elif not isinstance(kwargs, (dict, Mapping)):  # `dict` first, because the other check is slow
-        raise TypeError(f"kwargs of {name} must be a mapping, not {kwargs!r}")
+        kwargs = convert_or_raise("kwargs", kwargs, TypeError(f"kwargs of {name} must be a mapping, not {kwargs!r}"))
     return args, kwargs

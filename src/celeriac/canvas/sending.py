@@ -316,7 +316,7 @@ def check_node_options(node: Node, app: AppLike) -> bool:
             check_lane_options(resolve_options_by_name(app, node.task).policy, options)
         serializer = options.get("serializer")
         compression = options.get("compression")
-        if serializer is not None:
+        if serializer:
             serializer_named(serializer)
         if compression:
             get_compression(compression)

@@ -26,7 +26,7 @@ from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.client.resolved import ResolvedOptions
 from celeriac.client.retry_policy import NO_RETRIES, PublishRetries, publish_retries
 from celeriac.core.limits import Limit, check_same_definitions
-from celeriac.core.options import ADDRESS, check_options, drop_conflicting, override_route
+from celeriac.core.options import ADDRESS, checked_options, drop_conflicting, override_route
 from celeriac.core.prepare import SendDefaults
 from celeriac.model.errors import MaxRetriesExceededError, NoEffectWarning, OperationalError
 from celeriac.model.policy import BATCH_POOL, GREEN_POOLS, Batching, TaskLimits, TaskPolicy
@@ -287,7 +287,7 @@ _DURABLE_DEFAULTS: Mapping[str, Any] = {"acks_late": None, "keep_failures": True
 def check_task(task: TaskLike) -> None:
     """Validate the call options set as attributes of a task. Raises TypeError or ValueError naming the task."""
     try:
-        check_options({name: explicit_option(task, name) for name in _TASK_CALL_OPTIONS})
+        checked_options({name: explicit_option(task, name) for name in _TASK_CALL_OPTIONS})
         if task.pool is not None:
             check_task_pool(task.pool)
         _check_limits(task)
@@ -435,14 +435,14 @@ def _resolve_send_defaults(app: AppLike, name: str, task: TaskLike | None) -> Se
     conf = app.conf
     own = {key: explicit_option(task, key) for key in _TASK_CALL_OPTIONS} if task is not None else {}
     own = {key: value for key, value in own.items() if value is not None}
-    check_options(own)
+    own = checked_options(own)
     options: dict[str, Any] = {"serializer": conf["task_serializer"]}
     for key, setting in (("compression", "task_compression"), ("priority", "task_default_priority")):
         if conf[setting] is not None:
             options[key] = conf[setting]
     router = app.router()
     if router.is_static:
-        options.update(router.route(name))
+        options.update(checked_options(router.route(name)))
     drop_conflicting(options, own)
     options.update(own)
     address = router.address_of(options)

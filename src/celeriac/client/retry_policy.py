@@ -8,6 +8,7 @@ from typing import Any
 from msgspec import Struct
 
 from celeriac.model.errors import BrokerUnavailable
+from celeriac.model.tolerance import get_converter
 
 RETRY_CUTOFF_FRACTION = 0.9
 """The fraction of the timeout within which a retry may start. A retry at the very end would double the wait."""
@@ -48,6 +49,8 @@ def publish_retries(policy: Mapping[str, Any], timeout_s: float) -> PublishRetri
         ValueError: A key is unknown.
         TypeError: A value is not a non-negative number.
     """
+    if (converter := get_converter()) is not None:
+        policy = converter.convert_option("retry_policy", policy) or {}
     known = {"max_retries", "interval_start", "interval_step", "interval_max", "retry_errors"}
     for name, value in policy.items():
         if name not in known:

@@ -13,7 +13,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from celeriac.client.protocols import AppLike
-from celeriac.core.options import check_priority
+from celeriac.core.options import check_priority, checked_options
 from celeriac.model.call import Call
 from celeriac.model.entities import Queue
 from celeriac.model.errors import DecodeError, EncodeError
@@ -99,6 +99,7 @@ def before_publish(
 def _with_properties(call: Call, properties: Mapping[str, Any], priority_max: int) -> Call:
     priority = properties.get("priority")
     if priority is not None and priority != call.priority:
+        priority = checked_options({"priority": priority}).get("priority", 0)
         priority = check_priority("priority", priority, priority_max)
     others = {
         name: value for name, value in properties.items() if name not in _OWN_PROPERTIES or name in call.properties

@@ -15,7 +15,7 @@ from celeriac.model.facts import BrokerFacts
 from celeriac.model.iso import parse_iso
 from celeriac.model.message import PRIORITY_MAX
 from celeriac.model.policy import TaskPolicy
-from celeriac.model.tolerance import refuse_or_warn, warn_no_effect
+from celeriac.model.tolerance import convert_or_raise, refuse_or_warn, warn_no_effect
 
 CALL_OPTIONS: frozenset[str] = frozenset(
     {
@@ -212,12 +212,12 @@ def merge_options(base: Mapping[str, Any], options: Mapping[str, Any]) -> dict[s
     for name, value in options.items():
         if name not in _KNOWN and name not in stamped:
             _check_property_name(name)
-        if name == "queue" and value == "":
-            refuse_or_warn(TypeError("queue: '' is not a queue; give its name"), "it is ignored")
-        elif value is not None:
-            check = CHECKS.get(name)
-            if check is not None:
-                check(name, value)
+        if value is not None:
+            try:
+                if name in CHECKS:
+                    CHECKS[name](name, value)
+            except (TypeError, ValueError) as error:
+                return merge_options(base, with_converted(options, name, error))
             chosen[name] = value
         elif name in _CLEARABLE:
             chosen.pop(name, None)
@@ -246,12 +246,29 @@ def override_route(routed: Mapping[str, Any], options: Mapping[str, Any]) -> dic
     return chosen
 
 
-def check_options(options: Mapping[str, Any]) -> None:
-    """Validate call option values that come from settings, routes or tasks. Raises the same errors as `prepare`."""
+def checked_options(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return call options with valid values, which the compatibility package may have converted or left out.
+
+    Raises the same errors as `prepare`.
+    """
+    checked = dict(options)
     for name, value in options.items():
-        check = CHECKS.get(name)
-        if check is not None and value is not None:
-            check(name, value)
+        try:
+            if name in CHECKS and value is not None:
+                CHECKS[name](name, value)
+        except (TypeError, ValueError) as error:
+            checked = with_converted(checked, name, error)
+    return checked
+
+
+def with_converted(options: Mapping[str, Any], name: str, error: Exception) -> dict[str, Any]:
+    """Return the options with the invalid value of `name` converted or left out. Raises `error` if it cannot be."""
+    converted = dict(options)
+    value = convert_or_raise(name, converted.pop(name), error)
+    if value is not None:
+        CHECKS[name](name, value)
+        converted[name] = value
+    return converted
 
 
 def check_lane_options(policy: TaskPolicy, options: Mapping[str, Any]) -> None:
@@ -460,11 +477,7 @@ def check_priority(name: str, value: Any, most: int = PRIORITY_MAX) -> Any:
     """Return the priority to send. Raises TypeError or ValueError unless `value` is a name or from 0 to `most`."""
     if isinstance(value, str):
         if value not in {"low", "normal", "high"}:
-            error = ValueError(f"{name}={value!r} is not one of 'low', 'normal', 'high'")
-            if not value.isdecimal():
-                raise error
-            refuse_or_warn(error, "it is read as a number")
-            return check_priority(name, int(value), most)
+            raise ValueError(f"{name}={value!r} is not one of 'low', 'normal', 'high'")
     elif not isinstance(value, int) or isinstance(value, bool):
         raise TypeError(f"{name}={value!r} is neither a whole number from 0 to 9 nor 'low', 'normal' or 'high'")
     elif not 0 <= value <= most:
@@ -479,6 +492,12 @@ def _check_text(name: str, value: Any) -> None:
         raise TypeError(f"{name}={value!r} is not text")
     if not value.isascii():
         require_text(name, value)
+
+
+def _check_serializer(name: str, value: Any) -> None:
+    if value == "":
+        raise ValueError(f"{name}='' is not a name; give None for the default")
+    _check_text(name, value)
 
 
 def require_text(name: str, value: str) -> None:
@@ -498,6 +517,11 @@ def _check_flag(name: str, value: Any) -> None:
 def _check_delivery_mode(name: str, value: Any) -> None:
     if isinstance(value, bool) or value not in (1, 2, *_MODES):
         raise ValueError(f"{name}={value!r} is not one of 1, 2, 'transient' and 'persistent'")
+
+
+def _check_queue(name: str, value: Any) -> None:
+    if not value:  # the router checks the others
+        raise TypeError(f"{name}: {value!r} is not a queue; give its name")
 
 
 def _check_exchange(name: str, value: Any) -> None:
@@ -556,12 +580,13 @@ CHECKS: Mapping[str, Callable[[str, Any], None]] = {
     "eta": _check_eta,
     "expires": _check_expires,
     "priority": check_priority,
+    "queue": _check_queue,
     "exchange": _check_exchange,
     "exchange_type": _check_text,
     "delivery_mode": _check_delivery_mode,
     "confirm_publish": _check_flag,
     "task_id": _check_text,
-    "serializer": _check_text,
+    "serializer": _check_serializer,
     "compression": _check_text,
     "shadow": _check_text,
     "argsrepr": _check_text,

@@ -22,6 +22,7 @@ from celeriac.core.options import (
     merge_options,
     override_route,
     properties_of,
+    with_converted,
 )
 from celeriac.core.route import Destination, Router, queue_name
 from celeriac.model.call import Call, RequestFields
@@ -157,8 +158,11 @@ def _set_independent_options(fields: dict[str, Any], options: Mapping[str, Any])
             if name != "add_to_parent":
                 others[name] = value
         elif value is not None:
-            if name in CHECKS:
-                CHECKS[name](name, value)
+            try:
+                if name in CHECKS:
+                    CHECKS[name](name, value)
+            except (TypeError, ValueError) as error:
+                return _set_independent_options(fields, with_converted(options, name, error))
             fields[field] = _CONVERTED[name](value) if name in _CONVERTED else value
     return others
 

@@ -32,6 +32,11 @@ def queue_name(value: Any, where: str) -> str:
     return str.__str__(name)  # an enum member would otherwise appear in key names as "Queues.MAIL"
 
 
+def _key_text(key: object) -> str:
+    """Return a routing key as text. For the member of an enum of strings, that is its value."""
+    return str.__str__(key) if isinstance(key, str) else str(key)
+
+
 class Destination(NamedTuple):
     """The destination of a call."""
 
@@ -130,6 +135,7 @@ class Router:
         exchange = options.get("exchange")
         queue = options.get("queue")
         key = options.get("routing_key")
+        key = key and _key_text(key)
         if exchange:
             try:
                 found = self._exchange(exchange, options.get("exchange_type"))
@@ -184,7 +190,7 @@ class Router:
         if exchange.type == "direct" or not exchange.name:
             return Destination(queue.name, is_transient=is_transient)
         bound = next((each[1] for each in queue.all_bindings), "")
-        routing_key = str(key or queue.routing_key or bound)
+        routing_key = _key_text(key or queue.routing_key or bound)
         if not self._has_exchanges:
             if exchange.type == "fanout":
                 self._require_direct(exchange)
@@ -195,7 +201,7 @@ class Router:
         is_transient = self._transient(exchange, options)
         named = None if queue is None else self._known(queue)
         has_key = bool(key)
-        key = str(key or (named.routing_key if named is not None else self._entities.default_routing_key))
+        key = _key_text(key or (named.routing_key if named is not None else self._entities.default_routing_key))
         bound = self._entities.bound(exchange.name, key) if exchange.type == "direct" else None
         if bound is not None and not has_key:
             # As in Celery, a direct exchange is used only together with a routing key.
@@ -292,5 +298,5 @@ def _queues_by_key(queues: Any) -> dict[str, str]:
         key = value.get("routing_key") if isinstance(value, Mapping) else getattr(value, "routing_key", None)
         found.setdefault(name, name)
         if key:
-            found.setdefault(str(key), name)
+            found.setdefault(_key_text(key), name)
     return found

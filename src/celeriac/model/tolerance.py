@@ -6,25 +6,57 @@ from __future__ import annotations
 
 import sys
 import warnings
+from typing import Any, Protocol
 
 from celeriac.model.errors import CeleriacWarning, NoEffectWarning
 
 _LIBRARY = frozenset({"celeriac", "celery", "collections"})
 """The packages between the application and a warning. `conf.update` is a method of `collections.abc`."""
 _REPORTED_MAX = 1000
-_reported: set[str] | None = None
-"""The warnings that were issued, or None while mistakes are refused."""
+_reported: set[str] = set()
+"""The warnings that were issued."""
 
 
-def tolerate_mistakes() -> None:
-    """Make `refuse_or_warn` warn in this process. The ``celery`` compatibility package calls this."""
-    global _reported
-    _reported = set()
+class Converter(Protocol):
+    """Converts the forms of values that only Celery accepts. Any other value is returned unchanged."""
+
+    warnings: dict[str, str]
+    """The text of each warning about a value, and the name of its setting or option."""
+
+    def convert_setting(self, name: str, value: Any) -> Any:
+        """Return the value to use for a known setting."""
+        ...
+
+    def convert_option(self, name: str, value: Any) -> Any:
+        """Return the value to use for an option of a call. None means that it is not given."""
+        ...
+
+
+_converter: Converter | None = None
+
+
+def tolerate_mistakes(converter: Converter) -> None:
+    """Make this process convert values, and warn of mistakes. The ``celery`` compatibility package calls this."""
+    global _converter
+    _converter = converter
+
+
+def get_converter() -> Converter | None:
+    """Return the converter of values, or None while mistakes are refused."""
+    return _converter
+
+
+def convert_or_raise(name: str, value: Any, error: Exception) -> Any:
+    """Return what to use in place of the invalid value of an option, or raise `error` if there is nothing."""
+    converted = value if _converter is None else _converter.convert_option(name, value)
+    if converted is value:
+        raise error
+    return converted
 
 
 def refuse_or_warn(error: Exception, consequence: str) -> None:
     """Raise `error` or, if mistakes are tolerated, warn once of it and of what the caller does instead."""
-    if _reported is None:
+    if _converter is None:
         raise error
     text = f"{error} ({consequence})"
     if text not in _reported and len(_reported) < _REPORTED_MAX:

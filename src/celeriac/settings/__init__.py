@@ -93,7 +93,7 @@ class Settings(MutableMapping[str, Any]):
             return source[name]
         added = self._added_defaults()
         if name in added:
-            return added[name]
+            return checked_value(name, added[name])
         if name in SETTINGS:
             default = SETTINGS[name].default
             # Store a copy of a mutable default, so that changing it in place takes effect.

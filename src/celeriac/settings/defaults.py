@@ -89,7 +89,7 @@ _ROWS: tuple[Setting, ...] = (
     Setting("enable_utc", "flag", True, "ENABLE_UTC", _USED, "use UTC for dates in messages"),
     Setting("imports", "texts", (), "CELERY_IMPORTS", _USED, "modules that a worker imports at startup"),
     Setting("include", "texts", (), "CELERY_INCLUDE", _USED, "additional modules that a worker imports after those in imports"),
-    Setting("timezone", "text?", None, "CELERY_TIMEZONE", _USED, "time zone of schedules; None: UTC"),
+    Setting("timezone", "zone?", None, "CELERY_TIMEZONE", _USED, "time zone of schedules; None: UTC"),
     # arangodb
     Setting("arangodb_backend_settings", "any?", None, "CELERY_ARANGODB_BACKEND_SETTINGS", _USED, "dict host, port, http_protocol, database, collection, username, password, verify"),
     # azureblockblob

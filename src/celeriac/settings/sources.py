@@ -9,7 +9,7 @@ from types import ModuleType
 from typing import Any
 
 from celeriac.model.errors import ImproperlyConfigured
-from celeriac.model.tolerance import warn_no_effect
+from celeriac.model.tolerance import get_converter, refuse_or_warn, warn_no_effect
 from celeriac.settings.defaults import OLD_NAMES, SETTINGS
 from celeriac.settings.near_misses import describe_ineffective, find_outside_namespace
 from celeriac.settings.validate import check_name, checked_value, is_auto
@@ -51,7 +51,7 @@ def outside_namespace(source: Any, namespace: str | None, given: Mapping[str, An
 def read_source(source: Any, namespace: str | None = None) -> dict[str, Any]:
     """Return the validated settings of `source` by their canonical names.
 
-    With a namespace, only keys with that prefix are read.
+    With a namespace, only keys with that prefix are read, unless the compatibility package is in use.
 
     Raises:
         ImproperlyConfigured: A value has the wrong type, a name is misspelled, or old and new names are mixed.
@@ -59,6 +59,8 @@ def read_source(source: Any, namespace: str | None = None) -> dict[str, Any]:
     keys = read_keys(source, namespace)
     if not namespace:
         reject_mixed_styles(keys)
+    elif get_converter() is not None:
+        keys = {**dict(_items_beside_namespace(source, namespace, keys)), **keys}
     settings: dict[str, Any] = {}
     for _, name, value in iter_settings(keys):
         if name not in SETTINGS:
@@ -71,6 +73,18 @@ def read_source(source: Any, namespace: str | None = None) -> dict[str, Any]:
         if isinstance(zone, str):
             settings["timezone"] = zone
     return settings
+
+
+def _items_beside_namespace(source: Any, namespace: str, given: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    """Yield the settings that are not `given` in the namespace, but under their plain or old name. Celery reads those."""
+    for key in source if isinstance(source, Mapping) else dir(source):
+        name = OLD_NAMES.get(key, key)
+        if name not in SETTINGS or name in given:
+            continue
+        if key != name:
+            text = f"setting {key} has an old name; write {namespace.rstrip('_')}_{name.upper()}"
+            refuse_or_warn(ImproperlyConfigured(text), "it takes effect")
+        yield name, source[key] if isinstance(source, Mapping) else getattr(source, key)
 
 
 def read_keys(source: Any, namespace: str | None = None) -> dict[str, Any]:

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import math
+import os
 import re
 from collections.abc import Callable, Mapping
-from datetime import timedelta
+from datetime import timedelta, tzinfo
 from typing import Any
 
 from celeriac.core.limits import rate_interval_s
 from celeriac.core.options import nearest, with_reprs
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.message import PRIORITY_MAX
-from celeriac.model.tolerance import refuse_or_warn
+from celeriac.model.tolerance import get_converter, refuse_or_warn
 from celeriac.model.urls import mask_url, may_hold_password
 from celeriac.settings.defaults import OLD_NAMES, SETTINGS
 
@@ -90,6 +91,7 @@ KINDS: dict[str, tuple[Callable[[Any], bool], str]] = {
     "mode": (lambda value: value in (1, 2, "persistent", "transient"), "2 (persistent) or 1 (transient)"),
     "protocol": (lambda value: value in (1, 2), "2 or 1"),
     "text": (lambda value: isinstance(value, str) or callable(value), "a string"),
+    "zone": (lambda value: isinstance(value, (str, tzinfo)), "the name of a time zone, or a tzinfo"),
     "texts": (_is_texts, "a list or tuple of strings"),
     "map": (lambda value: isinstance(value, Mapping), "a mapping"),
 }
@@ -106,7 +108,13 @@ _ZERO_IS_DEFAULT = frozenset({"task_body_bytes_max", "worker_async_slots"})
 def checked_value(name: str, value: Any) -> Any:
     """Return the value to store for a setting: its default if a number is empty. Raises ImproperlyConfigured."""
     setting = SETTINGS.get(name)
-    if setting is not None and isinstance(setting.kind, str) and setting.kind.rstrip("?") in _NUMERIC:
+    if setting is None:
+        return value  # user-defined
+    if isinstance(value, os.PathLike):
+        value = os.fspath(value)
+    if (converter := get_converter()) is not None:
+        value = converter.convert_setting(name, value)
+    if isinstance(setting.kind, str) and setting.kind.rstrip("?") in _NUMERIC:
         is_empty = isinstance(value, str) and not value.strip()
         if is_empty or (name in _ZERO_IS_DEFAULT and value == 0):
             return setting.default
@@ -115,12 +123,9 @@ def checked_value(name: str, value: Any) -> Any:
 
 
 def _check_value(name: str, value: Any) -> None:
-    """Raise ImproperlyConfigured, naming the setting and the expected type, if `value` is invalid.
-
-    Names that are not in the table are user-defined and accept any value.
-    """
-    setting = SETTINGS.get(name)
-    if setting is None or value is setting.default:
+    """Raise ImproperlyConfigured, naming the setting and the expected type, if `value` is invalid."""
+    setting = SETTINGS[name]
+    if value is setting.default:
         return
     kind = setting.kind
     if isinstance(kind, tuple):

@@ -5,6 +5,7 @@ import threading
 import types
 import warnings
 from datetime import timedelta
+from zoneinfo import ZoneInfo
 
 import pytest
 
@@ -310,3 +311,9 @@ def test_texts_of_a_command_line_become_values(name: str, text: str, value: obje
 def test_unparsable_text_is_refused_with_the_settings_name():
     with pytest.raises(ImproperlyConfigured, match="worker_concurrency: 'many'"):
         parse_text("worker_concurrency", "many")
+
+
+def test_a_path_and_a_time_zone_may_be_objects(tmp_path):
+    app = make(beat_schedule_filename=tmp_path, timezone=ZoneInfo("Asia/Tokyo"))
+    assert app.conf.beat_schedule_filename == str(tmp_path)
+    assert app.now().utcoffset() == timedelta(hours=9)

@@ -6,10 +6,8 @@ from functools import partial
 from typing import Any
 
 from celeriac import Celeriac
-from celeriac.model.errors import ImproperlyConfigured
-from celeriac.model.tolerance import refuse_or_warn
 from celeriac.settings import Settings
-from celeriac.settings.defaults import OLD_NAMES, SETTINGS
+from celeriac.settings.defaults import OLD_NAMES
 from celery._attributes import extends, positional
 
 _SEND_TASK = """name args kwargs countdown eta task_id producer connection router result_cls expires publisher link
@@ -43,11 +41,6 @@ class _Settings:
         prefix = f"{(getattr(self.owner, 'namespace', None) or '').rstrip('_')}_"
         if prefix != "_" and key.startswith(prefix) and key not in OLD_NAMES:
             self[key.removeprefix(prefix).lower()] = value
-        # Programs assign None to withdraw a name, such as that of the default queue. Celery fails only if it is used.
-        setting = SETTINGS.get(OLD_NAMES.get(key, key))
-        if value is None and setting is not None and setting.kind == "text":
-            value = setting.default
-            refuse_or_warn(ImproperlyConfigured(f"setting {key}: None is not a string"), f"{value!r} is used")
         _set_setting(self, key, value)
 
     def value_set_for(self: Any, key: str) -> bool:

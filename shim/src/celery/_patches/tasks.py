@@ -17,6 +17,7 @@ from celeriac.model.context import Context, queue_of_request
 from celeriac.model.message import strip_broker_headers
 from celery._attributes import derived, extends
 from celery._state import RequestStack
+from celery._values import convert_task_options
 
 _SAME_NAME = (
     "root_id", "parent_id", "group_index", "shadow", "chord", "chain", "expires", "reply_to", "retries",
@@ -28,6 +29,7 @@ _CALL_OPTIONS = (
 )  # fmt: skip
 _SET_BY_BINDING = frozenset({"_resolved", "_policy", "_checks_arguments", "_read_models", "_autoretry_for"})
 _bind, _on_replace, _from_settings = Task.bind, Task.on_replace, Task._from_settings  # noqa: SLF001 - extended below
+_read_options = Task._read_options  # noqa: SLF001 - extended below
 
 
 @extends(Context)
@@ -107,6 +109,10 @@ class _Task:
     def __header__(self: Any) -> Callable[..., None]:
         """A function that raises TypeError for arguments that the task does not take."""
         return lambda *args, **kwargs: self._check_arguments(args, kwargs)
+
+    def _read_options(self: Any) -> None:
+        convert_task_options(self)
+        _read_options(self)
 
     def _from_settings(self: Any, name: str) -> Any:
         # As in Celery, a task with a name can be used without having been registered.

@@ -29,6 +29,7 @@ from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.model.attempts import Cause, after, attempt_of, cause_of
 from celeriac.model.errors import BrokerRejected, DecodeError, EncodeError
 from celeriac.model.message import Message
+from celeriac.model.tolerance import get_converter, refuse_or_warn
 
 _PRIORITY_MAX = 9
 """The highest numeric priority, unless the queue declares a larger maximum."""
@@ -289,9 +290,10 @@ def _encode_outgoing(message: Message, route: Route, marks: DeliveryMarks | None
         number = None
     else:
         number = amqp_priority(priority, maximum)
-        if isinstance(priority, int) and number > max(_PRIORITY_MAX, maximum):
-            raise BrokerRejected(
-                f"priority is {priority}; queue {message.queue!r} supports priorities from 0 to {max(_PRIORITY_MAX, maximum)}"
-            )
+        highest = max(_PRIORITY_MAX, maximum)
+        # Where mistakes are tolerated, a queue without priorities has had a warning of its own.
+        if number > highest and (maximum or get_converter() is None):
+            text = f"priority is {priority}; queue {message.queue!r} supports priorities from 0 to {highest}"
+            refuse_or_warn(BrokerRejected(text), "it counts as the queue's highest")
     properties, body = encode_message(message, marks, priority=number)
     return Outgoing(route.exchange, route.routing_key, properties, body)

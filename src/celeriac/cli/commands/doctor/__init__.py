@@ -103,7 +103,7 @@ def _check(invocation: Invocation, source: Source, no_servers: bool, timeout_s: 
     from celeriac.cli.commands.doctor.app_checks import Loaded, check_servers, check_settings
     from celeriac.cli.commands.doctor.definition_checks import check_definitions, check_sender
     from celeriac.cli.commands.doctor.loaded_checks import check_loaded
-    from celeriac.cli.commands.doctor.option_checks import check_options
+    from celeriac.cli.commands.doctor.option_checks import check_options, check_values
     from celeriac.cli.commands.doctor.topology_checks import check_outside_counts, check_topology
 
     # The app comes first, because importing the compatibility package makes the process tolerate mistakes.
@@ -113,6 +113,7 @@ def _check(invocation: Invocation, source: Source, no_servers: bool, timeout_s: 
         with cwd_in_path():
             examined += check_loaded(loaded.app, loaded.tasks, source, has_shim="celery._refused" in sys.modules)
             examined += check_definitions(loaded.app, loaded.tasks, source)
+            examined += check_values(loaded.app, loaded.tasks, source)
             examined += check_sender(loaded.app, source)
     found = [*source.findings, *_check_names(source, loaded), *check_settings(loaded, source)]
     if loaded.app is not None:

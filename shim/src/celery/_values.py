@@ -1,0 +1,255 @@
+"""Conversion of the forms of settings and options that Celery accepts and Celeriac refuses.
+
+This module is the `Converter` of `celeriac.model.tolerance`. A form with one clear meaning, such as ``"3600"``, is converted
+silently. A doubtful one gets a warning. Any other value is returned unchanged, so that the usual check refuses it.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import math
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from datetime import timedelta
+from typing import Any, SupportsFloat
+
+from celeriac.model.message import PRIORITY_MAX
+from celeriac.model.tolerance import refuse_or_warn
+from celeriac.settings.defaults import SETTINGS, Setting
+from celeriac.settings.sources import parse_text
+
+_Conversion = Callable[[str, Any], Any]
+_WARNINGS_MAX = 100
+_RETRY_NUMBERS = frozenset({"max_retries", "interval_start", "interval_step", "interval_max"})
+
+warnings: dict[str, str] = {}
+"""The text of each warning, and the name of its setting or option, for ``doctor``."""
+
+
+def convert_setting(name: str, value: Any) -> Any:
+    """Return the value to use for a known setting."""
+    setting = SETTINGS[name]
+    if value is setting.default:
+        return value
+    if not setting.old and setting.status == "used":  # Celeriac's own, which may come from the same ini file
+        return parse_text(name, value) if isinstance(value, str) and value.strip() else value
+    kind = setting.kind if isinstance(setting.kind, str) else "text"
+    if _is_empty(value):
+        return _empty_setting(setting, kind, value)
+    convert = _BY_SETTING.get(name) or _BY_KIND.get(kind.rstrip("?"))
+    converted = value if convert is None else convert(name, value)
+    return _empty_setting(setting, kind, None) if converted is None else converted
+
+
+def _empty_setting(setting: Setting, kind: str, value: Any) -> Any:
+    if kind == "flag" or (value is False and kind == "flag?"):
+        return False
+    if kind == "map":
+        return {}
+    if kind.endswith("?"):
+        return None
+    if kind in {"text", "texts"} and setting.default:
+        _warn(setting.name, f"{value!r} is not a name", f"{setting.default!r} is used")
+    return setting.default
+
+
+def convert_option(name: str, value: Any) -> Any:
+    """Return the value to use for an option of a call. None means that it is not given."""
+    if _is_empty(value) or (isinstance(value, (int, list, tuple, dict, set)) and not value):
+        if name == "queue":
+            _warn(name, f"{value!r} is not a queue; give its name", "it is ignored")
+        return {"args": (), "kwargs": {}}.get(name)
+    convert = _BY_CALL_OPTION.get(name)
+    return value if convert is None else convert(name, value)
+
+
+def convert_task_options(task: Any) -> None:
+    """Give a task its own, converted value of each option that has another form."""
+    for name, convert in _BY_TASK_OPTION.items():
+        value = inspect.getattr_static(task, name, None)
+        if hasattr(value, "__get__"):  # a property, or the default from the settings
+            continue
+        converted = convert(name, value)
+        if converted is not value:
+            vars(task)[name] = converted
+
+
+def _warn(name: str, problem: str, consequence: str) -> None:
+    if len(warnings) < _WARNINGS_MAX:
+        warnings[f"{name}: {problem} ({consequence})"] = name
+    refuse_or_warn(ValueError(f"{name}: {problem}"), consequence)
+
+
+def _is_empty(value: Any) -> bool:
+    return value is None or value is False or (isinstance(value, str) and not value)
+
+
+def _unless_empty(_name: str, value: Any) -> Any:
+    return None if _is_empty(value) else value
+
+
+def _flag(name: str, value: Any) -> bool | None:
+    if isinstance(value, str) and value.strip().lower() in {"0", "false", "no", "off", "none"}:
+        _warn(name, f"{value!r} is text; to turn it off, give False", "as in Celery, any text counts as True")
+    return None if value is None else bool(value)
+
+
+def _number(_name: str, value: Any) -> Any:
+    if type(value) in {int, float}:
+        return value
+    if isinstance(value, timedelta):
+        return value.total_seconds()
+    if isinstance(value, (str, SupportsFloat)):
+        with suppress(TypeError, ValueError):
+            number = float(value)
+            return int(number) if number.is_integer() else number
+    return value
+
+
+def _amount(name: str, value: Any) -> Any:
+    """Convert a number that cannot be negative."""
+    number = _number(name, _unless_empty(name, value))
+    if isinstance(number, (int, float)) and number < 0:
+        _warn(name, f"{value!r} is negative", "it counts as None")
+        return None
+    return number
+
+
+def _duration(name: str, value: Any) -> Any:
+    return value if isinstance(value, timedelta) else _amount(name, value)
+
+
+def _whole(name: str, value: Any) -> Any:
+    number = _number(name, value)
+    return int(number) if isinstance(number, float) and math.isfinite(number) else number
+
+
+def _count(name: str, value: Any) -> Any:
+    return _whole(name, _amount(name, value))
+
+
+def _priority(name: str, value: Any) -> Any:
+    """Convert a priority to the widest range. A call narrows it to that of its broker."""
+    number = _whole(name, _unless_empty(name, value))
+    if isinstance(number, int) and not 0 <= number <= PRIORITY_MAX:
+        _warn(name, f"{value!r} is out of range", "the nearest is used")
+        return min(max(number, 0), PRIORITY_MAX)
+    return number
+
+
+def _rate(name: str, value: Any) -> Any:
+    return value if isinstance(value, (str, bool)) else _amount(name, value)
+
+
+def _delivery_mode(name: str, value: Any) -> Any:
+    mode = _whole(name, value) or None
+    if isinstance(mode, int) and mode not in {1, 2}:
+        _warn(name, f"{value!r} is neither 1 nor 2", "messages are persistent")
+        return 2
+    return mode
+
+
+def _text(_name: str, value: Any) -> str:
+    if isinstance(value, bytes):
+        return value.decode(errors="replace")
+    return value if isinstance(value, str) else str(value)
+
+
+def _plain_text(_name: str, value: Any) -> Any:
+    """Convert the member of an enum of strings, whose `str` is its name."""
+    return str.__str__(value) if isinstance(value, str) else value
+
+
+def _exchange_name(name: str, value: Any) -> Any:
+    return _plain_text(name, value) if isinstance(value, str) else getattr(value, "name", value)
+
+
+def _log_level(_name: str, value: Any) -> Any:
+    return logging.getLevelName(value) if isinstance(value, int) else value
+
+
+def _class_path(_name: str, value: Any) -> Any:
+    return f"{value.__module__}:{value.__qualname__}" if isinstance(value, type) else value
+
+
+def _items(_name: str, value: Any) -> Any:
+    if _is_empty(value):
+        return ()
+    if isinstance(value, str):
+        return tuple(value.replace(",", " ").split())
+    is_other_collection = isinstance(value, Iterable) and not isinstance(value, (list, tuple, set, frozenset))
+    return tuple(value) if is_other_collection else value
+
+
+def _queues(_name: str, value: Any) -> Any:
+    return tuple(value) if isinstance(value, Iterator) else value
+
+
+def _mapping(_name: str, value: Any) -> Any:
+    if isinstance(value, (list, tuple)):
+        with suppress(TypeError, ValueError):
+            return dict(value)
+    return value
+
+
+def _retry_policy(name: str, value: Any) -> Any:
+    if not isinstance(value, Mapping):
+        return value
+    policy = {}
+    for key, item in value.items():
+        if key in _RETRY_NUMBERS:
+            policy[key] = _amount(f"{key} in {name}", item)
+        elif key == "retry_errors":
+            policy[key] = item
+        else:
+            _warn(name, f"the key {key!r} is not supported", "it has no effect")
+    return policy
+
+
+def _table(*rows: tuple[_Conversion, str]) -> dict[str, _Conversion]:
+    return {name: convert for convert, names in rows for name in names.split()}
+
+
+_BY_KIND = _table(
+    (_count, "count concurrency protocol"),
+    (_delivery_mode, "mode"),
+    (_duration, "secs"),
+    (_flag, "flag"),
+    (_items, "texts"),
+    (_mapping, "map"),
+    (_number, "number"),
+    (_plain_text, "any text zone"),
+    (_priority, "priority"),
+    (_rate, "rate"),
+)
+_BY_SETTING = _table(
+    (_amount, "broker_connection_max_retries cassandra_entry_ttl elasticsearch_timeout"),
+    (_class_path, "worker_autoscaler worker_pool"),
+    (_count, "cassandra_port elasticsearch_max_retries"),
+    (_exchange_name, "task_default_exchange"),
+    (_log_level, "worker_redirect_stdouts_level"),
+    (_queues, "task_queues"),
+)
+_OF_CALLS_AND_TASKS = _table(
+    (_amount, "soft_time_limit time_limit"),
+    (_delivery_mode, "delivery_mode"),
+    (_priority, "priority"),
+)
+_BY_CALL_OPTION = _OF_CALLS_AND_TASKS | _table(
+    (_count, "group_index replaced_task_nesting retries"),
+    (_flag, "confirm_publish"),
+    (_mapping, "headers"),
+    (_number, "countdown expires"),
+    (_retry_policy, "retry_policy"),
+    (_text, "argsrepr group_id kwargsrepr parent_id reply_to root_id shadow task_id"),
+)
+_BY_TASK_OPTION = _OF_CALLS_AND_TASKS | _table(
+    (_flag, "acks_late acks_on_failure acks_on_failure_or_timeout acks_on_timeout reject_on_worker_lost"),
+    (_flag, "ignore_result store_errors_even_if_ignored track_started"),
+    (_items, "autoretry_for dont_autoretry_for throws"),
+    (_number, "default_retry_delay max_retries retry_backoff_max"),
+    (_rate, "rate_limit"),
+    (_unless_empty, "expires queue serializer"),
+    (_whole, "resultrepr_maxsize"),
+)

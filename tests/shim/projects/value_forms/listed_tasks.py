@@ -1,0 +1,1 @@
+"""A module for the settings `imports` and `include`."""
