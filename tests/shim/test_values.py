@@ -60,7 +60,8 @@ BY_SETTING = {
     "include": MODULES,
     "redis_db": ("'0'",),
     "redis_port": ("'6379'",),
-    "redis_socket_connect_timeout": ("'60'",),
+    "redis_socket_connect_timeout": ("None", "'60'"),
+    "redis_socket_timeout": ("None", "'60'"),
     "result_backend": (
         "'own_store.OwnStore'",
         "'own_store:OwnStore'",
@@ -133,7 +134,7 @@ DIFFERENCES = {
 
 def forms_of_setting(name: str) -> tuple[str, ...]:
     kind = SETTINGS[name].kind
-    if name == "broker_url":  # without one, Celery would use a RabbitMQ on this machine
+    if name in {"broker_url", "redis_socket_connect_timeout", "redis_socket_timeout"}:  # needed to reach the server
         return BY_SETTING[name]
     if name in BY_SETTING:
         return (*EMPTY, *BY_SETTING[name])

@@ -308,7 +308,7 @@ class Celeriac(MissingAttributeHints):
             raise
         settings = read_source(source, self.namespace)
         if source is not None and source is django_settings():
-            watch_settings(type(source), _on_django_change)
+            watch_settings(_on_django_change)
         return settings
 
     def _read_source_again(self) -> Mapping[str, Any]:
@@ -405,7 +405,7 @@ class Celeriac(MissingAttributeHints):
 
     @Task.setter
     def Task(self, cls: type[BaseTask[Any, Any]]) -> None:  # noqa: N802 - Celery's public name
-        if not (isinstance(cls, type) and issubclass(cls, BaseTask)):
+        if BaseTask not in getattr(cls, "__mro__", ()):
             raise TypeError(f"app.Task must be a subclass of celeriac.Task, not {cls!r}")
         self._task_cls = cls
         # Modules hold references to the tasks, so each object stays and gets a new class.

@@ -1030,9 +1030,7 @@ else:
     """Alias of `Task` at run time; only type checkers distinguish the two."""
 
 
-def _call_arguments(
-    name: str, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None
-) -> tuple[Sequence[Any], Mapping[str, Any]]:
+def _call_arguments(name: str, args: Any, kwargs: Any) -> tuple[Sequence[Any], Mapping[str, Any]]:
     """Return the arguments of a call of the task `name`, with None as empty. Raises TypeError for other containers."""
     if args is None:
         args = ()

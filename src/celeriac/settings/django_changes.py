@@ -6,6 +6,7 @@ Django's signal ``setting_changed`` is not sent for a deleted setting, a plain a
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterable
 from functools import cache, wraps
 from typing import Any
@@ -19,8 +20,9 @@ _OF_CONNECTIONS = ("task_blob_", "task_default_priority", "task_send_sent_event"
 
 
 @cache
-def watch_settings(settings_class: Any, on_change: Callable[[object, set[str]], None]) -> None:
+def watch_settings(on_change: Callable[[object, set[str]], None]) -> None:
     """Call `on_change` with Django's settings and the names that differ, after each change. Idempotent."""
+    settings_class = sys.modules["django.conf"].LazySettings
 
     def watched(change: Callable[..., None]) -> Callable[..., None]:
         @wraps(change)

@@ -14,9 +14,6 @@ from celeriac.settings.defaults import OLD_NAMES, SETTINGS
 from celeriac.settings.near_misses import describe_ineffective, find_outside_namespace
 from celeriac.settings.validate import check_name, checked_value, is_auto
 
-_DJANGO_INTERNAL = "default_settings"
-"""Overridden settings of Django list this attribute, but raise if it is read."""
-
 
 def resolve(source: Any) -> Any:
     """Import the object named ``pkg.module``, ``pkg.module:attr`` or ``pkg.module.attr``.
@@ -114,7 +111,10 @@ def _items(source: Any, prefix: str = "") -> Iterator[tuple[str, Any]]:
         yield from ((name, value) for name, value in source.items() if name.startswith(prefix))
         return
     for name in dir(source):
-        if name.startswith(prefix) and not name.startswith("_") and name != _DJANGO_INTERNAL:
+        if not name.startswith(prefix) or name.startswith("_"):
+            continue
+        # While Django's settings are overridden, they list lowercase names that cannot be read.
+        if name.isupper() or name in SETTINGS or hasattr(source, name):
             yield name, getattr(source, name)
 
 
