@@ -78,6 +78,7 @@ from celeriac.model.ids import as_text
 from celeriac.model.logical_clock import LogicalClock
 from celeriac.model.message import Record
 from celeriac.model.ports import Backend, Broker, StateBackend
+from celeriac.model.tolerance import convert_or_raise
 from celeriac.model.unsupported import MissingAttributeHints
 from celeriac.model.urls import mask_url
 from celeriac.result import AsyncResult as Result
@@ -107,6 +108,7 @@ from celeriac.settings.adapters import (
     result_formats,
 )
 from celeriac.settings.default_store import Doubt, django_settings, doubt_default_store, uses_default_store
+from celeriac.settings.django_changes import affects_connections, setting_names, watch_settings
 from celeriac.settings.near_misses import find_unread
 from celeriac.settings.sources import outside_namespace, read_source, resolve
 from celeriac.system.fork import after_fork_each
@@ -217,6 +219,8 @@ class Celeriac(MissingAttributeHints):
         self.queue_selection = QueueSelection()
         self._has_sent_import_modules = False
         self._task_cls = task_cls
+        self._class_factories: list[tuple[BaseTask[Any, Any], Callable[..., type[BaseTask[Any, Any]]]]] = []
+        """Each task that was declared without `base`, and the function that makes its class from a base."""
         self._tasks = TaskRegistry()
         self._discoveries: list[TaskDiscovery] = []
         self._periodic_tasks: dict[str, dict[str, Any]] = {}
@@ -255,6 +259,7 @@ class Celeriac(MissingAttributeHints):
             namespace: Read only names with this prefix, such as ``CELERY``.
         """
         self._config_source = obj
+        self._resolved_source = None
         self.namespace = namespace if namespace is not None else self.namespace
         self.conf.reload(lambda: self._load_configuration(silent=silent))
         if force:
@@ -310,7 +315,23 @@ class Celeriac(MissingAttributeHints):
             if silent:
                 return {}
             raise
-        return read_source(source, self.namespace)
+        settings = read_source(source, self.namespace)
+        if source is not None and source is django_settings():
+            watch_settings(_on_django_change)
+        return settings
+
+    def _read_source_again(self) -> Mapping[str, Any]:
+        return read_source(self._resolved_source, self.namespace)
+
+    def _follow_source(self, source: object, keys: set[str]) -> None:
+        """Apply a change of these keys, if `source` is the app's configuration source."""
+        names = setting_names(keys, self.namespace)
+        if source is not self._resolved_source or not names:
+            return
+        # An invalid value raises at the next use. Raising here would keep Django from undoing an override.
+        self.conf.expire(self._read_source_again)
+        if any(map(affects_connections, names)):
+            self._close_connections()
 
     def _after_configure(self) -> None:
         self._merge_periodic_tasks()
@@ -381,7 +402,7 @@ class Celeriac(MissingAttributeHints):
 
     @property
     def Task(self) -> type[BaseTask[Any, Any]]:  # noqa: N802 - Celery's public name
-        """The base class of the app's tasks."""
+        """The base class of the tasks that are declared without `base`. Assigning it also changes the existing ones."""
         cls = self._task_cls
         if cls is None:
             return BaseTask
@@ -390,6 +411,19 @@ class Celeriac(MissingAttributeHints):
             self._task_cls = cls
         assert isinstance(cls, type)
         return cls
+
+    @Task.setter
+    def Task(self, cls: type[BaseTask[Any, Any]]) -> None:  # noqa: N802 - Celery's public name
+        if BaseTask not in getattr(cls, "__mro__", ()):
+            raise TypeError(f"app.Task must be a subclass of celeriac.Task, not {cls!r}")
+        self._task_cls = cls
+        # Modules hold references to the tasks, so each object stays and gets a new class.
+        for task, make_class in tuple(self._class_factories):
+            for derived in ("throws", "custom_call"):  # `bind` has derived them from the old class
+                vars(task).pop(derived, None)
+            task.__class__ = make_class(cls)
+            cls.__init__(task)
+            task.bind(self)
 
     @task_factory(task_options_signature)
     def task(self, *args: Any, **options: Any) -> Any:
@@ -448,7 +482,11 @@ class Celeriac(MissingAttributeHints):
         if options.get("pydantic"):
             context = {"celery_app": self, "celery_task_name": name}
             function = with_pydantic_validation(function, options, context, lambda: self.conf["task_hidden_arguments"])
-        return self._register(task_class(function, name, base or self.Task, bind, options)(), options.get("schedule"))
+        make_class = partial(task_class, function, name, bind=bind, options=options)
+        task = self._register(make_class(base or self.Task)(), options.get("schedule"))
+        if base is None:
+            self._class_factories.append((task, make_class))
+        return task
 
     def register_task(self, task: T | type[T], **options: Any) -> T:
         """Register a class-based task.
@@ -686,9 +724,11 @@ class Celeriac(MissingAttributeHints):
                 stacklevel=3,
             )
         if args is not None and not isinstance(args, (tuple, list)):
-            raise TypeError(f"args of {name} must be a list or tuple, not {args!r}")
+            args = convert_or_raise("args", args, TypeError(f"args of {name} must be a list or tuple, not {args!r}"))
         if kwargs is not None and not isinstance(kwargs, Mapping):
-            raise TypeError(f"kwargs of {name} must be a mapping, not {kwargs!r}")
+            kwargs = convert_or_raise(
+                "kwargs", kwargs, TypeError(f"kwargs of {name} must be a mapping, not {kwargs!r}")
+            )
         if blocking_detector.is_on:
             blocking_detector.warn("calls of send_task()", "await asend_task()")
         if "task_id" in options:
@@ -1067,6 +1107,10 @@ class Celeriac(MissingAttributeHints):
 
     def close(self) -> None:
         """Close this process's broker and backend connections. They are reopened on the next use."""
+        self._close_connections()
+        unset_current(self)
+
+    def _close_connections(self) -> None:
         self.producer.close()
         self.result_consumer.close()
         self.state_store.close()
@@ -1075,7 +1119,6 @@ class Celeriac(MissingAttributeHints):
         if self._schedules is not None:
             self._schedules.close()
             self._schedules = None
-        unset_current(self)
 
     def __enter__(self) -> Celeriac:  # noqa: PYI034 - typing has Self from 3.11 only
         return self
@@ -1085,6 +1128,11 @@ class Celeriac(MissingAttributeHints):
 
     def __repr__(self) -> str:
         return f"<Celeriac {self.main or '__main__'}>"
+
+
+def _on_django_change(settings: object, keys: set[str]) -> None:
+    for app in list(_apps):
+        app._follow_source(settings, keys)  # noqa: SLF001 - our own class
 
 
 def _default_app() -> Celeriac:

@@ -79,6 +79,7 @@ from celeriac.model.ports import AtomicKvStore
 from celeriac.model.progress import Progress, is_amount
 from celeriac.model.run import JobResult
 from celeriac.model.states import READY_STATES
+from celeriac.model.tolerance import convert_or_raise
 from celeriac.result import AsyncResult as Result
 from celeriac.result import EagerResult
 from celeriac.result.backend import write_state
@@ -929,11 +930,12 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         given = self.app.conf["task_annotations"]
         if given is self._annotations:
             return
+        earlier = self._annotations
         object.__setattr__(self, "_annotations", given)
-        if given:
+        if given or earlier:
             from celeriac.app.annotations import annotate  # imported lazily: rarely needed
 
-            annotate(self, given)
+            annotate(self, given or ())
             self._read_options()
 
     def models(self) -> TaskModels | None:
@@ -1036,16 +1038,14 @@ else:
     """Alias of `Task` at run time; only type checkers distinguish the two."""
 
 
-def _call_arguments(
-    name: str, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None
-) -> tuple[Sequence[Any], Mapping[str, Any]]:
+def _call_arguments(name: str, args: Any, kwargs: Any) -> tuple[Sequence[Any], Mapping[str, Any]]:
     """Return the arguments of a call of the task `name`, with None as empty. Raises TypeError for other containers."""
     if args is None:
         args = ()
     elif not isinstance(args, (tuple, list)):
-        raise TypeError(f"args of {name} must be a list or tuple, not {args!r}")
+        args = convert_or_raise("args", args, TypeError(f"args of {name} must be a list or tuple, not {args!r}"))
     if kwargs is None:
         kwargs = {}
     elif not isinstance(kwargs, (dict, Mapping)):  # `dict` first, because the other check is slow
-        raise TypeError(f"kwargs of {name} must be a mapping, not {kwargs!r}")
+        kwargs = convert_or_raise("kwargs", kwargs, TypeError(f"kwargs of {name} must be a mapping, not {kwargs!r}"))
     return args, kwargs

@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.tolerance import warn_no_effect
 from celeriac.settings.defaults import ENVIRONMENT, OLD_NAMES, SETTINGS
+from celeriac.settings.harmless import is_harmless
 from celeriac.settings.near_misses import describe_ineffective, find_near_misses
 from celeriac.settings.validate import censor, check_name, checked_value
 
@@ -51,6 +52,8 @@ class Settings(MutableMapping[str, Any]):
         own["_on_loaded"] = on_loaded
         own["_load"] = load
         own["_source"] = None
+        own["_read_again"] = None
+        own["_mutable_defaults"] = {}
         own["_pending"] = {}
         own["_lock"] = threading.RLock()
         own["_is_loading"] = False
@@ -67,12 +70,13 @@ class Settings(MutableMapping[str, Any]):
     @property
     def defaults(self) -> Mapping[str, Any]:
         """The default of every known setting, and those added with `add_defaults`."""
-        return {**{name: row.default for name, row in SETTINGS.items()}, **self._added_defaults()}
+        built_in = {name: row.default for name, row in SETTINGS.items()}
+        return {**built_in, **self._mutable_defaults, **self._added_defaults()}
 
     @property
     def is_loaded(self) -> bool:
         """Whether the configuration has been read."""
-        return self.__dict__["_source"] is not None
+        return self._source is not None or self._read_again is not None
 
     def __getitem__(self, key: str) -> Any:
         name = OLD_NAMES.get(key, key)
@@ -89,12 +93,12 @@ class Settings(MutableMapping[str, Any]):
             return source[name]
         added = self._added_defaults()
         if name in added:
-            return added[name]
+            return checked_value(name, added[name])
         if name in SETTINGS:
             default = SETTINGS[name].default
             # Store a copy of a mutable default, so that changing it in place takes effect.
             if isinstance(default, dict):
-                return self.changes.setdefault(name, dict(default))
+                return self._mutable_defaults.setdefault(name, dict(default))
             return default
         raise KeyError(key)
 
@@ -210,16 +214,27 @@ class Settings(MutableMapping[str, Any]):
 
         Settings passed to the app's constructor, or changed before the configuration was first read, are kept.
         """
-        if self.__dict__["_source"] is not None:
+        if self.is_loaded:
             self.__dict__["changes"] = dict(self._pending)
-        self.__dict__.update(_load=load, _source=None)
+        self.__dict__.update(_load=load, _source=None, _read_again=None, _mutable_defaults={})
         self._touch()
+
+    def expire(self, read_again: Callable[[], Mapping[str, Any]]) -> None:
+        """Take the configuration from `read_again` at the next read, because its source has changed.
+
+        Unlike `reload`, this keeps all changes and does not call `on_loaded`.
+        """
+        if self.is_loaded:
+            self.__dict__.update(_source=None, _read_again=read_again)
+            self._touch()
 
     # display
 
     def without_defaults(self) -> dict[str, Any]:
         """Return the settings that were configured or changed explicitly."""
-        return {**self._configured(), **self.changes}
+        source = self._configured()
+        edited = {name: value for name, value in self._mutable_defaults.items() if value != SETTINGS[name].default}
+        return {**edited, **source, **self.changes}
 
     def table(self, with_defaults: bool = False, censored: bool = True) -> dict[str, Any]:
         """Return the settings as a dict.
@@ -238,8 +253,9 @@ class Settings(MutableMapping[str, Any]):
         return "\n".join(f"{name}: {value!r}" for name, value in sorted(self.table(with_defaults, censored).items()))
 
     def warn_once(self, findings: Iterable[tuple[str, str]]) -> None:
-        """Issue one NoEffectWarning for those pairs of a name and advice that have not been reported before."""
-        new = [finding for finding in dict.fromkeys(findings) if finding not in self._reported]
+        """Issue one NoEffectWarning for those pairs of a name and advice that are neither harmless nor reported yet."""
+        relevant = ((name, advice) for name, advice in findings if not is_harmless(name))
+        new = [finding for finding in dict.fromkeys(relevant) if finding not in self._reported]
         self._reported.update(new)
         if new:
             warn_no_effect(describe_ineffective(new))
@@ -263,16 +279,18 @@ class Settings(MutableMapping[str, Any]):
             if source is None:
                 if own["_is_loading"]:
                     return {}
-                own["_pending"] = dict(self.changes)
+                is_first = not self.is_loaded
+                if is_first:
+                    own["_pending"] = dict(self.changes)
                 own["_is_loading"] = True
                 try:
-                    source = own["_load"]()
+                    source = own["_load"]() if is_first else own["_read_again"]()
                 finally:
                     own["_is_loading"] = False
                 own["_source"] = source
                 self._touch()
                 self._report({**self._added_defaults(), **self.without_defaults()})
-                if own["_on_loaded"] is not None:
+                if is_first and own["_on_loaded"] is not None:
                     own["_on_loaded"]()
         finally:
             own["_lock"].release()
