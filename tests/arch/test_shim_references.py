@@ -25,7 +25,7 @@ INTERNALS = {
     "celeriac:Celeriac": "_config_source _load_configuration _register _task_from_function _tasks",
     "celeriac:Signature": "_by_kind base_kind linked_parts node set_node wrap_node",
     "celeriac:Task": """_autoretry_for _body _calls_itself _check_arguments _checks_arguments _first_body _from_settings
-        _policy _read_models _resolved _retry_automatically perform policy""",
+        _end_direct_call _policy _read_models _resolved _retry_automatically perform policy""",
     "celeriac._state:Proxy": "_get_current_object",
     "celeriac.adapters.base.key_value:KeyValueBackend": "_calling _connect _delete _get _set _translate _write",
     "celeriac.app.control:Inspect": "_ask",

@@ -116,9 +116,8 @@ def warn_if_duplicate(task: Task[Any, Any], function: Callable[..., Any]) -> Non
     Importing a module twice causes no warning.
     """
     own = getattr(task, "__wrapped__", task.run)
-    if own is not function and _source_location(own) != _source_location(
-        function
-    ):  # a shared task gets here on every use
+    is_same = getattr(own, "__func__", own) is function  # a shared task gets here on every use
+    if not is_same and _source_location(own) != _source_location(function):
         message = (
             f"a task named {task.name} is already registered, so the function at {_source_location(function)} is "
             "ignored; give one of them a different name="
@@ -136,10 +135,11 @@ def task_class(
 ) -> type[Task[Any, Any]]:
     """Return a subclass of `base` with `function` as its body (a method if `bind`) and `options` as attributes."""
     short_name = getattr(function, "__name__", "task")
+    body = function if bind else staticmethod(function)
     attributes = {
         "name": name,
-        "run": function if bind else staticmethod(function),
-        "__wrapped__": staticmethod(function),
+        "run": body,
+        "__wrapped__": body,
         "__doc__": function.__doc__,
         "__module__": function.__module__,
         "__name__": short_name,  # for the instance; the class gets its name from type() below

@@ -13,7 +13,7 @@ from contextvars import Token
 from datetime import datetime
 from functools import partial
 from types import CoroutineType
-from typing import TYPE_CHECKING, Any, Generic, Literal, ParamSpec, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Generic, Literal, NoReturn, ParamSpec, TypeVar, cast, overload
 from uuid import UUID
 
 from celeriac._state import task_named
@@ -473,7 +473,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         current = sys.exc_info()[1]
         if request.called_directly:
             if self.batching is None:
-                raise_original(exc, current)
+                self._end_direct_call(exc, current)
             if args is not None or kwargs is not None:
                 raise TypeError(f"{self.name}: retry() in a batch takes no args or kwargs; each call keeps its item")
             retry = partial(TaskBase.retry, self, eta=eta, countdown=countdown, max_retries=max_retries, **options)
@@ -500,6 +500,10 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         if throw:
             raise again
         return again
+
+    def _end_direct_call(self, exc: BaseException | None, current: BaseException | None) -> NoReturn:
+        """Raise what `retry` raises in a plain call. The compatibility package replaces this."""
+        raise_original(exc, current)
 
     def update_state(
         self, task_id: str | None = None, state: str | None = None, meta: Any = None, **kwargs: Any

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
+from functools import reduce
+from operator import or_
 from typing import Any, NoReturn
 
 from msgspec.structs import replace
 
-from celeriac import Signature
+from celeriac import Signature, Task, chain
 from celeriac.app.base import Celeriac
 from celeriac.canvas.mapping import REPAIR_HOOKS, NodeMapping
+from celeriac.canvas.primitives import collect_parts
 from celeriac.core.options import CHECKS
 from celeriac.model.canvas import Leaf, Node
 from celeriac.model.errors import DecodeError
@@ -23,6 +26,7 @@ _NO_TASK = "<no task>"
 """The name in the node of a signature whose task is None."""
 _set_item, _get_item = NodeMapping.__setitem__, NodeMapping.__getitem__
 _initialize, _from_dict = Signature.__init__, Signature.from_dict.__func__
+_initialize_chain = chain.__init__
 
 
 @extends(NodeMapping)
@@ -88,6 +92,25 @@ class _Signature:
         signature = _from_dict(cls, d, app)
         dict.update(signature, _extra_items(d))
         return signature
+
+
+@extends(chain)
+class _Chain:
+    def __new__(cls, *tasks: Any, **options: Any) -> Any:
+        """Create a chain. As in Celery, a step that is a mock is joined with ``|``, which makes the chain a mock."""
+        made = NodeMapping.__new__(cls)
+        if not tasks or options or cls is not chain:
+            return made
+        steps = collect_parts(tasks) if len(tasks) == 1 and isinstance(tasks[0], Iterable) else tasks
+        if isinstance(tasks[0], Iterator):
+            made._read_steps = steps  # `__init__` cannot read the iterator again
+        for step in steps:
+            if not isinstance(step, (dict, Task)) and callable(step) and hasattr(step, "__ror__"):
+                return reduce(or_, steps, chain())
+        return made
+
+    def __init__(self: Any, *tasks: Any, **options: Any) -> None:
+        _initialize_chain(self, *vars(self).pop("_read_steps", tasks), **options)
 
 
 def _lacks_task(signature: NodeMapping) -> bool:

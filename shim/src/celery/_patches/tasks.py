@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from celeriac import Task
 from celeriac._state import get_current_app
 from celeriac.app.base import Celeriac
+from celeriac.app.retry import raise_original
 from celeriac.client.options import FROM_SETTINGS
 from celeriac.model.canvas import as_signatures
 from celeriac.model.context import Context, queue_of_request
@@ -114,6 +115,9 @@ class _Task:
             _bind(self, self.app)
             return getattr(self, name)
         return _from_settings(self, name)
+
+    def _end_direct_call(self: Any, exc: BaseException | None, current: BaseException | None) -> None:
+        raise_original(exc, None if exc is None else current)  # without `exc`, Retry also while an error is handled
 
     def on_replace(self: Any, sig: Any) -> Any:
         """Perform the replacement for `replace`. As in Celery, it has only its own stamps, not those of this task."""
