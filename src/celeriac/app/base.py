@@ -54,7 +54,7 @@ from celeriac.app.loader import (
 from celeriac.app.queue_selection import QueueSelection
 from celeriac.app.registry import TaskRegistry
 from celeriac.app.report import bugreport
-from celeriac.app.sending import publish_call
+from celeriac.app.sending import as_own_result, publish_call
 from celeriac.app.task import Task as BaseTask
 from celeriac.app.task import TaskBase
 from celeriac.app.task_options import check_task_options, task_options_signature, warn_of_task_options
@@ -70,6 +70,7 @@ from celeriac.client.state import StateConnection
 from celeriac.core.route import Router
 from celeriac.model.blobs import BLOB
 from celeriac.model.call_options import CallOptions
+from celeriac.model.canvas import Node
 from celeriac.model.clock import AppClock, SystemClock
 from celeriac.model.errors import AlwaysEagerIgnored, BrokerMisconfigured, CeleriacWarning, ImproperlyConfigured
 from celeriac.model.ids import as_text
@@ -640,7 +641,7 @@ class Celeriac(MissingAttributeHints):
             name: The task's registered name.
             args: Positional arguments, as a list or tuple.
             kwargs: Keyword arguments.
-            **options: The options of `Task.apply_async`.
+            **options: The options of `Task.apply_async`, and `result_cls`, which makes the result from the task's id.
 
         Returns:
             The task's `AsyncResult`.
@@ -659,8 +660,8 @@ class Celeriac(MissingAttributeHints):
     ) -> Result[Any]:
         """Send a task by name without blocking the event loop. See `send_task`."""
         if resolve_options_by_name(self, name).policy.compares_calls:
-            return await self.producer.run_sync(lambda: self._send_by_name(name, args, kwargs, {**options}))
-        return await self.producer.sending(lambda: self._send_by_name(name, args, kwargs, {**options}))
+            return await self.producer.run_sync(lambda: self.send_task(name, args, kwargs, **options))
+        return await self.producer.sending(lambda: self.send_task(name, args, kwargs, **options))
 
     def _send_by_name(
         self, name: str, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None, options: dict[str, Any]
@@ -684,15 +685,24 @@ class Celeriac(MissingAttributeHints):
         if "task_id" in options:
             options["task_id"] = as_text(options["task_id"])
         resolved = resolve_options_by_name(self, name)
-        return publish_call(
+        result_cls = options.pop("result_cls", None)
+        options.pop("task_type", None)  # only for overrides
+        result = publish_call(
             self, resolved, args=args or (), kwargs=kwargs or {}, options=options, task=self.tasks.get(name)
         )
+        if result_cls is None or getattr(result_cls, "__func__", None) is TaskBase.AsyncResult:
+            return result
+        return as_own_result(result, result_cls)
 
     def signature(self, *args: Any, **kwargs: Any) -> Signature[Any]:
         """Create a signature that is bound to this app. The arguments are those of `celeriac.signature`."""
         return signature(*args, **{"app": self, **kwargs})
 
     subtask = signature
+
+    def signature_of_node(self, node: Node) -> Signature[Any]:
+        """Return the signature of a workflow node, for the code that passes a call to a hook."""
+        return Signature.of(node, self)
 
     def batch(self, transaction: object = None) -> LoopAwareBatchBlock:
         """Return a context manager that publishes all tasks sent inside it as one batch when it exits.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from celeriac.client.calls import make_call, record_child, send_debounced, send_unique
@@ -43,3 +43,10 @@ def publish_call(
     if peek_run() is not None:
         record_child(result, resolved, options)
     return result
+
+
+def as_own_result(result: AsyncResult[Any], result_cls: Callable[[str], AsyncResult[Any]]) -> AsyncResult[Any]:
+    """Return the result of a call as an instance of the application's class."""
+    own_result = result_cls(result.id)
+    own_result.ignored = result.ignored
+    return own_result

@@ -21,7 +21,7 @@ from celeriac.app.call_options import aapply_async_signature, apply_async_signat
 from celeriac.app.custom_call import CustomCall, warn_of_awaited_wrapper
 from celeriac.app.resources import checked_preload, refuse_dependencies
 from celeriac.app.retry import collect_retry, raise_original, retry_in_batch, shown_arguments
-from celeriac.app.sending import publish_call
+from celeriac.app.sending import as_own_result, publish_call
 from celeriac.canvas.errbacks import takes_errors
 from celeriac.canvas.signature import Signature
 from celeriac.client.blobs import make_blobs
@@ -39,6 +39,7 @@ from celeriac.client.options import (
     resolve_options,
     usual_queue,
 )
+from celeriac.client.overrides import with_declared_options
 from celeriac.client.resolved import ResolvedOptions
 from celeriac.client.seeds import read_id_secret
 from celeriac.core.options import TASK_OPTIONS
@@ -70,7 +71,7 @@ from celeriac.model.context import (
 from celeriac.model.durable import Duplicate, DurableControl, DurableJob
 from celeriac.model.errors import BackendUnavailable, Retry
 from celeriac.model.hidden import hides_all
-from celeriac.model.ids import as_text
+from celeriac.model.ids import as_text, new_id
 from celeriac.model.message import Message, Record
 from celeriac.model.policy import Batching, TaskPolicy
 from celeriac.model.ports import AtomicKvStore
@@ -249,29 +250,40 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         if self._checks_arguments and (kwargs or len(args) not in self._check_arguments.counts):
             self._check_arguments(args, kwargs)
         resolved = self.resolved()
+        if resolved.names_shadow and not shadow:
+            shadow = self.shadow_name(args, kwargs, options)
         if task_id is not None:
             options["task_id"] = as_text(task_id)
         if link or link_error or shadow:
             options.update(link=link, link_error=link_error, shadow=shadow)
-        if resolved.names_shadow and not shadow:
-            options["shadow"] = self.shadow_name(args, kwargs, options)
         if blocking_detector.is_on:
             warn_if_send_blocks()
         if resolved.always_eager:
-            from celeriac.canvas.eager import arguments_as_sent
-
-            return self.apply(*arguments_as_sent(self, args, kwargs, options), **options)
+            return self._apply_eagerly(args, kwargs, options)
         if resolved.own_send_task:
-            if resolved.models is not None:
-                resolved.models.plain(args, kwargs, options.get("serializer") or resolved.serializer.name)  # raises
-            result = self.app.send_task(self.name, args, kwargs, **options)
-        else:
-            result = publish_call(self.app, resolved, args, kwargs, options, self)
+            return self._send_through_app(args, kwargs, {"producer": producer, "shadow": shadow, **options})
+        result = publish_call(self.app, resolved, args, kwargs, options, self)
         if type(self).AsyncResult is _DEFAULT_ASYNC_RESULT:
             return result
-        own_result = self.AsyncResult(result.id)
-        own_result.ignored = result.ignored
-        return own_result
+        return as_own_result(result, self.AsyncResult)
+
+    def _apply_eagerly(self, args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any]) -> Result[R]:
+        """Pass a call to `apply`, with the options that an override of it receives in Celery."""
+        from celeriac.canvas.eager import arguments_as_sent
+
+        args, kwargs = arguments_as_sent(self, args, kwargs, options)
+        options = with_declared_options(self.resolved(), options)
+        options["task_id"] = options["task_id"] or new_id()
+        return self.apply(args, kwargs, **options)
+
+    def _send_through_app(self, args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any]) -> Result[R]:
+        """Pass a call to the app's override of `send_task`."""
+        resolved = self.resolved()
+        if resolved.models is not None:
+            args, kwargs = resolved.models.plain(args, kwargs, options.get("serializer") or resolved.serializer.name)
+        options = with_declared_options(resolved, options)
+        options.update(result_cls=self.AsyncResult, task_type=self)
+        return self.app.send_task(self.name, args, kwargs, **options)
 
     @typed_as(aapply_async_signature)
     async def aapply_async(
@@ -997,7 +1009,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             self._body = self._first_body(self.run) if has_models else self.run
         elif name == "preload" and "app" in self.__dict__:
             self._find_preload()
-        elif name in TASK_OPTIONS:
+        elif name in TASK_OPTIONS or name == "apply_async":
             object.__setattr__(self, "_resolved", None)
             object.__setattr__(self, "_policy", None)
         elif name in HOOKS:

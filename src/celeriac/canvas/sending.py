@@ -16,9 +16,10 @@ from celeriac.client.calls import make_message
 from celeriac.client.embedded_calls import check_workflow
 from celeriac.client.encrypted_calls import as_encrypted, has_encrypted_task
 from celeriac.client.options import resolve_options_by_name
+from celeriac.client.overrides import with_signatures
 from celeriac.client.producer import BatchBlock
 from celeriac.client.protocols import AppLike
-from celeriac.core.options import check_lane_options
+from celeriac.core.options import LINK_OPTIONS, check_lane_options
 from celeriac.core.prepare import check_deferred_options
 from celeriac.core.workflow.build import ends_in_group, with_final_group_options
 from celeriac.core.workflow.start import BeginChord, SendCall, StartAction, freeze, handle_of, options_of, starts
@@ -241,7 +242,8 @@ def apply_node(
         leaf = apply_partial(node, tuple(args), kwargs, options)
         assert isinstance(leaf, Leaf)
         task = app.tasks[leaf.task]
-        return cast("ResultBase", task.apply(leaf.args, dict(leaf.kwargs), throw=throw, **options_of(SendCall(leaf))))
+        options = with_signatures(app, options_of(SendCall(leaf)))
+        return cast("ResultBase", task.apply(leaf.args, dict(leaf.kwargs), throw=throw, **options))
     ids = DerivedIds.random()
     frozen, _ = validate_and_freeze(node, app, options, ids)
     if handle_of(frozen) is None:
@@ -347,6 +349,10 @@ def send_leaf(
 def _send(app: AppLike, leaf: Leaf, options: Mapping[str, Any]) -> AsyncResult[Any]:
     """Send the call with exactly these options, without merging those of the leaf."""
     task = app.tasks.get(leaf.task)
+    if not LINK_OPTIONS.isdisjoint(options):
+        resolved = resolve_options_by_name(app, leaf.task) if task is None else task.resolved()
+        if resolved.own_apply_async or resolved.own_send_task or resolved.names_shadow or resolved.always_eager:
+            options = with_signatures(app, options)  # otherwise no hook sees them, and nodes are encoded faster
     if task is None:
         result = app.send_task(leaf.task, leaf.args, leaf.kwargs, **options)
     else:

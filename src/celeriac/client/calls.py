@@ -17,6 +17,7 @@ from celeriac.client.encrypted_calls import embeds_encrypted, is_encrypted_run
 from celeriac.client.hidden import with_hidden
 from celeriac.client.lanes import with_lane
 from celeriac.client.options import MAP_TASKS, publish_retries_for_call, resolve_options_by_name
+from celeriac.client.overrides import with_lineage, with_signatures
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.client.resolved import ResolvedOptions
 from celeriac.client.retry_policy import PublishRetries
@@ -256,6 +257,9 @@ def make_follow_ups(
     if not is_own or resolved.always_eager or is_eager:
         return (make_message(app, name, args, kwargs, options, is_sent=not is_eager),)
     send = partial(app.send_task, name) if task is None else task.apply_async
+    options = with_signatures(app, options)
+    if (parent := _calling_request()) is not None:
+        options = with_lineage(options, parent)
     options["add_to_parent"] = False
     return app.producer.collect_messages(lambda: send(args, dict(kwargs), **options))
 
@@ -270,7 +274,7 @@ def make_message(
     resolved = resolve_options_by_name(app, name)
     task = app.tasks.get(name)
     if task is not None and resolved.names_shadow and not options.get("shadow"):
-        options["shadow"] = task.shadow_name(args, kwargs, options)
+        options["shadow"] = task.shadow_name(args, kwargs, with_signatures(app, options))
     if not is_sent and not app.conf["task_eager_serializes"]:
         from celeriac.wire.local import local_message  # imported lazily: rarely needed
 

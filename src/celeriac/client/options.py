@@ -410,8 +410,8 @@ def _resolve_options(app: AppLike, name: str, task: TaskLike | None) -> Resolved
         models=models,
         always_eager=task is not None and bool(app.conf["task_always_eager"]),
         names_shadow=task is not None and type(task).shadow_name is not vars(TaskOptions)["shadow_name"],
-        own_apply_async=_is_overridden(task, "apply_async"),
-        own_send_task=_is_overridden(app, "send_task"),
+        own_apply_async=task is not None and _is_overridden((task, *type(task).__mro__), "apply_async"),
+        own_send_task=_is_overridden(type(app).__mro__, "send_task"),
         trail=task is None or task.trail,
         protocol=protocol,
         from_settings={attribute: app.conf[setting] for attribute, setting in FROM_SETTINGS.items()},
@@ -426,8 +426,8 @@ def _default_pool(task: TaskLike) -> str | None:
     return "asyncio" if any(map(is_patched, GREEN_POOLS)) else None
 
 
-def _is_overridden(owner: object, method: str) -> bool:
-    return sum(method in vars(cls) for cls in type(owner).__mro__) > 1
+def _is_overridden(owners: Iterable[object], method: str) -> bool:
+    return sum(method in vars(owner) for owner in owners) > 1
 
 
 def _resolve_send_defaults(app: AppLike, name: str, task: TaskLike | None) -> SendDefaults:

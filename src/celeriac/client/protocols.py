@@ -12,6 +12,7 @@ from celeriac.client.results import ResultConsumer
 from celeriac.client.state import StateConnection
 from celeriac.core.route import Router
 from celeriac.model.call_options import CallOptions
+from celeriac.model.canvas import Node
 from celeriac.model.clock import AppClock
 from celeriac.model.context import Context, Run
 from celeriac.model.durable import DurableControl
@@ -120,6 +121,10 @@ class AppLike(Protocol):
         self, name: str, args: Sequence[Any], kwargs: Mapping[str, Any], **options: Unpack[CallOptions]
     ) -> ResultHandle:
         """Send a task by name and return its `AsyncResult`."""
+        ...
+
+    def signature_of_node(self, node: Node) -> Mapping[str, Any]:
+        """Return the signature of a workflow node."""
         ...
 
     def batch(self) -> LoopAwareBatchBlock:

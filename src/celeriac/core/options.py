@@ -199,6 +199,14 @@ _CLEARABLE = frozenset({"expires"})
 ADDRESS = frozenset({"queue", "exchange", "routing_key"})
 """The options that determine a call's destination."""
 
+LINK_OPTIONS = frozenset({"link", "link_error", "chain", "chord"})
+"""The options whose values are other calls."""
+
+UNSET_DELIVERY: Mapping[str, None] = dict.fromkeys(
+    ("exchange", "routing_key", "priority", "serializer", "compression", "delivery_mode", "immediate", "mandatory")
+)
+"""The options that routers and overrides can read even if a call does not give them, as in Celery."""
+
 _PROPERTIES = frozenset({"delivery_mode", "mandatory", "immediate", "user_id", "message_id", "correlation_id"})
 """Call options that are sent as message properties, for brokers that support them."""
 
@@ -242,7 +250,9 @@ def override_route(routed: Mapping[str, Any], options: Mapping[str, Any]) -> dic
     """Return the options of a route, overridden by those of the call."""
     chosen = dict(routed)
     drop_conflicting(chosen, options)
-    chosen.update(options)
+    for name, value in options.items():
+        if value is not None or name not in chosen or name in _CLEARABLE:
+            chosen[name] = value
     return chosen
 
 

@@ -16,7 +16,9 @@ from celeriac.core.options import (
     ADDRESS,
     CALL_OPTIONS,
     CHECKS,
+    LINK_OPTIONS,
     TRANSIENT,
+    UNSET_DELIVERY,
     carried_properties,
     check_priority,
     merge_options,
@@ -100,7 +102,12 @@ class SendDefaults(Struct, frozen=True, dict=True):
         if self.router.is_static:
             return options
         explicit = override_route(self.own, options)
-        return override_route(self.router.route(self.task, args, kwargs, explicit, task), explicit)
+        links = {name: explicit.pop(name) for name in LINK_OPTIONS.intersection(explicit)}
+        shown = {**UNSET_DELIVERY, **explicit}
+        route = self.router.route(self.task, args, kwargs, shown, task)
+        # A router may have changed the options. Those that are still unset would only slow `prepare` down.
+        given = {name: value for name, value in shown.items() if value is not None or name in explicit}
+        return override_route(route, given | links)
 
 
 def prepare(

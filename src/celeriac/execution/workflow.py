@@ -301,8 +301,11 @@ class Workflow(Struct, eq=False):
                 if not self._counter().has_chord_store():
                     raise NotImplementedError(E_CANNOT_JOIN)
                 headers.append(header_of(start, self.env.serializer, self.env.results.expires_s))
-            else:
-                messages += self._encoded(start, start.leaf.args)
+            elif encoded := self._encoded(start, start.leaf.args):
+                messages += encoded
+            elif headers:  # an override has passed the call on by itself, so it may finish before this run does
+                retry_backend_call(partial(self._counter().register_chords, headers))
+                headers = []
         self.headers += headers
         return messages
 

@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
+import json
+from dataclasses import dataclass
+from unittest.mock import patch
+
 import pytest
 
-from celeriac import Celeriac, Task, chord
+from celeriac import Celeriac, Task, chord, group, uuid
 from celeriac.exceptions import DecodeError
 
 
@@ -120,3 +125,108 @@ def test_a_custom_apply_async_that_raises_fails_the_chain_and_sends_nothing(app,
     result = (tasks.add.s(1, 2) | app.task(lambda x: x, name="refused", base=Refusing).s()).delay()
     assert len(drain(app)) == 1
     assert "over quota" in str(result.result)
+
+
+class Outbox(Celeriac):
+    """An app that passes each call as JSON to `relay`, an app without its tasks."""
+
+    def send_task(self, name, args=None, kwargs=None, result_cls=None, task_type=None, **options):
+        options["task_id"] = options.get("task_id") or uuid()
+        self.rows.append(json.dumps({"name": name, "args": args, "kwargs": kwargs, **options}))
+        return self.AsyncResult(options["task_id"])
+
+    def run_all(self, drain):
+        while self.rows:
+            self.relay.send_task(**json.loads(self.rows.pop(0)))
+            drain(self)
+
+
+@pytest.fixture
+def outbox(app):
+    with Outbox("outbox", broker=app.conf.broker_url) as outbox:
+        outbox.rows = []
+        outbox.relay = app
+        yield outbox
+
+
+@dataclass
+class Amount:
+    cents: int
+
+
+STORED = {
+    "chain": (lambda s: s(1) | s() | s(), 4, 3),
+    "group": (lambda s: group(s(1), s(2) | s()), [2, 4], 3),
+    "chord": (lambda s: chord([s(1), s(2)], s()), 6, 3),
+    "chords in a chain": (lambda s: s(0) | group(s(), s() | s()) | group(s(), s()) | s() | s(), 14, 8),
+    "link": (lambda s: s(1).set(link=s()), 2, 2),
+    "retry": (lambda s: s(1, retries=1) | s(), 3, 3),
+}
+
+
+@pytest.mark.parametrize(("build", "value", "run_count"), STORED.values(), ids=STORED)
+def test_a_workflow_runs_from_calls_that_an_override_has_stored_as_json(outbox, drain, build, value, run_count):
+    limits = []
+
+    @outbox.task(bind=True, time_limit=90)
+    def step(self, given, retries=0):
+        limits.append(self.request.timelimit)
+        if self.request.retries < retries:
+            raise self.retry(countdown=0)
+        return 1 + (sum(given) if isinstance(given, list) else given)
+
+    result = build(step.s).delay()
+    outbox.run_all(drain)
+    assert result.get(timeout=1) == value
+    assert limits == [[90, None]] * run_count
+
+
+def test_a_stored_call_keeps_its_models_and_its_parent(outbox, drain):
+    @outbox.task(bind=True)
+    def pay(self, amount: Amount):
+        return [amount.cents, self.request.parent_id, self.request.root_id]
+
+    result = (pay.si(Amount(1)) | pay.si({"cents": 2})).delay()
+    outbox.run_all(drain)
+    assert result.get(timeout=1) == [2, result.parent.id, result.parent.id]
+
+
+def test_a_stored_chord_may_finish_before_the_step_that_has_started_it(outbox, drain):
+    class Slow(Task):
+        def on_success(self, *_):
+            outbox.run_all(drain)
+
+    first = outbox.task(lambda: 1, name="first", base=Slow)
+    echo = outbox.task(lambda value: value, name="echo")
+    result = (first.s() | group(echo.s(), echo.s()) | echo.s()).delay()
+    outbox.run_all(drain)
+    assert result.get(timeout=1) == [1, 1]
+
+
+def test_asend_task_uses_the_override(outbox):
+    asyncio.run(outbox.asend_task("remote"))
+    assert len(outbox.rows) == 1
+
+
+ROUTE = {"queue": "routed", "priority": 5, "serializer": "pickle", "expires": 60}
+
+
+@pytest.mark.parametrize("routes", [None, {"job": ROUTE}, lambda *_, **__: ROUTE], ids=["none", "table", "function"])
+@pytest.mark.parametrize("declared", [{}, {"queue": "declared", "priority": 2}])
+@pytest.mark.parametrize("options", [{}, {"queue": None}, {"routing_key": "celery"}, {"order_key": 1}])
+def test_an_override_that_passes_a_call_on_does_not_change_its_route(app, routes, declared, options):
+    def route_in(app_class):
+        with app_class("own", broker=app.conf.broker_url) as own:
+            own.conf.update(task_routes=routes, task_default_priority=1)
+            job = own.task(lambda: None, name="job", **declared)
+            (message,) = own.producer.collect_messages(lambda: job.apply_async(**options))
+        return message.queue, message.priority, message.content_type, json.loads(message.headers)["expires"] is None
+
+    assert route_in(AppOfTenant) == route_in(Celeriac)
+
+
+def test_a_patch_of_apply_async_receives_signatures(tasks):
+    tasks.add.delay(1, 2)
+    with patch.object(tasks.add, "apply_async") as apply_async:
+        result = (tasks.add.s(1, 2) | tasks.mul.s(3)).delay()
+    assert [(step.task, step.id) for step in apply_async.call_args.kwargs["chain"]] == [("t.mul", result.id)]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Any
 
 from celeriac import Celeriac
@@ -21,12 +20,7 @@ _send_task, _set_setting = Celeriac.send_task, Settings.__setitem__
 @extends(Celeriac)
 class _Celeriac:
     # Not a method of `Celery`, because an app that overrides `send_task` sends every task through it.
-    @partial(positional, names=_SEND_TASK, ignored="task_type")
-    def send_task(self: Any, name: str, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
-        """Send a task by name, with the options of `Task.apply_async`. `result_cls` is the class of the result."""
-        result_cls = options.pop("result_cls", None)
-        result = _send_task(self, name, args, kwargs, **options)
-        return result if result_cls is None else result_cls(result.id)
+    send_task = positional(_send_task, _SEND_TASK)
 
 
 @extends(Settings)

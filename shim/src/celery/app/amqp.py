@@ -12,6 +12,7 @@ import kombu
 
 from celeriac import Celeriac, uuid
 from celeriac.app.queue_selection import QueueSelection
+from celeriac.app.sending import as_own_result
 from celeriac.client.options import resolve_options_by_name
 from celeriac.core.prepare import prepare
 from celeriac.model.context import get_worker_run
@@ -363,6 +364,8 @@ def _queues_of(conf: Any) -> Queues:
 class _SendingThroughAmqp(Celery):
     def send_task(self, name: str, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
         task_id = str(options.pop("task_id", None) or uuid())
+        result_cls = options.pop("result_cls", None) or self.AsyncResult
+        options.pop("task_type", None)
         if _overridden(type(self.amqp), "Router", "router"):
             given = {**resolve_options_by_name(self, name).send.own, **options}
             options = dict(self.amqp.router.route(given, name, args or (), kwargs or {}, self.tasks.get(name)))
@@ -371,7 +374,7 @@ class _SendingThroughAmqp(Celery):
         own.update(callbacks=options.pop("link", None), errbacks=options.pop("link_error", None))
         message = self.amqp.create_task_message(task_id, name, args, kwargs, **own)
         sent = self.amqp.send_task_message(options.pop("producer", None), name, message, **options)
-        return sent if isinstance(sent, self.AsyncResult) else self.AsyncResult(task_id)
+        return as_own_result(sent, result_cls) if isinstance(sent, self.AsyncResult) else result_cls(task_id)
 
 
 def _overridden(cls: Any, *names: str) -> list[str]:
