@@ -16,6 +16,7 @@ from celeriac.model.call import RequestFields
 from celeriac.model.context import Context, amend_fields, get_current_run
 from celeriac.model.errors import EncodeError, Reject, Retry
 from celeriac.model.hidden import ALL_HIDDEN, HiddenArguments, hides_all
+from celeriac.model.introspection import signature_of
 from celeriac.wire.saferepr import saferepr
 from celeriac.wire.serialization.serializers import by_content_type
 
@@ -44,6 +45,7 @@ def collect_retry(
     if task.durable:  # it has begun, and may have had effects
         fields = replace(fields, expires=None)
     try:
+        args, kwargs = _without_repeats(task, fields, args, kwargs)
         call = prepare_retry(
             fields,
             router=task.app.router(),
@@ -65,6 +67,29 @@ def collect_retry(
     except (TypeError, ValueError, EncodeError, LookupError) as exc:
         raise Reject(exc, requeue=False) from cause
     run.retry_calls.append(call)
+
+
+def _without_repeats(
+    task: TaskLike, fields: RequestFields, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None
+) -> tuple[Sequence[Any] | None, Mapping[str, Any] | None]:
+    """Return the arguments of a retry. A new value replaces an old one, even if only one of them is given by name."""
+    if (args is None) == (kwargs is None):
+        return args, kwargs
+    positional = fields.args if args is None else args
+    named = fields.kwargs if kwargs is None else kwargs
+    parameters = list(signature_of(task.run).parameters.values())[: len(positional)]
+    repeated = {
+        parameter.name: index
+        for index, parameter in enumerate(parameters)
+        if parameter.kind is parameter.POSITIONAL_OR_KEYWORD and parameter.name in named
+    }
+    if not repeated:
+        return args, kwargs
+    values = list(positional)
+    if args is None:
+        for name, index in repeated.items():
+            values[index] = named[name]
+    return tuple(values), {name: value for name, value in named.items() if name not in repeated}
 
 
 def _redacted_reprs(

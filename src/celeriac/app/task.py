@@ -254,8 +254,10 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             shadow = self.shadow_name(args, kwargs, options)
         if task_id is not None:
             options["task_id"] = as_text(task_id)
-        if link or link_error or shadow:
-            options.update(link=link, link_error=link_error, shadow=shadow)
+        if link or link_error:
+            options.update(link=link, link_error=link_error)
+        if shadow:
+            options["shadow"] = shadow
         if blocking_detector.is_on:
             warn_if_send_blocks()
         if resolved.always_eager:
@@ -366,7 +368,8 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         from celeriac.canvas.eager import run_eagerly
 
         options.update(task_id=task_id, link=link, link_error=link_error)
-        return run_eagerly(self, tuple(args or ()), dict(kwargs or {}), options, retries or 0, throw)
+        args = list(args) if isinstance(args, list) else tuple(args or ())
+        return run_eagerly(self, args, dict(kwargs or {}), options, retries or 0, throw)
 
     def check_call_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         """Raise TypeError if `apply_async` would refuse these arguments. An override of it may add others."""
@@ -380,10 +383,14 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
 
         In a chain or as a callback, the signature receives the previous result before these arguments.
         """
+        if type(self).signature is not _DEFAULT_SIGNATURE:
+            return self.signature(args, kwargs)
         return Signature.wrap_node(Leaf(self.name, args, kwargs), self.app)
 
     def si(self, *args: P.args, **kwargs: P.kwargs) -> Signature[R]:
         """Create an immutable signature, which ignores the previous result and any arguments given later."""
+        if type(self).signature is not _DEFAULT_SIGNATURE:
+            return self.signature(args, kwargs, immutable=True)
         return Signature.wrap_node(Leaf(self.name, args, kwargs, immutable=True), self.app)
 
     def signature(
@@ -816,12 +823,15 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             default_delay_s=self.default_retry_delay,
         )
         request = self.request
-        if "eta" not in options:
+        if self.retry_backoff and "eta" not in options:
             options["countdown"] = automatic_delay_s(backoff, request.retries, random.random())
         asked = request.get("_max_retries")
         if asked is not None:
             options["max_retries"] = asked
-        return self.retry(exc=error, throw=False, **options)
+        try:
+            return self.retry(exc=error, **options)  # an override or a mock expects only these arguments
+        except Retry as again:
+            return again.with_traceback(None)
 
     # Called by the worker: workflows
 
@@ -1025,6 +1035,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
 
 
 _DEFAULT_ASYNC_RESULT = TaskBase.AsyncResult
+_DEFAULT_SIGNATURE = TaskBase.signature
 
 
 class Task(TaskBase[P, R, R]):

@@ -219,7 +219,7 @@ class _EagerSession:
         self, task: TaskLike, resolved: ResolvedOptions, fields: RequestFields, earlier: Run | None
     ) -> tuple[Run, Outcome, Workflow | None]:
         context = context_of(fields, resolved.policy, self.environment)
-        context.update(is_eager=True)
+        context.update(is_eager=True, delivery_info={**(context.delivery_info or {}), "is_eager": True})
         run = Run(task, context, collects=True, propagates=_ENDS_CALLER)
         if task.durable:
             run.durable = task.open_eager_journal(run, earlier)

@@ -7,6 +7,7 @@ what only this process knows: the task's declaration, or the task that is runnin
 from __future__ import annotations
 
 from collections.abc import Mapping
+from copy import copy
 from typing import Any
 
 from celeriac.client.protocols import AppLike
@@ -23,13 +24,14 @@ _UNSET = {
 
 def with_signatures(app: AppLike, options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the options with a signature in place of each workflow node."""
+    return {name: copy_as_signatures(app, value) if name in LINK_OPTIONS else value for name, value in options.items()}
 
-    def convert(value: Any) -> Any:
-        if isinstance(value, (list, tuple)):
-            return [*map(convert, value)]
-        return app.signature_of_node(value) if isinstance(value, NODES) else value
 
-    return {name: convert(value) if name in LINK_OPTIONS else value for name, value in options.items()}
+def copy_as_signatures(app: AppLike, value: Any) -> Any:
+    """Return a node or a signature, or a list of them, as signatures that a hook may change."""
+    if isinstance(value, (list, tuple)):
+        return [copy_as_signatures(app, item) for item in value]
+    return app.signature_of_node(value) if isinstance(value, NODES) else copy(value)
 
 
 def with_declared_options(resolved: ResolvedOptions, options: Mapping[str, Any]) -> dict[str, Any]:

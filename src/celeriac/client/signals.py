@@ -12,6 +12,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from celeriac.client.overrides import copy_as_signatures
 from celeriac.client.protocols import AppLike
 from celeriac.core.options import check_priority
 from celeriac.model.call import Call
@@ -52,7 +53,7 @@ def before_publish(
         body = protocol1.body_of(call)
         headers = dict(call.headers)
     else:
-        body = (args, kwargs, protocol2.links_of(call))
+        body = (args, kwargs, _links_of(app, call))
         headers = protocol2.headers_of(call)
     properties = {"correlation_id": call.id, "reply_to": call.reply_to, **call.properties}
     if call.priority is not None:
@@ -94,6 +95,12 @@ def before_publish(
         )
 
     return call, lambda: context.run(shielded(after))
+
+
+def _links_of(app: AppLike, call: Call) -> dict[str, Any]:
+    """Return the third part of a call's body. As in Celery, a signature is a dictionary only if it was given as one."""
+    links = {"callbacks": call.callbacks, "errbacks": call.errbacks, "chain": call.chain, "chord": call.chord}
+    return {name: None if value is None else copy_as_signatures(app, value) for name, value in links.items()}
 
 
 def _with_properties(call: Call, properties: Mapping[str, Any], priority_max: int) -> Call:

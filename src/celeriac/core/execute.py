@@ -173,7 +173,7 @@ def raised_outcome(error: BaseException, runtime_s: float = 0.0) -> Outcome:
     if state in (states.IGNORED, states.REJECTED):
         return Outcome(state, error=error, raised=error, runtime_s=runtime_s)
     return Outcome(
-        state, error=cause, raised=error, einfo=ExceptionInfo(cause, traceback_text(error)), runtime_s=runtime_s
+        state, error=cause, raised=error, einfo=ExceptionInfo(error, traceback_text(error)), runtime_s=runtime_s
     )
 
 

@@ -199,7 +199,7 @@ _WITHOUT_MESSAGE: Mapping[str, Any] = {
     "stamped_headers": None,
     "stamps": None,
     "shadow": None,
-    "ignore_result": None,
+    "ignore_result": False,
     "argsrepr": None,
     "kwargsrepr": None,
     "lang": None,
@@ -285,6 +285,11 @@ def environment_of(context: Context) -> RunEnvironment:
     return source.place
 
 
+def _ignores_result(source: _Source) -> bool:
+    requested = source.fields.ignore_result
+    return source.policy.ignore_result if requested is None else requested
+
+
 def _delivery_info(source: _Source) -> dict[str, Any]:
     exchange, routing_key = source.fields.routing or ("", source.fields.queue)
     return {
@@ -325,6 +330,7 @@ _FROM_MESSAGE: Mapping[str, Callable[[_Source], Any]] = {
     "timelimit": lambda source: [source.fields.time_limit_s, source.fields.soft_time_limit_s],
     "time_limit": lambda source: _time_limits(source)[1],
     "soft_time_limit": lambda source: _time_limits(source)[0],
+    "ignore_result": _ignores_result,
     "delivery_info": _delivery_info,
     "properties": _properties,
     "hostname": lambda source: source.place.hostname,

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
-from functools import reduce
-from operator import or_
+from functools import wraps
 from typing import Any, NoReturn
 
 from msgspec.structs import replace
 
-from celeriac import Signature, Task, chain
+from celeriac import Signature, chain, chord, group
 from celeriac.app.base import Celeriac
 from celeriac.canvas.mapping import REPAIR_HOOKS, NodeMapping
 from celeriac.canvas.primitives import collect_parts
@@ -97,7 +96,7 @@ class _Signature:
 @extends(chain)
 class _Chain:
     def __new__(cls, *tasks: Any, **options: Any) -> Any:
-        """Create a chain. As in Celery, a step that is a mock is joined with ``|``, which makes the chain a mock."""
+        """Create a chain. As in Celery, one with a mock among its steps is a mock."""
         made = NodeMapping.__new__(cls)
         if not tasks or options or cls is not chain:
             return made
@@ -105,12 +104,26 @@ class _Chain:
         if isinstance(tasks[0], Iterator):
             made._read_steps = steps  # `__init__` cannot read the iterator again
         for step in steps:
-            if not isinstance(step, (dict, Task)) and callable(step) and hasattr(step, "__ror__"):
-                return reduce(or_, steps, chain())
+            if _is_mock(step):
+                return step.clone()
         return made
 
     def __init__(self: Any, *tasks: Any, **options: Any) -> None:
         _initialize_chain(self, *vars(self).pop("_read_steps", tasks), **options)
+
+
+def _is_mock(value: object) -> bool:
+    return type(value) is not Signature and hasattr(type(value), "assert_called")
+
+
+def _unless_mocked(send: Callable[..., Any]) -> Callable[..., Any]:
+    """Return an `apply_async` that sends nothing for a workflow of mocks, which has taken its app from the first."""
+
+    @wraps(send)
+    def apply_async(self: Any, *args: Any, **options: Any) -> Any:
+        return self._app.AsyncResult() if _is_mock(self._app) else send(self, *args, **options)
+
+    return apply_async
 
 
 def _lacks_task(signature: NodeMapping) -> bool:
@@ -145,5 +158,7 @@ class _Reason:
     __json__ = __reduce__ = refuse
 
 
+group.apply_async = _unless_mocked(group.apply_async)
+chord.apply_async = _unless_mocked(chord.apply_async)
 REPAIR_HOOKS[:] = [_repair]
 CHECKS[_INVALID] = lambda _name, reason: reason.refuse()  # every call's options pass these checks

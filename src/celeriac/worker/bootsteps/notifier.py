@@ -70,17 +70,17 @@ class TaskNotifier:
         self.hooked = request_classes(tasks)
         """The `Request` class of each task that has hooks."""
         self._requests: OrderedDict[str, Request] = OrderedDict()
-        """The requests with hooks, by task id."""
+        """The requests with hooks, by `_key_of`."""
         self._terminated_by: OrderedDict[str, str] = OrderedDict()
 
     def request_of(self, delivery: Delivery, head: Head) -> Request:
         """Return the request of a message. One with hooks is the same object from its arrival to its end."""
-        request = self._requests.get(head.id)
+        request = self._requests.get(_key_of(head))
         if request is None:
             cls = self.hooked.get(head.task, Request)
             request = cls(delivery, head=head, task=self.tasks[head.task], config=self._config)
             if head.task in self.hooked:
-                _remember(self._requests, head.id, request)
+                _remember(self._requests, _key_of(head), request)
         return request
 
     def describe(self, held: HeldTask) -> Request:
@@ -93,7 +93,7 @@ class TaskNotifier:
 
     def _last_use(self, delivery: Delivery, head: Head) -> Request:
         request = self.request_of(delivery, head)
-        self._requests.pop(head.id, None)
+        self._requests.pop(_key_of(head), None)
         return request
 
     def send_received(self, delivery: Delivery, head: Head) -> None:
@@ -158,12 +158,17 @@ class TaskNotifier:
         )
 
 
+def _key_of(head: Head) -> str:
+    """Return the key of a message. A retry or a replacement has the same id, and may arrive before a run is reported."""
+    return f"{head.id} {head.task} {head.retries}"
+
+
 def _wall_time(monotonic_at: float) -> float:
     return time.time() - (time.monotonic() - monotonic_at)
 
 
-def _remember(known: OrderedDict[str, Any], task_id: str, value: Any) -> None:
-    known[task_id] = value
+def _remember(known: OrderedDict[str, Any], key: str, value: Any) -> None:
+    known[key] = value
     if len(known) > _REQUESTS_MAX:
         known.popitem(last=False)
 
