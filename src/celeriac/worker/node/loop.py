@@ -216,7 +216,7 @@ class Node:
         self._gather(ready, events)
         self._gathered = len(events) - before
         if self._state.wake_at is not None and self._state.wake_at <= now:
-            events += self._poll_started()
+            events += self._poll_started(events)
             events.append(ev.Tick())
         if self._consumer.too_new is not None:
             events += self._stop(str(self._consumer.too_new), "misconfigured")
@@ -283,11 +283,13 @@ class Node:
         self._observers.tell(self._observers.all, "on_node_stopping", signal_name, request, self._stops.is_cold)
         return request
 
-    def _poll_started(self) -> list[ev.Event]:
+    def _poll_started(self, events: Sequence[ev.Event]) -> list[ev.Event]:
         """Poll the slot table for jobs that have started. Children do not report starts."""
         seen = self._pool.newly_started()
         if self._observers.watching:
-            self._observers.started(seen)
+            # A child clears its slot after it has sent the outcome, which the engine may not have seen yet.
+            finished = {event.seq for event in events if isinstance(event, ev.JobFinished)}
+            self._observers.started([(child, seq, at) for child, seq, at in seen if seq not in finished])
         return [ev.JobStarted(child, seq, at) for child, seq, at in seen]
 
     def _gather(self, ready: Sequence[tuple[selectors.SelectorKey, int]], events: list[ev.Event]) -> None:
@@ -314,7 +316,7 @@ class Node:
                 for receipt in event.receipts:
                     self._held.pop(receipt, None)
             elif isinstance(event, ControlRequest):
-                events += self._poll_started()
+                events += self._poll_started(events)
                 self._control_requests.append(event)
                 if event.cancelled is None:
                     continue
