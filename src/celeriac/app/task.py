@@ -13,7 +13,7 @@ from contextvars import Token
 from datetime import datetime
 from functools import partial
 from types import CoroutineType
-from typing import TYPE_CHECKING, Any, Generic, Literal, ParamSpec, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Generic, Literal, NoReturn, ParamSpec, TypeVar, cast, overload
 from uuid import UUID
 
 from celeriac._state import task_named
@@ -21,7 +21,7 @@ from celeriac.app.call_options import aapply_async_signature, apply_async_signat
 from celeriac.app.custom_call import CustomCall, warn_of_awaited_wrapper
 from celeriac.app.resources import checked_preload, refuse_dependencies
 from celeriac.app.retry import collect_retry, raise_original, retry_in_batch, shown_arguments
-from celeriac.app.sending import publish_call
+from celeriac.app.sending import as_own_result, publish_call
 from celeriac.canvas.errbacks import takes_errors
 from celeriac.canvas.signature import Signature
 from celeriac.client.blobs import make_blobs
@@ -40,6 +40,7 @@ from celeriac.client.options import (
     usual_queue,
 )
 from celeriac.client.other_brokers import producer_for
+from celeriac.client.overrides import with_declared_options
 from celeriac.client.resolved import ResolvedOptions
 from celeriac.client.seeds import read_id_secret
 from celeriac.client.unawaited import logged_unless_awaited
@@ -72,7 +73,7 @@ from celeriac.model.context import (
 from celeriac.model.durable import Duplicate, DurableControl, DurableJob
 from celeriac.model.errors import BackendUnavailable, Retry
 from celeriac.model.hidden import hides_all
-from celeriac.model.ids import as_text
+from celeriac.model.ids import as_text, new_id
 from celeriac.model.message import Message, Record
 from celeriac.model.policy import Batching, TaskPolicy
 from celeriac.model.ports import AtomicKvStore
@@ -254,31 +255,44 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         if self._checks_arguments and (kwargs or len(args) not in self._check_arguments.counts):
             self._check_arguments(args, kwargs)
         resolved = self.resolved()
+        if resolved.names_shadow and not shadow:
+            shadow = self.shadow_name(args, kwargs, options)
         if task_id is not None:
             options["task_id"] = as_text(task_id)
-        if link or link_error or shadow:
-            options.update(link=link, link_error=link_error, shadow=shadow)
-        if resolved.names_shadow and not shadow:
-            options["shadow"] = self.shadow_name(args, kwargs, options)
+        if link or link_error:
+            options.update(link=link, link_error=link_error)
+        if shadow:
+            options["shadow"] = shadow
         if blocking_detector.is_on:
             warn_if_send_blocks()
         if resolved.always_eager:
-            from celeriac.canvas.eager import arguments_as_sent
-
-            return self.apply(*arguments_as_sent(self, args, kwargs, options), **options)
+            return self._apply_eagerly(args, kwargs, options)
         if producer is not None:
             options["producer"] = producer
         if resolved.own_send_task:
-            if resolved.models is not None:
-                resolved.models.plain(args, kwargs, options.get("serializer") or resolved.serializer.name)  # raises
-            result = self.app.send_task(self.name, args, kwargs, **options)
-        else:
-            result = publish_call(self.app, resolved, args, kwargs, options, self)
+            return self._send_through_app(args, kwargs, {"producer": producer, "shadow": shadow, **options})
+        result = publish_call(self.app, resolved, args, kwargs, options, self)
         if type(self).AsyncResult is _DEFAULT_ASYNC_RESULT:
             return result
-        own_result = self.AsyncResult(result.id)
-        own_result.ignored = result.ignored
-        return own_result
+        return as_own_result(result, self.AsyncResult)
+
+    def _apply_eagerly(self, args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any]) -> Result[R]:
+        """Pass a call to `apply`, with the options that an override of it receives in Celery."""
+        from celeriac.canvas.eager import arguments_as_sent
+
+        args, kwargs = arguments_as_sent(self, args, kwargs, options)
+        options = with_declared_options(self.resolved(), options)
+        options["task_id"] = options["task_id"] or new_id()
+        return self.apply(args, kwargs, **options)
+
+    def _send_through_app(self, args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any]) -> Result[R]:
+        """Pass a call to the app's override of `send_task`."""
+        resolved = self.resolved()
+        if resolved.models is not None:
+            args, kwargs = resolved.models.plain(args, kwargs, options.get("serializer") or resolved.serializer.name)
+        options = with_declared_options(resolved, options)
+        options.update(result_cls=self.AsyncResult, task_type=self)
+        return self.app.send_task(self.name, args, kwargs, **options)
 
     @typed_as(aapply_async_signature)
     @logged_unless_awaited
@@ -363,7 +377,8 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         from celeriac.canvas.eager import run_eagerly
 
         options.update(task_id=task_id, link=link, link_error=link_error)
-        return run_eagerly(self, tuple(args or ()), dict(kwargs or {}), options, retries or 0, throw)
+        args = list(args) if isinstance(args, list) else tuple(args or ())
+        return run_eagerly(self, args, dict(kwargs or {}), options, retries or 0, throw)
 
     def check_call_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         """Raise TypeError if `apply_async` would refuse these arguments. An override of it may add others."""
@@ -377,10 +392,14 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
 
         In a chain or as a callback, the signature receives the previous result before these arguments.
         """
+        if type(self).signature is not _DEFAULT_SIGNATURE:
+            return self.signature(args, kwargs)
         return Signature.wrap_node(Leaf(self.name, args, kwargs), self.app)
 
     def si(self, *args: P.args, **kwargs: P.kwargs) -> Signature[R]:
         """Create an immutable signature, which ignores the previous result and any arguments given later."""
+        if type(self).signature is not _DEFAULT_SIGNATURE:
+            return self.signature(args, kwargs, immutable=True)
         return Signature.wrap_node(Leaf(self.name, args, kwargs, immutable=True), self.app)
 
     def signature(
@@ -482,7 +501,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         current = sys.exc_info()[1]
         if request.called_directly:
             if self.batching is None:
-                raise_original(exc, current)
+                self._end_direct_call(exc, current)
             if args is not None or kwargs is not None:
                 raise TypeError(f"{self.name}: retry() in a batch takes no args or kwargs; each call keeps its item")
             retry = partial(TaskBase.retry, self, eta=eta, countdown=countdown, max_retries=max_retries, **options)
@@ -509,6 +528,10 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         if throw:
             raise again
         return again
+
+    def _end_direct_call(self, exc: BaseException | None, current: BaseException | None) -> NoReturn:
+        """Raise what `retry` raises in a plain call. The compatibility package replaces this."""
+        raise_original(exc, current)
 
     def update_state(
         self, task_id: str | None = None, state: str | None = None, meta: Any = None, **kwargs: Any
@@ -809,12 +832,15 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             default_delay_s=self.default_retry_delay,
         )
         request = self.request
-        if "eta" not in options:
+        if self.retry_backoff and "eta" not in options:
             options["countdown"] = automatic_delay_s(backoff, request.retries, random.random())
         asked = request.get("_max_retries")
         if asked is not None:
             options["max_retries"] = asked
-        return self.retry(exc=error, throw=False, **options)
+        try:
+            return self.retry(exc=error, **options)  # an override or a mock expects only these arguments
+        except Retry as again:
+            return again.with_traceback(None)
 
     # Called by the worker: workflows
 
@@ -1003,7 +1029,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             self._body = self._first_body(self.run) if has_models else self.run
         elif name == "preload" and "app" in self.__dict__:
             self._find_preload()
-        elif name in TASK_OPTIONS:
+        elif name in TASK_OPTIONS or name == "apply_async":
             object.__setattr__(self, "_resolved", None)
             object.__setattr__(self, "_policy", None)
         elif name in HOOKS:
@@ -1019,6 +1045,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
 
 
 _DEFAULT_ASYNC_RESULT = TaskBase.AsyncResult
+_DEFAULT_SIGNATURE = TaskBase.signature
 
 
 class Task(TaskBase[P, R, R]):
