@@ -30,4 +30,4 @@ def test_the_backends_of_django_celery_results_store_results_groups_and_chords(p
     site.environment |= {"CELERY_RESULT_BACKEND": backend, **({"STATE_BACKEND": state} if state else {})}
     site.run("python", "-m", "django", "migrate", "--settings", "mysite.settings")
     printed = site.run_with_worker("mysite", "python", "results_client.py").splitlines()
-    assert printed == [expected[0], "3 KeyError('missing')", "6", "[2, 4]", *expected[1:], "PENDING"]
+    assert printed == [expected[0], "3 KeyError('missing')", "6", "[2, 4]", *expected[1:], "PENDING", "STARTED HALFWAY"]

@@ -26,6 +26,7 @@ from celeriac.execution.batches import BODY_SCOPES
 from celeriac.model.context import get_current_run, is_batch_item
 from celeriac.runtime import signals
 from celeriac.runtime.django_tests import is_testing
+from celeriac.runtime.django_threads import close_broken_connections
 from celeriac.system.fork import WORKER_FORK_HOOKS
 from celeriac.system.processes import has_green_threads
 
@@ -77,14 +78,6 @@ def close_before_fork() -> None:
         if hasattr(connection, "close_pool"):
             connection.close_pool()
     close_caches()
-
-
-def close_broken_connections(**_: Any) -> None:
-    """Close this thread's connections that no longer work, except inside a transaction. Costs one query for each."""
-    for connection in connections.all(initialized_only=True):
-        if connection.connection is not None and not connection.in_atomic_block and not connection.is_usable():
-            with suppress(Error):  # it is dropped anyway
-                connection.close()
 
 
 def _close_outside_transactions() -> None:

@@ -80,6 +80,7 @@ from celeriac.model.states import READY_STATES
 from celeriac.result import AsyncResult as Result
 from celeriac.result import EagerResult
 from celeriac.result.backend import write_state
+from celeriac.runtime.off_loop import call_with_queries, refuses_queries
 from celeriac.wire.arguments import TaskModels, may_name_models
 
 if TYPE_CHECKING:
@@ -527,11 +528,18 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         own = request if target == request.id else None
         state = state or "PROGRESS"
         traceback = kwargs.get("traceback")
-        try:
+
+        def store() -> None:
             if hides_all(request):  # a backend that is written for Celery would store it in the clear
                 write_state(self.app, target, state, meta, own, traceback)
             else:
                 self.app.backend.store_result(target, meta, state, traceback, own)
+
+        try:
+            if refuses_queries() and self.app.result_consumer.user_backend() is not None:
+                call_with_queries(store)
+            else:
+                store()
         except BackendUnavailable as exc:
             if own is None or own.is_eager or state in READY_STATES:
                 raise
@@ -594,7 +602,9 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             ValueError: `sig` is an empty workflow.
             ImproperlyConfigured: `sig` already belongs to a chord.
         """
-        return self.on_replace(sig)
+        if self.request.called_directly:
+            return self.on_replace(sig)
+        return call_with_queries(partial(self.on_replace, sig))
 
     def on_replace(self, sig: Mapping[str, Any]) -> Any:
         """Perform the replacement for `replace`.

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Coroutine, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextvars import ContextVar
 from datetime import datetime, timezone
 from typing import Any
@@ -20,6 +20,7 @@ from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.client.resolved import ResolvedOptions
 from celeriac.core.execute import execute, raised_outcome
 from celeriac.execution.coroutines import CoroutineRunner
+from celeriac.execution.hooks import RunHooks
 from celeriac.execution.signals import RunSignals
 from celeriac.execution.workflow import Workflow, read_workflow
 from celeriac.model import states
@@ -238,10 +239,12 @@ class _EagerSession:
                     encoded = raised_outcome(error, outcome.runtime_s)
             return encoded
 
+        runner = CoroutineRunner()
+        run.hooks = RunHooks(runner)
         signals = RunSignals(run, fields)
         signals.prerun()
         try:
-            outcome = execute(run, fields.args, fields.kwargs, _CLOCK, finalize=finalize, run_coroutine=_run_coroutine)
+            outcome = execute(run, fields.args, fields.kwargs, _CLOCK, finalize=finalize, run_coroutine=runner)
             if workflow is not None and outcome.state != states.SUCCESS:
                 workflow.end(outcome)  # after the hooks, because a hook that retries keeps the workflow going
             if workflow is not None and not isinstance(outcome.raised, Replaced):
@@ -252,6 +255,7 @@ class _EagerSession:
         else:
             signals.postrun(outcome)
         finally:
+            runner.close()
             run.is_over = True
         return run, outcome, workflow
 
@@ -266,14 +270,6 @@ class _EagerSession:
             return structs.replace(outcome, value=self.serializer.loads(self.serializer.dumps(value)))
         except EncodeError as error:
             return raised_outcome(error, outcome.runtime_s)
-
-
-def _run_coroutine(coroutine: Coroutine[Any, Any, Any]) -> Any:
-    runner = CoroutineRunner()
-    try:
-        return runner(coroutine)
-    finally:
-        runner.close()
 
 
 def _store(task: TaskLike, resolved: ResolvedOptions, fields: RequestFields, outcome: Outcome) -> None:

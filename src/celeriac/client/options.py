@@ -42,7 +42,8 @@ class TaskOptions:
     """The options and hooks of a task.
 
     Set options as class attributes or pass them to the decorator. Options declared without a value default to a setting
-    (see `celeriac.client.options.FROM_SETTINGS`). Hooks do nothing unless a subclass overrides them.
+    (see `celeriac.client.options.FROM_SETTINGS`). Hooks do nothing unless a subclass overrides them, with ``def`` or
+    ``async def``.
     """
 
     abstract: ClassVar[bool] = False
@@ -159,7 +160,7 @@ class TaskOptions:
     MaxRetriesExceededError = MaxRetriesExceededError
     OperationalError = OperationalError
 
-    def before_start(self, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+    def before_start(self, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Called in the worker before the body runs. An exception raised here fails the task.
 
         Args:
@@ -168,7 +169,7 @@ class TaskOptions:
             kwargs: The task's keyword arguments.
         """
 
-    def on_success(self, retval: Any, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+    def on_success(self, retval: Any, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Called in the worker after the task succeeds.
 
         Args:
@@ -180,7 +181,7 @@ class TaskOptions:
 
     def on_failure(
         self, exc: BaseException, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any], einfo: Any
-    ) -> None:
+    ) -> Any:
         """Called in a worker after the task fails, including when the process that ran it died.
 
         Args:
@@ -193,7 +194,7 @@ class TaskOptions:
 
     def on_retry(
         self, exc: BaseException, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any], einfo: Any
-    ) -> None:
+    ) -> Any:
         """Called in the worker when the task is going to be retried.
 
         Args:
@@ -206,7 +207,7 @@ class TaskOptions:
 
     def after_return(
         self, status: str, retval: Any, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any], einfo: Any
-    ) -> None:
+    ) -> Any:
         """Called in the worker after the other hooks, when the task has succeeded or failed.
 
         Args:

@@ -7,7 +7,8 @@ Receivers get the message as dictionaries in the layout of the wire protocol. Wh
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from contextvars import copy_context
+from contextvars import Context, copy_context
+from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
@@ -15,9 +16,12 @@ from msgspec.structs import replace
 from celeriac.client.protocols import AppLike
 from celeriac.core.options import check_priority
 from celeriac.model.call import Call
+from celeriac.model.context import peek_run
 from celeriac.model.entities import Queue
 from celeriac.model.errors import DecodeError, EncodeError
 from celeriac.model.shield import shielded
+from celeriac.runtime.dispatch import Signal
+from celeriac.runtime.off_loop import call_with_queries, refuses_queries
 from celeriac.runtime.signals import after_task_publish, before_task_publish, task_sent
 from celeriac.settings.adapters import make_entities
 from celeriac.wire import protocol1, protocol2
@@ -64,7 +68,7 @@ def before_publish(
     context = copy_context()
     if before_task_publish.receivers:
         entities = app.conf.derived(make_entities)
-        context.run(
+        before = partial(
             before_task_publish.send,
             call.task,
             body=body,
@@ -74,6 +78,7 @@ def before_publish(
             retry_policy={**(app.conf["task_publish_retry_policy"] or {}), **(retry_policy or {})},
             **route,
         )
+        _send_in(context, before, before_task_publish)
         try:
             call = _with_properties(call, properties, app.router().priority_max)
             if protocol == 1:
@@ -93,7 +98,17 @@ def before_publish(
             sent.task, task_id=sent.id, task=sent.task, args=sent.args, kwargs=sent.kwargs, eta=eta, taskset=sent.group
         )
 
-    return call, lambda: context.run(shielded(after))
+    return call, lambda: _send_in(context, shielded(after), after_task_publish, task_sent)
+
+
+def _send_in(context: Context, send: Callable[[], object], *signals: Signal) -> None:
+    """Call `send`, which sends `signals`. In a coroutine task, do that where the user's receivers can make queries."""
+    run = peek_run()
+    is_on_loop = run is not None and refuses_queries() and (run.is_on_loop or run.task.runs_on_loop)
+    if is_on_loop and not all(each.is_internal for signal in signals for each in signal.receivers):
+        call_with_queries(send, context)
+    else:
+        context.run(send)
 
 
 def _with_properties(call: Call, properties: Mapping[str, Any], priority_max: int) -> Call:

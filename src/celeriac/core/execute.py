@@ -15,16 +15,15 @@ import traceback
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from functools import partial
 from types import CoroutineType, TracebackType
-from typing import Any, TypeVar
+from typing import Any
 
 from celeriac.model import states
 from celeriac.model.context import Run, leave_run, peek_run, set_current_run
 from celeriac.model.durable import Revoked, Suspended
 from celeriac.model.errors import Ignore, Reject, Retry, SoftTimeLimitExceeded, Terminated, TimeLimitExceeded
+from celeriac.model.handling import call_while_handling
 from celeriac.model.ports import Clock
 from celeriac.model.run import ExceptionInfo, Outcome
-
-T = TypeVar("T")
 
 TRACEBACK_CHARS_MAX = 65_536
 """Longer tracebacks are cut in the middle, because an exception's text can be of any size."""
@@ -78,7 +77,7 @@ def execute(
                 if task.preload_function is not None:
                     task.ensure_preloaded()
                 if "before_start" in hooks:
-                    task.before_start(task_id, args, kwargs)
+                    _call_to_end(run, partial(task.before_start, task_id, args, kwargs))
                 value = task.perform(args, kwargs) if run.durable is None else run.durable.perform(args, kwargs)
                 if type(value) is CoroutineType and run_coroutine is not None:
                     value = run_coroutine(value)
@@ -115,7 +114,7 @@ async def execute_async(
     hook_failed: HookFailed,
     translate: Callable[[BaseException], BaseException],
 ) -> Outcome:
-    """Run a coroutine task on the running loop, like `execute`. Only the body is awaited.
+    """Run a coroutine task on the running loop, like `execute`.
 
     `translate` maps an exception from the body to the one to record. Each run needs its own `asyncio.Task`, because the
     current run is a context variable.
@@ -132,8 +131,8 @@ async def execute_async(
                 raise run.broken_by
             if task.preload_function is not None:
                 await task.aensure_preloaded()
-            if "before_start" in hooks:
-                task.before_start(task_id, args, kwargs)
+            if "before_start" in hooks and run.hooks is not None:
+                await run.hooks.acall(run, partial(task.before_start, task_id, args, kwargs))
             value = task.perform(args, kwargs) if run.durable is None else run.durable.perform(args, kwargs)
             if type(value) is CoroutineType:
                 value = await value
@@ -148,6 +147,8 @@ async def execute_async(
     outcome = finalize(outcome)
     if hooks or run.on_outcome is not None:
         call_hooks(run, outcome, args, kwargs, hook_failed)
+        if run.hooks is not None:
+            await run.hooks.call_deferred(run)
     return outcome
 
 
@@ -184,7 +185,10 @@ def call_hooks(
     kwargs: Mapping[str, Any],
     hook_failed: HookFailed | None = None,
 ) -> None:
-    """Call the hooks that follow a run, in order. Their exceptions go to `hook_failed` and change nothing."""
+    """Call the hooks that follow a run, in order. Their exceptions go to `hook_failed` and change nothing.
+
+    For a run on an event loop, they are only deferred.
+    """
     if run.ended_by is not None and outcome.state != states.SUCCESS:
         run.on_outcome = None
         return  # the node decides the final state, and another run calls the hooks for it
@@ -200,19 +204,6 @@ def call_hooks(
         _call(
             run, "after_return", hook_failed, task.after_return, state, value, run.context.id or "", args, kwargs, None
         )
-
-
-def call_while_handling(error: BaseException, call: Callable[[], T]) -> T:
-    """Return ``call()``, during which `sys.exc_info` gives `error`, as ``logger.exception`` requires."""
-    frames = error.__traceback__
-    context = error.__context__
-    try:
-        raise error
-    except BaseException:  # noqa: BLE001 - raised on the line above
-        # Undo what raising has changed. A class may forbid plain assignment, as a frozen dataclass does.
-        BaseException.with_traceback(error, frames)
-        BaseException.__setattr__(error, "__context__", context)
-        return call()
 
 
 def _report_outcome(
@@ -237,14 +228,22 @@ def _report_outcome(
         on_outcome(outcome)
 
 
-def _call(run: Run, name: str, hook_failed: HookFailed | None, hook: Callable[..., None], *values: Any) -> None:
+def _call(run: Run, name: str, hook_failed: HookFailed | None, hook: Callable[..., Any], *values: Any) -> None:
+    call = partial(hook, *values)
+    if run.is_on_loop and run.hooks is not None:
+        run.hooks.defer(name, partial(run.hooks.acall, run, call))
+        return
     try:
-        hook(*values)
+        _call_to_end(run, call)
     except run.propagates:
         raise
     except BaseException as error:  # noqa: BLE001 - the task has ended; its hook cannot change how
         if hook_failed is not None:
             hook_failed(name, error)
+
+
+def _call_to_end(run: Run, hook: Callable[[], object]) -> object:
+    return hook() if run.hooks is None else run.hooks.call(run, hook)
 
 
 def traceback_text(error: BaseException) -> str:

@@ -21,7 +21,8 @@ from celeriac.execution.coroutine_interrupts import (
     unwrap_interrupt,
 )
 from celeriac.model.context import get_current_run, get_worker_run
-from celeriac.model.shield import Guard
+from celeriac.model.shield import Guard, shielded
+from celeriac.runtime.django_threads import adopt_locals
 from celeriac.runtime.event_loop import CLEANUP_S, close_loop, loop_of_tasks, preload_loop, running_loop
 from celeriac.system.fork import after_fork
 from celeriac.system.processes import exit_forked_task, has_green_threads
@@ -63,7 +64,7 @@ class CoroutineRunner:
 
         if running_loop() is not None:
             run_there: Callable[..., Any] = self if _may_wait_for_preload_loop() else asyncio.run
-            return call_on_new_thread(partial(run_there, coroutine))
+            return call_on_new_thread(partial(_with_locals, run_there, coroutine))
         run = get_worker_run()
         # A loop in a greenlet would count as running in all greenlets.
         is_movable = (run is None or run.custom_call is None) and not has_green_threads()
@@ -88,6 +89,12 @@ class CoroutineRunner:
             return run_to_end(coroutine)
         finally:
             guard.leave()
+
+    def run_hook(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
+        """Run a worker's async hook. Beside a loop that runs tasks, it runs there, where their connections work."""
+        if self._guard is not None and loop_of_tasks().is_running() and not has_green_threads():
+            return shielded(self._run_on_shared_loop)(coroutine)
+        return self(coroutine)
 
     def break_in(self, error: BaseException) -> bool:
         """Raise `error` in the suspended coroutine. Called by a signal handler on the running thread.
@@ -142,6 +149,8 @@ class CoroutineRunner:
         outcome: Future[Any] = Future()
 
         async def report() -> None:
+            if self._guard is not None:  # other callers may be inside asgiref, whose own locals name their thread
+                adopt_locals()
             self.interruptible = interruptible
             loop.call_soon(self._deliver, interruptible)  # an interrupt that arrived before this step
             try:
@@ -268,6 +277,11 @@ async def run_in_thread(call: Callable[[T], R], given: T) -> R:
     if errors:
         raise errors[0]
     return ends[0]
+
+
+def _with_locals(run_coroutine: Callable[..., Any], coroutine: Coroutine[Any, Any, Any]) -> Any:
+    adopt_locals()
+    return run_coroutine(coroutine)
 
 
 def _may_wait_for_preload_loop() -> bool:

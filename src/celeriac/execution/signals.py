@@ -6,6 +6,7 @@ Tracers and log filters that are set up in the first therefore see all of it.
 
 from __future__ import annotations
 
+from functools import partial
 from operator import attrgetter
 from typing import Any
 
@@ -28,10 +29,14 @@ from celeriac.runtime.signals import (
 RUN_SIGNALS = (task_prerun, task_postrun, task_success, task_failure, task_retry, task_internal_error)
 get_receivers = attrgetter("receivers")
 """``any(map(get_receivers, RUN_SIGNALS))`` tells whether a run needs `RunSignals`, and calls no Python function."""
+_is_internal = attrgetter("is_internal")
 
 
 class RunSignals:
-    """The sender of one run's signals. Receivers see the run as the current task and cannot change its outcome."""
+    """The sender of one run's signals. Receivers see the run as the current task and cannot change its outcome.
+
+    For a run on an event loop, a signal that the user receives is only deferred; see `HookCaller.call_deferred`.
+    """
 
     __slots__ = ("_fields", "_run")
 
@@ -117,9 +122,16 @@ class RunSignals:
         run = self._run
         named["signal"] = signal
         named["sender"] = run.task
+        hooks = run.hooks
+        call = None
+        if hooks is not None and (hooks.deferred or not all(map(_is_internal, signal.receivers))):
+            if run.is_on_loop:
+                hooks.defer(str(signal.name), partial(signal.adeliver, named, partial(hooks.acall, run)))
+                return
+            call = partial(hooks.call, run)
         token = set_current_run(run)
         try:
-            signal.deliver(named)
+            signal.deliver(named, call)
         except run.propagates:
             raise
         except BaseException as error:  # noqa: BLE001 - SystemExit, for example, must not end the child

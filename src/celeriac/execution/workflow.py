@@ -14,7 +14,6 @@ from typing import Any
 
 from msgspec import Struct
 
-from celeriac.core.execute import call_while_handling
 from celeriac.core.workflow.advance import Links, after_success, errback_starts
 from celeriac.core.workflow.chords import first_tasks
 from celeriac.core.workflow.start import BeginChord, Handle, SendCall, StartAction, options_of
@@ -53,6 +52,7 @@ from celeriac.model.errors import (
     TaskError,
     TimeLimitExceeded,
 )
+from celeriac.model.handling import call_while_handling
 from celeriac.model.message import Message, Record
 from celeriac.model.result_handle import tuple_if_handle
 from celeriac.model.run import ChordCounter, Outcome, Runnable

@@ -6,11 +6,11 @@ coroutines therefore each see their own run, and a task that another task calls 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import AbstractContextManager
 from contextvars import ContextVar, Token
 from datetime import datetime
-from typing import Any
+from typing import Any, Protocol
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -344,6 +344,31 @@ class DeferredStart(Struct):
     """Whether a custom state was written through `write`. All later states must then go the same way."""
 
 
+class HookCaller(Protocol):
+    """Calls the user's hooks and signal receivers of one run, which may be plain functions or coroutine functions."""
+
+    @property
+    def deferred(self) -> Sequence[object]:
+        """The calls that wait for `call_deferred`."""
+        ...
+
+    def call(self, run: Run, hook: Callable[[], Any]) -> Any:
+        """Call a hook to its end, for a run that is not on an event loop."""
+        ...
+
+    async def acall(self, run: Run, hook: Callable[[], Any]) -> Any:
+        """Call a hook to its end without blocking the running loop."""
+        ...
+
+    def defer(self, name: str, call: Callable[[], Awaitable[object]]) -> None:
+        """Keep a call for `call_deferred`, so that one plain function can decide the order of hooks in every pool."""
+        ...
+
+    async def call_deferred(self, run: Run) -> None:
+        """Make the deferred calls in their order. Their exceptions are logged and change nothing."""
+        ...
+
+
 class Run(Struct, eq=False):
     """One run of one task."""
 
@@ -390,6 +415,8 @@ class Run(Struct, eq=False):
     """Called with the result and its serializer before it is stored, if the return annotation names models."""
     propagates: tuple[type[BaseException], ...] = ()
     """Exceptions that go from the body or a hook straight to the caller. In a worker there are none."""
+    hooks: HookCaller | None = None
+    """None if the run began without hooks and receivers."""
     on_outcome: Callable[[Outcome], None] | None = None
     """Called once, between the hook for the outcome and `after_return`. It sends the signal for the outcome."""
     record: Record | None = None

@@ -306,23 +306,23 @@ class Runnable(WorkflowTask, Protocol):
         """Run the body with automatic retries applied. A coroutine is returned without being awaited."""
         ...
 
-    def before_start(self, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+    def before_start(self, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Called before the body, within its time limits."""
         ...
 
-    def on_success(self, retval: Any, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+    def on_success(self, retval: Any, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Called after a success, once the result is encoded."""
         ...
 
     def on_failure(
         self, exc: BaseException, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any], einfo: Any
-    ) -> None:
+    ) -> Any:
         """Called after a failure."""
         ...
 
     def on_retry(
         self, exc: BaseException, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any], einfo: Any
-    ) -> None:
+    ) -> Any:
         """Called after a run that requested a retry. `exc` is the cause."""
         ...
 
@@ -334,6 +334,6 @@ class Runnable(WorkflowTask, Protocol):
         args: Sequence[Any],
         kwargs: Mapping[str, Any],
         einfo: Any,
-    ) -> None:
+    ) -> Any:
         """Called last, for SUCCESS and FAILURE. `einfo` is always None."""
         ...

@@ -7,17 +7,21 @@ import inspect
 import logging
 import time
 import weakref
-from collections.abc import Callable, Generator, Hashable, Iterable
+from collections.abc import Awaitable, Callable, Generator, Hashable, Iterable
 from contextlib import contextmanager
-from functools import partial, wraps
+from functools import partial
+from types import CoroutineType
 from typing import Any, TypeVar, overload
 
 from msgspec import Struct
 
 from celeriac.runtime.backoff import Backoff
-from celeriac.runtime.event_loop import process_loop
+from celeriac.runtime.django_threads import lent_connections
+from celeriac.runtime.event_loop import process_loop, receiver_loop
 
 _F = TypeVar("_F", bound=Callable[..., Any])
+_Caller = Callable[[Callable[[], Any]], Any]
+"""Calls a receiver, which has its arguments already, and returns its response."""
 
 _RETRY_FIRST_S = 2.0
 _RETRY_MAX_S = 30.0
@@ -32,6 +36,8 @@ class _Subscription(Struct, frozen=True, eq=False):
     resolve: Callable[[], Callable[..., Any] | None]
     """Returns the receiver, or None if it was held weakly and has been collected."""
     retry: bool
+    is_internal: bool
+    """Whether the receiver is part of Celeriac. Those do not block an event loop, and are called in place."""
 
 
 class Signal:
@@ -48,6 +54,7 @@ class Signal:
     Attributes:
         receivers: One opaque entry per connected receiver. Code that sends often tests this list first, so that
             it builds no arguments for a signal without receivers.
+        had_coroutines: Whether a coroutine function was ever connected.
     """
 
     def __init__(
@@ -63,6 +70,7 @@ class Signal:
         self.providing_args = set(providing_args or ())
         self.use_caching = use_caching
         self.receivers: list[_Subscription] = []
+        self.had_coroutines = False
         self._on_connect: list[Callable[[], object]] = []
 
     @overload
@@ -105,15 +113,16 @@ class Signal:
         key = _key(receiver, dispatch_uid)
         self._drop_collected()
         if self._find(key, sender) is None:
-            self._insert(
-                len(self.receivers), _Subscription(key, sender, _reference(receiver, weak and not retry), retry)
-            )
+            self.had_coroutines |= inspect.iscoroutinefunction(receiver)
+            reference = _reference(receiver, weak and not retry)
+            self._insert(len(self.receivers), _Subscription(key, sender, reference, retry, _is_internal(receiver)))
         return receiver
 
     def connect_first(self, receiver: Callable[..., Any]) -> None:
         """Connect a function so that it is called before the receivers that are connected now. It is held strongly."""
         self.disconnect(receiver)
-        self._insert(0, _Subscription(_key(receiver, None), None, lambda: receiver, retry=False))
+        key = _key(receiver, None)
+        self._insert(0, _Subscription(key, None, lambda: receiver, retry=False, is_internal=_is_internal(receiver)))
 
     @contextmanager
     def watched(self, on_connect: Callable[[], object]) -> Generator[None]:
@@ -159,10 +168,13 @@ class Signal:
         """
         named["signal"] = self
         named["sender"] = sender
-        return self.deliver(named)
+        return self.deliver(named, self._call_to_end if self.awaits else None)
 
-    def deliver(self, named: dict[str, Any]) -> list[tuple[Callable[..., Any], Any]]:
-        """Like `send`, but faster: `named` has all keyword arguments, including `signal` and `sender`."""
+    def deliver(self, named: dict[str, Any], call: _Caller | None = None) -> list[tuple[Callable[..., Any], Any]]:
+        """Like `send`, but faster: `named` has all keyword arguments, including `signal` and `sender`.
+
+        The user's receivers are called through `call`, if it is given.
+        """
         responses: list[tuple[Callable[..., Any], Any]] = []
         for each in self.receivers[:]:
             receiver = each.resolve()
@@ -172,13 +184,36 @@ class Signal:
             try:
                 if each.sender is not None and each.sender != named["sender"]:
                     continue
-                call = wraps(receiver)(partial(process_loop.call, receiver)) if self.awaits else receiver
-                response = self._call_until_it_returns(call, named) if each.retry else call(**named)
-            except Exception as exc:
-                logger.exception("Receiver %s of signal %s raised %r", _name_of(receiver), self.name, exc)  # noqa: TRY401
+                if each.retry:
+                    response = self._call_until_it_returns(receiver, named, call)
+                elif call is None or each.is_internal:
+                    response = receiver(**named)
+                else:
+                    response = call(partial(receiver, **named))
+            except Exception as exc:  # noqa: BLE001 - logged
+                self._log_error(receiver, exc)
                 response = exc
             responses.append((receiver, response))
         return responses
+
+    async def adeliver(self, named: dict[str, Any], call: Callable[[Callable[[], Any]], Awaitable[Any]]) -> None:
+        """Like `deliver`, on an event loop."""
+        for each in self.receivers[:]:
+            receiver = each.resolve()
+            if receiver is None:
+                self._remove(each)
+                continue
+            try:
+                if each.sender is not None and each.sender != named["sender"]:
+                    continue
+                if each.retry:
+                    await self._await_until_it_returns(receiver, named, call)
+                elif each.is_internal:
+                    receiver(**named)
+                else:
+                    await call(partial(receiver, **named))
+            except Exception as exc:  # noqa: BLE001 - logged
+                self._log_error(receiver, exc)
 
     send_robust = send
 
@@ -190,17 +225,38 @@ class Signal:
                 raise response
         return bool(responses)
 
-    def _call_until_it_returns(self, receiver: Callable[..., Any], named: dict[str, Any]) -> Any:
+    def _call_to_end(self, receiver: Callable[[], Any]) -> Any:
+        return process_loop.call(receiver)
+
+    def _call_until_it_returns(self, receiver: Callable[..., Any], named: dict[str, Any], call: _Caller | None) -> Any:
         backoff = Backoff(_RETRY_FIRST_S, _RETRY_MAX_S)
         while True:
             try:
-                return receiver(**named)
-            except Exception:
-                delay_s = backoff.next_delay()
-                logger.exception(
-                    "Receiver %s of signal %s failed; retrying in %g s", _name_of(receiver), self.name, delay_s
-                )
+                return receiver(**named) if call is None else call(partial(receiver, **named))
+            except Exception as exc:  # noqa: BLE001 - logged
+                delay_s = self._announce_retry(receiver, exc, backoff)
             time.sleep(delay_s)
+
+    async def _await_until_it_returns(self, receiver: Callable[..., Any], named: dict[str, Any], call: _Caller) -> Any:
+        import asyncio  # loaded already: this runs on a loop
+
+        backoff = Backoff(_RETRY_FIRST_S, _RETRY_MAX_S)
+        while True:
+            try:
+                return await call(partial(receiver, **named))
+            except Exception as exc:  # noqa: BLE001 - logged
+                delay_s = self._announce_retry(receiver, exc, backoff)
+            await asyncio.sleep(delay_s)
+
+    def _announce_retry(self, receiver: Callable[..., Any], error: Exception, backoff: Backoff) -> float:
+        """Log a failed attempt, and return the seconds until the next."""
+        delay_s = backoff.next_delay()
+        text = "Receiver %s of signal %s failed; retrying in %g s"
+        logger.error(text, _name_of(receiver), self.name, delay_s, exc_info=error)
+        return delay_s
+
+    def _log_error(self, receiver: Callable[..., Any], error: Exception) -> None:
+        logger.error("Receiver %s of signal %s raised %r", _name_of(receiver), self.name, error, exc_info=error)
 
     def _find(self, key: Hashable, sender: Any) -> _Subscription | None:
         return next((each for each in tuple(self.receivers) if each.key == key and each.sender == sender), None)
@@ -217,6 +273,23 @@ class Signal:
 
     def __repr__(self) -> str:
         return f"<Signal: {self.name} providing_args={sorted(self.providing_args)}>"
+
+
+class TaskSignal(Signal):
+    """A signal about a task. If it is sent outside a run, its async receivers use a loop that runs no tasks."""
+
+    def _call_to_end(self, receiver: Callable[[], Any]) -> Any:
+        response = receiver()
+        if type(response) is not CoroutineType:
+            return response
+        import asyncio
+
+        with lent_connections():  # no timeout, as for a plain receiver
+            return asyncio.run_coroutine_threadsafe(response, receiver_loop.running()).result()
+
+
+def _is_internal(receiver: Callable[..., Any]) -> bool:
+    return str(getattr(receiver, "__module__", "")).startswith("celeriac.")
 
 
 def _key(receiver: Any, dispatch_uid: Hashable) -> Hashable:

@@ -58,6 +58,10 @@ class ProcessLoop:
         """Whether a worker has run start-up code with this loop."""
         return bool(self._owner) or self.is_shared
 
+    def is_running(self) -> bool:
+        """Return whether any thread is running the loop."""
+        return self._loop is not None and self._loop.is_running()
+
     def is_idle_here(self) -> bool:
         """Return whether the calling thread may run the loop itself."""
         is_own = self.is_lent or (self._owner == threading.get_ident() and self._thread is None)
@@ -152,6 +156,9 @@ after_fork(process_loop.forget)
 preload_loop = ProcessLoop()
 """The loop of async preloads outside a worker's processes. It is closed when they are unloaded."""
 after_fork(preload_loop.forget)
+receiver_loop = ProcessLoop()
+"""The loop of the async receivers of signals that belong to no run, such as `task_revoked`."""
+after_fork(receiver_loop.forget)
 
 
 def loop_of_tasks() -> ProcessLoop:

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
-from celeriac.runtime.dispatch import Signal
+from celeriac.runtime.dispatch import Signal, TaskSignal
 
 
 def _signal(name: str, keywords: str = "", *, awaits: bool = False) -> Signal:
     return Signal(name=name, providing_args=keywords.split(), awaits=awaits)
+
+
+def _task_signal(name: str, keywords: str) -> Signal:
+    return TaskSignal(name=name, providing_args=keywords.split(), awaits=True)
 
 
 # Sending a task. The sender is the task's name.
@@ -24,36 +28,36 @@ task_sent = _signal("task_sent", "task_id task args kwargs eta taskset")
 
 # Running a task. The sender is the task.
 
-task_prerun = _signal("task_prerun", "task_id task args kwargs")
-"""A task is about to run, in the same thread and context."""
+task_prerun = _task_signal("task_prerun", "task_id task args kwargs")
+"""A task is about to run. It sees the context variables that receivers set."""
 
-task_postrun = _signal("task_postrun", "task_id task args kwargs retval state")
+task_postrun = _task_signal("task_postrun", "task_id task args kwargs retval state")
 """A run has ended, whatever its outcome."""
 
-task_success = _signal("task_success", "result runtime")
+task_success = _task_signal("task_success", "result runtime")
 """A task has returned."""
 
-task_failure = _signal("task_failure", "task_id exception args kwargs traceback einfo")
+task_failure = _task_signal("task_failure", "task_id exception args kwargs traceback einfo")
 """A task has failed and will not be retried."""
 
-task_retry = _signal("task_retry", "request reason einfo")
+task_retry = _task_signal("task_retry", "request reason einfo")
 """A task will be retried."""
 
-task_internal_error = _signal("task_internal_error", "task_id args kwargs request exception traceback einfo")
+task_internal_error = _task_signal("task_internal_error", "task_id args kwargs request exception traceback einfo")
 """An error has escaped from the code that runs a task."""
 
-task_revoked = _signal("task_revoked", "request terminated signum expired")
+task_revoked = _task_signal("task_revoked", "request terminated signum expired")
 """A task was revoked or terminated, or has expired."""
 
 # Receiving a message. The sender is the worker's consumer.
 
-task_received = _signal("task_received", "request")
+task_received = _task_signal("task_received", "request")
 """The worker has received a task."""
 
-task_unknown = _signal("task_unknown", "message exc name id")
+task_unknown = _task_signal("task_unknown", "message exc name id")
 """The worker has received a task that is not registered."""
 
-task_rejected = _signal("task_rejected", "message exc")
+task_rejected = _task_signal("task_rejected", "message exc")
 """The worker has received a message that is not a task."""
 
 # The life of a worker.

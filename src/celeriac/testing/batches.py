@@ -11,6 +11,7 @@ from celeriac.execution.batches import BatchItems, Raised, collector, outcomes_o
 from celeriac.model.context import Run
 from celeriac.model.run import JobResult
 from celeriac.model.task_exit import reported_error
+from celeriac.runtime.django_threads import lent_connections
 from celeriac.wire.ipc import JobFrame
 from celeriac.worker.child.execute import JobSlot
 
@@ -38,11 +39,11 @@ def perform_batch(
     async def begin() -> list[asyncio.Task[JobResult | BaseException]]:
         collector.set(collect)
         tasks = [loop.create_task(perform(*job)) for job in jobs]
-        while len(joined) + sum(task.done() for task in tasks) < len(tasks):  # noqa: ASYNC110 - it takes one round
+        while len(joined) + sum(task.done() for task in tasks) < len(tasks):  # noqa: ASYNC110 - one round without hooks
             await asyncio.sleep(0)
         return tasks
 
-    with closing(asyncio.new_event_loop()) as loop:
+    with lent_connections(), closing(asyncio.new_event_loop()) as loop:
         tasks = loop.run_until_complete(begin())
         if joined:
             runs, items, futures = zip(*joined, strict=True)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from celeriac import Celeriac, shared_task
@@ -77,3 +79,14 @@ def test_a_receiver_that_could_never_work_is_refused():
         Signal().connect(lambda sender: None)
     with pytest.raises(ValueError, match="never be awaited"):
         Signal().connect(coroutine)
+
+
+def test_on_a_loop_too_a_failing_receiver_is_retried_or_logged(monkeypatch, caplog):
+    monkeypatch.setattr(dispatch, "_RETRY_FIRST_S", 0.001)
+    signal = Signal()
+    divisors = [0, 0, 1, 2]
+    signal.connect(lambda **_: {}["missing"], weak=False)
+    signal.connect(lambda **_: 1 / divisors.pop(0), retry=True)
+    asyncio.run(signal.adeliver({"sender": None}, asyncio.to_thread))
+    assert divisors == [2]
+    assert "raised KeyError('missing')" in caplog.text

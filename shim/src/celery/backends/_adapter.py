@@ -23,6 +23,8 @@ from celeriac.model.facts import BackendFacts
 from celeriac.model.message import Record
 from celeriac.model.ports import ChordStore
 from celeriac.result import result_from_tuple
+from celeriac.runtime.django_threads import close_broken_connections
+from celeriac.runtime.off_loop import call_with_queries
 from celeriac.wire.encrypted_results import token_of
 from celeriac.wire.records import (
     SAVED_GROUP,
@@ -82,8 +84,6 @@ class CeleryBackendAdapter(KeyValueBackend):
 
     def _translate(self, exc: Exception) -> type[CeleriacError]:
         if "django.db" in sys.modules and type(exc).__module__.startswith("django.db"):
-            from celeriac.app.django import close_broken_connections
-
             close_broken_connections()  # so that the next attempt reconnects
         if self.user_backend().exception_safe_to_retry(exc):
             return StoreUnavailable
@@ -108,6 +108,9 @@ class CeleryBackendAdapter(KeyValueBackend):
 
     def read(self, ids: Sequence[str]) -> Sequence[Record | None]:
         """Return the records in the order of `ids`, with None for unknown ones."""
+        return call_with_queries(lambda: self._read_all(ids))
+
+    def _read_all(self, ids: Sequence[str]) -> Sequence[Record | None]:
         with self._calling():
             return [self._read(task_id) for task_id in ids]
 

@@ -179,6 +179,8 @@ class ExecutionSlot:
         After any interrupt but a soft time limit, the run can only succeed or fail with that error.
         """
         run = self.run
+        if run is not None and run.is_on_loop and not run.in_body:
+            run.broken_by = error  # it may be awaiting a receiver of `task_prerun`, and the loop does not ask again
         if run is None or not run.in_body or postponement_s(run, error):
             return False
         _record_interrupt(error, run)

@@ -39,10 +39,11 @@ from typing import Any
 from msgspec.structs import replace
 
 from celeriac.core.engine.effects import FinalState
-from celeriac.core.execute import call_hooks, execute, execute_async, raised_outcome
+from celeriac.core.execute import call_hooks, execute, execute_async, raised_outcome, release
 from celeriac.execution.coroutine_interrupts import INTERRUPT_ERRORS, unwrap_interrupt
 from celeriac.execution.coroutines import run_in_thread
 from celeriac.execution.failures import exception_of, failure_record, summarize_error
+from celeriac.execution.hooks import RunHooks
 from celeriac.execution.signals import RUN_SIGNALS, RunSignals, get_receivers
 from celeriac.execution.workflow import fallback_workflow, read_workflow
 from celeriac.logs import tasks as log_tasks
@@ -50,7 +51,7 @@ from celeriac.model import states
 from celeriac.model.attempts import Cause, attempt_of, cause_of
 from celeriac.model.blobs import BLOB
 from celeriac.model.call import RequestFields
-from celeriac.model.context import TASK_SCOPED, Run, context_of, enter_run, leave_run
+from celeriac.model.context import TASK_SCOPED, Run, context_of, enter_run, leave_run, set_current_run
 from celeriac.model.durable import COPY_PROPERTY, Duplicate, DurableJob
 from celeriac.model.errors import (
     BackendError,
@@ -137,12 +138,15 @@ def perform(
             builder.signals.postrun(None)
         raise
     except BaseException as error:  # noqa: BLE001 - to let it end the process would repeat the body
+        _report_internal_error(builder, error)
         result = _fail_after_body(tasks, message, slot, builder, error)
         outcome = raised_outcome(error)
     finally:
         slot.run = None
     if builder.signals is not None:
         builder.send_postrun(outcome)
+        if outcome.raised is not None:
+            release(outcome.raised)
     run.is_over = True
     if run.thread_calls and run.interrupted_by:
         return _after_thread_calls(slot.env, run, result)
@@ -167,7 +171,9 @@ async def perform_async(
     builder.run.is_on_loop = True
     try:
         if builder.signals is not None:
+            set_current_run(builder.run)
             builder.signals.prerun()
+            await _call_deferred(builder.run)
         outcome = await execute_async(
             builder.run,
             builder.fields.args,
@@ -189,16 +195,26 @@ async def perform_async(
     except builder.run.propagates:
         raise
     except BaseException as error:  # noqa: BLE001 - to let it end the process would repeat the body
+        _report_internal_error(builder, error)
+        await _call_deferred(builder.run)
         result = await run_in_thread(partial(_fail_after_body, tasks, message, slot, builder), error)
         outcome = raised_outcome(error)
     finally:
         slot.run = None
-    if builder.signals is not None:  # on the loop, in the context in which `task_prerun` was sent
+    if builder.signals is not None:
         builder.send_postrun(outcome)
+        await _call_deferred(builder.run)
+        if outcome.raised is not None:
+            release(outcome.raised)
     builder.run.is_over = True
     if builder.run.thread_calls and builder.run.interrupted_by:
         return await run_in_thread(partial(_after_thread_calls, slot.env, builder.run), result)
     return result
+
+
+async def _call_deferred(run: Run) -> None:
+    if run.hooks is not None and run.hooks.deferred:
+        await run.hooks.call_deferred(run)
 
 
 def _after_thread_calls(env: ProcessEnv, run: Run, result: JobResult) -> JobResult:
@@ -383,6 +399,8 @@ def _prepare_run(
     sends_signals = policy.batch is None or policy.batch.sends_signals
     if sends_signals and any(map(get_receivers, RUN_SIGNALS)):
         builder.signals = RunSignals(builder.run, fields)
+    if builder.signals is not None or builder.run.task.own_hooks:
+        builder.run.hooks = RunHooks(slot.run_coroutine.run_hook)
     if fields.is_linked:
         refused = _open_workflow(tasks, message, builder, final_state)
         if refused is not None:
@@ -477,6 +495,14 @@ def _consult_store(
     return final if run.atomic.completion is None else None
 
 
+def _report_internal_error(builder: OutcomeBuilder, error: BaseException) -> None:
+    """Log and signal an error that has escaped from processing an outcome, unless it is an interrupt."""
+    if not isinstance(error, INTERRUPT_ERRORS):
+        log_tasks.outcome_failed(builder.fields, error)
+        if builder.signals is not None:
+            builder.signals.internal_error(error)
+
+
 def _fail_after_body(
     tasks: Mapping[str, Runnable], message: Message, slot: ExecutionSlot, builder: OutcomeBuilder, error: BaseException
 ) -> JobResult:
@@ -487,9 +513,6 @@ def _fail_after_body(
             slot.guard.close()
         final = FinalState(states.FAILURE, type(reported_error(error)).__name__, error.args)
     else:
-        log_tasks.outcome_failed(builder.fields, error)
-        if builder.signals is not None:
-            builder.signals.internal_error(error)
         final = FinalState(
             states.FAILURE,
             "CeleriacError",

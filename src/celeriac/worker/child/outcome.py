@@ -14,7 +14,7 @@ from functools import partial
 from msgspec import Struct
 
 from celeriac.core.engine.settle import failure_of
-from celeriac.core.execute import call_while_handling, raised_outcome, release
+from celeriac.core.execute import raised_outcome, release
 from celeriac.core.keys import argument_values, text_of
 from celeriac.execution.chords import retry_backend_call
 from celeriac.execution.failures import failure_record, require_fit, shown_outcome, summarize_error, writable
@@ -46,12 +46,14 @@ from celeriac.model.errors import (
     SoftTimeLimitExceeded,
     WorkerTerminate,
 )
+from celeriac.model.handling import call_while_handling
 from celeriac.model.hidden import ENCRYPTED_TEXT, hides_all
 from celeriac.model.message import Ack, Bury, ErrorSummary, Message, Record, Release, Verdict
 from celeriac.model.policy import KeyArgument, TaskPolicy
 from celeriac.model.result_handle import ResultHandle, tuple_if_handle
 from celeriac.model.run import JobResult, Outcome, OutcomeSummary
 from celeriac.model.task_exit import TerminateExit, reported_error
+from celeriac.runtime.off_loop import call_with_queries
 from celeriac.system.fork import after_fork
 from celeriac.system.processes import exit_forked_task
 from celeriac.wire.exceptions import format_exception, shown_error
@@ -303,7 +305,7 @@ class OutcomeBuilder(Struct, eq=False):
             meta = {"pid": os.getpid(), "hostname": self.env.run_environment.hostname}
             record = encode_state(self._head(), states.STARTED, meta)
             if self.env.results.written_by_task:  # through the node, it could overwrite the outcome
-                self._write(record)
+                call_with_queries(partial(self._write, record))
             else:
                 self.run.started = DeferredStart(record, on_started)
                 on_started(record)
@@ -372,13 +374,11 @@ class OutcomeBuilder(Struct, eq=False):
         return isinstance(self.run.ended_by, (WorkerTerminate, TerminateExit))
 
     def send_postrun(self, outcome: Outcome) -> None:
-        """Send the last signals of the run, then release the frames held by its exception."""
+        """Send the last signals of the run. Release the frames of its exception once the receivers have returned."""
         assert self.signals is not None
         self.signals.postrun(outcome)
         if outcome.state == states.REJECTED and outcome.error is not None and self._is_final_reject(outcome):
             call_while_handling(outcome.error, partial(self.signals.failure, outcome.error))
-        if outcome.raised is not None:
-            release(outcome.raised)
 
     def has_large_payloads(self) -> bool:
         """Return whether `performed` may block by writing to the blob store."""

@@ -4,7 +4,7 @@ from mysite import celery_app as app
 django.setup()
 from celery import chord, group
 from django_celery_results.models import TaskResult
-from shop.tasks import add, fail, total
+from shop.tasks import add, fail, report_progress, total
 
 print(type(app.backend).__name__)
 result = add.apply_async((1, 2), argsrepr="hidden")
@@ -16,3 +16,4 @@ print(list(TaskResult.objects.filter(task_id=result.id).values_list("task_name",
 print(app.backend.get_task_meta(result.id).get("origin"))
 result.forget()
 print(app.AsyncResult(result.id).state)
+print(*report_progress.delay().get(timeout=40))

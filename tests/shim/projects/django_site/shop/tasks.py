@@ -38,6 +38,13 @@ async def count_rows():
     return await TaskResult.objects.acount() >= 0
 
 
+@shared_task(bind=True, track_started=True)
+async def report_progress(self):
+    first = self.AsyncResult(self.request.id).state
+    self.update_state(state="HALFWAY")
+    return [first, self.AsyncResult(self.request.id).state]
+
+
 class RolledBack(DjangoTask):
     def __call__(self):
         with transaction.atomic():
