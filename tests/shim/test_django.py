@@ -43,6 +43,7 @@ def test_the_backends_of_django_celery_results_store_results_groups_and_chords(p
         "[2, 4]",
         *expected[1:],
         "PENDING",
+        "STARTED HALFWAY",
     ]
 
 
