@@ -157,6 +157,8 @@ OPTIONAL = {
     ("stomp", "celeriac.adapters.stomp"),
     ("sqlalchemy", "celeriac.app.task"),  # only the type of `Task.connection`
     ("sqlalchemy", "celeriac.adapters.sql"),
+    ("sqlalchemy", "celeriac.app.durable.sessions"),  # only if the program has imported it
+    ("sqlalchemy", "celeriac.testing.alchemy"),
     ("psycopg", "celeriac.adapters.sql"),  # only for an engine that has this driver
     ("celeriac_pytest", "celeriac.contrib.pytest"),
     ("celery", "celeriac.testing.fixtures"),  # only if the compatibility package is already imported

@@ -64,6 +64,8 @@ class Use(Struct, eq=False):
 
 _branch: ContextVar[Branch | None] = ContextVar("celeriac_branch", default=None)
 TASK_SCOPED.append(_branch)
+running_step: ContextVar[object] = ContextVar("celeriac_step", default=None)
+"""The step whose function is running in the current context."""
 
 
 class Branches:

@@ -9,14 +9,13 @@ from __future__ import annotations
 import hashlib
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
-from contextvars import ContextVar
 from typing import Any, ClassVar, NoReturn
 from uuid import UUID
 
 import msgspec
 from msgspec.structs import replace
 
-from celeriac.app.durable.branches import GRACE_S, Branch, Use
+from celeriac.app.durable.branches import GRACE_S, Branch, Use, running_step
 from celeriac.app.durable.drivers import Driver, is_asyncio_cancellation
 from celeriac.app.durable.options import StepRetries
 from celeriac.app.durable.run import DurableRun, StepRetry, Suspension
@@ -26,9 +25,6 @@ from celeriac.core.durable import CHECK_PREFIX, OpenStep, Payload, RecordedStep,
 from celeriac.model.durable import Cancelled, Revoked
 from celeriac.model.errors import DecodeError, WaitTimeout
 from celeriac.wire.exceptions import caught_error_from
-
-running_step: ContextVar[DurableCall | None] = ContextVar("celeriac_step", default=None)
-"""The step whose function is running in the current context."""
 
 
 class DurableCall(ABC):
@@ -113,7 +109,7 @@ class DurableCall(ABC):
         if self.is_wait and (run.running_keys or branch is not run.branches.body):
             text = "only the body's own thread or asyncio task can wait, and only while no step is running"
             raise RuntimeError(self.describe(text))
-        if (transaction := transactions.opened_since()) is not None:
+        if (transaction := transactions.opened_since() or run.sessions.around_caller()) is not None:
             text = (
                 f"it is called inside {transaction}, which a wait or a retry would roll back while the steps stay "
                 "recorded; open the transaction inside the function of one step"
@@ -263,7 +259,7 @@ class DurableCall(ABC):
 def current_step(run: DurableRun) -> DurableCall | None:
     """Return this run's step whose function is running in the current context, or None."""
     step = running_step.get()
-    return step if step is not None and step.run is run else None
+    return step if isinstance(step, DurableCall) and step.run is run else None
 
 
 def is_done(run: DurableRun, name: str) -> bool:

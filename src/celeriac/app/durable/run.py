@@ -20,6 +20,7 @@ from msgspec import Struct
 from celeriac.app.durable.branches import Branch, Branches, EndOrder, Use
 from celeriac.app.durable.continuations import as_continuation, delayed, encode_continuation, next_run_of
 from celeriac.app.durable.drivers import ON_LOOP, Driver
+from celeriac.app.durable.sessions import SessionCheck
 from celeriac.app.durable.unawaited import UnawaitedCalls
 from celeriac.app.durable.writer import JournalWriter, describe
 from celeriac.app.open_transactions import TransactionCheck
@@ -98,6 +99,7 @@ class DurableRun:
         """Whether an earlier run was lost, and this one has yet to finish the steps that may have been interrupted."""
         self.transactions: TransactionCheck | None = None
         """None outside the body."""
+        self.sessions = SessionCheck(counts_earlier=not self.is_eager and not self._is_in_sandbox())
         self._on_record = on_record
         self._raised_errors: dict[int, tuple[BaseException, BaseException]] = {}
         """Maps the `id` of each error that a call raised to that error and the original that it was rebuilt from."""
@@ -108,8 +110,10 @@ class DurableRun:
     def _fresh_s(self) -> float:
         if self.is_eager:
             return math.inf
-        is_in_sandbox = environment_of(self.run.context).virtual_clock is not None
-        return 0.0 if is_in_sandbox else _FRESH_S
+        return 0.0 if self._is_in_sandbox() else _FRESH_S
+
+    def _is_in_sandbox(self) -> bool:
+        return environment_of(self.run.context).virtual_clock is not None
 
     @property
     def release_after_s(self) -> float:

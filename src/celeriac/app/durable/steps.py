@@ -9,7 +9,8 @@ from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
-from celeriac.app.durable.calls import DurableCall, running_step
+from celeriac.app.durable.branches import running_step
+from celeriac.app.durable.calls import DurableCall
 from celeriac.app.durable.drivers import END, Driver
 from celeriac.app.durable.options import retries_of, warn_of_unused_retries
 from celeriac.app.durable.run import DurableRun, Suspension
@@ -105,9 +106,16 @@ class _Work(DurableCall):
         token = running_step.set(self)
         try:
             with nullcontext() if limit_s is None else limit_step(self.run.run, limit_s):
-                return await self._driver.perform(self.run.task, work)
+                value = await self._driver.perform(self.run.task, work)
         finally:
             running_step.reset(token)
+        if (transaction := self.run.sessions.uncommitted_by(self)) is not None:
+            text = (
+                f"it has left changes in {transaction}, which a wait or a retry would roll back while the step stays "
+                "recorded; commit inside the step's function"
+            )
+            self._writer.fail(RuntimeError, self.key, text)
+        return value
 
     async def _record_value(self, value: Any) -> None:
         payload = self._writer.encode(self.key, value)
