@@ -85,6 +85,7 @@ from celeriac.result.backend import ResultStore, store_class
 from celeriac.result.diagnosis import warn_if_stuck
 from celeriac.result.groups import BoundGroupResult
 from celeriac.result.remote_tracebacks import attach_frames
+from celeriac.runtime.alchemy import is_asynchronous
 from celeriac.runtime.dispatch import Signal
 from celeriac.runtime.signals import import_modules
 from celeriac.security import enable_signing
@@ -658,6 +659,9 @@ class Celeriac(MissingAttributeHints):
         **options: Unpack[CallOptions],
     ) -> Result[Any]:
         """Send a task by name without blocking the event loop. See `send_task`."""
+        if "transaction" in options and is_asynchronous(options["transaction"]):
+            async with self.batch(options.pop("transaction")):
+                return await Celeriac.asend_task(self, name, args, kwargs, **options)
         if resolve_options_by_name(self, name).policy.compares_calls:
             return await self.producer.run_sync(lambda: self._send_by_name(name, args, kwargs, {**options}))
         return await self.producer.sending(lambda: self._send_by_name(name, args, kwargs, {**options}))

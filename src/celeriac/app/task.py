@@ -80,6 +80,7 @@ from celeriac.model.states import READY_STATES
 from celeriac.result import AsyncResult as Result
 from celeriac.result import EagerResult
 from celeriac.result.backend import write_state
+from celeriac.runtime.alchemy import is_asynchronous
 from celeriac.wire.arguments import TaskModels, may_name_models
 
 if TYPE_CHECKING:
@@ -285,7 +286,11 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
 
         Concurrent sends are published as one batch. This method calls `apply_async`, so an override of that method
         applies here too. If the coroutine is cancelled, the message is sent at most once.
+        `transaction` may also be an `AsyncSession` or an `AsyncConnection` of SQLAlchemy.
         """
+        if "transaction" in options and is_asynchronous(options["transaction"]):
+            async with self.app.batch(options.pop("transaction")):
+                return await TaskBase.aapply_async(self, args, kwargs, *more, **options)
         resolved = self.resolved()
         if resolved.always_eager:
             return await run_in_thread(lambda: self.apply_async(args, kwargs, *more, **options))

@@ -208,8 +208,9 @@ async def aapply_node(
     """Send a workflow like `send_node`, without blocking the event loop. Concurrent sends are published together."""
     if app.conf["task_always_eager"]:
         return await run_in_thread(lambda: send_node(node, app, args, kwargs, options))
-    if "transaction" in options:  # the caller's connection must stay on the caller's thread
-        return send_node(node, app, args, kwargs, options)
+    if "transaction" in options:
+        async with BatchBlock(app.producer, options["transaction"]):
+            return await aapply_node(node, app, args, kwargs, without(options, "transaction"))
     if isinstance(node, Leaf):
         if resolve_options_by_name(app, node.task).policy.compares_calls:
             return await app.producer.run_sync(lambda: send_node(node, app, args, kwargs, options))

@@ -25,6 +25,7 @@ from celeriac.model.facts import BrokerFacts
 from celeriac.model.message import Message, confirmed
 from celeriac.model.ports import Broker, ImplicitTransactions
 from celeriac.model.shield import shield
+from celeriac.runtime.alchemy import is_asynchronous, unscoped
 from celeriac.system.fork import after_fork, after_fork_each
 from celeriac.system.processes import retain_heap
 
@@ -439,11 +440,20 @@ class MessageProducer:
         """Close a batch and publish its messages without blocking the event loop."""
         messages = batch.end()
         if batch.transaction is not None:
-            self.send_batch(batch)  # the caller's connection must stay on the caller's thread
+            await self._asend_in_transaction(batch, messages)
         elif messages and self.transactions() is not None:
             await self.run_sync(lambda: self.send_batch(batch))
         elif messages:
             await (self._async_producer or self._make_async_producer()).send(messages, batch.retries)
+            _call_all(batch.on_published)
+
+    async def _asend_in_transaction(self, batch: Batch, messages: Sequence[Message]) -> None:
+        if not is_asynchronous(batch.transaction):
+            self.send_batch(batch)  # the caller's connection must stay on the caller's thread
+        elif messages:
+            if self._broker is None:
+                await self.run_sync(self.broker)
+            await unscoped(batch.transaction).run_sync(self._publish_in, messages)
             _call_all(batch.on_published)
 
     def close(self) -> None:
@@ -471,19 +481,19 @@ class MessageProducer:
         except retries.errors as exc:
             self._retry_publish(messages, retries, exc, began_at)
 
-    def _publish_in(self, transaction: object, messages: Sequence[Message]) -> None:
-        """Store messages in the caller's transaction. There are no retries, because an error aborts a transaction."""
+    def _transaction_writer(self) -> Callable[[object, Sequence[Message]], None]:
+        """Return the function that stores messages in a transaction. Raises BrokerRejected if there is none."""
         broker = self.broker()
         if broker.transactions is None:
-            raise BrokerRejected(
-                f"transaction: the {broker.facts.name} broker cannot join a database transaction; set broker_url to "
-                "your PostgreSQL or MySQL database, or send the task after the commit"
-            )
+            raise transaction_refused(broker.facts.name)
+        return broker.transactions.publish_in
+
+    def _publish_in(self, transaction: object, messages: Sequence[Message]) -> None:
+        """Store messages in the caller's transaction. There are no retries, because an error aborts a transaction."""
+        write = self._transaction_writer()
         if self.on_sending is not None:
             self.on_sending()
-        broker.transactions.publish_in(
-            transaction, messages if self.offload_bodies is None else self.offload_bodies(messages)
-        )
+        write(transaction, messages if self.offload_bodies is None else self.offload_bodies(messages))
         self._notify_sent(messages)
 
     def _attempt(self, messages: list[Message]) -> None:
@@ -533,6 +543,14 @@ class MessageProducer:
         if isinstance(error, BrokerUnavailable):  # its text has the cause, and the frames of the adapter add nothing
             raise error.with_traceback(None) from None
         raise error
+
+
+def transaction_refused(broker_name: str) -> BrokerRejected:
+    """Return the error for the option `transaction` on a broker that is not in a SQL database."""
+    return BrokerRejected(
+        f"transaction: the {broker_name} broker cannot join a database transaction; set broker_url to "
+        "your PostgreSQL or MySQL database, or send the task after the commit"
+    )
 
 
 def _call_all(functions: Sequence[Callable[[], None]]) -> None:

@@ -70,7 +70,9 @@ class SqlTransactions(Transactions):
         """
         rows = [NO_LANE | row for row in rows_of(messages)]
         try:
-            self._insert_rows(_connection_of(transaction, self._db.family), rows)
+            connection = connection_of(transaction)
+            _check_family(connection, self._db.family)
+            self._insert_rows(connection, rows)
         except Exception as exc:
             if isinstance(exc, sa_exc.SQLAlchemyError) or _driver_of(exc):
                 raise self._db.error(exc) from exc
@@ -128,24 +130,25 @@ class SqlTransactions(Transactions):
         self._identity = conn.exec_driver_sql(_IDENTITY[self._db.family]).scalar()
 
 
-def _connection_of(transaction: Any, family: str) -> Any:
-    """Return the SQLAlchemy or DB-API connection of a transaction, which must be to this family of databases."""
+def connection_of(transaction: Any) -> Any:
+    """Return the SQLAlchemy or DB-API connection of a transaction. Raises StoreRejected if it has none."""
     if hasattr(transaction, "run_sync") or inspect.iscoroutinefunction(getattr(transaction, "commit", None)):
         raise StoreRejected(
             f"transaction is an asynchronous {type(transaction).__name__}; with SQLAlchemy, write "
-            "await session.run_sync(lambda s: task.apply_async(args, transaction=s))"
+            "await task.aapply_async(args, transaction=session), or send inside session.run_sync()"
         )
     if hasattr(transaction, "get_bind"):  # a Session or scoped_session
         transaction = transaction.connection()
-    if isinstance(transaction, sa.engine.Connection):
-        found = family_of(transaction.dialect.name)
-    elif (driver := _driver_of(transaction)) and hasattr(transaction, "cursor"):
-        found = _DRIVERS[driver]
-    else:
-        raise StoreRejected(f"transaction is a {type(transaction).__name__}; {_ACCEPTED}")
+    if isinstance(transaction, sa.engine.Connection) or (_driver_of(transaction) and hasattr(transaction, "cursor")):
+        return transaction
+    raise StoreRejected(f"transaction is a {type(transaction).__name__}; {_ACCEPTED}")
+
+
+def _check_family(connection: Any, family: str) -> None:
+    is_alchemy = isinstance(connection, sa.engine.Connection)
+    found = family_of(connection.dialect.name) if is_alchemy else _DRIVERS[_driver_of(connection)]
     if found != family:
         raise StoreRejected(f"transaction is connected to {found}, but the broker's database is {family}")
-    return transaction
 
 
 def _plain_cursor(connection: Any) -> Any:

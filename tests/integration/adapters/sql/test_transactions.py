@@ -142,6 +142,39 @@ def test_an_asynchronous_session_sends_through_run_sync(postgres_server, make_ap
     assert queued(app) == [result.id]
 
 
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+def test_every_awaited_send_joins_an_asynchronous_transaction(postgres_server, make_app, driver):
+    from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker, create_async_engine
+
+    app = make_app(postgres_server.new_schema())
+    add = app.task(name="add")(lambda x, y: x + y)
+    once = app.task(name="once", unique_for=60)(lambda: None)
+
+    async def send(transaction):
+        await add.aapply_async((1, 1), transaction=transaction)
+        await app.asend_task("add", (1, 1), transaction=transaction)
+        await chord([add.s(1, 1)], add.s(1)).aapply_async(transaction=transaction)
+        await app.AsyncResult("order").anotify("paid", transaction=transaction)
+        async with app.batch(transaction):
+            await add.adelay(1, 1)
+        with pytest.raises(BrokerRejected, match="unique_for"):
+            await once.aapply_async(transaction=transaction)
+
+    async def test():
+        engine = create_async_engine(postgres_server.root.replace("://", f"+{driver}://"), poolclass=sa.NullPool)
+        scoped = async_scoped_session(async_sessionmaker(engine), asyncio.current_task)
+        for transaction in (AsyncSession(engine), scoped, await engine.connect()):
+            await send(transaction)
+            await transaction.rollback()
+            await send(transaction)
+            assert queued(app) == []
+            await transaction.commit()
+            await transaction.close()
+            assert app.producer.broker().admin.purge("celery") == 5
+
+    asyncio.run(test())
+
+
 def test_a_committed_task_survives_the_death_of_its_sender(postgres_server, make_app):
     url = postgres_server.new_schema()
     program = f"""
