@@ -1,4 +1,4 @@
-"""The broker of a sandbox, which reports what passes through it."""
+"""The broker of a sandbox, which reports what passes through it, and its producer."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import NamedTuple
 from celeriac.adapters.memory.broker import MemoryBroker
 from celeriac.adapters.sqlite.bus import SqliteBus
 from celeriac.adapters.sqlite.store import StoreHandle
+from celeriac.client.producer import MessageProducer
 from celeriac.model.message import Claim, Message, Priority, Settlement, SettleResult
 
 LEASE_S = 1e12
@@ -63,3 +64,12 @@ class SandboxBroker(MemoryBroker):
                 if settlement.follow_ups and settlement.receipt not in settled.stale:
                     self._hooks.on_messages(settlement.follow_ups)
         return settled
+
+
+class SandboxProducer(MessageProducer):
+    """A producer that passes the messages of the option `transaction` to `hold`."""
+
+    hold: Callable[[object, Sequence[Message]], None]
+
+    def _transaction_writer(self) -> Callable[[object, Sequence[Message]], None]:
+        return self.hold

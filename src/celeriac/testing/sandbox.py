@@ -23,7 +23,7 @@ from celeriac.adapters.table import broker_row
 from celeriac.beat.store_scheduler import StoreScheduler
 from celeriac.client.control import make_control_channel
 from celeriac.client.journals.views import read_journal
-from celeriac.client.producer import MessageProducer
+from celeriac.client.producer import transaction_refused
 from celeriac.client.state import StateConnection
 from celeriac.client.unique import forget_calls
 from celeriac.control.messages import control_topic, decode_request
@@ -39,8 +39,9 @@ from celeriac.result import AsyncResult
 from celeriac.runtime.django_tests import is_testing
 from celeriac.runtime.event_loop import running_loop
 from celeriac.runtime.signals import task_failure
+from celeriac.settings.adapters import broker_url
 from celeriac.settings.serializers import accepted_content
-from celeriac.testing.broker import LEASE_S, BrokerHooks, SandboxBroker
+from celeriac.testing.broker import LEASE_S, BrokerHooks, SandboxBroker, SandboxProducer
 from celeriac.testing.clock import SandboxClock
 from celeriac.testing.crashes import CrashInjector, Point, SandboxKill
 from celeriac.testing.isolation import brokers_blocked
@@ -54,6 +55,7 @@ from celeriac.worker.node.threads import cancelled_by
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
+    from celeriac.testing.alchemy import UncommittedSends
     from celeriac.testing.django import SandboxTransactions
 
 T = TypeVar("T")
@@ -67,6 +69,8 @@ _ENDLESS_S = 400 * 86400.0
 """Durable tasks that have done nothing but wait for this long are taken to wait for an event that nobody sends."""
 _OTHERS_S = 0.005
 """Real time that other coroutines get to send a task before the sandbox polls again."""
+_JOINING_BROKERS = ("sql", "django", "memory")
+"""Their apps may pass `transaction`. The settings of a test often replace the real broker with ``memory://``."""
 
 _names = itertools.count(1)
 
@@ -89,7 +93,8 @@ class Sandbox:
     other app that uses its broker gets a RuntimeError. Tasks run only on request: `drain` runs the ready tasks, `advance`
     moves the clock, and `result.get()` runs tasks until the result is available. With the broker ``django://``, a task
     that is sent inside ``atomic()`` arrives when that block commits, and never after a rollback. `delay_on_commit` does
-    so with every broker. In a Django test, tasks use the test's database connections.
+    so with every broker. In a Django test, tasks use the test's database connections. A task that is sent with a
+    SQLAlchemy `transaction` arrives when that commits.
 
     Args:
         app: The app under test.
@@ -119,6 +124,7 @@ class Sandbox:
             on_messages=self._record_sent, on_topic=self._on_control, hold=self._hold, lock=threading.RLock()
         )
         self._transactions: SandboxTransactions | None = None
+        self._uncommitted: UncommittedSends | None = None
         self._with_test_connections: Callable[[], AbstractContextManager[None]] = nullcontext
         self._runner_class = CoroutineRunner
         self._crashes = CrashInjector()
@@ -139,6 +145,7 @@ class Sandbox:
             raise RuntimeError("this sandbox is open already")
         app = self.app
         self._transactions = self._make_transactions()
+        self._uncommitted = None
 
         def make_broker(*_args: object, **_kwargs: object) -> SandboxBroker:
             return SandboxBroker(self._url, self._hooks, app.conf["task_default_priority"])
@@ -146,11 +153,13 @@ class Sandbox:
         def make_backend(*_args: object) -> SandboxBackend:
             return SandboxBackend(self._url, self)
 
+        producer = SandboxProducer(make_broker, lambda: self._transactions)
+        producer.hold = self._hold_in
         connections: dict[str, Any] = {
             "operations": Operations(app, make_broker),
             "state_store": StateConnection(make_backend),
             "result_consumer": SandboxResultConsumer(make_backend, self.clock),
-            "producer": MessageProducer(make_broker, lambda: self._transactions),
+            "producer": producer,
         }
         others = {"times": self.clock, "make_broker": make_broker, "make_state_store": make_backend, "_schedules": None}
         with ExitStack() as undo:
@@ -202,6 +211,21 @@ class Sandbox:
 
     def _hold(self, messages: Sequence[Message]) -> bool:
         return self._transactions is not None and self._transactions.hold(messages)
+
+    def _hold_in(self, transaction: object, messages: Sequence[Message]) -> None:
+        """Keep messages until `transaction` commits. Raises BrokerRejected if the app's own broker would."""
+        app = self.app
+        name = broker_row(broker_url(app.conf, for_writing=True)).name
+        if name not in _JOINING_BROKERS:
+            raise transaction_refused(name or "configured")
+        with self._hooks.lock:
+            if self._uncommitted is None:
+                from celeriac.testing.alchemy import UncommittedSends  # imported lazily: an optional dependency
+
+                assert self._undo is not None
+                self._uncommitted = UncommittedSends(lambda committed: app.producer.broker().publish(committed))
+                self._undo.enter_context(self._uncommitted.watching())
+        self._uncommitted.add(transaction, messages)
 
     def _restore_eager(self, value: object) -> None:
         del self.app.conf["task_always_eager"]
