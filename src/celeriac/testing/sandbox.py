@@ -369,6 +369,9 @@ class Sandbox:
     ) -> SentMessage:
         """Assert that a matching message was sent. Only the given criteria are compared.
 
+        An argument matches whether it was passed by position, by name or by default. `args` or `kwargs` alone may leave
+        parameters out; together they describe the whole call.
+
         Args:
             task: The task, or its name.
             args: The positional arguments. They may contain matchers such as `mock.ANY`.
@@ -379,7 +382,7 @@ class Sandbox:
         Returns:
             The first matching message.
         """
-        wanted = MessageMatcher(_name_of(task), args, kwargs, options)
+        wanted = MessageMatcher(_name_of(task), args, kwargs, options, self.app.tasks)
         found = [one for one in self.sent if not wanted.differences(one)]
         if times is not None and times < 1:
             raise ValueError("times must be at least 1; use assert_not_sent() to expect no message")
@@ -398,12 +401,17 @@ class Sandbox:
         kwargs: Mapping[str, Any] | None = None,
         **options: Any,
     ) -> None:
-        """Assert that no matching message was sent (see `assert_sent`). Without arguments, any message matches."""
-        wanted = MessageMatcher(_name_of(task), args, kwargs, options)
+        """Assert that no matching message was sent (see `assert_sent`). Without arguments, any message matches.
+
+        Raises:
+            TypeError: The task does not take these arguments, so the assertion would always hold.
+        """
+        wanted = MessageMatcher(_name_of(task), args, kwargs, options, self.app.tasks)
         found = [one for one in self.sent if not wanted.differences(one)]
         if found:
             listed = "\n".join(f"  {one!r}" for one in found)
             raise AssertionError(f"{wanted} was sent:\n{listed}")
+        wanted.check_arguments()
 
     # ------------------------------------------------------------ waiting for results
 

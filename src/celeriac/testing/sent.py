@@ -8,10 +8,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from functools import cached_property
+from inspect import Parameter, Signature
 from typing import Any
 
 from celeriac.model.call import RequestFields
 from celeriac.model.errors import EncodeError
+from celeriac.model.introspection import signature_of
 from celeriac.model.message import Message
 from celeriac.wire.headers import aware
 from celeriac.wire.protocol2 import decode_request
@@ -22,6 +24,8 @@ _SHOWN_MAX = 20
 """Maximum number of messages listed in a failed assertion."""
 _NEAR_S = 2.0
 """Tolerance for comparing datetimes, because real time passes between a call and its message."""
+_ANY_ARGUMENTS = signature_of(lambda *_args, **_kwargs: None)
+"""With this signature, arguments are compared as they were passed."""
 
 
 class SentMessage:
@@ -163,6 +167,7 @@ class MessageMatcher:
         args: The positional arguments, or None for any.
         kwargs: The keyword arguments, or None for any.
         options: Options as for `apply_async`. Only the given options are compared.
+        tasks: The registered tasks, by name. Arguments are bound to their parameters.
     """
 
     def __init__(
@@ -171,7 +176,9 @@ class MessageMatcher:
         args: Sequence[Any] | None,
         kwargs: Mapping[str, Any] | None,
         options: Mapping[str, Any],
+        tasks: Mapping[str, Any],
     ) -> None:
+        self._tasks = tasks
         self._task = task
         self._args = None if args is None else tuple(args)
         self._kwargs = None if kwargs is None else dict(kwargs)
@@ -182,15 +189,53 @@ class MessageMatcher:
         found: list[str] = []
         if self._task not in (None, sent.task):
             return [f"task is {sent.task!r}"]
-        if self._args is not None and not _is_same(self._args, sent.args, sent):
+        if not self._has_arguments(sent):
             found.append(f"args are {sent.args!r}")
-        if self._kwargs is not None and not _is_same(self._kwargs, sent.kwargs, sent):
-            found.append(f"kwargs are {sent.kwargs!r}")
+            if sent.kwargs or self._kwargs:
+                found.append(f"kwargs are {sent.kwargs!r}")
         for name, wanted in self._options.items():
             actual, fits = self._compare(name, wanted, sent)
             if not fits:
                 found.append(f"{name} is {actual!r}")
         return found
+
+    def check_arguments(self) -> None:
+        """Raise TypeError if no valid call of the task has the expected arguments."""
+        signature = self._signature_of(self._task or "")
+        try:
+            signature.bind_partial(*self._args or (), **self._kwargs or {})
+        except TypeError as error:
+            raise TypeError(f"{self} does not fit the parameters {signature}: {error}") from None
+
+    def _signature_of(self, name: str) -> Signature:
+        try:
+            return signature_of(self._tasks[name].run)
+        except (KeyError, TypeError, ValueError):  # not registered, or compiled
+            return _ANY_ARGUMENTS
+
+    def _has_arguments(self, sent: SentMessage) -> bool:
+        if self._args is None and self._kwargs is None:
+            return True
+        try:
+            pairs = self._paired_arguments(self._signature_of(sent.task), sent)
+        except TypeError:  # one of the two does not fit the task
+            pairs = self._paired_arguments(_ANY_ARGUMENTS, sent)
+        return all(_is_same(wanted, actual, sent) for wanted, actual in pairs)
+
+    def _paired_arguments(self, signature: Signature, sent: SentMessage) -> list[tuple[Any, Any]]:
+        """Return the expected and the actual value of each parameter that the expectation covers."""
+        wanted = signature.bind_partial(*self._args or (), **self._kwargs or {})
+        actual = signature.bind(*sent.args, **sent.kwargs)
+        actual.apply_defaults()
+        if self._args is not None and self._kwargs is not None:
+            wanted = signature.bind(*self._args, **self._kwargs)
+            wanted.apply_defaults()
+        for name, parameter in signature.parameters.items():
+            if parameter.kind is Parameter.VAR_POSITIONAL and self._args is not None:
+                wanted.arguments.setdefault(name, ())
+            if parameter.kind is Parameter.VAR_KEYWORD and self._kwargs is not None:
+                wanted.arguments.setdefault(name, {})
+        return [(value, actual.arguments[name]) for name, value in wanted.arguments.items()]
 
     def _compare(self, name: str, wanted: Any, sent: SentMessage) -> tuple[Any, bool]:
         if name == "eta":
@@ -239,7 +284,7 @@ def _is_same(wanted: Any, actual: Any, sent: SentMessage) -> bool:
     if isinstance(wanted, Mapping) and isinstance(actual, Mapping):
         named = {str(key) if str(key) in actual else key: value for key, value in wanted.items()}
         return named.keys() == actual.keys() and all(_is_same(named[key], actual[key], sent) for key in named)
-    if wanted == actual:
+    if wanted is actual or wanted == actual:
         return True
     serializer = JSON if sent.message.content_type == ENCRYPTED else by_content_type(sent.message.content_type)
     try:

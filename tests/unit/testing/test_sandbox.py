@@ -451,6 +451,35 @@ def test_assert_sent_matches_arguments_and_options(app, sandbox):
     assert b'"note":"x"' in sent.body.replace(b" ", b"")
 
 
+@pytest.mark.parametrize("passed", [((7, 30), {}), ((7,), {"amount": 30}), ((), {"user": 7, "amount": 30, "note": ""})])
+def test_arguments_match_however_they_were_passed(app, sandbox, passed):
+    @app.task(bind=True)
+    def charge(self, user, amount=1, note=""):
+        pass
+
+    charge.apply_async(*passed)
+    for task in (charge, charge.name, None):
+        for args, kwargs in [((7,), None), ((7, ANY, ""), None), (None, {"user": 7}), ((7,), {"amount": 30})]:
+            sandbox.assert_sent(task, args, kwargs, times=1)
+            with pytest.raises(AssertionError, match="was sent"):
+                sandbox.assert_not_sent(task, args, kwargs)
+        for args, kwargs in [((30,), None), (None, {"note": "x"}), ((7,), {}), ((), {"amount": 30})]:
+            sandbox.assert_not_sent(task, args, kwargs)
+    with pytest.raises(TypeError, match="unexpected keyword argument 'usr'"):
+        sandbox.assert_not_sent(charge, kwargs={"usr": 7})
+
+
+@pytest.mark.parametrize("name", ["variadic", "changed", "unknown"])
+def test_arguments_without_a_parameter_match_as_they_were_passed(app, sandbox, name):
+    app.task(name="variadic")(lambda *args, **kwargs: None)
+    app.task(name="changed")(lambda only: None)
+    app.send_task(name, (1, 2), {"to": 3})
+    sandbox.assert_sent(name, (1, 2))
+    sandbox.assert_sent(name, kwargs={"to": 3})
+    for args, kwargs in [((1,), None), ((), None), (None, {})]:
+        sandbox.assert_not_sent(name, args, kwargs)
+
+
 def test_a_failed_assert_sent_lists_the_messages_that_were_sent(app, sandbox):
     @app.task
     def charge(user):
