@@ -22,7 +22,7 @@ from celeriac.execution.coroutine_interrupts import (
 )
 from celeriac.model.context import get_current_run, get_worker_run
 from celeriac.model.shield import Guard
-from celeriac.runtime.event_loop import CLEANUP_S, close_loop, loop_of_tasks, preload_loop, running_loop
+from celeriac.runtime.event_loop import CLEANUP_S, borrowed_loop, close_loop, loop_of_tasks, preload_loop, running_loop
 from celeriac.system.fork import after_fork
 from celeriac.system.processes import exit_forked_task, has_green_threads
 
@@ -61,6 +61,9 @@ class CoroutineRunner:
         """Run the coroutine and return its result, or raise its exception."""
         import asyncio
 
+        if (borrowed := borrowed_loop.get()) is not None:
+            _prepared(borrowed.loop)
+            return borrowed.run(_unwrap_interrupts(coroutine), self)
         if running_loop() is not None:
             run_there: Callable[..., Any] = self if _may_wait_for_preload_loop() else asyncio.run
             return call_on_new_thread(partial(run_there, coroutine))

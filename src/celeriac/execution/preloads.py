@@ -12,13 +12,15 @@ from contextlib import (
     AsyncContextDecorator,
     ContextDecorator,
     contextmanager,
+    nullcontext,
+    suppress,
 )
 from contextvars import Context
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from celeriac.execution.coroutines import CoroutineRunner, call_on_new_thread, run_in_thread
-from celeriac.runtime.event_loop import preload_loop, running_loop, share_a_loop
+from celeriac.runtime.event_loop import borrowed_loop, preload_loop, running_loop, share_a_loop
 from celeriac.system.fork import after_fork
 
 if TYPE_CHECKING:
@@ -27,6 +29,9 @@ if TYPE_CHECKING:
 log = logging.getLogger("celeriac.worker")
 
 Preload = Callable[[], object]
+
+_LEAVE_S = 5.0
+"""How long a context manager gets to end on the loop of a test, as it does in a worker."""
 
 
 class Preloads:
@@ -42,6 +47,8 @@ class Preloads:
         self._loading: set[Preload] = set()
         self._locks: dict[Preload, threading.RLock] = {}
         self._loop_locks: dict[tuple[object, Preload], asyncio.Lock] = {}
+        self.loop: asyncio.AbstractEventLoop | None = None
+        """The event loop of the latest async preload, if one is loaded."""
 
     def load(self, function: Preload) -> None:
         """Call a preload, or wait for the thread that does, unless it is loaded. After an exception it is not loaded."""
@@ -72,7 +79,7 @@ class Preloads:
         """Call a preload, and return the function that leaves its context manager, if it is one."""
         value: Any = function()
         if isinstance(value, Coroutine):
-            share_a_loop()
+            self.loop = share_a_loop()
             CoroutineRunner()(value)
             return None
         # What an ordinary function returns is not ours to close: it may be a client that `functools.cache` keeps.
@@ -80,7 +87,8 @@ class Preloads:
             return None
         if isinstance(value, AbstractAsyncContextManager):
             held = _HeldContext(function, value, on_error=partial(self._loaded.pop, function, None))
-            CoroutineRunner()(held.enter(share_a_loop()))
+            self.loop = share_a_loop()
+            CoroutineRunner()(held.enter(self.loop))
             return held.leave
         if not isinstance(value, AbstractContextManager):
             return None
@@ -97,6 +105,7 @@ class Preloads:
             except Exception as error:  # noqa: BLE001 - the others must be left too
                 _log_error(function, error)
         self._loop_locks.clear()
+        self.loop = None
         preload_loop.is_shared = False
         if running_loop() is None:
             preload_loop.close()
@@ -137,6 +146,7 @@ class _HeldContext:
         self._function = function
         self._manager = manager
         self._on_error = on_error
+        self._is_on_test_loop = borrowed_loop.get() is not None
 
     async def enter(self, loop: asyncio.AbstractEventLoop) -> None:
         """Return when the context manager has been entered on `loop`, or raise its exception."""
@@ -155,10 +165,14 @@ class _HeldContext:
             self._holder.result()
 
     async def _hold(self, entered: asyncio.Future[None]) -> None:
+        import asyncio
+
         try:
             async with self._manager:
                 entered.set_result(None)
-                await self._is_over.wait()
+                # A test's loop may end before the sandbox does. The code after a bare `yield` must run then too.
+                with suppress(asyncio.CancelledError) if self._is_on_test_loop else nullcontext():
+                    await self._is_over.wait()
         except Exception as error:
             if not entered.done():
                 raise
@@ -166,9 +180,20 @@ class _HeldContext:
             self._on_error()
 
     def leave(self) -> None:
-        """Leave the context manager, unless its loop was closed because the process has failed."""
-        if not self._holder.get_loop().is_closed():
+        """Leave the context manager, unless its loop was closed because the process has failed or the test is over."""
+        import asyncio
+
+        loop = self._holder.get_loop()
+        if loop.is_closed():
+            return
+        if not self._is_on_test_loop:
             CoroutineRunner()(self._leave())
+        elif running_loop() is not None:  # the caller cannot wait
+            loop.call_soon_threadsafe(self._is_over.set)
+        elif loop.is_running():
+            asyncio.run_coroutine_threadsafe(self._leave(), loop).result(_LEAVE_S)
+        else:
+            loop.run_until_complete(asyncio.wait_for(self._leave(), _LEAVE_S))
 
     async def _leave(self) -> None:
         import asyncio

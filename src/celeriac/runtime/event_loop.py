@@ -10,7 +10,8 @@ import threading
 import warnings
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Any
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 from celeriac.system.fork import after_fork
 
@@ -154,6 +155,22 @@ preload_loop = ProcessLoop()
 after_fork(preload_loop.forget)
 
 
+class BorrowedLoop(Protocol):
+    """The event loop of a test that awaits its sandbox. It runs on another thread than the caller's."""
+
+    loop: asyncio.AbstractEventLoop
+    is_cancelled: bool
+    """Whether the test has stopped waiting."""
+
+    def run(self, coroutine: Coroutine[Any, Any, Any], run_elsewhere: Callable[[Any], Any]) -> Any:
+        """Run the coroutine on the loop, or with `run_elsewhere` if the loop cannot start it, and return its result."""
+        ...
+
+
+borrowed_loop: ContextVar[BorrowedLoop | None] = ContextVar("celeriac_borrowed_loop", default=None)
+"""If set, coroutine tasks and async preloads use this loop."""
+
+
 def loop_of_tasks() -> ProcessLoop:
     """Return the loop that coroutine tasks use if it is shared."""
     return preload_loop if preload_loop.is_shared else process_loop
@@ -161,6 +178,8 @@ def loop_of_tasks() -> ProcessLoop:
 
 def share_a_loop() -> asyncio.AbstractEventLoop:
     """Make the coroutine tasks of all threads use one loop, on which a preload can open connections, and return it."""
+    if (borrowed := borrowed_loop.get()) is not None:
+        return borrowed.loop
     shared = process_loop if process_loop.is_in_use else preload_loop
     shared.is_shared = True
     return loop_of_tasks().get()

@@ -33,6 +33,7 @@ from celeriac.model.policy import BATCH_POOL, Batching
 from celeriac.model.ports import Clock, StateBackend
 from celeriac.model.run import JobResult, Runnable
 from celeriac.model.states import SKIPPED
+from celeriac.runtime.event_loop import borrowed_loop
 from celeriac.testing.batches import perform_batch
 from celeriac.testing.crashes import CrashInjector, Point, SandboxKill
 from celeriac.wire.ipc import JobFrame
@@ -184,8 +185,8 @@ class SandboxNode:
                 if child.jobs and not child.running:
                     self._run(child, child.jobs.popleft())
                     return True
-        events = self._events
-        self._events = []
+        events = self._events[:]
+        del self._events[: len(events)]  # a coroutine on the test's loop may have added one meanwhile
         due_at = self._state.wake_at
         if due_at is not None and due_at <= self._clock.monotonic():
             events += [*self._started_events(), ev.Tick()]
@@ -327,6 +328,7 @@ class SandboxNode:
         messages = [frame.message for frame in frames if frame.final_state is None]
         if any(self._crashes.should_crash("before_body", message) for message in messages):
             return None
+        child.context.run(borrowed_loop.set, borrowed_loop.get())
         try:
             with self._crashes.inside(messages[0] if messages else None):
                 results = child.context.run(perform, frames)

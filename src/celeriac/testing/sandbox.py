@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import threading
 import time
@@ -37,7 +38,7 @@ from celeriac.model.states import FAILURE
 from celeriac.operations import Operations
 from celeriac.result import AsyncResult
 from celeriac.runtime.django_tests import is_testing
-from celeriac.runtime.event_loop import running_loop
+from celeriac.runtime.event_loop import borrowed_loop, loop_of_tasks, running_loop
 from celeriac.runtime.signals import task_failure
 from celeriac.settings.adapters import broker_url
 from celeriac.settings.serializers import accepted_content
@@ -45,6 +46,7 @@ from celeriac.testing.broker import LEASE_S, BrokerHooks, SandboxBroker, Sandbox
 from celeriac.testing.clock import SandboxClock
 from celeriac.testing.crashes import CrashInjector, Point, SandboxKill
 from celeriac.testing.isolation import brokers_blocked
+from celeriac.testing.loops import AwaitingLoop, blocking_the_loop, context_with, holding
 from celeriac.testing.node import SandboxNode, SandboxResources
 from celeriac.testing.sent import MessageMatcher, SandboxRun, SentMessage
 from celeriac.testing.waiting import SandboxBackend, SandboxResultConsumer, WaitMode
@@ -96,6 +98,9 @@ class Sandbox:
     so with every broker. In a Django test, tasks use the test's database connections. A task that is sent with a
     SQLAlchemy `transaction` arrives when that commits.
 
+    In an async test, `adrain`, `aadvance` and ``await result`` run coroutine tasks on the test's own event loop.
+    ``async with`` waits at its end until their preloads have been left.
+
     Args:
         app: The app under test.
         propagate: Raise the exception of a task that has finally failed: from `drain` or `advance`, or else at the end
@@ -136,6 +141,7 @@ class Sandbox:
         """The number of task bodies in progress. They nest when a task waits for another."""
         self._broker: SandboxBroker | None = None
         self._node: SandboxNode | None = None
+        self._results: SandboxResultConsumer
         self._undo: ExitStack | None = None
 
     # ------------------------------------------------------------ context manager
@@ -153,12 +159,13 @@ class Sandbox:
         def make_backend(*_args: object) -> SandboxBackend:
             return SandboxBackend(self._url, self)
 
+        self._results = SandboxResultConsumer(make_backend, self.clock)
         producer = SandboxProducer(make_broker, lambda: self._transactions)
         producer.hold = self._hold_in
         connections: dict[str, Any] = {
             "operations": Operations(app, make_broker),
             "state_store": StateConnection(make_backend),
-            "result_consumer": SandboxResultConsumer(make_backend, self.clock),
+            "result_consumer": self._results,
             "producer": producer,
         }
         others = {"times": self.clock, "make_broker": make_broker, "make_state_store": make_backend, "_schedules": None}
@@ -243,7 +250,8 @@ class Sandbox:
         unreached = self._crashes.unreached()
         undo = self._undo
         self._undo = None
-        undo.close()
+        with blocking_the_loop():
+            undo.close()
         self._crashes.clear()
         if self._node is not None:
             self._call_exclusively(self._node.close)
@@ -252,6 +260,15 @@ class Sandbox:
             self._raise_failure()
         if unreached and error is None:
             raise AssertionError(f"no run reached the requested crash point: {', '.join(unreached)}")
+
+    async def __aenter__(self) -> Sandbox:  # noqa: PYI034 - as above
+        return self.__enter__()
+
+    async def __aexit__(self, kind: object, error: object, trace: object) -> None:
+        try:
+            await asyncio.to_thread(preloads.unload)
+        finally:
+            self.__exit__(kind, error, trace)
 
     # ------------------------------------------------------------ running
 
@@ -265,6 +282,10 @@ class Sandbox:
             RuntimeError: Tasks are still ready after 10,000 runs.
         """
         return self._call_exclusively(self._drain)
+
+    async def adrain(self) -> list[SandboxRun]:
+        """Like `drain`, but run coroutine tasks on the caller's event loop, where they can use its connections."""
+        return await self._lend_loop(self._drain)
 
     def _drain(self) -> list[SandboxRun]:
         first = len(self.ran)
@@ -291,6 +312,10 @@ class Sandbox:
         """
         seconds = seconds_of(duration)
         return self._call_exclusively(lambda: self._advance(seconds))
+
+    async def aadvance(self, duration: Duration) -> list[SandboxRun]:
+        """Like `advance`, but run coroutine tasks on the caller's event loop, as `adrain` does."""
+        return await self._lend_loop(partial(self._advance, seconds_of(duration)))
 
     def _advance(self, seconds: float) -> list[SandboxRun]:
         first = len(self.ran)
@@ -421,11 +446,19 @@ class Sandbox:
         Raises:
             RuntimeError: The wait has no timeout and no message is left that could end it.
         """
+        found = poll()
+        if found or wait_s <= 0:  # without disturbing a task or a preload on the test's loop
+            self._forget_received(found, len(self._failures))
+            return found
         run = partial(self._run_until, poll, wait_s, mode)
+        context = copy_context()
         if mode is WaitMode.SHARED:  # on the thread of the result listener
             run = partial(self._call_for_test, run)
-        found = self._call_exclusively(run)
-        if not found and wait_s > 0 and mode is WaitMode.SHARED:
+            loop = self._results.awaiting_loop
+            if loop is not None and get_worker_run() is None and running_loop() is None:
+                context = context_with(AwaitingLoop(loop))
+        found = context.run(self._call_exclusively, run)
+        if not found and mode is WaitMode.SHARED:
             time.sleep(_OTHERS_S)
         return found
 
@@ -435,7 +468,7 @@ class Sandbox:
         while True:
             found = poll()
             self._forget_received(found, failed_before)
-            if found or wait_s <= 0:
+            if found:
                 return found
             if self._turn():
                 continue
@@ -457,6 +490,11 @@ class Sandbox:
 
     # ------------------------------------------------------------ internals
 
+    async def _lend_loop(self, call: Callable[[], R]) -> R:
+        """Return `call()`, made on another thread while the caller's event loop runs the coroutines."""
+        run = partial(self._call_exclusively, partial(self._call_for_test, call))
+        return await AwaitingLoop(asyncio.get_running_loop()).lend(run)
+
     def _call_exclusively(self, call: Callable[[], R]) -> R:
         """Return `call()`, made under the sandbox's lock, and on another thread if this thread has a running event loop.
 
@@ -464,13 +502,14 @@ class Sandbox:
         holder of the lock, so it gets a lock of its own.
         """
         as_worker = nullcontext() if self._transactions is None else self._transactions.as_worker()
-        with self._lock_of_caller(), as_worker:
+        with holding(self._lock_of_caller()), as_worker:
+            self._unload_preloads_of_other_loop()
             if running_loop() is None:
                 return call()
             with ThreadPoolExecutor(1, initializer=lambda: setattr(self._helper, "lock", threading.RLock())) as pool:
                 return pool.submit(copy_context().run, self._call_for_test, call).result()
 
-    def _lock_of_caller(self) -> AbstractContextManager[object]:
+    def _lock_of_caller(self) -> threading.RLock:
         """Return the lock for this thread. Those of a task share one, because the task runs under the sandbox's."""
         run = get_worker_run()
         is_in_task = run is not None and self._depth
@@ -530,7 +569,19 @@ class Sandbox:
         call = SentMessage(message, now, accepted_content(self.app.conf))
         self.ran.append(SandboxRun(message.task, message.id, state, now, call))
 
+    def _unload_preloads_of_other_loop(self) -> None:
+        """Make tasks call their preloads again if they are about to run on another event loop than those did."""
+        loop = preloads.loop
+        if loop is None or self._depth:
+            return
+        borrowed = borrowed_loop.get()
+        is_same_loop = loop_of_tasks().is_shared if borrowed is None else borrowed.loop is loop
+        if not is_same_loop:
+            context_with(None).run(preloads.unload)
+
     def _turn(self) -> bool:
+        if (borrowed := borrowed_loop.get()) is not None and borrowed.is_cancelled:
+            raise asyncio.CancelledError
         node = self._worker_node()
         self._depth += 1
         try:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import closing, contextmanager
 from contextvars import ContextVar
 from enum import Enum
+from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -19,6 +20,7 @@ from celeriac.model.context import get_worker_run
 from celeriac.model.message import Record
 from celeriac.model.ports import ResultWatch
 from celeriac.runtime.event_loop import running_loop
+from celeriac.testing.loops import waiting_thread
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
@@ -46,18 +48,22 @@ class SandboxDriver(Protocol):
 
 
 class _LoopListener(ResultListener):
-    """The listener of a coroutine task. It waits on the task's event loop, because only that thread may run the sandbox."""
+    """The listener of a coroutine task. It waits on the thread that has started the task, as no other may run the node."""
+
+    _loop: AbstractEventLoop | None = None
 
     def _start_locked(self) -> None:
+        self._loop = running_loop()
         self._thread = threading.current_thread()
         self._watch = self._open_watch()
         self._watch.add(list(self._subscriptions))
         self._poll_soon(self._watch)
 
     def _poll_soon(self, watch: ResultWatch) -> None:
-        loop = running_loop()
-        assert loop is not None
-        loop.call_soon(self._poll, watch)
+        assert self._loop is not None
+        poll = partial(self._poll, watch)
+        pass_on = waiting_thread.get()
+        self._loop.call_soon_threadsafe(poll if pass_on is None else partial(pass_on, poll))
 
     def _poll(self, watch: ResultWatch) -> None:
         try:
@@ -74,18 +80,22 @@ class _LoopListener(ResultListener):
 class SandboxResultConsumer(ResultConsumer):
     """Result consumer that waits on the sandbox's clock and records whether each wait has a timeout."""
 
+    awaiting_loop: AbstractEventLoop | None = None
+    """The loop on which the test has last waited for a result."""
+
     @property
     def listener(self) -> ResultListener:
-        """The listener for callers that cannot block. Each event loop that runs tasks has its own."""
+        """The listener for callers that cannot block. Each running coroutine task has its own."""
         loop = running_loop()
         if loop is None or get_worker_run() is None:
+            self.awaiting_loop = loop or self.awaiting_loop
             return self._listener
-        return self._loop_listeners.setdefault(loop, _LoopListener(self.watch))
+        return self._loop_listeners.setdefault(waiting_thread.get() or loop, _LoopListener(self.watch))
 
     @listener.setter
     def listener(self, listener: ResultListener) -> None:
         self._listener = listener
-        self._loop_listeners: WeakKeyDictionary[AbstractEventLoop, ResultListener] = WeakKeyDictionary()
+        self._loop_listeners: WeakKeyDictionary[object, ResultListener] = WeakKeyDictionary()
 
     def wait(self, task_id: str, timeout_s: float | None, *args: Any, **kwargs: Any) -> Record | None:
         """Return the final record of a task, or None after `timeout_s`."""

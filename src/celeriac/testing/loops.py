@@ -1,0 +1,126 @@
+"""Coroutine tasks on the event loop of an async test.
+
+While the test awaits the sandbox, a thread runs the node, passes each coroutine to the loop, and waits for it. If the
+coroutine awaits another task, that thread runs the node for it, so that runs nest as they do without a loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable, Coroutine, Iterator
+from concurrent.futures import Future
+from contextlib import contextmanager, suppress
+from contextvars import Context, ContextVar, copy_context
+from functools import partial
+from queue import Empty, SimpleQueue
+from typing import Any, TypeVar
+
+from celeriac.runtime.event_loop import borrowed_loop, running_loop
+
+R = TypeVar("R")
+
+_CHECK_S = 0.05
+"""How often the thread that waits for a coroutine checks that its loop still runs."""
+
+_blocked_loops: list[asyncio.AbstractEventLoop | None] = []
+
+waiting_thread: ContextVar[Callable[[Callable[[], object]], None] | None] = ContextVar("celeriac_waiter", default=None)
+"""In a coroutine on a test's loop: passes a call to the thread that waits for that coroutine."""
+
+
+@contextmanager
+def blocking_the_loop() -> Iterator[None]:
+    """Declare that the caller waits for a thread of the sandbox, which therefore must not wait for the caller's loop."""
+    loop = running_loop()
+    _blocked_loops.append(loop)
+    try:
+        yield
+    finally:
+        _blocked_loops.remove(loop)
+
+
+@contextmanager
+def holding(lock: threading.RLock) -> Iterator[None]:
+    """Hold a lock of the sandbox."""
+    if not lock.acquire(blocking=False):
+        with blocking_the_loop():
+            lock.acquire()  # no timeout: a task body may take any time
+    try:
+        yield
+    finally:
+        lock.release()
+
+
+def context_with(loop: AwaitingLoop | None) -> Context:
+    """Return a copy of the current context in which coroutine tasks run on `loop`, or on loops of their own."""
+    context = copy_context()
+    context.run(borrowed_loop.set, loop)
+    return context
+
+
+class AwaitingLoop:
+    """The `BorrowedLoop` of a coroutine that awaits the sandbox."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.loop = loop
+        self.is_cancelled = False
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    async def lend(self, call: Callable[[], R]) -> R:
+        """Return `call()`, made on a thread. A cancellation is passed on to the running tasks, and waits for them."""
+        work = self.loop.run_in_executor(None, context_with(self).run, call)
+        try:
+            return await asyncio.shield(work)
+        except asyncio.CancelledError:
+            self.is_cancelled = True
+            self._cancel_tasks()
+            await asyncio.gather(work, return_exceptions=True)
+            raise
+
+    def run(self, coroutine: Coroutine[Any, Any, Any], run_elsewhere: Callable[[Any], Any]) -> Any:
+        """See `BorrowedLoop`."""
+        outcome: Future[Any] = Future()
+        calls: SimpleQueue[Callable[[], object]] = SimpleQueue()
+        outcome.add_done_callback(lambda _: calls.put(lambda: None))
+
+        async def report() -> None:
+            if not outcome.set_running_or_notify_cancel():
+                return
+            waiting_thread.set(lambda call: calls.put(partial(context_with(self).run, call)))
+            try:
+                outcome.set_result(await coroutine)
+            except BaseException as error:  # noqa: BLE001 - raised again in the caller
+                outcome.set_exception(error)
+
+        with suppress(RuntimeError):  # the loop is closed, which the wait notices
+            self.loop.call_soon_threadsafe(self._start, report, context=context_with(None))
+        while not outcome.done():
+            try:
+                call = calls.get(timeout=_CHECK_S)
+            except Empty:
+                call = partial(self._give_up_if_stalled, outcome)
+            call()
+        return context_with(None).run(run_elsewhere, coroutine) if outcome.cancelled() else outcome.result()
+
+    def _start(self, body: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        task = asyncio.Task(body(), loop=self.loop)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        if self.is_cancelled:
+            self.loop.call_soon(task.cancel)
+
+    def _cancel_tasks(self) -> None:
+        for task in self._tasks:
+            self.loop.call_soon(task.cancel)  # after its first step, so that it reports the cancellation
+
+    def _give_up_if_stalled(self, outcome: Future[Any]) -> None:
+        """If the loop does not run, cancel the outcome of a coroutine that has not started, or raise RuntimeError."""
+        is_stalled = not self.loop.is_running() or self.loop in _blocked_loops
+        if is_stalled and not outcome.cancel() and not outcome.done():
+            with suppress(RuntimeError):  # the loop is closed
+                self.loop.call_soon_threadsafe(self._cancel_tasks)
+            raise RuntimeError(
+                "the test has blocked or stopped its event loop while this task was running on it; await adrain(), "
+                "aadvance() or the result instead of calling drain(), advance() or get()"
+            )
