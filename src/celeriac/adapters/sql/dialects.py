@@ -18,6 +18,7 @@ from sqlalchemy.sql.functions import FunctionElement
 from sqlalchemy.types import TypeEngine
 
 from celeriac.adapters.base.errors import StoreLoginRefused, StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.base.versions import ALEMBIC_ADVICE, TableMissing
 from celeriac.adapters.sql.hosts import keepalives_for, parse_postgresql_url
 from celeriac.adapters.sql.tls import connect_error
 from celeriac.model.urls import mask_url
@@ -36,6 +37,21 @@ _DRIVERS = {
     ORACLE: {"oracledb": "oracledb", "cx_oracle": "cx_Oracle"},
 }
 """For URLs that name no driver: SQLAlchemy's name of each driver and its module, in order of preference."""
+_BLOCKING_DRIVERS = {
+    "asyncpg": "",
+    "psycopg_async": "psycopg",
+    "aiomysql": "pymysql",
+    "asyncmy": "pymysql",
+    "aiosqlite": "",
+    "oracledb_async": "oracledb",
+}
+"""The driver that replaces each asyncio driver. An empty name selects one that is installed."""
+_ASYNC_PARAMETERS = (
+    "async_fallback", "auth_plugin", "command_timeout", "echo", "iter_chunk_size", "max_cacheable_statement_size",
+    "max_cached_statement_lifetime", "prepared_statement_cache_size", "statement_cache_size",
+)  # fmt: skip
+"""Parameters of asyncio drivers that concern only the application's own connections."""
+_SSL_MODES = ("disable", "allow", "prefer", "require", "verify-ca", "verify-full")
 
 STALL_S = 30
 """Seconds after which a slow statement or an abandoned transaction is given up."""
@@ -57,7 +73,7 @@ BEGIN = {
 
 
 def parse_database_url(text: str, base_dir: str = "") -> tuple[str, sa.URL]:
-    """Return the database family and the SQLAlchemy URL, with an installed driver and an absolute SQLite path.
+    """Return the database family and the SQLAlchemy URL, with a blocking driver and an absolute SQLite path.
 
     Raises:
         StoreMisconfigured: The URL is malformed or names an unsupported database.
@@ -77,6 +93,9 @@ def parse_database_url(text: str, base_dir: str = "") -> tuple[str, sa.URL]:
     family = _FAMILIES.get(name)
     if family is None:
         raise StoreMisconfigured(f"{mask_url(text)}: {name} is not supported; use one of {', '.join(_FAMILIES)}")
+    if driver in _BLOCKING_DRIVERS:
+        url = _with_blocking_parameters(url, driver)
+        driver = _BLOCKING_DRIVERS[driver]
     if not driver and family in _DRIVERS:
         # SQLAlchemy 1.4 knows neither psycopg 3 nor oracledb.
         known = [each for each in _DRIVERS[family] if importlib.util.find_spec(f"sqlalchemy.dialects.{family}.{each}")]
@@ -84,6 +103,19 @@ def parse_database_url(text: str, base_dir: str = "") -> tuple[str, sa.URL]:
     if family == SQLITE and not is_in_memory(family, url) and "uri" not in url.query:
         url = url.set(database=str(Path(base_dir, url.database or "").absolute()))
     return family, url.set(drivername=f"{name}+{driver}" if driver else name)
+
+
+def _with_blocking_parameters(url: sa.URL, driver: str) -> sa.URL:
+    """Return the URL of an asyncio driver with the parameters that mean the same to a blocking one."""
+    query = {name: value for name, value in url.query.items() if name not in _ASYNC_PARAMETERS}
+    if driver == "asyncpg":
+        mode = str(query.get("ssl")).replace("_", "-")
+        if mode in _SSL_MODES:  # any other value is for our own option of that name
+            del query["ssl"]
+            query["sslmode"] = mode
+        if "timeout" in query:
+            query["connect_timeout"] = query.pop("timeout")
+    return url.set(query=query)
 
 
 def family_of(dialect: str) -> str:
@@ -203,7 +235,6 @@ _CONFLICTS = {"40001", "40P01", 1213}
 _TOO_LARGE = {"54000", 1118, 1153, 1301, 1366, 1406, 3819, 4025}  # the last two: a CHECK constraint
 _LOCK_TIMEOUTS = {"55P03", 1205}
 _READ_ONLY = {"25006", 1290, 1792, 1836}
-_LOGIN_REFUSED: set[object] = {"28000", "28P01", 1045, 1698}
 _TRANSIENT_FIXES: tuple[tuple[set[object], str], ...] = (
     (set(_CONFLICTS), "other transactions use the same rows, try again"),
     (set(_LOCK_TIMEOUTS), "another session holds a lock on the table, try again"),
@@ -211,29 +242,42 @@ _TRANSIENT_FIXES: tuple[tuple[set[object], str], ...] = (
     ({"53100", 1021, 1114}, "its disk is full; make room"),
 )
 """The codes of errors that may pass, and the advice."""
-_FIXES: tuple[tuple[set[object], tuple[str, ...], str], ...] = (
+_FIXES: tuple[tuple[type[StoreMisconfigured], set[object], tuple[str, ...], str], ...] = (
     (
+        StoreMisconfigured,
         {"42501", 1044, 1142, 1143, 1227},
         ("readonly database", "ORA-01031"),
-        "grant SELECT, INSERT, UPDATE and DELETE on the tables and USAGE on their sequences, or CREATE if they are new",
+        (
+            "grant SELECT, INSERT, UPDATE and DELETE on the tables and USAGE on their schema and sequences, or CREATE "
+            "if they are new"
+        ),
     ),
     (
-        {"42P01", "42703", 1054, 1146},
-        ("no such table", "no such column", "ORA-00942"),
+        TableMissing,
+        {"42P01", 1146},
+        ("no such table", "ORA-00942"),
+        f"run `celeriac schema create`; {ALEMBIC_ADVICE}",
+    ),
+    (
+        StoreMisconfigured,
+        {"42703", 1054},
+        ("no such column",),
         "run `celeriac schema create`, or restart the process if it may create the tables",
     ),
     (
+        StoreMisconfigured,
         {"3F000", 1046, 1049},
         ("does not exist", "no such database", "unable to open database file", "not a database"),
         "create the database, schema and user that the URL names, or correct the URL",
     ),
     (
-        _LOGIN_REFUSED,
+        StoreLoginRefused,
+        {"28000", "28P01", 1045, 1698},
         ("authentication failed", "no password supplied", "pg_hba.conf", "ORA-01017"),
         "check the user name and password in the URL",
     ),
 )
-"""Error codes, parts of messages that come without a code, and the fix."""
+"""The error to raise, its codes, parts of messages that come without a code, and the fix."""
 
 
 def _code(exc: BaseException) -> object:
@@ -305,9 +349,9 @@ def translate(exc: Exception, where: str) -> Exception:
         return StoreUnavailable(f"{where}: {text}; raise the server's max_connections, or use a pooler")
     if isinstance(exc, sa_exc.OperationalError) and (refused := connect_error(error, where)):
         return refused
-    for codes, parts, fix in _FIXES:
+    for error_class, codes, parts, fix in _FIXES:
         if code in codes or (code is None and any(part in text for part in parts)):
-            return (StoreLoginRefused if codes is _LOGIN_REFUSED else StoreMisconfigured)(f"{where}: {text}; {fix}")
+            return error_class(f"{where}: {text}; {fix}")
     if isinstance(exc, (sa_exc.ProgrammingError, sa_exc.NotSupportedError)):
         return StoreMisconfigured(f"{where}: {text}; check the URL's options and the server's version")
     return StoreUnavailable(f"{where} is unavailable: {text}; check that the server is running and reachable")
