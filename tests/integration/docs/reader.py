@@ -4,7 +4,7 @@
 |---|---|
 | `python`, with a file name in a first comment | The file is saved, or extended if the comment says "add". |
 | any other `python` | It is pasted into one Python shell. A comment behind a `print` is what that prints. |
-| `console` | Each `$` line runs on a terminal, and prints the lines below it. A server is left running. |
+| `console` | Each `$` line runs on a terminal, and prints the lines below it. A server is left running, until the same command starts it again. |
 | `text`, after `<!-- log -->` | The worker's log has these lines. |
 
 In shown output, `...` stands for any text, and ids, times, durations, host names and the folder may differ. An id that a
@@ -77,6 +77,7 @@ class Reader(ExitStack):
         self.differences: list[str] = []
         self._folder = folder
         self._shell: subprocess.Popen[str] | None = None
+        self._servers: dict[str, subprocess.Popen[bytes]] = {}
         self._ids: dict[str, str] = {}
         with socket.create_server(("127.0.0.1", 0)) as free:
             self._port = str(free.getsockname()[1])
@@ -86,6 +87,7 @@ class Reader(ExitStack):
             "PYTHONPATH": str(ROOT / "src"),
             "PYTHONUNBUFFERED": "1",
             "CELERY_WORKER_CONCURRENCY": "2",
+            "PYTEST_ADDOPTS": "-p no:asyncio",  # no page installs that plugin, which warns unless it is configured
             "COLUMNS": "120",
             "NO_COLOR": "1",
             "TZ": "UTC",
@@ -121,10 +123,13 @@ class Reader(ExitStack):
         if not _SERVER.match(command):
             self._expect(command, shown, lambda: self._run(command))
             return
+        if command in self._servers:
+            _stop(self._servers[command])
         log = self._folder / f"{command.split()[0]}.log"
         log.unlink(missing_ok=True)  # an earlier worker keeps its own file
         with log.open("w") as file:
             server = self.enter_context(self._start(f"exec {command}", file.fileno()))
+        self._servers[command] = server
         self.callback(_stop, server)
         eventually(lambda: _READY.search(log.read_text()) or server.poll() is not None)
         assert server.poll() is None, log.read_text()

@@ -13,12 +13,16 @@ from support.paths import ROOT
 from . import reader
 
 PAGES = sorted([*ROOT.glob("docs/learn/*.md"), *ROOT.glob("docs/recipes/*.md")])
+_DATABASE = "postgresql+asyncpg://localhost/shop"
 
 
 @pytest.mark.parametrize("path", PAGES, ids=lambda path: f"{path.parent.name}-{path.stem}")
-def test_a_page_works_as_written(path: Path, tmp_path: Path):
+def test_a_page_works_as_written(path: Path, tmp_path: Path, request: pytest.FixtureRequest):
+    page = path.read_text(encoding="utf-8")
+    if _DATABASE in page:
+        page = page.replace(_DATABASE, request.getfixturevalue("postgres_url").replace("://", "+asyncpg://"))
     with reader.Reader(tmp_path) as someone:
-        someone.follow(path.read_text(encoding="utf-8"))
+        someone.follow(page)
     if someone.differences:
         pytest.fail("\n\n".join(someone.differences), pytrace=False)
 
