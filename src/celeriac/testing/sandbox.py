@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import threading
 import time
@@ -23,7 +24,7 @@ from celeriac.adapters.table import broker_row
 from celeriac.beat.store_scheduler import StoreScheduler
 from celeriac.client.control import make_control_channel
 from celeriac.client.journals.views import read_journal
-from celeriac.client.producer import MessageProducer
+from celeriac.client.producer import transaction_refused
 from celeriac.client.state import StateConnection
 from celeriac.client.unique import forget_calls
 from celeriac.control.messages import control_topic, decode_request
@@ -37,13 +38,15 @@ from celeriac.model.states import FAILURE
 from celeriac.operations import Operations
 from celeriac.result import AsyncResult
 from celeriac.runtime.django_tests import is_testing
-from celeriac.runtime.event_loop import running_loop
+from celeriac.runtime.event_loop import borrowed_loop, loop_of_tasks, running_loop
 from celeriac.runtime.signals import task_failure
+from celeriac.settings.adapters import broker_url
 from celeriac.settings.serializers import accepted_content
-from celeriac.testing.broker import LEASE_S, BrokerHooks, SandboxBroker
+from celeriac.testing.broker import LEASE_S, BrokerHooks, SandboxBroker, SandboxProducer
 from celeriac.testing.clock import SandboxClock
 from celeriac.testing.crashes import CrashInjector, Point, SandboxKill
 from celeriac.testing.isolation import brokers_blocked
+from celeriac.testing.loops import AwaitingLoop, blocking_the_loop, context_with, holding
 from celeriac.testing.node import SandboxNode, SandboxResources
 from celeriac.testing.sent import MessageMatcher, SandboxRun, SentMessage
 from celeriac.testing.waiting import SandboxBackend, SandboxResultConsumer, WaitMode
@@ -54,6 +57,7 @@ from celeriac.worker.node.threads import cancelled_by
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
+    from celeriac.testing.alchemy import UncommittedSends
     from celeriac.testing.django import SandboxTransactions
 
 T = TypeVar("T")
@@ -67,6 +71,8 @@ _ENDLESS_S = 400 * 86400.0
 """Durable tasks that have done nothing but wait for this long are taken to wait for an event that nobody sends."""
 _OTHERS_S = 0.005
 """Real time that other coroutines get to send a task before the sandbox polls again."""
+_JOINING_BROKERS = ("sql", "django", "memory")
+"""Their apps may pass `transaction`. The settings of a test often replace the real broker with ``memory://``."""
 
 _names = itertools.count(1)
 
@@ -89,7 +95,11 @@ class Sandbox:
     other app that uses its broker gets a RuntimeError. Tasks run only on request: `drain` runs the ready tasks, `advance`
     moves the clock, and `result.get()` runs tasks until the result is available. With the broker ``django://``, a task
     that is sent inside ``atomic()`` arrives when that block commits, and never after a rollback. `delay_on_commit` does
-    so with every broker. In a Django test, tasks use the test's database connections.
+    so with every broker. In a Django test, tasks use the test's database connections. A task that is sent with a
+    SQLAlchemy `transaction` arrives when that commits.
+
+    In an async test, `adrain`, `aadvance` and ``await result`` run coroutine tasks on the test's own event loop.
+    ``async with`` waits at its end until their preloads have been left.
 
     Args:
         app: The app under test.
@@ -119,6 +129,7 @@ class Sandbox:
             on_messages=self._record_sent, on_topic=self._on_control, hold=self._hold, lock=threading.RLock()
         )
         self._transactions: SandboxTransactions | None = None
+        self._uncommitted: UncommittedSends | None = None
         self._with_test_connections: Callable[[], AbstractContextManager[None]] = nullcontext
         self._runner_class = CoroutineRunner
         self._crashes = CrashInjector()
@@ -130,6 +141,7 @@ class Sandbox:
         """The number of task bodies in progress. They nest when a task waits for another."""
         self._broker: SandboxBroker | None = None
         self._node: SandboxNode | None = None
+        self._results: SandboxResultConsumer
         self._undo: ExitStack | None = None
 
     # ------------------------------------------------------------ context manager
@@ -139,6 +151,7 @@ class Sandbox:
             raise RuntimeError("this sandbox is open already")
         app = self.app
         self._transactions = self._make_transactions()
+        self._uncommitted = None
 
         def make_broker(*_args: object, **_kwargs: object) -> SandboxBroker:
             return SandboxBroker(self._url, self._hooks, app.conf["task_default_priority"])
@@ -146,11 +159,14 @@ class Sandbox:
         def make_backend(*_args: object) -> SandboxBackend:
             return SandboxBackend(self._url, self)
 
+        self._results = SandboxResultConsumer(make_backend, self.clock)
+        producer = SandboxProducer(make_broker, lambda: self._transactions)
+        producer.hold = self._hold_in
         connections: dict[str, Any] = {
             "operations": Operations(app, make_broker),
             "state_store": StateConnection(make_backend),
-            "result_consumer": SandboxResultConsumer(make_backend, self.clock),
-            "producer": MessageProducer(make_broker, lambda: self._transactions),
+            "result_consumer": self._results,
+            "producer": producer,
         }
         others = {"times": self.clock, "make_broker": make_broker, "make_state_store": make_backend, "_schedules": None}
         with ExitStack() as undo:
@@ -203,6 +219,21 @@ class Sandbox:
     def _hold(self, messages: Sequence[Message]) -> bool:
         return self._transactions is not None and self._transactions.hold(messages)
 
+    def _hold_in(self, transaction: object, messages: Sequence[Message]) -> None:
+        """Keep messages until `transaction` commits. Raises BrokerRejected if the app's own broker would."""
+        app = self.app
+        name = broker_row(broker_url(app.conf, for_writing=True)).name
+        if name not in _JOINING_BROKERS:
+            raise transaction_refused(name or "configured")
+        with self._hooks.lock:
+            if self._uncommitted is None:
+                from celeriac.testing.alchemy import UncommittedSends  # imported lazily: an optional dependency
+
+                assert self._undo is not None
+                self._uncommitted = UncommittedSends(lambda committed: app.producer.broker().publish(committed))
+                self._undo.enter_context(self._uncommitted.watching())
+        self._uncommitted.add(transaction, messages)
+
     def _restore_eager(self, value: object) -> None:
         del self.app.conf["task_always_eager"]
         if value is not None:
@@ -219,7 +250,8 @@ class Sandbox:
         unreached = self._crashes.unreached()
         undo = self._undo
         self._undo = None
-        undo.close()
+        with blocking_the_loop():
+            undo.close()
         self._crashes.clear()
         if self._node is not None:
             self._call_exclusively(self._node.close)
@@ -228,6 +260,15 @@ class Sandbox:
             self._raise_failure()
         if unreached and error is None:
             raise AssertionError(f"no run reached the requested crash point: {', '.join(unreached)}")
+
+    async def __aenter__(self) -> Sandbox:  # noqa: PYI034 - as above
+        return self.__enter__()
+
+    async def __aexit__(self, kind: object, error: object, trace: object) -> None:
+        try:
+            await asyncio.to_thread(preloads.unload)
+        finally:
+            self.__exit__(kind, error, trace)
 
     # ------------------------------------------------------------ running
 
@@ -241,6 +282,10 @@ class Sandbox:
             RuntimeError: Tasks are still ready after 10,000 runs.
         """
         return self._call_exclusively(self._drain)
+
+    async def adrain(self) -> list[SandboxRun]:
+        """Like `drain`, but run coroutine tasks on the caller's event loop, where they can use its connections."""
+        return await self._lend_loop(self._drain)
 
     def _drain(self) -> list[SandboxRun]:
         first = len(self.ran)
@@ -267,6 +312,10 @@ class Sandbox:
         """
         seconds = seconds_of(duration)
         return self._call_exclusively(lambda: self._advance(seconds))
+
+    async def aadvance(self, duration: Duration) -> list[SandboxRun]:
+        """Like `advance`, but run coroutine tasks on the caller's event loop, as `adrain` does."""
+        return await self._lend_loop(partial(self._advance, seconds_of(duration)))
 
     def _advance(self, seconds: float) -> list[SandboxRun]:
         first = len(self.ran)
@@ -345,6 +394,9 @@ class Sandbox:
     ) -> SentMessage:
         """Assert that a matching message was sent. Only the given criteria are compared.
 
+        An argument matches whether it was passed by position, by name or by default. `args` or `kwargs` alone may leave
+        parameters out; together they describe the whole call.
+
         Args:
             task: The task, or its name.
             args: The positional arguments. They may contain matchers such as `mock.ANY`.
@@ -355,7 +407,7 @@ class Sandbox:
         Returns:
             The first matching message.
         """
-        wanted = MessageMatcher(_name_of(task), args, kwargs, options)
+        wanted = MessageMatcher(_name_of(task), args, kwargs, options, self.app.tasks)
         found = [one for one in self.sent if not wanted.differences(one)]
         if times is not None and times < 1:
             raise ValueError("times must be at least 1; use assert_not_sent() to expect no message")
@@ -374,12 +426,17 @@ class Sandbox:
         kwargs: Mapping[str, Any] | None = None,
         **options: Any,
     ) -> None:
-        """Assert that no matching message was sent (see `assert_sent`). Without arguments, any message matches."""
-        wanted = MessageMatcher(_name_of(task), args, kwargs, options)
+        """Assert that no matching message was sent (see `assert_sent`). Without arguments, any message matches.
+
+        Raises:
+            TypeError: The task does not take these arguments, so the assertion would always hold.
+        """
+        wanted = MessageMatcher(_name_of(task), args, kwargs, options, self.app.tasks)
         found = [one for one in self.sent if not wanted.differences(one)]
         if found:
             listed = "\n".join(f"  {one!r}" for one in found)
             raise AssertionError(f"{wanted} was sent:\n{listed}")
+        wanted.check_arguments()
 
     # ------------------------------------------------------------ waiting for results
 
@@ -389,11 +446,19 @@ class Sandbox:
         Raises:
             RuntimeError: The wait has no timeout and no message is left that could end it.
         """
+        found = poll()
+        if found or wait_s <= 0:  # without disturbing a task or a preload on the test's loop
+            self._forget_received(found, len(self._failures))
+            return found
         run = partial(self._run_until, poll, wait_s, mode)
+        context = copy_context()
         if mode is WaitMode.SHARED:  # on the thread of the result listener
             run = partial(self._call_for_test, run)
-        found = self._call_exclusively(run)
-        if not found and wait_s > 0 and mode is WaitMode.SHARED:
+            loop = self._results.awaiting_loop
+            if loop is not None and get_worker_run() is None and running_loop() is None:
+                context = context_with(AwaitingLoop(loop))
+        found = context.run(self._call_exclusively, run)
+        if not found and mode is WaitMode.SHARED:
             time.sleep(_OTHERS_S)
         return found
 
@@ -403,7 +468,7 @@ class Sandbox:
         while True:
             found = poll()
             self._forget_received(found, failed_before)
-            if found or wait_s <= 0:
+            if found:
                 return found
             if self._turn():
                 continue
@@ -425,6 +490,11 @@ class Sandbox:
 
     # ------------------------------------------------------------ internals
 
+    async def _lend_loop(self, call: Callable[[], R]) -> R:
+        """Return `call()`, made on another thread while the caller's event loop runs the coroutines."""
+        run = partial(self._call_exclusively, partial(self._call_for_test, call))
+        return await AwaitingLoop(asyncio.get_running_loop()).lend(run)
+
     def _call_exclusively(self, call: Callable[[], R]) -> R:
         """Return `call()`, made under the sandbox's lock, and on another thread if this thread has a running event loop.
 
@@ -432,13 +502,14 @@ class Sandbox:
         holder of the lock, so it gets a lock of its own.
         """
         as_worker = nullcontext() if self._transactions is None else self._transactions.as_worker()
-        with self._lock_of_caller(), as_worker:
+        with holding(self._lock_of_caller()), as_worker:
+            self._unload_preloads_of_other_loop()
             if running_loop() is None:
                 return call()
             with ThreadPoolExecutor(1, initializer=lambda: setattr(self._helper, "lock", threading.RLock())) as pool:
                 return pool.submit(copy_context().run, self._call_for_test, call).result()
 
-    def _lock_of_caller(self) -> AbstractContextManager[object]:
+    def _lock_of_caller(self) -> threading.RLock:
         """Return the lock for this thread. Those of a task share one, because the task runs under the sandbox's."""
         run = get_worker_run()
         is_in_task = run is not None and self._depth
@@ -498,7 +569,19 @@ class Sandbox:
         call = SentMessage(message, now, accepted_content(self.app.conf))
         self.ran.append(SandboxRun(message.task, message.id, state, now, call))
 
+    def _unload_preloads_of_other_loop(self) -> None:
+        """Make tasks call their preloads again if they are about to run on another event loop than those did."""
+        loop = preloads.loop
+        if loop is None or self._depth:
+            return
+        borrowed = borrowed_loop.get()
+        is_same_loop = loop_of_tasks().is_shared if borrowed is None else borrowed.loop is loop
+        if not is_same_loop:
+            context_with(None).run(preloads.unload)
+
     def _turn(self) -> bool:
+        if (borrowed := borrowed_loop.get()) is not None and borrowed.is_cancelled:
+            raise asyncio.CancelledError
         node = self._worker_node()
         self._depth += 1
         try:
