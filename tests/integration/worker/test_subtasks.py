@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import re
+import runpy
+import sys
 from contextlib import closing
 
 import pytest
 
+from celeriac.exceptions import SoftTimeLimitExceeded
+from celeriac.testing import Sandbox
 from support.paths import APPS
 from support.waiting import SCALE, WAIT_S, eventually
 from support.workers import Site
 
 LIMIT_S = 0.25 * SCALE
 UNWOUND = ["started", *["unwound"] * 5]
-EVERY_POOL = pytest.mark.parametrize("pool", ["asyncio", "prefork", "threads", "solo"])
 
 
 @pytest.fixture(scope="module")
@@ -33,7 +36,7 @@ def site_of(tmp_path_factory):
         site.close()
 
 
-@EVERY_POOL
+@pytest.mark.parametrize("pool", ["asyncio", "prefork", "threads", "solo"])
 @pytest.mark.parametrize(
     ("task", "ending", "limit", "outcome"),
     [
@@ -56,6 +59,24 @@ def test_subtasks_unwind_before_the_outcome_is_stored(site_of, pool, task, endin
     assert type(result.get(WAIT_S, propagate=False)).__name__ == outcome
     assert site.lines(name) == UNWOUND
     assert f"{result.id}] leaves" not in site.worker.output()
+
+
+@pytest.mark.skipif(sys.version_info < (3, 11), reason="Python does not count cancellations")
+def test_the_cleanup_of_a_subtask_that_gather_has_cancelled_is_not_interrupted(site_of):
+    site = site_of("asyncio")
+    with pytest.raises(SoftTimeLimitExceeded):
+        site.send("gathered", "gathered", soft_time_limit=LIMIT_S).get(WAIT_S)
+    assert site.lines("gathered") == ["unwound"]
+
+
+@pytest.mark.parametrize(("task", "args"), [("campaign", ["raises"]), ("batched", [])])
+def test_the_sandbox_cancels_subtasks_too(tmp_path, task, args):
+    jobs = runpy.run_path(str(APPS / "subtask_jobs.py"), run_name="subtask_jobs")
+    with Sandbox(jobs["app"]) as sandbox:
+        result = jobs[task].delay(str(tmp_path / "notes"), *args)
+        sandbox.drain()
+        assert isinstance(result.get(WAIT_S, propagate=False), ValueError)
+        assert (tmp_path / "notes").read_text().split() == UNWOUND
 
 
 def test_the_subtasks_of_a_failed_batch_unwind(site_of):

@@ -68,6 +68,11 @@ async def campaign(name, ending):
             raise
 
 
+@app.task
+async def gathered(name):
+    await asyncio.gather(mailing(name, asyncio.Semaphore()), asyncio.sleep(_BOUND_S))
+
+
 class Wrapped(Task):
     def __call__(self, *args, **kwargs):
         return self.run(*args, **kwargs)
