@@ -37,7 +37,7 @@ class _WatchedMethod(partial):  # type: ignore[type-arg]
         caller = sys._getframe(1)  # noqa: SLF001 - documented
         if run is None or caller.f_globals.get("__name__", "").startswith("celeriac."):
             return coroutine
-        watched = _WatchedCall(run, coroutine, caller.f_code.co_filename, caller.f_lineno).start()
+        watched: Any = _WatchedCall(run, coroutine, caller.f_code.co_filename, caller.f_lineno).start()
         watched.__qualname__ = coroutine.__qualname__
         return watched
 
