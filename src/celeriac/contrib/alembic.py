@@ -14,7 +14,7 @@ _SQL_TABLES = frozenset({*METADATA.tables, task_table().name, group_table().name
 _SQLITE_STORE_TABLES = table_names()
 
 
-def include_name(name: str | None, type_: str, parent_names: object) -> bool:
+def include_name(name: str | None, type_: str, parent_names: object) -> bool:  # noqa: ARG001 - Alembic's signature
     """Return False for Celeriac's tables and Celery's result tables, and True for everything else.
 
     In ``env.py``, write ``context.configure(..., include_name=include_name)``.

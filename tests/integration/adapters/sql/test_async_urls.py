@@ -24,8 +24,17 @@ def test_the_url_serves_as_broker_result_backend_and_state_store(request, tmp_pa
     url = f"{plain.replace(':', f'+{driver}:', 1)}?{query}"
     app = make_app(url, f"db+{url}", state_backend=url)
     assert app.state_store.open("a test").incr("n", 1, None) == 1
+    result = app.send_task("add")
+    app.backend.store_result(result.id, 3, "SUCCESS")
+    for table in ("celeriac_message", "celery_taskmeta"):
+        assert sql(plain, f"SELECT task_id FROM {table}") == [(result.id,)]
+
+
+@pytest.mark.parametrize(("kind", "driver"), [("postgres", "asyncpg"), ("sqlite", "aiosqlite")])
+def test_a_worker_runs_on_the_url(request, tmp_path, make_app, kind, driver):
+    url = new_url(request, kind, tmp_path).replace(":", f"+{driver}:", 1)
     with working(tmp_path, url):
-        assert app.send_task("add", (1, 2)).get(WAIT_S) == 3
+        assert make_app(url).send_task("add", (1, 2)).get(WAIT_S) == 3
 
 
 @pytest.mark.parametrize("mode", ["require", "verify-ca", "verify_full", "true"])
