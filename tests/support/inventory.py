@@ -20,6 +20,7 @@ from support.paths import ROOT
 INVENTORY = ROOT / "tests/unit/inventory/celery_options.txt"
 _ADAPTERS = ROOT / "src/celeriac/adapters"
 _BASES = {
+    r"\(SqliteBroker\)": ("sqlite/broker.py",),
     r"\((Simple|Document|Connection|LongPoll)Broker\)": ("base/simple_broker.py", "base/broker.py"),
     r"\(LongPollBroker\)": ("base/long_polls.py",),
     r"KeyValueBackend\)": ("base/key_value.py",),

@@ -57,7 +57,8 @@ def _address_of(option: str, given: Any) -> BrokerAddress:
                     "connection as connection=, and change messages in a receiver of before_task_publish"
                 )
             return _address_of(option, given.connection or given.channel)
-        if isinstance(given, getattr(sys.modules.get("kombu.transport.base"), "StdChannel", ())):
+        channel_class: Any = getattr(sys.modules.get("kombu.transport.base"), "StdChannel", ())
+        if isinstance(given, channel_class):
             return _address_of(option, given.connection and given.connection.client)
     raise TypeError(
         f"{option}: this {type(given).__name__} does not name a broker; use app.connection_for_write(url). To send a "
