@@ -144,7 +144,7 @@ def assert_same_error(error, original):
     """Assert that the class and the text are the original's, and that no plain attribute has another value."""
     assert isinstance(error, type(original))
     assert (type(error).__name__, str(error)) == (type(original).__name__, str(original))
-    for name in {*vars(original), "code", "filename"}:
+    for name in {*vars(original), "code", "filename"} - {"_pgconn"}:  # pickling clears that on psycopg's original
         expected = getattr(original, name, None)
         value = getattr(error, name, expected)
         is_empty_field = name == "filename" and value is None

@@ -161,7 +161,7 @@ def _allocate(cls: ErrorClass, args: Sequence[Any]) -> BaseException | None:
 # Stand-ins
 
 
-class Origin(NamedTuple):
+class ErrorOrigin(NamedTuple):
     """What an instance of a stand-in was made from."""
 
     record: Mapping[str, Any]
@@ -174,7 +174,7 @@ class Origin(NamedTuple):
     """The exception whose pickle has carried `record`."""
 
 
-def origin_of(error: object) -> Origin | None:
+def origin_of(error: object) -> ErrorOrigin | None:
     """Return the origin of an instance of a stand-in, and None for any other error."""
     return vars(error).get(_ORIGIN) if isinstance(error, StandIn) else None
 
@@ -241,7 +241,7 @@ def placeholder_class(module: str, name: str) -> ErrorClass:
 
 
 def stand_in(
-    module: str, name: str, bases: Sequence[ErrorClass], args: Sequence[Any], origin: Origin
+    module: str, name: str, bases: Sequence[ErrorClass], args: Sequence[Any], origin: ErrorOrigin
 ) -> BaseException | None:
     """Return an instance of a stand-in with these bases, or None if they allow none."""
     # The cache would keep classes alive that a function makes in each of its calls.

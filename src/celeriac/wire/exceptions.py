@@ -31,7 +31,7 @@ from celeriac.wire.exception_classes import (
     ABSENT,
     SCALARS,
     ErrorClass,
-    Origin,
+    ErrorOrigin,
     attributes_of,
     default_of,
     has_unnamed_code,
@@ -452,7 +452,7 @@ def _rebuilt(
 ) -> BaseException:
     """Return an instance of the recorded class if that shows the error as it was, and otherwise one of a stand-in."""
     text = str(record["exc_text"]) if "exc_text" in record else None
-    origin = Origin(record, exception_from, text, frozenset(map(str, record.get("exc_absent", ()))), pickled)
+    origin = ErrorOrigin(record, exception_from, text, frozenset(map(str, record.get("exc_absent", ()))), pickled)
     classes = classes_of(record)
     error = instantiate(classes[-1], _copied(args)) if classes and _may_call(classes[-1], record) else None
     if error is not None:
@@ -467,7 +467,7 @@ def _rebuilt(
     return error
 
 
-def _is_intact(error: BaseException, origin: Origin) -> bool:
+def _is_intact(error: BaseException, origin: ErrorOrigin) -> bool:
     """Return whether an error can be shown and raised, has the recorded text, and shows no default of its class."""
     try:
         _ = str(error), repr(error), bool(error), getattr(error, "__notes__", None)
@@ -478,7 +478,7 @@ def _is_intact(error: BaseException, origin: Origin) -> bool:
     )
 
 
-def _stand_in_for(classes: Sequence[ErrorClass], args: Sequence[Any], origin: Origin) -> BaseException:
+def _stand_in_for(classes: Sequence[ErrorClass], args: Sequence[Any], origin: ErrorOrigin) -> BaseException:
     record = origin.record
     make = partial(stand_in, record["exc_module"], record["exc_type"])
     if classes and (error := make(classes, args, origin)):

@@ -28,7 +28,7 @@ def works(jobs: ModuleType) -> bool:
 
 def test_an_exception_without_pickle_or_text_is_a_failure_like_any_other(jobs: ModuleType, start: Start) -> None:
     start()
-    with pytest.raises(Exception, match="Unpicklable"):
+    with pytest.raises(jobs.Unpicklable, match="object object"):
         jobs.fail_badly.delay().get(timeout=10)
     assert works(jobs)
 

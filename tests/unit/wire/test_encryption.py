@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import subprocess
 import sys
 from base64 import urlsafe_b64encode
 from dataclasses import dataclass
@@ -238,6 +239,19 @@ def test_a_clear_value_that_looks_like_an_encrypted_result_is_returned(keys):
         results = [*map(echo.delay, values), chord([*map(echo.s, values)], echo.s()).delay()]
         sandbox.drain()
         assert [result.get() for result in results] == [*values, values]
+
+
+def test_the_recorded_text_of_an_error_is_encrypted(caplog):
+    with make_app(**SOME) as app, Sandbox(app):
+
+        @app.task(shared=False, serializer="encrypted")
+        def fail(value):
+            raise subprocess.CalledProcessError(returncode=2, cmd=value)
+
+        result = fail.delay(SECRET)
+        assert SECRET in str(result.get(propagate=False))
+        assert SECRET.encode() not in app.result_consumer.read_many([result.id])[0].payload
+        assert SECRET not in caplog.text
 
 
 def test_an_argsrepr_does_not_make_a_task_encrypted(caplog):
