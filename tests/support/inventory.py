@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from msgspec import Struct, structs
 
+from celeriac.adapters.amqp.client.cluster import ClusterMonitor
 from celeriac.adapters.table import Adapter
 from celeriac.exceptions import NoEffectWarning
 from celeriac.settings import Settings
@@ -61,6 +62,8 @@ def state_of(value: Any, raw_key: str = "") -> dict[str, str]:
 
 def _leaves(value: Any, path: str, raw_key: str, seen: dict[int, object]) -> Iterator[tuple[str, str]]:
     if isinstance(value, Settings) or (isinstance(value, Mapping) and (raw_key in value or "base_dir" in value)):
+        return
+    if isinstance(value, ClusterMonitor):  # that of an earlier app, unless the garbage collector has run since
         return
     parts = _parts(value)
     if parts is None:
