@@ -151,7 +151,8 @@ def all_cases(settings: list[str]) -> Iterator[str]:
     for name in settings:
         yield from (f"setting {name} {form}" for form in forms_of_setting(name))
     of_steps = {name: OF_CALLS[name] for name in (*OF_BOTH, "countdown", "eta", "task_id", "headers")}
-    places = {"task": OF_TASKS, "call": OF_CALLS, "send_task": OF_CALLS, "chain": of_steps, "route": OF_ROUTES}
+    by_name = {name: OF_CALLS[name] for name in ("args", "kwargs", "task_id", "priority", "queue")}
+    places = {"task": OF_TASKS, "call": OF_CALLS, "send_task": by_name, "chain": of_steps, "route": OF_ROUTES}
     for place, options in places.items():
         for name, forms in options.items():
             yield from (f"{place} {name} {form}" for form in (*EMPTY, *forms))

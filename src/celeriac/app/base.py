@@ -716,7 +716,7 @@ class Celeriac(MissingAttributeHints):
         if args is not None and not isinstance(args, (tuple, list)):
             args = convert_or_raise("args", args, TypeError(f"args of {name} must be a list or tuple, not {args!r}"))
         if kwargs is not None and not isinstance(kwargs, Mapping):
-            kwargs = convert_or_raise(
+            kwargs = convert_or_raise(  # type: ignore[unreachable]
                 "kwargs", kwargs, TypeError(f"kwargs of {name} must be a mapping, not {kwargs!r}")
             )
         if blocking_detector.is_on:

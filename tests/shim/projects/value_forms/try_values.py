@@ -1,6 +1,7 @@
 """Send a task with each value of cases.json, and print what arrives in Redis or which error is raised."""
 
 import json
+import logging
 import sys
 import time
 import warnings
@@ -144,4 +145,5 @@ def outcome_of(case):
 
 
 warnings.simplefilter("ignore")
+logging.disable()  # formatting the tracebacks of the failed runs is slow
 print(json.dumps({case: outcome_of(case) for case in json.loads(Path("cases.json").read_text())}))
