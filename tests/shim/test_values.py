@@ -16,6 +16,9 @@ from support.inventory import entries
 from support.paths import ROOT, celery_python
 
 ALL_SETTINGS = [entry.name for entry in entries("setting")]
+# Each case of a setting needs a new app, so only the proof tries all settings.
+SAMPLE_SETTINGS = """imports result_backend result_expires task_always_eager task_default_priority task_default_queue
+task_time_limit timezone worker_concurrency"""
 
 # A form is an expression, which projects/value_forms/try_values.py evaluates.
 EMPTY = ("None", "''", "False")
@@ -141,12 +144,6 @@ def forms_of_setting(name: str) -> tuple[str, ...]:
     return EMPTY if isinstance(kind, tuple) else (*EMPTY, *BY_KIND[kind.rstrip("?")])
 
 
-def sample_of_settings() -> list[str]:
-    """Return the settings with forms of their own, and one of each kind. Each case of a setting needs a new app."""
-    by_kind = {SETTINGS[name].kind: name for name in ALL_SETTINGS}
-    return sorted({*BY_SETTING, *by_kind.values(), "result_expires", "task_always_eager", "task_time_limit"})
-
-
 def all_cases(settings: list[str]) -> Iterator[str]:
     for name in settings:
         yield from (f"setting {name} {form}" for form in forms_of_setting(name))
@@ -167,7 +164,7 @@ def outcomes_of(cases, folder, python, redis_url):
 
 @pytest.mark.skipif(celery_python() is None, reason="no environment with Celery (.ci/celery-venv makes one)")
 @pytest.mark.parametrize(
-    "settings", [sample_of_settings(), pytest.param(ALL_SETTINGS, marks=pytest.mark.proof)], ids=["sample", "all"]
+    "settings", [SAMPLE_SETTINGS.split(), pytest.param(ALL_SETTINGS, marks=pytest.mark.proof)], ids=["sample", "all"]
 )
 def test_each_value_that_celery_accepts_has_the_same_effect_or_is_a_listed_difference(settings, tmp_path, redis_url):
     cases = list(all_cases(settings))

@@ -6,7 +6,6 @@ silently. A doubtful one gets a warning. Any other value is returned unchanged, 
 
 from __future__ import annotations
 
-import inspect
 import logging
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -66,8 +65,11 @@ def convert_option(name: str, value: Any) -> Any:
 
 def convert_task_options(task: Any) -> None:
     """Give a task its own, converted value of each option that has another form."""
+    attributes = {}
+    for owner in (*reversed(type(task).__mro__), task):
+        attributes.update(vars(owner))
     for name, convert in _BY_TASK_OPTION.items():
-        value = inspect.getattr_static(task, name, None)
+        value = attributes.get(name)
         if hasattr(value, "__get__"):  # a property, or the default from the settings
             continue
         converted = convert(name, value)

@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Any
 
-from celeriac.adapters.table import broker_row
 from celeriac.app.base import Celeriac
 from celeriac.app.task_options import find_ineffective_task_options
 from celeriac.cli.commands.doctor.app_checks import place_of_task
 from celeriac.cli.commands.doctor.source_checks import Finding, Level, Source
-from celeriac.client.options import explicit_option
 from celeriac.model.errors import CeleriacError
 from celeriac.model.tolerance import get_converter
-from celeriac.settings.adapters import broker_url, find_ineffective_options, make_entities
+from celeriac.settings.adapters import find_ineffective_options, make_entities
 from celeriac.settings.harmless import is_harmless
 
 _PRIORITY_MAX = 9
@@ -42,7 +41,7 @@ def check_values(app: Celeriac, tasks: Mapping[str, Any], source: Source) -> Ite
         for text, name in tuple(converter.warnings.items()):
             yield Finding("warning", "setting", text, source.place_of(name))
     for task in tasks.values():
-        priority = explicit_option(task, "priority")
+        priority = inspect.getattr_static(task, "priority", None)  # its default would load the result backend
         with suppress(CeleriacError):  # a wrong URL or queue, which other checks report
             if isinstance(priority, int) and priority > (highest := _highest_priority(app, task.usual_queue())):
                 text = f"task {task.name}: priority={priority} is out of range for its queue; use 0 to {highest}"
@@ -50,7 +49,8 @@ def check_values(app: Celeriac, tasks: Mapping[str, Any], source: Source) -> Ite
 
 
 def _highest_priority(app: Celeriac, queue: str | None) -> int:
-    if queue is None or broker_row(broker_url(app.conf)).name != "amqp":
-        return app.router().priority_max
+    of_broker = app.router().priority_max
+    if queue is None or of_broker <= _PRIORITY_MAX:
+        return of_broker
     declared = make_entities(app.conf).queue(queue).arguments.get("x-max-priority")
     return max(_PRIORITY_MAX, int(declared or 0))
