@@ -44,14 +44,7 @@ from celeriac.client.resolved import ResolvedOptions
 from celeriac.client.seeds import read_id_secret
 from celeriac.core.options import TASK_OPTIONS
 from celeriac.core.prepare import ArgumentCheck
-from celeriac.core.retry import (
-    Attempt,
-    GiveUp,
-    automatic_delay_s,
-    backoff_policy_of,
-    decide_retry,
-    retries_automatically,
-)
+from celeriac.core.retry import Attempt, GiveUp, backoff_s, decide_retry, retries_automatically
 from celeriac.model.atomic import AtomicCall
 from celeriac.model.blobs import BodyOffloader
 from celeriac.model.call import RequestFields
@@ -815,16 +808,10 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         import random  # imported lazily: rarely needed
 
         options = dict(self.retry_kwargs or {})
-        backoff = backoff_policy_of(
-            retry_backoff=self.retry_backoff,
-            delay_max_s=self.retry_backoff_max,
-            jitter=self.retry_jitter,
-            countdown_s=options.get("countdown"),
-            default_delay_s=self.default_retry_delay,
-        )
         request = self.request
         if self.retry_backoff and "eta" not in options:
-            options["countdown"] = automatic_delay_s(backoff, request.retries, random.random())
+            chance = random.random() if self.retry_jitter else None
+            options["countdown"] = backoff_s(float(self.retry_backoff), request.retries, self.retry_backoff_max, chance)
         asked = request.get("_max_retries")
         if asked is not None:
             options["max_retries"] = asked

@@ -138,7 +138,7 @@ def _request_of(context: Context, task: Any) -> SimpleRequest:
         kwargs=context.kwargs,
         delivery_info=context.delivery_info,
         hostname=context.hostname,
-        ignore_result=task.ignore_result if context.ignore_result is None else context.ignore_result,
+        ignore_result=context.ignore_result,
         reply_to=context.reply_to,
         correlation_id=context.correlation_id,
         request_dict=fields,

@@ -102,7 +102,7 @@ class _Chain:
             return made
         steps = collect_parts(tasks) if len(tasks) == 1 and isinstance(tasks[0], Iterable) else tasks
         if isinstance(tasks[0], Iterator):
-            made._read_steps = steps  # `__init__` cannot read the iterator again
+            vars(made)["_read_steps"] = steps  # `__init__` cannot read the iterator again
         for step in steps:
             if _is_mock(step):
                 return step.clone()

@@ -231,7 +231,8 @@ class _Request:
     @derived
     def ignore_result(self: Any) -> bool:
         """Whether the result is not stored, as the call or else the task decides."""
-        return self.task.ignore_result if self.context.ignore_result is None else self.context.ignore_result
+        requested = self.request_dict.get("ignore_result")
+        return self.task.ignore_result if requested is None else requested
 
     @derived
     def _payload(self: Any) -> list[Any]:

@@ -134,6 +134,10 @@ def computing(expression, **options):
     return app.task(compute, bind=True, shared=False, **options)
 
 
+def with_name(self, value):
+    return self.name, value
+
+
 def raised(function):
     try:
         function()
