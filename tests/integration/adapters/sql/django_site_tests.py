@@ -162,6 +162,10 @@ class InSandbox:
                 assert drained.result == 1
             for task in COUNTS:
                 assert await (await task.adelay()) == 1
+            for task in COUNTS:
+                drained = await task.adelay()
+                await sandbox.adrain()
+                assert drained.result == 1
 
 
 class InTestCase(Isolation, InSandbox, TestCase):
