@@ -87,7 +87,6 @@ class Reader(ExitStack):
             "PYTHONPATH": str(ROOT / "src"),
             "PYTHONUNBUFFERED": "1",
             "CELERY_WORKER_CONCURRENCY": "2",
-            "PYTEST_ADDOPTS": "-p no:asyncio",  # no page installs that plugin, which warns unless it is configured
             "COLUMNS": "120",
             "NO_COLOR": "1",
             "TZ": "UTC",
