@@ -711,9 +711,12 @@ class Celeriac(MissingAttributeHints):
         if "transaction" in options and is_asynchronous(options["transaction"]):
             async with self.batch(options.pop("transaction")):
                 return await Celeriac.asend_task(self, name, args, kwargs, **options)
-        if resolve_options_by_name(self, name).policy.compares_calls:
+        resolved = resolve_options_by_name(self, name)
+        if resolved.policy.compares_calls:
             return await self.producer.run_sync(lambda: self.send_task(name, args, kwargs, **options))
-        return await self.producer.sending(lambda: self.send_task(name, args, kwargs, **options))
+        return await self.producer.sending(
+            lambda: self.send_task(name, args, kwargs, **options), is_overridden=resolved.own_send_task
+        )
 
     def _send_by_name(
         self, name: str, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None, options: dict[str, Any]

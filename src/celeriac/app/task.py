@@ -312,7 +312,10 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             return await run_in_thread(lambda: self.apply_async(args, kwargs, *more, **options))
         if resolved.policy.unique is not None or resolved.policy.debounce is not None:
             return await self.app.producer.run_sync(lambda: self.apply_async(args, kwargs, *more, **options))
-        return await self.app.producer.sending(lambda: self.apply_async(args, kwargs, *more, **options))
+        return await self.app.producer.sending(
+            lambda: self.apply_async(args, kwargs, *more, **options),
+            is_overridden=resolved.own_apply_async or resolved.own_send_task,
+        )
 
     def delay_on_commit(self, *args: P.args, **kwargs: P.kwargs) -> None:
         """Call `delay` when the current transaction commits. See `apply_async_on_commit`."""

@@ -221,13 +221,22 @@ async def aapply_node(
     if isinstance(node, Leaf):
         if resolve_options_by_name(app, node.task).policy.compares_calls:
             return await app.producer.run_sync(lambda: send_node(node, app, args, kwargs, options))
-        return await app.producer.sending(lambda: send_node(node, app, args, kwargs, options))
+        return await app.producer.sending(
+            lambda: send_node(node, app, args, kwargs, options), is_overridden=_is_overridden(app, node.task)
+        )
     ready = _prepare_workflow(node, app, args, kwargs, options)
     if ready is None:
         return None
     if ready.headers:
         await app.producer.run_sync(lambda: ready.register_chords(app))
-    return await app.producer.sending(lambda: ready.send(app, options))
+    is_overridden = any(_is_overridden(app, name) for name in {send.leaf.task for send in ready.sends})
+    return await app.producer.sending(lambda: ready.send(app, options), is_overridden=is_overridden)
+
+
+def _is_overridden(app: AppLike, name: str) -> bool:
+    """Return whether the calls of a task pass an override of `apply_async` or `send_task`."""
+    resolved = resolve_options_by_name(app, name)
+    return resolved.own_apply_async or resolved.own_send_task
 
 
 def apply_node(

@@ -36,6 +36,7 @@ from celeriac.model.message import Message
 from celeriac.model.ports import ImplicitTransactions, Serializer
 from celeriac.model.shield import shield
 from celeriac.model.tolerance import warn_no_effect
+from celeriac.runtime.off_loop import call_with_queries
 from celeriac.settings.serializers import accepted_content, app_serializer
 from celeriac.wire.protocol2 import encode_call
 from celeriac.wire.serialization.encryption import ENCRYPTED
@@ -262,7 +263,8 @@ def make_follow_ups(
     if (parent := _calling_request()) is not None:
         options = with_lineage(options, parent)
     options["add_to_parent"] = False
-    return app.producer.collect_messages(lambda: send(args, dict(kwargs), **options))
+    collect = partial(app.producer.collect_messages, lambda: send(args, dict(kwargs), **options))
+    return call_with_queries(collect)
 
 
 def make_message(

@@ -26,6 +26,7 @@ from celeriac.model.message import Message, confirmed
 from celeriac.model.ports import Broker, ImplicitTransactions
 from celeriac.model.shield import shield
 from celeriac.runtime.alchemy import is_asynchronous, unscoped
+from celeriac.runtime.django_threads import on_query_thread, uses_django
 from celeriac.system.fork import after_fork, after_fork_each
 from celeriac.system.processes import retain_heap
 
@@ -418,12 +419,14 @@ class MessageProducer:
         """Return whether the caller's messages bypass `batch` for an implicit transaction."""
         return batch.transaction is None and self.open_transaction() is not None
 
-    async def sending(self, call: Callable[[], T]) -> T:
+    async def sending(self, call: Callable[[], T], *, is_overridden: bool = False) -> T:
         """Run `call`, publish its messages together without blocking the event loop, and return its result.
 
         Inside a batch, the messages join that batch. If `call` raises, nothing is sent. Publishing raises as `send`
-        does.
+        does. If `call` passes the user's override of a method, it runs where that can use the caller's Django connections.
         """
+        if is_overridden and uses_django():
+            return await on_query_thread(call)
         entered = await self.abegin_batch()
         if entered is None:
             return call()

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from contextvars import copy_context
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from celeriac.runtime.django_tests import is_testing
 
 if TYPE_CHECKING:
     from concurrent.futures import Executor
+
+T = TypeVar("T")
 
 
 def uses_django() -> bool:
@@ -92,6 +94,12 @@ def own_query_thread() -> Executor | None:
     if thread is None and scope is not None:
         thread = asgiref.SyncToAsync.context_to_thread_executor.get(scope)
     return thread
+
+
+async def on_query_thread(function: Callable[[], T]) -> T:
+    """Return ``function()``, called on the thread of the calling coroutine's queries."""
+    value: T = await sys.modules["asgiref.sync"].sync_to_async(function)()
+    return value
 
 
 def check_shared_query_thread() -> None:

@@ -141,6 +141,20 @@ async def hook_threads():
     return sum(thread.name.startswith("hooks") for thread in threading.enumerate())
 
 
+class Audited(Task):
+    def apply_async(self, args=None, kwargs=None, **options):
+        insert("audited", args[0])
+        return super().apply_async(args, kwargs, **options)
+
+
+@app.task(base=Audited, name="hook_jobs.audited")
+async def audited(name):
+    if name == "first":
+        await audited.adelay("task")
+        await audited.s("signature").adelay()
+        await (audited.si("chain") | audited.si("later step")).adelay()
+
+
 def hold(task_id):
     Path(f"{task_id}.held").touch()
     while not Path(f"{task_id}.go").exists():
