@@ -13,7 +13,7 @@ from contextvars import ContextVar
 from datetime import datetime, timezone
 from typing import Any
 
-from msgspec import structs
+from msgspec import Struct, structs
 
 from celeriac.client.calls import prepare_eager_call
 from celeriac.client.protocols import AppLike, TaskLike
@@ -61,6 +61,9 @@ def run_eagerly(
     Raises:
         NotRegistered: A later task is not registered in this process.
     """
+    step = _step_in_override.get()
+    if step is not None and step.fields.id == options.get("task_id") and step.follow_ups is None:
+        return step.session.run_overridden(task, step, args, kwargs, options.get("headers"))
     call = prepare_eager_call(task.app, task.resolved(), args, kwargs, options=options, task=task)
     if retries:
         call = structs.replace(call, retries=retries)
@@ -141,6 +144,18 @@ def add_to_eager_chord(group_id: str) -> None:
     counter.add_header_task(group_id)
 
 
+class _Step(Struct):
+    """A step of a workflow on its way through an override of `apply`."""
+
+    session: _EagerSession
+    fields: RequestFields
+    follow_ups: Sequence[Message] | None = None
+    """None until the step has begun."""
+
+
+_step_in_override: ContextVar[_Step | None] = ContextVar("celeriac_eager_step", default=None)
+
+
 class _EagerSession:
     """The state of one eager workflow run, including the outcome of each task."""
 
@@ -182,9 +197,39 @@ class _EagerSession:
             while waiting:
                 given = waiting.popleft()
                 fields = self._read(given) if isinstance(given, Message) else given
-                waiting.extend(self._run_task(self.app.tasks[fields.task], fields))
+                task = self.app.tasks[fields.task]
+                if isinstance(given, Message) and task.resolved().own_apply:  # a first call has passed it already
+                    waiting.extend(self._pass_to_override(task, fields))
+                else:
+                    waiting.extend(self._run_task(task, fields))
         finally:
             _counter.reset(token)
+
+    def _pass_to_override(self, task: TaskLike, fields: RequestFields) -> Sequence[Message]:
+        """Have the task's own `apply` run a step, and return the messages that follow it."""
+        step = _Step(self, fields)
+        options = {"headers": dict(fields.headers)} if fields.headers else {}
+        token = _step_in_override.set(step)
+        try:
+            task.apply(tuple(fields.args), dict(fields.kwargs), task_id=fields.id, **options)
+        finally:
+            _step_in_override.reset(token)
+        if step.follow_ups is None:
+            raise RuntimeError(f"{task.name}: in a workflow, apply() must call super().apply() with the given task_id")
+        return step.follow_ups
+
+    def run_overridden(
+        self, task: TaskLike, step: _Step, args: Sequence[Any], kwargs: Mapping[str, Any], headers: Any
+    ) -> EagerResult[Any]:
+        """Run a step with the arguments and headers that the override has passed on."""
+        fields = structs.replace(step.fields, args=args, kwargs=kwargs, headers=headers or {})
+        step.follow_ups = ()
+        follow_ups = self._run_task(task, fields)
+        if fields.id in self.metas:
+            step.follow_ups = follow_ups
+        else:  # it was replaced, and the override expects the result
+            self.run(follow_ups)
+        return EagerResult.of(self.metas[fields.id], task.name, self.app, self.metas)
 
     def raise_if(self, throw: bool | None) -> None:
         """Raise the first task error if `throw` is true, or if it is None and `task_eager_propagates` is set."""

@@ -411,6 +411,7 @@ def _resolve_options(app: AppLike, name: str, task: TaskLike | None) -> Resolved
         models=models,
         always_eager=task is not None and bool(app.conf["task_always_eager"]),
         names_shadow=task is not None and type(task).shadow_name is not vars(TaskOptions)["shadow_name"],
+        own_apply=_is_overridden(type(task).__mro__, "apply"),
         own_apply_async=task is not None and _is_overridden((task, *type(task).__mro__), "apply_async"),
         own_send_task=_is_overridden(type(app).__mro__, "send_task"),
         trail=task is None or task.trail,

@@ -30,6 +30,8 @@ class ResolvedOptions(Struct, frozen=True):
     always_eager: bool = False
     names_shadow: bool = False
     """Whether the task's class overrides `shadow_name`."""
+    own_apply: bool = False
+    """Whether it overrides `apply`."""
     own_apply_async: bool = False
     own_send_task: bool = False
     """Whether the app's class overrides `send_task`. Such overrides, like those of `apply_async`, add headers or take

@@ -230,3 +230,26 @@ def test_a_patch_of_apply_async_receives_signatures(tasks):
     with patch.object(tasks.add, "apply_async") as apply_async:
         result = (tasks.add.s(1, 2) | tasks.mul.s(3)).delay()
     assert [(step.task, step.id) for step in apply_async.call_args.kwargs["chain"]] == [("t.mul", result.id)]
+
+
+def test_each_step_of_an_eager_workflow_passes_an_override_of_apply(app):
+    results = []
+
+    class Scaled(Task):
+        def apply(self, args=None, kwargs=None, **options):
+            result = super().apply(args, {**kwargs, "factor": 10}, headers={"tenant": "a"}, **options)
+            results.append(result.get())
+            return result
+
+    @app.task(base=Scaled, bind=True)
+    def scale(self, given, factor=1):
+        assert self.request.headers["tenant"] == "a"
+        if given == "replace":
+            return self.replace(scale.s(5))
+        return factor * (sum(given) if isinstance(given, list) else given)
+
+    assert (scale.s(1) | group(scale.s(), scale.s()) | scale.s()).apply().get() == 2000
+    assert results == [10, 100, 100, 2000]
+    assert (scale.s("replace") | scale.s()).apply().get() == 500
+    with patch.object(Scaled, "apply"), pytest.raises(RuntimeError, match="must call super"):
+        (scale.s(1) | scale.s()).apply()

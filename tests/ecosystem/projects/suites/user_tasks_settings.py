@@ -8,6 +8,7 @@ DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "site.d
 INSTALLED_APPS = ["django.contrib.auth", "django.contrib.contenttypes", "user_tasks"]
 MEDIA_ROOT = "media"
 CELERY_IGNORE_RESULT = True
+CELERY_RESULT_BACKEND = "cache+memory://"
 
-app = Celery("site")
+app = Celery("site", task_protocol=1)
 app.config_from_object("django.conf:settings")
