@@ -48,10 +48,10 @@ class DatabaseBackend(ResultStore):
         """Return a new session on the result database, whose tables then exist."""
         database = self.app.result_consumer.backend().database
         engine = database.check_open()
-        if database.schema != database.named_schema:  # the results are not in the schema of Celeriac's tables
-            engine = engine.execution_options(schema_translate_map=None)
+        # The default schema of Celeriac's own tables does not hold the results.
+        options = {} if database.schema == database.named_schema else {"schema_translate_map": None}
         level = "SERIALIZABLE" if engine.name == "sqlite" else "READ COMMITTED"
-        return orm.Session(engine.execution_options(isolation_level=level))
+        return orm.Session(engine.execution_options(isolation_level=level, **options))
 
     @functools.cached_property
     def task_cls(self) -> type[Any]:
