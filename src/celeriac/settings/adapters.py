@@ -101,6 +101,12 @@ def backend_url(conf: Settings) -> Any:
     return url if conf["result_in_broker"] and can_keep_results(url) else "disabled"
 
 
+def configured_store_names(conf: Settings) -> set[str]:
+    """Return the technologies of the broker, the result backend and the state store, except for the default file."""
+    urls = (broker_url(conf), backend_url(conf), conf["state_backend"])
+    return {backend_row(url).name for url in urls if url != DEFAULT_URL}
+
+
 def worker_lease_s(conf: Settings) -> float:
     """Return the setting of this name in seconds, or else the default for the broker."""
     url = conf["broker_read_url"] or conf["broker_url"]

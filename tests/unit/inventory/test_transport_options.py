@@ -158,6 +158,7 @@ def test_each_option_that_an_adapter_reads_is_in_the_table():
         "bucket_in_url",
         "engine_setup",
         "for_tasks",
+        "has_own_schema",
         "has_results",
         "join_caller",
         "result_persistent",

@@ -39,6 +39,7 @@ CELERIAC_ONLY = frozenset(
         errors.NotFound,
         errors.NoEffectWarning,
         errors.Replaced,
+        errors.SchemaMissing,
         errors.SchemaTooNew,
         errors.SchemaTooOld,
         errors.SignatureError,

@@ -123,10 +123,9 @@ class SqlBroker(Broker):
         self._claim_numbers = itertools.count()
 
         self.wakeups = self._wakeups = SqlWakeups(
-            db,
+            self._tables,
             self._listener,
             self._bounds,
-            tables=self._tables,
             clock=self._clock,
             outages=self._outages,
             lease_s=self._lease_s,

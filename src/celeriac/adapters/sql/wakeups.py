@@ -141,16 +141,16 @@ class SqlWakeups(Wakeups):
 
     def __init__(
         self,
-        db: Database,
+        tables: Tables,
         listener: Listener,
         bounds: ScanBounds,
         *,
-        tables: Tables,
         clock: ServerClock,
         outages: OutageWatch,
         lease_s: float,
         timeout: Timeout,
     ) -> None:
+        db = tables.database
         self._db = db
         self._listener = listener
         self._bounds = bounds

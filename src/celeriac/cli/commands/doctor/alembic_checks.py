@@ -7,11 +7,10 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from celeriac.adapters.table import backend_row
 from celeriac.cli.commands.doctor.source_checks import Finding, Level, Place
 from celeriac.model.errors import CeleriacError
 from celeriac.settings import Settings
-from celeriac.settings.adapters import DEFAULT_URL, backend_url, broker_url
+from celeriac.settings.adapters import configured_store_names
 
 _OUR_FILTER = re.compile(rb"^[^#\n]*celeriac\.contrib(\.| import )alembic", re.MULTILINE)
 _ANY_FILTER = re.compile(rb"""^[^#\n]*\binclude_(name|object)["'\] ]*[=:]""", re.MULTILINE)
@@ -24,8 +23,7 @@ _ADVICE = (
 def check_alembic(conf: Settings, files: Iterable[Path]) -> Iterator[Finding]:
     """Suggest the filter for each ``env.py`` of Alembic that lacks it, if the app has tables in a database."""
     with suppress(CeleriacError, OSError):  # other checks report a wrong URL and an unreadable file
-        urls = (broker_url(conf), backend_url(conf), conf["state_backend"])
-        stores = {backend_row(url).name for url in urls if url != DEFAULT_URL}
+        stores = configured_store_names(conf)
         if stores.isdisjoint({"sql", "sqlite"}):
             return
         for file in (each for each in files if each.name == "env.py"):
