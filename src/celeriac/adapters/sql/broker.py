@@ -122,10 +122,9 @@ class SqlBroker(Broker):
         self._queue_order = QueueOrder(options.get("queue_order_strategy"))
 
         self.wakeups = self._wakeups = SqlWakeups(
-            db,
+            self._tables,
             self._listener,
             self._bounds,
-            tables=self._tables,
             clock=self._clock,
             outages=self._outages,
             lease_s=self._lease_s,
