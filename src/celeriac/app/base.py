@@ -14,7 +14,7 @@ import sys
 import warnings
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import datetime, timedelta, timezone, tzinfo
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, ClassVar, ParamSpec, TypeVar, cast
@@ -180,6 +180,9 @@ class Celeriac(MissingAttributeHints):
     integration: Integration | None = None
     """The web framework in whose context tasks run. The modules of `celeriac.contrib` set it."""
 
+    propagates_retries: ClassVar[bool] = False
+    """Whether an eager call that propagates errors raises `Retry` instead of retrying, as in Celery."""
+
     def __init__(
         self,
         main: str | None = None,
@@ -334,6 +337,10 @@ class Celeriac(MissingAttributeHints):
         self.conf.expire(self._read_source_again)
         if any(map(affects_connections, names)):
             self._close_connections()
+        if "task_annotations" in names:  # they are attributes, which a test may read without sending the task
+            for task in tuple(self._tasks.values()):
+                with suppress(ImproperlyConfigured, TypeError, ValueError):  # as above
+                    task.annotate()
 
     def _after_configure(self) -> None:
         self._merge_periodic_tasks()
@@ -698,6 +705,9 @@ class Celeriac(MissingAttributeHints):
             BrokerUnavailable: The broker cannot be reached. See `Task.apply_async` for the other errors.
         """
         return self._send_by_name(name, args, kwargs, {**options})
+
+    default_send_task = send_task
+    """Tasks compare `send_task` with this at each call, because a test may have replaced it with a mock."""
 
     @logged_unless_awaited
     async def asend_task(

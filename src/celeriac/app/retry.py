@@ -42,7 +42,10 @@ def collect_retry(
     fields = request.fields
     while run is not None and run.context is not request:
         run = run.parent
-    if run is None or fields is None:
+    if fields is None:
+        _send_without_message(task, args, kwargs, options)
+        return
+    if run is None:
         raise RuntimeError(f"{task.name}: retry() can only be used in a task run by a worker or by apply()")
     fields = amend_fields(fields, request)
     if task.durable:  # it has begun, and may have had effects
@@ -74,6 +77,17 @@ def collect_retry(
         _send_elsewhere(task, call, fields, options)
     else:
         run.retry_calls.append(call)
+
+
+def _send_without_message(
+    task: TaskLike, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None, options: Mapping[str, Any]
+) -> None:
+    """Send the retry of a request that a test has made with `push_request`, and that no worker will commit."""
+    request = task.request
+    if not request.is_eager:
+        args = request.args if args is None else args
+        kwargs = request.kwargs if kwargs is None else kwargs
+        task.apply_async(args, kwargs, **{"task_id": request.id, "retries": request.retries + 1, **options})
 
 
 def _send_elsewhere(task: TaskLike, call: Call, fields: RequestFields, options: Mapping[str, Any]) -> None:

@@ -264,7 +264,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             return self._apply_eagerly(args, kwargs, options)
         if producer is not None:
             options["producer"] = producer
-        if resolved.own_send_task:
+        if self.app.send_task != self.app.default_send_task:
             return self._send_through_app(args, kwargs, {"producer": producer, "shadow": shadow, **options})
         result = publish_call(self.app, resolved, args, kwargs, options, self)
         if type(self).AsyncResult is _DEFAULT_ASYNC_RESULT:
@@ -966,8 +966,12 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         if given or earlier:
             from celeriac.app.annotations import annotate  # imported lazily: rarely needed
 
-            annotate(self, given or ())
-            self._read_options()
+            try:
+                annotate(self, given or ())
+                self._read_options()
+            except Exception:
+                object.__setattr__(self, "_annotations", object())  # so that the next use raises too, or undoes them
+                raise
 
     def models(self) -> TaskModels | None:
         """Return the converters for the models in the task's annotations, or None if there are none."""

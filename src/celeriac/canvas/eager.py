@@ -28,7 +28,7 @@ from celeriac.model.call import Call, RequestFields
 from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.clock import SystemClock
 from celeriac.model.context import LINKS, Run, RunEnvironment, amend_fields, context_of
-from celeriac.model.errors import EncodeError, Replaced
+from celeriac.model.errors import EncodeError, Replaced, Retry
 from celeriac.model.hidden import hides_all
 from celeriac.model.message import Message
 from celeriac.model.result_handle import tuple_if_handle
@@ -67,9 +67,9 @@ def run_eagerly(
     call = prepare_eager_call(task.app, task.resolved(), args, kwargs, options=options, task=task)
     if retries:
         call = structs.replace(call, retries=retries)
-    session = _EagerSession(task.app)
+    session = _EagerSession(task.app, throw)
     session.run([session.fields_of(call)])
-    session.raise_if(throw)
+    session.raise_error()
     return EagerResult.of(session.metas[call.id], task.name, task.app, session.metas)
 
 
@@ -93,10 +93,10 @@ def run_all_eagerly(
 
     `headers` describes the chords that start with these messages. Raises the same errors as `run_eagerly`.
     """
-    session = _EagerSession(app)
+    session = _EagerSession(app, throw)
     session.counter.register_chords(headers)
     session.run(messages)
-    session.raise_if(throw)
+    session.raise_error()
     return session.metas
 
 
@@ -159,8 +159,9 @@ _step_in_override: ContextVar[_Step | None] = ContextVar("celeriac_eager_step", 
 class _EagerSession:
     """The state of one eager workflow run, including the outcome of each task."""
 
-    def __init__(self, app: AppLike) -> None:
+    def __init__(self, app: AppLike, throw: bool | None) -> None:
         self.app = app
+        self._propagates = bool(app.conf["task_eager_propagates"]) if throw is None else throw
         self.metas: dict[str, ResultMeta] = {}
         self.error: BaseException | None = None
         """The exception of the first task that failed."""
@@ -231,10 +232,9 @@ class _EagerSession:
             self.run(follow_ups)
         return EagerResult.of(self.metas[fields.id], task.name, self.app, self.metas)
 
-    def raise_if(self, throw: bool | None) -> None:
-        """Raise the first task error if `throw` is true, or if it is None and `task_eager_propagates` is set."""
-        raises = bool(self.app.conf["task_eager_propagates"]) if throw is None else throw
-        if raises and self.error is not None:
+    def raise_error(self) -> None:
+        """Raise the first task error, if errors propagate."""
+        if self._propagates and self.error is not None:
             raise self.error
 
     def _run_task(self, task: TaskLike, fields: RequestFields) -> Sequence[Message]:
@@ -245,6 +245,8 @@ class _EagerSession:
             run, outcome, workflow = self._run_once(task, resolved, fields, earlier=run)
             if not run.retry_calls:
                 break
+            if self._propagates and self.app.propagates_retries and isinstance(outcome.raised, Retry):
+                raise outcome.raised
             fields = self.fields_of(run.retry_calls[-1])
         if isinstance(outcome.raised, Replaced):
             self.counter.register_chords(outcome.raised.headers)

@@ -123,6 +123,11 @@ class AppLike(Protocol):
         """Send a task by name and return its `AsyncResult`."""
         ...
 
+    @property
+    def propagates_retries(self) -> bool:
+        """Whether an eager call that propagates errors raises `Retry` instead of retrying."""
+        ...
+
     def signature_of_node(self, node: Node) -> Mapping[str, Any]:
         """Return the signature of a workflow node."""
         ...

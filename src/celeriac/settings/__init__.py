@@ -100,6 +100,9 @@ class Settings(MutableMapping[str, Any]):
             if isinstance(default, dict):
                 return self._mutable_defaults.setdefault(name, dict(default))
             return default
+        namespace = getattr(self.owner, "namespace", None)
+        if namespace and key.startswith(prefix := f"{namespace.rstrip('_')}_"):
+            return self[key.removeprefix(prefix).lower()]
         raise KeyError(key)
 
     def __getattr__(self, name: str) -> Any:

@@ -10,7 +10,7 @@ from unittest.mock import patch
 import pytest
 
 from celeriac import Celeriac, Task, chord, group, uuid
-from celeriac.exceptions import DecodeError
+from celeriac.exceptions import DecodeError, Retry
 
 
 @pytest.fixture(params=["worker", "in place"])
@@ -253,3 +253,25 @@ def test_each_step_of_an_eager_workflow_passes_an_override_of_apply(app):
     assert (scale.s("replace") | scale.s()).apply().get() == 500
     with patch.object(Scaled, "apply"), pytest.raises(RuntimeError, match="must call super"):
         (scale.s(1) | scale.s()).apply()
+
+
+@pytest.mark.parametrize("autospec", [None, True])
+@pytest.mark.parametrize("is_in_class", [False, True])
+def test_a_mock_of_send_task_receives_every_call(app, tasks, drain, is_in_class, autospec):
+    step = tasks.add.si(1, 2)
+    step.delay()
+    with patch.object(Celeriac if is_in_class else app, "send_task", autospec=autospec) as send_task:
+        for call in step, step | step, group(step, step):
+            call.delay()
+    step.delay()
+    assert (send_task.call_count, len(drain(app))) == (4, 2)
+
+
+def test_a_retry_under_a_pushed_request_is_sent_through_apply_async(tasks):
+    tasks.add.push_request(id="a", args=[1, 2], kwargs={}, retries=1, called_directly=False)
+    try:
+        with patch.object(tasks.add, "apply_async") as apply_async, pytest.raises(Retry):
+            tasks.add.retry(countdown=5)
+    finally:
+        tasks.add.pop_request()
+    apply_async.assert_called_once_with([1, 2], {}, task_id="a", retries=2, countdown=5)

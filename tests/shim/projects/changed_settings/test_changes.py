@@ -112,3 +112,10 @@ def test_a_sandbox_keeps_its_tasks(app, divide):
             inside = divide.delay(6, 2)
         assert (before.get(timeout=5), inside.get(timeout=5)) == (2, 3)
     assert observe(divide) == USUAL
+
+
+def test_annotated_attributes_change_at_once(divide):
+    assert observe(divide) == USUAL
+    with override_settings(CELERY_TASK_ANNOTATIONS={"*": {"max_retries": 0}}):
+        assert divide.max_retries == 0
+    assert divide.max_retries == 3

@@ -134,6 +134,10 @@ def computing(expression, **options):
     return app.task(compute, bind=True, shared=False, **options)
 
 
+def retry_once(self):
+    return self.request.retries or self.retry()
+
+
 def with_name(self, value):
     return self.name, value
 
