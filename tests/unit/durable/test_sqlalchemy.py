@@ -110,7 +110,7 @@ def test_a_transaction_that_has_only_read_is_allowed(app, sandbox, engine, opene
         assert count(connection) == 3
 
 
-def test_the_changes_of_the_body_and_of_a_loop_count_but_not_those_of_a_failed_step(app, sandbox, engine):
+def test_the_changes_of_the_body_and_of_a_loop_count_and_those_of_a_failed_step_at_a_wait(app, sandbox, engine):
     def items(_cursor, session):
         add(session)
         yield 1
@@ -129,9 +129,12 @@ def test_the_changes_of_the_body_and_of_a_loop_count_but_not_those_of_a_failed_s
                 durable.loop("import", items, session)
             with suppress(KeyError):
                 durable.step("charge", fail, session)
+            if writer == "step, then a wait":
+                durable.sleep("cool off", 1)
             return durable.step("refund", str, "refunded")
 
     assert order.delay("step").get() == "refunded"
+    assert "called inside" in str(order.delay("step, then a wait").get(propagate=False))
     assert "called inside" in str(order.delay("body").get(propagate=False))
     assert "left changes" in str(order.delay("loop").get(propagate=False))
 

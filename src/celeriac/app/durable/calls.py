@@ -109,7 +109,7 @@ class DurableCall(ABC):
         if self.is_wait and (run.running_keys or branch is not run.branches.body):
             text = "only the body's own thread or asyncio task can wait, and only while no step is running"
             raise RuntimeError(self.describe(text))
-        if (transaction := transactions.opened_since() or run.sessions.around_caller()) is not None:
+        if (transaction := transactions.opened_since() or run.sessions.around_caller(is_wait=self.is_wait)) is not None:
             text = (
                 f"it is called inside {transaction}, which a wait or a retry would roll back while the steps stay "
                 "recorded; open the transaction inside the function of one step"
