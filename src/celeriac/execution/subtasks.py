@@ -57,7 +57,9 @@ class Subtasks:
         if own:
             log_tasks.subtasks_left(run, _names_of(own), "they did not end when they were cancelled")
         if spared := self._pending() - own:
-            reason = "a library started them; open shared clients in a preload or in `with celeriac.detached():`"
+            reason = (
+                "they are a library's, or another task awaits them; start them in a preload or in `celeriac.detached()`"
+            )
             log_tasks.subtasks_left(run, _names_of(spared), reason)
 
     async def _unwind(self, run: Run) -> None:
@@ -83,9 +85,20 @@ class Subtasks:
         return {task for task in self.origins if not task.done() and task.get_loop() is loop}
 
     def _own(self, run: Run) -> set[asyncio.Task[Any]]:
-        """Return the unfinished subtasks that the application has created."""
+        """Return the unfinished subtasks that the application has created for this run alone."""
         task_module = type(run.task).__module__
-        return {task for task in self._pending() if not _is_library(self.origins[task].module, task_module)}
+        created = {task for task in self._pending() if not _is_library(self.origins[task].module, task_module)}
+        return {task for task in created if not self._serves_another_run(task, run)}
+
+    def _serves_another_run(self, task: asyncio.Task[Any] | None, run: Run) -> bool:
+        """Return whether another run awaits a subtask or its creator, such as the shared refresh of a token."""
+        while task is not None and task in self.origins:
+            callbacks = getattr(task, "_callbacks", None) or ()  # asyncio has no public list of who waits
+            waiters = (context.copy().run(owner_of_subtasks) for _, context in callbacks)
+            if any(waiter is not None and waiter is not run and waiter.in_body for waiter in waiters):
+                return True
+            task = self._parent_of(task)
+        return False
 
 
 def track_subtasks(loop: asyncio.AbstractEventLoop) -> None:

@@ -79,6 +79,14 @@ def test_the_sandbox_cancels_subtasks_too(tmp_path, task, args):
         assert (tmp_path / "notes").read_text().split() == UNWOUND
 
 
+def test_a_subtask_that_another_task_awaits_goes_on(site_of):
+    site = site_of("asyncio")
+    creator = site.send("with_token", "fails")
+    eventually(lambda: site.lines("token"))
+    assert site.send("with_token", "shares").get(WAIT_S) == "token"
+    assert isinstance(creator.get(WAIT_S, propagate=False), ValueError)
+
+
 def test_the_subtasks_of_a_failed_batch_unwind(site_of):
     site = site_of("asyncio")
     with pytest.raises(ValueError, match="batch"):

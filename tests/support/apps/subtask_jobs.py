@@ -147,6 +147,23 @@ async def leaves():
 
 
 @app.task
+async def with_token(role):
+    if role == "fails":
+        _background["token"] = [asyncio.Event(), asyncio.create_task(refresh_token())]
+        note("token", "refreshing")
+        await _background["token"][0].wait()
+        raise ValueError
+    has_neighbour, refresh = _background["token"]
+    has_neighbour.set()
+    return await asyncio.shield(refresh)
+
+
+async def refresh_token():
+    await _background["token"][0].wait()
+    return await asyncio.create_task(asyncio.sleep(0.3, "token"))
+
+
+@app.task
 async def survivors():
     return sorted(name for name, task in _background.items() if isinstance(task, asyncio.Task) and not task.done())
 
