@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import inspect
 import warnings
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
 from typing import Any, ClassVar, Literal
@@ -30,12 +30,25 @@ from celeriac.core.options import ADDRESS, checked_options, drop_conflicting, ov
 from celeriac.core.prepare import SendDefaults
 from celeriac.model.errors import MaxRetriesExceededError, NoEffectWarning, OperationalError
 from celeriac.model.policy import BATCH_POOL, GREEN_POOLS, Batching, TaskLimits, TaskPolicy
+from celeriac.runtime.event_loop import running_loop
 from celeriac.runtime.patching import is_patched
 from celeriac.settings.pools import check_task_pool
 from celeriac.settings.serializers import app_serializer, hidden_by_settings
 
 HOOKS = ("before_start", "on_success", "on_failure", "on_retry", "after_return")
 """The methods that the worker calls before and after a task's body."""
+
+
+class _Finished:
+    """An awaitable that is done already, and need not be awaited."""
+
+    def __await__(self) -> Iterator[None]:
+        return iter(())
+
+
+def _empty_hook() -> _Finished | None:
+    """Return the value of a hook that does nothing. An ``async def`` override may await it."""
+    return None if running_loop() is None else _Finished()
 
 
 class TaskOptions:
@@ -168,6 +181,7 @@ class TaskOptions:
             args: The task's positional arguments.
             kwargs: The task's keyword arguments.
         """
+        return _empty_hook()
 
     def on_success(self, retval: Any, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Called in the worker after the task succeeds.
@@ -178,6 +192,7 @@ class TaskOptions:
             args: The task's positional arguments.
             kwargs: The task's keyword arguments.
         """
+        return _empty_hook()
 
     def on_failure(
         self, exc: BaseException, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any], einfo: Any
@@ -191,6 +206,7 @@ class TaskOptions:
             kwargs: The task's keyword arguments.
             einfo: The exception with its traceback.
         """
+        return _empty_hook()
 
     def on_retry(
         self, exc: BaseException, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any], einfo: Any
@@ -204,6 +220,7 @@ class TaskOptions:
             kwargs: The task's keyword arguments.
             einfo: The exception with its traceback.
         """
+        return _empty_hook()
 
     def after_return(
         self, status: str, retval: Any, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any], einfo: Any
@@ -218,6 +235,7 @@ class TaskOptions:
             kwargs: The task's keyword arguments.
             einfo: The exception with its traceback, or None after a success.
         """
+        return _empty_hook()
 
     def shadow_name(self, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]) -> str | None:
         """Return the name to show for a call in logs and monitors, or None to use the task's name.

@@ -168,7 +168,8 @@ class Held(Task):
         if args[0] == "transaction":
             transaction.atomic().__enter__()
 
-    async def on_failure(self, error, task_id, *_):
+    async def on_failure(self, error, task_id, *others):
+        await super().on_failure(error, task_id, *others)
         await sync_to_async(insert)(task_id, threading.current_thread().name, type(error).__name__)
 
 
