@@ -112,6 +112,8 @@ def checked_value(name: str, value: Any) -> Any:
         return value  # user-defined
     if isinstance(value, os.PathLike):
         value = os.fspath(value)
+    elif hasattr(type(value), "render_as_string"):  # a URL of SQLAlchemy
+        value = value.render_as_string(hide_password=False)
     if (converter := get_converter()) is not None:
         value = converter.convert_setting(name, value)
     if isinstance(setting.kind, str) and setting.kind.rstrip("?") in _NUMERIC:

@@ -444,7 +444,7 @@ def _execute_all(conn: sa.Connection, statements: Sequence[Any]) -> None:
         if not may_create:
             raise StoreMisconfigured(
                 f"permission denied to create the schema {DEFAULT_SCHEMA}; let an administrator run "
-                f"`CREATE SCHEMA {DEFAULT_SCHEMA} AUTHORIZATION {role}`, or add ?schema=public to the URL"
+                f"`CREATE SCHEMA {DEFAULT_SCHEMA} AUTHORIZATION {role}`, or add ?schema=public to Celeriac's URL"
             )
     for statement in statements:
         conn.execute(statement)

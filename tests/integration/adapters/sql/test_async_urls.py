@@ -1,6 +1,7 @@
 """The URLs of asyncio drivers, which an application shares with its own engine."""
 
 import pytest
+from sqlalchemy import make_url
 
 from celeriac.exceptions import BrokerMisconfigured
 from support.databases import new_url, working
@@ -41,3 +42,8 @@ def test_a_worker_runs_on_the_url(request, tmp_path, make_app, kind, driver):
 def test_asyncpgs_demand_for_tls_is_kept(postgres_server, opened, mode):
     with pytest.raises(BrokerMisconfigured, match="does not offer TLS"):
         opened(f"{postgres_server.root.replace(':', '+asyncpg:', 1)}?ssl={mode}")
+
+
+def test_the_url_may_be_an_object_of_sqlalchemy(make_app):
+    url = "postgresql+asyncpg://shop:secret@db/shop"
+    assert make_app(make_url(url)).conf.broker_url == url
