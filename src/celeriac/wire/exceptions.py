@@ -352,7 +352,7 @@ def _read(record: Any, attributes: Mapping[str, Any], pickled: BaseException | N
 
 
 def caught_error_record(exc: BaseException, encodable: Callable[[Any], object]) -> dict[str, Any]:
-    """Like `exception_record`, with what an ``except`` clause may depend on: bases, arguments and attributes.
+    """Like `exception_record`, with what an ``except`` clause may depend on: bases, arguments, attributes and cause.
 
     Enums, models, tuples, sets, dict keys and exceptions in them keep their types. An argument that cannot be encoded is
     replaced by its repr, and such an attribute is left out.
@@ -379,6 +379,9 @@ def _caught_record(exc: BaseException, encodable: Callable[[Any], object], paren
     record = _record(exc, args, attributes)
     if origin_of(exc) is None:
         record |= _lineage_of(type(exc))
+    if exc.__cause__ is not None:
+        with suppress(ValueError, RecursionError):  # the causes form a cycle, or a very long chain
+            record["cause"] = _tagged(exc.__cause__, encodable, parents)
     message = [_encodable_or_text(arg, encodable) for arg in args]
     return {**record, "exc_message": message, "args": tagged_args, "attributes": tagged_attributes}
 
@@ -442,6 +445,8 @@ def caught_error_from(record: Mapping[str, Any]) -> Exception:
     if "args" in record:
         attributes = {name: _untagged(tagged) for name, tagged in record["attributes"].items()}
         error = _rebuilt(record, [*map(_untagged, record["args"])], attributes)
+        if "cause" in record:
+            BaseException.__setattr__(error, "__cause__", _untagged(record["cause"]))  # it may be frozen
     else:
         error = exception_from(record)
     return error if isinstance(error, Exception) else errors.TaskError(format_exception(error))

@@ -145,3 +145,11 @@ def test_what_cannot_be_encoded_is_left_out_or_becomes_text():
     rebuilt = round_trip(error)
     assert rebuilt.args == ("range(0, 3)",)
     assert vars(rebuilt) == {"status": 402}
+
+
+def test_the_causes_are_kept_up_to_a_cycle():
+    error = RuntimeError()
+    error.__cause__ = KeyError("card")
+    error.__cause__.__cause__ = error
+    cause = round_trip(error).__cause__
+    assert (repr(cause), cause.__cause__) == ("KeyError('card')", None)
