@@ -24,6 +24,7 @@ _UNWIND_S = 2.0
 _HARD_UNWIND_S = 0.5
 """The same after a hard limit or a termination. The node ends the process one second after those."""
 _POLL_S = 0.1
+_NOT_ENDED = "they did not end when they were cancelled"
 _FORWARDING_MODULES = ("asyncio.tasks", "asyncio.taskgroups")
 """The modules that create tasks for their callers, as `gather` does."""
 
@@ -33,6 +34,8 @@ class _Origin(NamedTuple):
 
     module: str
     parent: ref[asyncio.Task[Any]] | None
+    serial: int
+    """The value of `Subtasks.count` before its creation."""
 
 
 class Subtasks:
@@ -40,6 +43,8 @@ class Subtasks:
 
     def __init__(self) -> None:
         self.origins: WeakKeyDictionary[asyncio.Task[Any], _Origin] = WeakKeyDictionary()
+        self.count = 0
+        """How many the run has created."""
 
     async def cancel(self, run: Run) -> None:
         """Cancel the application's subtasks, wait for them with a deadline, and log all that are still running."""
@@ -55,12 +60,24 @@ class Subtasks:
             await asyncio.wait(pending, timeout=_POLL_S)
         own = self._own(run)
         if own:
-            log_tasks.subtasks_left(run, _names_of(own), "they did not end when they were cancelled")
+            log_tasks.subtasks_left(run, _names_of(own), _NOT_ENDED)
         if spared := self._pending() - own:
             reason = (
                 "they are a library's, or another task awaits them; start them in a preload or in `celeriac.detached()`"
             )
             log_tasks.subtasks_left(run, _names_of(spared), reason)
+
+    async def cancel_since(self, run: Run, count: int) -> None:
+        """Cancel what the calling asyncio task and its subtasks have created since `count` was read, and wait for it."""
+        later = Subtasks()
+        creators = {asyncio.current_task()}
+        for task, origin in self.origins.items():  # in the order of creation
+            if origin.serial >= count and self._parent_of(task) in creators:
+                creators.add(task)
+                later.origins[task] = origin
+        await later._unwind(run)
+        if left := later._own(run):
+            log_tasks.subtasks_left(run, _names_of(left), _NOT_ENDED)
 
     async def _unwind(self, run: Run) -> None:
         """Cancel each subtask once, because a second cancellation would interrupt its ``finally`` blocks."""
@@ -118,7 +135,9 @@ def _create_task(loop: asyncio.AbstractEventLoop, coro: Any, **options: Any) -> 
     if run.subtasks is None:
         run.subtasks = Subtasks()
     parent = asyncio.current_task(loop)
-    run.subtasks.origins[task] = _Origin(frame.f_globals.get("__name__", ""), None if parent is None else ref(parent))
+    module = frame.f_globals.get("__name__", "")
+    run.subtasks.origins[task] = _Origin(module, None if parent is None else ref(parent), run.subtasks.count)
+    run.subtasks.count += 1
     return task
 
 

@@ -22,6 +22,7 @@ from celeriac.app.durable.run import DurableRun, StepRetry, Suspension
 from celeriac.app.durable.writer import describe
 from celeriac.core import durable as rules
 from celeriac.core.durable import CHECK_PREFIX, OpenStep, Payload, RecordedStep, StepKind, StepOutcome
+from celeriac.logs import tasks as log_tasks
 from celeriac.model.durable import Cancelled, Revoked
 from celeriac.model.errors import DecodeError, WaitTimeout
 
@@ -156,8 +157,18 @@ class DurableCall(ABC):
             is_by_body = is_asyncio_cancellation(error) and self.run.run.interrupted_by is None
             if is_by_body and not self.is_wait and not self.run.is_ending and self._outcome() is None:
                 self._keep_open(raised=RecordedStep(self.kind, self._started_at, self.run.now(), "abandoned"))
+                self._warn_if_cut_off()
             raise
         return step
+
+    def _warn_if_cut_off(self) -> None:
+        """Warn if the cancellation of this call follows the failure of another, as in a `TaskGroup`."""
+        if self.run.uncaught_calls:
+            text = (
+                f"the body has cancelled the running step {self.name!r}, so a retry runs it again; unlike a TaskGroup, "
+                "asyncio.gather lets the other steps end when one fails"
+            )
+            log_tasks.durable_note(self.run.fields, text)
 
     def _check_entry(self) -> None:
         entry = self._writer.step(self.key) or self._writer.open_step(self.key)

@@ -11,7 +11,7 @@ from typing import Any
 
 from celeriac.app.durable.branches import running_step
 from celeriac.app.durable.calls import DurableCall
-from celeriac.app.durable.drivers import END, Driver
+from celeriac.app.durable.drivers import END, ON_LOOP, Driver
 from celeriac.app.durable.options import retries_of, warn_of_unused_retries
 from celeriac.app.durable.run import DurableRun, Suspension
 from celeriac.core import durable as rules
@@ -104,10 +104,17 @@ class _Work(DurableCall):
     async def _perform(self, work: Callable[[], Any]) -> Any:
         """Run the user's code, within the step's time limit."""
         limit_s = self._options.get("soft_time_limit")
+        run = self.run.run
+        subtask_count = 0 if run.subtasks is None else run.subtasks.count
         token = running_step.set(self)
         try:
-            with nullcontext() if limit_s is None else limit_step(self.run.run, limit_s):
+            with nullcontext() if limit_s is None else limit_step(run, limit_s):
                 value = await self._driver.perform(self.run.task, work)
+        except Exception:
+            # Its subtasks would run beside the next attempt, or beside the refund.
+            if run.subtasks is not None and self._driver is ON_LOOP:
+                await run.subtasks.cancel_since(run, subtask_count)
+            raise
         finally:
             running_step.reset(token)
         if (transaction := self.run.sessions.uncommitted_by(self)) is not None:
