@@ -612,3 +612,17 @@ def test_old_names_are_read_beside_a_namespace_which_takes_precedence(run):
             assert (conf.task_always_eager, conf.worker_concurrency) == (True, 4)
         assert len(caught) == 1
     """)
+
+
+def test_an_eager_run_is_logged_unless_its_error_propagates(run):
+    run("""
+        import unittest, pytest
+        from celery import Celery
+        invert = Celery(broker="memory://").task(name="invert")(lambda number: 1 / number)
+        with unittest.TestCase().assertLogs("celery.app.trace") as logs:
+            invert.apply([2])
+            invert.apply([0])
+            with pytest.raises(ZeroDivisionError):
+                invert.apply([0], throw=True)
+        assert [record.levelname for record in logs.records] == ["INFO", "ERROR"], logs.output
+    """)

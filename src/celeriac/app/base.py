@@ -180,8 +180,8 @@ class Celeriac(MissingAttributeHints):
     integration: Integration | None = None
     """The web framework in whose context tasks run. The modules of `celeriac.contrib` set it."""
 
-    propagates_retries: ClassVar[bool] = False
-    """Whether an eager call that propagates errors raises `Retry` instead of retrying, as in Celery."""
+    is_eager_like_celery: ClassVar[bool] = False
+    """Whether eager calls log their outcome, raise `Retry` if errors propagate, and raise an earlier step's error."""
 
     def __init__(
         self,

@@ -20,6 +20,7 @@ from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.client.resolved import ResolvedOptions
 from celeriac.core.execute import execute, raised_outcome
 from celeriac.execution.coroutines import CoroutineRunner
+from celeriac.execution.failures import log_outcome
 from celeriac.execution.hooks import RunHooks
 from celeriac.execution.signals import RunSignals
 from celeriac.execution.workflow import Workflow, read_workflow
@@ -245,7 +246,7 @@ class _EagerSession:
             run, outcome, workflow = self._run_once(task, resolved, fields, earlier=run)
             if not run.retry_calls:
                 break
-            if self._propagates and self.app.propagates_retries and isinstance(outcome.raised, Retry):
+            if self._propagates and self.app.is_eager_like_celery and isinstance(outcome.raised, Retry):
                 raise outcome.raised
             fields = self.fields_of(run.retry_calls[-1])
         if isinstance(outcome.raised, Replaced):
@@ -255,6 +256,8 @@ class _EagerSession:
         self.metas[fields.id] = _meta(task, fields, run, outcome)
         if outcome.state == states.FAILURE and self.error is None:
             self.error = outcome.error
+            if self.app.is_eager_like_celery and (fields.chain or fields.chord):
+                self._propagates = True
         if workflow is None:
             return ()
         for record in workflow.records:
@@ -296,6 +299,8 @@ class _EagerSession:
                 workflow.end(outcome)  # after the hooks, because a hook that retries keeps the workflow going
             if workflow is not None and not isinstance(outcome.raised, Replaced):
                 workflow.count_in_chord(outcome)
+            if self.app.is_eager_like_celery and not (self._propagates and outcome.state == states.FAILURE):
+                log_outcome(task, fields, outcome, None, has_follow_ups=bool(run.retry_calls))
         except BaseException:
             signals.postrun(None)
             raise

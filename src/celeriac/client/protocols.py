@@ -124,8 +124,8 @@ class AppLike(Protocol):
         ...
 
     @property
-    def propagates_retries(self) -> bool:
-        """Whether an eager call that propagates errors raises `Retry` instead of retrying."""
+    def is_eager_like_celery(self) -> bool:
+        """See `Celeriac`."""
         ...
 
     def signature_of_node(self, node: Node) -> Mapping[str, Any]:

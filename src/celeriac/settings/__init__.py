@@ -103,6 +103,8 @@ class Settings(MutableMapping[str, Any]):
         namespace = getattr(self.owner, "namespace", None)
         if namespace and key.startswith(prefix := f"{namespace.rstrip('_')}_"):
             return self[key.removeprefix(prefix).lower()]
+        if namespace and key.lower() in source:
+            return self[key.lower()]
         raise KeyError(key)
 
     def __getattr__(self, name: str) -> Any:

@@ -83,7 +83,7 @@ class Celery(celeriac.Celeriac):
     SYSTEM = SYSTEM_NAME
     __class_getitem__: Any = classmethod(GenericAlias)
 
-    propagates_retries = True
+    is_eager_like_celery = True
     amqp_cls: Any = _DEFAULT_AMQP
     backend_cls: Any = None
     control_cls: Any = "celery.app.control:Control"

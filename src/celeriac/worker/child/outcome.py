@@ -17,7 +17,14 @@ from celeriac.core.engine.settle import failure_of
 from celeriac.core.execute import raised_outcome, release
 from celeriac.core.keys import argument_values, text_of
 from celeriac.execution.chords import retry_backend_call
-from celeriac.execution.failures import failure_record, require_fit, shown_outcome, summarize_error, writable
+from celeriac.execution.failures import (
+    failure_record,
+    log_outcome,
+    require_fit,
+    shown_outcome,
+    summarize_error,
+    writable,
+)
 from celeriac.execution.signals import RunSignals
 from celeriac.execution.workflow import Workflow, read_workflow
 from celeriac.logs import tasks as log_tasks
@@ -348,10 +355,16 @@ class OutcomeBuilder(Struct, eq=False):
                 if self.wants_summary:
                     summary = self._summarize(outcome)  # first, because the log line can reuse its text
                 if log_tasks.logger.isEnabledFor(logging.INFO):
-                    self._log(outcome, None if summary is None else summary.text)
+                    log_outcome(
+                        self.run.task,
+                        self.fields,
+                        outcome,
+                        None if summary is None else summary.text,
+                        has_follow_ups=bool(self.follow_ups),
+                    )
             else:
                 if not self._is_stopped_on_request():
-                    self._log(outcome, None)
+                    log_outcome(self.run.task, self.fields, outcome, None, has_follow_ups=bool(self.follow_ups))
                 if self.wants_summary:
                     summary = self._summarize(outcome)
         except self.run.propagates:
@@ -359,15 +372,6 @@ class OutcomeBuilder(Struct, eq=False):
         except BaseException as error:  # noqa: BLE001 - a log line or an event never changes the outcome
             log_tasks.outcome_failed(self.fields, error)
         return summary
-
-    def _log(self, outcome: Outcome, text: str | None) -> None:
-        task = self.run.task
-        fields = self.fields
-        is_expected = outcome.state == states.FAILURE and isinstance(outcome.error, task.throws)
-        if hides_all(fields):
-            outcome = shown_outcome(fields, outcome)
-            text = ENCRYPTED_TEXT
-        log_tasks.task_ended(task, fields, outcome, bool(self.follow_ups), text, is_expected)
 
     def _is_stopped_on_request(self) -> bool:
         """Return whether a shutdown or a termination has ended the body. That is no error of the task, and the node logs it."""
