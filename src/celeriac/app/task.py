@@ -73,7 +73,7 @@ from celeriac.model.ports import AtomicKvStore
 from celeriac.model.progress import Progress, is_amount
 from celeriac.model.run import JobResult
 from celeriac.model.states import READY_STATES
-from celeriac.model.tolerance import convert_or_raise
+from celeriac.model.tolerance import convert_or_raise, warn_no_effect
 from celeriac.result import AsyncResult as Result
 from celeriac.result import EagerResult
 from celeriac.result.backend import write_state
@@ -287,7 +287,11 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             args, kwargs = resolved.models.plain(args, kwargs, options.get("serializer") or resolved.serializer.name)
         options = with_declared_options(resolved, options)
         options.update(result_cls=self.AsyncResult, task_type=self)
-        return self.app.send_task(self.name, args, kwargs, **options)
+        result = self.app.send_task(self.name, args, kwargs, **options)
+        is_stored = type(result) is Result and not result._sent  # noqa: SLF001 - our own class
+        if is_stored and resolved.policy.compares_calls and options["task_id"] is None:
+            warn_no_effect(f"{self.name}: unique_for and debounce have no effect, because send_task() stores the call")
+        return result
 
     @typed_as(aapply_async_signature)
     @logged_unless_awaited

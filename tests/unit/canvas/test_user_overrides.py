@@ -10,7 +10,7 @@ from unittest.mock import patch
 import pytest
 
 from celeriac import Celeriac, Task, chord, group, uuid
-from celeriac.exceptions import DecodeError, Retry
+from celeriac.exceptions import DecodeError, NoEffectWarning, Retry
 
 
 @pytest.fixture(params=["worker", "in place"])
@@ -201,6 +201,11 @@ def test_a_stored_chord_may_finish_before_the_step_that_has_started_it(outbox, d
     result = (first.s() | group(echo.s(), echo.s()) | echo.s()).delay()
     outbox.run_all(drain)
     assert result.get(timeout=1) == [1, 1]
+
+
+def test_a_unique_task_warns_if_its_call_is_stored(outbox):
+    with pytest.warns(NoEffectWarning, match="unique_for and debounce have no effect"):
+        outbox.task(lambda: None, name="once", unique_for=60).delay()
 
 
 def test_asend_task_uses_the_override(outbox):
