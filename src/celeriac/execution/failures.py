@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from celeriac.core.engine.effects import FinalState
 from celeriac.core.execute import traceback_text
 from celeriac.logs import tasks as log_tasks
-from celeriac.model import errors
+from celeriac.model import errors, states
 from celeriac.model.call import RequestFields
 from celeriac.model.errors import EncodeError, TaskError
 from celeriac.model.hidden import ENCRYPTED_TEXT, hides_all
