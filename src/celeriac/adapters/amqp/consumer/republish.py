@@ -292,7 +292,7 @@ def _encode_outgoing(message: Message, route: Route, marks: DeliveryMarks | None
         number = amqp_priority(priority, maximum)
         highest = max(_PRIORITY_MAX, maximum)
         # Where mistakes are tolerated, a queue without priorities has had a warning of its own.
-        if number > highest and (maximum or get_converter() is None):
+        if isinstance(priority, int) and number > highest and (maximum or get_converter() is None):
             text = f"priority is {priority}; queue {message.queue!r} supports priorities from 0 to {highest}"
             refuse_or_warn(BrokerRejected(text), "it counts as the queue's highest")
     properties, body = encode_message(message, marks, priority=number)
