@@ -13,7 +13,7 @@ from typing import Any
 from celeriac.core.route import Router
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.settings import Settings
-from celeriac.settings.adapters import broker_class, make_entities
+from celeriac.settings.adapters import broker_traits, make_entities
 from celeriac.settings.sources import read_source, resolve
 
 
@@ -116,7 +116,7 @@ def _router(name: str) -> Any:
 
 def make_router(conf: Settings) -> Router:
     """Build the router for these settings. Raises ImproperlyConfigured."""
-    broker = broker_class(conf, for_writing=True)
+    broker = broker_traits(conf, for_writing=True)
     router = Router(
         routes=resolved_routes(conf["task_routes"]),
         queues=conf["task_queues"],

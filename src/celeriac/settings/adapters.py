@@ -90,6 +90,10 @@ def _configured_broker(conf: Settings, for_writing: bool) -> tuple[str, str]:
     return _split_class(";".join(url) if isinstance(url, (list, tuple)) else str(url))
 
 
+DATABASE_BROKERS = ("sqlite", "sql")
+"""The built-in brokers for which `broker_traits` returns the base class."""
+
+
 def broker_class(conf: Settings, for_writing: bool = False) -> type[Broker]:
     """Return the class of the configured broker, or `Broker` if it cannot be loaded.
 
@@ -100,6 +104,17 @@ def broker_class(conf: Settings, for_writing: bool = False) -> type[Broker]:
         return load_broker_class(url, class_path)
     except ImproperlyConfigured:
         return Broker
+
+
+def broker_traits(conf: Settings, for_writing: bool = False) -> type[Broker]:
+    """Return a class with the configured broker's `has_exchanges`, `priority_max` and `default_lease_s`.
+
+    A worker's main process needs these values, and must not load a database driver for them.
+    """
+    class_path, url = _configured_broker(conf, for_writing)
+    if not class_path and broker_row(url).name in DATABASE_BROKERS:
+        return Broker
+    return broker_class(conf, for_writing)
 
 
 def broker_url(conf: Settings, for_writing: bool = False) -> str:
@@ -157,7 +172,7 @@ def configured_store_names(conf: Settings) -> set[str]:
 
 def worker_lease_s(conf: Settings) -> float:
     """Return the setting of this name in seconds, or else the default for the broker."""
-    return conf.seconds("worker_lease_s") or broker_class(conf).default_lease_s
+    return conf.seconds("worker_lease_s") or broker_traits(conf).default_lease_s
 
 
 def _is_rpc_in_broker(conf: Settings) -> bool:
