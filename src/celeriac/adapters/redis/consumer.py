@@ -107,9 +107,9 @@ class RedisQueueListener:
         self.queues = tuple(queues)
         self._queues = tuple(dict.fromkeys(queues))
         if order.is_fixed and len(self._queues) > 1:
-            # A connection that blocks on a later queue would claim from it while an earlier one has messages.
+            # A blocked connection claims by itself, so its messages and the others would arrive in any order.
             self._queues = order.arrange(self._queues)
-            blocking_max = min(blocking_max, 1)
+            blocking_max = 0
         lists = [(step, queue) for step in keys.steps for queue in self._queues]
         if claims.can_unblock is False:
             blocking_max = 0
