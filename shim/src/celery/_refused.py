@@ -41,7 +41,7 @@ RULES = (
         celery.app.amqp:AMQP celery.bootsteps:Step celeriac.events.state:Worker celery.loaders.base:BaseLoader
         celery.local:Proxy celery.local:class_property celery.schedules:crontab celery.utils.log:LoggingProxy
         celery.utils.objects:FallbackContext celery.utils.objects:getitem_property celery.utils.term:colored
-        celery.utils.threads:bgThread celery.utils.time:ffwd""",
+        celery.utils.threads:bgThread celery.utils.time:ffwd celery.app.control:Inspect""",
         "_* _*(*)",
         "use a public name",
     ),
@@ -85,7 +85,7 @@ RULES = (
     Rule("celery.app.base:Celery", "annotations", "use app.conf.task_annotations"),
     Rule("celery.app.base:Celery", "builtin_fixups use_fast_trace_task", "remove it: the worker decides by itself"),
     Rule("celery.app.amqp", "utf8dict", "remove the call: keys are text"),
-    Rule("celery.app.control:Control celery.app.control:Inspect", "Mailbox connection", "use app.control.broadcast()"),
+    Rule("celery.app.control:Control", "Mailbox", "use app.control.broadcast()"),
     Rule("celery.app.events:Events", "*_cls", "override Receiver, Dispatcher or State"),
     Rule("celery.app.routes celery.app.routes:Router", "*", "set task_routes, and ask app.amqp.router.route()"),
     Rule(

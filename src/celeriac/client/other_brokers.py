@@ -20,6 +20,7 @@ from celeriac.settings.adapters import BrokerAddress
 
 BROKER_CHOICES = ("connection", "producer", "publisher")
 """The call options that choose a broker. The first that is given decides."""
+_NO_CHOICE = (None, False, "")
 
 
 def producer_for(app: AppLike, options: Mapping[str, Any]) -> MessageProducer:
@@ -31,14 +32,14 @@ def producer_for(app: AppLike, options: Mapping[str, Any]) -> MessageProducer:
     """
     for name in BROKER_CHOICES:
         given = options.get(name)
-        if given is not None:
+        if given not in _NO_CHOICE:
             return given if isinstance(given, MessageProducer) else app.producer.at(_address_of(name, given))
     return app.producer
 
 
 def broker_choice(options: Mapping[str, Any]) -> dict[str, Any]:
     """Return those of `options` that choose a broker."""
-    return {name: options[name] for name in BROKER_CHOICES if options.get(name) is not None}
+    return {name: options[name] for name in BROKER_CHOICES if options.get(name) not in _NO_CHOICE}
 
 
 def _address_of(option: str, given: Any) -> BrokerAddress:
