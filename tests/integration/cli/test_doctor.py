@@ -100,7 +100,7 @@ def test_options_without_effect_are_found_in_the_loaded_app(tmp_path):
 
         app = Celeriac(broker="redis://", task_failure_limits=5)
         app.config_from_object({"CELERYD_CONCURRENCY": 4}, namespace="CELERY")
-        app.conf.broker_transport_options = {"ack_emulation": False}
+        app.conf.broker_transport_options = {"deadletter_queue": "lost"}
 
         @app.task(timeout=5, team="billing")
         def pay():
@@ -112,7 +112,7 @@ def test_options_without_effect_are_found_in_the_loaded_app(tmp_path):
     starts = (
         "task_failure_limits is not a setting",
         "CELERYD_CONCURRENCY has no effect: outside the namespace; write CELERY_WORKER_CONCURRENCY",
-        "ack_emulation in broker_transport_options has no effect",
+        "deadletter_queue in broker_transport_options has no effect",
         "task shop.pay: timeout has no effect: did you mean 'time_limit'?",
         "max_retries has no effect",
     )

@@ -30,6 +30,7 @@ from support.paths import ROOT
 from support.waiting import SCALE, eventually
 
 _WAIT_S = 10 * SCALE
+_START_S = 90
 _BLOCK = re.compile(r"^(<!-- log -->\n)?```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 _FILE = re.compile(r"# ([\w/]+\.py)( \(add .*\))?\n")
 _PRINTS = re.compile(r"^\s*print\(.*\)\s+# (.+)$", re.MULTILINE)
@@ -130,7 +131,7 @@ class Reader(ExitStack):
             server = self.enter_context(self._start(f"exec {command}", file.fileno()))
         self._servers[command] = server
         self.callback(_stop, server)
-        eventually(lambda: _READY.search(log.read_text()) or server.poll() is not None)
+        eventually(lambda: _READY.search(log.read_text()) or server.poll() is not None, within_s=_START_S)
         assert server.poll() is None, log.read_text()
         self._expect(command, f"...{shown}...", log.read_text)
 

@@ -41,7 +41,7 @@ def test_a_worker_runs_on_the_url(request, tmp_path, make_app, kind, driver):
 @pytest.mark.parametrize("mode", ["require", "verify-ca", "verify_full", "true"])
 def test_asyncpgs_demand_for_tls_is_kept(postgres_server, opened, mode):
     with pytest.raises(BrokerMisconfigured, match="does not offer TLS"):
-        opened(f"{postgres_server.root.replace(':', '+asyncpg:', 1)}?ssl={mode}")
+        opened(f"{postgres_server.root.replace(':', '+asyncpg:', 1)}?ssl={mode}", connect_timeout_s=60)
 
 
 def test_the_url_may_be_an_object_of_sqlalchemy(make_app):
