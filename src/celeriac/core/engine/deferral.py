@@ -163,7 +163,6 @@ def _release_due(
     """Release the jobs of a queue whose time is up at `due_by`. `alone` is True for a queue of suspects."""
     if not any(job.release_at <= due_by for job in queue):
         return
-    keeps_order = state.mixed and not alone
     kept: list[InFlightJob] = []
     is_behind_released = False
     for job in queue:
@@ -171,7 +170,7 @@ def _release_due(
         would_overtake = is_behind_released and job.release_at < inf and not job.is_failure_path
         if job.release_at <= due_by or would_overtake:
             _release(state, job, now, out, alone=alone)
-            if keeps_order and not job.is_failure_path:
+            if not alone and not job.is_failure_path:
                 is_behind_released = True
         else:
             kept.append(job)

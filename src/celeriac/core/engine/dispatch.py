@@ -18,7 +18,8 @@ def dispatch_backlog(state: EngineState, pool: PoolState, now: Now, out: StepOut
     ready = [child for child in pool.hosts if child.up and not child.leaving]
     _fill_children(state, pool, ready, runs, now, out, is_prefetch=False)
     if pool.backlog and not pool.limited_ready:
-        unblocked = [child for child in ready if not child.blocked and not child.awaiting]
+        # A job that is sent during a recall would overtake those that are on their way back.
+        unblocked = [child for child in ready if not (child.blocked or child.awaiting or child.recalls)]
         _fill_children(state, pool, unblocked, runs, now, out, is_prefetch=True)
     for child_id, jobs in runs.items():
         out.effects.append(RunJobs(child_id, tuple(jobs)))

@@ -475,16 +475,15 @@ def test_a_child_that_dies_while_starting_during_shutdown_is_not_logged_as_an_er
     assert [note.level for note in node.of(LogMessage)] == ["debug"]
 
 
-def test_releasing_an_overdue_backlog_job_does_not_release_a_newer_one(driver):
+def test_an_overdue_backlog_job_is_released_with_the_newer_ones_that_would_overtake_it(driver):
     node = driver()
     node.up()
     node.deliver("late", "late")
     node.tick(0.02)
     node.step(Delivered((node.arrival(),)))
+    assert not node.items()
     node.tick(0.011)
-    assert [item.receipt for item in node.items()] == [Receipt(2, 1)]
-    node.tick(0.02)
-    assert [item.receipt for item in node.items()] == [Receipt(3, 1)]
+    assert [item.receipt for item in node.items()] == [Receipt(2, 1), Receipt(3, 1)]
 
 
 @pytest.mark.parametrize("start_s", [100.0, 121.0])
