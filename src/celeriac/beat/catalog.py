@@ -9,9 +9,11 @@ from typing import Any, Literal
 
 from msgspec import Struct
 
+from celeriac.beat.renames import inherited_pauses, record_origin
 from celeriac.beat.scheduler import default_entries, send_entry
 from celeriac.beat.store import (
     LATE_S,
+    PAUSED,
     BeatApp,
     RunRecord,
     ScheduleStore,
@@ -73,7 +75,7 @@ class Schedules:
     def list(self) -> Sequence[EntryInfo]:
         """Return all entries in the order of their names, including paused and invalid ones."""
         declared = self._declared()
-        stored = self._store.entries.read()
+        stored = self._inherited() | self._store.entries.read()
         records = self._store.runs.read()
         names = declared.keys() | {name for name, row in stored.items() if not row.is_override}
         return [self._info(name, declared.get(name), stored.get(name), records) for name in sorted(names, key=str)]
@@ -153,6 +155,8 @@ class Schedules:
                 self._check(name, {**declared, **own} if is_override and declared else own, warns="task" in fields)
             return self._row(old, encode_fields(name, own), is_override)
 
+        if declared is not None:
+            record_origin(self._store, self._declared(), name)
         return self._change(name, change)
 
     def pause(self, name: str) -> EntryInfo:
@@ -250,7 +254,11 @@ class Schedules:
         stored = self._store.entries.read([name]).get(name)
         if declared is None and (stored is None or stored.is_override):
             raise _not_found(name)
-        return declared, stored
+        return declared, stored or self._inherited().get(name)
+
+    def _inherited(self) -> dict[str, StoredEntry]:
+        """Return the pauses of renamed entries, which the next scheduler that starts will store."""
+        return {name: self._store.sign(name, PAUSED) for name in inherited_pauses(self._store, self._declared())}
 
     def _find_entry(self, name: str) -> tuple[PeriodicEntry, StoredEntry | None]:
         """Return the entry that applies, and its verified row."""

@@ -56,6 +56,20 @@ class StoredEntry(Struct, frozen=True, array_like=True, gc=False):
         return self.is_override and self.fields == b"{}"
 
 
+PAUSED = StoredEntry(b'{"enabled": false}', is_override=True, since=0.0)
+
+
+class Origin(Struct, frozen=True, array_like=True):
+    """What identifies an entry of the code apart from its name, as of its last change in the store."""
+
+    declared_by: str
+    """The `main` of its app."""
+    fingerprint: int | None
+    """That of its schedule in the code, or None if the entry was invalid."""
+    siblings: frozenset[str]
+    """The names of all entries that had this schedule."""
+
+
 class RunRecord(Struct, frozen=True, array_like=True, gc=False):
     """The progress of one entry. Times are POSIX seconds."""
 
@@ -169,6 +183,7 @@ class ScheduleStore:
             )
         self.entries = BucketTable(self.kv, self.key("entries:"), StoredEntry)
         self.runs = BucketTable(self.kv, self.key("runs:"), RunRecord)
+        self.origins = BucketTable(self.kv, self.key("origins:"), Origin)
 
     def kv(self) -> AtomicKvStore:
         """Return the open store. Raises BackendUnavailable."""
@@ -199,7 +214,7 @@ class ScheduleStore:
             signer.verify_stored(row.signature, *self._facts(name, row))
         except SignatureError as exc:
             # Going back to the entry in the code would end a pause just because time has passed.
-            instead = StoredEntry(b'{"enabled": false}', True, 0.0) if isinstance(exc, CertificateExpired) else None
+            instead = PAUSED if isinstance(exc, CertificateExpired) else None
             advice = "review it with `celeriac schedule sign`, or remove it"
             return instead, f"periodic task {name!r}: its stored version is refused: {exc}; {advice}"
         return row, None

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
+from celeriac.beat.renames import carry_over_pauses
 from celeriac.beat.scheduler import (
     CHECK_MIN_S,
     CLOCK_SKEW_MAX_S,
@@ -51,6 +52,7 @@ from celeriac.model.errors import (
     BackendUnavailable,
     BrokerRejected,
     BrokerUnavailable,
+    ImproperlyConfigured,
     OperationalError,
     SchemaTooNew,
     SchemaTooOld,
@@ -200,6 +202,9 @@ class StoreScheduler(Scheduler):
 
     def _refresh(self, now: float) -> None:
         """Load the entries that have changed."""
+        if not self._has_pruned:
+            with suppress(BackendRejected, ImproperlyConfigured):  # such rows are reported where they are loaded
+                carry_over_pauses(self.store, self._declared)
         (version,) = self.store.kv().get_many([self.store.key("version")])
         if version != self._version or not 0 <= now - self._read_at < _REREAD_S:
             table = self.store.entries

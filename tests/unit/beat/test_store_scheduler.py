@@ -203,3 +203,31 @@ def test_every_way_of_declaring_an_entry_survives_later_configuration(world):
     assert "decorated" in app.load_schedule()
     with pytest.raises(InvalidEntry, match="args and kwargs"):
         app.task(name="needs_an_argument", schedule=5)(lambda n: None)
+
+
+@pytest.mark.parametrize("was_scheduled", [True, False])
+def test_a_pause_follows_an_entry_through_two_renamings_and_a_rollback_and_reaches_no_other(world, was_scheduled):
+    often = {"task": "note", "schedule": 10}
+    schedules = world.app.schedules
+    world.app.conf.beat_schedule = {"first": often, "sibling": often}
+    if was_scheduled:
+        world.start()
+    schedules.pause("first")
+    for name in ("second", "third", "first"):
+        world.app.conf.beat_schedule = {name: often, "sibling": often, "rare": {**often, "schedule": 20}}
+        assert [each.name for each in schedules.list() if not each.entry.enabled] == [name]
+        assert not schedules.get(name).entry.enabled
+        world.run(20, world.start())
+    assert {sent["periodic_task_name"] for sent in world.sent} == {"sibling", "rare"}
+    scheduler = world.start(third=often, added_later=often)
+    schedules.resume("third")
+    world.run(11, scheduler)
+    assert world.due("third") == world.due("added_later") == [70]
+
+
+def test_stored_changes_that_a_renaming_leaves_behind_are_logged(world, caplog):
+    world.start(first={"schedule": 10})
+    world.app.schedules.edit("first", schedule=500)
+    world.run(10, world.start(second={"schedule": 10}))
+    assert world.due("second") == [10]
+    assert "'first' is no longer in the code; its stored changes (schedule)" in caplog.text
