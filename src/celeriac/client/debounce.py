@@ -26,7 +26,7 @@ from msgspec.structs import replace
 
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.client.unique import OWN_IDENTITY, call_key
-from celeriac.model.errors import BackendError, ImproperlyConfigured, OperationalError
+from celeriac.model.errors import BackendError, BackendUnavailable, ImproperlyConfigured, OperationalError
 from celeriac.model.ids import new_id
 from celeriac.model.policy import Debounce
 from celeriac.model.ports import AtomicKvStore, Broker, BrokerAdmin
@@ -38,7 +38,7 @@ log = logging.getLogger("celeriac.client")
 
 _KEEP_S = 3600.0
 """How long cancellations and counters outlast their burst."""
-_LAST_KEEP_S = 86400.0
+REPEAT_KEEP_S = 86400.0
 """For how long after a call a later one supersedes its retries."""
 _TRIES_MAX = 100
 """A try fails only because another sender has succeeded."""
@@ -146,10 +146,10 @@ def send_last(
                 store.set(_CALL_KEY + loser, winner.encode(), debounce.wait_s + _KEEP_S)
                 log.debug("Task %s[%s] is superseded by %s", task.name, loser, winner, extra={"action": "superseded"})
             if loser != own.task_id:
-                store.set(_LAST_KEY + key, own.task_id.encode(), _LAST_KEEP_S)
+                store.set(_LAST_KEY + key, own.task_id.encode(), REPEAT_KEEP_S)
                 if earlier_id not in {"", loser, own.task_id}:
                     later = msgspec.json.encode(_LaterCall(key, own.task_id))
-                    store.set(_REPEAT_KEY + earlier_id, later, _LAST_KEEP_S)
+                    store.set(_REPEAT_KEY + earlier_id, later, REPEAT_KEEP_S)
         except (OperationalError, BackendError) as exc:
             _warn(task, exc)
     finally:
@@ -212,6 +212,18 @@ def is_repeat_superseded(task: TaskLike, task_id: str, args: Sequence[Any], kwar
         return False
     # A retry may have arguments that the later call does not stand for.
     return later is not None and later.key == call_key("debounce", debounce.by, task, args, kwargs)
+
+
+def superseded_among(app: AppLike, task_ids: Sequence[str]) -> list[str]:
+    """Return those calls that have run, and were followed by an equal call. Raises BackendUnavailable."""
+    try:
+        store = app.state_store.open("debounced tasks")
+    except BackendUnavailable:
+        raise
+    except ImproperlyConfigured:  # no task is debounced
+        return []
+    marks = store.get_many([_REPEAT_KEY + task_id for task_id in task_ids])
+    return [task_id for task_id, mark in zip(task_ids, marks, strict=True) if mark is not None]
 
 
 def _later_call(store: AtomicKvStore, task_id: str) -> _LaterCall | None:

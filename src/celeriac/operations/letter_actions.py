@@ -13,6 +13,7 @@ from typing import Union
 from msgspec import Struct
 from msgspec.structs import replace
 
+from celeriac.client.debounce import REPEAT_KEEP_S, superseded_among
 from celeriac.client.journals.store import journals_of
 from celeriac.model.errors import BackendError, BackendUnavailable, ImproperlyConfigured
 from celeriac.model.ids import random_id
@@ -49,6 +50,8 @@ _OTHER_MEMBERS = (
 _CALLED = "not selected, but retried too, because a selected durable task has called them and has failed with them"
 _EXPIRED = "not retried, because the sender's `expires` has passed and a worker would discard the task"
 _REVOKED = "not retried, because it was revoked and a worker would discard it; send the task again instead"
+_SUPERSEDED = "not retried, because a later call has superseded it (debounce), whose work a retry could undo"
+_MAY_BE_SUPERSEDED = "debounced and over a day old, so it is not known whether a retry undoes the work of a later call"
 
 _ALL_GROUPS = "*"
 _UNGROUPED = "~"
@@ -175,6 +178,7 @@ class RetryLetters(LetterAction):
         count = 0
         warnings = Counter(refused.values() if self._query is not None else ())
         letters = [letter for letter in letters if letter.message.id not in refused]
+        warnings.update(_MAY_BE_SUPERSEDED for letter in letters if self._may_be_superseded(letter))
         own = set(_ids_of(letters))
         named = set(self._ids)
         called = self._called_by(letters)
@@ -191,6 +195,13 @@ class RetryLetters(LetterAction):
                 warnings.update(_warnings(some, preview_resume(self._connections, some), chords))
             count += len(some) if dry_run else self._retry(some, until_at, warnings, chords)
         return BulkReport(count, None, dict(warnings), refused)
+
+    def _may_be_superseded(self, letter: DeadLetter) -> bool:
+        app = self._connections.app
+        if app.times.wall() - letter.buried_at < REPEAT_KEEP_S:
+            return False
+        task = app.load_tasks().get(letter.message.task)
+        return task is not None and task.policy.debounce is not None
 
     def _called_by(self, letters: Sequence[DeadLetter]) -> list[DeadLetter]:
         """Return the letters that have failed the calls of these durable tasks, the innermost first."""
@@ -214,7 +225,7 @@ class RetryLetters(LetterAction):
         return not (chords or warnings - {_ERRBACKS_RAN} or self._refused(letters))
 
     def _refused(self, letters: Sequence[DeadLetter]) -> dict[str, str]:
-        """Return the tasks that a worker would discard, each with the reason."""
+        """Return the tasks that a worker would discard or that must not run again, each with the reason."""
         # A parked task has no outcome yet, and gets one from the worker that discards it.
         ended = [each for each in letters if not each.parked]
         store = self._connections.broker().failures
@@ -222,6 +233,7 @@ class RetryLetters(LetterAction):
         expired = [each for each in ended if (head_of(each.message).expires_at or math.inf) <= now]
         revoked = () if store is None else sorted(store.cancelled(_ids_of(ended)))
         refused = dict.fromkeys(_ids_of(expired), _EXPIRED) | dict.fromkeys(revoked, _REVOKED)
+        refused |= dict.fromkeys(superseded_among(self._connections.app, _ids_of(ended)), _SUPERSEDED)
         for stored in journals_of(self._connections.app, [*refused]):
             if stored.journal.owner is not None and not stored.journal.is_over:  # it goes on, or cleans up
                 refused.pop(stored.task_id, None)

@@ -14,6 +14,7 @@ from celeriac import Celeriac, Task, chain, chord, group
 from celeriac.cli import main
 from celeriac.exceptions import BackendUnavailable, ImproperlyConfigured, TaskRevokedError
 from celeriac.model.ticks import TICK_HEADER
+from celeriac.operations import FailureFilter
 from celeriac.testing import Sandbox
 
 
@@ -196,6 +197,33 @@ def test_a_later_equal_call_supersedes_a_retry(app, sandbox, is_async, later_cal
         with pytest.raises(TaskRevokedError, match="superseded by a later call"):
             first.get()
         assert "superseded by the later call" in app.operations.tasks.why(first.id).text
+
+
+@pytest.mark.parametrize(
+    ("later_product", "age_s", "warnings", "expected"),
+    [("tea", 10, ["not retried"], [12]), ("rice", 10, [], [12, 10]), ("tea", 90_000, ["debounced and"], [12, 10])],
+)
+def test_retrying_failures_leaves_out_a_superseded_call(app, sandbox, later_product, age_s, warnings, expected):
+    outages = [ConnectionError("the shop is down")]
+    prices = []
+
+    @app.task(debounce=5, debounce_by="product")
+    def store(product, price):
+        if outages:
+            raise outages.pop()
+        prices.append(price)
+
+    store.delay("tea", 10)
+    with suppress(ConnectionError):
+        sandbox.advance(10)
+    store.delay(later_product, 12)
+    sandbox.advance(age_s)
+    action = app.operations.failures.retrying(FailureFilter())
+    preview = action.preview()
+    assert all(text.startswith(start) for text, start in zip(preview.warnings, warnings, strict=True))
+    action.run(preview)
+    sandbox.advance(10)
+    assert prices == expected
 
 
 class OwnSending(Task):
