@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import functools
 import os
 import shutil
 import signal
@@ -31,7 +32,6 @@ for pid in $all; do
         postgres|pgpool) kill -QUIT "$pid" ;; esac
 done
 """
-_guard: subprocess.Popen[bytes] | None = None
 
 
 def needs(program: str) -> str:
@@ -140,9 +140,15 @@ class Process:
 
 
 def _watch(pid: int) -> None:
-    global _guard
-    if _guard is None:
-        _guard = subprocess.Popen(["sh", "-c", _GUARD], stdin=subprocess.PIPE, start_new_session=True)
-    assert _guard.stdin is not None
-    _guard.stdin.write(b"%d\n" % pid)
-    _guard.stdin.flush()
+    os.write(_guard_pipe(), b"%d\n" % pid)
+
+
+@functools.cache
+def _guard_pipe() -> int:
+    """Start the guard and return its input. It outlives this process, of which `Popen` would warn."""
+    reader, writer = os.pipe()
+    os.posix_spawnp(
+        "sh", ["sh", "-c", _GUARD], os.environ, file_actions=[(os.POSIX_SPAWN_DUP2, reader, 0)], setsid=True
+    )
+    os.close(reader)
+    return writer
