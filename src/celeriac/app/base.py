@@ -722,7 +722,7 @@ class Celeriac(MissingAttributeHints):
             async with self.batch(options.pop("transaction")):
                 return await Celeriac.asend_task(self, name, args, kwargs, **options)
         resolved = resolve_options_by_name(self, name)
-        if resolved.policy.compares_calls:
+        if resolved.policy.sender_reads_state(has_id="task_id" in options):
             return await self.producer.run_sync(lambda: self.send_task(name, args, kwargs, **options))
         return await self.producer.sending(
             lambda: self.send_task(name, args, kwargs, **options), is_overridden=resolved.own_send_task

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 from celeriac.client.calls import make_call, record_child, send_debounced, send_unique
@@ -11,6 +12,9 @@ from celeriac.client.other_brokers import check_chord, check_message, check_task
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.client.resolved import ResolvedOptions
 from celeriac.model.context import peek_run
+from celeriac.model.durable import cancelled_id_error
+from celeriac.model.errors import BackendError, ImproperlyConfigured, JournalLost
+from celeriac.model.ticks import TICK_HEADER
 from celeriac.result import AsyncResult
 
 
@@ -41,6 +45,8 @@ def publish_call(
         encoded = send_debounced(task, resolved, args, kwargs, options)
         task_id = encoded.message.id
     else:
+        if resolved.policy.is_durable and options.get("task_id"):
+            _refuse_cancelled_id(app, resolved.policy.name, options)
         encoded = make_call(app, resolved, args, kwargs, options, task)
         if task is None or resolved.policy.unique is None:
             app.producer.send(encoded.message, encoded.retries, encoded.on_published)
@@ -54,6 +60,19 @@ def publish_call(
     if peek_run() is not None:
         record_child(result, resolved, options)
     return result
+
+
+def _refuse_cancelled_id(app: AppLike, name: str, options: Mapping[str, Any]) -> None:
+    """Raise TaskRevokedError if a worker would not run this call of a durable task."""
+    from celeriac.client.journals.store import find_stored  # imported lazily: not every app needs it
+
+    is_in_workflow = any(map(options.get, ("chain", "chord", "group_id"))) or not options.get("add_to_parent", True)
+    if is_in_workflow or TICK_HEADER in (options.get("headers") or ()):
+        return  # a worker has to end what depends on it
+    task_id = options["task_id"]
+    with suppress(BackendError, ImproperlyConfigured, JournalLost):  # the worker checks it too
+        if find_stored(app, task_id, name).journal.is_cancelled:
+            raise cancelled_id_error(name, task_id)
 
 
 def as_own_result(result: AsyncResult[Any], result_cls: Callable[[str], AsyncResult[Any]]) -> AsyncResult[Any]:

@@ -314,7 +314,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         resolved = self.resolved()
         if resolved.always_eager:
             return await run_in_thread(lambda: self.apply_async(args, kwargs, *more, **options))
-        if resolved.policy.unique is not None or resolved.policy.debounce is not None:
+        if resolved.policy.sender_reads_state(has_id=bool(more) or "task_id" in options):
             return await self.app.producer.run_sync(lambda: self.apply_async(args, kwargs, *more, **options))
         return await self.app.producer.sending(
             lambda: self.apply_async(args, kwargs, *more, **options),

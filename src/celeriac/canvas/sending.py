@@ -219,7 +219,7 @@ async def aapply_node(
         async with BatchBlock(app.producer, options["transaction"]):
             return await aapply_node(node, app, args, kwargs, without(options, "transaction"))
     if isinstance(node, Leaf):
-        if resolve_options_by_name(app, node.task).policy.compares_calls:
+        if resolve_options_by_name(app, node.task).policy.sender_reads_state(has_id=True):
             return await app.producer.run_sync(lambda: send_node(node, app, args, kwargs, options))
         return await app.producer.sending(
             lambda: send_node(node, app, args, kwargs, options), is_overridden=_is_overridden(app, node.task)

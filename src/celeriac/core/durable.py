@@ -191,6 +191,11 @@ class Journal(Struct, frozen=True, omit_defaults=True):
         return self.end == SUCCESS or (self.end == REVOKED and bool(self.revocation))
 
     @property
+    def is_cancelled(self) -> bool:
+        """Whether the task has ended as revoked, or is on its way there."""
+        return bool(self.revocation) and self.end in ("", REVOKED)
+
+    @property
     def is_unfinished(self) -> bool:
         """Whether the task has begun and not ended."""
         return self.owner is not None and not self.end

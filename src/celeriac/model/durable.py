@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal, NamedTuple, Protocol
 
+from celeriac.model.errors import TaskRevokedError
 from celeriac.model.message import Message
 
 TICKET_HEADER = "celeriac_durable"
@@ -125,3 +126,8 @@ class DurableControl(Protocol):
     def has_raised(self, error: BaseException) -> bool:
         """Return whether a durable call has raised `error`. That call has had its automatic retries."""
         ...
+
+
+def cancelled_id_error(task: str, task_id: str) -> TaskRevokedError:
+    """Return the error for a new call under the id of a durable task that was cancelled."""
+    return TaskRevokedError(f"task_id: {task}[{task_id}] was cancelled and does not run again; use a new id")

@@ -173,6 +173,10 @@ class TaskPolicy(Struct, frozen=True, gc=False):
         """Whether a sender compares each call with earlier ones, for which it waits for the state store."""
         return self.unique is not None or self.debounce is not None
 
+    def sender_reads_state(self, *, has_id: bool) -> bool:
+        """Return whether sending a call waits for the state store. `has_id` is True if the call comes with its id."""
+        return self.compares_calls or (self.is_durable and has_id)
+
 
 def extra_slots_max(pool: str, slots: int, least: int) -> int:
     """Return how many jobs a child with several slots may start in place of those that wait for results."""

@@ -1,9 +1,11 @@
 """Durable tasks and events that are sent twice, and durable tasks that are run where they cannot record."""
 
+import asyncio
+
 import pytest
 
 from celeriac import chord, durable, group
-from celeriac.exceptions import TaskError
+from celeriac.exceptions import TaskError, TaskRevokedError
 
 
 @pytest.fixture
@@ -139,3 +141,38 @@ def test_a_durable_task_cannot_run_inside_another_task_of_a_worker(app, sandbox,
     with pytest.raises(RuntimeError, match=r"task pay is durable, .*durable\.call"):
         result.get()
     assert not did
+
+
+SENDERS = {
+    "apply_async": lambda task: task.apply_async(task_id="ann"),
+    "aapply_async": lambda task: asyncio.run(task.aapply_async(task_id="ann")),
+    "send_task": lambda task: task.app.send_task(task.name, task_id="ann"),
+    "signature": lambda task: task.s().set(task_id="ann").delay(),
+}
+
+
+@pytest.mark.parametrize("sender", SENDERS)
+def test_the_sender_of_a_cancelled_id_is_told_during_the_clean_up_and_afterwards(sandbox, did, pay, sender):
+    first = pay.apply_async([100], task_id="ann")
+    sandbox.advance(10)
+    first.revoke()
+    for _ in range(2):
+        with pytest.raises(TaskRevokedError, match=r"pay\[ann\] was cancelled.*use a new id"):
+            SENDERS[sender](pay)
+        sandbox.advance(3 * 86400)
+    assert did == ["charge"]
+
+
+def test_a_sender_without_the_task_learns_of_a_cancelled_id_from_the_result(app, sandbox, did, pay):
+    first = pay.apply_async([100], task_id="ann")
+    sandbox.advance(10)
+    first.revoke()
+    sandbox.advance(3 * 86400)
+    del app.tasks["pay"]
+    second = app.send_task("pay", task_id="ann")
+    app.tasks["pay"] = pay
+    sandbox.advance(10)
+    assert second.state == "REVOKED"
+    with pytest.raises(TaskRevokedError, match="use a new id"):
+        second.get()
+    assert did == ["charge"]

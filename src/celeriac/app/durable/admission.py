@@ -30,6 +30,7 @@ from celeriac.model.durable import (
     Duplicate,
     DurableControl,
     DurableJob,
+    cancelled_id_error,
 )
 from celeriac.model.errors import BackendRejected, CeleriacError, DecodeError, JournalLost, TaskError, TaskRevokedError
 from celeriac.model.hidden import hides_all
@@ -217,7 +218,8 @@ def _settle_duplicate(stored: StoredJournal, claim: _Claim, fields: RequestField
     except DecodeError as refusal:
         error = refusal
     if is_same_workflow:
-        return Duplicate(value, error, "same") if needs_reply or error is None else _DROP
+        # The stored result may have expired. That of a failure is left alone, because it has the task's own error.
+        return Duplicate(value, error, "same") if needs_reply or error is None or journal.is_over else _DROP
     return Duplicate(value, error, "of_caller" if claimant.has_caller else "other")
 
 
@@ -225,7 +227,7 @@ def _error_of_ended(journal: Journal, fields: RequestFields) -> Exception | None
     if journal.result is not None:
         return None
     if journal.end == states.REVOKED:
-        return TaskRevokedError("revoked")
+        return cancelled_id_error(fields.task, fields.id) if journal.revocation else TaskRevokedError("revoked")
     return TaskError(f"task {fields.task}[{fields.id}] was sent twice, and its one run has ended in {journal.end}")
 
 

@@ -10,7 +10,7 @@ from celeriac.core.execute import raised_outcome
 from celeriac.execution.workflow import fallback_workflow, read_workflow
 from celeriac.model import states
 from celeriac.model.durable import Duplicate
-from celeriac.model.errors import DecodeError, TaskError
+from celeriac.model.errors import DecodeError, TaskError, TaskRevokedError
 from celeriac.model.message import Release
 from celeriac.model.run import JobResult, Outcome, Runnable
 from celeriac.worker.child.outcome import ACK, OutcomeBuilder
@@ -19,7 +19,9 @@ from celeriac.worker.child.outcome import ACK, OutcomeBuilder
 def answer_duplicate(tasks: Mapping[str, Runnable], builder: OutcomeBuilder, duplicate: Duplicate) -> JobResult:
     """Give the sender, and the steps that follow this call, their outcome. Raises BackendUnavailable."""
     own = Outcome(states.SUCCESS, duplicate.value) if duplicate.error is None else raised_outcome(duplicate.error)
-    if duplicate.workflow == "same":
+    if duplicate.workflow == "same" and isinstance(duplicate.error, TaskRevokedError):
+        builder.store_error(own, states.REVOKED)
+    elif duplicate.workflow == "same":
         builder.finalize(own)
     elif duplicate.workflow == "of_caller":
         _open_workflow(tasks, builder)
