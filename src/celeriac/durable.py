@@ -12,6 +12,7 @@ signature, and a wait for an event fails the task with RuntimeError.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from contextlib import AbstractContextManager
 from functools import wraps
 from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, cast, overload
 
@@ -47,6 +48,7 @@ __all__ = [
     "done",
     "key",
     "loop",
+    "shielded",
     "sleep",
     "step",
     "wait_for",
@@ -241,6 +243,15 @@ async def acall(
 ) -> Any:
     """Call a task or a workflow from a coroutine task. See `call`."""
     return await _workflow_call(ON_LOOP, name, signature, timeout, propagate).perform()
+
+
+def shielded() -> AbstractContextManager[None]:
+    """Return a context manager in which no durable call raises `Cancelled`. The next call after it does.
+
+    Use it, with a plain ``with`` in coroutines too, for clean-up that waits or that runs steps concurrently. It covers the
+    asyncio tasks that start in it, and the threads that get a copy of its context. It does not hold off a termination.
+    """
+    return _current("shielded").branches.shielded()
 
 
 def done(name: str, /) -> bool:

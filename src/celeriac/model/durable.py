@@ -59,7 +59,7 @@ def caller_of(options: Mapping[str, Any]) -> Caller | None:
 class Cancelled(BaseException):
     """A durable call raises this once after the task was revoked. It is no `Exception`.
 
-    Durable calls in ``except`` and ``finally`` blocks then run as usual. The task ends REVOKED, also if it returns.
+    The durable calls after it run as usual, as clean-up. The task ends REVOKED, also if it returns.
     """
 
 

@@ -6,12 +6,12 @@ as before, and concurrent calls must return in the same order.
 
 from __future__ import annotations
 
-import gc
 import itertools
 import sys
 import threading
-from collections.abc import Coroutine
+from collections.abc import Generator
 from concurrent.futures import Future
+from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
 
@@ -20,7 +20,9 @@ from msgspec import Struct
 from celeriac.app.durable.drivers import Driver
 from celeriac.core.durable import key_of
 from celeriac.model.context import TASK_SCOPED
+from celeriac.model.errors import WaitTimeout
 from celeriac.runtime.event_loop import running_loop
+from celeriac.wire.exceptions import members_of
 
 GRACE_S = 2.0
 """How long a replay waits for a recorded call or cancellation, which may never happen if the code has changed."""
@@ -37,8 +39,6 @@ class Branch(Struct, eq=False):
     """The moment of its first durable call."""
     end_moment: int | None = None
     """The moment at which its asyncio task was seen to be done."""
-    is_cleanup: bool = False
-    """Whether it started while an exception was being handled."""
 
     def descends_from(self, ancestor: Branch) -> bool:
         """Return whether `ancestor` has started this branch, directly or not."""
@@ -63,7 +63,8 @@ class Use(Struct, eq=False):
 
 
 _branch: ContextVar[Branch | None] = ContextVar("celeriac_branch", default=None)
-TASK_SCOPED.append(_branch)
+_shielded_run: ContextVar[object] = ContextVar("celeriac_shielded_run", default=None)
+TASK_SCOPED.extend((_branch, _shielded_run))
 running_step: ContextVar[object] = ContextVar("celeriac_step", default=None)
 """The step whose function is running in the current context."""
 
@@ -77,17 +78,15 @@ class Branches:
         """The body's branch. With a custom `__call__`, its `caller` stays None and every caller counts as the body."""
         self.has_others = False
         """Whether any branch but the body has made a call."""
-        self._coroutine: Coroutine[Any, Any, Any] | None = None
         self._outer_error: BaseException | None = None
         self._moments = itertools.count(1)
         self._body_call_moment = 0
         self._last_uses: dict[str, Use] = {}
         self._lock = threading.Lock()
 
-    def begin_body(self, coroutine: Coroutine[Any, Any, Any] | None = None) -> None:
-        """Register the current thread or asyncio task as the body. `coroutine` is the body of a coroutine task."""
+    def begin_body(self) -> None:
+        """Register the current thread or asyncio task as the body."""
         self.body.caller = current_caller()
-        self._coroutine = coroutine
         self._outer_error = sys.exc_info()[1]
 
     def current(self) -> Branch:
@@ -99,8 +98,7 @@ class Branches:
         parent = context_branch if context_branch is not None and context_branch.run_id is self._id else self.body
         if parent.caller is caller:
             return parent
-        is_cleanup = parent.is_cleanup or self._is_body_handling_error()
-        branch = Branch(self._id, caller, parent, start_moment=next(self._moments), is_cleanup=is_cleanup)
+        branch = Branch(self._id, caller, parent, start_moment=next(self._moments))
         if not isinstance(caller, threading.Thread):
             caller.add_done_callback(lambda _: setattr(branch, "end_moment", next(self._moments)))
         self.has_others = True
@@ -169,33 +167,39 @@ class Branches:
             return self.precedes(use, branch)
         return use.end_moment is not None and use.end_moment < self._body_call_moment < branch.start_moment
 
-    # Exceptions
+    # Clean-up
 
-    def is_handling_error(self, branch: Branch) -> bool:
-        """Return whether the caller, which is `branch`, is in an ``except`` or ``finally`` block of an exception."""
-        return branch.is_cleanup or self._is_own(sys.exc_info()[1])
+    @contextmanager
+    def shielded(self) -> Generator[None]:
+        """Implement `durable.shielded`. The branches that start in the block inherit it with their context."""
+        token = _shielded_run.set(self._id)
+        try:
+            yield
+        finally:
+            _shielded_run.reset(token)
 
-    def _is_body_handling_error(self) -> bool:
-        if self._coroutine is not None:
-            return _is_handling_error(self._coroutine)
-        error: Any = sys._current_exceptions().get(getattr(self.body.caller, "ident", 0))  # noqa: SLF001 - documented
-        return self._is_own(error[1] if isinstance(error, tuple) else error)  # a tuple before Python 3.12
+    def is_shielded(self) -> bool:
+        """Return whether the caller is in a `shielded` block of this run."""
+        return _shielded_run.get() is self._id
+
+    def is_handling_error(self) -> bool:
+        """Return whether the caller is in an ``except`` or ``finally`` block of an exception."""
+        return self._is_own(sys.exc_info()[1])
+
+    def is_handling_failure(self) -> bool:
+        """Like `is_handling_error`, but `WaitTimeout` counts only if it was raised in the handler of another error."""
+        error = sys.exc_info()[1]
+        while error is not None and self._is_own(error) and _is_timeout(error):
+            error = error.__context__
+        return self._is_own(error)
 
     def _is_own(self, error: BaseException | None) -> bool:
         return error is not None and error is not self._outer_error
 
 
-def _is_handling_error(coroutine: Any) -> bool:
-    """Return whether a waiting coroutine, or one that it awaits, is handling an exception.
-
-    Python has no attribute for that. The garbage collector lists the exception last, or before 3.11 with its traceback.
-    """
-    count = 1 if sys.version_info >= (3, 11) else 3
-    while hasattr(coroutine, "cr_await"):
-        if any(isinstance(referent, BaseException) for referent in gc.get_referents(coroutine)[-count:]):
-            return True
-        coroutine = coroutine.cr_await
-    return False
+def _is_timeout(error: BaseException) -> bool:
+    members = members_of(error)  # ``except*`` wraps it
+    return isinstance(error, WaitTimeout) or (bool(members) and all(map(_is_timeout, members)))
 
 
 def current_caller() -> Any:

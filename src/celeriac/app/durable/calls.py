@@ -22,7 +22,6 @@ from celeriac.app.durable.run import DurableRun, StepRetry, Suspension
 from celeriac.app.durable.writer import describe
 from celeriac.core import durable as rules
 from celeriac.core.durable import CHECK_PREFIX, OpenStep, Payload, RecordedStep, StepKind, StepOutcome
-from celeriac.logs import tasks as log_tasks
 from celeriac.model.durable import Cancelled, Revoked
 from celeriac.model.errors import DecodeError, WaitTimeout
 
@@ -40,7 +39,11 @@ class DurableCall(ABC):
     kind: ClassVar[StepKind]
     is_wait: ClassVar[bool] = False
     """Whether it waits for something outside the run."""
+    has_effect: ClassVar[bool] = True
+    """Whether it does any work. Such a call may be a refund."""
     _use: Use
+    _is_cleanup: bool
+    """Whether it is exempt from a cancellation."""
 
     def __init__(self, run: DurableRun, driver: Driver, name: str, options: Mapping[str, Any]) -> None:
         self.run = run
@@ -63,6 +66,7 @@ class DurableCall(ABC):
         """Make the call, and return or raise its outcome."""
         run = self.run
         branch = await self._enter()
+        self._is_cleanup = run.branches.is_shielded() or (self.has_effect and run.branches.is_handling_failure())
         try:
             self._use = run.branches.begin_use(branch, self.name)
         except ValueError as error:
@@ -168,7 +172,7 @@ class DurableCall(ABC):
                 f"the body has cancelled the running step {self.name!r}, so a retry runs it again; unlike a TaskGroup, "
                 "asyncio.gather lets the other steps end when one fails"
             )
-            log_tasks.durable_note(self.run.fields, text)
+            self.run.warn(text)
 
     def _check_entry(self) -> None:
         entry = self._writer.step(self.key) or self._writer.open_step(self.key)
@@ -222,7 +226,7 @@ class DurableCall(ABC):
         if run.is_ending:
             await run.stop(self._driver)
         branch = self._use.branch
-        if not journal.revocation or run.branches.is_handling_error(branch):
+        if not journal.revocation or self._is_cleanup:
             return False
         return not any(run.branches.surely_precedes(use, branch) for use in run.cancelled_calls)
 

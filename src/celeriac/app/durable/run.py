@@ -135,6 +135,11 @@ class DurableRun:
         """Return the POSIX time."""
         return self.task.app.times.wall()
 
+    def warn(self, text: str) -> None:
+        """Log a warning that follows the task's name and id. A plain call has no id, and logs nothing."""
+        if self.run.context.fields is not None:
+            log_tasks.durable_note(self.fields, text)
+
     # The body
 
     def perform(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
@@ -146,7 +151,7 @@ class DurableRun:
     def enclose(self, body: Callable[[], Any]) -> Any:
         """Call the body, or return a coroutine that awaits it, and record how it has ended."""
         writer = self.writer
-        self._begin_body(None)
+        self._begin_body()
         value = None
         try:
             if writer.journal.result is not None:
@@ -182,7 +187,7 @@ class DurableRun:
         return value
 
     async def _await_with_steps(self, body: Coroutine[Any, Any, Any]) -> Any:
-        self._begin_body(body)
+        self._begin_body()
         self.writer.discount_loop_delay()
         try:
             return await body
@@ -198,10 +203,10 @@ class DurableRun:
         while self.running_keys and self.writer.may_write and time.monotonic() < deadline:
             await ON_LOOP.sleep(_STEPS_POLL_S)
 
-    def _begin_body(self, coroutine: Coroutine[Any, Any, Any] | None) -> None:
+    def _begin_body(self) -> None:
         self.transactions = TransactionCheck(cast("Any", self.task.app))
         if self.task.custom_call is None:
-            self.branches.begin_body(coroutine)
+            self.branches.begin_body()
 
     async def _wait_for_steps(self, driver: Driver) -> None:
         while self.running_keys and self.writer.may_write and self.run.interrupted_by is None:
@@ -282,7 +287,7 @@ class DurableRun:
                 self.writer.add(partial(rules.with_class_replays, count=self.writer.journal.class_replays + 1))
                 self._suspension = Suspension()
                 self.writer.ending = Suspended("to replay with the class of an error loaded")
-            elif branch is self.branches.body and not self.branches.is_handling_error(branch):
+            elif branch is self.branches.body and not self.branches.is_handling_error():
                 self.errors.forget()
 
     def has_raised(self, error: BaseException) -> bool:
@@ -377,7 +382,7 @@ class DurableRun:
         keys = (key for key in self.writer.stored.steps if not key.startswith(CHECK_PREFIX))
         if missed_keys := [key for key in keys if not self.branches.has_used(key)]:
             text = f"has not reached the recorded steps {missed_keys!r:.1000}; a step that is renamed runs again"
-            log_tasks.durable_note(self.fields, text)
+            self.warn(text)
 
     def _write_suspension(self, suspension: Suspension, ending: Suspended) -> BaseException:
         task = self.task

@@ -13,7 +13,6 @@ from celeriac.app.durable.run import DurableRun, Suspension
 from celeriac.core import durable as rules
 from celeriac.core.durable import Event, OpenStep, RecordedStep
 from celeriac.core.durations import seconds_of
-from celeriac.logs import tasks as log_tasks
 from celeriac.model.errors import DecodeError, SecurityError
 from celeriac.wire.converters import make_strict_converter
 from celeriac.wire.headers import aware
@@ -53,15 +52,24 @@ class WaitCall(DurableCall):
     def _progress(self) -> OpenStep:
         return self._writer.open_step(self.key) or OpenStep(self.kind, self._started_at, self._until_at)
 
+    async def _cancel(self) -> None:
+        if self.run.branches.is_handling_error():
+            self.run.warn(
+                f"is cancelled at {self.kind} {self.key!r} while it handles an error; if that is clean-up which has to "
+                "end, put it under `with durable.shielded():`"
+            )
+        await self._record("cancelled")
+
 
 class SleepCall(WaitCall):
     """`durable.sleep`."""
 
     kind = "sleep"
+    has_effect = False
 
     async def _advance(self) -> None:
         if await self._is_cancelled():
-            await self._record("cancelled")
+            await self._cancel()
         elif self.run.is_eager or rules.is_due(self._progress().until_at, self.run.now()):
             await self._record("value")
         else:
@@ -75,6 +83,7 @@ class EventCall(WaitCall):
     """`durable.wait_for_any`, and so also `durable.wait_for`. It returns the name and the value of the event."""
 
     kind = "wait_for"
+    has_effect = False
 
     def __init__(self, run: DurableRun, driver: Driver, kinds: Mapping[str, Any], timeout: When | None) -> None:
         super().__init__(run, driver, next(iter(kinds)), {}, timeout)
@@ -86,7 +95,7 @@ class EventCall(WaitCall):
             text = "no event can reach a task in eager mode or a plain call; use celeriac.testing.Sandbox"
             self._writer.fail(RuntimeError, self.key, text)
         if await self._is_cancelled():
-            await self._record("cancelled")
+            await self._cancel()
             return
         until_at = self._progress().until_at
         is_due = rules.is_due(until_at, run.now())
@@ -111,7 +120,7 @@ class EventCall(WaitCall):
                 refusal = self._refusal_of(error)
                 self._writer.add(partial(rules.with_refusal, event_id=event.id, refusal=refusal))
                 text = f"passes over an event {event.name!r} and waits for another one: {refusal}"
-                log_tasks.durable_note(self.run.fields, text)
+                self.run.warn(text)
             return False
         return True
 
