@@ -331,7 +331,7 @@ class DurableRun:
             self.transactions = None
             self._raised_errors.clear()
             self.errors.forget()
-            self.sessions.failed_steps.clear()
+            self.sessions.steps_that_raised.clear()
         return ending
 
     def _ending_of_body(self, error: BaseException | None) -> BaseException | None:

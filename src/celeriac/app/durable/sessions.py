@@ -42,7 +42,8 @@ class SessionCheck:
     def __init__(self, *, counts_earlier: bool) -> None:
         self._counts_earlier = counts_earlier
         self._transactions: WeakKeyDictionary[Any, _Transaction] = WeakKeyDictionary()
-        self.failed_steps: set[object] = set()
+        self.steps_that_raised: set[object] = set()
+        """The steps whose functions have raised. `uncommitted_by` has not checked them, so the next wait does."""
         self.sessions: WeakKeyDictionary[Any, ref[Any]] = WeakKeyDictionary()
         """The latest session of each connection."""
         _listen()
@@ -51,7 +52,7 @@ class SessionCheck:
         """Describe a transaction of the caller that must not enclose a durable call, if there is one."""
         _listen()  # the body may have imported SQLAlchemy
         # A refund may follow a failed step at once, but a wait would drop the changes that the step has left.
-        users = [current_caller(), *(self.failed_steps if is_wait else ())]
+        users = [current_caller(), *(self.steps_that_raised if is_wait else ())]
         for holder, transaction in self._open_for(*users):
             if is_in_begin_block(holder) or _has_changes(holder, transaction):
                 return _describe(holder)

@@ -87,7 +87,7 @@ class _Work(DurableCall):
             if run.run.ended_by is not None or self._outcome() is not None:  # the step itself did not fail
                 raise
             failure = unwrap_interrupt(error)
-            run.sessions.failed_steps.add(self)
+            run.sessions.steps_that_raised.add(self)
         else:
             return
         finally:
