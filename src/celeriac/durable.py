@@ -16,7 +16,7 @@ from contextlib import AbstractContextManager
 from functools import wraps
 from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, cast, overload
 
-from celeriac.app.durable.calls import idempotency_key, is_done
+from celeriac.app.durable.calls import idempotency_key, is_changed, is_done
 from celeriac.app.durable.children import WorkflowCall
 from celeriac.app.durable.drivers import BLOCKING, ON_LOOP, Driver, run_blocking
 from celeriac.app.durable.options import Step
@@ -29,12 +29,13 @@ from celeriac.canvas.mapping import as_node
 from celeriac.core.durable import check_name
 from celeriac.model.context import get_current_run
 from celeriac.model.durable import Cancelled, Suspended
-from celeriac.model.errors import JournalLost, WaitTimeout
+from celeriac.model.errors import JournalLost, JournalMismatch, WaitTimeout
 from celeriac.runtime.event_loop import running_loop
 
 __all__ = [
     "Cancelled",
     "JournalLost",
+    "JournalMismatch",
     "Step",
     "Suspended",
     "WaitTimeout",
@@ -45,6 +46,7 @@ __all__ = [
     "await_for",
     "await_for_any",
     "call",
+    "changed",
     "done",
     "key",
     "loop",
@@ -254,10 +256,24 @@ def shielded() -> AbstractContextManager[None]:
     return _current("shielded").branches.shielded()
 
 
+def changed(name: str, /) -> bool:
+    """Return whether to take the new path of a change to the code: False while recorded calls lie ahead.
+
+    The answer is recorded at each use. So in a loop it is False for the cycles that are over, and True from then on.
+
+    Args:
+        name: The name of the change. Give each ``if`` a name of its own.
+
+    Raises:
+        RuntimeError: The caller is a step or a concurrent branch, and not the body itself.
+    """
+    return is_changed(_current(name), name)
+
+
 def done(name: str, /) -> bool:
     """Return whether a call of this name was recorded when the task first asked here.
 
-    New code can use it to recognize the tasks that were already further on.
+    To guard a change to the code, use `changed`.
     """
     return is_done(_current(name), name)
 

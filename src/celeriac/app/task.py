@@ -562,6 +562,9 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         target = task_id or request.id
         if target is None:
             raise RuntimeError(f"{self.name}: update_state() needs a task_id outside of a run")
+        run = get_current_run()
+        if run is not None and run.durable is not None and run.durable.is_dry:
+            return
         own = request if target == request.id else None
         state = state or "PROGRESS"
         traceback = kwargs.get("traceback")

@@ -34,6 +34,8 @@ JOURNAL_S = 30 * 86400.0
 """The lifetime of a journal from its last write."""
 CHECK_PREFIX = "\t"
 """Starts the key of a recorded answer of `durable.done`. No name can contain it."""
+GUARD_PREFIX = 2 * CHECK_PREFIX
+"""Starts that of an answer of `durable.changed`."""
 _PAGE_BYTES = 4096
 _STEP_BYTES = 32
 """The approximate size of a step without its name and value."""
@@ -45,6 +47,8 @@ StepKind = Literal["step", "loop", "sleep", "wait_for", "call", "done"]
 StepOutcome = Literal["value", "error", "timeout", "cancelled", "abandoned"]
 """`cancelled` stands for `durable.Cancelled`, and `abandoned` for a coroutine that the body has cancelled itself."""
 WaitKind = Literal["sleep", "wait_for", "call", "retry", "pause"]
+Place = Literal["body", "branch", "overlap"]
+"""Who has made a call: the body, or another thread or asyncio task. It is `overlap` if both were in a call."""
 Revocation = Literal["", "cancel", "terminate"]
 
 
@@ -71,6 +75,9 @@ class RecordedStep(Struct, frozen=True, gc=False, array_like=True):
     """The name of the event that has ended a wait."""
     failed_members: tuple[int, ...] = ()
     """The members of a call with ``propagate=False`` whose values are error records."""
+    place: Place = "body"
+    is_cleanup: bool = False
+    """Whether it may have undone other steps: it has done work in the handler of an error, or under `shielded`."""
 
 
 class SentCall(Struct, frozen=True, gc=False, array_like=True):
@@ -98,6 +105,7 @@ class OpenStep(Struct, frozen=True, omit_defaults=True):
     """Its error. That is recorded for good once the body goes on, and forgotten if it ends the run."""
     is_reopened: bool = False
     """Whether its error has ended a run, so that the retry of the task tries it again at once."""
+    place: Place = "body"
 
 
 class Event(Struct, frozen=True, gc=False, array_like=True):
@@ -375,6 +383,13 @@ def with_step(journal: Journal, key: str, step: RecordedStep) -> Journal:
 def with_open_step(journal: Journal, key: str, begun: OpenStep) -> Journal:
     """Record the progress of a step: a deadline, a cursor, a retry or an error that may not be caught."""
     return replace(journal, open_steps={**journal.open_steps, key: begun})
+
+
+def without_open_step(journal: Journal, key: str, begun: OpenStep) -> Journal:
+    """Forget a step that has not ended, unless it has made progress since `begun`."""
+    if journal.open_steps.get(key) != begun:
+        return journal
+    return replace(journal, open_steps=_without(journal.open_steps, key))
 
 
 def without_errors(journal: Journal) -> Journal:

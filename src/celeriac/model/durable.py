@@ -104,6 +104,8 @@ class DurableControl(Protocol):
 
     new_steps: list[tuple[str, float]]
     """The names of the steps that this run has recorded, with their durations in seconds."""
+    is_dry: bool
+    """Whether it only checks the code against the journal, and must change nothing."""
 
     @property
     def release_after_s(self) -> float:

@@ -274,6 +274,10 @@ class JournalLost(TaskError):
     """The recorded steps of a durable task are missing from the state store. The task does not start over."""
 
 
+class JournalMismatch(TaskError):
+    """The code of a durable task has left the recorded path. The task stops before any effect, and its body cannot catch it."""
+
+
 class TransactionBroken(TaskError):
     """The body of an atomic task has ended its transaction itself, or has gone on after the transaction failed."""
 

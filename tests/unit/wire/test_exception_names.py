@@ -33,6 +33,7 @@ CELERIAC_ONLY = frozenset(
         errors.Interruption,
         errors.InvalidArgument,
         errors.JournalLost,
+        errors.JournalMismatch,
         errors.TransactionBroken,
         errors.LoginRefused,
         errors.MissingDependency,

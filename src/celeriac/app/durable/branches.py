@@ -18,7 +18,7 @@ from typing import Any
 from msgspec import Struct
 
 from celeriac.app.durable.drivers import Driver
-from celeriac.core.durable import key_of
+from celeriac.core.durable import Place, key_of
 from celeriac.model.context import TASK_SCOPED
 from celeriac.model.errors import WaitTimeout
 from celeriac.runtime.event_loop import running_loop
@@ -81,7 +81,9 @@ class Branches:
         self._outer_error: BaseException | None = None
         self._moments = itertools.count(1)
         self._body_call_moment = 0
+        self._body_use: Use | None = None
         self._last_uses: dict[str, Use] = {}
+        self._open_uses: set[Use] = set()
         self._lock = threading.Lock()
 
     def begin_body(self) -> None:
@@ -120,11 +122,13 @@ class Branches:
                 raise ValueError(
                     "two concurrent branches use this name; add what tells them apart, such as an item's id"
                 )
-            if branch is self.body:
-                self._body_call_moment = next(self._moments)
             occurrence = self.occurrences(name) + 1
             use = Use(name, occurrence, key_of(name, occurrence), branch)
+            if branch is self.body:
+                self._body_call_moment = next(self._moments)
+                self._body_use = use
             self._last_uses[name] = use
+            self._open_uses.add(use)
             return use
 
     def next_key(self, name: str) -> str:
@@ -137,6 +141,13 @@ class Branches:
     def end_use(self, use: Use) -> None:
         """Note that a call has returned or raised."""
         use.end_moment = next(self._moments)
+        self._open_uses.discard(use)
+
+    def place_of(self, use: Use) -> Place:
+        """Return the place of a call that has not returned."""
+        if use.branch is self.body:
+            return "body" if len(self._open_uses) == 1 else "overlap"
+        return "overlap" if self._body_use in self._open_uses else "branch"
 
     def has_used(self, key: str) -> bool:
         """Return whether this run has reached the entry with this key."""

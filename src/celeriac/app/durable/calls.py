@@ -7,8 +7,10 @@ A replay finds the outcome already there, so the body sees the same values as in
 from __future__ import annotations
 
 import hashlib
+import sys
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, ClassVar, NoReturn
 from uuid import UUID
 
@@ -21,9 +23,20 @@ from celeriac.app.durable.options import StepRetries
 from celeriac.app.durable.run import DurableRun, StepRetry, Suspension
 from celeriac.app.durable.writer import describe
 from celeriac.core import durable as rules
-from celeriac.core.durable import CHECK_PREFIX, OpenStep, Payload, RecordedStep, StepKind, StepOutcome
-from celeriac.model.durable import Cancelled, Revoked
-from celeriac.model.errors import DecodeError, WaitTimeout
+from celeriac.core.durable import (
+    CHECK_PREFIX,
+    GUARD_PREFIX,
+    OpenStep,
+    Payload,
+    Place,
+    RecordedStep,
+    StepKind,
+    StepOutcome,
+)
+from celeriac.model.durable import Cancelled, Revoked, Suspended
+from celeriac.model.errors import DecodeError, JournalMismatch, WaitTimeout
+
+_POLL_S = 0.01
 
 
 class DurableCall(ABC):
@@ -72,6 +85,8 @@ class DurableCall(ABC):
         except ValueError as error:
             raise ValueError(self.describe(error)) from None
         try:
+            self._check_entry()
+            await self._check_path()
             run.record_caught_errors(branch)
             step = await self._reach_outcome()
             if run.branches.has_others or step.after:
@@ -146,7 +161,6 @@ class DurableCall(ABC):
         return step if progress is None else progress.raised
 
     async def _reach_outcome(self) -> RecordedStep:
-        self._check_entry()
         step = self._outcome()
         abandoned_step = None
         if step is not None and step.outcome == "abandoned":
@@ -155,6 +169,9 @@ class DurableCall(ABC):
             abandoned_step = step
         try:
             while step is None or step is abandoned_step:
+                if self.run.is_dry:
+                    self._writer.ending = self._writer.ending or Suspended()
+                    await self.run.stop(self._driver)
                 await self._advance()
                 step = self._outcome()
         except BaseException as error:
@@ -184,6 +201,39 @@ class DurableCall(ABC):
         if entry is not None:
             self._started_at = entry.started_at
 
+    async def _check_path(self) -> None:
+        """Fail the task if changed code would do work for the past here, or would skip work that is due."""
+        replay = self.run.replay
+        is_in_body = self._use.branch is self.run.branches.body
+        problem = None
+        if is_in_body:
+            problem = replay.problem_of_record(self._use)
+            replay.note_call(self.key, is_wait=self.is_wait)
+        is_work = self._outcome() is None
+        if is_work:
+            problem = await self._problem_of_work("body" if is_in_body else "branch")
+        if problem is not None and self.run.branches.is_handling_failure():  # that error is the likely cause
+            error = sys.exc_info()[1]
+            text = f"the body has raised {type(error).__name__}, and this call is in its handler; {problem}"
+            self._writer.fail(JournalMismatch, self.key, text, cause=error)
+        if problem is not None:
+            self._writer.fail(JournalMismatch, self.key, problem)
+        if is_work and is_in_body:
+            replay.end()
+
+    async def _problem_of_work(self, place: Place) -> str | None:
+        """Like `Replay.problem_of_work`, but give the other branches time to reach their entries."""
+        run = self.run
+        is_concurrent = run.replay.is_concurrent or run.branches.has_others or run.branches.body.caller is None
+        # Counting the turns keeps a blocked event loop from using up the time.
+        for _ in range(round(GRACE_S / _POLL_S) if is_concurrent else 0):
+            if run.replay.problem_of_work(place) is None:
+                return None
+            await self._driver.sleep(_POLL_S)
+            if run.is_ending:
+                await run.stop(self._driver)
+        return run.replay.problem_of_work(place)
+
     def _error_of(self, step: RecordedStep) -> BaseException:
         if step.outcome == "cancelled":
             self.run.cancelled_calls.append(self._use)
@@ -209,7 +259,7 @@ class DurableCall(ABC):
 
     def _keep_open(self, **changes: Any) -> OpenStep:
         """Update this call's progress, and queue it for the next write."""
-        progress = replace(self._progress(), **changes)
+        progress = replace(self._progress(), place=self.run.branches.place_of(self._use), **changes)
         self._writer.keep_open(self.key, progress)
         return progress
 
@@ -236,7 +286,17 @@ class DurableCall(ABC):
         previous_key = self._latest_key() if run.branches.has_others else ""
         run.order.last_key = self.key
         run.note_step_end(self.key)
-        return RecordedStep(self.kind, self._started_at, run.now(), outcome, payload, previous_key, **fields)
+        return RecordedStep(
+            self.kind,
+            self._started_at,
+            run.now(),
+            outcome,
+            payload,
+            after=previous_key,
+            place=run.branches.place_of(self._use),
+            is_cleanup=self._is_cleanup and self.has_effect,
+            **fields,
+        )
 
     def _latest_key(self) -> str:
         if self.run.order.last_key is not None:
@@ -281,17 +341,34 @@ def current_step(run: DurableRun) -> DurableCall | None:
 
 
 def is_done(run: DurableRun, name: str) -> bool:
-    """Implement `durable.done`. The answer is saved with the next write; until then, a replay computes the same one."""
-    writer = run.writer
-    if run.transactions is None or current_step(run) is not None or run.is_ending:
+    """Implement `durable.done`."""
+    if run.transactions is None or current_step(run) is not None:
         return _is_recorded(run, name)
+    return _recorded_answer(run, CHECK_PREFIX, name, partial(_is_recorded, run, name))
+
+
+def is_changed(run: DurableRun, name: str) -> bool:
+    """Implement `durable.changed`."""
+    if run.transactions is None or current_step(run) is not None or run.branches.current() is not run.branches.body:
+        text = (
+            "only the body itself can ask durable.changed; ask before the step or the branches, and pass the answer on"
+        )
+        run.writer.fail(RuntimeError, name, text)
+    return _recorded_answer(run, GUARD_PREFIX, name, lambda: run.replay.key_ahead() is None)
+
+
+def _recorded_answer(run: DurableRun, prefix: str, name: str, answer: Callable[[], bool]) -> bool:
+    """Return the first answer at this use of a name. It is saved with the next write; until then, a replay computes it."""
+    if run.is_ending:
+        return answer()
+    writer = run.writer
     branch = run.branches.current()
     # Concurrent branches may ask about the same name, so skip the check in `begin_use`.
-    key = run.branches.next_key(CHECK_PREFIX + name)
+    key = run.branches.next_key(prefix + name)
     step = writer.step(key)
     if step is None:
         run.record_caught_errors(branch)
-        step = RecordedStep("done", run.now(), run.now(), payload=writer.encode(name, _is_recorded(run, name)))
+        step = RecordedStep("done", run.now(), run.now(), payload=writer.encode(name, answer()))
         writer.record(key, step)
     return bool(writer.decode(name, step.payload))
 

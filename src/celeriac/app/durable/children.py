@@ -23,7 +23,7 @@ from celeriac.logs import tasks as log_tasks
 from celeriac.model.call import RequestFields
 from celeriac.model.canvas import Group, Node
 from celeriac.model.durable import Caller
-from celeriac.model.errors import ChordError, DecodeError
+from celeriac.model.errors import ChordError, DecodeError, JournalMismatch
 from celeriac.model.ids import new_id, new_seed
 from celeriac.model.result_handle import tuple_if_handle
 from celeriac.result import allow_join_result
@@ -102,6 +102,10 @@ class WorkflowCall(WaitCall):
         outcomes: Sequence[MemberOutcome | None],
         errors: Mapping[int, Exception],
     ) -> None:
+        for error in errors.values():
+            if isinstance(error, JournalMismatch):  # that task has only stopped, so this one must not undo its own work
+                self._keep_open(is_reopened=True)
+                self._writer.fail(JournalMismatch, self.key, f"a task that it has called has stopped: {error}")
         if retryable_errors := self._to_retry(errors, progress.retries):
             error = self._error_of_call(sent_call, retryable_errors)
             await self._retry(error, retries_of(self.run.task, self._options), progress.until_at)

@@ -20,6 +20,7 @@ from celeriac.app.durable.branches import Branch, Branches, EndOrder, Use
 from celeriac.app.durable.continuations import as_continuation, delayed, encode_continuation, next_run_of
 from celeriac.app.durable.drivers import ON_LOOP, Driver
 from celeriac.app.durable.errors import RecordedErrors
+from celeriac.app.durable.replay import Replay
 from celeriac.app.durable.sessions import SessionCheck
 from celeriac.app.durable.unawaited import UnawaitedCalls
 from celeriac.app.durable.writer import JournalWriter, describe
@@ -27,7 +28,7 @@ from celeriac.app.open_transactions import TransactionCheck
 from celeriac.app.retry import collect_retry
 from celeriac.canvas.children import Children
 from celeriac.client.journals.index import add_to_index, remove_from_index
-from celeriac.client.journals.store import StoredJournal, UnstoredJournal
+from celeriac.client.journals.store import JournalCopy, StoredJournal, UnstoredJournal
 from celeriac.client.protocols import TaskLike
 from celeriac.core import durable as rules
 from celeriac.core.durable import CHECK_PREFIX, Payload, Wait, WaitKind
@@ -38,7 +39,7 @@ from celeriac.model import states
 from celeriac.model.call import Call, RequestFields
 from celeriac.model.context import Run, amend_fields, await_body, environment_of
 from celeriac.model.durable import TICKET_HEADER, Cancelled, OnRecord, RecordPoint, Revoked, Suspended
-from celeriac.model.errors import CeleriacError, EncodeError, Reject, Retry
+from celeriac.model.errors import CeleriacError, EncodeError, JournalMismatch, Reject, Replaced, Retry
 from celeriac.model.ids import new_id
 from celeriac.model.result_handle import tuple_if_handle
 from celeriac.runtime.event_loop import running_loop
@@ -85,9 +86,11 @@ class DurableRun:
         self.run = run
         self.is_eager = isinstance(stored, UnstoredJournal)
         """Whether it runs in its sender's process, where it cannot be suspended."""
+        self.is_dry = isinstance(stored, JournalCopy)
         self.writer = JournalWriter(stored, task.name, self._fresh_s())
         self.errors = RecordedErrors(self.writer)
         self.branches = Branches()
+        self.replay = Replay(self.writer, self.branches)
         self.order = EndOrder()
         self.unawaited = UnawaitedCalls()
         self.new_steps: list[tuple[str, float]] = []
@@ -277,7 +280,7 @@ class DurableRun:
         """End the run if an ``except`` clause may have missed an error, before `branch` makes a call or the body ends."""
         if (
             not self.errors.is_watching
-            or self.is_eager
+            or (self.is_eager and not self.is_dry)
             or self.writer.ending is not None
             or self.run.ended_by is not None
         ):
@@ -340,6 +343,8 @@ class DurableRun:
             self.run.retry_calls.clear()
             call.coroutine.close()  # avoids Python's "never awaited" warning
             return RuntimeError(describe(self.task.name, call.name, call.problem))
+        if (mismatch := self._mismatch_at_end(error)) is not None:
+            return JournalMismatch(f"task {self.task.name}, {mismatch}")
         if error is None:
             return Revoked() if self.cancelled_calls and not self.run.retry_calls else None
         if _is_cancellation(error):
@@ -347,6 +352,15 @@ class DurableRun:
             return Revoked()
         _, original_error = self._raised_errors.get(id(error), (None, error))
         return BaseException.with_traceback(original_error, error.__traceback__)  # includes the body's frames
+
+    def _mismatch_at_end(self, error: BaseException | None) -> str | None:
+        """Return why the body must not return or be replaced here, which would start the tasks that follow it."""
+        if isinstance(error, Replaced) and (problem := self.replay.problem_of_work()):
+            return f"replace(): {problem}"
+        is_success = error is None and not self.run.retry_calls and self.writer.journal.result is None
+        if is_success and (problem := self.replay.skipped_cleanup()):
+            return f"at its end: {problem}"
+        return None
 
     def _write_end(self, value: Any, ending: BaseException | None) -> BaseException | None:
         suspension = self._suspension
@@ -381,7 +395,7 @@ class DurableRun:
     def _warn_of_missed_steps(self) -> None:
         keys = (key for key in self.writer.stored.steps if not key.startswith(CHECK_PREFIX))
         if missed_keys := [key for key in keys if not self.branches.has_used(key)]:
-            text = f"has not reached the recorded steps {missed_keys!r:.1000}; a step that is renamed runs again"
+            text = f"has not reached the recorded steps {missed_keys!r:.1000}"
             self.warn(text)
 
     def _write_suspension(self, suspension: Suspension, ending: Suspended) -> BaseException:

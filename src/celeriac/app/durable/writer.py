@@ -201,9 +201,10 @@ class JournalWriter:
         self.abort(Reject(reason, requeue=True))
         raise Suspended
 
-    def fail(self, kind: type[Exception], key: object, problem: object) -> NoReturn:
+    def fail(self, kind: type[Exception], key: object, problem: object, cause: BaseException | None = None) -> NoReturn:
         """Fail the task without an automatic retry."""
         self.ending = kind(describe(self._task, key, problem))
+        self.ending.__cause__ = cause
         raise Suspended
 
     # Values

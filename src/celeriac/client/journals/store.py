@@ -261,6 +261,15 @@ class UnstoredJournal(StoredJournal):
         self._remember(replace(journal, steps={}), None)
 
 
+class JournalCopy(UnstoredJournal):
+    """A copy in memory of a journal and its pages, for a replay that does no work."""
+
+    def __init__(self, stored: StoredJournal) -> None:
+        super().__init__(stored.app, stored.journal.task, stored.task_id)
+        self.journal = replace(stored.journal, pages=())
+        self.steps = dict(stored.steps)
+
+
 def find_stored(app: AppLike, task_id: str, task: str | None = None, *, is_encrypted: bool = True) -> StoredJournal:
     """Read and return the journal of a task, which is empty if there is none.
 
