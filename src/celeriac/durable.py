@@ -283,6 +283,9 @@ def key(name: str | Step, /) -> str:
 
     It derives from the task's name and id, the step's name and the number of its use. So it is the same in every attempt
     and replay, and after ``celeriac retry --from``.
+
+    The key changes only when a step of exactly this name has run. If it is asked for again before that, and passed to a
+    second step of another name, the task fails with RuntimeError.
     """
     text, _ = _parts_of(name)
     return idempotency_key(_current(text), text)

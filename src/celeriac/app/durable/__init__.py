@@ -5,6 +5,7 @@
 - `calls` has the base class of durable calls; `steps`, `waits` and `children` have its subclasses.
 - `branches` assigns keys to the calls of concurrent threads and asyncio tasks, and replays the order of their returns.
 - `replay` stops a run whose code has left the recorded path, and `dry_run` finds that out before a deploy.
+- `keys` derives idempotency keys.
 - `errors` rebuilds recorded errors, and checks that the same ``except`` clauses catch them.
 - `writer` collects the changes of the journal and writes them.
 - `drivers` lets functions and coroutines share one implementation.

@@ -6,19 +6,17 @@ A replay finds the outcome already there, so the body sees the same values as in
 
 from __future__ import annotations
 
-import hashlib
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, ClassVar, NoReturn
-from uuid import UUID
 
-import msgspec
 from msgspec.structs import replace
 
 from celeriac.app.durable.branches import GRACE_S, Branch, Use, running_step
 from celeriac.app.durable.drivers import Driver, is_asyncio_cancellation
+from celeriac.app.durable.keys import ADVICE
 from celeriac.app.durable.options import StepRetries
 from celeriac.app.durable.run import DurableRun, StepRetry, Suspension
 from celeriac.app.durable.writer import describe
@@ -54,6 +52,8 @@ class DurableCall(ABC):
     """Whether it waits for something outside the run."""
     has_effect: ClassVar[bool] = True
     """Whether it does any work. Such a call may be a refund."""
+    _arguments: object = ()
+    """What it passes to the user's code."""
     _use: Use
     _is_cleanup: bool
     """Whether it is exempt from a cancellation."""
@@ -87,6 +87,7 @@ class DurableCall(ABC):
         try:
             self._check_entry()
             await self._check_path()
+            self._check_idempotency_keys()
             run.record_caught_errors(branch)
             step = await self._reach_outcome()
             if run.branches.has_others or step.after:
@@ -233,6 +234,11 @@ class DurableCall(ABC):
             if run.is_ending:
                 await run.stop(self._driver)
         return run.replay.problem_of_work(place)
+
+    def _check_idempotency_keys(self) -> None:
+        problem = self.run.keys.note_call(self.key, self._arguments)
+        if problem is not None and self._outcome() is None:
+            self._writer.fail(RuntimeError, self.key, problem)
 
     def _error_of(self, step: RecordedStep) -> BaseException:
         if step.outcome == "cancelled":
@@ -381,8 +387,10 @@ def _is_recorded(run: DurableRun, name: str) -> bool:
 def idempotency_key(run: DurableRun, name: str) -> str:
     """Implement `durable.key`."""
     step = current_step(run)
-    occurrence = step.occurrence if step is not None and step.name == name else run.branches.occurrences(name) + 1
-    stored = run.writer.stored
-    parts = (run.task.name, stored.task_id, stored.journal.nesting, name, occurrence)
-    digest = hashlib.blake2b(msgspec.msgpack.encode(parts), digest_size=16).digest()
-    return str(UUID(bytes=digest, version=4))
+    if step is not None and step.name == name:
+        return run.keys.derive(name, step.occurrence)
+    if step is not None:  # a replay does not get here, so a second use after a wait could not be detected
+        run.warn(
+            f"asks for durable.key({name!r}) in the step {step.key!r}, so other steps may get the same key; {ADVICE}"
+        )
+    return run.keys.request(name, run.branches.occurrences(name) + 1)

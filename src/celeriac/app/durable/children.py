@@ -53,6 +53,7 @@ class WorkflowCall(WaitCall):
             warn_of_unused_retries(run.task, name, options)
         self._app = run.task.app
         self._node = node
+        self._arguments = node
         self._members = workflows.members_of(node)
         self._is_group = isinstance(node, Group)
         self._propagates = propagate

@@ -20,6 +20,7 @@ from celeriac.app.durable.branches import Branch, Branches, EndOrder, Use
 from celeriac.app.durable.continuations import as_continuation, delayed, encode_continuation, next_run_of
 from celeriac.app.durable.drivers import ON_LOOP, Driver
 from celeriac.app.durable.errors import RecordedErrors
+from celeriac.app.durable.keys import ADVICE, IdempotencyKeys
 from celeriac.app.durable.replay import Replay
 from celeriac.app.durable.sessions import SessionCheck
 from celeriac.app.durable.unawaited import UnawaitedCalls
@@ -91,6 +92,7 @@ class DurableRun:
         self.errors = RecordedErrors(self.writer)
         self.branches = Branches()
         self.replay = Replay(self.writer, self.branches)
+        self.keys = IdempotencyKeys(task.name, stored)
         self.order = EndOrder()
         self.unawaited = UnawaitedCalls()
         self.new_steps: list[tuple[str, float]] = []
@@ -370,6 +372,8 @@ class DurableRun:
             except (CeleriacError, Reject, TypeError, ValueError) as error:  # its messages cannot be sent
                 self.run.retry_calls.clear()
                 ending = error
+        if self.keys.pending and (ending is None or isinstance(ending, Replaced)):
+            self.warn(f"has asked for the keys of {[*self.keys.pending]!r:.1000}, but ran no such step; {ADVICE}")
         self.writer.add(rules.without_errors)
         if self.is_eager or (isinstance(ending, Reject) and ending.requeue):
             self.writer.save()

@@ -52,6 +52,7 @@ class _Work(DurableCall):
         self._function = function
         self._args = args
         self._kwargs = kwargs
+        self._arguments = (args, kwargs)
         _require_function(name, function)
         self._converters = converters_of(function)
         self._has_attempted = False
