@@ -104,6 +104,8 @@ class DurableControl(Protocol):
 
     new_steps: list[tuple[str, float]]
     """The names of the steps that this run has recorded, with their durations in seconds."""
+    follows_retry: bool
+    """Whether the task has waited for a retry, so that its stored state is RETRY."""
     is_dry: bool
     """Whether it only checks the code against the journal, and must change nothing."""
 

@@ -56,6 +56,7 @@ class _Claim(Struct):
     admission: Admission = Admission.RUN
     is_of_other_task: bool = False
     """Whether the first journal of the id belongs to a task of another name."""
+    follows_retry: bool = False
 
     def apply_to_first(self, journal: Journal) -> Journal | None:
         """Like `apply`, for the id's first journal. If another task owns it, add this task to its `others`."""
@@ -68,6 +69,7 @@ class _Claim(Struct):
         """Set `admission`, and return the journal to write, if any: claimed, renewed, or with the final state."""
         claimant = self.claimant
         final_state = self.job.final_state
+        self.follows_retry |= journal.wait is not None and journal.wait.kind == "retry"
         if self.job.is_cancelled:
             journal = rules.revoked(journal, "cancel") or journal
         self.admission = rules.admit(journal, claimant, self.now)
@@ -120,7 +122,11 @@ def begin_run(task: TaskLike, fields: RequestFields, job: DurableJob) -> Durable
         return None
     if claim.admission is not Admission.RUN:
         return _keep_waiting(stored, claim)
-    return _REVOKE if stored.journal.token != claim.token else DurableRun(task, run, stored, job.on_record)
+    if stored.journal.token != claim.token:
+        return _REVOKE
+    durable_run = DurableRun(task, run, stored, job.on_record)
+    durable_run.follows_retry = claim.follows_retry
+    return durable_run
 
 
 def _claimant_of(fields: RequestFields, job: DurableJob) -> Claimant:

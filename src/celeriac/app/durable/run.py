@@ -87,6 +87,7 @@ class DurableRun:
         self.run = run
         self.is_eager = isinstance(stored, UnstoredJournal)
         """Whether it runs in its sender's process, where it cannot be suspended."""
+        self.follows_retry = False
         self.is_dry = isinstance(stored, JournalCopy)
         self.writer = JournalWriter(stored, task.name, self._fresh_s())
         self.errors = RecordedErrors(self.writer)

@@ -433,6 +433,8 @@ def _report_start(builder: OutcomeBuilder, history: int) -> None:
     tracks_start = builder.env.results.track_started if policy.track_started is None else policy.track_started
     if tracks_start:
         builder.report_start()
+    elif builder.run.durable is not None and builder.run.durable.follows_retry:
+        builder.report_start(states.PENDING)  # a suspension stores no state, so RETRY would outlast the retry
 
 
 def _open_workflow(

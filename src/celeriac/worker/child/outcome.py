@@ -305,12 +305,12 @@ class OutcomeBuilder(Struct, eq=False):
             compression=env.results.compression,
         )
 
-    def report_start(self) -> None:
-        """Write the STARTED record, unless the result is ignored or no writer is set."""
+    def report_start(self, state: str = states.STARTED) -> None:
+        """Write the STARTED or PENDING record, unless the result is ignored or no writer is set."""
         on_started = self.env.on_started
         if on_started is not None and not self.ignored:
             meta = {"pid": os.getpid(), "hostname": self.env.run_environment.hostname}
-            record = encode_state(self._head(), states.STARTED, meta)
+            record = encode_state(self._head(), state, meta if state == states.STARTED else None)
             if self.env.results.written_by_task:  # through the node, it could overwrite the outcome
                 call_with_queries(partial(self._write, record))
             else:
