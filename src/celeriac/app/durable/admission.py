@@ -249,7 +249,8 @@ def begin_eager_run(task: TaskLike, run: Run, earlier_run: Run | None) -> Durabl
         related_run = related_run or caller.durable
         caller = caller.parent
     task_id = run.context.id or new_id()
+    nesting = run.context.replaced_task_nesting
     stored = related_run.writer.stored if isinstance(related_run, DurableRun) else None
     if isinstance(stored, UnstoredJournal):
-        return DurableRun(task, run, stored.of_task(task.name, task_id))
-    return DurableRun(task, run, UnstoredJournal(task.app, task.name, task_id))
+        return DurableRun(task, run, stored.of_task(task.name, task_id, nesting))
+    return DurableRun(task, run, UnstoredJournal(task.app, task.name, task_id, nesting))

@@ -238,15 +238,16 @@ class StoredJournal:
 class UnstoredJournal(StoredJournal):
     """The journal of an eager run or a plain call. It encodes values as a stored one does, and stays in memory."""
 
-    def __init__(self, app: AppLike, task: str, task_id: str) -> None:
+    def __init__(self, app: AppLike, task: str, task_id: str, nesting: int = 0) -> None:
         super().__init__(app, task_id, is_encrypted=False)
+        self.journal = Journal(nesting=nesting)
         self.outcomes: dict[tuple[str, int], Any] = {}
         """The outcomes of the members of its calls, by the id of the call and the number of the member."""
-        self._family: dict[tuple[str, str], UnstoredJournal] = {(task, task_id): self}
+        self._family: dict[tuple[str, str, int], UnstoredJournal] = {(task, task_id, nesting): self}
 
-    def of_task(self, task: str, task_id: str) -> UnstoredJournal:
+    def of_task(self, task: str, task_id: str, nesting: int) -> UnstoredJournal:
         """Return the journal for a retry of this task or for a task that it calls, so that retries replay its steps."""
-        journal = self._family.setdefault((task, task_id), UnstoredJournal(self.app, task, task_id))
+        journal = self._family.setdefault((task, task_id, nesting), UnstoredJournal(self.app, task, task_id, nesting))
         journal._family = self._family  # noqa: SLF001 - same class
         return journal
 
