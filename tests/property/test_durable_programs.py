@@ -59,3 +59,26 @@ def check_promises(execution: Execution, outcome: Outcome) -> None:
             received = [approval for approval in last.events if approval.event == name]
             sent = [approval for approval in execution.sent_events if approval.event == name]
             assert received == sent[: len(received)], "events are lost, repeated or out of order"
+
+
+@pytest.mark.parametrize("seed", range(examples(100)))
+@pytest.mark.parametrize("kind", ["def", "async def"])
+def test_an_edit_between_runs_causes_no_effect_twice_or_for_the_past(kind, seed):
+    program = generate(seed, is_async=kind == "async def", with_edit=True)
+    print(program)
+    expected = Execution(program).run()
+
+    edited = Execution(program, deploys=True)
+    outcome = edited.run()
+    check_promises(edited, outcome)
+    assert outcome == expected
+
+    visits = range(max((run.visits for run in edited.runs.get(TASK_ID, [])), default=0))
+    past_visits = visits[: edited.visits_before_deploy]
+    may_stop = bool(past_visits) and not program.edit.is_guarded
+    if program.edit.kind != "remove" or not may_stop:  # a removal stops the task only if the step was clean-up
+        assert edited.is_rolled_back == may_stop
+    old_visits = visits if edited.is_rolled_back else past_visits
+    old_effects = [] if program.edit.kind == "add" else [("old", visit) for visit in old_visits]
+    new_effects = [] if program.edit.kind == "remove" else [("new", visit) for visit in visits[len(old_visits) :]]
+    assert edited.edit_effects == old_effects + new_effects

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 
 from celeriac import Celeriac, durable, group
 from celeriac.exceptions import ChordError
+from celeriac.model.context import get_current_run
 from celeriac.testing import Sandbox
 from support.durable_programs import LAST_EVENT, TASK_TRIES, UNIT_S, Action, Program
 
@@ -85,7 +86,13 @@ def describe(value: Any) -> str:
 class Execution:
     """One execution of a program. If it is disturbed, it is killed after every record, and gets duplicate messages."""
 
-    def __init__(self, program: Program, *, is_disturbed: bool = False) -> None:
+    def __init__(self, program: Program, *, is_disturbed: bool = False, deploys: bool = False) -> None:
+        self.deploys = deploys
+        """Whether the program's edit is deployed between two runs. If that stops the task, it is rolled back."""
+        self.is_deployed = False
+        self.is_rolled_back = False
+        self.visits_before_deploy: int | None = None
+        self.edit_effects: list[tuple[str, int]] = []
         self.program = program
         self.is_disturbed = is_disturbed
         self.runs: dict[str, list[Run]] = defaultdict(list)
@@ -111,9 +118,15 @@ class Execution:
         def continuation() -> None:
             self.continuations += 1
 
+        @self.app.task(name="retry")
+        def retry() -> None:
+            assert self.app.operations.failures.retry(TASK_ID).count == 1
+
         retries = {"autoretry_for": (ConnectionError,), "max_retries": TASK_TRIES - 1, "default_retry_delay": UNIT_S}
         names = {
-            "durable_task": lambda body: self.app.task(body, name=body.__name__, bind=True, durable=True, **retries),
+            "durable_task": lambda body: self.app.task(
+                body, name=body.__name__, bind=True, durable=True, on_failure=self._roll_back, **retries
+            ),
             "execution": self,
             "plain": plain,
             "durable": durable,
@@ -197,7 +210,24 @@ class Execution:
             continuations=self.continuations,
         )
 
+    def _roll_back(self, error: Exception, *_: Any) -> None:
+        """Resume a task that the edit has stopped, at the same moment, so that its deadlines stay the same."""
+        if isinstance(error, durable.JournalMismatch) and self.is_deployed:
+            self.is_deployed = False
+            self.is_rolled_back = True
+            self.runs[TASK_ID].pop()
+            self.app.tasks["retry"].delay()
+
     def begin(self, task: Any) -> Run:
+        runs = self.runs[task.request.id]
+        if (
+            self.deploys
+            and task.name == "main"
+            and len(runs) == self.program.edit.after_runs
+            and self.visits_before_deploy is None
+        ):
+            self.is_deployed = True
+            self.visits_before_deploy = runs[-1].visits
         self.runs[task.request.id].append(Run(self, task.name))
         return self.runs[task.request.id][-1]
 
@@ -263,6 +293,12 @@ class Run:
         self.seen: list[str] = []
         self.events: list[Approval] = []
         self.is_killed = False
+        self.visits = 0
+        """How often the body has passed the edited place."""
+
+    def visit(self) -> None:
+        if not get_current_run().durable.is_ending:  # a suspension passes through ``finally`` blocks
+            self.visits += 1
 
     def work(self, site: int, key: str, **behavior: Any) -> Work:
         return Work(self.owner, site, key, **behavior)

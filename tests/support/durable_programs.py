@@ -31,12 +31,21 @@ class Action(NamedTuple):
     event: str
 
 
+class Edit(NamedTuple):
+    """A change to one step of the main task. The source has both releases, and asks which is deployed."""
+
+    kind: Literal["add", "rename", "remove"]
+    is_guarded: bool
+    after_runs: int
+
+
 @dataclass
 class Program:
     seed: int
     bodies: dict[str, list[str]] = field(default_factory=dict)
     """The lines of each task. The one that is sent is named main."""
     actions: list[Action] = field(default_factory=list)
+    edit: Edit | None = None
     needs_worker: bool = False
     """Whether it depends on events, time or cancellation, which eager mode lacks."""
 
@@ -45,11 +54,17 @@ class Program:
         return "\n\n".join("\n".join(lines) for lines in self.bodies.values())
 
     def __str__(self) -> str:
-        return "\n".join([f"# seed {self.seed}", self.source, "", *(f"# {action}" for action in self.actions)])
+        return "\n".join(
+            [f"# seed {self.seed}, {self.edit}", self.source, "", *(f"# {action}" for action in self.actions)]
+        )
 
 
-def generate(seed: int, *, is_async: bool) -> Program:
-    return _Generator(seed, is_async).generate()
+def generate(seed: int, *, is_async: bool, with_edit: bool = False) -> Program:
+    generator = _Generator(seed, is_async)
+    program = generator.generate()
+    if with_edit:
+        generator.add_edit()
+    return program
 
 
 def _indented(lines: list[str]) -> list[str]:
@@ -84,6 +99,35 @@ class _Generator:
             self.program.actions.append(Action(at_s, kind, self.chance.choice(EVENTS)))
         self.program.actions.sort(key=lambda action: action.at_s)
         return self.program
+
+    def add_edit(self) -> None:
+        """Make the main task a loop with a sleep in each cycle, and put an edited step before one of its calls."""
+        edit = Edit(
+            self.chance.choice(["add", "rename", "remove"]), self.chance.random() < 0.5, self.chance.randint(1, 3)
+        )
+        self.program.edit = edit
+        steps = {
+            name: self.durable("step", repr(name), "execution.edit_effects.append", f"({name!r}, visit)")
+            for name in ("old", "new")
+        }
+        edited = [
+            "visit = run.visits",
+            f"if execution.is_deployed and {'durable.changed(__name__)' if edit.is_guarded else True}:",
+            f"    {'pass' if edit.kind == 'remove' else steps['new']}",
+            "else:",
+            f"    {'pass' if edit.kind == 'add' else steps['old']}",
+            "run.visit()",
+        ]
+        if self.is_cancelled:  # the cancellation has to reach the same call in both releases
+            edited = ["with durable.shielded():", *_indented(edited)]
+        body = self.program.bodies["main"]
+        cycle = [*body[3:-1], f"    run.waited({self.durable('sleep', repr('cycle'), UNIT_S)})"]
+        position = self.chance.choice(
+            [index for index, line in enumerate(cycle) if "durable." in line and line[-1] != ":"]
+        )
+        margin = cycle[position].removesuffix(cycle[position].lstrip())
+        cycle[position:position] = [margin + line for line in edited]
+        body[3:-1] = _indented(["for _ in range(3):", *cycle])
 
     def task(self, name: str, depth: int) -> None:
         self.program.bodies[name] = [

@@ -17,7 +17,7 @@ from sqlalchemy.orm import Session
 
 from celeriac import Celeriac, group
 from celeriac.client.journals.views import read_journal
-from celeriac.exceptions import TaskRevokedError, TimeLimitExceeded
+from celeriac.exceptions import JournalMismatch, TaskRevokedError, TimeLimitExceeded
 from support.databases import new_url
 from support.events import Listener
 from support.paths import APPS, celery_python
@@ -91,6 +91,37 @@ def test_a_task_survives_a_kill_a_restart_and_a_failure_without_repeating_a_step
     for name, result in results.items():
         eventually(lambda result=result: jobs.app.AsyncResult(result.id).successful(), WAIT_S)
         assert lines(tmp_path / name) == ["first", "dies", "dies", "label", "label", "fails", "fails", "approved 2"]
+
+
+@pytest.mark.parametrize(
+    ("store", "pool"),
+    [
+        ("sqlite", "prefork"),
+        *(pytest.param(*each, marks=PROOF) for each in [("redis", "threads"), ("postgres", "gevent")]),
+    ],
+)
+def test_an_endless_task_keeps_a_short_journal_and_charges_once_through_deploys(cluster, pool, tmp_path):
+    jobs, start = cluster
+    (tmp_path / "release").write_text("first")
+    start("-P", pool)
+    result = jobs.subscription.delay("ledger")
+    waits_at(jobs, result, "renewal")
+    eventually(lambda: result.state == "PENDING", WAIT_S)  # its first step was retried
+
+    (tmp_path / "release").write_text("unguarded")
+    assert result.notify("renewal")
+    assert isinstance(result.get(WAIT_S, propagate=False), JournalMismatch)
+    (tmp_path / "release").write_text("guarded")
+    eventually(lambda: jobs.app.operations.failures.retry(result.id).count, WAIT_S)
+    assert all(result.notify("renewal") for _ in range(8))
+    eventually(lambda: "charge 9" in lines(tmp_path / "ledger"), WAIT_S)
+    waits_at(jobs, result, "renewal")
+    assert [step.name for step in read_journal(jobs.app, result.id).steps] == ["open", "fee", "charge", "renewal"]
+
+    jobs.app.AsyncResult(result.id).revoke()
+    eventually(lambda: jobs.app.AsyncResult(result.id).state == "REVOKED", WAIT_S)
+    months = [f"{name} {month}" for month in range(1, 10) for name in ("fee", "charge")]
+    assert lines(tmp_path / "ledger") == ["charge 0", *months, "close"]
 
 
 def test_a_stopping_worker_suspends_a_loop_after_its_item_and_the_history_says_so(cluster, tmp_path):

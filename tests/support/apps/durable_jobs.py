@@ -179,3 +179,20 @@ async def async_slow_step(file):
         await durable.astep(SLOW, wait)
     except SoftTimeLimitExceeded:
         return "limited"
+
+
+@app.task(durable=True, bind=True, autoretry_for=(KeyError,), default_retry_delay=0)
+def subscription(self, file, first_month=0):
+    """Runs for ever. The file `release` stands for a deploy that adds a fee."""
+    release = Path("release").read_text()
+    try:
+        durable.step("open", fail_once, f"{file}.opened")
+        for month in range(first_month, first_month + 3):
+            if release == "unguarded" or (release == "guarded" and durable.changed("fee")):
+                durable.step("fee", note, file, f"fee {month}")
+            durable.step("charge", note, file, f"charge {month}")
+            durable.wait_for("renewal")
+    except durable.Cancelled:
+        durable.step("close", note, file, "close")
+        raise
+    return self.replace(subscription.s(file, first_month + 3))

@@ -6,6 +6,7 @@ import queue
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext, suppress
 
 import pytest
 
@@ -167,7 +168,7 @@ async def _refund_by_gather(did):
 
 
 def _refund_on_threads(did):
-    with ThreadPoolExecutor(1) as pool:
+    with durable.shielded(), ThreadPoolExecutor(1) as pool:
         for name in ("refund 1", "refund 2"):
             pool.submit(contextvars.copy_context().run, durable.step, name, did, name).result()
 
@@ -192,7 +193,8 @@ def test_a_revocation_does_not_interrupt_the_handling_of_an_error(app, sandbox, 
             await durable.astep("a", asyncio.to_thread, result.revoke)
             raise KeyError
         except KeyError:
-            await refund(did)
+            with durable.shielded():
+                await refund(did)
         await durable.astep("next", did.later, "next")
 
     result = app.task(durable=True, name="task")(awaiting if refund is _refund_by_gather else blocking).delay()
@@ -294,3 +296,56 @@ def test_a_thread_that_is_slower_than_the_others_of_its_pool_is_cancelled_too(ap
     task.delay()
     sandbox.advance(1)
     assert did == [["Cancelled", "Cancelled"]]
+
+
+@pytest.mark.parametrize("wait", WAITS)
+@pytest.mark.parametrize("place", ["timeout", "error", "timeout in an error", "shielded"])
+def test_what_a_revocation_interrupts_in_a_handler(app, sandbox, did, caplog, wait, place):
+    child = app.task(name="child")(int)
+
+    def handle_timeout():
+        try:
+            durable.wait_for("never", timeout=0)
+        except durable.WaitTimeout:
+            WAITS[wait](child)
+
+    def handle_error(handler):
+        try:
+            durable.step("declined", _failing)
+        except ConnectionError:
+            handler()
+
+    places = {
+        "timeout": handle_timeout,
+        "error": lambda: handle_error(lambda: WAITS[wait](child)),
+        "timeout in an error": lambda: handle_error(handle_timeout),
+        "shielded": handle_timeout,
+    }
+
+    def work():
+        with suppress(ConnectionError), durable.shielded() if place == "shielded" else nullcontext():
+            places[place]()
+        did("goes on")
+
+    result = saga(app, did, work).delay()
+    sandbox.advance(10)
+    result.revoke()
+    sandbox.advance(10)
+    result.notify("go")
+    sandbox.advance("1 hour")
+    is_timer = wait in ("sleep", "event")
+    goes_on = place == "shielded" or (place != "timeout" and not is_timer)
+    assert (result.state, did[-1], "ship" in did, "goes on" in did) == ("REVOKED", "refund", False, goes_on)
+    assert caplog.text.count("durable.shielded()") == (is_timer and not goes_on)
+
+
+def test_a_termination_stops_a_shielded_block(app, sandbox, did):
+    def work():
+        with durable.shielded():
+            durable.wait_for("go")
+
+    result = saga(app, did, work).delay()
+    sandbox.drain()
+    result.revoke(terminate=True)
+    sandbox.drain()
+    assert (result.state, did) == ("REVOKED", ["charge"])

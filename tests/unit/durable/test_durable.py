@@ -651,17 +651,17 @@ def test_an_item_that_the_integration_rolls_back_and_repeats_is_not_skipped(app,
     assert did == [0, 1, 1, 2]
 
 
-def test_changed_code_keeps_values_runs_new_steps_and_warns_of_renamed_ones(app, sandbox, did, caplog):
+def test_changed_code_keeps_values_of_moved_steps_and_warns_of_removed_ones(app, sandbox, did, caplog):
     def old():
         durable.step("kept", did, "kept", 1)
         durable.step("old name", did, "old name")
-        durable.wait_for("removed", timeout=60)
+        durable.sleep("nap", 60)
 
     def new():
-        durable.step("added", did, "added")
         if not durable.done("kept"):
             durable.step("only for new tasks", did, "only for new tasks")
-        durable.step("new name", did, "new name")
+        durable.sleep("nap", 60)
+        durable.step("added", did, "added")
         return durable.step("kept", did, "changed", 2)
 
     code = [old]
@@ -669,7 +669,7 @@ def test_changed_code_keeps_values_runs_new_steps_and_warns_of_renamed_ones(app,
     sandbox.drain()
     code.append(new)
     with caplog.at_level(logging.WARNING):
-        assert (result.get(), did) == (1, ["kept", "old name", "added", "new name"])
+        assert (result.get(), did) == (1, ["kept", "old name", "added"])
     assert "has not reached the recorded steps ['old name']" in caplog.text
 
 

@@ -235,3 +235,47 @@ def test_a_long_call_of_a_group_ends_with_its_members_or_at_the_limit(
     value = result.get(propagate=False)
     assert round(sandbox.clock.monotonic() / DAY_S) == expected
     assert value == [None, None] if expected == days else isinstance(value, durable.WaitTimeout)
+
+
+@pytest.mark.parametrize(("tracks_start", "state"), [(False, "PENDING"), (True, "STARTED")])
+def test_a_task_is_no_longer_in_retry_once_its_step_has_succeeded(app, sandbox, did, tracks_start, state):
+    @app.task(durable=True, autoretry_for=(KeyError,), default_retry_delay=10, track_started=tracks_start)
+    def task():
+        durable.step("a", did, "a", None if did else KeyError())
+        durable.wait_for("go")
+
+    result = task.delay()
+    sandbox.advance(5)
+    assert result.state == "RETRY"
+    sandbox.advance(10)
+    assert result.state == state
+
+
+@pytest.mark.parametrize("way", ["delay", "apply"])
+@pytest.mark.parametrize("kind", ["step", "call"])
+def test_the_key_of_an_absent_step_is_not_given_to_two_others(app, sandbox, did, way, kind):
+    pay = app.task(name="pay")(lambda headers: did(headers["key"]))
+
+    @app.task(durable=True)
+    def task():
+        for number in range(3):
+            signature = pay.s(headers={"key": f"shop-{durable.key('pay')}"})
+            getattr(durable, kind)(f"pay {number}", *([signature] if kind == "call" else [did, signature.kwargs]))
+            durable.sleep("nap", 1)
+
+    with pytest.raises(RuntimeError, match=r"'pay 1'.* same idempotency key as 'pay 0'"):
+        getattr(task, way)().get()
+    assert len(did) == 1
+
+
+def test_a_key_may_be_stored_before_its_step_and_other_uses_are_logged(app, sandbox, did, caplog):
+    @app.task(durable=True)
+    def task():
+        for name in ("store", "charge"):
+            durable.step(name, did, durable.key("charge"))
+        durable.step("pay 1", lambda: durable.key("pay"))
+
+    task.delay().get()
+    assert did[0] == did[1]
+    assert "asks for durable.key('pay') in the step 'pay 1'" in caplog.text
+    assert "has asked for the keys of ['pay'], but ran no such step" in caplog.text

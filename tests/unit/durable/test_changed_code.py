@@ -1,0 +1,275 @@
+"""Durable tasks whose code changes while they wait, and the replay that checks a release."""
+
+import asyncio
+import threading
+from functools import partial
+
+import pytest
+
+from celeriac import durable, group
+from celeriac.app.durable.dry_run import find_replay_problem
+from celeriac.client.journals.store import find_stored
+from celeriac.exceptions import JournalMismatch
+
+
+@pytest.fixture
+def release():
+    """The edits that are deployed."""
+    return set()
+
+
+@pytest.fixture
+def retry(app, sandbox):
+    def retry_and_read(result):
+        assert app.operations.failures.retry(result.id).count == 1
+        sandbox.drain()
+        return app.AsyncResult(result.id)
+
+    return retry_and_read
+
+
+@pytest.fixture
+def subscription(app, sandbox, did, release):
+    """A task that has charged for the months 0 to 2 of 5."""
+
+    def step(name, month):
+        durable.step(name, did, f"{name} {month}", KeyError() if f"broken {name}" in release else None)
+
+    @app.task(durable=True, bind=True, name="subscription", autoretry_for=(JournalMismatch,))
+    def task(self):
+        self.update_state(meta=sorted(release))
+        for month in range(5):
+            if "replace" in release and month == 1:
+                return self.replace(task.s())
+            if "fee" in release and ("guard" not in release or durable.changed("fee")):
+                step("fee", month)
+            try:
+                assert "raise" not in release
+                step("bill" if "rename" in release else "charge", month)
+                for _ in range(2 + ("more mail" in release) - ("less mail" in release)):
+                    durable.step("mail", int)
+                if "no log" not in release:
+                    durable.step("log", str, "x" * 2000)  # fills pages
+                durable.sleep("pause" if "rename wait" in release else "month", 100)
+            except Exception:
+                step("refund", month)
+                raise
+        return None
+
+    result = task.delay()
+    sandbox.advance(250)
+    assert did == ["charge 0", "charge 1", "charge 2"]
+    did.clear()
+    return result
+
+
+@pytest.mark.parametrize(
+    ("edit", "text"),
+    [
+        ("fee", "step 'fee': it is new, but this task had already got to 'month#3'"),
+        ("rename", "step 'bill': it is new"),
+        ("rename wait", "step 'pause': it is new"),
+        ("more mail", "step 'mail#7': it is new"),
+        ("less mail", "step 'mail#2': its record is that of an earlier cycle"),
+        ("raise", "step 'refund': the body has raised AssertionError"),
+        ("replace", "replace(): it is new"),
+    ],
+)
+def test_an_unguarded_edit_is_foreseen_and_stops_the_task_until_a_rollback(
+    app, sandbox, did, release, subscription, retry, edit, text
+):
+    release.add(edit)
+    problem = find_replay_problem(find_stored(app, subscription.id))
+    assert text in problem
+    assert "durable.changed" in problem
+    sandbox.advance(100)
+    assert (type(subscription.result), str(subscription.result), did) == (JournalMismatch, problem, [])
+    release.clear()
+    retry(subscription).get()
+    assert did == ["charge 3", "charge 4"]
+
+
+@pytest.mark.parametrize("is_repair", [False, True])
+def test_a_guarded_step_runs_from_the_next_cycle_on(sandbox, did, release, subscription, retry, is_repair):
+    release.update({"fee", "no log"})
+    if is_repair:
+        sandbox.advance(100)
+    release.add("guard")
+    (retry(subscription) if is_repair else subscription).get()
+    assert did == ["fee 3", "charge 3", "fee 4", "charge 4"]
+
+
+def test_a_guarded_step_that_failed_and_was_rolled_back_does_not_run_late(sandbox, did, release, subscription, retry):
+    release.update({"fee", "guard", "broken fee"})
+    sandbox.advance(100)
+    release.clear()
+    result = retry(subscription)
+    release.update({"fee", "guard"})
+    result.get()
+    assert did == ["fee 3", "charge 3", "fee 4", "charge 4"]
+
+
+def test_a_check_runs_no_step_and_writes_nothing_even_if_the_wait_is_over(app, sandbox, did, release, subscription):
+    release.update({"fee", "guard"})
+    sandbox.clock.move_to(400)
+    stored = find_stored(app, subscription.id)
+    journal = stored.journal
+    assert find_replay_problem(stored) is None
+    assert (did, find_stored(app, subscription.id).journal) == ([], journal)
+    assert app.backend.get_task_meta(subscription.id)["result"] == []
+
+
+def test_a_check_reports_a_body_that_raises_hangs_or_is_not_durable(app, sandbox):
+    code = [int]
+
+    @app.task(durable=True, autoretry_for=(ValueError,))
+    async def task():
+        code[-1]()
+        await durable.await_for("go")
+
+    result = task.delay()
+    sandbox.drain()
+    check = partial(find_replay_problem, find_stored(app, result.id))
+    assert check() is None
+    code.append({}.popitem)
+    assert "raises KeyError" in check()
+    code.append(partial(int, "text"))
+    assert "ValueError" in check()
+    gate = threading.Event()
+    code.append(gate.wait)
+    assert "has not ended" in check(timeout_s=0.01)
+    gate.set()
+    task.durable = False
+    assert "no durable task" in check()
+
+
+@pytest.mark.parametrize("rest", ["ship", "ship in a branch", "return"])
+def test_a_retry_does_not_pass_over_a_refund(app, sandbox, did, release, retry, rest):
+    @app.task(durable=True)
+    async def task():
+        await durable.astep("charge", did.later, "charge")
+        try:
+            assert not release
+        except Exception:
+            await durable.astep("refund", did.later, "refund")
+            raise
+        finally:
+            await durable.astep("audit", asyncio.sleep, 0)
+        if rest != "return":
+            shipment = durable.astep("ship", did.later, "ship")
+            await (shipment if rest == "ship" else asyncio.gather(shipment))
+
+    release.add("raise")
+    result = task.delay()
+    sandbox.drain()
+    release.clear()
+    with pytest.raises(JournalMismatch, match="passed over the recorded clean-up 'refund'"):
+        retry(result).get()
+    assert did == ["charge", "refund"]
+    app.operations.durable.retry(result.id, from_step="charge")
+    app.AsyncResult(result.id).get()
+    assert did[2:] == (["charge"] if rest == "return" else ["charge", "ship"])
+
+
+def test_an_eager_retry_does_not_pass_over_a_refund(app, did):
+    @app.task(durable=True, autoretry_for=(AssertionError,))
+    def task():
+        try:
+            assert did
+            durable.step("ship", did, "ship")
+        except AssertionError:
+            durable.step("refund", did, "refund")
+            raise
+
+    assert (type(task.apply().result), did) == (JournalMismatch, ["refund"])
+
+
+def test_a_repair_may_put_a_step_before_the_one_that_has_failed(app, sandbox, did, release, retry):
+    @app.task(durable=True)
+    def task():
+        durable.step("charge", did, "charge")
+        if release:
+            durable.step("pack", did, "pack")
+        durable.step("ship", did, "ship", None if release else KeyError())
+
+    result = task.delay()
+    sandbox.drain()
+    release.add("pack")
+    assert (retry(result).state, did) == ("SUCCESS", ["charge", "ship", "pack", "ship"])
+
+
+def test_a_retry_from_a_removed_wait_goes_on_without_it(app, sandbox, release):
+    task = app.task(durable=True, name="task")(lambda: durable.step("a", int) if release else durable.sleep("nap", 5))
+    result = task.delay()
+    sandbox.drain()
+    release.add("no nap")
+    assert type(result.get(propagate=False)) is JournalMismatch
+    app.operations.durable.retry(result.id, from_step="nap")
+    assert app.AsyncResult(result.id).get() == 0
+
+
+@pytest.mark.parametrize("shape", [lambda signature: signature, lambda signature: group([signature])])
+def test_the_caller_of_a_stopped_task_stops_too_and_resumes_with_it(app, sandbox, did, release, retry, shape):
+    @app.task(durable=True)
+    def child():
+        durable.step("new" if release else "old", did, "charge")
+        durable.sleep("nap", 5)
+
+    @app.task(durable=True, autoretry_for=(Exception,))
+    def parent():
+        try:
+            durable.call("child", shape(child.s()))
+        except Exception:
+            durable.step("refund", did, "refund")
+
+    result = parent.delay()
+    sandbox.drain()
+    release.add("rename")
+    assert type(result.get(propagate=False)) is JournalMismatch
+    release.clear()
+    assert (retry(result).state, did) == ("SUCCESS", ["charge"])
+
+
+async def _ask_in_a_branch():
+    await asyncio.to_thread(durable.changed, "fee")
+
+
+@pytest.mark.parametrize("body", [_ask_in_a_branch, lambda: durable.step("a", durable.changed, "fee")])
+def test_only_the_body_can_ask_for_a_change(app, sandbox, body):
+    with pytest.raises(RuntimeError, match="only the body itself"):
+        app.task(durable=True, name="task")(body).delay().get()
+
+
+@pytest.mark.parametrize("way", ["delay", "apply", "__call__"])
+def test_each_replacement_has_new_steps_and_keys(app, sandbox, did, way):
+    @app.task(durable=True, bind=True)
+    def task(self, month):
+        assert durable.changed("fee")
+        durable.step("charge", did, durable.key("charge"))
+        durable.sleep("month", 100)
+        return self.replace(task.s(month + 1)) if month < 3 else None
+
+    caller = app.task(durable=True, name="caller")(lambda: durable.call("months", task.s(0)))
+    getattr(caller, way)()
+    sandbox.advance(1000)
+    assert len(did) == len(set(did)) == 4
+
+
+@pytest.mark.parametrize("moment", ["in the last step", "between the tasks"])
+def test_a_revocation_reaches_the_replacement(app, sandbox, did, moment):
+    @app.task(durable=True, bind=True)
+    def task(self):
+        try:
+            durable.step("charge", did, "charge")
+            durable.step("last", result.revoke if moment == "in the last step" else int)
+        except durable.Cancelled:
+            durable.step("close", did, "close")
+            raise
+        return self.replace(task.s().set(countdown=10))
+
+    result = task.delay()
+    sandbox.advance(5)
+    if moment == "between the tasks":
+        result.revoke()
+    sandbox.advance(100)
+    assert (result.state, did) == ("REVOKED", ["charge", "close"])
