@@ -35,11 +35,13 @@ def fulfil(order_id: UUID) -> None:
     except payments.CardDeclined:
         durable.step("decline", restock, order_id, Status.PLACED, Status.DECLINED)
     except (durable.WaitTimeout, durable.Cancelled):  # the latter when staff revoke the task
-        durable.step("cancel", cancel, order_id)
-    # The row decides, because the order may have been shipped just as the wait ended.
-    if durable.step("check", is_cancelled, order_id):
-        durable.step("refund", payments.refund, str(order_id), key=durable.key("refund"))
-        durable.step("restock", restock, order_id, Status.CANCELLED, Status.REFUNDED)
+        with durable.shielded():
+            durable.step("cancel", cancel, order_id)
+    with durable.shielded():  # a late revocation must not prevent the refund
+        # The row decides, because the order may have been shipped just as the wait ended.
+        if durable.step("check", is_cancelled, order_id):
+            durable.step("refund", payments.refund, str(order_id), key=durable.key("refund"))
+            durable.step("restock", restock, order_id, Status.CANCELLED, Status.REFUNDED)
 
 
 def charge(order_id: UUID, key: str) -> None:
