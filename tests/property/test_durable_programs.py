@@ -75,7 +75,7 @@ def test_an_edit_between_runs_causes_no_effect_twice_or_for_the_past(kind, seed)
 
     visits = range(max((run.visits for run in edited.runs.get(TASK_ID, [])), default=0))
     past_visits = visits[: edited.visits_before_deploy]
-    may_stop = bool(past_visits) and not program.edit.is_guarded
+    may_stop = bool(edited.visits_before_deploy) and not program.edit.is_guarded
     if program.edit.kind != "remove" or not may_stop:  # a removal stops the task only if the step was clean-up
         assert edited.is_rolled_back == may_stop
     old_visits = visits if edited.is_rolled_back else past_visits
