@@ -12,10 +12,11 @@ signature, and a wait for an event fails the task with RuntimeError.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from contextlib import AbstractContextManager
 from functools import wraps
 from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, cast, overload
 
-from celeriac.app.durable.calls import idempotency_key, is_done
+from celeriac.app.durable.calls import idempotency_key, is_changed, is_done
 from celeriac.app.durable.children import WorkflowCall
 from celeriac.app.durable.drivers import BLOCKING, ON_LOOP, Driver, run_blocking
 from celeriac.app.durable.options import Step
@@ -28,12 +29,13 @@ from celeriac.canvas.mapping import as_node
 from celeriac.core.durable import check_name
 from celeriac.model.context import get_current_run
 from celeriac.model.durable import Cancelled, Suspended
-from celeriac.model.errors import JournalLost, WaitTimeout
+from celeriac.model.errors import JournalLost, JournalMismatch, WaitTimeout
 from celeriac.runtime.event_loop import running_loop
 
 __all__ = [
     "Cancelled",
     "JournalLost",
+    "JournalMismatch",
     "Step",
     "Suspended",
     "WaitTimeout",
@@ -44,9 +46,11 @@ __all__ = [
     "await_for",
     "await_for_any",
     "call",
+    "changed",
     "done",
     "key",
     "loop",
+    "shielded",
     "sleep",
     "step",
     "wait_for",
@@ -243,10 +247,33 @@ async def acall(
     return await _workflow_call(ON_LOOP, name, signature, timeout, propagate).perform()
 
 
+def shielded() -> AbstractContextManager[None]:
+    """Return a context manager in which no durable call raises `Cancelled`. The next call after it does.
+
+    Use it, with a plain ``with`` in coroutines too, for clean-up that waits or that runs steps concurrently. It covers the
+    asyncio tasks that start in it, and the threads that get a copy of its context. It does not hold off a termination.
+    """
+    return _current("shielded").branches.shielded()
+
+
+def changed(name: str, /) -> bool:
+    """Return whether to take the new path of a change to the code: False while recorded calls lie ahead.
+
+    The answer is recorded at each use. So in a loop it is False for the cycles that are over, and True from then on.
+
+    Args:
+        name: The name of the change. Give each ``if`` a name of its own.
+
+    Raises:
+        RuntimeError: The caller is a step or a concurrent branch, and not the body itself.
+    """
+    return is_changed(_current(name), name)
+
+
 def done(name: str, /) -> bool:
     """Return whether a call of this name was recorded when the task first asked here.
 
-    New code can use it to recognize the tasks that were already further on.
+    To guard a change to the code, use `changed`.
     """
     return is_done(_current(name), name)
 
@@ -256,6 +283,9 @@ def key(name: str | Step, /) -> str:
 
     It derives from the task's name and id, the step's name and the number of its use. So it is the same in every attempt
     and replay, and after ``celeriac retry --from``.
+
+    The key changes only when a step of exactly this name has run. If it is asked for again before that, and passed to a
+    second step of another name, the task fails with RuntimeError.
     """
     text, _ = _parts_of(name)
     return idempotency_key(_current(text), text)

@@ -60,7 +60,7 @@ def caller_of(options: Mapping[str, Any]) -> Caller | None:
 class Cancelled(BaseException):
     """A durable call raises this once after the task was revoked. It is no `Exception`.
 
-    Durable calls in ``except`` and ``finally`` blocks then run as usual. The task ends REVOKED, also if it returns.
+    The durable calls after it run as usual, as clean-up. The task ends REVOKED, also if it returns.
     """
 
 
@@ -105,6 +105,10 @@ class DurableControl(Protocol):
 
     new_steps: list[tuple[str, float]]
     """The names of the steps that this run has recorded, with their durations in seconds."""
+    follows_retry: bool
+    """Whether the task has waited for a retry, so that its stored state is RETRY."""
+    is_dry: bool
+    """Whether it only checks the code against the journal, and must change nothing."""
 
     @property
     def release_after_s(self) -> float:

@@ -20,6 +20,8 @@ from celeriac.app.durable.branches import Branch, Branches, EndOrder, Use
 from celeriac.app.durable.continuations import as_continuation, delayed, encode_continuation, next_run_of
 from celeriac.app.durable.drivers import ON_LOOP, Driver
 from celeriac.app.durable.errors import RecordedErrors
+from celeriac.app.durable.keys import ADVICE, IdempotencyKeys
+from celeriac.app.durable.replay import Replay
 from celeriac.app.durable.sessions import SessionCheck
 from celeriac.app.durable.unawaited import UnawaitedCalls
 from celeriac.app.durable.writer import JournalWriter, describe
@@ -27,7 +29,7 @@ from celeriac.app.open_transactions import TransactionCheck
 from celeriac.app.retry import collect_retry
 from celeriac.canvas.children import Children
 from celeriac.client.journals.index import add_to_index, remove_from_index
-from celeriac.client.journals.store import StoredJournal, UnstoredJournal
+from celeriac.client.journals.store import JournalCopy, StoredJournal, UnstoredJournal
 from celeriac.client.protocols import TaskLike
 from celeriac.core import durable as rules
 from celeriac.core.durable import CHECK_PREFIX, Payload, Wait, WaitKind
@@ -38,7 +40,7 @@ from celeriac.model import states
 from celeriac.model.call import Call, RequestFields
 from celeriac.model.context import Run, amend_fields, await_body, environment_of
 from celeriac.model.durable import TICKET_HEADER, Cancelled, OnRecord, RecordPoint, Revoked, Suspended
-from celeriac.model.errors import CeleriacError, EncodeError, Reject, Retry
+from celeriac.model.errors import CeleriacError, EncodeError, JournalMismatch, Reject, Replaced, Retry
 from celeriac.model.ids import new_id
 from celeriac.model.result_handle import tuple_if_handle
 from celeriac.runtime.event_loop import running_loop
@@ -85,9 +87,13 @@ class DurableRun:
         self.run = run
         self.is_eager = isinstance(stored, UnstoredJournal)
         """Whether it runs in its sender's process, where it cannot be suspended."""
+        self.follows_retry = False
+        self.is_dry = isinstance(stored, JournalCopy)
         self.writer = JournalWriter(stored, task.name, self._fresh_s())
         self.errors = RecordedErrors(self.writer)
         self.branches = Branches()
+        self.replay = Replay(self.writer, self.branches)
+        self.keys = IdempotencyKeys(task.name, stored)
         self.order = EndOrder()
         self.unawaited = UnawaitedCalls()
         self.new_steps: list[tuple[str, float]] = []
@@ -135,6 +141,11 @@ class DurableRun:
         """Return the POSIX time."""
         return self.task.app.times.wall()
 
+    def warn(self, text: str) -> None:
+        """Log a warning that follows the task's name and id. A plain call has no id, and logs nothing."""
+        if self.run.context.fields is not None:
+            log_tasks.durable_note(self.fields, text)
+
     # The body
 
     def perform(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
@@ -146,7 +157,7 @@ class DurableRun:
     def enclose(self, body: Callable[[], Any]) -> Any:
         """Call the body, or return a coroutine that awaits it, and record how it has ended."""
         writer = self.writer
-        self._begin_body(None)
+        self._begin_body()
         value = None
         try:
             if writer.journal.result is not None:
@@ -182,7 +193,7 @@ class DurableRun:
         return value
 
     async def _await_with_steps(self, body: Coroutine[Any, Any, Any]) -> Any:
-        self._begin_body(body)
+        self._begin_body()
         self.writer.discount_loop_delay()
         try:
             return await body
@@ -198,10 +209,10 @@ class DurableRun:
         while self.running_keys and self.writer.may_write and time.monotonic() < deadline:
             await ON_LOOP.sleep(_STEPS_POLL_S)
 
-    def _begin_body(self, coroutine: Coroutine[Any, Any, Any] | None) -> None:
+    def _begin_body(self) -> None:
         self.transactions = TransactionCheck(cast("Any", self.task.app))
         if self.task.custom_call is None:
-            self.branches.begin_body(coroutine)
+            self.branches.begin_body()
 
     async def _wait_for_steps(self, driver: Driver) -> None:
         while self.running_keys and self.writer.may_write and self.run.interrupted_by is None:
@@ -272,7 +283,7 @@ class DurableRun:
         """End the run if an ``except`` clause may have missed an error, before `branch` makes a call or the body ends."""
         if (
             not self.errors.is_watching
-            or self.is_eager
+            or (self.is_eager and not self.is_dry)
             or self.writer.ending is not None
             or self.run.ended_by is not None
         ):
@@ -282,7 +293,7 @@ class DurableRun:
                 self.writer.add(partial(rules.with_class_replays, count=self.writer.journal.class_replays + 1))
                 self._suspension = Suspension()
                 self.writer.ending = Suspended("to replay with the class of an error loaded")
-            elif branch is self.branches.body and not self.branches.is_handling_error(branch):
+            elif branch is self.branches.body and not self.branches.is_handling_error():
                 self.errors.forget()
 
     def has_raised(self, error: BaseException) -> bool:
@@ -326,7 +337,7 @@ class DurableRun:
             self.transactions = None
             self._raised_errors.clear()
             self.errors.forget()
-            self.sessions.failed_steps.clear()
+            self.sessions.steps_that_raised.clear()
         return ending
 
     def _ending_of_body(self, error: BaseException | None) -> BaseException | None:
@@ -335,6 +346,8 @@ class DurableRun:
             self.run.retry_calls.clear()
             call.coroutine.close()  # avoids Python's "never awaited" warning
             return RuntimeError(describe(self.task.name, call.name, call.problem))
+        if (mismatch := self._mismatch_at_end(error)) is not None:
+            return JournalMismatch(f"task {self.task.name}, {mismatch}")
         if error is None:
             return Revoked() if self.cancelled_calls and not self.run.retry_calls else None
         if _is_cancellation(error):
@@ -342,6 +355,15 @@ class DurableRun:
             return Revoked()
         _, original_error = self._raised_errors.get(id(error), (None, error))
         return BaseException.with_traceback(original_error, error.__traceback__)  # includes the body's frames
+
+    def _mismatch_at_end(self, error: BaseException | None) -> str | None:
+        """Return why the body must not return or be replaced here, which would start the tasks that follow it."""
+        if isinstance(error, Replaced) and (problem := self.replay.problem_of_work()):
+            return f"replace(): {problem}"
+        is_success = error is None and not self.run.retry_calls and self.writer.journal.result is None
+        if is_success and (problem := self.replay.skipped_cleanup()):
+            return f"at its end: {problem}"
+        return None
 
     def _write_end(self, value: Any, ending: BaseException | None) -> BaseException | None:
         suspension = self._suspension
@@ -351,6 +373,8 @@ class DurableRun:
             except (CeleriacError, Reject, TypeError, ValueError) as error:  # its messages cannot be sent
                 self.run.retry_calls.clear()
                 ending = error
+        if self.keys.pending and (ending is None or isinstance(ending, Replaced)):
+            self.warn(f"has asked for the keys of {[*self.keys.pending]!r:.1000}, but ran no such step; {ADVICE}")
         self.writer.add(rules.without_errors)
         if self.is_eager or (isinstance(ending, Reject) and ending.requeue):
             self.writer.save()
@@ -376,8 +400,8 @@ class DurableRun:
     def _warn_of_missed_steps(self) -> None:
         keys = (key for key in self.writer.stored.steps if not key.startswith(CHECK_PREFIX))
         if missed_keys := [key for key in keys if not self.branches.has_used(key)]:
-            text = f"has not reached the recorded steps {missed_keys!r:.1000}; a step that is renamed runs again"
-            log_tasks.durable_note(self.fields, text)
+            text = f"has not reached the recorded steps {missed_keys!r:.1000}"
+            self.warn(text)
 
     def _write_suspension(self, suspension: Suspension, ending: Suspended) -> BaseException:
         task = self.task

@@ -52,6 +52,7 @@ class _Work(DurableCall):
         self._function = function
         self._args = args
         self._kwargs = kwargs
+        self._arguments = (args, kwargs)
         _require_function(name, function)
         self._converters = converters_of(function)
         self._has_attempted = False
@@ -87,7 +88,7 @@ class _Work(DurableCall):
             if run.run.ended_by is not None or self._outcome() is not None:  # the step itself did not fail
                 raise
             failure = unwrap_interrupt(error)
-            run.sessions.failed_steps.add(self)
+            run.sessions.steps_that_raised.add(self)
         else:
             return
         finally:
