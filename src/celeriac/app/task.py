@@ -47,6 +47,7 @@ from celeriac.client.unawaited import logged_unless_awaited
 from celeriac.core.options import TASK_OPTIONS
 from celeriac.core.prepare import ArgumentCheck
 from celeriac.core.retry import Attempt, GiveUp, backoff_s, decide_retry, retries_automatically
+from celeriac.core.unfit import as_unfit
 from celeriac.model.atomic import AtomicCall
 from celeriac.model.blobs import BodyOffloader
 from celeriac.model.call import RequestFields
@@ -834,6 +835,8 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         run = get_current_run()
         if run is not None and run.durable is not None and run.durable.has_raised(error):
             return error
+        if run is not None and as_unfit(run, error) is not None:
+            return error
         if self.batching is not None and self.request.called_directly:  # each item decides, by its own count
             return error
         import random  # imported lazily: rarely needed
@@ -976,6 +979,12 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             except Exception:
                 object.__setattr__(self, "_annotations", object())  # so that the next use raises too, or undoes them
                 raise
+
+    @property
+    def may_change_arguments(self) -> bool:
+        """Whether a call that does not fit the function's signature may run nevertheless."""
+        is_enclosed = self._calls_itself or hasattr(self.run, "__wrapped__") or "before_start" in self.own_hooks
+        return is_enclosed and not self._checks_arguments
 
     def models(self) -> TaskModels | None:
         """Return the converters for the models in the task's annotations, or None if there are none."""

@@ -74,6 +74,7 @@ def worker_config(
         soft_time_limit_s=_first(soft_time_limit, conf.seconds("task_soft_time_limit")) or None,
         prefetch_multiplier=_first(prefetch_multiplier, conf["worker_prefetch_multiplier"]),
         task_unknown=conf["task_unknown"],
+        unfit_wait_s=0.0 if conf["task_unknown"] == "fail" else conf.seconds("task_unfit_wait_s") or 0.0,
         records_describe_call=bool(conf["result_extended"]),
         crash_limit=conf["task_crash_limit"],
     )

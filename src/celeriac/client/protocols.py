@@ -75,6 +75,11 @@ class TaskLike(Runnable, Protocol):
         """Return the name to show for a call, or None to use the task's name."""
         ...
 
+    @property
+    def may_change_arguments(self) -> bool:
+        """Whether a call that does not fit the function's signature may run nevertheless."""
+        ...
+
     def check_call_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         """Raise TypeError if `apply_async` would refuse these arguments."""
         ...

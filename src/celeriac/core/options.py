@@ -16,6 +16,7 @@ from celeriac.model.iso import parse_iso
 from celeriac.model.message import PRIORITY_MAX
 from celeriac.model.policy import TaskPolicy
 from celeriac.model.tolerance import convert_or_raise, refuse_or_warn, warn_no_effect
+from celeriac.model.unfit import UNFIT_PROPERTY
 
 CALL_OPTIONS: frozenset[str] = frozenset(
     {
@@ -373,7 +374,9 @@ def carried_properties(properties: Mapping[str, Any]) -> Mapping[str, Any]:
     Properties that other libraries name like a call option, such as ``queue``, are dropped so that they are not
     mistaken for one.
     """
-    return {name: value for name, value in properties.items() if name in _CARRIED or name not in _KNOWN}
+    carried = {name: value for name, value in properties.items() if name in _CARRIED or name not in _KNOWN}
+    carried.pop(UNFIT_PROPERTY, None)
+    return carried
 
 
 TRANSIENT = 1

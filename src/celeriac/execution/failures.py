@@ -122,7 +122,7 @@ def require_fit(size: int, size_max: int | None, what: str) -> None:
 
 def exception_of(final: FinalState) -> BaseException:
     """Create the exception that a final state names."""
-    cls = getattr(errors, final.error)
+    cls = TypeError if final.error == "TypeError" else getattr(errors, final.error)
     exc: BaseException = cls(*final.args)
     return exc
 

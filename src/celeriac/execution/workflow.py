@@ -56,6 +56,7 @@ from celeriac.model.handling import call_while_handling
 from celeriac.model.message import Message, Record
 from celeriac.model.result_handle import tuple_if_handle
 from celeriac.model.run import ChordCounter, Outcome, Runnable
+from celeriac.model.unfit import UNFIT_PROPERTY
 from celeriac.wire.exceptions import caught_error_record, format_exception
 from celeriac.wire.records import RecordHead
 from celeriac.wire.serialization.serializers import JSON
@@ -244,6 +245,8 @@ class Workflow(Struct, eq=False):
         is_ordinary = not isinstance(error, (CeleriacError, Interruption)) or isinstance(error, _ORDINARY_ERRORS)
         if isinstance(error, TimeLimitExceeded):
             is_ordinary = policy.acks_on_timeout is not False
+        elif isinstance(error, TypeError):
+            is_ordinary = UNFIT_PROPERTY not in self.fields.properties
         if state != states.FAILURE or not is_ordinary or policy.acks_on_failure is False:
             return results.dead_expires_s or _UNLIMITED_S
         with suppress(TypeError):  # the task has changed `throws` since it was checked

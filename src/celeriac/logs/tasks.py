@@ -34,6 +34,7 @@ LOG_RETRY = "Task %(name)s[%(id)s] retry: %(exc)s"
 LOG_IGNORED = "Task %(name)s[%(id)s] ignored"
 LOG_SUSPENDED = "Task %(name)s[%(id)s] suspended %(reason)s"
 LOG_DURABLE = "Task %(name)s[%(id)s] %(reason)s"
+LOG_UNFIT = "Task %(name)s[%(id)s] is parked for a worker whose task fits its arguments: %(reason)s"
 LOG_REJECTED = "Task %(name)s[%(id)s] rejected: %(exc)s"
 LOG_NOT_RESENT = "Task %(name)s[%(id)s] raised Retry without calling retry(): nothing was sent again"
 LOG_NOT_RETRIED = (
@@ -203,6 +204,11 @@ def message_postponed(message_id: str, task: str, error: BaseException) -> None:
     """Log that a message is requeued because a store that it needs is unavailable."""
     data = {"id": message_id, "name": task, "exc": format_exception(error)}
     _write(logging.WARNING, "task.data_unavailable", LOG_PUT_OFF, data)
+
+
+def call_unfit(fields: RequestFields, problem: str) -> None:
+    """Log that a task's function has refused the arguments of a call."""
+    _write(logging.WARNING, "task.unfit", LOG_UNFIT, _data(fields, reason=on_one_line(problem)))
 
 
 def commit_found(task_id: str, task: str) -> None:

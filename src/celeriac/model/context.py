@@ -40,6 +40,8 @@ class RunEnvironment(Struct, frozen=True):
     """Returns whether the worker's shutdown has begun."""
     virtual_clock: Clock | None = None
     """The clock of a sandbox, on which its time limits run."""
+    parks_unfit_calls: bool = False
+    """Whether a call that does not fit its task's signature is left for another worker."""
 
 
 class Context:

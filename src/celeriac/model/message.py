@@ -195,7 +195,7 @@ class ErrorSummary(Struct, frozen=True, gc=False, array_like=True):
 class Bury(Struct, frozen=True, gc=False, tag="bury", array_like=True):
     """The verdict that moves a message to the dead letters, with a reason.
 
-    `parked` marks a message that waits for a worker that knows its task. It has not failed, and `BrokerAdmin.revive`
+    `parked` marks a message that waits for a worker that can run it. It has not failed, and `BrokerAdmin.revive`
     requeues it by task name. `crashed` adds a final crash to its crash count. `by_task` means that the task itself
     failed or rejected the message, which a queue with a dead-letter policy of its own may deliver again.
     """

@@ -240,6 +240,8 @@ class EnginePolicy(Struct, frozen=True, gc=False):
     """Messages per slot, which are never handed back. None adapts the prefetch, and 0 uses `depth_max`."""
     task_unknown: str = "park"
     """The handling of unregistered tasks: `park`, or `fail` to record NotRegistered as Celery does."""
+    unfit_wait_s: float = 3600.0
+    """How long a call that does not fit its task's signature is parked. With 0 it fails like any other run."""
     records_describe_call: bool = False
     """Whether a result has its task's name and arguments, which only a child can decode, even if the task never ran."""
     crash_limit: int = 3

@@ -235,6 +235,11 @@ class Runnable(WorkflowTask, Protocol):
     preload_function: Callable[[], object] | None
 
     @property
+    def run(self) -> Callable[..., Any]:
+        """The task's function, with its decorators."""
+        ...
+
+    @property
     def own_hooks(self) -> frozenset[str]:
         """The names of the hooks that the task defines. Only these are called."""
         ...

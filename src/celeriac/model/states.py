@@ -14,7 +14,7 @@ IGNORED = "IGNORED"
 SUSPENDED = "SUSPENDED"
 """The state of a run after which a durable task waits. It is never the state of a result."""
 SKIPPED = "SKIPPED"
-"""What a child reports for a message of a durable task that it has settled without a run. Observers never see it."""
+"""What a child reports for an unfit call, or a durable task's message that needs no run. Observers never see it."""
 
 READY_STATES = frozenset({SUCCESS, FAILURE, REVOKED})
 UNREADY_STATES = frozenset({PENDING, RECEIVED, STARTED, REJECTED, RETRY})

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime, timezone
 from functools import cache
@@ -40,6 +40,7 @@ _LISTENS_MAX_S = 600
 WarningKind = Literal[
     "no_consumer",
     "late_queue",
+    "parked_tasks",
     "long_run",
     "lost_worker",
     "no_scheduler",
@@ -79,7 +80,7 @@ class HealthOperations:
         found: list[HealthWarning] = []
         running = cache(lambda: self._running(timeout_s))
         checks: tuple[tuple[str, Callable[[], Sequence[HealthWarning]]], ...] = (
-            ("queues", lambda: [*self._of_queues(timeout_s), *self._of_late_queues(running)]),
+            ("queues", lambda: self._of_queues(timeout_s, running)),
             ("runs", lambda: self._of_runs(running())),
             ("workers", lambda: self._of_workers(timeout_s)),
             ("schedules", self.of_schedules),
@@ -122,8 +123,15 @@ class HealthOperations:
         text = f"Workers were lost without shutting down: {listed}."
         return [HealthWarning("lost_worker", text, [each.name for each in lost])] if lost else []
 
-    def _of_queues(self, timeout_s: float | None) -> Sequence[HealthWarning]:
-        ready = {depth.queue: depth.ready for depth in self._queues.list() if depth.ready}
+    def _of_queues(
+        self, timeout_s: float | None, running: Callable[[], Sequence[ActiveTask]]
+    ) -> Sequence[HealthWarning]:
+        depths = self._queues.list()
+        ready = {depth.queue: depth.ready for depth in depths if depth.ready}
+        parked = {depth.queue: depth.parked for depth in depths if depth.parked}
+        return [*self._of_consumers(ready, timeout_s), *self._of_late_queues(running), *_of_parked(parked)]
+
+    def _of_consumers(self, ready: Mapping[str, int], timeout_s: float | None) -> Sequence[HealthWarning]:
         # A worker that has just shut down counts too, because in a deploy its successor is starting.
         now = time.time()
         records = self._workers.records()
@@ -190,6 +198,15 @@ class HealthOperations:
         names = [name for name, _ in recent.most_common()]
         text = f"Failures are rising: {amount} in the last 5 minutes, mostly of the task {names[0]}."
         return [HealthWarning("failures_rising", text, names)]
+
+
+def _of_parked(parked: Mapping[str, int]) -> Sequence[HealthWarning]:
+    listed = _listed([f"{name} ({count:,} parked)" for name, count in parked.items()])
+    text = (
+        f"Tasks are parked, because workers do not know their names or arguments, in queues: {listed}. "
+        "`celeriac -A APP queues dead` shows the reasons."
+    )
+    return [HealthWarning("parked_tasks", text, list(parked))] if parked else []
 
 
 class _Failures(NamedTuple):

@@ -68,6 +68,7 @@ _STATES = {
     "superseded": REVOKED,
     "suspended": SUSPENDED,
     "unknown_task": "PARKED",
+    "unfit_call": "PARKED",
     "dead_letter": "DEAD",
     "earlier_step": PENDING,
 }

@@ -54,6 +54,7 @@ class _Kind(NamedTuple):
 _KINDS: dict[WarningKind, _Kind] = {
     "no_consumer": _Kind("queues", "Tasks no longer wait without a worker in"),
     "late_queue": _Kind("queues", "Tasks no longer wait too long in"),
+    "parked_tasks": _Kind("queues", "Tasks are no longer parked in"),
     "long_run": _Kind("runs", "Tasks no longer run too long:"),
     "lost_worker": _Kind("workers", "Lost workers are back, replaced or dismissed:"),
     "no_scheduler": _Kind("schedules", "Schedules no longer lack a scheduler", is_by_name=False),

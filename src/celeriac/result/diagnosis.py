@@ -28,6 +28,7 @@ from celeriac.model.ports import (
     Broker,
 )
 from celeriac.model.ports.lanes import Lane
+from celeriac.model.unfit import UNFIT_BYTES
 from celeriac.model.urls import mask_url
 from celeriac.settings.serializers import key_ring_names
 from celeriac.wire.protocol2 import decode_head, decode_request
@@ -62,10 +63,10 @@ _WORKFLOW_SEARCH_S = 2.0
 Kind = Literal[
     "finished", "running", "reserved", "queued", "not_due", "paused", "limited", "no_worker", "unknown_task",
     "in_order", "earlier_step", "step_failed", "group", "dead_letter", "not_searched", "not_found", "superseded",
-    "suspended",
+    "suspended", "unfit_call",
 ]  # fmt: skip
 
-_NEEDS_ACTION = frozenset({"no_worker", "paused", "unknown_task", "dead_letter"})
+_NEEDS_ACTION = frozenset({"no_worker", "paused", "unknown_task", "unfit_call", "dead_letter"})
 """The reasons that last until somebody acts."""
 _UNCOMMITTED = "the caller is inside a transaction, and a task sent there starts only after the commit; wait after it"
 
@@ -551,11 +552,13 @@ def _describe_wait(journal: JournalView | None) -> str:
 
 def _describe_dead(letter: DeadLetter) -> Reason:
     if letter.parked:
-        return _describe_parked(letter.message)
+        return _describe_parked(letter.message, letter.reason)
     return Reason("dead_letter", f"is a dead letter of queue {letter.message.queue!r}: {letter.reason}")
 
 
-def _describe_parked(message: Message) -> Reason:
+def _describe_parked(message: Message, reason: str = "its arguments do not fit the worker's task") -> Reason:
+    if UNFIT_BYTES in message.properties:
+        return Reason("unfit_call", f"is parked in queue {message.queue!r}: {reason}")
     text = f"is parked in queue {message.queue!r}: the worker that received it has no task named {message.task!r}"
     return Reason("unknown_task", text)
 

@@ -630,6 +630,7 @@ class Sandbox:
             options = {"hostname": "celery@sandbox", "pool": "prefork", "concurrency": 1, "prefetch_multiplier": 1}
             config = app.worker_config(**{**options, **self._worker})
             config = replace(config, results=replace(config.results, is_disabled=False))  # the store is the sandbox's
+            config = replace(config, policy=replace(config.policy, unfit_wait_s=0.0))  # there is no other worker
             config = with_pools_of(config, (task.policy for task in tasks.values()))
             queues = config.queues if "queues" in self._worker else None
             broker = self._worker_broker()

@@ -32,6 +32,7 @@ from celeriac.client.protocols import TaskLike
 from celeriac.core import durable as rules
 from celeriac.core.durable import CHECK_PREFIX, Payload, Wait, WaitKind
 from celeriac.core.execute import raised_outcome
+from celeriac.core.unfit import as_unfit
 from celeriac.execution.coroutines import run_in_thread
 from celeriac.logs import tasks as log_tasks
 from celeriac.model import states
@@ -310,7 +311,7 @@ class DurableRun:
         self.check_error_classes()
         if writer.ending is not None:
             run.retry_calls.clear()
-        ending = writer.ending or self._ending_of_body(body_error)
+        ending = writer.ending or as_unfit(run, body_error) or self._ending_of_body(body_error)
         try:
             if run.ended_by is not None and ending is not None:  # the node decides how the task ends
                 ending = ending if isinstance(ending, type(run.ended_by)) else run.ended_by

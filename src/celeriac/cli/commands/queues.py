@@ -51,7 +51,7 @@ delayed  waits for its ETA or its retry
 running  is run by a worker, or claimed for its next free slot
 failed   raised an exception and is kept; see `celeriac failures`
 dead     given up; `dead` shows the reason, `celeriac retry` runs it again
-parked   the task is not registered; runs when a worker registers it
+parked   unknown task or unfit arguments; waits for a worker with other code
 paused   workers do not consume from the queue
 
 \b

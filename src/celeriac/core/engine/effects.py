@@ -53,7 +53,7 @@ class SettleItem(Struct, frozen=True, gc=False):
     ended: FinalState | None = None
     """The final state that the engine decided, for task events. Unlike `final`, it is set even if it is not stored."""
     is_move: bool = False
-    """Whether the follow-up is the same message in another lane, so that the task has neither run nor ended."""
+    """Whether the message is only set aside, in another lane or as unfit, so that the task has neither run nor ended."""
 
 
 class RecordStart(Struct, frozen=True, gc=False):

@@ -49,10 +49,11 @@ from celeriac.core.engine.state import (
     InFlightJob,
     StepOutput,
 )
+from celeriac.core.engine.unfit import on_unfit
 from celeriac.core.engine.waits import stop_waiting
 from celeriac.model.message import Bury, Release
 from celeriac.model.policy import TaskPolicy
-from celeriac.model.states import FAILURE, RETRY, REVOKED, SUCCESS
+from celeriac.model.states import FAILURE, RETRY, REVOKED, SKIPPED, SUCCESS
 
 ALARMS_MANY = 1024
 """The number of alarms above which stale ones are pruned."""
@@ -107,6 +108,8 @@ def _settle_finished(state: EngineState, job: InFlightJob, event: JobFinished, n
     elif event.state == REVOKED and job.task.is_durable and not job.is_failure_path:
         final = job.final or revocation_of(job.arrival.delivery, job.head, job.task, now) or REVOKED_FINAL
         schedule_failure_path(state, out, now, job, ACK, final, again=True)
+    elif event.state == SKIPPED and isinstance(event.verdict, Bury):
+        on_unfit(state, job, event.verdict.reason, event.records, now, out)
     else:
         verdict = event.verdict
         # The failure path of an atomic task reports SUCCESS if it finds that the task had committed.

@@ -360,6 +360,7 @@ class EngineState:
         "spawns",
         "stopping",
         "tasks",
+        "unfit_calls",
         "unknown_noted",
         "waits_note_at",
         "waits_noted",
@@ -425,6 +426,8 @@ class EngineState:
         self.waits_noted = False
         self.code = 0
         self.exited = False
+        self.unfit_calls: dict[tuple[str, float], str] = {}
+        """Why calls do not fit this worker's tasks, by task id and `UnfitMark.since_at`."""
         self.unknown_noted: dict[str, float] = {}
         self.wake_at: float | None = None
 

@@ -9,6 +9,7 @@ The message is settled as follows (the options are Celery's):
 | FAILURE (also a soft time limit) | ack; `acks_on_failure=False`: dead letter | FAILURE |
 | ``Reject(requeue=True)`` | requeued at once, not counted | FAILURE |
 | ``Reject(requeue=False)`` | FAILURE, dead letter | FAILURE |
+| arguments that do not fit (the node decides) | parked for a while, then FAILURE and dead letter | the same |
 | retry that cannot be encoded | FAILURE, dead letter | FAILURE |
 | message body or workflow that cannot be decoded | FAILURE, dead letter | FAILURE |
 | an error while the outcome is processed | FAILURE, ack | - |
@@ -70,6 +71,7 @@ from celeriac.model.policy import TaskPolicy
 from celeriac.model.run import ExceptionInfo, JobResult, Outcome, Runnable
 from celeriac.model.shield import Guard
 from celeriac.model.task_exit import reported_error
+from celeriac.model.unfit import UNFIT_PROPERTY
 from celeriac.pools.meters import ThreadMeter
 from celeriac.wire.exceptions import format_exception, shown_error
 from celeriac.wire.ipc import JobFrame
@@ -421,7 +423,9 @@ def _is_superseded(builder: OutcomeBuilder, history: int) -> bool:
     policy = builder.policy
     if policy.is_durable or (policy.is_atomic and history):  # it has to go on from what it has recorded
         return False
-    return bool(builder.fields.retries or history) and builder.run.task.is_superseded(builder.fields)
+    fields = builder.fields
+    is_repeat = bool(fields.retries or history) or UNFIT_PROPERTY in fields.properties
+    return is_repeat and builder.run.task.is_superseded(fields)
 
 
 def _report_start(builder: OutcomeBuilder, history: int) -> None:
@@ -485,7 +489,7 @@ def _consult_store(
         durable_job = DurableJob(
             final_state=None if final is None else final.state,
             is_cancelled=slot.is_cancelled,
-            is_redelivered=history > 0,
+            is_redelivered=history > 0 or UNFIT_PROPERTY in fields.properties,
             on_record=builder.env.on_record,
         )
         return _open_journal(tasks, builder, durable_job) or final

@@ -66,6 +66,7 @@ def make_env(
         soft_time_limit_s=config.policy.soft_time_limit_s,
         is_stopping=is_stopping,
         virtual_clock=clock,
+        parks_unfit_calls=config.policy.unfit_wait_s > 0,
     )
     env = ProcessEnv(run_environment, config.results, tasks=tasks, clock=clock)
     env.log_lines_max = config.log_lines_max

@@ -16,6 +16,7 @@ from msgspec import Struct
 from celeriac.core.engine.settle import failure_of
 from celeriac.core.execute import raised_outcome, release
 from celeriac.core.keys import argument_values, text_of
+from celeriac.core.unfit import as_unfit
 from celeriac.execution.chords import retry_backend_call
 from celeriac.execution.failures import (
     failure_record,
@@ -60,6 +61,7 @@ from celeriac.model.policy import KeyArgument, TaskPolicy
 from celeriac.model.result_handle import ResultHandle, tuple_if_handle
 from celeriac.model.run import JobResult, Outcome, OutcomeSummary
 from celeriac.model.task_exit import TerminateExit, reported_error
+from celeriac.model.unfit import UnfitCall
 from celeriac.runtime.off_loop import call_with_queries
 from celeriac.system.fork import after_fork
 from celeriac.system.processes import exit_forked_task
@@ -102,6 +104,7 @@ class OutcomeBuilder(Struct, eq=False):
     follow_ups: list[Message] = []
     unsendable: BaseException | None = None
     requeue_after_s: float = 0.0
+    has_reported_start: bool = False
 
     def finalize(self, outcome: Outcome) -> Outcome:
         """Encode the outcome. An encoding error turns it into a failure.
@@ -112,6 +115,9 @@ class OutcomeBuilder(Struct, eq=False):
             exit_forked_task(outcome.raised)  # before its hooks run twice, and its end is logged twice
         if outcome.state != states.SUCCESS:
             outcome = self._after_interrupt(outcome)
+            if unfit := as_unfit(self.run, outcome.raised):
+                release(outcome.raised)
+                return raised_outcome(unfit, outcome.runtime_s)
         if self.run.retry_calls:
             outcome = self._encode_retries(outcome)
         if not LINKS.isdisjoint(self.run.context.__dict__):
@@ -250,6 +256,8 @@ class OutcomeBuilder(Struct, eq=False):
         return outcome.state != states.SUCCESS and (bool(self.fields.chain) or workflow.calls_in_place())
 
     def _is_final_reject(self, outcome: Outcome) -> bool:
+        if isinstance(outcome.raised, UnfitCall):
+            return False
         return self.policy.acks_late is False or not (isinstance(outcome.raised, Reject) and outcome.raised.requeue)
 
     def _encode_retries(self, outcome: Outcome) -> Outcome:
@@ -309,6 +317,7 @@ class OutcomeBuilder(Struct, eq=False):
         """Write the STARTED record, unless the result is ignored or no writer is set."""
         on_started = self.env.on_started
         if on_started is not None and not self.ignored:
+            self.has_reported_start = True
             meta = {"pid": os.getpid(), "hostname": self.env.run_environment.hostname}
             record = encode_state(self._head(), states.STARTED, meta)
             if self.env.results.written_by_task:  # through the node, it could overwrite the outcome
@@ -327,7 +336,12 @@ class OutcomeBuilder(Struct, eq=False):
         Call it after `end_workflow`.
         """
         state = outcome.state
-        verdict = ACK if state == states.SUCCESS else self._verdict(outcome)
+        if state == states.SUCCESS:
+            verdict: Verdict = ACK
+        elif isinstance(outcome.raised, UnfitCall):
+            return self._leave_unfit(outcome.raised)
+        else:
+            verdict = self._verdict(outcome)
         summary = self._report(outcome)
         if state == states.REJECTED and self._is_final_reject(outcome):
             state = states.FAILURE
@@ -346,6 +360,13 @@ class OutcomeBuilder(Struct, eq=False):
             summary=summary,
             split=_split_of(self.policy.stats_by, self.fields) if self.policy.stats_by else None,
         )
+
+    def _leave_unfit(self, unfit: UnfitCall) -> JobResult:
+        """Return the result with which the node parks the message."""
+        problem = ENCRYPTED_TEXT if hides_all(self.fields) else reason_of(unfit)
+        log_tasks.call_unfit(self.fields, problem)
+        records = (encode_state(self._head(), states.PENDING),) if self.has_reported_start else ()
+        return JobResult(states.SKIPPED, Bury(problem, parked=True), records=records)
 
     def _report(self, outcome: Outcome) -> OutcomeSummary | None:
         """Log the outcome, and return its summary if that is wanted."""

@@ -92,14 +92,15 @@ def _log_notices(role: str, store: Backend) -> None:
         log.warning("%s: %s", role, notice, extra={"action": "store_notice"})
 
 
-def revive_known(broker: Broker, tasks: Collection[str]) -> None:
-    """Requeue messages that were parked as unregistered and whose task is in `tasks`.
+def revive_known(broker: Broker, tasks: Collection[str]) -> int:
+    """Requeue the parked messages whose task is in `tasks`, and return their number.
 
     Raises:
         OperationalError: The broker is unavailable.
     """
     if broker.admin is None or not broker.may_have_parked():
-        return
+        return 0
     revived = broker.admin.revive(parked_tasks=tuple(tasks))
     if revived:
-        log.info("%d parked messages can run now", revived, extra={"action": "unparked", "data": {"count": revived}})
+        log.debug("Requeued %d parked messages", revived, extra={"action": "unparked", "data": {"count": revived}})
+    return revived

@@ -39,6 +39,10 @@ _RENEWALS_PER_LEASE = 3
 _SWEEP_S = 0.5
 """Seconds between sweeps for the messages of dead nodes."""
 _UNPARK_MAX_S = 5.0
+_UNPARK_PAUSE_S = 2.0
+_UNPARK_PAUSE_MAX_S = 120.0
+_UNPARKS_PER_S = 50
+"""Requeued messages may be parked again at once, so a pause follows that grows with their number."""
 _REPORT_S = 0.25
 """Seconds between reports of running jobs, for stores that cannot read the slot table."""
 _RECEIVE_S = 5.0
@@ -87,8 +91,8 @@ class LeaseOwner(Struct, frozen=True):
     """Returns the keys of the messages whose tasks have been running for a moment."""
     turn_started_at: Callable[[], float]
     """Returns the monotonic time at which the event loop last began a turn."""
-    unpark: Callable[[], object]
-    """Requeues messages that another worker parked as unregistered, if this worker has their task."""
+    unpark: Callable[[], int]
+    """Requeues the parked messages whose task this worker has, and returns their number."""
     give_up: Callable[[], object]
     """Ends the node at once so that another takes over."""
     trimmer: FailureTrimmer | None = None
@@ -213,8 +217,9 @@ class LeaseRenewer(threading.Thread):
             if self._node.trimmer is not None:
                 self._node.trimmer.trim_if_due()
             if now >= self._unpark_at:
-                self._node.unpark()
-                if self._broker.facts.run_tracking != "slot_table":  # only a local store has one
+                if count := self._node.unpark():
+                    self._unpark_at = now + min(_UNPARK_PAUSE_S + count / _UNPARKS_PER_S, _UNPARK_PAUSE_MAX_S)
+                elif self._broker.facts.run_tracking != "slot_table":  # only a local store has one
                     # A new worker checks at once. Older ones back off to spare a remote server.
                     self._unpark_at = now + self._unpark_backoff.next_delay()
         except SchemaTooNew as exc:

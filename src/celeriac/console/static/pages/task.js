@@ -18,6 +18,7 @@ const REASONS = {
   limited: ["Held back by a limit", "wait"],
   no_worker: ["No worker", "warn"],
   unknown_task: ["Unknown task name", "warn"],
+  unfit_call: ["Arguments do not fit", "warn"],
   suspended: ["Suspended", "wait"],
   in_order: ["Waiting for earlier tasks with its key", "wait"],
   earlier_step: ["Waiting for an earlier step", "wait"],

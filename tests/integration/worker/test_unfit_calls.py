@@ -1,0 +1,132 @@
+"""Calls that do not fit the signature that their task has in a worker, as in a rolling deploy."""
+
+from contextlib import closing
+
+import pytest
+
+from celeriac import chord
+from support.paths import APPS
+from support.reruns import never_rerun
+from support.waiting import WAIT_S, eventually
+from support.workers import Site
+
+NEW = {"RELEASE": "new"}
+FRENCH = {"language": "fr"}
+KINDS = [
+    "plain",
+    "coroutine",
+    "retrying",
+    "decorated",
+    "enclosed",
+    "enclosed_coroutine",
+    "awaited",
+    "validated",
+    "once",
+]
+
+
+@pytest.fixture
+def site(request, tmp_path):
+    broker = getattr(request, "param", "sqlite")
+    url = "" if broker == "sqlite" else request.getfixturevalue(f"{broker}_url")
+    with closing(Site(tmp_path, APPS / "release_jobs.py", url)) as site:
+        yield site
+
+
+def step(site, name, *args, **kwargs):
+    return site.app.signature(f"release_jobs.{name}", args, kwargs)
+
+
+def await_parked(site, result):
+    def reason():
+        found = site.app.operations.tasks.why(result.id)
+        return found.kind == "unfit_call" and found.text
+
+    return eventually(reason)
+
+
+@pytest.mark.parametrize(
+    ("site", "pool"),
+    [
+        ("sqlite", "prefork"),
+        ("redis", "threads"),
+        ("rabbit", "prefork"),
+        pytest.param("postgres", "prefork", marks=pytest.mark.proof),
+        *(pytest.param("sqlite", pool, marks=pytest.mark.proof) for pool in ("solo", "asyncio", "gevent")),
+    ],
+    indirect=["site"],
+)
+def test_an_unfit_call_waits_for_a_worker_that_it_fits(site, pool):
+    kinds = KINDS if site.url.startswith("amqp") else [*KINDS, "durable"]
+    results = {kind: site.send(kind, kind, kwargs=FRENCH) for kind in kinds}
+    results["chain"] = (step(site, "echo", "chain") | step(site, "plain", **FRENCH) | step(site, "echo")).delay()
+    old = site.start_worker("-c", "1", "-P", pool)
+    eventually(lambda: old.output().count("is parked for a worker") == len(results))
+    assert "unexpected keyword argument 'language'" in await_parked(site, results["once"])
+    eventually(lambda: {result.state for result in results.values()} == {"PENDING"})
+    eventually(lambda: "parked_tasks" in {each.kind for each in site.app.operations.health.warnings()})
+    assert old.stop() == 0
+    assert old.output().count("is parked for a worker") == len(results)
+
+    site.start_worker("-c", "1", "-P", pool, environment=NEW)
+    assert [result.get(WAIT_S) for result in results.values()] == list(results)
+    with never_rerun():
+        assert sorted(site.lines("runs")) == sorted(results)
+        assert site.lines("hooks") == []
+
+
+def test_only_a_call_that_the_function_refuses_is_parked(site):
+    site.start_worker("-c", "1")
+    assert site.send("supplied").get(WAIT_S) == "supplied"
+    assert site.send("removed", "ann", kwargs=FRENCH).get(WAIT_S) == "ann"
+    for task in ("recursive", "calling"):
+        with pytest.raises(TypeError, match="positional argument"):
+            site.send(task, "ann").get(WAIT_S)
+
+
+@pytest.mark.parametrize("site", ["sqlite", pytest.param("redis", marks=pytest.mark.proof)], indirect=True)
+def test_a_parked_call_keeps_its_place_in_the_order_and_can_be_revoked(site):
+    first = site.send("ordered", "ann", kwargs=FRENCH)
+    second = site.send("ordered", "ann")
+    revoked = [site.send(kind, kind, kwargs=FRENCH) for kind in ("plain", "durable")]
+    old = site.start_worker("-c", "1")
+    for result in (first, *revoked):
+        await_parked(site, result)
+    eventually(lambda: site.app.operations.tasks.why(second.id).first_id == first.id)
+    for result in revoked:
+        result.revoke()
+    assert old.stop() == 0
+    assert site.lines("runs") == []
+
+    site.start_worker("-c", "1", environment=NEW)
+    second.get(WAIT_S)
+    assert first.state == "SUCCESS"
+    eventually(lambda: {result.state for result in revoked} == {"REVOKED"})
+    assert site.lines("runs") == ["ann", "ann"]
+
+
+def test_after_its_time_an_unfit_call_fails_and_can_be_retried(site):
+    old = site.start_worker("-c", "1", environment={"UNFIT_WAIT_S": "0.5"})
+    errback = step(site, "plain", "errback").set(immutable=True)
+    results = [site.send(kind, kind, kwargs=FRENCH, link_error=errback) for kind in ("retrying", "once", "durable")]
+    joined = chord([step(site, "once", "member", **FRENCH), step(site, "echo", 1)], step(site, "echo")).delay()
+    for result in results:
+        with pytest.raises(TypeError, match=r"'language'.*task_unfit_wait_s"):
+            result.get(WAIT_S)
+    with pytest.raises(TypeError, match="task_unfit_wait_s"):
+        joined.get(WAIT_S)
+    eventually(lambda: site.lines("runs") == ["errback"] * 3)
+    assert old.stop() == 0
+    assert site.lines("hooks") == ["failure TypeError"] * 4
+
+    retried = site.cli("retry", "--all", "--yes")
+    assert retried.returncode == 0, retried.stderr
+    site.start_worker("-c", "1", environment=NEW)
+    values = [site.app.AsyncResult(result.id).get(WAIT_S) for result in (*results, joined)]
+    assert values == ["retrying", "once", "durable", ["member", 1]]
+
+
+def test_with_task_unknown_fail_an_unfit_call_is_not_parked(site):
+    site.start_worker("-c", "1", environment={"TASK_UNKNOWN": "fail"})
+    with pytest.raises(TypeError, match=r"unexpected keyword argument 'language'$"):
+        site.send("plain", "ann", kwargs=FRENCH).get(WAIT_S)

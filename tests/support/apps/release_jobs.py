@@ -1,0 +1,105 @@
+"""Two releases of an app. With RELEASE=new, its tasks have the further parameter `language`."""
+
+import functools
+import os
+from pathlib import Path
+
+from celeriac import Celeriac, Task, durable
+
+app = Celeriac("release_jobs", task_track_started=True)
+app.conf.task_unfit_wait_s = float(os.environ.get("UNFIT_WAIT_S", "3600"))
+app.conf.task_unknown = os.environ.get("TASK_UNKNOWN", "park")
+
+
+def note(file, line):
+    with Path(file).open("a") as opened:
+        opened.write(f"{line}\n")
+    return line
+
+
+if os.environ.get("RELEASE") == "new":
+
+    def greet(user, language="en"):
+        return note("runs", user)
+
+    async def greet_later(user, language="en"):
+        return note("runs", user)
+
+    def greet_in_step(user, language="en"):
+        return durable.step("greet", note, "runs", user)
+else:
+
+    def greet(user):
+        return note("runs", user)
+
+    async def greet_later(user):
+        return note("runs", user)
+
+    def greet_in_step(user):
+        return durable.step("greet", note, "runs", user)
+
+
+def decorated(function, *supplied):
+    @functools.wraps(function)
+    def call(*args, **kwargs):
+        return function(*supplied, *args, **kwargs)
+
+    return call
+
+
+class Hooked(Task):
+    def on_failure(self, exc, *_):
+        note("hooks", f"failure {type(exc).__name__}")
+
+    def on_retry(self, *_):
+        note("hooks", "retry")
+
+
+class Enclosing(Hooked):
+    def __call__(self, *args, **kwargs):
+        return super().__call__(*args, **kwargs)
+
+
+class Awaiting(Hooked):
+    async def __call__(self, *args, **kwargs):
+        return await self.run(*args, **kwargs)
+
+
+class Removing(Task):
+    def before_start(self, task_id, args, kwargs):
+        del kwargs["language"]
+
+
+def define(name, function, base=Hooked, **options):
+    app.task(name=f"release_jobs.{name}", base=base, **options)(function)
+
+
+define("plain", greet)
+define("coroutine", greet_later)
+define("retrying", greet, autoretry_for=(Exception,))
+define("decorated", decorated(greet))
+define("enclosed", greet, Enclosing)
+define("enclosed_coroutine", greet_later, Enclosing)
+define("awaited", greet_later, Awaiting, autoretry_for=(Exception,))
+define("validated", greet, pydantic=True)
+define("once", greet, acks_late=False, keep_failures=False)
+define("supplied", decorated(greet, "supplied"), typing=False)
+define("removed", greet, Removing)
+if not os.environ.get("CELERY_BROKER_URL", "").startswith("amqp"):
+    define("durable", greet_in_step, durable=True)
+    define("ordered", greet, ordered_by="user")
+
+
+@app.task
+def recursive(user):
+    return recursive.run(user, "surplus")
+
+
+@app.task
+def calling(user):
+    return app.tasks["release_jobs.plain"].apply((user, 1, 2)).get(disable_sync_subtasks=False)
+
+
+@app.task
+def echo(value):
+    return value
