@@ -44,6 +44,7 @@ from celeriac.model.durable import TICKET_HEADER, Cancelled, OnRecord, RecordPoi
 from celeriac.model.errors import CeleriacError, EncodeError, JournalMismatch, Reject, Replaced, Retry
 from celeriac.model.ids import new_id
 from celeriac.model.result_handle import tuple_if_handle
+from celeriac.model.unfit import UNFIT_PROPERTY
 from celeriac.runtime.event_loop import running_loop
 from celeriac.wire.exceptions import members_of
 
@@ -106,7 +107,7 @@ class DurableRun:
         """The calls that have raised `Cancelled`."""
         self.signals = stored.journal.signals
         """The value of `Journal.signals` at the last check for a revocation."""
-        self.repeats_lost_steps = stored.journal.may_be_in_step
+        self.repeats_lost_steps = stored.journal.may_be_in_step and not self._was_only_unfit()
         """Whether an earlier run was lost, and this one has yet to finish the steps that may have been interrupted."""
         self.transactions: TransactionCheck | None = None
         """None outside the body."""
@@ -122,6 +123,10 @@ class DurableRun:
         if self.is_eager:
             return math.inf
         return 0.0 if self._is_in_sandbox() else _FRESH_S
+
+    def _was_only_unfit(self) -> bool:
+        """Return whether the earlier runs of this message have all ended before the body, for its arguments."""
+        return UNFIT_PROPERTY in self.fields.properties and self.run.context.attempt == 1
 
     def _is_in_sandbox(self) -> bool:
         return environment_of(self.run.context).virtual_clock is not None
