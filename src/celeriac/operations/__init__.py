@@ -35,6 +35,7 @@ from celeriac.operations.queues import (
     WaitingPage,
     WaitingTask,
 )
+from celeriac.operations.release import ReleaseOperations, ReleaseReport, StrandedCalls
 from celeriac.operations.results import GroupCounts, ResultOperations, TaskStatus
 from celeriac.operations.running import CurrentRun
 from celeriac.operations.servers import SchemaChange, ServerOperations
@@ -82,12 +83,14 @@ __all__ = [
     "QueueStats",
     "ReadyAge",
     "Reason",
+    "ReleaseReport",
     "ResultText",
     "RunStats",
     "SchemaChange",
     "Stack",
     "StackFrame",
     "StatsPoint",
+    "StrandedCalls",
     "TaskAttempt",
     "TaskDetails",
     "TaskMessage",
@@ -148,6 +151,8 @@ class Operations:
         """The wait, run time, CPU time and memory of each task over the last week."""
         self.health = HealthOperations(connections, self.queues, self.workers)
         """What is wrong now."""
+        self.release = ReleaseOperations(connections)
+        """Whether this code can run the calls that are stored."""
         self.servers = ServerOperations(connections)
         """The broker and the stores themselves."""
 

@@ -72,18 +72,19 @@ def scan_index(app: AppLike, after: bytes = INDEX_PREFIX, limit: int = 500) -> l
 
 def read_journals(app: AppLike, entries: Sequence[IndexEntry]) -> dict[bytes, StoredJournal]:
     """Return the journals of the unfinished tasks by key, and remove the other entries. Raises like `scan_index`."""
-    journals = _unfinished(app, entries)
+    journals = unfinished_journals(app, entries)
     stale_entries = [entry for entry in entries if entry.key not in journals]
     if stale_entries:
         with suppress(BackendError):  # the store may be read-only for this process
             _required_index(app).write_sorted({}, delete=[entry.key for entry in stale_entries])
         # A failed task may have been retried, and have added its entry again, since its journal was read.
-        for stored in _unfinished(app, stale_entries).values():
+        for stored in unfinished_journals(app, stale_entries).values():
             add_to_index(stored)
     return journals
 
 
-def _unfinished(app: AppLike, entries: Sequence[IndexEntry]) -> dict[bytes, StoredJournal]:
+def unfinished_journals(app: AppLike, entries: Sequence[IndexEntry]) -> dict[bytes, StoredJournal]:
+    """Like `read_journals`, without a write."""
     keys = {entry.key for entry in entries}
     journals = journals_of(app, [*{entry.task_id for entry in entries}])
     journals_by_key = {index_key(stored): stored for stored in journals if stored.journal.is_unfinished}

@@ -1,4 +1,4 @@
-"""Check a project, its packages and its servers."""
+"""Check a project, its packages, its servers and its waiting work."""
 
 from __future__ import annotations
 
@@ -35,6 +35,7 @@ _EPILOG = """
 \b
 Examples:
   celeriac -A proj doctor                  the current directory, the app and its servers
+  celeriac -A proj doctor --replay         before a deploy; also waiting durable tasks
   celeriac -A proj doctor --no-servers src
   celeriac doctor                          only the files; the project is not imported
 
@@ -65,11 +66,21 @@ _GUIDE = 'see "Installing it" in the guide Coming from Celery'
     show_default=True,
     help="Maximum time to wait for the workers' replies.",
 )
+@click.option(
+    "--sample",
+    type=click.IntRange(min=1, max=1_000_000),
+    metavar="COUNT",
+    default=1000,
+    show_default=True,
+    help="Stored calls to read of each queue and state, and journals to replay.",
+)
+@click.option("--peek", is_flag=True, help="On RabbitMQ, read the waiting calls too. That counts as a delivery.")
+@click.option("--replay", is_flag=True, help="Replay waiting durable tasks. Only their code outside steps runs.")
 @click.option("--strict", is_flag=True, help="Exit with 1 also if there are warnings.")
 @click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
 @click.pass_obj
 def doctor(invocation: Invocation, /, paths: Sequence[Path], strict: bool, wants_json: bool, **servers: Any) -> int:
-    """Check the project in PATHS, the installed packages that depend on Celery, and the servers. No task is run."""
+    """Check the project in PATHS, the installed packages that depend on Celery, the servers and the stored calls. No task is run."""
     source = Source()
     own = dict.fromkeys(file for path in paths or [Path()] for file in _project_files(path.resolve()))
     for file in (*(file for file in _package_files() if file not in own), *own):
@@ -99,12 +110,15 @@ def _as_data(one: Finding) -> dict[str, Any]:
     return {"level": one.level, "check": one.check, "file": file, "line": line, "message": one.message}
 
 
-def _check(invocation: Invocation, source: Source, no_servers: bool, timeout_s: float) -> Iterator[Finding]:
+def _check(
+    invocation: Invocation, source: Source, no_servers: bool, timeout_s: float, **release: Any
+) -> Iterator[Finding]:
     from celeriac.cli.commands.doctor.alembic_checks import check_alembic
     from celeriac.cli.commands.doctor.app_checks import Loaded, check_servers, check_settings
     from celeriac.cli.commands.doctor.definition_checks import check_definitions, check_sender
     from celeriac.cli.commands.doctor.loaded_checks import check_loaded
     from celeriac.cli.commands.doctor.option_checks import check_options, check_values
+    from celeriac.cli.commands.doctor.release_checks import check_release
     from celeriac.cli.commands.doctor.topology_checks import check_outside_counts, check_topology
 
     # The app comes first, because importing the compatibility package makes the process tolerate mistakes.
@@ -130,9 +144,18 @@ def _check(invocation: Invocation, source: Source, no_servers: bool, timeout_s: 
         yield Finding("note", "app", f"computed settings, servers and queues were not checked: {reason}")
     elif not no_servers:
         later += check_servers(loaded.app, loaded.tasks, source, timeout_s)
+        if _can_read_work(loaded, later):
+            with cwd_in_path():
+                later += check_release(loaded.app, **release)
     # A refused name or setting also fails the import or the connection, and is reported once.
     causes = [one for one in found if one.level == "error" and one.place]
     yield from (one for one in later if not any(c.message in one.message or c.place == one.place for c in causes))
+
+
+def _can_read_work(loaded: Loaded, findings: Sequence[Finding]) -> bool:
+    """Return whether all tasks are loaded as ours, and the servers have answered."""
+    has_outage = any(one.level == "error" and one.check == "server" for one in findings)
+    return not (loaded.failure or loaded.is_celery or has_outage)
 
 
 def _project_files(path: Path) -> Iterator[Path]:

@@ -1,0 +1,81 @@
+"""The check of ``celeriac doctor`` for stored work that this version of the code cannot run."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import closing
+
+from celeriac.app.base import Celeriac
+from celeriac.app.durable.dry_run import find_replay_problem
+from celeriac.cli.commands.doctor.source_checks import Finding
+from celeriac.cli.output.text import counted, one_line
+from celeriac.client.journals.index import scan_index, unfinished_journals
+from celeriac.model.errors import CeleriacError
+from celeriac.operations.release import StrandedCalls
+from celeriac.runtime.batches import batched
+
+_LINE_CHARS_MAX = 2000
+_REPLAY_S_MAX = 300.0
+_JOURNALS_PER_READ = 100
+
+
+def check_release(app: Celeriac, *, sample: int, peek: bool, replay: bool) -> Iterator[Finding]:
+    """Compare a sample of the stored calls, and on request of the open journals, with the app's tasks."""
+    with closing(app.operations) as operations:
+        try:
+            if operations.servers.missing_database() or not operations.servers.broker_facts().shared:
+                return
+            yield from _check_calls(app, sample, peek)
+            if replay:
+                yield from _check_journals(app, sample)
+            elif any(task.durable for task in app.tasks.values()):
+                yield Finding("note", "release", "the steps of waiting durable tasks were not checked; add --replay")
+        except (CeleriacError, NotImplementedError) as error:
+            yield Finding("warning", "release", f"stored work was not checked in full: {error}")
+
+
+def _check_calls(app: Celeriac, sample: int, peek: bool) -> Iterator[Finding]:
+    report = app.operations.release.check(sample=sample, may_redeliver=peek)
+    yield from map(_finding_of, report.stranded)
+    if report.total:
+        read = f"read {min(report.read, report.total):,} of {counted(report.total, 'stored call')}"
+        yield Finding("note", "release", f"{read}: a sample of up to {sample:,} for each queue and state (--sample)")
+    if report.unread:
+        text = f"{' and '.join(report.unread)} calls were not checked, because this broker does not show them"
+        if "waiting" in report.unread and app.operations.servers.broker_facts().peeks:
+            text += "; --peek reads the waiting ones, which counts as a delivery"
+        yield Finding("note", "release", text)
+
+
+def _check_journals(app: Celeriac, sample: int) -> Iterator[Finding]:
+    batches = batched(scan_index(app, limit=sample), _JOURNALS_PER_READ)
+    journals = (stored for entries in batches for stored in unfinished_journals(app, entries).values())
+    deadline = time.monotonic() + _REPLAY_S_MAX
+    replayed = 0
+    counts = Counter[str]()
+    examples: dict[str, str] = {}
+    for stored in journals:
+        if time.monotonic() > deadline:
+            yield Finding("warning", "release", f"the replay was stopped after {_REPLAY_S_MAX:g} s")
+            break
+        replayed += stored.journal.wait is not None
+        if problem := find_replay_problem(stored):
+            counts[stored.journal.task] += 1
+            examples.setdefault(stored.journal.task, f"(for example {stored.task_id}): {problem}")
+    for task, count in counts.items():
+        text = f"this code cannot continue {counted(count, 'journal')} of {task} {examples[task]}"
+        yield Finding("error", "release", one_line(text, _LINE_CHARS_MAX))
+    text = f"replayed {counted(replayed, 'journal')}: a sample of up to {sample:,}, the oldest first (--sample)"
+    yield Finding("note", "release", text)
+
+
+def _finding_of(calls: StrandedCalls) -> Finding:
+    counts = ", ".join(f"{count:,} {state}" for state, count in calls.counts.items())
+    subject = f"{counted(calls.counts.total(), 'call')} of {calls.task} ({counts}; for example {calls.example_id})"
+    if calls.doubt:
+        text = f"this code may be unable to run {subject}: {calls.problem}; but {calls.doubt}"
+    else:
+        text = f"this code cannot run {subject}: {calls.problem}; keep the old name and parameters until none is left"
+    return Finding("warning" if calls.doubt else "error", "release", one_line(text, _LINE_CHARS_MAX))

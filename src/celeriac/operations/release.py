@@ -1,0 +1,238 @@
+"""Whether this version of the code can run the work that is stored: `app.operations.release`."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from typing import Literal, NamedTuple, cast
+
+from msgspec import Struct
+
+from celeriac.beat import Schedules
+from celeriac.beat.store import BeatApp
+from celeriac.client.blobs import make_blobs
+from celeriac.client.protocols import TaskLike
+from celeriac.core.prepare import ArgumentCheck
+from celeriac.model.blobs import BLOB
+from celeriac.model.call import RequestFields
+from celeriac.model.canvas import Chain, Chord, Leaf, Node, apply_partial, parts_of
+from celeriac.model.errors import CeleriacError, DecodeError, ImproperlyConfigured
+from celeriac.model.hidden import ENCRYPTED_TEXT, hides_all
+from celeriac.model.message import Depth, Message, WaitingState
+from celeriac.model.states import REVOKED
+from celeriac.operations.connections import Connections
+from celeriac.operations.durable_messages import without_spent_timers
+from celeriac.wire.protocol2 import decode_request
+from celeriac.wire.serialization.serializers import PickleSerializer
+from celeriac.wire.signatures import node_of
+
+CallState = Literal["waiting", "delayed", "parked", "scheduled", "in workflows"]
+
+_UNKNOWN = "no task has this name"
+_BUILT_IN = ("celery.", "celeriac.")
+_MAPS = frozenset({"celery.map", "celery.starmap"})
+_RESULT = object()
+"""Stands for the result of an earlier step."""
+
+
+class StrandedCalls(Struct, frozen=True):
+    """Stored calls of one task that the app cannot run."""
+
+    task: str
+    problem: str
+    """What is wrong with the example."""
+    example_id: str
+    """The id of a task, or the name of a schedule. For a later step of a workflow, the task that comes before it."""
+    counts: Counter[CallState]
+    """The numbers among the calls that were read."""
+    doubt: str
+    """Why they may run nevertheless, or an empty string."""
+
+
+class ReleaseReport(Struct):
+    """The result of comparing stored calls with the app's tasks."""
+
+    stranded: list[StrandedCalls] = []
+    read: int = 0
+    """The number of messages that were read."""
+    total: int = 0
+    """The number of waiting, delayed and parked messages that the broker has counted."""
+    unread: list[CallState] = []
+    """The states of which nothing was read, because this broker does not show them."""
+
+
+class _Problem(NamedTuple):
+    text: str
+    doubt: str = ""
+
+
+class ReleaseOperations:
+    """The check of a release before it is deployed."""
+
+    def __init__(self, connections: Connections) -> None:
+        self._connections = connections
+
+    def check(self, *, sample: int = 1000, may_redeliver: bool = False) -> ReleaseReport:
+        """Find the stored calls and the active schedules that the app's tasks cannot run. No task is run.
+
+        Args:
+            sample: About how many messages to read of each queue and state.
+            may_redeliver: Read waiting messages even if that counts as a delivery, as on RabbitMQ.
+        """
+        broker = self._connections.broker()
+        check = _Check(self._connections)
+        report = ReleaseReport()
+        if not broker.facts.admin_sees_all:
+            if not broker.facts.peeks or (broker.facts.lease == "connection" and not may_redeliver):
+                report.unread.append("waiting")
+            report.unread.append("delayed")
+        for depth in self._connections.admin().depth():
+            counts: dict[CallState, int] = {"waiting": depth.ready, "delayed": depth.delayed, "parked": depth.parked}
+            for state, count in counts.items():
+                report.total += count
+                if count and state not in report.unread:
+                    messages, read = self._read(depth, state, sample)
+                    report.read += read
+                    check.add_messages(messages, state)
+        with suppress(ImproperlyConfigured):  # there is no state store
+            check.add_schedules()
+        report.stranded += check.stranded.values()
+        return report
+
+    def _read(self, depth: Depth, state: CallState, sample: int) -> tuple[Sequence[Message], int]:
+        """Return those messages of a sample that a worker would run, and the size of the sample."""
+        admin = self._connections.admin()
+        if state == "parked":
+            letters = admin.dead(depth.queue, sample + min(depth.dead, sample))
+            parked = [letter.message for letter in letters if letter.parked][:sample]
+            return parked, len(parked)
+        stored_as: WaitingState = "ready" if state == "waiting" else "delayed"
+        count = depth.ready if state == "waiting" else depth.delayed
+        backlog = self._connections.broker().backlog
+        views = (
+            admin.peek(depth.queue, sample, stored_as)
+            if backlog is None or count <= sample
+            else backlog.sample(depth.queue, stored_as, sample, count)
+        )
+        messages = [view.message for view in without_spent_timers(self._connections.app, views)]
+        records = self._connections.records([message.id for message in messages])
+        revoked = {record.id for record in records if record is not None and record.state == REVOKED}
+        return [message for message in messages if message.id not in revoked], len(views)
+
+
+class _Check:
+    """A collector of the calls that the app cannot run."""
+
+    def __init__(self, connections: Connections) -> None:
+        self._app = connections.app
+        self._accept = connections.message_formats()
+        self._tasks = self._app.load_tasks()
+        own = [task for name, task in self._tasks.items() if not name.startswith(_BUILT_IN)]
+        self._queues = {task.usual_queue() for task in own}
+        self._packages = {task.name.partition(".")[0] for task in own}
+        self._steps: set[object] = set()
+        """The ids of later steps that were counted. Every member of a chord carries its body."""
+        self.stranded: dict[tuple[str, str], StrandedCalls] = {}
+
+    def add_messages(self, messages: Sequence[Message], state: CallState) -> None:
+        for message in messages:
+            try:
+                self._add_request(self._decode(message), state)
+            except DecodeError as error:
+                problem = _Problem(f"its message cannot be decoded: {error}")
+                if message.task not in self._tasks:
+                    problem = self._unknown(message.task, message.queue)
+                self._add(message.task, problem, state, message.id)
+
+    def add_schedules(self) -> None:
+        for info in Schedules(cast("BeatApp", self._app)).list():
+            entry = info.entry
+            if entry is None:
+                self._add(str(info.name), _Problem(str(info.error)), "scheduled", str(info.name))
+            elif info.next_run_at or info.overdue_since:
+                call = Leaf(entry.task, tuple(entry.args), entry.kwargs, entry.options)
+                self._add(entry.task, self._problem_of(call), "scheduled", entry.name)
+
+    def _decode(self, message: Message) -> RequestFields:
+        if message.content_type == BLOB:
+            message = self._app.conf.derived(make_blobs).restore_message(message)
+        return decode_request(message, self._accept)
+
+    def _add_request(self, request: RequestFields, state: CallState) -> None:
+        call = Leaf(request.task, tuple(request.args), request.kwargs, {"queue": request.queue})
+        self._add(request.task, self._problem_of(call, request), state, request.id)
+        for step, has_arguments in _later_calls(request):
+            problem = self._problem_of(step, request) if has_arguments or step.task not in self._tasks else None
+            key = (step.task, str(step.options.get("task_id", request.id)))
+            if problem is not None and key not in self._steps:
+                self._steps.add(key)
+                self._add(step.task, problem, "in workflows", request.id)
+
+    def _add(self, task: str, problem: _Problem | None, state: CallState, example_id: str) -> None:
+        if problem is not None:
+            first = StrandedCalls(task, problem.text, example_id, Counter(), problem.doubt)
+            self.stranded.setdefault((task, problem.doubt), first).counts[state] += 1
+
+    def _problem_of(self, call: Leaf, request: RequestFields | None = None) -> _Problem | None:
+        task = self._tasks.get(call.task)
+        if task is None:
+            return self._unknown(call.task, self._queue_of(call))
+        is_pickled = request is not None and request.content_type == PickleSerializer.content_type
+        problem = _problem_of_arguments(task, call, builds_models=not is_pickled)
+        if problem is not None and request is not None and hides_all(request):
+            return problem._replace(text=f"its arguments do not fit: {ENCRYPTED_TEXT}")
+        return problem
+
+    def _queue_of(self, call: Leaf) -> str | None:
+        router = self._app.router()
+        with suppress(CeleriacError, TypeError, ValueError):  # `doctor` reports invalid routes separately
+            if call.options.get("queue") or router.is_static:
+                return str(call.options.get("queue") or router.queue_of(router.route(call.task)))
+        return None
+
+    def _unknown(self, name: str, queue: str | None) -> _Problem:
+        if queue is None or queue in self._queues or name.partition(".")[0] in self._packages:
+            return _Problem(_UNKNOWN)
+        return _Problem(_UNKNOWN, f"the queue {queue} may be that of another app")
+
+
+def _problem_of_arguments(task: TaskLike, call: Leaf, *, builds_models: bool) -> _Problem | None:
+    function = getattr(task.run, "__func__", task.run)
+    try:
+        ArgumentCheck(function, task.name, skip_first=hasattr(task.run, "__func__"))(call.args, call.kwargs)
+    except TypeError as error:
+        doubt = "a decorator, a hook or __call__ may change the arguments" if task.may_change_arguments else ""
+        return _Problem(str(error), doubt)
+    models = task.models()
+    if models is not None and builds_models and all(argument is not _RESULT for argument in call.args):
+        try:
+            models.load_arguments(call.args, call.kwargs)
+        except Exception as error:  # noqa: BLE001 - validators are user code
+            return _Problem(str(error))
+    return None
+
+
+def _later_calls(request: RequestFields) -> Iterator[tuple[Leaf, bool]]:
+    """Yield the calls that a request leads to, and whether their arguments are known. Raises DecodeError."""
+    for signature in filter(None, (*(request.callbacks or ()), *(request.chain or ()), request.chord)):
+        yield from _calls_in(_after_result(node_of(signature)), has_arguments=True)
+    mapped = [request.kwargs.get("task")] if request.task in _MAPS else []
+    for other in (*(request.errbacks or ()), *filter(None, mapped)):
+        yield from _calls_in(node_of(other), has_arguments=False)
+
+
+def _calls_in(node: Node, *, has_arguments: bool) -> Iterator[tuple[Leaf, bool]]:
+    if isinstance(node, Leaf):
+        yield node, has_arguments
+        for link in node.links:
+            yield from _calls_in(_after_result(link), has_arguments=True)
+        for link in node.errlinks:
+            yield from _calls_in(link, has_arguments=False)
+    for index, part in enumerate(parts_of(node)):
+        follows = index > 0 and isinstance(node, (Chain, Chord))
+        yield from _calls_in(_after_result(part) if follows else part, has_arguments=has_arguments)
+
+
+def _after_result(node: Node) -> Node:
+    return apply_partial(node, (_RESULT,))

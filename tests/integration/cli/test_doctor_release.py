@@ -1,0 +1,135 @@
+"""``celeriac doctor`` compares stored work with the code that is about to be deployed."""
+
+import sqlite3
+from contextlib import closing
+
+import pytest
+
+from celeriac import chord
+from support.doctor import doctor, messages, write
+from support.waiting import eventually
+from support.workers import Site
+
+WEEK_S = 7 * 86400
+CODE = """
+    from dataclasses import dataclass
+    from pathlib import Path
+    from celeriac import Celeriac, Task, durable
+
+    app = Celeriac("jobs")
+
+    @dataclass
+    class Order:
+        total: int
+
+    class Supplying(Task):
+        def __call__(self):
+            return self.run("session")
+
+    @app.task
+    def remind(user, language): ...
+
+    @app.task(bind=True)
+    def echo(self, value): ...
+
+    @app.task
+    def ship(order: Order): ...
+
+    @app.task(base=Supplying)
+    def query(session): ...
+
+    @app.task(durable=True)
+    def subscribe(user):
+        durable.step("charge", Path("charge").touch)
+        durable.sleep("moment", 0.01)
+        durable.step("thank", str)
+        durable.sleep("week", 604800)
+"""
+
+
+@pytest.fixture
+def site(request, tmp_path):
+    broker = getattr(request, "param", "sqlite")
+    url = f"sqlite:///{tmp_path}/celeriac.db" if broker == "sqlite" else request.getfixturevalue(f"{broker}_url")
+    write(tmp_path, jobs=CODE)
+    with closing(Site(tmp_path, "jobs", url)) as site:
+        yield site
+
+
+def report(site, options="", code=1):
+    return messages(doctor(site.folder, f"-A jobs doctor -t 0 --json {options}", code, **site.environment), "release")
+
+
+@pytest.mark.filterwarnings("ignore::celeriac.exceptions.CeleriacWarning")
+@pytest.mark.parametrize("site", ["sqlite", "redis", pytest.param("postgres", marks=pytest.mark.proof)], indirect=True)
+def test_doctor_names_the_stored_calls_that_the_code_cannot_run(site):
+    def step(name, *args):
+        return site.app.signature(f"jobs.{name}", args)
+
+    (step("echo", 1) | step("remind", "fr") | step("ship")).delay()
+    site.send("removed", countdown=WEEK_S).revoke()
+    site.send("query")
+    site.app.send_task("billing.charge", queue="billing")
+    site.app.schedules.add("paused", "jobs.removed", 3600, enabled=False)
+    found = report(site, code=0)
+    assert "warning: this code may be unable to run 1 call of jobs.query" in found
+    assert "the queue billing may be that of another app" in found
+    assert "read 4 of 4 stored calls" in found
+
+    first = site.send("remind", "ann")
+    site.send("remind", "bob", countdown=WEEK_S)
+    chord([step("echo", 1), step("echo", 2)], step("remind")).delay()
+    site.send("ship", {"sum": 1}, link_error=step("apologize"))
+    site.send("echo", 1, serializer="pickle")
+    site.app.schedules.add("nightly", "jobs.renamed", 3600)
+    site.app.schedules.add("hourly", "jobs.remind", 3600, args=["ann"])
+    errors = [line for line in report(site).splitlines() if line.startswith("error")]
+    expected = [
+        f"3 calls of jobs.remind (1 waiting, 1 in workflows, 1 delayed; for example {first.id})",
+        "jobs.ship: argument order",
+        "1 call of jobs.apologize (1 in workflows",
+        "its message cannot be decoded",
+        "'hourly': args and kwargs: jobs.remind(user, language)",
+        "1 call of jobs.renamed (1 scheduled; for example nightly): no task has this name",
+    ]
+    for text, error in zip(expected, errors, strict=True):
+        assert text in error
+
+
+def test_doctor_reads_only_a_sample(site):
+    for _ in range(50):
+        site.send("removed")
+    assert "read 5 of 50 stored calls: a sample of up to 5" in report(site, "--sample 5")
+
+
+@pytest.mark.parametrize("site", ["rabbit"], indirect=True)
+def test_on_rabbitmq_doctor_reads_waiting_calls_on_request(site):
+    site.send("remind", "ann")
+    assert "waiting and delayed calls were not checked" in report(site, code=0)
+    assert "1 call of jobs.remind (1 waiting" in report(site, "--peek")
+
+
+def test_doctor_replays_journals_without_a_step_or_a_write(site):
+    def rows():
+        with closing(sqlite3.connect(site.folder / "celeriac.db")) as database:
+            return [
+                line for line in database.iterdump() if result.id in line or result.id.encode().hex().upper() in line
+            ]
+
+    worker = site.start_worker("-c", "1")
+    result = site.send("subscribe", "ann")
+    site.send("removed")
+    eventually(lambda: site.app.operations.durable.list(awaits="week").tasks and "unregistered" in worker.output())
+    assert worker.stop() == 0
+    found = report(site, "--replay")
+    assert "1 call of jobs.removed (1 parked" in found
+    assert "replayed 1 journal" in found
+    assert "jobs.subscribe" not in found
+
+    before = rows()
+    write(site.folder, jobs=CODE.replace("charge", "pay"))
+    assert f"error: this code cannot continue 1 journal of jobs.subscribe (for example {result.id})" in report(
+        site, "--replay"
+    )
+    assert not (site.folder / "pay").exists()
+    assert rows() == before != []
