@@ -291,6 +291,13 @@ class BrokerEndToEnd(EndToEnd):
         assert running.task("now").apply_async(countdown=1.5).get(WAIT_S) >= sent_at + 1.5
         assert app.control.ping(timeout=WAIT_S, limit=1)
 
+    @pytest.mark.proof  # workers look for parked messages only twice a minute
+    def test_an_unfit_call_is_parked_and_fails_after_its_time(self, tmp_path):
+        with self.stage(tmp_path, task_unfit_wait_s=10) as stage:
+            stage.begin()
+            with pytest.raises(TypeError, match="task_unfit_wait_s"):
+                stage.task("add", 1, 2, 3).delay().get(60 + WAIT_S)
+
     def test_a_queue_is_listed_once_and_under_the_name_that_the_app_uses(self, tmp_path):
         with self.stage(tmp_path, task_routes={"jobs.add": {"queue": "Shop.mail"}}) as stage:
             stage.task("add", 1, 2).delay()

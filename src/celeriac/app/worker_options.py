@@ -74,7 +74,7 @@ def worker_config(
         soft_time_limit_s=_first(soft_time_limit, conf.seconds("task_soft_time_limit")) or None,
         prefetch_multiplier=_first(prefetch_multiplier, conf["worker_prefetch_multiplier"]),
         task_unknown=conf["task_unknown"],
-        unfit_wait_s=0.0 if conf["task_unknown"] == "fail" else conf.seconds("task_unfit_wait_s") or 0.0,
+        unfit_wait_s=_unfit_wait_s(conf),
         records_describe_call=bool(conf["result_extended"]),
         crash_limit=conf["task_crash_limit"],
     )
@@ -108,6 +108,13 @@ def worker_config(
         raise TypeError(f"worker_config() has no option {min(unknown)!r}")
     conf.warn_once(find_ineffective_options(conf))  # before the worker forks, or else each process would warn
     return WorkerConfig(**{**fields, **others})
+
+
+def _unfit_wait_s(conf: Settings) -> float:
+    """Return how long an unfit call is parked. No worker with other code can reach a broker in memory."""
+    if conf["task_unknown"] == "fail" or broker_url(conf).startswith("memory://"):
+        return 0.0
+    return conf.seconds("task_unfit_wait_s") or 0.0
 
 
 def _start_method(conf: Settings, start: str | None, pool_start_method: str | None) -> str:

@@ -12,7 +12,9 @@ from msgspec import Struct
 from celeriac.beat import Schedules
 from celeriac.beat.store import BeatApp
 from celeriac.client.blobs import make_blobs
-from celeriac.client.protocols import TaskLike
+from celeriac.client.journals.index import scan_index, unfinished_journals
+from celeriac.client.journals.store import StoredJournal
+from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.core.prepare import ArgumentCheck
 from celeriac.model.blobs import BLOB
 from celeriac.model.call import RequestFields
@@ -21,8 +23,10 @@ from celeriac.model.errors import CeleriacError, DecodeError, ImproperlyConfigur
 from celeriac.model.hidden import ENCRYPTED_TEXT, hides_all
 from celeriac.model.message import Depth, Message, WaitingState
 from celeriac.model.states import REVOKED
+from celeriac.operations.bulk import STEP_SIZE
 from celeriac.operations.connections import Connections
 from celeriac.operations.durable_messages import without_spent_timers
+from celeriac.runtime.batches import batched
 from celeriac.wire.protocol2 import decode_request
 from celeriac.wire.serialization.serializers import PickleSerializer
 from celeriac.wire.signatures import node_of
@@ -119,6 +123,12 @@ class ReleaseOperations:
         records = self._connections.records([message.id for message in messages])
         revoked = {record.id for record in records if record is not None and record.state == REVOKED}
         return [message for message in messages if message.id not in revoked], len(views)
+
+
+def oldest_journals(app: AppLike, limit: int) -> Iterator[StoredJournal]:
+    """Yield the journals of up to `limit` unfinished durable tasks, without a write to the store."""
+    for entries in batched(scan_index(app, limit=limit), STEP_SIZE):
+        yield from unfinished_journals(app, entries).values()
 
 
 class _Check:

@@ -61,7 +61,9 @@ def report(site, options="", code=1):
 
 
 @pytest.mark.filterwarnings("ignore::celeriac.exceptions.CeleriacWarning")
-@pytest.mark.parametrize("site", ["sqlite", "redis", pytest.param("postgres", marks=pytest.mark.proof)], indirect=True)
+@pytest.mark.parametrize(
+    "site", ["redis", *(pytest.param(name, marks=pytest.mark.proof) for name in ("sqlite", "postgres"))], indirect=True
+)
 def test_doctor_names_the_stored_calls_that_the_code_cannot_run(site):
     def step(name, *args):
         return site.app.signature(f"jobs.{name}", args)

@@ -5,6 +5,7 @@ from contextlib import closing
 import pytest
 
 from celeriac import chord
+from celeriac.testing import Sandbox
 from support.paths import APPS
 from support.reruns import never_rerun
 from support.waiting import WAIT_S, eventually
@@ -49,7 +50,7 @@ def await_parked(site, result):
     ("site", "pool"),
     [
         ("sqlite", "prefork"),
-        ("redis", "threads"),
+        pytest.param("redis", "threads", marks=pytest.mark.proof),
         ("rabbit", "prefork"),
         pytest.param("postgres", "prefork", marks=pytest.mark.proof),
         *(pytest.param("sqlite", pool, marks=pytest.mark.proof) for pool in ("solo", "asyncio", "gevent")),
@@ -57,8 +58,11 @@ def await_parked(site, result):
     indirect=["site"],
 )
 def test_an_unfit_call_waits_for_a_worker_that_it_fits(site, pool):
-    kinds = KINDS if site.url.startswith("amqp") else [*KINDS, "durable"]
+    kinds = KINDS if site.url.startswith("amqp") else [*KINDS, "durable", "limited"]
+    if site.url.startswith("postgres"):
+        kinds = [*kinds, "atomic"]
     results = {kind: site.send(kind, kind, kwargs=FRENCH) for kind in kinds}
+    results["batch"] = site.send("batch", kwargs={"names": "batch"})
     results["chain"] = (step(site, "echo", "chain") | step(site, "plain", **FRENCH) | step(site, "echo")).delay()
     old = site.start_worker("-c", "1", "-P", pool)
     eventually(lambda: old.output().count("is parked for a worker") == len(results))
@@ -126,7 +130,27 @@ def test_after_its_time_an_unfit_call_fails_and_can_be_retried(site):
     assert values == ["retrying", "once", "durable", ["member", 1]]
 
 
+def test_a_parked_debounced_call_gives_way_to_a_later_one(site):
+    @site.app.task(name="release_jobs.debounced", debounce=0.01, debounce_by="user")
+    def debounced(user, language="en"): ...
+
+    old = site.start_worker("-c", "1")
+    earlier = debounced.delay("ann", "fr")
+    await_parked(site, earlier)
+    debounced.delay("ann").get(WAIT_S)
+    assert old.stop() == 0
+    site.start_worker("-c", "1", environment=NEW)
+    eventually(lambda: earlier.state == "REVOKED")
+    assert site.lines("runs") == ["ann"]
+
+
 def test_with_task_unknown_fail_an_unfit_call_is_not_parked(site):
     site.start_worker("-c", "1", environment={"TASK_UNKNOWN": "fail"})
     with pytest.raises(TypeError, match=r"unexpected keyword argument 'language'$"):
         site.send("plain", "ann", kwargs=FRENCH).get(WAIT_S)
+
+
+def test_in_the_sandbox_an_unfit_call_is_not_parked(site):
+    site.app.task(name="release_jobs.plain")(lambda: None)
+    with Sandbox(site.app), pytest.raises(TypeError, match="positional argument"):
+        site.send("plain", "ann").get(WAIT_S)

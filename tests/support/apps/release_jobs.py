@@ -27,7 +27,13 @@ if os.environ.get("RELEASE") == "new":
 
     def greet_in_step(user, language="en"):
         return durable.step("greet", note, "runs", user)
+
+    def greet_all(names):
+        return list(map(greet, names))
 else:
+
+    def greet_all(users):
+        return list(map(greet, users))
 
     def greet(user):
         return note("runs", user)
@@ -88,6 +94,11 @@ define("removed", greet, Removing)
 if not os.environ.get("CELERY_BROKER_URL", "").startswith("amqp"):
     define("durable", greet_in_step, durable=True)
     define("ordered", greet, ordered_by="user")
+    define("debounced", greet, debounce=0.01, debounce_by="user")
+    define("limited", greet, unique_for=60, max_concurrency=1)
+if os.environ.get("CELERY_BROKER_URL", "").startswith("postgres"):
+    define("atomic", greet, atomic=True)
+app.batch_task(name="release_jobs.batch", size=2, wait=0.01)(greet_all)
 
 
 @app.task

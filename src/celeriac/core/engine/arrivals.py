@@ -18,12 +18,11 @@ from celeriac.core.engine.state import (
     PoolState,
     StepOutput,
 )
-from celeriac.core.engine.unfit import admit_marked
+from celeriac.core.engine.unfit import should_try
 from celeriac.core.lanes import is_lane_of
 from celeriac.model.message import Bury, Delivery, Head
 from celeriac.model.policy import LaneRule, TaskPolicy
 from celeriac.model.states import FAILURE
-from celeriac.model.unfit import UNFIT_BYTES
 
 _ONCE_MEMORY = 16.0
 """The approximate number of arrivals over which the share of at-most-once tasks is averaged."""
@@ -52,8 +51,7 @@ def on_delivered(state: EngineState, event: Delivered, now: Now, out: StepOutput
         job = _accept(state, arrival, release_at, now, out)
         if job is None:
             continue
-        properties = arrival.delivery.message.properties
-        if properties and UNFIT_BYTES in properties and not admit_marked(state, job, now, out):
+        if arrival.delivery.message.properties and not should_try(state, job, now, out):
             continue
         if job.task.limits is not None:
             limited.append(job)

@@ -14,7 +14,7 @@ from celeriac.core.engine.settle import ACK, schedule_failure_path
 from celeriac.core.engine.state import EngineState, InFlightJob, StepOutput
 from celeriac.model.message import Bury, Record, history_of
 from celeriac.model.states import FAILURE
-from celeriac.model.unfit import UnfitMark, marked_copy, read_mark
+from celeriac.model.unfit import UNFIT_BYTES, UnfitMark, marked_copy, read_mark
 
 _REMEMBERED_MAX = 100_000
 """Of more unfit calls, a worker tries some again."""
@@ -38,10 +38,10 @@ def on_unfit(
         _fail(state, job, problem, now, out)
 
 
-def admit_marked(state: EngineState, job: InFlightJob, now: Now, out: StepOutput) -> bool:
-    """Return whether to try a call that some worker has found unfit. If that was this worker, settle it instead."""
+def should_try(state: EngineState, job: InFlightJob, now: Now, out: StepOutput) -> bool:
+    """Return whether to run a job. If this worker has already found it unfit, settle it instead."""
     delivery = job.arrival.delivery
-    mark = read_mark(delivery.message)
+    mark = read_mark(delivery.message) if UNFIT_BYTES in delivery.message.properties else None
     if mark is None:
         return True
     was_tried = (job.head.id, mark.since_at) in state.unfit_calls

@@ -11,14 +11,11 @@ from celeriac.app.base import Celeriac
 from celeriac.app.durable.dry_run import find_replay_problem
 from celeriac.cli.commands.doctor.source_checks import Finding
 from celeriac.cli.output.text import counted, one_line
-from celeriac.client.journals.index import scan_index, unfinished_journals
 from celeriac.model.errors import CeleriacError
-from celeriac.operations.release import StrandedCalls
-from celeriac.runtime.batches import batched
+from celeriac.operations.release import StrandedCalls, oldest_journals
 
 _LINE_CHARS_MAX = 2000
 _REPLAY_S_MAX = 300.0
-_JOURNALS_PER_READ = 100
 
 
 def check_release(app: Celeriac, *, sample: int, peek: bool, replay: bool) -> Iterator[Finding]:
@@ -50,13 +47,11 @@ def _check_calls(app: Celeriac, sample: int, peek: bool) -> Iterator[Finding]:
 
 
 def _check_journals(app: Celeriac, sample: int) -> Iterator[Finding]:
-    batches = batched(scan_index(app, limit=sample), _JOURNALS_PER_READ)
-    journals = (stored for entries in batches for stored in unfinished_journals(app, entries).values())
     deadline = time.monotonic() + _REPLAY_S_MAX
     replayed = 0
     counts = Counter[str]()
     examples: dict[str, str] = {}
-    for stored in journals:
+    for stored in oldest_journals(app, sample):
         if time.monotonic() > deadline:
             yield Finding("warning", "release", f"the replay was stopped after {_REPLAY_S_MAX:g} s")
             break

@@ -42,7 +42,9 @@ class Finding(Struct, frozen=True):
     """One line of the report. The message says what was found, and the fix."""
 
     level: Level
-    check: Literal["install", "app", "name", "setting", "habit", "override", "serializer", "logging", "server", "queue"]
+    check: Literal[
+        "install", "app", "name", "setting", "habit", "override", "serializer", "logging", "server", "queue", "release"
+    ]
     message: str
     place: Place | None = None
 
