@@ -34,6 +34,7 @@ from celeriac.client.protocols import TaskLike
 from celeriac.core import durable as rules
 from celeriac.core.durable import CHECK_PREFIX, Payload, Wait, WaitKind
 from celeriac.core.execute import raised_outcome
+from celeriac.core.unfit import as_unfit
 from celeriac.execution.coroutines import run_in_thread
 from celeriac.logs import tasks as log_tasks
 from celeriac.model import states
@@ -43,6 +44,7 @@ from celeriac.model.durable import TICKET_HEADER, Cancelled, OnRecord, RecordPoi
 from celeriac.model.errors import CeleriacError, EncodeError, JournalMismatch, Reject, Replaced, Retry
 from celeriac.model.ids import new_id
 from celeriac.model.result_handle import tuple_if_handle
+from celeriac.model.unfit import UNFIT_PROPERTY
 from celeriac.runtime.event_loop import running_loop
 from celeriac.wire.exceptions import members_of
 
@@ -105,7 +107,7 @@ class DurableRun:
         """The calls that have raised `Cancelled`."""
         self.signals = stored.journal.signals
         """The value of `Journal.signals` at the last check for a revocation."""
-        self.repeats_lost_steps = stored.journal.may_be_in_step
+        self.repeats_lost_steps = stored.journal.may_be_in_step and not self._was_only_unfit()
         """Whether an earlier run was lost, and this one has yet to finish the steps that may have been interrupted."""
         self.transactions: TransactionCheck | None = None
         """None outside the body."""
@@ -121,6 +123,10 @@ class DurableRun:
         if self.is_eager:
             return math.inf
         return 0.0 if self._is_in_sandbox() else _FRESH_S
+
+    def _was_only_unfit(self) -> bool:
+        """Return whether the earlier runs of this message have all ended before the body, for its arguments."""
+        return UNFIT_PROPERTY in self.fields.properties and self.run.context.attempt == 1
 
     def _is_in_sandbox(self) -> bool:
         return environment_of(self.run.context).virtual_clock is not None
@@ -321,7 +327,7 @@ class DurableRun:
         self.check_error_classes()
         if writer.ending is not None:
             run.retry_calls.clear()
-        ending = writer.ending or self._ending_of_body(body_error)
+        ending = writer.ending or as_unfit(run, body_error) or self._ending_of_body(body_error)
         try:
             if run.ended_by is not None and ending is not None:  # the node decides how the task ends
                 ending = ending if isinstance(ending, type(run.ended_by)) else run.ended_by

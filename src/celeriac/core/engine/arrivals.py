@@ -18,6 +18,7 @@ from celeriac.core.engine.state import (
     PoolState,
     StepOutput,
 )
+from celeriac.core.engine.unfit import should_try
 from celeriac.core.lanes import is_lane_of
 from celeriac.model.message import Bury, Delivery, Head
 from celeriac.model.policy import LaneRule, TaskPolicy
@@ -49,6 +50,8 @@ def on_delivered(state: EngineState, event: Delivered, now: Now, out: StepOutput
     for arrival in event.arrivals:
         job = _accept(state, arrival, release_at, now, out)
         if job is None:
+            continue
+        if arrival.delivery.message.properties and not should_try(state, job, now, out):
             continue
         if job.task.limits is not None:
             limited.append(job)
