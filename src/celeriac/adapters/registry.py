@@ -80,6 +80,17 @@ def open_broker_class(url: str, options: Mapping[str, Any], class_path: str = ""
     return broker
 
 
+def broker_factory(scheme: str, url: str, options: Mapping[str, Any]) -> Callable[[], Broker]:
+    """Return a `StateBackend.make_broker` with the built-in broker for `scheme`, which is imported only when it is called."""
+
+    def make_broker() -> Broker:
+        cls: Any = load_broker_class(f"{scheme}://")
+        broker: Broker = cls(url, {**options, "result_backend": None})
+        return broker
+
+    return make_broker
+
+
 def open_backend_class(
     url: Any, options: Mapping[str, Any], aliases: Mapping[str, Any], app: object = None
 ) -> Backend | None:
@@ -185,10 +196,13 @@ def can_keep_results(url: str) -> bool:
     return row.keeps_results if row.name else _find(BACKENDS, BACKEND_GROUP, url, BackendMisconfigured) is not None
 
 
-def may_keep_failures(url: str) -> bool:
-    """Return False for a broker of ours that lacks `Broker.failures`, without loading its driver."""
+def may_keep_failures(url: str, state_url: Any) -> bool:
+    """Return False for a broker of ours that lacks `Broker.failures` with this state store, without loading a driver."""
+    stores = ("redis.", "sql.", "sqlite.")
     row = broker_row(url)
-    return not row.name or row.path.startswith(("memory.", "redis.", "sql.", "sqlite."))
+    if not row.name or row.path.startswith(("memory.", *stores)):
+        return True
+    return not row.path.startswith("remote.") and backend_row(state_url).path.startswith(stores)
 
 
 _importing = threading.RLock()

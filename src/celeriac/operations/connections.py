@@ -29,7 +29,6 @@ from celeriac.model.states import READY_STATES
 from celeriac.operations.queue_counts import DepthCache
 from celeriac.result.counters import make_counter
 from celeriac.result.diagnosis import REPLY_TIMEOUT_S, ask_workers, data_formats
-from celeriac.runtime.batches import batched
 from celeriac.settings.adapters import make_backend, result_formats
 from celeriac.settings.serializers import accepted_content
 from celeriac.wire.encrypted_results import token_of
@@ -115,12 +114,19 @@ class Connections:
 
         With `may_scan`, any other broker is asked for its newest dead letters.
         """
+        found = self.find_letters(ids, scanned_max=_SCANNED_MAX if may_scan else 0)
+        return {letter.message.id: letter for letter in reversed(found)}
+
+    def find_letters(self, ids: Sequence[str], *, scanned_max: int) -> Sequence[DeadLetter]:
+        """Return the letters of these ids, newest first. Of dead letters without an index, `scanned_max` are searched."""
         broker = self.broker()
-        if broker.failures is None:
-            newest = broker.admin.dead(None, _SCANNED_MAX) if ids and may_scan and broker.admin is not None else ()
-            return {letter.message.id: letter for letter in reversed(newest) if letter.message.id in ids}
-        found = (letter for some in batched(ids, 500) for letter in reversed(broker.failures.find(some)))
-        return {letter.message.id: letter for letter in found}
+        store = broker.failures
+        found = [] if store is None else [*store.find(ids)]
+        missing = set(ids).difference(letter.message.id for letter in found)
+        is_indexed = store is not None and store.is_in_broker
+        if missing and scanned_max and not is_indexed and broker.admin is not None:
+            found += [letter for letter in broker.admin.dead(None, scanned_max) if letter.message.id in missing]
+        return sorted(found, key=lambda letter: -letter.buried_at)
 
     def backlog(self) -> Backlog:
         """Return the broker's waiting messages. Raises NotImplementedError if it has no access to them."""

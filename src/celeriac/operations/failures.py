@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from celeriac.model.failures import PAGE_MAX, FailureGroup, FailureTotals
 from celeriac.model.ports import FailureStore
+from celeriac.model.ports.broker import why_no_failures
 from celeriac.operations.bulk import BulkAction, BulkReport
 from celeriac.operations.connections import Connections
 from celeriac.operations.letter_actions import DeleteLetters, RetryLetters, Selection
@@ -21,6 +22,7 @@ from celeriac.operations.letters import (
     LetterQuery,
     describe_letter,
     find_letters,
+    group_by_task,
 )
 from celeriac.operations.messages import listing_limit
 from celeriac.operations.tasks import TaskOperations
@@ -76,7 +78,7 @@ class FailureOperations:
         query = LetterQuery(self._connections, selection)
         store = self._store()
         await_commits(self._connections)
-        found: list[FailureGroup] = []
+        found = [] if store.is_in_broker else group_by_task(query.ungrouped())
         partial: list[str] = []
         groups = query.groups(store)[::-1]  # the smallest first, so that a large one cannot hide a rare error
         for index, group in enumerate(groups):
@@ -118,6 +120,8 @@ class FailureOperations:
         names = [group.id for group in query.groups(store)] if is_by_group else [None]
         page_size = PAGE_MAX if query.calls and len(names) == 1 else limit + 1
         streams = [query.read(store, name, page_size) for name in names]
+        if not store.is_in_broker:
+            streams.append(iter(query.ungrouped()))
         found: list[DeadTask] = []
         for index, letter in enumerate(heapq.merge(*streams, key=attrgetter("buried_at"), reverse=True)):
             if len(found) == limit or (scanned_max is not None and index - len(found) > scanned_max):
@@ -158,8 +162,5 @@ class FailureOperations:
     def _store(self) -> FailureStore:
         store = self._connections.broker().failures
         if store is None:
-            raise NotImplementedError(
-                f"the {self._connections.broker().facts.name} broker does not keep failures, only dead letters; "
-                "SQLite, Redis and SQL databases keep both"
-            )
+            raise NotImplementedError(why_no_failures(self._connections.broker()))
         return store

@@ -34,7 +34,7 @@ from celeriac.operations.messages import head_of
 from celeriac.operations.not_kept import why_not_kept
 from celeriac.operations.resume import Resumption, prepare_resume, preview_resume
 from celeriac.operations.tasks import TaskOperations
-from celeriac.operations.uncommitted import await_commits
+from celeriac.operations.uncommitted import await_commits, await_results
 from celeriac.runtime.backoff import Backoff
 from celeriac.runtime.batches import batched
 
@@ -228,6 +228,7 @@ class RetryLetters(LetterAction):
         return refused
 
     def _retry(self, letters: Sequence[DeadLetter], until_at: float, warnings: Counter[str], chords: _Chords) -> int:
+        await_results(self._connections, letters)
         with _exclusively(self._connections) as renew:
             # Another operator may have retried some of them since they were read, and they may have ended again.
             letters = find_letters(self._connections, _ids_of(letters))[::-1]  # the oldest first

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import time
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
 from msgspec import Struct
@@ -14,9 +15,13 @@ from celeriac.model.errors import InvalidArgument
 from celeriac.model.failures import PAGE_MAX, FailureGroup
 from celeriac.model.message import DeadLetter, ErrorSummary
 from celeriac.model.ports import FailureStore
+from celeriac.operations.bulk import digest_of
 from celeriac.operations.connections import Connections
 from celeriac.operations.lanes import CallMatcher
 from celeriac.operations.messages import LISTED_MAX, TaskMessage, describe_message
+
+_UNINDEXED = "dead-"
+"""The beginning of the id of a group that no store has."""
 
 
 class DeadTask(Struct, frozen=True):
@@ -130,20 +135,45 @@ class LetterQuery:
                 return
 
     def ungrouped(self) -> list[DeadLetter]:
-        """Return the matching letters that are in no group: parked, or buried by a broker without groups."""
-        if self.wanted.group is not None:
+        """Return the matching letters that are in no index: parked, or buried by a broker without one. Newest first."""
+        group = self.wanted.group
+        if group is not None and not group.startswith(_UNINDEXED):
             return []
         letters = self._connections.admin().dead(self.wanted.queue, LISTED_MAX)
+        if group is not None:
+            letters = [letter for letter in letters if _group_id(letter) == group]
         has_groups = self._connections.broker().failures is not None
         return [letter for letter in letters if not (has_groups and letter.error) and self.matches(letter)]
 
 
+def _group_id(letter: DeadLetter) -> str:
+    return _UNINDEXED + digest_of(letter.message.task)
+
+
+def group_by_task(letters: Sequence[DeadLetter]) -> list[FailureGroup]:
+    """Group dead letters that have no index and no summary of their error. They must be sorted newest first."""
+    members: defaultdict[str, list[DeadLetter]] = defaultdict(list)
+    for letter in letters:
+        members[_group_id(letter)].append(letter)
+    return [
+        FailureGroup(
+            id=name,
+            task=some[0].message.task,
+            error=ErrorSummary("", some[0].reason),
+            example_id=some[0].message.id,
+            count=len(some),
+            first_at=some[-1].buried_at,
+            last_at=some[0].buried_at,
+            failed=False,
+            is_mixed=False,
+        )
+        for name, some in members.items()
+    ]
+
+
 def find_letters(connections: Connections, ids: Sequence[str]) -> Sequence[DeadLetter]:
     """Return the letters of every kind with these task ids, newest first."""
-    if (store := connections.broker().failures) is not None:
-        return store.find(ids)
-    wanted = set(ids)
-    return [letter for letter in connections.admin().dead(None, LISTED_MAX) if letter.message.id in wanted]
+    return connections.find_letters(ids, scanned_max=LISTED_MAX)
 
 
 def newest_at(connections: Connections) -> float:

@@ -13,6 +13,7 @@ from celeriac.model.errors import CeleriacError
 from celeriac.model.ids import created_at
 from celeriac.model.iso import parse_iso
 from celeriac.model.message import Record
+from celeriac.model.ports.broker import why_no_failures
 from celeriac.model.states import FAILURE, REVOKED, SUCCESS
 from celeriac.operations.connections import Connections
 from celeriac.operations.tasks import TaskOperations, recorded_state
@@ -49,7 +50,7 @@ def _reason(connections: Connections, task_id: str, record: Record | None, why: 
     if state in _ENDED:
         return _ENDED[state]
     if connections.broker().failures is None:
-        return f"it is not a dead letter, and the {connections.broker().facts.name} broker does not keep failures"
+        return f"it is not a dead letter, and {why_no_failures(connections.broker())}"
     end = _read_end(connections, record, last_run)
     is_expired = _is_expired(connections, end.at or created_at(task_id))
     if state != FAILURE:

@@ -282,6 +282,8 @@ class _Batch:
         if not letters or broker.failures is None:
             return letters
         kept = {letter.message.id for letter in broker.failures.find([letter.message.id for letter in letters])}
+        if not broker.failures.is_in_broker:  # it does not know the dead letters
+            kept.update(letter.message.id for letter in letters if not letter.failed)
         return [letter for letter in letters if letter.message.id in kept]
 
     def _may_have_records(self, letters: Sequence[DeadLetter]) -> bool:

@@ -12,6 +12,7 @@ from msgspec import Struct
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.facts import BackendFacts, BrokerFacts
 from celeriac.model.ports import Backend, Broker
+from celeriac.model.ports.broker import why_no_failures
 from celeriac.operations.connections import Connections
 from celeriac.settings.adapters import broker_url, database_file
 
@@ -41,6 +42,11 @@ class ServerOperations:
     def keeps_failures(self) -> bool:
         """Return whether the broker can keep failed tasks for a retry. Does not connect."""
         return self._connections.make_broker().failures is not None
+
+    def why_no_failures(self) -> str | None:
+        """Return why failed tasks cannot be kept and how to change that, or None if they can. Does not connect."""
+        broker = self._connections.make_broker()
+        return why_no_failures(broker) if broker.failures is None else None
 
     def can_administer(self) -> bool:
         """Return whether the broker supports the operations on queues and dead letters. Does not connect."""
@@ -88,8 +94,12 @@ class ServerOperations:
 
     def _stores(self) -> Iterator[Broker | Backend]:
         app = self._connections.app
-        yield self._connections.make_broker()
+        broker = self._connections.make_broker()
+        yield broker
         if (backend := app.make_backend()) is not None:
             yield backend
         with suppress(ImproperlyConfigured):  # an app need not have one
-            yield app.make_state_store("schema")
+            state = app.make_state_store("schema")
+            yield state
+            if broker.needs_state and state.make_broker is not None:
+                yield state.make_broker()  # it keeps the failures

@@ -14,8 +14,8 @@ from contextlib import suppress
 
 from celeriac.execution.chords import ChordPosition, chord_position, skipped_positions
 from celeriac.model.errors import BackendError, DecodeError, ImproperlyConfigured
-from celeriac.model.message import Message
-from celeriac.model.states import FAILURE
+from celeriac.model.message import DeadLetter, Message
+from celeriac.model.states import FAILURE, READY_STATES
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import head_of, request_of
 from celeriac.runtime.backoff import Backoff
@@ -49,6 +49,23 @@ def await_commits(connections: Connections, is_wanted: Callable[[Message], bool]
         claimed_ids = {message.id for message in _claimed(connections)}
         uncommitted = [message for message in uncommitted if message.id in claimed_ids]
     return uncommitted
+
+
+def await_results(connections: Connections, letters: Sequence[DeadLetter]) -> None:
+    """Wait for the results of failures that the state store has just received. Written later, they would undo a retry's reset."""
+    store = connections.broker().failures
+    facts = connections.results().facts()
+    if store is None or store.is_in_broker or facts is None or facts.addressed:
+        return
+    since_at = time.time() - COMMIT_WAIT_S
+    recent = [each.message for each in letters if each.failed and each.buried_at > since_at]
+    ids = [message.id for message in recent if not head_of(message).ignore_result]
+    backoff = Backoff(0.002, 0.05)
+    ends_at = time.monotonic() + COMMIT_WAIT_S
+    while time.monotonic() < ends_at:
+        if all(record is not None and record.state in READY_STATES for record in connections.records(ids)):
+            return
+        time.sleep(backoff.next_delay())
 
 
 def _claimed(connections: Connections) -> Iterator[Message]:

@@ -344,7 +344,7 @@ class Explainer:
         used = [each for each in self._depths if each.ready or each.delayed or each.claimed or each.parked or each.dead]
         sees_all = self._broker.facts.admin_sees_all  # on RabbitMQ, looking at a message would mark it as redelivered
         self._searched_in_part = dict.fromkeys(depth.queue for depth in used[self._queues_max :])
-        if self._broker.failures is not None:
+        if self._broker.failures is not None and self._broker.failures.is_in_broker:
             letters = self._broker.failures.find([*self._wanted][: self._messages_max])
             yield from ((each.message, partial(_describe_dead, each)) for each in letters if not each.failed)
         for depth in used[: self._queues_max]:

@@ -39,7 +39,7 @@ _ROWS: tuple[Setting, ...] = (
     Setting("worker_lease_s", "secs?", None, "", _USED, "seconds before the tasks of an unresponsive worker are given to other workers; by default 6, or 30 on SQS"),
     Setting("worker_shutdown_grace_s", "secs?", 25.0, "", _USED, "seconds that a warm shutdown waits for running tasks; None: no limit"),
     Setting("task_crash_limit", "positive", 3, "", _USED, "number of times a task's process may die (or the task time out, with acks_on_timeout=False) before the task becomes a dead letter"),
-    Setting("task_keep_failures", "flag", True, "", _USED, "keep the message of a task that has finally failed, so that it can be retried; needs SQLite, Redis or a SQL database as the broker"),
+    Setting("task_keep_failures", "flag", True, "", _USED, "keep the message of a task that has finally failed, so that it can be retried; needs SQLite, Redis or a SQL database as the broker or the state store"),
     Setting("task_failure_expires_s", "secs?", 604800.0, "", _USED, "seconds that a failure is kept; None: no limit"),
     Setting("task_failure_count_max", "positive", 100000, "", _USED, "number of kept failures, in all queues together, above which the oldest are dropped"),
     Setting("task_failure_bytes_max", "positive", 268435456, "", _USED, "total size in bytes of the kept failures above which the oldest are dropped"),

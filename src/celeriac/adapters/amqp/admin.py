@@ -32,6 +32,7 @@ from celeriac.adapters.amqp.dead_letters import (
 from celeriac.adapters.amqp.delayed_ids import DelayedIds
 from celeriac.adapters.amqp.topology import AmqpTopology
 from celeriac.adapters.base.state import BrokerState
+from celeriac.adapters.base.state_failures import StateFailures
 from celeriac.model.message import DeadLetter, Depth, MessageState, PeekedMessage
 from celeriac.model.ports import BrokerAdmin
 
@@ -55,6 +56,7 @@ class BrokerComponents(Protocol):
     consume_topology: AmqpTopology
     publish_topology: AmqpTopology
     state: BrokerState
+    failures: StateFailures | None
     delayed_ids: DelayedIds
     wakeups: AmqpWakeups
     dead_keep_s: float
@@ -111,7 +113,8 @@ class AmqpAdmin(BrokerAdmin):
 
     def depth(self, queues: Sequence[str] = ()) -> list[Depth]:
         """Return the counts of the named queues, or of all known queues, sorted by name."""
-        names = sorted(set(queues)) if queues else self._known()
+        failed = {} if self._broker.failures is None else self._broker.failures.count_by_queue()
+        names = sorted(set(queues) or {*self._known(), *failed})
         self._broker.sync_acks()
         counts = self._browser.counts(
             [*map(self._server_name, names), *(dead_queue(self._server_name(name)) for name in names), PARKED]
@@ -140,6 +143,7 @@ class AmqpAdmin(BrokerAdmin):
                     dead=0 if dead is None else dead.messages,
                     parked=parked[self._server_name(name)],
                     paused=name in paused,
+                    failed=failed.get(self._server_name(name), 0),
                 )
             )
         return found
@@ -203,14 +207,17 @@ class AmqpAdmin(BrokerAdmin):
     def revive(
         self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = (), until_at: float | None = None
     ) -> int:
-        """Return dead letters to their queues with their crash counts reset, and return their number."""
+        """Return failures and dead letters to their queues with their crash counts reset, and return their number."""
+        count = 0
+        if self._broker.failures is not None:
+            count, ids = self._broker.failures.revive(ids, until_at)
         if parked_tasks and not ids:
-            return self._unpark(frozenset(parked_tasks))
+            return count + self._unpark(frozenset(parked_tasks))
         tasks = frozenset(parked_tasks)
         wanted = frozenset(ids)
         if not wanted:
-            return 0
-        return sum(
+            return count
+        return count + sum(
             self._browser.visit(
                 dead_queue_name, _make_matcher(wanted, tasks if dead_queue_name == PARKED else frozenset()), revive=True
             )
@@ -218,11 +225,14 @@ class AmqpAdmin(BrokerAdmin):
         )
 
     def drop(self, ids: Sequence[str], *, until_at: float | None = None) -> int:
-        """Delete dead letters permanently and return their number."""
+        """Delete failures and dead letters permanently and return their number."""
+        count = 0
+        if self._broker.failures is not None:
+            count, ids = self._broker.failures.drop(ids, until_at)
         wanted = frozenset(ids)
         if not wanted:
-            return 0
-        return sum(
+            return count
+        return count + sum(
             self._browser.visit(dead_queue_name, _make_matcher(wanted))
             for dead_queue_name in self._dead_letter_queues()
         )

@@ -15,6 +15,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
+from msgspec.structs import replace
+
 from celeriac.adapters.amqp.admin import AmqpAdmin
 from celeriac.adapters.amqp.bus import AmqpBus
 from celeriac.adapters.amqp.client import publisher
@@ -42,6 +44,7 @@ from celeriac.adapters.amqp.topology import AmqpTopology
 from celeriac.adapters.base.errors import STORE_ERRORS
 from celeriac.adapters.base.options import parse_flag
 from celeriac.adapters.base.state import BrokerState, StateStore
+from celeriac.adapters.base.state_failures import StateFailures
 from celeriac.model.entities import Entities
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.facts import BrokerFacts
@@ -86,7 +89,7 @@ class AmqpBroker(Broker):
             - ``queue_type`` ("classic" or "quorum"), ``queue_max_priority``: for queues that the app does not declare.
             - ``confirm_publish``: the default of `Message.confirm_publish`.
             - ``entities``: the app's queues and exchanges.
-            - ``state``: a `StateBackend` for cancellations, pauses and deduplication.
+            - ``state``: a `StateBackend` for cancellations, pauses, failures and deduplication.
 
     Raises:
         StoreMisconfigured: The URL or an option is invalid.
@@ -99,6 +102,7 @@ class AmqpBroker(Broker):
     handles_tls_options = True
     admin: AmqpAdmin
     bus: AmqpBus
+    failures: StateFailures | None
     wakeups: AmqpWakeups
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
@@ -123,6 +127,7 @@ class AmqpBroker(Broker):
         kv = merged.get("state")
         self._store = None if kv is None else StateStore(kv, self._cluster_id)
         self.state = BrokerState(self._store)
+        self.failures = StateFailures.of(self, self._store)
         self._dead = DeadLetterQueues(self.publish_connection, self.publish_topology)
         self._due_times = DueTimes()
         self.delayed_ids = DelayedIds(self._store)
@@ -391,6 +396,8 @@ class AmqpBroker(Broker):
         if not settlements:
             return SettleResult()
         self._process_closed_channels()
+        if self.failures is not None:
+            settlements = self.failures.keep(settlements)
         return self._settler.settle(settlements)
 
     def _process_closed_channels(self) -> None:
@@ -407,6 +414,20 @@ class AmqpBroker(Broker):
     def extend(self, receipts: Sequence[Receipt], lease_s: float) -> Sequence[Receipt]:
         """Return the receipts that are no longer held. The others stay held while the connection is open."""
         return self.stale_receipts(receipts)
+
+    # ---------------------------------------------------------------- used by StateFailures
+
+    def held_message(self, receipt: Receipt) -> Message | None:
+        """Return the message of a delivery with the server's name of its queue, or None if it is no longer held."""
+        with self._table.lock:
+            held = self._table.find(receipt)
+        return None if held is None else replace(held.message, queue=held.consumer.feed.task_queue)
+
+    @shielded
+    def publish_again(self, messages: list[Message]) -> None:
+        """Return messages to their queues and empty the list. After an error, it keeps those that may not be stored."""
+        self._check_open()
+        self._copies.publish_again(messages)
 
     # ---------------------------------------------------------------- used by AmqpAdmin
 

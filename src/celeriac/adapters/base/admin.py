@@ -11,6 +11,7 @@ from typing import Protocol
 from celeriac.adapters.base.dead_letters import DEAD_QUEUE, PARKED_QUEUE, DeadLetterStore
 from celeriac.adapters.base.queues import QueueItem, Traits
 from celeriac.adapters.base.state import BrokerState
+from celeriac.adapters.base.state_failures import StateFailures
 from celeriac.model.message import DeadLetter, Depth, MessageState, PeekedMessage
 from celeriac.model.ports import BrokerAdmin
 from celeriac.wire.envelope import Envelope, decode_envelope
@@ -20,6 +21,7 @@ class AdministeredBroker(Protocol):
     """What `SimpleAdmin` uses of its broker. `QueueHooks` and `SimpleBroker` describe the methods."""
 
     state: BrokerState
+    failures: StateFailures | None
     traits: Traits
     _lease_s: float
 
@@ -50,11 +52,12 @@ class SimpleAdmin(BrokerAdmin):
 
     def depth(self, queues: Sequence[str] = ()) -> Sequence[Depth]:
         """Count the messages of `queues`, or of all queues that the system can list."""
+        failed = {} if self._broker.failures is None else self._broker.failures.count_by_queue()
         with self._broker._calling():
             letters = self._dead_letters.read()
-            names = sorted(set(queues) or self._all_queues(letters))
+            names = sorted(set(queues) or self._all_queues(letters).union(failed))
             paused = self._broker.state.paused(names)
-            return [self._depth_of(queue, letters, is_paused=queue in paused) for queue in names]
+            return [self._depth_of(queue, letters, failed.get(queue, 0), is_paused=queue in paused) for queue in names]
 
     def _all_queues(self, letters: Iterable[DeadLetter]) -> set[str]:
         """Return the task queues, without those that hold their priority levels or dead letters."""
@@ -66,7 +69,7 @@ class SimpleAdmin(BrokerAdmin):
         levels = {source for queue in listed for source in broker._sources(queue) if source != queue}
         return listed - levels - {DEAD_QUEUE, PARKED_QUEUE}
 
-    def _depth_of(self, queue: str, letters: Iterable[DeadLetter], is_paused: bool) -> Depth:
+    def _depth_of(self, queue: str, letters: Iterable[DeadLetter], failed: int, is_paused: bool) -> Depth:
         broker = self._broker
         counts = [broker._count(source) for source in broker._sources(queue)]
         if broker.traits.depth_counts_all:
@@ -82,6 +85,7 @@ class SimpleAdmin(BrokerAdmin):
             dead=are_parked.count(False),
             parked=are_parked.count(True),
             paused=is_paused,
+            failed=failed,
             is_estimate=any(count.is_estimate for count in counts),
         )
 
@@ -114,7 +118,10 @@ class SimpleAdmin(BrokerAdmin):
     def revive(
         self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = (), until_at: float | None = None
     ) -> int:
-        """Return dead letters to their queues, and return their number."""
+        """Return failures and dead letters to their queues, and return their number."""
+        count = 0
+        if self._broker.failures is not None:
+            count, ids = self._broker.failures.revive(ids, until_at)
         wanted = set(ids)
         tasks = set(parked_tasks)
 
@@ -122,9 +129,9 @@ class SimpleAdmin(BrokerAdmin):
             return letter.message.id in wanted or (letter.parked and letter.message.task in tasks)
 
         if wanted:
-            return self._revive((DEAD_QUEUE, PARKED_QUEUE), matches)
+            return count + self._revive((DEAD_QUEUE, PARKED_QUEUE), matches)
         # Workers revive parked messages on the thread that renews their leases.
-        return self._revive((PARKED_QUEUE,) if tasks else (), matches, limit_s=self._broker._lease_s / 3)
+        return count + self._revive((PARKED_QUEUE,) if tasks else (), matches, limit_s=self._broker._lease_s / 3)
 
     def _revive(self, queues: Sequence[str], matches: Callable[[DeadLetter], bool], limit_s: float = math.inf) -> int:
         with self._broker._calling():
@@ -133,10 +140,14 @@ class SimpleAdmin(BrokerAdmin):
         return count
 
     def drop(self, ids: Sequence[str], *, until_at: float | None = None) -> int:
-        """Delete dead letters, and return their number."""
+        """Delete failures and dead letters, and return their number."""
+        count = 0
+        if self._broker.failures is not None:
+            count, ids = self._broker.failures.drop(ids, until_at)
         wanted = set(ids)
+        queues = (DEAD_QUEUE, PARKED_QUEUE) if wanted else ()
         with self._broker._calling():
-            return self._dead_letters.remove((DEAD_QUEUE, PARKED_QUEUE), lambda each: each.message.id in wanted, None)
+            return count + self._dead_letters.remove(queues, lambda each: each.message.id in wanted, None)
 
     def pause(self, queue: str, paused: bool) -> None:
         """Stop or resume deliveries from a queue. Raises StoreRejected for a pause without a state store."""

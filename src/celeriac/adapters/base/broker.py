@@ -14,8 +14,8 @@ from celeriac.model.ports import Broker, StateBackend
 
 _NO_STATE = (
     "no state_backend is set, and this broker cannot broadcast or store state: revoke, pause, remote control (inspect, "
-    "control, status) and events are unavailable. To enable them, set state_backend to a Redis URL or to another "
-    "result store with atomic operations"
+    "control, status) and events are unavailable, and failed tasks are not kept. To change that, set state_backend to a "
+    "Redis URL or a SQL database"
 )
 
 

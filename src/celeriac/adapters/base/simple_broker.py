@@ -29,6 +29,7 @@ from celeriac.adapters.base.options import parse_seconds_option
 from celeriac.adapters.base.outages import OutageWatch
 from celeriac.adapters.base.priorities import LEVELS, NORMAL, QueueOrder, priority_level, validate_message
 from celeriac.adapters.base.queues import QueueHooks, QueueItem, Received, Traits
+from celeriac.adapters.base.state_failures import StateFailures
 from celeriac.model.attempts import Cause, after
 from celeriac.model.facts import BrokerFacts
 from celeriac.model.message import (
@@ -86,7 +87,7 @@ class _Idle:
 
 
 class SimpleBroker(QueueHooks):
-    """A broker with the part `admin`, and with `bus` if there is a state store.
+    """A broker with the part `admin`, and with `bus` and `failures` if there is a suitable state store.
 
     A subclass passes its traits to the constructor, and implements `_connect`, `_send`, `_receive`, `_ack`, `_renew`
     and `_count`.
@@ -100,6 +101,8 @@ class SimpleBroker(QueueHooks):
         state_namespace: As for `BaseBroker`.
     """
 
+    failures: StateFailures | None
+
     def __init__(
         self, url: str, options: Mapping[str, Any], traits: Traits, store_id: str, state_namespace: str = ""
     ) -> None:
@@ -109,6 +112,7 @@ class SimpleBroker(QueueHooks):
         self._poll_s = parse_seconds_option(options, ("polling_interval",), traits.poll_s)
         self._priority_queues = bool(options.get("priority_queues")) and not traits.priorities
         self._dead_letters = DeadLetterStore(self)
+        self.failures = StateFailures.of(self, self._store)
         self.admin = SimpleAdmin(self, self._dead_letters)
         self._parked_check_at = 0.0
         self._expiry_check_at = time.monotonic() + _EXPIRY_CHECK_S
@@ -447,6 +451,8 @@ class SimpleBroker(QueueHooks):
         """Apply verdicts. Records and follow-ups are rejected: the caller writes them first."""
         if any(each.records or each.follow_ups for each in settlements):
             raise StoreRejected(f"{self.facts.name} cannot commit records or follow-ups together with a verdict")
+        if self.failures is not None:
+            settlements = self.failures.keep(settlements)
         verdicts: dict[Receipt, Ack | Release | Bury] = {}
         stale: list[Receipt] = []
         for each in settlements:
@@ -494,6 +500,26 @@ class SimpleBroker(QueueHooks):
         envelope = claim.envelope._replace(crashes=claim.envelope.crashes + verdict.crashed)
         letter = QueueItem(encode_dead_letter(envelope, verdict, claim.received.data))
         return self._move(claim.source, claim.received.handle, PARKED_QUEUE if verdict.parked else DEAD_QUEUE, letter)
+
+    # ---------------------------------------------------------------- used by StateFailures
+
+    def held_message(self, receipt: Receipt) -> Message | None:
+        """Return the message of a delivery, or None if it is no longer held."""
+        claim = None if self.stale_receipts([receipt]) else self._claim_of(receipt)
+        return None if claim is None else claim.envelope.message
+
+    def publish_again(self, messages: list[Message]) -> None:
+        """Return messages to their queues and empty the list. After an error, it keeps those that may not be stored."""
+        with self._calling():
+            # Not as new messages, which a system may discard as duplicates of the first ones.
+            outgoing = [
+                self._outgoing(Envelope(message, attempts=0, crashes=0, history=0, exchange="", routing_key=""))
+                for message in messages
+            ]
+            for target, run in itertools.groupby(outgoing, key=lambda each: each[0]):
+                items = [item for _, item in run]
+                self._send(target, items)
+                del messages[: len(items)]
 
     # ---------------------------------------------------------------- used by SimpleAdmin
 

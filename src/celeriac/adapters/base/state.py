@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.model.errors import BackendMisconfigured, BackendRejected, BackendUnavailable
-from celeriac.model.ports import AtomicKvStore, StateBackend
+from celeriac.model.ports import AtomicKvStore, Broker, StateBackend
 
 CANCEL_KEEP_S = 366 * 86400.0
 """How long a cancellation is kept. A message may be delayed that long, and the server cannot be asked about it."""
@@ -24,7 +24,8 @@ _PAUSE_CACHE_S = 1.0
 """Seconds for which the set of paused queues is cached."""
 _AMQP_NOTICE = (
     "no state_backend is set: as with Celery, a revocation reaches only running workers and is lost when they exit; "
-    "queues cannot be paused; a task may run twice if its worker dies while its message is being copied, and "
+    "queues cannot be paused; failed tasks are not kept; "
+    "a task may run twice if its worker dies while its message is being copied, and "
     "the rest of a workflow if it dies between publishing the next step and the acknowledgement. To avoid this, "
     "set state_backend or result_backend to a Redis URL"
 )
@@ -58,6 +59,8 @@ class StateStore:
         self._namespace = ""
         self._opening = threading.Lock()
         self._is_open = False
+        self._broker: Broker | None = None
+        self.can_keep_failures = backend.make_broker is not None
 
     def close(self) -> None:
         """Close the store; the next use reopens it. Idempotent."""
@@ -65,6 +68,9 @@ class StateStore:
             if self._is_open:
                 self._is_open = False
                 self._backend.close()
+            if self._broker is not None:
+                self._broker.close()
+                self._broker = None
             self._namespace = ""
 
     def key(self, kind: str, name: str) -> str:
@@ -91,6 +97,17 @@ class StateStore:
         except BackendMisconfigured as exc:
             raise _wrap_error(exc, StoreMisconfigured) from exc
 
+    @contextmanager
+    def as_broker(self) -> Iterator[Broker]:
+        """Yield the store, opened as a broker. It needs `can_keep_failures`. Raises as `session`."""
+        assert self._backend.make_broker is not None
+        with self.session():
+            with self._opening:
+                broker = self._broker or self._backend.make_broker()
+                self._broker = broker
+            broker.open()
+            yield broker
+
     def set_many(self, entries: Sequence[tuple[str, bytes]], ttl_s: float) -> None:
         """Set each key, in one round trip if the store can. Raises as `session`."""
         with self.session() as kv:
@@ -103,7 +120,7 @@ class StateStore:
 
 
 def _wrap_error(exc: Exception, kind: type[Exception]) -> Exception:
-    return kind(f"the store of cancellations and pauses (state_backend): {exc}")
+    return kind(f"the state store (state_backend): {exc}")
 
 
 class BrokerState:

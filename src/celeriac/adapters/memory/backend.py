@@ -31,6 +31,7 @@ class MemoryBackend(SqliteBackend):
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         super().__init__(url, options)
         self.facts = replace(self.facts, name="memory", durability="none", shared=False)
+        self.make_broker = None
         self._writes = 0
 
     def write(self, records: Sequence[Record]) -> None:

@@ -16,6 +16,7 @@ from celeriac.adapters.redis.kv import RedisKv
 from celeriac.adapters.redis.result_connections import BackendConnection
 from celeriac.adapters.redis.results import KEYS_PER_COMMAND, RecordLayout, run_repeatable
 from celeriac.adapters.redis.sorted_keys import RedisSortedKeys
+from celeriac.adapters.registry import broker_factory
 from celeriac.model.facts import BackendFacts
 from celeriac.model.message import Record
 from celeriac.model.ports import ResultWaits, ResultWatch, StateBackend
@@ -46,6 +47,8 @@ class RedisBackend(StateBackend):
         self.kv = RedisKv(connection, layout.prefix)
         self.sorted = RedisSortedKeys(connection, layout.prefix)
         self.waits = RedisResultWaits(connection, layout)
+        # Under keys of their own, because this database may be the broker of another app.
+        self.make_broker = broker_factory("redis", url, {**options, "own_prefix": f"{layout.prefix}celeriac:failures:"})
         self.facts = BackendFacts(
             name="redis",
             shared=True,

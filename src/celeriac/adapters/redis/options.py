@@ -28,9 +28,8 @@ def build_keys(address: RedisAddress, options: Mapping[str, Any]) -> RedisKeys:
         str(options.get("unacked_index_key") or "unacked_index"),
         str(options.get("unacked_mutex_key") or "unacked_mutex"),
     )
-    return RedisKeys(
-        address.prefix, str(options.get("sep") or DEFAULT_SEP), _steps(options.get("priority_steps")), names
-    )
+    prefix = options.get("own_prefix", address.prefix)
+    return RedisKeys(prefix, str(options.get("sep") or DEFAULT_SEP), _steps(options.get("priority_steps")), names)
 
 
 def _steps(given: Any) -> Sequence[int]:

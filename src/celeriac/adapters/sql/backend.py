@@ -8,9 +8,10 @@ from typing import Any
 
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected
 from celeriac.adapters.base.versions import StoreTooNew, UnreleasedSchema
+from celeriac.adapters.registry import broker_factory
 from celeriac.adapters.sql import chords, kv, schema
 from celeriac.adapters.sql.database import Database
-from celeriac.adapters.sql.dialects import POSTGRESQL
+from celeriac.adapters.sql.dialects import ORACLE, POSTGRESQL
 from celeriac.adapters.sql.expiring import ExpiringTables
 from celeriac.adapters.sql.results import Results
 from celeriac.adapters.sql.sorted_keys import SqlSortedKeys
@@ -20,12 +21,17 @@ from celeriac.model.message import Record
 from celeriac.model.ports import StateBackend
 
 
-def backend_database(url: str, options: Mapping[str, Any]) -> tuple[Database, dict[str, Any]]:
-    """Return the unopened database of a result backend, and its options with the ``database_*`` settings applied."""
+def _database_url(url: str, options: Mapping[str, Any]) -> str:
     if url.lower() in {"db", "database", "db://", "database://"}:
         url = options.get("database_url") or ""
         if not url:
             raise StoreMisconfigured("result_backend names no database; write db+URL, or set database_url")
+    return url
+
+
+def backend_database(url: str, options: Mapping[str, Any]) -> tuple[Database, dict[str, Any]]:
+    """Return the unopened database of a result backend, and its options with the ``database_*`` settings applied."""
+    url = _database_url(url, options)
     callback = options.get("database_engine_callback")
     try:
         callback = pkgutil.resolve_name(callback) if isinstance(callback, str) else callback
@@ -67,6 +73,8 @@ class SqlBackend(StateBackend):
         self.kv = kv.SqlKv(self._expiring, db.family)
         self.sorted = SqlSortedKeys(self._tables)
         self.waits = SqlWaits(db, self.results, options)
+        if db.family != ORACLE:
+            self.make_broker = broker_factory("postgresql", _database_url(url, options), options)
         self.facts = BackendFacts(
             name=db.family,
             shared=db.is_shared,

@@ -25,6 +25,7 @@ from sqlalchemy import event
 from sqlalchemy import exc as sa_exc
 
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.registry import broker_factory
 from celeriac.adapters.sql import results, schema
 from celeriac.adapters.sql.atomic import BROKEN, SqlTaskTransaction
 from celeriac.adapters.sql.backend import SqlBackend
@@ -192,6 +193,7 @@ class DjangoBackend(SqlBackend):
         self.alias = _alias_of(url)
         super().__init__(*_translate(url, options, is_backend=True))
         self.kv = _DjangoKv(self._expiring, self.database.family, self.alias)
+        self.make_broker = broker_factory("django", url, options)
         self.facts = replace(self.facts, store_id=f"django+{self.facts.store_id}")
         if is_testing():
             self.waits.listener.is_possible = False

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from celeriac.adapters.registry import broker_factory
 from celeriac.adapters.sqlite.chords import SqliteChords
 from celeriac.adapters.sqlite.kv import SqliteKv
 from celeriac.adapters.sqlite.listener import SqliteWatch
@@ -63,6 +64,7 @@ class SqliteBackend(StateBackend):
         self.kv = SqliteKv(self._handle)
         self.sorted = SqliteSortedKeys(self._handle)
         self.waits = SqliteWaits(self._handle)
+        self.make_broker = broker_factory("sqlite", url, options)
         self.facts = BackendFacts(
             name="sqlite",
             shared=True,

@@ -32,9 +32,9 @@ _AS_JSON = click.option("--json", "wants_json", is_flag=True, help="Print JSON."
 
 def _open(invocation: Invocation) -> Operations:
     operations = open_operations(load_app(invocation))
-    if not operations.servers.keeps_failures():
+    if reason := operations.servers.why_no_failures():
         raise CommandError(
-            f"The {operations.servers.broker_facts().name} broker does not keep failures; SQLite, Redis and SQL databases do.",
+            f"Nothing can be listed, because {reason}.",
             f"`{suggest_command('queues dead')}` lists its dead letters.",
             EXIT_UNAVAILABLE,
         )

@@ -44,8 +44,6 @@ def retry(invocation: Invocation, /, **params: Any) -> int:
         if not isinstance(selection, list) or len(selection) != 1:
             raise CommandError("--from needs exactly one id.", "Pass the id of a failed durable task.", EXIT_USAGE)
         return run_bulk(operations.durable.retrying(selection[0], from_step=params["from_step"]), words, params)
-    if not (params["ids"] or operations.servers.keeps_failures()):
-        notice(
-            invocation, f"The {operations.servers.broker_facts().name} broker keeps only dead letters, not failures."
-        )
+    if not params["ids"] and (reason := operations.servers.why_no_failures()):
+        notice(invocation, f"Only dead letters are retried, because {reason}.")
     return run_bulk(operations.failures.retrying(selection), words, params, must_confirm=not params["ids"])

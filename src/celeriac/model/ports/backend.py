@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from celeriac.model.facts import BackendFacts
 from celeriac.model.message import Record
 from celeriac.model.ports.adapter import StoreAdapter
+from celeriac.model.ports.broker import Broker
 from celeriac.model.ports.chords import ChordStore
 from celeriac.model.ports.stores import AtomicKvStore, KvStore, SortedStore
 
@@ -75,6 +76,8 @@ class StateBackend(Backend):
     """A backend that can be the state store, which holds what all processes share: locks, limits and schedules."""
 
     kv: AtomicKvStore
+    make_broker: Callable[[], Broker] | None = None
+    """Returns an unopened broker on this store, with `admin` and `failures`, to keep the failures of other brokers."""
 
 
 class ResultWaits(ABC):

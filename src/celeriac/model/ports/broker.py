@@ -247,6 +247,14 @@ class Broker(StoreAdapter):
             publish_and_clear(self, messages)
 
 
+def why_no_failures(broker: Broker) -> str:
+    """Return the reason why a broker lacks `Broker.failures`, with the remedy."""
+    reason = f"the {broker.facts.name} broker does not keep failures"
+    if broker.needs_state:
+        return f"{reason} without a suitable state store; set state_backend to a Redis, PostgreSQL, MySQL or SQLite URL"
+    return f"{reason}, only dead letters; SQLite, Redis and SQL databases keep both"
+
+
 def publish_and_clear(broker: Broker, messages: list[Message]) -> None:
     """Publish `messages` and empty the list. If `Broker.publish` raises, it keeps what has to be published again."""
     try:

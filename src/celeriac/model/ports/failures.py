@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
+from typing import ClassVar
 
 from celeriac.model.failures import FailureGroup, FailureLimits, FailurePage, FailureTotals
-from celeriac.model.message import DeadLetter
+from celeriac.model.message import DeadLetter, Settlement
 
 
 class FailureStore(ABC):
@@ -16,6 +17,23 @@ class FailureStore(ABC):
     burial, so a task that is revived and fails again comes after every time seen before. `BrokerAdmin.revive` and
     `BrokerAdmin.drop` remove letters of every kind.
     """
+
+    is_in_broker: ClassVar[bool] = True
+    """False for failures in the state store. Dead letters and parked messages are then only in `BrokerAdmin.dead`."""
+
+    def keep(self, settlements: Sequence[Settlement]) -> Sequence[Settlement]:
+        """Store the failures that cannot be committed with their acknowledgements. It may be repeated.
+
+        `Broker.settle` does this too. A caller that writes results does it first, so that whoever sees a FAILURE finds the
+        task kept.
+
+        Returns:
+            The settlements, with the verdicts that remain to be applied.
+
+        Raises:
+            BrokerUnavailable: The store cannot be reached.
+        """
+        return settlements
 
     @abstractmethod
     def groups(self) -> Sequence[FailureGroup]:

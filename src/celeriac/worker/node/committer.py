@@ -237,15 +237,17 @@ class Committer:
             settlements = [one for one in settlements if one.receipt not in lost]
         if not self._sends_with_ack:
             self._publish_follow_ups(settlements)
+        failures = self._broker.failures
+        remaining = settlements if failures is None else failures.keep(settlements)
         self._write([record for settlement in settlements for record in settlement.records])
         if self._sends_with_ack:
             bare = [
                 Settlement(s.receipt, s.verdict, (), s.follow_ups)
-                for s in settlements
+                for s in remaining
                 if s.receipt or s.follow_ups or type(s.verdict) is Bury
             ]
         else:
-            bare = [Settlement(s.receipt, s.verdict) for s in settlements if s.receipt is not None]
+            bare = [Settlement(s.receipt, s.verdict) for s in remaining if s.receipt is not None]
         settled = self._broker.settle(bare, claim)
         for settlement in settlements:
             self._published.pop(id(settlement), None)

@@ -15,6 +15,7 @@ log = logging.getLogger("celeriac.worker")
 
 _CHECK_S = 60.0
 _LOG_S = 10.0
+_CLOSE_S = 1.0
 _STEPS_MAX = 4
 """The most batches in one call, because the callers also commit outcomes and renew leases."""
 
@@ -30,6 +31,7 @@ class FailureTrimmer:
         self._lock = threading.Lock()
         self._throttle = LogThrottle(1, _LOG_S)
         self._unlogged = 0
+        self._thread: threading.Thread | None = None
         self._report = LogOnce(lambda action, text: log.warning("%s", text, extra={"action": action}))
 
     def trim(self) -> None:
@@ -51,11 +53,19 @@ class FailureTrimmer:
     def trim_if_due(self) -> None:
         """Apply the limits if they have not been applied lately. Most calls do nothing."""
         if self._clock.monotonic() >= self._check_at:
-            self.trim()
+            if self._store.is_in_broker:
+                self.trim()
+            elif self._thread is None or not self._thread.is_alive():
+                # The caller renews leases, which must not end because another server is silent.
+                thread = threading.Thread(target=self.trim, name="celeriac-trim", daemon=True)
+                thread.start()
+                self._thread = thread
         self._log(0)
 
     def close(self) -> None:
         """Log the dropped failures that have not been logged yet."""
+        if self._thread is not None:
+            self._thread.join(_CLOSE_S)
         self._throttle = LogThrottle(1, 0.0)
         self._log(0)
 

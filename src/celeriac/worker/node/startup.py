@@ -13,6 +13,7 @@ from celeriac.model.ports import (
     Backend,
     Broker,
 )
+from celeriac.model.ports.broker import why_no_failures
 from celeriac.model.run import Runnable
 from celeriac.runtime.backoff import Backoff
 from celeriac.worker.config import WorkerApp
@@ -74,6 +75,7 @@ def log_store_notices(app: WorkerApp, broker: Broker, backend: Backend | None, t
 
     A store that cannot be reached is skipped, because a notice is no reason to fail the start.
     """
+    _log_unkept_failures(broker, tasks)
     reported = {broker.facts.store_id}
     if backend is not None and backend.facts.store_id not in reported:
         reported.add(backend.facts.store_id)
@@ -85,6 +87,15 @@ def log_store_notices(app: WorkerApp, broker: Broker, backend: Backend | None, t
         if store.facts.store_id not in reported:
             store.open()
             _log_notices("state store", store)
+
+
+def _log_unkept_failures(broker: Broker, tasks: Mapping[str, Runnable]) -> None:
+    """Warn of a state store that cannot keep failures. Without any state store, the broker has a notice of its own."""
+    is_unsuitable = broker.needs_state and broker.facts.cancels and broker.failures is None
+    policies = (task.policy for name, task in tasks.items() if not name.startswith(("celery.", "celeriac.")))
+    if is_unsuitable and any(policy.keep_failures and not policy.is_durable for policy in policies):
+        text = "failed tasks cannot be retried, because %s, or turn off task_keep_failures"
+        log.warning(text, why_no_failures(broker), extra={"action": "store_notice"})
 
 
 def _log_notices(role: str, store: Backend) -> None:

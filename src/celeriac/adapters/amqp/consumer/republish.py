@@ -21,7 +21,7 @@ from celeriac.adapters.amqp.consumer.unacked import UnackedDelivery
 from celeriac.adapters.amqp.dead_letters import DeadLetterInfo, DeadLetterQueues, dead_copy
 from celeriac.adapters.amqp.dedupe import Deduplicator, Parent, follow_copies, original_copy
 from celeriac.adapters.amqp.delayed_ids import DelayedIds
-from celeriac.adapters.amqp.header_limit import fit_headers
+from celeriac.adapters.amqp.header_limit import CONTENT_HEAD, fit_headers
 from celeriac.adapters.amqp.messages.marks import DeliveryMarks
 from celeriac.adapters.amqp.messages.tasks import amqp_priority, copy_properties, encode_message
 from celeriac.adapters.amqp.topology import AmqpTopology, Route
@@ -94,6 +94,19 @@ class Republisher:
         if messages:
             now = time.time()
             self._send(self._encode(messages, marks, now), messages, now)
+
+    def publish_again(self, messages: list[Message]) -> None:
+        """Publish messages that were acknowledged, and remove from the list what is stored. Raises as `publish`."""
+        now = time.time()
+        # Without priorities, whose mistakes were for the sender to report.
+        addressed = [replace(message, priority=None, eta_at=None) for message in messages]
+        routes = self._topology.routes(addressed, now)
+        try:
+            self._send(list(map(_encode_again, messages, routes)), addressed, now)
+        except (Unroutable, Nacked) as exc:
+            messages[:] = [messages[at] for at in exc.unsent]
+            raise
+        messages.clear()
 
     def publish_unconfirmed(self, messages: Sequence[Message], publisher: UnconfirmedPublisher) -> None:
         """Write new messages without waiting for the server. Raises as `publish`, for what is known by then."""
@@ -281,6 +294,14 @@ def _fit_copy(copy: Outgoing, move: CopyRequest, now: float) -> Outgoing:
 def _addressed_to_task_queue(held: UnackedDelivery) -> Message:
     """Address the message directly to its task queue. The priority is cleared, as the copy keeps its sender's."""
     return replace(held.message, queue=held.consumer.feed.task_queue, exchange="", routing_key="", priority=None)
+
+
+def _encode_again(message: Message, route: Route) -> Outgoing:
+    """Encode a message as a copy, which any user may publish, under a new root, so that it is not taken for a duplicate."""
+    marks = DeliveryMarks(copy=original_copy())
+    priority = amqp_priority(message.priority, 0 if route.queue is None else route.queue.max_priority)
+    properties, body = encode_message(message, marks, priority=priority)
+    return Outgoing(route.exchange, route.routing_key, copy_properties(CONTENT_HEAD + properties, marks), body)
 
 
 def _encode_outgoing(message: Message, route: Route, marks: DeliveryMarks | None) -> Outgoing:

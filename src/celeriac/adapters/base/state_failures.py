@@ -1,0 +1,281 @@
+"""Failed tasks in the state store, for RabbitMQ and every `SimpleBroker`.
+
+SQLite, Redis and SQL databases index failures as brokers. The state store is therefore opened as a broker too, the
+*archive*, which is only given failures that were acknowledged elsewhere. Each is packed into the body of another message,
+so the archive's rules on priorities, lanes and exchanges do not apply to it. The id, task and queue of that message
+begin with a tag, which separates the brokers that share the store.
+
+Both moves write before they remove. A crash in between leaves a task in both places.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from hashlib import blake2b
+from itertools import islice
+from typing import NamedTuple, Protocol
+
+import msgspec
+from msgspec.structs import replace
+
+from celeriac.adapters.base.failures import BaseFailureStore, position_at
+from celeriac.adapters.base.state import BrokerState, StateStore
+from celeriac.model.errors import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
+from celeriac.model.failures import PAGE_MAX, FailureGroup, FailureLimits, FailureTotals
+from celeriac.model.message import Ack, Bury, DeadLetter, Message, Receipt, Settlement, Verdict
+from celeriac.model.ports import BrokerAdmin, FailureStore
+
+log = logging.getLogger("celeriac.worker")
+
+_decode_message = msgspec.msgpack.Decoder(Message).decode
+
+
+class FailureSource(Protocol):
+    """What `StateFailures` uses of its broker."""
+
+    state: BrokerState
+
+    def held_message(self, receipt: Receipt) -> Message | None:
+        """Return the message of a delivery, or None if it is no longer held."""
+        ...
+
+    def publish_again(self, messages: list[Message]) -> None:
+        """Return messages to their queues and empty the list. After an error, it keeps those that may not be stored."""
+        ...
+
+
+class Removed(NamedTuple):
+    """The outcome of reviving or dropping failures."""
+
+    messages: int
+    other_ids: Sequence[str]
+    """The ids without a failure. Only these are searched among the broker's dead letters, which is slow."""
+
+
+class _Archive(NamedTuple):
+    failures: FailureStore
+    admin: BrokerAdmin
+
+
+class StateFailures(BaseFailureStore):
+    """The part `failures` of a broker whose state store keeps them. Thread-safe."""
+
+    is_in_broker = False
+
+    def __init__(self, broker: FailureSource, store: StateStore) -> None:
+        self._broker = broker
+        self._store = store
+        self._is_used = False
+
+    @classmethod
+    def of(cls, broker: FailureSource, store: StateStore | None) -> StateFailures | None:
+        """Return the part for a broker, or None without a suitable state store."""
+        return cls(broker, store) if store is not None and store.can_keep_failures else None
+
+    def _used_key(self) -> str:
+        return self._store.key("failures", "used")
+
+    def _tag(self) -> str:
+        return blake2b(self._used_key().encode(), digest_size=6).hexdigest() + "."
+
+    def _tagged(self, names: Sequence[str]) -> list[str]:
+        tag = self._tag()
+        return [tag + name for name in names]
+
+    def _has_archive(self) -> bool:
+        """Return whether a failure was ever kept. Until then, no connection is opened and no table created for them."""
+        if not self._is_used:
+            key = self._used_key()
+            with self._store.session() as kv:
+                self._is_used = kv.get_many([key])[0] is not None
+        return self._is_used
+
+    @contextmanager
+    def _archive(self) -> Iterator[_Archive]:
+        with self._store.as_broker() as archive:
+            assert archive.failures is not None
+            assert archive.admin is not None
+            yield _Archive(archive.failures, archive.admin)
+
+    # ---------------------------------------------------------------- keeping
+
+    def keep(self, settlements: Sequence[Settlement]) -> Sequence[Settlement]:
+        """Store the failures among the settlements. See `FailureStore.keep`."""
+        failures: dict[int, tuple[Message, Bury]] = {}
+        for index, one in enumerate(settlements):
+            if type(one.verdict) is Bury and one.verdict.failed:
+                message = one.verdict.message if one.receipt is None else self._broker.held_message(one.receipt)
+                if message is not None:
+                    failures[index] = message, one.verdict
+        if not failures:
+            return settlements
+        remaining = list(settlements)
+        for index, verdict in zip(failures, self._keep_or_bury([*failures.values()]), strict=True):
+            remaining[index] = replace(remaining[index], verdict=verdict)
+        return remaining
+
+    def _keep_or_bury(self, failures: Sequence[tuple[Message, Bury]]) -> list[Verdict]:
+        """Store failures and return the verdicts for the broker. Those that the store refuses become dead letters."""
+        try:
+            self._add(failures)
+        except BrokerUnavailable:
+            raise
+        except (BrokerRejected, BrokerMisconfigured) as exc:
+            if len(failures) > 1:
+                return [self._keep_or_bury([each])[0] for each in failures]
+            message, verdict = failures[0]
+            consequence = "becomes a dead letter" if verdict.message is None else "cannot be retried"
+            text = "Task %s[%s] %s, because its failure was refused by %s"
+            log.warning(text, message.task, message.id, consequence, exc, extra={"action": "failure_not_kept"})
+            return [Bury(verdict.reason, crashed=verdict.crashed)]
+        return [Ack()] * len(failures)
+
+    def _add(self, failures: Sequence[tuple[Message, Bury]]) -> None:
+        tag = self._tag()
+        key = self._used_key()
+        ids = self._tagged([message.id for message, _ in failures])
+        with self._archive() as archive:
+            earlier = [_unpack(each) for each in archive.failures.find(ids)]
+        packed = [Settlement(None, replace(verdict, message=_pack(message, tag))) for message, verdict in failures]
+        with self._store.as_broker() as broker:
+            broker.settle(packed)
+        with self._store.session() as kv:
+            kv.set(key, b"1", None)  # every time, because the store may have been emptied
+        # A repeated commit or delivery replaces its failure. It cannot rely on the earlier one, which a retry may be removing.
+        calls = {_call_of(message) for message, _ in failures}
+        reused_ids = {each.message.id for each in earlier if _call_of(each.message) not in calls}
+        self._remove([each for each in earlier if each.message.id not in reused_ids])
+
+    # ---------------------------------------------------------------- for the broker's `admin`
+
+    def revive(self, ids: Sequence[str], until_at: float | None) -> Removed:
+        """Publish failures, the oldest first, and then remove those that the broker has accepted."""
+        letters, other_ids = self._select(ids, until_at)
+        unsent = [each.message for each in reversed(letters)]
+        try:
+            if unsent:
+                self._broker.publish_again(unsent)
+        finally:
+            unsent_ids = {message.id for message in unsent}
+            self._remove([each for each in letters if each.message.id not in unsent_ids])
+        return Removed(len(letters), other_ids)
+
+    def drop(self, ids: Sequence[str], until_at: float | None) -> Removed:
+        """Delete failures."""
+        letters, other_ids = self._select(ids, until_at)
+        return Removed(self._remove(letters), other_ids)
+
+    def _select(self, ids: Sequence[str], until_at: float | None) -> tuple[list[DeadLetter], list[str]]:
+        """Return the failures of `ids` up to a time, and the ids that have no failure at all."""
+        found = self.find(ids)
+        kept_ids = {each.message.id for each in found}
+        letters = [each for each in found if until_at is None or each.buried_at <= until_at]
+        return letters, [task_id for task_id in ids if task_id not in kept_ids]
+
+    def _remove(self, letters: Sequence[DeadLetter]) -> int:
+        """Delete failures, but not those that the same tasks have had since."""
+        if not letters:
+            return 0
+        ids = self._tagged([*{each.message.id for each in letters}])
+        with self._archive() as archive:
+            return archive.admin.drop(ids, until_at=max(each.buried_at for each in letters))
+
+    def count_by_queue(self) -> dict[str, int]:
+        """Return the number of failures of each queue that has any."""
+        if not self._has_archive():
+            return {}
+        tag = self._tag()
+        with self._archive() as archive:
+            own = [each for each in archive.admin.depth() if each.queue.startswith(tag)]
+        return {each.queue.removeprefix(tag): each.failed for each in own if each.failed}
+
+    # ---------------------------------------------------------------- FailureStore
+
+    def find(self, ids: Sequence[str]) -> Sequence[DeadLetter]:
+        """Return the failures with these task ids, newest first."""
+        if not ids or not self._has_archive():
+            return ()
+        tagged_ids = self._tagged(ids)
+        with self._archive() as archive:
+            return [_unpack(each) for each in archive.failures.find(tagged_ids)]
+
+    def cancelled(self, ids: Sequence[str]) -> frozenset[str]:
+        """Return those of these task ids that are cancelled."""
+        return self._broker.state.cancelled(ids)
+
+    def totals(self) -> FailureTotals:
+        """Return the number of this broker's failures. The other totals, like the limits, are those of the whole store."""
+        if not self._has_archive():
+            return FailureTotals()
+        count = sum(self.count_by_queue().values())
+        with self._archive() as archive:
+            return replace(archive.failures.totals(), count=count)
+
+    def trim(self, limits: FailureLimits) -> tuple[int, int]:
+        """Delete a batch of the oldest failures that are outside the limits. Return how many expired and were dropped."""
+        if not self._has_archive():
+            return 0, 0
+        with self._archive() as archive:
+            return archive.failures.trim(limits)
+
+    def _groups(self) -> list[FailureGroup]:
+        if not self._has_archive():
+            return []
+        tag = self._tag()
+        with self._archive() as archive:
+            stored = archive.failures.groups()
+        groups = [
+            replace(each, task=each.task.removeprefix(tag), example_id=each.example_id.removeprefix(tag))
+            for each in stored
+            if each.task.startswith(tag) and not each.is_mixed
+        ]
+        # Only a mixed group can have members from several brokers.
+        for mixed in (each for each in stored if each.is_mixed):
+            for newest in self.page(mixed.id, limit=1).letters:
+                count = self.totals().count - sum(each.count for each in groups)
+                example = {"task": newest.message.task, "example_id": newest.message.id, "error": newest.error}
+                groups.append(replace(mixed, count=count, last_at=newest.buried_at, **example))
+        return groups
+
+    def _between(
+        self, group: str | None, low: int, high: int, limit: int, oldest_first: bool
+    ) -> list[tuple[int, DeadLetter]]:
+        if not self._has_archive():
+            return []
+        tag = self._tag()
+
+        def read(store: FailureStore) -> Iterator[DeadLetter]:
+            page_of = partial(store.page, group, since_at=low / 1e6, until_at=high / 1e6, oldest_first=oldest_first)
+            page = page_of(limit=limit)
+            yield from page.letters
+            while page.cursor is not None:
+                page = page_of(limit=PAGE_MAX, cursor=page.cursor)
+                yield from page.letters
+
+        with self._archive() as archive:
+            own = (each for each in read(archive.failures) if each.message.id.startswith(tag))
+            return [(position_at(each.buried_at), _unpack(each)) for each in islice(own, limit)]
+
+
+def _pack(message: Message, tag: str) -> Message:
+    return Message(
+        id=tag + message.id,
+        task=tag + message.task,
+        queue=tag + message.queue,
+        headers=b"{}",
+        body=msgspec.msgpack.encode(message),
+        content_type="application/x-celeriac-failure",
+        content_encoding="binary",
+    )
+
+
+def _unpack(letter: DeadLetter) -> DeadLetter:
+    return replace(letter, message=_decode_message(letter.message.body))
+
+
+def _call_of(message: Message) -> tuple[str, str, str, bytes]:
+    """Return what is equal in all deliveries of a call."""
+    return message.id, message.task, message.queue, message.body
