@@ -291,6 +291,19 @@ class BrokerEndToEnd(EndToEnd):
         assert running.task("now").apply_async(countdown=1.5).get(WAIT_S) >= sent_at + 1.5
         assert app.control.ping(timeout=WAIT_S, limit=1)
 
+    def test_a_failed_task_is_kept_in_the_state_store_and_runs_again(self, tmp_path):
+        with self.stage(tmp_path, state_backend=f"sqlite:///{tmp_path}/state.db", task_keep_failures=True) as stage:
+            if not stage.app.make_broker().needs_state:
+                pytest.skip(f"{self.system.title} uses no state store")
+            result = stage.task("touch", "missing/file").delay()
+            stage.begin()
+            with pytest.raises(FileNotFoundError):
+                result.get(WAIT_S)
+            (stage.folder / "missing").mkdir()
+            assert stage.app.operations.failures.retry(result.id).count == 1
+            result.get(WAIT_S)
+            assert not stage.app.operations.failures.groups().groups
+
     def test_a_queue_is_listed_once_and_under_the_name_that_the_app_uses(self, tmp_path):
         with self.stage(tmp_path, task_routes={"jobs.add": {"queue": "Shop.mail"}}) as stage:
             stage.task("add", 1, 2).delay()

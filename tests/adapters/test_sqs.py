@@ -4,6 +4,7 @@ from contextlib import closing
 from dataclasses import replace
 
 import pytest
+from msgspec import structs
 
 from adapters import harness, test_s3
 from celeriac import Celeriac
@@ -163,6 +164,17 @@ def test_without_a_state_store_failures_under_a_redrive_policy_count_no_crash(sy
             (got,) = eventually(lambda: broker.take(["q"], 1, 0.1))
             assert got.crashes == 0
             broker.settle([Settlement(got.receipt, Release(cause=Cause.REQUEUED))])
+
+
+def test_a_kept_failure_is_neither_redriven_nor_discarded_as_a_duplicate(system, tmp_path):
+    with opened(system.fresh(tmp_path) | {"state_backend": f"sqlite:///{tmp_path}/state.db"}) as broker:
+        moved = with_redrive(broker, "q.fifo", receives=1)
+        broker.publish([structs.replace(message("a", "q.fifo"), properties=b'{"MessageDeduplicationId": "order-1"}')])
+        for _ in range(2):
+            (got,) = eventually(lambda: broker.take(["q.fifo"], 1, 0.1))
+            broker.settle([Settlement(got.receipt, Bury("failed", by_task=True, failed=True))])
+            assert broker.admin.revive(["a"]) == 1
+        assert not moved()
 
 
 def test_listing_dead_letters_does_not_redrive_them(system, tmp_path):

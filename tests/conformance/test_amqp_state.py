@@ -8,6 +8,7 @@ import pytest
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac_conformance.broker.admin import BrokerAdminTests
+from celeriac_conformance.broker.failures import BrokerFailureTests
 from conformance.rabbit import OnRabbit
 
 pytestmark = pytest.mark.filterwarnings("ignore:queue .* has no priorities")
@@ -21,7 +22,7 @@ class BrokerWithState(AmqpBroker):
         super().__init__(url, {**others, "state": SqliteBackend(f"sqlite:///{options['state_file']}", {})})
 
 
-class WithState(OnRabbit, BrokerAdminTests):
+class WithState(OnRabbit, BrokerAdminTests, BrokerFailureTests):
     adapter = BrokerWithState
 
     def options_for(self, url: str) -> Mapping[str, object]:

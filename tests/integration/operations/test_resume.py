@@ -176,8 +176,9 @@ def test_failed_chords_stay_within_the_limits_on_failures_and_their_loss_is_logg
 
 
 @pytest.mark.parametrize("url", ["memory://", "redis://", "sqlite:///a", "postgresql://", "amqp://", "filesystem://"])
-def test_a_worker_knows_whether_its_broker_keeps_failures(url):
-    with Celeriac("kept", broker=url, set_as_current=False) as app:
+@pytest.mark.parametrize("backend", [None, "redis://", "db+postgresql://", "file:///results"])
+def test_a_worker_knows_whether_its_broker_keeps_failures(url, backend):
+    with Celeriac("kept", broker=url, backend=backend, set_as_current=False) as app:
         assert app.worker_config().results.keeps_failures is (app.make_broker().failures is not None)
 
 

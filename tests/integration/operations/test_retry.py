@@ -361,7 +361,7 @@ def test_bad_input_is_refused_in_python_and_in_the_console(app):
 @pytest.mark.proof
 def test_a_broker_without_failures_says_so_and_retries_its_dead_letters(request, tmp_path, capsys):
     urls = {"broker_url": url_of(request, "rabbit", tmp_path), "result_backend": url_of(request, "redis", tmp_path)}
-    with deployed(tmp_path, **urls, task_acks_on_failure=False) as app:
+    with deployed(tmp_path, **urls, state_backend=tmp_path.as_uri(), task_acks_on_failure=False) as app:
         result = app.tasks["shop.charge"].delay(1)
         eventually(lambda: app.operations.dead_letters.list() and result.failed(), WAIT_S)
         assert main(["failures"], app=app) == 69

@@ -156,15 +156,25 @@ def test_an_idle_worker_deletes_expired_failures(tmp_path):
         assert broker.failures.totals().dropped == 0
 
 
-def test_another_broker_acknowledges_a_failure(tmp_path):
+def test_a_broker_without_a_suitable_state_store_acknowledges_a_failure(tmp_path):
     folders = dict.fromkeys(("data_folder_in", "data_folder_out"), str(tmp_path / "queues"))
     (tmp_path / "queues").mkdir()
     settings = {"broker_transport_options": folders, "result_backend": f"sqlite:///{tmp_path}/results.db"}
-    with working(tmp_path, "filesystem://", "-c", "1", **settings) as (app, broker, _):
+    with working(tmp_path, "filesystem://", "-c", "1", state_backend="disabled", **settings) as (app, broker, _):
         for how in ("raise", "reject"):
             app.send_task("late", [how], task_id=how)
         eventually(lambda: [letter.message.id for letter in broker.admin.dead(None, 9)] == ["reject"])
         assert app.AsyncResult("raise").state == "FAILURE"
+
+
+def test_failures_in_a_full_state_store_give_way(tmp_path, make_redis):
+    server = make_redis()
+    settings = {"state_backend": server.url()}
+    with server.client() as client, working(tmp_path, f"filesystem://{tmp_path}/q", "-c", "1", **settings) as running:
+        app, broker, _ = running
+        client.config_set("maxmemory", 1)
+        app.send_task("late", ["raise"])
+        eventually(lambda: broker.failures.totals().dropped == 1)
 
 
 def test_failures_leave_room_for_tasks_on_a_full_redis(tmp_path, make_redis):

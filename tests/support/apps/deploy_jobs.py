@@ -7,18 +7,21 @@ import os
 import time
 from pathlib import Path
 
-from celeriac import Celeriac
+from celeriac import Celeriac, durable
 
 
-def make_app(folder: str, **settings) -> Celeriac:
+def make_app(folder: str, has_durable: bool = False, **settings) -> Celeriac:
     app = Celeriac("deploy", set_as_current=False)
     app.conf.update(settings)
     if "security_key" in settings:
         app.setup_security()
 
-    def work(name):
+    def note(name):
         with Path(folder, "runs").open("a") as runs:
             runs.write(f"{name}\n")
+
+    def work(name):
+        note(name)
         if not Path(folder, "fixed").exists():
             raise KeyError("price")
         return name
@@ -53,6 +56,13 @@ def make_app(folder: str, **settings) -> Celeriac:
         Path(folder, "holding").touch()
         while not Path(folder, "release").exists():
             time.sleep(0.05)
+
+    if has_durable:
+
+        @app.task(name="shop.durable", durable=True)
+        def in_steps(name):
+            durable.step("reserve", note, "reserved")
+            return durable.step("work", work, name)
 
     return app
 

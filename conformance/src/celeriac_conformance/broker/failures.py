@@ -50,7 +50,8 @@ class BrokerFailureTests(BrokerTestBase):
         store = self.fail("d", LOST, failed=False)
         assert self.admin.purge("q") == 0
         assert list(self.admin.depth()) == [Depth("other", failed=1), Depth("q", dead=1, failed=2)]
-        assert [(one.message.id, one.error, one.failed) for one in self.admin.dead(None, 10)] == [("d", LOST, False)]
+        error = LOST if store.is_in_broker else None
+        assert [(one.message.id, one.error, one.failed) for one in self.admin.dead(None, 10)] == [("d", error, False)]
         assert store.totals().count == 3
         assert (self.admin.revive(["a", "d"]), self.admin.drop(["b", "c"])) == (2, 2)
         assert sorted(ids_of(self.take_all(2))) == ["a", "d"]
@@ -68,7 +69,7 @@ class BrokerFailureTests(BrokerTestBase):
         groups = store.groups()
         assert [(one.example_id, one.count, one.task, one.failed) for one in groups] == [
             ("f", 2, "t", True),
-            ("e", 1, "t", False),
+            *([("e", 1, "t", False)] if store.is_in_broker else []),
             ("d", 1, "t", True),
             ("c", 1, "other", True),
         ]
@@ -90,7 +91,7 @@ class BrokerFailureTests(BrokerTestBase):
 
     def test_a_cursor_continues_in_either_order_although_dead_letters_are_removed(self) -> None:
         self.fail("abc")
-        self.fail("d", LOST, failed=False)
+        self.fail("d", LOST, failed=not self.failures.is_in_broker)
         store = self.fail("ef")
         times = {one.message.id: one.buried_at for one in store.page(limit=10).letters}
         assert _ids(store.page(limit=10, since_at=times["b"], until_at=times["e"]).letters) == "edcb"
@@ -103,6 +104,8 @@ class BrokerFailureTests(BrokerTestBase):
         assert (_ids(rest.letters), rest.cursor) == ("dba", None)
 
     def test_find_returns_every_dead_letter_of_a_task_id(self) -> None:
+        if not self.failures.is_in_broker:
+            pytest.skip(f"{self.facts.name} does not index dead letters")
         self.fail("ab")
         self.fail("a", LOST, failed=False)
         self.publish("p")
@@ -150,7 +153,7 @@ class BrokerFailureTests(BrokerTestBase):
         assert store.trim(FailureLimits(None, 5, store.totals().size_bytes)) == (0, 0)
         assert store.trim(FailureLimits(count_max=3)) == (0, 2)
         assert store.trim(FailureLimits(bytes_max=store.totals().size_bytes - 1)) == (0, 1)
-        assert _ids(store.page(limit=10).letters) == "edx"
+        assert _ids(store.page(limit=10).letters) == ("edx" if store.is_in_broker else "ed")
 
         def have_expired() -> bool:
             store.trim(FailureLimits(expires_s=1e-3))

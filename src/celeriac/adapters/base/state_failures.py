@@ -143,7 +143,8 @@ class StateFailures(BaseFailureStore):
         with self._store.as_broker() as broker:
             broker.settle(packed)
         with self._store.session() as kv:
-            kv.set(key, b"1", None)  # every time, because the store may have been emptied
+            # Every time, because the store may have been emptied. A full Redis would refuse `set`.
+            kv.add_if_absent(key, b"1", None)
         # A repeated commit or delivery replaces its failure. It cannot rely on the earlier one, which a retry may be removing.
         calls = {_call_of(message) for message, _ in failures}
         reused_ids = {each.message.id for each in earlier if _call_of(each.message) not in calls}
