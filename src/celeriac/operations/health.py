@@ -163,15 +163,17 @@ class HealthOperations:
         return [HealthWarning("long_run", f"Tasks run too long: {_listed(list(map(_long_run, runs)))}.", names)]
 
     def _of_failures(self) -> Sequence[HealthWarning]:
-        broker = self._connections.broker()
+        store = self._connections.broker().failures
+        if store is not None and not store.is_in_broker and self._connections.has_history():
+            store = None  # unlike the state store's index, the history includes the dead letters
         now = time.time()
-        if broker.failures is not None and self._connections.app.conf["task_keep_failures"] is not False:
-            recent, rate = _kept(broker.failures, now, _RECENT_S)
+        if store is not None and self._connections.app.conf["task_keep_failures"] is not False:
+            recent, rate = _kept(store, now, _RECENT_S)
             part_s = _BASELINE_S / _BASELINE_PARTS
             usual_rate = 0.0
             if recent.total() >= _FAILURES_MIN:
                 ends_at = [now - _RECENT_S - index * part_s for index in range(_BASELINE_PARTS)]
-                usual_rate = median(_kept(broker.failures, at, part_s).per_s for at in ends_at)
+                usual_rate = median(_kept(store, at, part_s).per_s for at in ends_at)
             amount = f"{'at least ' if recent.total() >= _SAMPLE_MAX else ''}{recent.total():,}"
         else:
             recent = Counter[str]()

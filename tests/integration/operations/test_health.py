@@ -140,7 +140,7 @@ def test_a_restart_of_the_scheduler_or_a_worker_gives_no_health_warning(tmp_path
 
 @pytest.mark.proof
 def test_without_kept_failures_the_history_shows_that_they_rise(rabbit_url, redis_url, tmp_path):
-    with shop_on(tmp_path, rabbit_url, backend=redis_url) as (app, _):
+    with shop_on(tmp_path, rabbit_url, backend=redis_url, task_acks_on_failure=False) as (app, _):
         for _ in range(10):
             app.send_task("fail", ("declined",))
         expected = {"no_scheduler", "failures_rising"}

@@ -149,7 +149,7 @@ def pages_of(app, ids):
     paths = ["dead", "failures", "runs", "workers", "workflows", "schedules", "messages?queue=idle&state=ready"]
     with serving(console_app(app)) as client:
         pages = {path: client.get(f"/api/{path}") for path in [*paths, *(f"task?id={each}" for each in ids)]}
-        missing = {"failures", paths[-1]} if app.conf.broker_url.startswith("amqp") else set()
+        missing = {paths[-1]} if app.conf.broker_url.startswith("amqp") else set()
         assert {path for path, page in pages.items() if page.status_code != 200} == missing
         pages |= {f"workflow {each}": client.get(f"/api/workflow?id={each}") for each in ids}
     return {path: page.text for path, page in pages.items()}
@@ -222,8 +222,7 @@ def test_no_planted_secret_can_be_read_anywhere(store, of_worker, tmp_path, requ
         found = pages_of(app, [waiting.id, running.id, suspended.id, *(result.id for result, _ in sent)])
         found |= {"replies": [inspect.active(), inspect.query_task(running.id), inspect.conf()]}
         found |= {"metrics": httpx.get(f"http://127.0.0.1:{port}/metrics", trust_env=False).text}
-        letters = ("queues", "dead") if store == "rabbit" else ("failures",)
-        commands = (letters, ("task", failed.id), ("history",), ("report",), ("doctor",))
+        commands = (("failures",), ("task", failed.id), ("history",), ("report",), ("doctor",))
         for words in commands if of_worker is ON else ():
             found[words[0] + " command"] = command(tmp_path, settings, *words)
         found["store during the run"] = dump(url)
@@ -238,7 +237,11 @@ def test_no_planted_secret_can_be_read_anywhere(store, of_worker, tmp_path, requ
         found["store"] = dump(url)
         if store == "rabbit":
             broker = app.producer.broker()
-            found["store"] = [broker.admin.peek("idle", 9, None), broker.admin.dead(None, 99)]
+            found["store"] = [
+                broker.admin.peek("idle", 9, None),
+                broker.admin.dead(None, 99),
+                broker.failures.page(limit=99).letters,
+            ]
             assert all(found["store"])
 
         assert {name: seen for name, data in found.items() if (seen := readable(data, SECRET[::-1]))} == {}
@@ -252,11 +255,8 @@ def test_no_planted_secret_can_be_read_anywhere(store, of_worker, tmp_path, requ
             assert all(part in str(found[name]) for part in ("ValueError", "<encrypted>")), name
         assert "raise ValueError(value) from error" in found["log"]
         assert running.id in str(found["replies"])
-        if store != "rabbit":
-            counts = [
-                len(app.operations.failures.list(FailureFilter(search=each)).tasks) for each in ("OSError", SECRET)
-            ]
-            assert counts == [1, 0]
+        counts = [len(app.operations.failures.list(FailureFilter(search=each)).tasks) for each in ("OSError", SECRET)]
+        assert counts == [1, 0]
         if store == "sqlite" and of_worker is ON:
             assert readable(command(tmp_path, settings, "result", running.id))  # it is `get()`
 
