@@ -32,6 +32,13 @@ class StoreMisconfigured(BrokerMisconfigured, BackendMisconfigured):
     """The configuration or the database file must be changed."""
 
 
+class QueueDenied(StoreMisconfigured, BrokerRejected):
+    """The server does not let this user create or use one queue, and may allow others.
+
+    It is no outage: a worker fails or holds the message that needs the queue, and runs the others.
+    """
+
+
 class StoreLoginRefused(StoreMisconfigured, LoginRefused):
     """The store did not accept the user or password."""
 

@@ -25,6 +25,7 @@ from celeriac.model.ports.lanes import Lanes
 from celeriac.model.ports.topology import Topology
 from celeriac.model.ports.transactions import Transactions
 from celeriac.model.ports.wakeups import Wakeups
+from celeriac.model.requirements import BrokerUsage, Requirements
 from celeriac.model.server_clock import ServerClock
 
 
@@ -142,6 +143,10 @@ class Broker(StoreAdapter):
         Raises:
             BrokerUnavailable: The broker cannot be reached.
         """
+
+    def requirements(self, usage: BrokerUsage) -> Requirements | None:
+        """Return what an app needs on the server, or None if the broker cannot tell. Does not connect."""
+        return None
 
     def server_clock(self) -> ServerClock | None:
         """Return the server's clock if that decides when a message is due, always as the same object.

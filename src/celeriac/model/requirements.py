@@ -1,0 +1,35 @@
+"""What an app needs from the owner of its broker, as `celeriac schema` prints it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec import Struct
+
+
+class BrokerUsage(Struct, frozen=True):
+    """How an app uses its broker."""
+
+    queues: Sequence[str]
+    """The queues of its tasks, by the app's names for them."""
+
+
+class Resource(Struct, frozen=True):
+    """Something on the server that the app uses."""
+
+    kind: str
+    """The server's word for it, such as ``queue``, ``exchange``, ``topic`` or ``group``."""
+    name: str
+    """The name on the server. ``*`` stands for any text."""
+    rights: tuple[str, ...]
+    """The server's names of the rights that the app needs on it."""
+    purpose: str
+    """What it is for, in a few words."""
+
+
+class Requirements(Struct, frozen=True):
+    """All that the workers, clients and commands of an app need on one broker."""
+
+    resources: Sequence[Resource]
+    grant: str
+    """The commands or the policy that give exactly these rights, in the form that the server's tools take."""
