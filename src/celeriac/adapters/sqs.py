@@ -34,6 +34,7 @@ from celeriac.adapters.base.tls import parse_tls_options
 from celeriac.model.attempts import Cause, after
 from celeriac.model.errors import CeleriacError
 from celeriac.model.message import Bury, Depth, Receipt, Release
+from celeriac.model.requirements import BrokerUsage, Requirements, Resource
 from celeriac.model.urls import netloc, parse_url
 from celeriac.runtime.batches import batched_by_size
 
@@ -52,6 +53,14 @@ _TASK_QUEUES_ONLY = re.compile(r"Redrive|Fifo|Deduplication")
 _NO_QUEUE = re.compile(r"NonExistentQueue|QueueDoesNotExist")
 _NOT_ALLOWED = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\ufffe\uffff]")
 _COUNTS = ("ApproximateNumberOfMessages", "ApproximateNumberOfMessagesDelayed", "ApproximateNumberOfMessagesNotVisible")
+_MESSAGE_ACTIONS = (
+    "sqs:SendMessage",
+    "sqs:ReceiveMessage",
+    "sqs:DeleteMessage",
+    "sqs:ChangeMessageVisibility",
+    "sqs:GetQueueAttributes",
+)
+_PARTITIONS = {"cn-": "aws-cn", "us-gov-": "aws-us-gov"}
 
 
 class _Policy(NamedTuple):
@@ -130,6 +139,36 @@ class SqsBroker(LongPollBroker):
             "visibility timeout, until its redrive policy removes them; add them, or such a policy"
         )
         return [*super().notices(), notice]
+
+    def requirements(self, usage: BrokerUsage) -> Requirements:
+        """Return the queues that an app needs, and an IAM policy for them."""
+        purposes = {source: "tasks" for queue in usage.queues for source in self._sources(queue)}
+        purposes |= {DEAD_QUEUE: "dead letters", PARKED_QUEUE: "unknown tasks"}
+        actions: tuple[str, ...] = _MESSAGE_ACTIONS
+        if self._predefined:
+            by_arn = {self._arn(name): "tasks" for name in self._predefined}
+            by_arn |= {self._arn(queue): purpose for queue, purpose in purposes.items() if self._entry(queue)}
+        else:
+            by_arn = {self._arn(queue): purpose for queue, purpose in purposes.items()}
+            if usage.has_direct_queues:
+                by_arn[f"{self._arn('')}*-dq2*"] = "tasks"
+            actions += ("sqs:GetQueueUrl", "sqs:CreateQueue")
+            if self.options.get("queue_tags"):
+                actions += ("sqs:TagQueue",)
+        resources = [Resource("queue", arn.rpartition(":")[2], actions, purpose) for arn, purpose in by_arn.items()]
+        statements = [{"Effect": "Allow", "Action": actions, "Resource": list(by_arn)}]
+        if not self._predefined:
+            resources.append(Resource("account", "*", ("sqs:ListQueues",), "listing queues"))
+            statements.append({"Effect": "Allow", "Action": ["sqs:ListQueues"], "Resource": ["*"]})
+        return Requirements(resources, json.dumps({"Version": "2012-10-17", "Statement": statements}, indent=2))
+
+    def _arn(self, queue: str) -> str:
+        """Return the name of a queue in IAM policies. Only the URL of a predefined queue tells its account."""
+        entry = self._entry(queue)
+        account, name = entry["url"].split("/")[-2:] if entry else ("*", self._name(queue))
+        region = entry.get("region") or self._region
+        partition = next((each for start, each in _PARTITIONS.items() if region.startswith(start)), "aws")
+        return f"arn:{partition}:sqs:{region}:{account}:{name}"
 
     # ---------------------------------------------------------------- clients and queues
 

@@ -94,11 +94,14 @@ class Router:
 
     def routed_queues(self) -> set[str]:
         """Return the queues that the routing tables name. A route that cannot be used is left out."""
-        found: set[str] = set()
+        return {address.queue for address in self.routed_addresses() if not address.exchange}
+
+    def routed_addresses(self) -> list[Destination]:
+        """Return the destinations in the routing tables. A route that cannot be used is left out."""
+        found: list[Destination] = []
         for answer in (each for router in self._routers if isinstance(router, _Table) for each in router.answers()):
             with suppress(QueueNotFound, TypeError, ValueError, NotImplementedError):  # a call reports it
-                address = self.address_of(_as_options(answer, "a task"))
-                found.update(() if address.exchange else (address.queue,))
+                found.append(self.address_of(_as_options(answer, "a task")))
         return found
 
     def route(

@@ -12,6 +12,14 @@ class BrokerUsage(Struct, frozen=True):
 
     queues: Sequence[str]
     """The queues of its tasks, by the app's names for them."""
+    exchanges: Sequence[str] = ()
+    """The exchanges that its routes and tasks send to."""
+    has_direct_queues: bool = False
+    """Whether each worker also has a queue of its own."""
+    control_topic: str = ""
+    """The topic of remote control on the bus, or empty if that is off."""
+    result_store: str = ""
+    """The name in the facts of its result store, if it has one."""
 
 
 class Resource(Struct, frozen=True):
@@ -20,7 +28,7 @@ class Resource(Struct, frozen=True):
     kind: str
     """The server's word for it, such as ``queue``, ``exchange``, ``topic`` or ``group``."""
     name: str
-    """The name on the server. ``*`` stands for any text."""
+    """The name on the server. ``*`` stands for any text, and ``?`` for one character."""
     rights: tuple[str, ...]
     """The server's names of the rights that the app needs on it."""
     purpose: str

@@ -16,6 +16,7 @@ from celeriac.model.errors import InvalidArgument, NotFound
 from celeriac.model.failures import FailureGroup
 from celeriac.model.inspection import LogLine, Stack, StackFrame, TaskStack
 from celeriac.model.ports import Broker
+from celeriac.model.requirements import Requirements, Resource
 from celeriac.operations.activity import ActivityOperations, ActivityPoint, ActivityReport, TaskTotals
 from celeriac.operations.bulk import BulkAction, BulkReport
 from celeriac.operations.connections import Connections
@@ -82,6 +83,8 @@ __all__ = [
     "QueueStats",
     "ReadyAge",
     "Reason",
+    "Requirements",
+    "Resource",
     "ResultText",
     "RunStats",
     "SchemaChange",

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
 
 from msgspec import Struct
 
-from celeriac.model.errors import ImproperlyConfigured
+from celeriac.control.messages import CONTROL_NAME, control_topic
+from celeriac.core.options import ADDRESS
+from celeriac.core.route import Destination
+from celeriac.model.errors import ImproperlyConfigured, QueueNotFound
 from celeriac.model.facts import BackendFacts, BrokerFacts
 from celeriac.model.ports import Backend, Broker
+from celeriac.model.requirements import BrokerUsage, Requirements
 from celeriac.operations.connections import Connections
 from celeriac.settings.adapters import broker_url, database_file
 
@@ -68,6 +72,42 @@ class ServerOperations:
             backend.open()
             backend.read(["doctor"])
             return backend.notices()
+
+    def requirements(self, queues: Sequence[str] = ()) -> Requirements | None:
+        """Return the queues, topics, groups and rights that the app needs on its broker. Does not connect.
+
+        Args:
+            queues: Queues besides those that the settings, the tasks and ``beat_schedule`` name.
+
+        Returns:
+            None unless the broker is RabbitMQ, Kafka or SQS.
+        """
+        app = self._connections.app
+        app.load_tasks()
+        addresses = list(self._addresses())
+        routed = {address.queue for address in addresses if not address.exchange}
+        topic = control_topic(app.conf["control_exchange"] or CONTROL_NAME)
+        results = self.backend_facts()
+        usage = BrokerUsage(
+            queues=sorted(self._connections.configured_queues().union(routed, queues)),
+            exchanges=sorted({address.exchange for address in addresses if address.exchange}),
+            has_direct_queues=app.conf["worker_direct"],
+            control_topic=topic if app.conf["worker_enable_remote_control"] else "",
+            result_store="" if results is None else results.name,
+        )
+        return self._connections.make_broker().requirements(usage)
+
+    def _addresses(self) -> Iterator[Destination]:
+        """Yield the default destination, and those in routes, tasks and periodic tasks."""
+        app = self._connections.app
+        router = app.router()
+        yield from router.routed_addresses()
+        of_tasks = [{key: getattr(task, key, None) for key in ADDRESS} for task in app.tasks.values()]
+        entries = (app.conf["beat_schedule"] or {}).values()
+        of_entries = [entry.get("options") or {} for entry in entries if isinstance(entry, Mapping)]
+        for options in ({}, *of_tasks, *of_entries):
+            with suppress(QueueNotFound, NotImplementedError):  # a call reports it
+                yield router.address_of({key: value for key, value in options.items() if value})
 
     def migrate_schema(self, *, upgrade: bool = False, dry_run: bool = False) -> Sequence[SchemaChange]:
         """Create the missing tables of the broker, the result store and the state store in SQL databases.

@@ -38,6 +38,7 @@ from celeriac.adapters.amqp.dead_letters import DeadLetterQueues
 from celeriac.adapters.amqp.dedupe import Deduplicator
 from celeriac.adapters.amqp.delayed_ids import DelayedIds
 from celeriac.adapters.amqp.delays import DueTimes
+from celeriac.adapters.amqp.requirements import requirements_of
 from celeriac.adapters.amqp.topology import AmqpTopology
 from celeriac.adapters.base.errors import STORE_ERRORS
 from celeriac.adapters.base.options import parse_flag
@@ -55,6 +56,7 @@ from celeriac.model.message import (
     SettleResult,
 )
 from celeriac.model.ports import Broker
+from celeriac.model.requirements import BrokerUsage, Requirements
 from celeriac.model.shield import shielded
 
 _RELAY_S = 20.0
@@ -321,6 +323,10 @@ class AmqpBroker(Broker):
         else:
             held = self._take_by_polling(queues, limit, deadline)
         return self._deliveries(held) if held else ()
+
+    def requirements(self, usage: BrokerUsage) -> Requirements:
+        """Return the queues, exchanges and permissions that an app needs."""
+        return requirements_of(usage, self.consume_topology.entities, self.address, self._options)
 
     def push_delay_s(self) -> float:
         """Return the round-trip time to the server, in seconds."""

@@ -34,6 +34,7 @@ _BATCH = 256
 """The number of messages requested in one write."""
 _VISIT_S = 60.0
 """The time limit of one visit, enough for about a million messages."""
+LOCK_PREFIX = "celeriac.browse-lock."
 _LOCK_S = 10.0
 """How long to wait for another client's visit, which a busy server may prolong. A dead client's lock is released by the
 server. After the timeout both proceed, and each sees only the messages that the other does not hold.
@@ -186,7 +187,7 @@ class QueueBrowser:
             yield False
             return
         digest = sha256(queue_name.encode()).hexdigest()[:_DIGEST_CHARS]
-        lock = f"celeriac.browse-lock.{digest}"
+        lock = LOCK_PREFIX + digest
         until = time.monotonic() + _LOCK_S
         channel = self._connection.open_channel()
         try:

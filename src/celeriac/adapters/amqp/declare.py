@@ -175,6 +175,7 @@ _DEFAULT_TYPE_VERSION = (3, 11)
 """The first RabbitMQ version in which a virtual host can have a default queue type."""
 _QUORUM_PRIORITIES_VERSION = (4, 0)
 """The first RabbitMQ version in which quorum queues have priorities. They need no argument for that."""
+SCRATCH_PREFIX = "celeriac.scratch."
 _SCRATCH = {_TYPE: "quorum", "x-expires": 60_000, "x-quorum-initial-group-size": 1}
 """A single replica, because deleting a queue takes five seconds while one of its replicas is down."""
 _PERSIST_DELAY_S = 1.2
@@ -256,7 +257,7 @@ class Declarer:
         """
         persisted_at = time.monotonic() + _PERSIST_DELAY_S
         # Use few distinct names, because the server keeps each one in memory until it stops.
-        scratch = f"celeriac.scratch.{secrets.token_hex(2)}"
+        scratch = SCRATCH_PREFIX + secrets.token_hex(2)
         channel = self._opened()
         made = DeclareQueue(scratch, arguments=_SCRATCH).frames(channel.number)
         try:

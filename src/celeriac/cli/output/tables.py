@@ -14,6 +14,7 @@ from rich.text import Text
 from celeriac.cli.invocation import Invocation
 from celeriac.cli.output.fitting import FittedTable, UncroppedConsole
 from celeriac.cli.output.text import counted, one_line
+from celeriac.model.requirements import Resource
 from celeriac.operations import DeadTask, FailureGroup, QueueCounts, QueueLane, QueueStats, TaskMessage, WaitingTask
 
 _MINUTE_S = 60
@@ -199,6 +200,14 @@ def show_failure_groups(display: Display, groups: Iterable[FailureGroup]) -> Non
         ):
             text.append(line and f"\n{'':9}{line}", style=style)
         display.console.print(text, soft_wrap=True, end="\n\n")
+
+
+def show_resources(display: Display, resources: Iterable[Resource]) -> None:
+    """Print what an app uses on its broker."""
+    rows = table(("kind", False), ("name", False), ("rights", False), ("used for", False))
+    for each in resources:
+        rows.add_row(Text(each.kind), Text(each.name), Text(", ".join(each.rights)), Text(each.purpose))
+    display.console.print(rows)
 
 
 def format_duration(seconds: float) -> str:
