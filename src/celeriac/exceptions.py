@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from celeriac.model.errors import (
+    AccessDenied,
     AlreadyRegistered,
     AlwaysEagerIgnored,
     BackendError,
@@ -91,6 +92,7 @@ class SecurityWarning(CeleriacWarning):
 
 
 __all__ = [
+    "AccessDenied",
     "AlreadyRegistered",
     "AlwaysEagerIgnored",
     "BackendError",

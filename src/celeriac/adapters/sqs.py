@@ -16,6 +16,7 @@ import threading
 import time
 import uuid
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from http import HTTPStatus
 from typing import Any, NamedTuple, cast
@@ -26,7 +27,7 @@ from msgspec import structs
 
 from celeriac.adapters.base.aws import classify, error_code, make_session
 from celeriac.adapters.base.dead_letters import DEAD_QUEUE, PARKED_QUEUE
-from celeriac.adapters.base.errors import StoreRejected, StoreUnavailable
+from celeriac.adapters.base.errors import QueueDenied, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.long_polls import LongPollBroker
 from celeriac.adapters.base.queues import QueueItem, Received, Traits, receive_in_batches
 from celeriac.adapters.base.simple_broker import HOLD_S_MAX, HeldMessage
@@ -60,6 +61,8 @@ _MESSAGE_ACTIONS = (
     "sqs:ChangeMessageVisibility",
     "sqs:GetQueueAttributes",
 )
+_DENIABLE = frozenset({"GetQueueUrl", "CreateQueue", "GetQueueAttributes", "SendMessageBatch", "ReceiveMessage"})
+"""A worker goes on if one of these is denied. If it cannot delete or renew messages, further tasks would run twice."""
 _PARTITIONS = {"cn-": "aws-cn", "us-gov-": "aws-us-gov"}
 
 
@@ -112,7 +115,8 @@ class SqsBroker(LongPollBroker):
         self._clients = {}
         self._creating = threading.Lock()
         if not self._predefined:  # their policies often allow nothing but sending and receiving
-            self._find(DEAD_QUEUE)
+            with suppress(QueueDenied), self._translating():  # the server answers, and may allow other queues
+                self._find(DEAD_QUEUE)
 
     def _disconnect(self) -> None:
         for client, _ in list(self._clients.values()):
@@ -121,6 +125,8 @@ class SqsBroker(LongPollBroker):
     def _translate(self, exc: Exception) -> type[CeleriacError]:
         if _NO_QUEUE.search(error_code(exc)):
             self._urls.clear()  # it was deleted, so the retry creates it
+        if "AccessDenied" in error_code(exc) and cast("Any", exc).operation_name in _DENIABLE:
+            return QueueDenied
         return classify(exc)
 
     def _was_not_sent(self, exc: BaseException) -> bool:
@@ -234,7 +240,7 @@ class SqsBroker(LongPollBroker):
         name = self._name(queue)
         if url is None:
             if self._predefined:
-                raise StoreRejected(f"the queue {name!r} is not in the transport option predefined_queues; add it")
+                raise QueueDenied(f"the queue {name!r} is not in the transport option predefined_queues; add it")
             given = self.options.get("sqs-creation-attributes", {})
             if queue in {DEAD_QUEUE, PARKED_QUEUE}:
                 given = {key: value for key, value in given.items() if not _TASK_QUEUES_ONLY.search(key)}

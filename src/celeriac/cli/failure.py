@@ -7,6 +7,7 @@ import os
 import click
 
 from celeriac.model.errors import (
+    AccessDenied,
     BackendMisconfigured,
     BackendRejected,
     BackendUnavailable,
@@ -79,6 +80,7 @@ _EITHER_URL = "Correct that server's URL: broker_url (-b) or result_backend (--r
 _HINTS: tuple[tuple[type[CeleriacError], int, str], ...] = (
     (SchemaTooNew, EXIT_UNAVAILABLE, "Install the release that the other processes use."),
     (SchemaTooOld, EXIT_CONFIG, ""),  # its message has the next step
+    (AccessDenied, EXIT_CONFIG, "Grant that right. On RabbitMQ, Kafka and SQS, `celeriac -A APP schema` lists all."),
     (LoginRefused, EXIT_CONFIG, _EITHER_URL),
     (BrokerUnavailable, EXIT_UNAVAILABLE, "Check that the broker is running and reachable, then try again."),
     (BackendUnavailable, EXIT_UNAVAILABLE, "Check that the result backend is running and reachable, then try again."),

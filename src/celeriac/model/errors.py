@@ -143,8 +143,12 @@ class BrokerRejected(OperationalError):
 class BrokerMisconfigured(ImproperlyConfigured):
     """The broker cannot work as configured."""
 
-    is_queue_denied = False
-    """True if the user lacks the rights on one of the queues or keys of a request, and may have them on others."""
+
+class AccessDenied(BrokerMisconfigured, BrokerRejected):
+    """The server does not let this user create or use one queue, exchange or key, and may allow others.
+
+    It is no outage: a worker fails or holds the message that needs it, and runs the others.
+    """
 
 
 class BackendError(CeleriacError):

@@ -20,7 +20,7 @@ from starlette.routing import Route
 
 from celeriac.app.base import Celeriac
 from celeriac.app.task import Task
-from celeriac.model.errors import BrokerRejected, EncodeError, ImproperlyConfigured
+from celeriac.model.errors import AccessDenied, BrokerRejected, EncodeError, ImproperlyConfigured
 from celeriac.model.states import PENDING
 from celeriac.operations import TaskStatus
 from celeriac.operations.exposure import Exposure, is_marked, new_marked_id
@@ -218,6 +218,8 @@ async def _send(task: Task[Any, Any], parameters: TaskParameters, body: CallBody
     with server_errors("broker_url"):
         try:
             return await task.aapply_async(args, kwargs, **options, **own)
+        except AccessDenied:
+            raise  # the request is not at fault, and its sender must not see the server's names
         except (TypeError, ValueError, OverflowError, EncodeError, BrokerRejected) as exc:
             text = str(exc)
             field = next((name for name in options if text.startswith(name)), None)

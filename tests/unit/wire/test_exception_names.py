@@ -35,6 +35,7 @@ CELERIAC_ONLY = frozenset(
         errors.JournalLost,
         errors.TransactionBroken,
         errors.LoginRefused,
+        errors.AccessDenied,
         errors.MissingDependency,
         errors.NotFound,
         errors.NoEffectWarning,

@@ -27,6 +27,7 @@ from msgspec import Struct
 
 from celeriac.adapters.amqp.client.channel import AmqpChannel, ChannelEnded, ChannelEvent, PendingReply
 from celeriac.adapters.amqp.client.errors import (
+    NOT_FOUND,
     PRECONDITION_FAILED,
     RESOURCE_LOCKED,
     AmqpError,
@@ -41,7 +42,7 @@ from celeriac.adapters.amqp.codec.errors import ProtocolError
 from celeriac.adapters.amqp.codec.frames import Deliver
 from celeriac.adapters.amqp.codec.properties import encode_properties
 from celeriac.adapters.amqp.messages.broadcast import decode_broadcast, encode_broadcast
-from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.base.errors import STORE_ERRORS, QueueDenied, StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.model.entities import NAME_BYTES_MAX
 from celeriac.model.ids import random_id
 from celeriac.model.ports import Bus, Subscription
@@ -243,6 +244,8 @@ class AmqpBus(Bus):
         self._channel: AmqpChannel | None = None
         self._declared: set[str] = set()
         """Exchanges already declared on this channel's connection."""
+        self._tried: set[str] = set()
+        """Exchanges to which this channel has published."""
         self._sent_at = 0.0
         self._is_synced = True
         """False while the server may not have processed every published message."""
@@ -266,7 +269,21 @@ class AmqpBus(Bus):
             )
             self._is_synced = False
             self._sent_at = time.monotonic()
+            if destination.exchange.name not in self._tried:
+                self._check_first_message(channel, destination.exchange.name)
         return None
+
+    def _check_first_message(self, channel: AmqpChannel, exchange: str) -> None:
+        """Raise if the server has refused the message just sent. Without confirms, it only closes the channel."""
+        self._tried.add(exchange)
+        try:
+            with suppress(StoreUnavailable):  # broadcasts may be lost
+                channel.sync(_SEND_TIMEOUT_S)
+        except ChannelRefused as exc:
+            if exc.code != NOT_FOUND or exchange not in self._undeclarable:
+                raise
+            self._undeclarable.discard(exchange)
+            raise QueueDenied(f"the user lacks the permission configure on the exchange {exchange}: {exc}") from exc
 
     @contextmanager
     def _sending(self) -> Iterator[None]:
@@ -300,6 +317,7 @@ class AmqpBus(Bus):
                 channel = connection.open_channel(timeout_s=_SEND_TIMEOUT_S)
                 self._channel = channel
                 self._declared = set()
+                self._tried = set()
             if (
                 exchange.name in self._declared
                 or exchange.name in self._undeclarable
@@ -393,6 +411,7 @@ class _BusSubscription:
     def begin(self, undeclarable: set[str]) -> None:
         """Start consuming, and add exchanges that cannot be declared to `undeclarable`. Raises a store error."""
         is_taken = False
+        denied: QueueDenied | None = None
         for attempt in range(_TRIES):
             # A refusal closes the channel. The attempt number keeps its late events apart from the next channel's.
             channel = self._connection.open_channel(partial(self._on_event, attempt=attempt))
@@ -401,6 +420,11 @@ class _BusSubscription:
             try:
                 channel.calls(self._setup_requests(channel.number, undeclarable, is_taken))
             except (ChannelRefused, StoreMisconfigured) as exc:
+                if denied is not None and isinstance(exc, ChannelRefused) and exc.code == NOT_FOUND:
+                    # The exchange is missing, so the next subscription has to try the declaration again.
+                    undeclarable.difference_update(binding.exchange.name for binding in self._plan.bindings)
+                    raise denied from exc
+                denied = exc if isinstance(exc, QueueDenied) else denied
                 if attempt + 1 == _TRIES or not (_is_undeclarable(exc) or _is_locked(exc)):
                     raise
                 is_taken = is_taken or _is_locked(exc)

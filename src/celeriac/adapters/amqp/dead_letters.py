@@ -271,7 +271,7 @@ class DeadLetterQueues:
         return "quorum" if known is not None and known.kind == "quorum" else "classic"
 
     def _declare(self, queue_name: str, kind: str) -> None:
-        refusal = f"the RabbitMQ user lacks permission for the queue {queue_name}; grant all three permissions on it"
+        refusal = f"the RabbitMQ user lacks the permission configure on the queue {queue_name}; grant that and read"
         if time.monotonic() < self._refused_until.get(queue_name, 0.0):
             raise DeadLettersRefused(refusal)
         try:

@@ -374,7 +374,7 @@ class Declarer:
         for _ in range(_DIFFERENCES_MAX):
             try:
                 self.declare_all([declaration])
-            except StoreMisconfigured:
+            except StoreMisconfigured as denied:
                 # A user without permission to declare may still use an existing queue.
                 if declaration.passive:
                     raise
@@ -382,7 +382,7 @@ class Declarer:
                 try:
                     self.declare_all([declaration._replace(passive=True)])
                 except ChannelRefused as missing:
-                    missing.args = (f"{missing}; the user lacks the permission to declare it",)
+                    missing.args = (f"{missing}; the user lacks the permission to declare it: {denied}",)
                     raise
                 return declaration
             except ChannelRefused as refused:

@@ -6,6 +6,7 @@ Each inherits from the matching error of both ports, so that it needs no transla
 from __future__ import annotations
 
 from celeriac.model.errors import (
+    AccessDenied,
     BackendMisconfigured,
     BackendRejected,
     BackendUnavailable,
@@ -32,11 +33,8 @@ class StoreMisconfigured(BrokerMisconfigured, BackendMisconfigured):
     """The configuration or the database file must be changed."""
 
 
-class QueueDenied(StoreMisconfigured, BrokerRejected):
-    """The server does not let this user create or use one queue, and may allow others.
-
-    It is no outage: a worker fails or holds the message that needs the queue, and runs the others.
-    """
+class QueueDenied(StoreMisconfigured, AccessDenied):
+    """The user lacks a right on one queue, exchange or key. The message names it."""
 
 
 class StoreLoginRefused(StoreMisconfigured, LoginRefused):

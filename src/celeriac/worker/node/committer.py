@@ -14,8 +14,8 @@ from celeriac.core.engine.effects import FinalState
 from celeriac.logs import tasks
 from celeriac.model.attempts import Cause
 from celeriac.model.errors import (
+    AccessDenied,
     BackendRejected,
-    BrokerMisconfigured,
     BrokerRejected,
     BrokerUnavailable,
     ImproperlyConfigured,
@@ -79,6 +79,8 @@ class Commit(Struct, frozen=True, gc=False):
     """The error that prevented their commit."""
     is_unavailable: bool = False
     """True if the store was unavailable, and False if it rejected the settlements or a queue is full."""
+    other_errors: tuple[Exception, ...] = ()
+    """Further rejections, which may be about other queues."""
 
 
 class _Refusal(Struct, frozen=True, gc=False):
@@ -100,9 +102,8 @@ def _not_stored(exc: OperationalError) -> FinalState:
     return FinalState(FAILURE, "BackendRejected", (f"its outcome cannot be stored: {exc}",))
 
 
-def _is_refusal(error: Exception) -> bool:
-    """Return whether a message cannot be sent although the broker works."""
-    return isinstance(error, BrokerRejected) or (isinstance(error, BrokerMisconfigured) and error.is_queue_denied)
+def _is_full(error: Exception) -> bool:
+    return isinstance(error, BrokerUnavailable) and error.is_queue_full
 
 
 class Committer:
@@ -138,8 +139,8 @@ class Committer:
     def commit(self, settlements: Sequence[Settlement], claim: Claim | None) -> Commit:
         """Commit the settlements, then delete the failures that no longer fit.
 
-        A settlement that the store rejects even without its payload is returned in `Commit.left`, as is one with a
-        follow-up for a full queue. One of `UNAVAILABLE_ERRORS` is raised if the store is unavailable, possibly after
+        A settlement that the store rejects even without its payload is returned in `Commit.left`, as is one that
+        needs a full queue. One of `UNAVAILABLE_ERRORS` is raised if the store is unavailable, possibly after
         part of the batch was written.
         """
         try:
@@ -148,19 +149,13 @@ class Committer:
             else:
                 settled = self._in_order(settlements, claim)
         except (BrokerRejected, BackendRejected) as exc:
-            if len(settlements) == 1 and claim is None:
-                return self._commit_rejected(settlements[0], exc)
-            return self._one_by_one(settlements, claim)
-        except BrokerMisconfigured as exc:
-            if not exc.is_queue_denied or not any(one.follow_ups for one in settlements):
-                raise
-            if len(settlements) == 1 and claim is None:
-                return self._commit_rejected(settlements[0], BrokerRejected(str(exc)))
-            return self._one_by_one(settlements, claim)
+            return self._commit_around_refusal(settlements, claim, exc)
         except BrokerUnavailable as exc:
-            if not exc.is_queue_full or not any(map(self._unpublished, settlements)):
+            if not exc.is_queue_full:
                 raise
-            return self._commit_around_full_queues(settlements, claim, exc)
+            if any(map(self._unpublished, settlements)):
+                return self._commit_around_full_queues(settlements, claim, exc)
+            return self._commit_around_refusal(settlements, claim, exc)
         if settled.stale:
             log_dropped([one for one in settlements if one.receipt in settled.stale], tasks.LEASE_LOST)
         failures = [one for one in settlements if type(one.verdict) is Bury and one.verdict.failed]
@@ -171,6 +166,14 @@ class Committer:
     def full_queues(self, settlements: Sequence[Settlement]) -> set[str]:
         """Return the queues that have yet to accept follow-ups of settlements in `Commit.left`."""
         return {message.queue for one in settlements for message in self._unpublished(one)}
+
+    def _commit_around_refusal(
+        self, settlements: Sequence[Settlement], claim: Claim | None, error: OperationalError
+    ) -> Commit:
+        """Commit all that the store accepts of a batch that it has refused."""
+        if len(settlements) == 1 and claim is None:
+            return self._commit_rejected(settlements[0], error)
+        return self._one_by_one(settlements, claim)
 
     def _commit_around_full_queues(
         self, settlements: Sequence[Settlement], claim: Claim | None, error: BrokerUnavailable
@@ -206,7 +209,7 @@ class Committer:
         """Commit a rejected batch one settlement at a time, so that the acceptable ones succeed."""
         stale: list[Receipt] = []
         refused: list[Settlement] = []
-        error: Exception | None = None
+        errors: list[Exception] = []
         for at, settlement in enumerate(settlements):
             try:
                 done = self.commit((settlement,), None)
@@ -219,12 +222,14 @@ class Committer:
                 )
             stale.extend(done.settled.stale)
             refused.extend(done.left)
-            error = done.error or error
+            if done.error is not None:
+                errors.append(done.error)
         try:
             deliveries = () if claim is None else self._broker.settle((), claim).deliveries
         except UNAVAILABLE_ERRORS as exc:
             return Commit(SettleResult(tuple(stale)), tuple(refused), exc, is_unavailable=True)
-        return Commit(SettleResult(tuple(stale), deliveries), tuple(refused), error)
+        error = errors.pop() if errors else None
+        return Commit(SettleResult(tuple(stale), deliveries), tuple(refused), error, other_errors=tuple(errors))
 
     def _in_order(self, settlements: Sequence[Settlement], claim: Claim | None) -> SettleResult:
         """Commit in several steps, of which the acknowledgement is the last."""
@@ -281,6 +286,8 @@ class Committer:
         The message becomes a dead letter. If the store rejects that too, the verdict is returned for a retry.
         """
         has_payload = bool(settlement.records or settlement.follow_ups)
+        if not has_payload and (isinstance(exc, AccessDenied) or _is_full(exc)):
+            return Commit(SettleResult(), left=(settlement,), error=exc)  # the message is not at fault
         refusal = self._commit_parts(settlement) if has_payload else _Refusal(_not_stored(exc))
         self._published.pop(id(settlement), None)
         if refusal is not None and has_payload:
@@ -296,8 +303,8 @@ class Committer:
         except BrokerRejected as rejection:
             to_retry = verdict_only if has_payload else settlement
             return Commit(SettleResult(), left=(to_retry,), error=rejection)
-        except UNAVAILABLE_ERRORS as outage:
-            return Commit(SettleResult(), left=(verdict_only,), error=outage, is_unavailable=True)
+        except UNAVAILABLE_ERRORS as error:
+            return Commit(SettleResult(), left=(verdict_only,), error=error, is_unavailable=not _is_full(error))
 
     def _fail_task(self, settlement: Settlement, refusal: _Refusal) -> Verdict | None:
         """Return the verdict for a refused settlement, or None if a child has taken it over and will settle anew."""
@@ -350,11 +357,11 @@ class Committer:
                 else:
                     self._broker.publish([confirmed(message)])
             except UNAVAILABLE_ERRORS as exc:
-                if not _is_refusal(exc):
+                if not isinstance(exc, BrokerRejected):
                     self._published[id(settlement)] = settlement, [*refused, *messages[at:]]
                     raise
                 refused.append(message)
-                reason = f"the next task {message.task} cannot be sent: {exc}"
+                reason = f"the next task {message.task} cannot be sent: queue {message.queue}: {exc}"
         if not refused:
             return None
         return _Refusal(FinalState(FAILURE, "BrokerRejected", (reason,), unsent=tuple(refused)), needs_child=True)

@@ -26,6 +26,7 @@ from typing import Union
 from msgspec import Struct
 
 from celeriac.model.errors import (
+    AccessDenied,
     BrokerMisconfigured,
     BrokerUnavailable,
     SchemaMissing,
@@ -88,6 +89,7 @@ _LAST_COMMIT_S = 4.0  # less than the main process waits beyond the grace period
 _LAST_COMMIT_PAUSE_S = 0.05
 _REJECTED_RETRY_S = 1.0
 """Seconds between retries of settlements that the store rejects while accepting others."""
+_LOGGED_REJECTIONS_MAX = 100
 _WAITING_MAX = 1000
 """With this many settlements waiting for room in full queues, the node takes only messages that make room there."""
 _TAKE_BYTES = 1 << 20
@@ -141,7 +143,7 @@ class BrokerConsumer:
         self._rejected: Sequence[Settlement] = ()
         """Settlements that the store rejects, or whose follow-ups wait for room in a queue. Their messages stay leased."""
         self._rejected_retry_at = inf
-        self._logged_rejection = ""
+        self._logged_rejections: deque[str] = deque(maxlen=_LOGGED_REJECTIONS_MAX)
         self._confirm: set[Receipt] = set()
         """Receipts of at-most-once tasks, which start only after their acknowledgement is committed."""
         self._commit_times_s = deque([0.0], maxlen=_TIMED_COMMITS)
@@ -309,10 +311,10 @@ class BrokerConsumer:
         """Make the requests of a step. What has succeeded is in `events` even if a later request raises."""
         commits = bool(self._pending)
         if commits and self._can_claim_in_commit():
-            deliveries = self._commit(claim, now, events)
+            deliveries = self._commit(claim, events)
         else:
             if commits:
-                self._commit(None, now, events)
+                self._commit(None, events)
             deliveries = () if claim is None else self._take(claim)
         if commits:
             self._commit_times_s.append(self._clock.monotonic() - now)
@@ -343,7 +345,7 @@ class BrokerConsumer:
 
     # ---------------------------------------------------------------- committing
 
-    def _commit(self, claim: Claim | None, now: float, events: list[ConsumerEvent]) -> Sequence[Delivery]:
+    def _commit(self, claim: Claim | None, events: list[ConsumerEvent]) -> Sequence[Delivery]:
         """Commit the pending settlements and return what `claim` has delivered. Raises one of `UNAVAILABLE_ERRORS`."""
         if self.chords is not None and self.chords.is_due:
             self.chords.before_commit(self._pending)
@@ -355,7 +357,7 @@ class BrokerConsumer:
             if commit.is_unavailable:
                 self._pending = list(commit.left)
                 raise commit.error
-            self._keep_rejected(commit, now)
+            self._keep_rejected(commit)
         return commit.settled.deliveries
 
     def _confirmed(self, commit: Commit) -> Committed:
@@ -368,15 +370,16 @@ class BrokerConsumer:
             self._broker.flush_acks()
         return Committed(done, stale)
 
-    def _keep_rejected(self, commit: Commit, now: float) -> None:
+    def _keep_rejected(self, commit: Commit) -> None:
         """Keep the settlements that the store has rejected for a later retry."""
         if commit.left:
             self._rejected = (*self._rejected, *commit.left)
-            self._rejected_retry_at = min(self._rejected_retry_at, now + _REJECTED_RETRY_S)
-        text = str(commit.error)
-        if text != self._logged_rejection:
-            self._logged_rejection = text
-            self._report("settlement_kept", f"task outcomes cannot be stored; keeping their messages: {text}")
+            # From the end of the commit, or many rejections would leave no time for other messages.
+            self._rejected_retry_at = min(self._rejected_retry_at, self._clock.monotonic() + _REJECTED_RETRY_S)
+        for text in map(str, (*commit.other_errors, commit.error)):
+            if text not in self._logged_rejections:
+                self._logged_rejections.append(text)
+                self._report("settlement_kept", f"task outcomes cannot be stored; keeping their messages: {text}")
 
     def _retry_rejected(self) -> None:
         self._pending = [*self._rejected, *self._pending]
@@ -506,6 +509,8 @@ class BrokerConsumer:
             self._logged_error = text
             if isinstance(exc, SchemaMissing):
                 log.error("a table was dropped, trying again: %s", text, extra={"action": "tables_dropped"})
+            elif isinstance(exc, AccessDenied):
+                self._report("broker_unavailable", f"the server denies access, trying again: {text}")
             else:
                 self._report("broker_unavailable", f"the broker does not answer, trying again: {text}")
         self._state = QueueState.BUSY  # the failed request may have used up a wakeup

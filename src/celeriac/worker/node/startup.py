@@ -8,7 +8,14 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import closing, suppress
 from typing import TypeVar
 
-from celeriac.model.errors import BrokerRejected, ImproperlyConfigured, LoginRefused, OperationalError, SchemaTooNew
+from celeriac.model.errors import (
+    AccessDenied,
+    BrokerRejected,
+    ImproperlyConfigured,
+    LoginRefused,
+    OperationalError,
+    SchemaTooNew,
+)
 from celeriac.model.ports import (
     Backend,
     Broker,
@@ -38,7 +45,7 @@ def retry_until_available(timeout_s: float | None, act: Callable[[], T]) -> T:
             return act()
         except OperationalError as exc:
             is_over = timeout_s is not None and time.monotonic() - started_at >= timeout_s
-            if is_over or isinstance(exc, (SchemaTooNew, LoginRefused)):
+            if is_over or isinstance(exc, (SchemaTooNew, LoginRefused, AccessDenied)):
                 raise
             if str(exc) != logged:
                 logged = str(exc)

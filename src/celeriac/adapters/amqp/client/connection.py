@@ -239,7 +239,7 @@ class AmqpConnection:
                     self._write_raw(sock, methods.channel_close_ok(channel.number), self.address.timeout_s)
             with self._mutex:
                 self._channels.pop(channel.number, None)
-            channel.end(error_from_reply(close.code, close.text, self.peer))
+            channel.end(error_from_reply(close.code, close.text, self.peer, (close.class_id, close.method_id)))
             return True
         if kind == replies.CHANNEL_CLOSE_OK:
             if not channel.is_open:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
+import re
+
+from celeriac.adapters.base.errors import QueueDenied, StoreMisconfigured, StoreRejected, StoreUnavailable
 
 AmqpError = StoreUnavailable | StoreRejected | StoreMisconfigured
 
@@ -84,10 +86,24 @@ _BY_REASON: tuple[tuple[int, str, type[Exception], str], ...] = (
     (PRECONDITION_FAILED, "invalid arg", StoreRejected, "an argument is not valid for this queue; correct task_queues"),
     (PRECONDITION_FAILED, "larger than", StoreRejected, "the message is larger than the server's max_message_size"),
 )
+_DENIED = re.compile(r"access to (?P<kind>queue|exchange|topic) '(?P<name>.*?)' in (?!.* backend )")
+"""The reply for a missing permission. One that mentions a backend is about the login, such as an expired token."""
+_PERMISSIONS = {
+    (40, 10): {"exchange": "configure"},  # exchange.declare
+    (40, 30): {"exchange": "write or read"},  # exchange.bind
+    (50, 10): {"queue": "configure or read", "exchange": "write"},  # queue.declare; the last two for dead-lettering
+    (50, 20): {"queue": "write", "exchange": "read", "topic": "read"},  # queue.bind
+    (50, 30): {"queue": "read"},  # queue.purge
+    (50, 40): {"queue": "configure"},  # queue.delete
+    (60, 20): {"queue": "read"},  # basic.consume
+    (60, 40): {"exchange": "write", "topic": "write"},  # basic.publish
+    (60, 70): {"queue": "read"},  # basic.get
+}
+"""By class and method, the permission that is checked on each kind of resource. Older servers do not name it."""
 
 
-def error_from_reply(code: int, reason: str, peer: str) -> AmqpError:
-    """Return the exception for a reply code and text from the server `peer`.
+def error_from_reply(code: int, reason: str, peer: str, method: tuple[int, int] = (0, 0)) -> AmqpError:
+    """Return the exception for a reply code and text from the server `peer`, about the class and id in `method`.
 
     An unknown code is assumed to be permanent and becomes a rejection. Rejections are `ChannelRefused`, with `code` and
     `reason`.
@@ -98,6 +114,10 @@ def error_from_reply(code: int, reason: str, peer: str) -> AmqpError:
             kind = its_kind
             meaning = its_meaning
             break
+    denied = _DENIED.search(reason) if code == ACCESS_REFUSED else None
+    if denied and (permission := _PERMISSIONS.get(method, {}).get(denied["kind"])):
+        kind = QueueDenied
+        meaning = f"the user lacks the permission {permission} on the {denied['kind']} {denied['name']}"
     text = f"{peer} reported an error: {meaning} (server reply: {code} {reason})"
     if kind is StoreRejected:
         return ChannelRefused(text, code, reason)

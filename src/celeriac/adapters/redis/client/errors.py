@@ -5,7 +5,13 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from celeriac.adapters.base.errors import StoreLoginRefused, StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.base.errors import (
+    QueueDenied,
+    StoreLoginRefused,
+    StoreMisconfigured,
+    StoreRejected,
+    StoreUnavailable,
+)
 
 
 class ServerError(Exception):
@@ -82,8 +88,8 @@ def translate_error(
 ) -> StoreUnavailable | StoreRejected | StoreMisconfigured:
     """Return the store exception for an error reply. Unknown errors count as permanent (`StoreRejected`)."""
     store_error = _classify(error, where)
-    if isinstance(store_error, StoreMisconfigured):
-        store_error.is_queue_denied = _KEY_DENIED.search(error.text) is not None
+    if isinstance(store_error, StoreMisconfigured) and _KEY_DENIED.search(error.text):
+        return QueueDenied(*store_error.args)
     return store_error
 
 
