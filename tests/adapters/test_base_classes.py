@@ -46,6 +46,19 @@ def test_a_delay_beyond_the_limit_of_the_system_is_never_cut_short(tmp_path):
             assert (got.redelivered, got.crashes) == (False, 0)
 
 
+def test_held_countdowns_are_delivered_by_their_time_and_returned_once_at_a_stop(tmp_path):
+    broker = FileBroker(f"filesystem://{tmp_path}", {})
+    broker.traits = broker.traits._replace(delay_max_s=0.0)
+    with opened(broker):
+        broker.publish([Message(f"m{n}", "t", "q", b"{}", b"", eta_at=time.time() + 3600) for n in range(25)])
+        broker.publish([Message("soon", "t", "q", b"{}", b"", eta_at=time.time() + 0.2)])
+        assert [each.message.id for each in broker.take(["q"], 50, harness.WAIT_S)] == ["soon"]
+        assert broker.admin.depth(["q"])[0].claimed == 26
+    with opened(broker):
+        (depth,) = broker.admin.depth(["q"])
+        assert (depth.ready + depth.delayed, depth.claimed) == (25, 1)
+
+
 def test_a_broker_without_a_state_store_says_what_is_missing(tmp_path):
     broker = SimpleBroker("some://", {}, Traits("some", "none"), "some://")
     assert broker.bus is None

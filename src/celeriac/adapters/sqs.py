@@ -27,9 +27,10 @@ from msgspec import structs
 from celeriac.adapters.base.aws import classify, error_code, make_session
 from celeriac.adapters.base.dead_letters import DEAD_QUEUE, PARKED_QUEUE
 from celeriac.adapters.base.errors import StoreRejected, StoreUnavailable
+from celeriac.adapters.base.held import HeldMessage
 from celeriac.adapters.base.long_polls import LongPollBroker
 from celeriac.adapters.base.queues import QueueItem, Received, Traits, receive_in_batches
-from celeriac.adapters.base.simple_broker import HOLD_S_MAX, HeldMessage
+from celeriac.adapters.base.simple_broker import HOLD_S_MAX
 from celeriac.adapters.base.tls import parse_tls_options
 from celeriac.model.attempts import Cause, after
 from celeriac.model.errors import CeleriacError
@@ -269,14 +270,13 @@ class SqsBroker(LongPollBroker):
             due_at=time.time() + verdict.after_s,
         )
         with self._lock:
-            self._undelivered[receipt.key] = kept
+            self._undelivered.add(kept)
         return True
 
-    def _hand_back(self, claim: HeldMessage) -> None:
-        if _is_in_order(claim):
+    def _hand_back(self, claims: Sequence[HeldMessage]) -> None:
+        for claim in filter(_is_in_order, claims):
             self._leave(claim, 0.0)
-        else:
-            super()._hand_back(claim)
+        super()._hand_back([claim for claim in claims if not _is_in_order(claim)])
 
     def _is_overdue(self, claim: HeldMessage, unwanted_s: float) -> bool:
         if not _is_in_order(claim):
@@ -287,7 +287,7 @@ class SqsBroker(LongPollBroker):
 
     def _return_undelivered(self, unwanted_s: float) -> None:
         with self._lock:
-            queues = {claim.source for claim in self._undelivered.values() if _is_in_order(claim)}
+            queues = {claim.source for claim in self._undelivered if _is_in_order(claim)}
         for queue in queues:
             self._policy(queue)  # `_is_overdue` runs under the lock, and cannot ask
         super()._return_undelivered(unwanted_s)

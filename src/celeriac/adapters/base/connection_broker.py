@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, Protocol
 
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
@@ -116,6 +116,11 @@ class ConnectionBroker(SimpleBroker):
 
     def _move(self, queue: str, handle: Any, target: str, message: QueueItem) -> bool:
         return handle[0].error is None and super()._move(queue, handle, target, message)
+
+    def _move_many(self, queue: str, target: str, messages: Mapping[Any, QueueItem]) -> None:
+        if held := [handle for handle in messages if handle[0].error is None]:
+            self._send(target, [messages[handle] for handle in held])
+            self._ack(queue, held)
 
     def _count(self, queue: str) -> Depth:
         now = time.time()

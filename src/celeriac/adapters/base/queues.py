@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import socket
 import time
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from celeriac.adapters.base.broker import BaseBroker
@@ -135,6 +135,15 @@ class QueueHooks(BaseBroker):
         """
         self._send(target, [message])
         return not self._ack(queue, [handle])
+
+    def _move_many(self, queue: str, target: str, messages: Mapping[Any, QueueItem]) -> None:
+        """Do as `_move` for each handle and its message: in one batch, unless the adapter has a `_move` of its own."""
+        if type(self)._move is QueueHooks._move:  # noqa: SLF001 - our own class
+            self._send(target, list(messages.values()))
+            self._ack(queue, list(messages))
+        else:
+            for handle, message in messages.items():
+                self._move(queue, handle, target, message)
 
     def _purge(self, queue: str) -> int:
         """Delete the ready and delayed messages and return their number. The default reaches only ready ones."""

@@ -25,6 +25,7 @@ from msgspec.structs import replace
 from celeriac.adapters.base.admin import SimpleAdmin
 from celeriac.adapters.base.dead_letters import DEAD_QUEUE, PARKED_QUEUE, DeadLetterStore, encode_dead_letter
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreRejected, StoreUnavailable
+from celeriac.adapters.base.held import HeldMessage, Undelivered
 from celeriac.adapters.base.options import parse_seconds_option
 from celeriac.adapters.base.outages import OutageWatch
 from celeriac.adapters.base.priorities import LEVELS, NORMAL, QueueOrder, priority_level, validate_message
@@ -51,30 +52,17 @@ _GROWTH_BYTES = 4096
 """The part that is left for counters and for the reason of a dead letter."""
 HOLD_S_MAX = 600.0
 """A delayed message that is held in memory is replaced after this time, because systems limit the length of a claim."""
+_HAND_BACK_MIN = 10
+_HAND_BACK_MAX = 500
+"""The bounds of a batch of messages that return to their queue. A crash in the middle of one repeats its messages."""
+_CLOSE_S = 5.0
+"""The time for returning messages at a stop. The rest return when their leases end."""
 _FREE_DELIVERIES = 5
 """Without a state store, it is unknown whether a lost delivery was running. Those beyond this number count a crash."""
 _RUNS_S = 7 * 86400.0
 _LONG_POLL_S = 1.0
 _PARKED_CHECK_S = 30.0
 _EXPIRY_CHECK_S = 3600.0
-
-
-@dataclass
-class HeldMessage:
-    """A message that this process holds."""
-
-    source: str
-    """The queue of the system, which differs from that of the message with ``priority_queues``."""
-    received: Received
-    envelope: Envelope
-    """With counters that include this delivery and the lost ones before it."""
-    receipt: Receipt
-    claimed_at: float
-    lease_until: float
-    """Both times are monotonic."""
-    lost_runs: int = 0
-    due_at: float = 0.0
-    """The earliest time of delivery, in POSIX seconds."""
 
 
 @dataclass
@@ -147,8 +135,7 @@ class SimpleBroker(QueueHooks):
         self._lock = threading.Condition()
         self._claims: dict[int | str, HeldMessage] = {}
         """The delivered messages, by the key of their receipt."""
-        self._undelivered: dict[int | str, HeldMessage] = {}
-        """Messages that are claimed, but are not due or could not be checked for revocation yet."""
+        self._undelivered = Undelivered()
         self._running: set[int] = set()
         self._outages = OutageWatch(self._lease_s, self.timeout_s)
         self._idle: dict[tuple[str, ...], _Idle] = {}
@@ -162,11 +149,11 @@ class SimpleBroker(QueueHooks):
     def close(self) -> None:
         """Return undelivered messages and disconnect. Delivered ones stay claimed until their lease ends."""
         with self._lock:
-            undelivered = list(self._undelivered.values())
-            self._undelivered = {}
+            undelivered = list(self._undelivered)
         with suppress(*STORE_ERRORS), self._calling():  # otherwise their leases end
-            for claim in self._still_held(undelivered):
-                self._hand_back(claim)
+            self._hand_back_within(self._still_held(undelivered), _CLOSE_S)
+        with self._lock:
+            self._undelivered = Undelivered()
         super().close()
         self._wake()
 
@@ -229,9 +216,27 @@ class SimpleBroker(QueueHooks):
     def _requeue(self, claim: HeldMessage, envelope: Envelope) -> bool:
         return self._move(claim.source, claim.received.handle, *self._outgoing(envelope))
 
-    def _hand_back(self, claim: HeldMessage) -> None:
-        """Return an undelivered message to its queue."""
-        self._requeue(claim, claim.envelope._replace(attempts=claim.envelope.attempts - 1))
+    def _hand_back_within(self, claims: Iterable[HeldMessage], limit_s: float) -> None:
+        """Return undelivered messages to their queues. No batch starts after `limit_s` seconds."""
+        deadline = time.monotonic() + limit_s
+        left = iter(claims)
+        size = _HAND_BACK_MIN  # batches grow, so that a slow system does not overrun the limit by much
+        while batch := list(itertools.islice(left, size)):
+            with self._lock:
+                undelivered = [claim for claim in batch if self._undelivered.remove(claim)]
+            self._hand_back(undelivered)
+            if time.monotonic() >= deadline:
+                return
+            size = min(2 * size, _HAND_BACK_MAX)
+
+    def _hand_back(self, claims: Sequence[HeldMessage]) -> None:
+        """Replace messages that were not delivered by copies."""
+        routes: dict[tuple[str, str], dict[Any, QueueItem]] = defaultdict(dict)
+        for claim in claims:
+            target, copy = self._outgoing(claim.envelope._replace(attempts=claim.envelope.attempts - 1))
+            routes[claim.source, target][claim.received.handle] = copy
+        for (source, target), copies in routes.items():
+            self._move_many(source, target, copies)
 
     # ---------------------------------------------------------------- taking
 
@@ -264,18 +269,13 @@ class SimpleBroker(QueueHooks):
             if deliveries or now >= until:
                 return deliveries
 
-    def _due(self, queues: Collection[str]) -> list[HeldMessage]:
-        now = time.time()
+    def _due(self, queues: Iterable[str], limit: int) -> list[HeldMessage]:
         with self._lock:
-            return [
-                claim
-                for claim in self._undelivered.values()
-                if claim.envelope.message.queue in queues and claim.due_at <= now
-            ]
+            return self._undelivered.due(queues, limit, time.time())
 
     def _fill(self, queues: Sequence[str], limit: int, wait_s: float) -> bool:
         """Receive until `limit` undelivered messages are due. Return whether anything was received."""
-        wanted = limit - len(self._due(queues))
+        wanted = limit - len(self._due(queues, limit))
         has_received = False
         for queue in self._queue_order.arrange(queues):
             for source in self._sources(queue):
@@ -304,12 +304,12 @@ class SimpleBroker(QueueHooks):
             return False
         claim.envelope = envelope._replace(attempts=receipt.attempt)
         with self._lock:
-            self._undelivered[receipt.key] = claim
+            self._undelivered.add(claim, is_due)
         return is_due
 
     def _deliver(self, queues: Sequence[str], limit: int) -> list[Delivery]:
         """Deliver due messages. While the state store is unavailable, they stay undelivered."""
-        due = self._due(queues)[:limit]
+        due = self._due(queues, limit)
         if not due:
             return []
         cancelled = self.state.cancelled([claim.envelope.message.id for claim in due])
@@ -322,7 +322,7 @@ class SimpleBroker(QueueHooks):
         deliveries: list[Delivery] = []
         with self._lock:
             for claim in due:
-                if self._undelivered.pop(claim.receipt.key, None) is None:
+                if not self._undelivered.remove(claim):
                     continue  # another thread was faster
                 self._claims[claim.receipt.key] = claim
                 envelope = self._with_lost_deliveries(claim)
@@ -382,7 +382,7 @@ class SimpleBroker(QueueHooks):
         with self._lock:
             for claim in claims:
                 self._claims.pop(claim.receipt.key, None)
-                self._undelivered.pop(claim.receipt.key, None)
+                self._undelivered.remove(claim)
 
     def _apply(
         self, claims: Iterable[HeldMessage], hook: Callable[[str, list[Any]], Collection[Any]]
@@ -418,19 +418,21 @@ class SimpleBroker(QueueHooks):
     def extend(self, receipts: Sequence[Receipt], lease_s: float) -> Sequence[Receipt]:
         """Renew all leases of this process, and return those of `receipts` that are no longer held."""
         with self._lock:
-            claims = [*self._claims.values(), *self._undelivered.values()]
+            claims = [*self._claims.values(), *self._undelivered]
         with self._calling():
             self._renew_claims(claims, lease_s)
             self._return_undelivered(self._lease_s)
         return [receipt for receipt in receipts if self._claim_of(receipt) is None]
 
     def _return_undelivered(self, unwanted_s: float) -> None:
-        """Hand back overdue messages, few at a time, because the next renewal must not be late."""
+        """Hand back overdue messages, for a short time only, because the next renewal must not be late."""
         with self._lock:
-            overdue = [claim for claim in self._undelivered.values() if self._is_overdue(claim, unwanted_s)][:10]
-            self._drop(overdue)
-        for claim in overdue:
-            self._hand_back(claim)
+            overdue = [claim for claim in self._undelivered if self._is_overdue(claim, unwanted_s)]
+        now = time.time()
+        due = [claim for claim in overdue if claim.due_at <= now]
+        # Few of the others, or a worker would copy all its countdowns again and again.
+        oldest = [claim for claim in overdue if claim.due_at > now][:_HAND_BACK_MIN]
+        self._hand_back_within([*due, *oldest], self._lease_s / 10)
 
     def _is_overdue(self, claim: HeldMessage, unwanted_s: float) -> bool:
         """Return whether an undelivered message was held for too long, or has been due for `unwanted_s` seconds."""
@@ -505,7 +507,7 @@ class SimpleBroker(QueueHooks):
     def _purge_undelivered(self, queue: str) -> int:
         """Delete the messages of a queue that this object holds but has not delivered, and return their number."""
         with self._lock:
-            held = [claim for claim in self._undelivered.values() if claim.envelope.message.queue == queue]
+            held = [claim for claim in self._undelivered if claim.envelope.message.queue == queue]
             self._drop(held)
         lost = self._apply(held, self._ack)
         return len(held) - len(lost)

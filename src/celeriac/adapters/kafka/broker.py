@@ -197,12 +197,10 @@ class KafkaBroker(SimpleBroker):
         if not positions:
             return
         with self._lock:
-            held = [each for each in self._undelivered.values() if each.source == queue]
-            held = [each for each in held if each.received.handle[:2] in positions]
-            self._drop(held)
-        copies = [self._outgoing(each.envelope._replace(attempts=each.envelope.attempts - 1))[1] for each in held]
-        self._send(queue, copies)
-        self._ack(queue, [each.received.handle for each in held])
+            held = [
+                each for each in self._undelivered if each.source == queue and each.received.handle[:2] in positions
+            ]
+        self._hand_back_within(held, self._lease_s / 10)
 
     def _receive_alone(self, queue: str, limit: int, lease_s: float) -> Sequence[Received]:
         """Wait for all partitions of a queue. Return no records only if none are left."""
