@@ -16,6 +16,7 @@ class OnRabbit:
     @pytest.fixture(autouse=True, scope="class")
     @classmethod
     def _server(cls, rabbit_server):
+        cls.server = rabbit_server
         cls.vhosts = vhosts_of(rabbit_server)
 
     def setup_method(self):

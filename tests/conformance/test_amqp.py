@@ -19,5 +19,14 @@ class TestClassicQueues(OnRabbit, BrokerSuite):
     def test_random_histories_agree_with_the_reference(self):
         super().test_random_histories_agree_with_the_reference()
 
+    def restricted_broker(self):
+        server = self.server
+        vhost = self.broker.address.vhost
+        rights = r"^(q|amq\.default)$"
+        server.make_user(vhost)
+        self.lent.callback(server.drop_user, vhost)
+        server.allow(vhost, vhost, rights, rights, rights)
+        return self.open_broker(url=server.url(vhost, user=vhost))
+
     def cost_probe(self, adapter):
         return AmqpBrokerProbe(adapter)

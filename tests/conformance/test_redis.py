@@ -25,6 +25,15 @@ class TestRedisBroker(BrokerSuite):
     def new_url(self, folder: Path) -> str:
         return f"{self.server.url()}?global_keyprefix={uuid.uuid4().hex}:"
 
+    def restricted_broker(self):
+        prefix = self.url.rpartition("=")[2]
+        user = prefix.rstrip(":")
+        with self.server.client() as client:
+            client.execute_command(
+                "ACL", "SETUSER", user, "on", ">word", f"~{prefix}", f"~{prefix}[^d]*", "&*", "+@all"
+            )
+        return self.open_broker(url=self.url.replace("//", f"//{user}:word@"))
+
     def cost_probe(self, adapter):
         return RedisBrokerProbe(adapter)
 

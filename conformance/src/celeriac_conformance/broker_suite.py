@@ -30,6 +30,7 @@ from celeriac_conformance.broker.concurrency import BrokerConcurrencyTests
 from celeriac_conformance.broker.costs import BrokerCostTests
 from celeriac_conformance.broker.crashes import BrokerCrashTests
 from celeriac_conformance.broker.delivery import BrokerDeliveryTests
+from celeriac_conformance.broker.denials import BrokerDenialTests
 from celeriac_conformance.broker.facts import BrokerFactTests
 from celeriac_conformance.broker.failures import BrokerFailureTests
 from celeriac_conformance.broker.histories import BrokerModelTests
@@ -41,6 +42,7 @@ from celeriac_conformance.broker.waiting import BrokerWaitTests
 class BrokerContractTests(
     BrokerDeliveryTests,
     BrokerSettlementTests,
+    BrokerDenialTests,
     BrokerWaitTests,
     BrokerAdminTests,
     BrokerBacklogTests,

@@ -103,7 +103,7 @@ class ServerOperations:
         router = app.router()
         yield from router.routed_addresses()
         of_tasks = [{key: getattr(task, key, None) for key in ADDRESS} for task in app.tasks.values()]
-        entries = (app.conf["beat_schedule"] or {}).values()
+        entries = app.load_schedule().values()
         of_entries = [entry.get("options") or {} for entry in entries if isinstance(entry, Mapping)]
         for options in ({}, *of_tasks, *of_entries):
             with suppress(QueueNotFound, NotImplementedError):  # a call reports it

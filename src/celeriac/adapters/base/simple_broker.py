@@ -24,13 +24,15 @@ from msgspec.structs import replace
 
 from celeriac.adapters.base.admin import SimpleAdmin
 from celeriac.adapters.base.dead_letters import DEAD_QUEUE, PARKED_QUEUE, DeadLetterStore, encode_dead_letter
-from celeriac.adapters.base.errors import STORE_ERRORS, StoreRejected, StoreUnavailable
+from celeriac.adapters.base.denials import Denials, Use
+from celeriac.adapters.base.errors import STORE_ERRORS, QueueDenied, StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.held import HeldMessage, Undelivered
 from celeriac.adapters.base.options import parse_seconds_option
 from celeriac.adapters.base.outages import OutageWatch
 from celeriac.adapters.base.priorities import LEVELS, NORMAL, QueueOrder, priority_level, validate_message
 from celeriac.adapters.base.queues import QueueHooks, QueueItem, Received, Traits
 from celeriac.model.attempts import Cause, after
+from celeriac.model.errors import BackendUnavailable
 from celeriac.model.facts import BrokerFacts
 from celeriac.model.message import (
     Ack,
@@ -136,6 +138,9 @@ class SimpleBroker(QueueHooks):
         self._claims: dict[int | str, HeldMessage] = {}
         """The delivered messages, by the key of their receipt."""
         self._undelivered = Undelivered()
+        self._unreported: set[Receipt] = set()
+        """Receipts that were settled by a call that then raised. They are not stale when the caller repeats them."""
+        self._denied_queues = Denials()
         self._running: set[int] = set()
         self._outages = OutageWatch(self._lease_s, self.timeout_s)
         self._idle: dict[tuple[str, ...], _Idle] = {}
@@ -162,6 +167,31 @@ class SimpleBroker(QueueHooks):
         with self._outages.request(), super()._calling():
             yield
 
+    @contextmanager
+    def _using(self, queue: str, use: Use) -> Iterator[None]:
+        """Enclose a consumer's request about one queue. Raises QueueDenied if the server refuses only that queue."""
+        self._denied_queues.check(queue, use)
+        try:
+            with self._translating():
+                yield
+        except StoreMisconfigured as exc:
+            if not self._is_about_one_queue(exc):
+                raise
+            raise self._denied_queues.add(queue, use, exc) from exc
+        self._denied_queues.clear(queue, use)
+
+    def _is_about_one_queue(self, error: StoreMisconfigured) -> bool:
+        """Tell a denied queue from a refused login. Where the adapter cannot, a renewed lease proves the login."""
+        if isinstance(error, QueueDenied):
+            return True
+        if isinstance(error, BackendUnavailable):  # a password or a certificate
+            return False
+        with self._lock:
+            claims = list(itertools.islice(self._claims.values(), 1))
+        with suppress(*STORE_ERRORS), self._translating():
+            return bool(self._renew_claims(claims, self._lease_s))
+        return False
+
     def _wake(self) -> None:
         with self._lock:
             self._idle.clear()
@@ -187,13 +217,28 @@ class SimpleBroker(QueueHooks):
             batches[target].append(outgoing._replace(is_new=True))
         with self._calling():
             try:
-                with self._translating():
-                    for target, batch in batches.items():
-                        self._send(target, batch)
+                self._send_batches(batches, messages)
             except StoreUnavailable as exc:
                 exc.maybe_sent = len(messages) > 1 or not self._was_not_sent(exc.__cause__ or exc)
                 raise
         self._wake()
+
+    def _send_batches(self, batches: Mapping[str, Sequence[QueueItem]], messages: Sequence[Message]) -> None:
+        """Send the batch of each queue that accepts it. QueueDenied lists the others among `messages`."""
+        denied: dict[str, Exception] = {}
+        for target, batch in batches.items():
+            try:
+                with self._translating():
+                    self._send(target, batch)
+            except StoreMisconfigured as exc:
+                if not self._is_about_one_queue(exc):
+                    raise
+                denied[target] = exc
+        if denied:
+            unsent = {id(item.message) for target in denied for item in batches[target]}
+            error = QueueDenied("; ".join(f"the queue {name} cannot be written: {why}" for name, why in denied.items()))
+            error.refused = [at for at, message in enumerate(messages) if id(message) in unsent]
+            raise error
 
     def _outgoing(self, envelope: Envelope) -> tuple[str, QueueItem]:
         """Return the system's queue for a message, and what to store there."""
@@ -214,7 +259,11 @@ class SimpleBroker(QueueHooks):
         return (f"{queue}.high", queue, f"{queue}.low") if self._priority_queues else (queue,)
 
     def _requeue(self, claim: HeldMessage, envelope: Envelope) -> bool:
-        return self._move(claim.source, claim.received.handle, *self._outgoing(envelope))
+        return self._replace_claim(claim, *self._outgoing(envelope))
+
+    def _replace_claim(self, claim: HeldMessage, target: str, copy: QueueItem) -> bool:
+        with self._using(target, "written"):
+            return self._move(claim.source, claim.received.handle, target, copy)
 
     def _hand_back_within(self, claims: Iterable[HeldMessage], limit_s: float) -> None:
         """Return undelivered messages to their queues. No batch starts after `limit_s` seconds."""
@@ -230,13 +279,20 @@ class SimpleBroker(QueueHooks):
             size = min(2 * size, _HAND_BACK_MAX)
 
     def _hand_back(self, claims: Sequence[HeldMessage]) -> None:
-        """Replace messages that were not delivered by copies."""
+        """Replace messages that were not delivered by copies. Those whose copies are denied stay here."""
         routes: dict[tuple[str, str], dict[Any, QueueItem]] = defaultdict(dict)
         for claim in claims:
             target, copy = self._outgoing(claim.envelope._replace(attempts=claim.envelope.attempts - 1))
             routes[claim.source, target][claim.received.handle] = copy
         for (source, target), copies in routes.items():
-            self._move_many(source, target, copies)
+            try:
+                with self._using(target, "written"):
+                    self._move_many(source, target, copies)
+            except QueueDenied:
+                with self._lock:
+                    for claim in claims:
+                        if claim.source == source and claim.received.handle in copies:
+                            self._undelivered.add(claim)
 
     # ---------------------------------------------------------------- taking
 
@@ -274,18 +330,31 @@ class SimpleBroker(QueueHooks):
             return self._undelivered.due(queues, limit, time.time())
 
     def _fill(self, queues: Sequence[str], limit: int, wait_s: float) -> bool:
-        """Receive until `limit` undelivered messages are due. Return whether anything was received."""
+        """Receive until `limit` undelivered messages are due. Return whether anything was received.
+
+        A queue that may not be read is skipped. QueueDenied is raised only if there is no other.
+        """
         wanted = limit - len(self._due(queues, limit))
         has_received = False
+        has_read = False
+        denial = None
         for queue in self._queue_order.arrange(queues):
             for source in self._sources(queue):
                 if wanted <= 0:
                     return has_received
                 began = time.monotonic()
-                got = self._receive(source, wanted, self._lease_s + wait_s, wait_s if wanted == limit else 0.0)
+                try:
+                    with self._using(source, "read"):
+                        got = self._receive(source, wanted, self._lease_s + wait_s, wait_s if wanted == limit else 0.0)
+                except QueueDenied as exc:
+                    denial = exc
+                    continue
+                has_read = True
                 has_received = has_received or bool(got)
                 for received in got:
                     wanted -= self._admit(queue, source, received, began + self._lease_s + wait_s)
+        if denial is not None and not has_read:
+            raise denial
         return has_received
 
     def _admit(self, queue: str, source: str, received: Received, lease_until: float) -> bool:
@@ -300,8 +369,9 @@ class SimpleBroker(QueueHooks):
             source, received, envelope, receipt, claimed_at=time.monotonic(), lease_until=lease_until, due_at=due_at
         )
         if not is_due and (lost or min(self.traits.delay_max_s, self._delay_max_s(source)) > 0):
-            self._requeue(claim, envelope)
-            return False
+            with suppress(QueueDenied):  # it waits in this process instead
+                self._requeue(claim, envelope)
+                return False
         claim.envelope = envelope._replace(attempts=receipt.attempt)
         with self._lock:
             self._undelivered.add(claim, is_due)
@@ -378,6 +448,9 @@ class SimpleBroker(QueueHooks):
         claim = self._claims.get(receipt.key)
         return claim if claim is not None and claim.receipt == receipt else None
 
+    def _not_held(self, receipts: Iterable[Receipt]) -> list[Receipt]:
+        return [each for each in receipts if self._claim_of(each) is None and each not in self._unreported]
+
     def _drop(self, claims: Iterable[HeldMessage]) -> None:
         with self._lock:
             for claim in claims:
@@ -422,7 +495,7 @@ class SimpleBroker(QueueHooks):
         with self._calling():
             self._renew_claims(claims, lease_s)
             self._return_undelivered(self._lease_s)
-        return [receipt for receipt in receipts if self._claim_of(receipt) is None]
+        return self._not_held(receipts)
 
     def _return_undelivered(self, unwanted_s: float) -> None:
         """Hand back overdue messages, for a short time only, because the next renewal must not be late."""
@@ -443,7 +516,7 @@ class SimpleBroker(QueueHooks):
         """Return those of `receipts` that are known to be no longer held."""
         with self._calling():
             self._still_held([claim for claim in map(self._claim_of, receipts) if claim is not None])
-        return [receipt for receipt in receipts if self._claim_of(receipt) is None]
+        return self._not_held(receipts)
 
     def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> SettleResult:
         """Apply verdicts. Records and follow-ups are rejected: the caller writes them first."""
@@ -454,7 +527,7 @@ class SimpleBroker(QueueHooks):
         for each in settlements:
             if each.receipt is None:
                 continue
-            if each.receipt in verdicts or self._claim_of(each.receipt) is None:
+            if each.receipt in verdicts:
                 stale.append(each.receipt)
             else:
                 verdicts[each.receipt] = each.verdict
@@ -466,8 +539,7 @@ class SimpleBroker(QueueHooks):
     def _apply_verdicts(self, verdicts: Mapping[Receipt, Ack | Release | Bury]) -> set[Receipt]:
         """Apply verdicts, and return the receipts that were still held."""
         # The order of the keys is the order in which the messages were taken.
-        claims = [claim for claim in map(self._claim_of, sorted(verdicts)) if claim is not None]
-        done: set[Receipt] = set()
+        claims = sorted(filter(None, map(self._claim_of, verdicts)), key=lambda claim: claim.receipt)
         acked: list[HeldMessage] = []
         for claim in self._still_held(claims):
             verdict = verdicts[claim.receipt]
@@ -476,13 +548,14 @@ class SimpleBroker(QueueHooks):
                 continue
             was_held = self._bury(claim, verdict) if isinstance(verdict, Bury) else self._return(claim, verdict)
             if was_held:
-                done.add(claim.receipt)
+                self._unreported.add(claim.receipt)
             self._drop([claim])
             self._wake()
         lost = self._apply(acked, self._ack)
         self._drop(acked)
-        done |= {claim.receipt for claim in acked} - {claim.receipt for claim in lost}
-        return done
+        replaced = self._unreported.intersection(verdicts)
+        self._unreported -= replaced
+        return replaced | ({claim.receipt for claim in acked} - {claim.receipt for claim in lost})
 
     def _return(self, claim: HeldMessage, verdict: Release) -> bool:
         old = claim.envelope
@@ -495,7 +568,7 @@ class SimpleBroker(QueueHooks):
     def _bury(self, claim: HeldMessage, verdict: Bury) -> bool:
         envelope = claim.envelope._replace(crashes=claim.envelope.crashes + verdict.crashed)
         letter = QueueItem(encode_dead_letter(envelope, verdict, claim.received.data))
-        return self._move(claim.source, claim.received.handle, PARKED_QUEUE if verdict.parked else DEAD_QUEUE, letter)
+        return self._replace_claim(claim, PARKED_QUEUE if verdict.parked else DEAD_QUEUE, letter)
 
     # ---------------------------------------------------------------- used by SimpleAdmin
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable, Generator, Iterator, Mapping
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import cache, partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any
@@ -20,7 +20,7 @@ from celeriac.core.engine.step import new_state
 from celeriac.core.options import require_lanes
 from celeriac.logs.errors import log_server_error
 from celeriac.model.clock import SystemClock
-from celeriac.model.errors import ImproperlyConfigured
+from celeriac.model.errors import AccessDenied, ImproperlyConfigured
 from celeriac.model.policy import TaskPolicy
 from celeriac.model.ports import AtomicKvStore, Backend, Broker, StateBackend
 from celeriac.model.run import Runnable
@@ -119,7 +119,8 @@ def build_node(worker: WorkController, tasks: Mapping[str, Runnable], host: Node
         pool: HostedPool = attempt(lambda: host.make_pool(broker))
         attempt(lambda: log_broker_notices(broker, config.queues))
         log_store_notices(app, broker, backend, tasks)
-        attempt(lambda: revive_known(broker, tasks))
+        with suppress(AccessDenied):  # the lease renewer tries again, and logs it
+            attempt(lambda: revive_known(broker, tasks))
         context = _make_context(config, tasks, host, broker, backend, pool)
         yield _assemble(worker, context, host, probes, stores, user_code)
 

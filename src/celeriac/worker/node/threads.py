@@ -19,7 +19,7 @@ from celeriac.control.client import NO_REPLY_TTL_S, ControlChannel
 from celeriac.control.commands import BadArguments, checked_arguments, find_command
 from celeriac.control.messages import MalformedMessage, Request, control_topic, decode_request
 from celeriac.core.engine.events import LeaseLost, TasksCancelled
-from celeriac.model.errors import SchemaTooNew
+from celeriac.model.errors import AccessDenied, SchemaTooNew
 from celeriac.model.message import Receipt
 from celeriac.model.ports import Broker, Clock, Subscription
 from celeriac.runtime.backoff import Backoff
@@ -213,7 +213,7 @@ class LeaseRenewer(threading.Thread):
             if self._node.trimmer is not None:
                 self._node.trimmer.trim_if_due()
             if now >= self._unpark_at:
-                self._node.unpark()
+                self._unpark()
                 if self._broker.facts.run_tracking != "slot_table":  # only a local store has one
                     # A new worker checks at once. Older ones back off to spare a remote server.
                     self._unpark_at = now + self._unpark_backoff.next_delay()
@@ -223,6 +223,12 @@ class LeaseRenewer(threading.Thread):
             self._report("sweep_failed", f"could not recover the tasks of dead workers, trying again: {exc}")
         else:
             self._report.clear("sweep_failed")
+
+    def _unpark(self) -> None:
+        try:
+            self._node.unpark()
+        except AccessDenied as exc:
+            self._report("unpark_denied", f"parked messages cannot be returned to their queues: {exc}")
 
 
 class ControlListener(threading.Thread):
