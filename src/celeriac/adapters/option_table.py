@@ -91,7 +91,7 @@ _REDIS_ADVICE = _advice(
 
 _AMQP_CONNECTION = _names("""
     heartbeat heartbeat_s login_method failover_strategy connect_timeout confirm_timeout timeout_s virtual_host hostname
-    host port username userid password
+    host port username userid password credential_provider
 """)
 _AMQP_BROKER = _AMQP_CONNECTION | _names("""
     queue_type queue_max_priority amqp_relay_s amqp_relay_running_s amqp_hold_ttl_s amqp_dead_letter_exchange

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from support.servers import rabbit_tokens
 from support.servers.rabbit import Rabbit, RabbitServer, Vhost, running
 from support.servers.redis import ClusterTrio, RedisServer, SentinelTrio
 from support.servers.shared import of_all
@@ -153,15 +154,16 @@ def make_rabbit(tmp_path: Path) -> Iterator[Callable[..., RabbitServer]]:
 
 @pytest.fixture(scope="session")
 def rabbit_of_stages(tmp_path_factory: pytest.TempPathFactory, pytestconfig: pytest.Config) -> Iterator[RabbitServer]:
-    """A RabbitMQ for this test process, which updates its statistics every 200 ms.
+    """A RabbitMQ for this test process, which updates its statistics every 200 ms and also accepts OAuth 2 tokens.
 
     Tests may restart it, but must leave it running and configured as it was. It is killed after the AMQP tests.
     """
     # Quorum queues have a separate interval for statistics.
     server = RabbitServer(
         tmp_path_factory.mktemp("rabbitmq-of-stages"),
-        {"collect_statistics_interval": 200},
-        advanced="[{rabbit, [{quorum_tick_interval, 200}]}].",
+        {"collect_statistics_interval": 200, **rabbit_tokens.OPTIONS},
+        advanced="[{rabbit, [{quorum_tick_interval, 200}]}, " + rabbit_tokens.ADVANCED + "].",
+        plugins=[rabbit_tokens.PLUGIN],
     )
     pytestconfig.stash[OF_STAGES] = server
     server.start()

@@ -12,6 +12,7 @@ from contextlib import suppress
 from typing import Any
 
 from celeriac.adapters.amqp.client.channel import AmqpChannel, PendingReply
+from celeriac.adapters.amqp.client.credentials import TokenRenewer
 from celeriac.adapters.amqp.client.errors import AmqpError, connection_error, copy_error, error_from_reply
 from celeriac.adapters.amqp.client.handshake import OpenedConnection
 from celeriac.adapters.amqp.client.heartbeat import AdaptiveTimeout
@@ -331,6 +332,14 @@ class AmqpConnection:
 
     # ---------------------------------------------------------------- writing
 
+    def update_secret(self, secret: str, epoch: int) -> None:
+        """Replace the token of the connection with this epoch, without waiting for the reply. Raises a store error."""
+        # Without heartbeats, nothing else may read the earlier replies.
+        self._read_available()
+        sock = self._sock
+        if sock is not None and epoch == self.epoch:
+            self._write_raw(sock, methods.connection_update_secret(secret), self.address.timeout_s)
+
     def _send_frames(
         self, channel: AmqpChannel, frames: bytes, timeout_s: float, awaited: Sequence[PendingReply], last: bool
     ) -> None:
@@ -472,3 +481,6 @@ class AmqpConnection:
             if self._wakeup is not None:
                 self._wakeup.watch(sock.fd)
             self._sock = sock
+        if self.address.credentials is not None:
+            with suppress(RuntimeError):  # no thread can start during interpreter shutdown
+                TokenRenewer(self, handshake.login, self.address.credentials).start()

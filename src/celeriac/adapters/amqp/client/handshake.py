@@ -48,6 +48,8 @@ class HandshakeResult(NamedTuple):
     """The heartbeat interval; 0 if heartbeats are off."""
     events: Sequence[Event]
     """Events that arrived after the last handshake reply."""
+    login: Endpoint
+    """The endpoint with the credentials that were used."""
 
 
 class ClientIdentity(NamedTuple):
@@ -90,7 +92,7 @@ def perform_handshake(
     # RabbitMQ adds its own headers and sends them even beyond the negotiated frame size. Refusing them would close the
     # connection of one worker after another, forever.
     parser.header_bytes_max = parser.body_bytes_max
-    return HandshakeResult(start.properties, frame_max, channels_max, heartbeat_s, io.rest)
+    return HandshakeResult(start.properties, frame_max, channels_max, heartbeat_s, io.rest, endpoint)
 
 
 class _HandshakeIO:
@@ -150,8 +152,8 @@ class _HandshakeIO:
 def _refusal_error(code: int, text: str, peer: str) -> Exception:
     if code == ACCESS_REFUSED and "login" in text.lower():
         return StoreMisconfigured(
-            f"{peer} refuses this user or password; correct the URL (server reply: {code} {text}). The user guest may "
-            "only connect from the server's own machine"
+            f"{peer} refuses this user or password; correct the URL or the credential_provider (server reply: {code} "
+            f"{text}). The user guest may only connect from the server's own machine"
         )
     return error_from_reply(code, text, peer)
 
@@ -217,11 +219,12 @@ def connect_to(
     address: AmqpAddress, endpoint: Endpoint, identity: ClientIdentity, timeout_s: float
 ) -> OpenedConnection:
     """Connect to one server. Raises StoreUnavailable, StoreMisconfigured."""
+    login = address.login(endpoint)
     deadline = time.monotonic() + timeout_s
     parser = FrameParser()
     sock = AmqpSocket((endpoint.host, endpoint.port), timeout_s, address.tls)
     try:
-        handshake = perform_handshake(sock, parser, address, endpoint, identity, deadline)
+        handshake = perform_handshake(sock, parser, address, login, identity, deadline)
     except BaseException:
         sock.close()
         raise

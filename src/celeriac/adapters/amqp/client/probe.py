@@ -10,6 +10,7 @@ from __future__ import annotations
 import enum
 import time
 
+from celeriac.adapters.amqp.client.credentials import renewal_time
 from celeriac.adapters.amqp.client.errors import error_from_reply
 from celeriac.adapters.amqp.client.handshake import ClientIdentity, OpenedConnection, connect_to
 from celeriac.adapters.amqp.client.url import AmqpAddress, Endpoint
@@ -51,6 +52,7 @@ class NodeProbe:
         self._address = address
         self._endpoint = endpoint
         self._opened: OpenedConnection | None = None
+        self._renewal_at = 0.0
         self._is_blocked = False
 
     def check(self) -> Health:
@@ -60,6 +62,8 @@ class NodeProbe:
             StoreRejected: The server refuses the probe queue.
             StoreMisconfigured: The user may not log in, or may not use the probe queue.
         """
+        if self._address.credentials is not None and time.time() >= self._renewal_at:
+            self.close()
         health = Health.FAILING
         try:
             opened = self._opened or self._connect()
@@ -91,6 +95,7 @@ class NodeProbe:
     def _connect(self) -> OpenedConnection:
         opened = connect_to(self._address, self._endpoint, _IDENTITY, self._address.connect_timeout_s)
         self._opened = opened
+        self._renewal_at = renewal_time(opened.handshake.login.password)
         setup = (
             methods.channel_open(_CHANNEL),
             methods.confirm_select(_CHANNEL),

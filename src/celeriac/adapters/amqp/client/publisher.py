@@ -442,7 +442,7 @@ def publisher_for(address: AmqpAddress, own: Callable[[], AmqpPublisher]) -> Amq
 
 
 def _registry_key(address: AmqpAddress) -> str:
-    return f"{address.endpoints[0].user}@{address.store_id}#{hash(address.tls)}"
+    return f"{address.endpoints[0].user}@{address.store_id}#{hash((address.tls, address.credentials))}"
 
 
 def _forget_shared_in_child() -> None:

@@ -14,7 +14,7 @@ from typing import Any, cast
 from msgspec import Struct
 
 from celeriac.adapters.base.errors import StoreMisconfigured
-from celeriac.adapters.base.options import parse_seconds_option, reject_misspelled_options
+from celeriac.adapters.base.options import load_credential_provider, parse_seconds_option, reject_misspelled_options
 from celeriac.adapters.base.tls import OPTION_NAMES, TlsOptions, parse_tls_options
 from celeriac.adapters.option_table import BROKER_OPTIONS, known_names
 from celeriac.adapters.table import broker_row
@@ -67,6 +67,8 @@ class AmqpAddress(Struct, frozen=True, kw_only=True):
     endpoints: tuple[Endpoint, ...]
     vhost: str = DEFAULT_VHOST
     tls: TlsOptions | None = None
+    credentials: Callable[[], tuple[str, str]] | None = None
+    """Returns the user and password that replace those of the endpoints (`credential_provider`)."""
     login_method: str = ""
     """One of `MECHANISMS`. Empty means PLAIN, falling back to AMQPLAIN."""
     failover: str | FailoverStrategy = "round-robin"
@@ -91,6 +93,7 @@ class AmqpAddress(Struct, frozen=True, kw_only=True):
             endpoints=tuple(_parse_endpoint(each, merged_options, tls is not None) for each in urls),
             vhost=_parse_vhost(urls, merged_options),
             tls=tls,
+            credentials=load_credential_provider(merged_options.get("credential_provider")),
             login_method=_parse_login_method(merged_options.get("login_method")),
             failover=_parse_failover(merged_options.get("failover_strategy")),
             heartbeat_s=_parse_heartbeat(merged_options),
@@ -113,6 +116,13 @@ class AmqpAddress(Struct, frozen=True, kw_only=True):
         """An identifier of the servers and the virtual host, without credentials."""
         hosts = ",".join(sorted(f"{each.host}:{each.port}" for each in self.endpoints))
         return f"amqp://{hosts}/{self.vhost}"
+
+    def login(self, endpoint: Endpoint) -> Endpoint:
+        """Return the endpoint with the credentials for a new connection. Raises StoreUnavailable."""
+        if self.credentials is None:
+            return endpoint
+        user, password = self.credentials()
+        return Endpoint(endpoint.host, endpoint.port, user or endpoint.user, password)
 
     def order(self, last: Endpoint | None) -> Sequence[Endpoint]:
         """Return the servers in the order to try them after losing `last` (None for the first connection)."""

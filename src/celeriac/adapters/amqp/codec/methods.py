@@ -91,6 +91,11 @@ def connection_close_ok() -> bytes:
     return method_frame(0, 10, 51)
 
 
+def connection_update_secret(secret: str) -> bytes:
+    """Encode connection.update-secret. A server that refuses the new secret closes the connection."""
+    return method_frame(0, 10, 70, _long(secret.encode()) + encode_short_string("reason", "token renewal"))
+
+
 # ------------------------------------------------------------------------------------------------------ channels
 
 
