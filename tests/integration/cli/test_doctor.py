@@ -231,6 +231,7 @@ def test_queue_arguments_that_work_differently_are_reported_on_rabbitmq(tmp_path
         "note: the queue orders has x-message-ttl",
         "note: the queue books has x-overflow",
         "note: RabbitMQ's message counts leave out delayed tasks, the backlog of a limit, and tasks that run for long",
+        "note: RabbitMQ's policies cannot be read over AMQP",
         "note: the exchange shop may copy a task to several queues",
         "note: a revoked task with a countdown shows as REVOKED only when it is due",
         "note: the queue books has x-single-active-consumer",

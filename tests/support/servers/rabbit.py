@@ -172,12 +172,15 @@ class Vhost:
         self.server.drop_vhost(self.name)
 
     def names(self, kind: str = "queues") -> set[str]:
-        """Return the names of the queues or exchanges, except the default exchange and ``amq.rabbitmq.*``."""
+        """Return the names of the queues or exchanges.
+
+        Leaves out the default exchange, ``amq.rabbitmq.*``, and the queue that any worker declares after a few seconds.
+        """
         resources = self.server.http("GET", f"{kind}/{self.quoted}?columns=name")
         return {
             resource["name"]
             for resource in resources
-            if resource["name"] and not resource["name"].startswith("amq.rabbitmq.")
+            if resource["name"] not in ("", "celeriac.unused") and not resource["name"].startswith("amq.rabbitmq.")
         }
 
     def declare(self, queue: str, *, durable: bool = True, auto_delete: bool = False, **arguments: object) -> None:

@@ -25,6 +25,7 @@ from celeriac.adapters.amqp.client.url import AmqpAddress
 from celeriac.adapters.amqp.consumer.dispatch import DeliveryDispatcher
 from celeriac.adapters.amqp.consumer.front_queues import FrontQueues
 from celeriac.adapters.amqp.consumer.hold_queues import HoldQueues
+from celeriac.adapters.amqp.consumer.keep_alive import QueueKeepAlive
 from celeriac.adapters.amqp.consumer.node import NodeConsumer
 from celeriac.adapters.amqp.consumer.pull import PullConsumer
 from celeriac.adapters.amqp.consumer.push import PushConsumer
@@ -83,6 +84,7 @@ class AmqpBroker(Broker):
 
             - ``amqp_relay_s``, ``amqp_relay_running_s``, ``amqp_hold_ttl_s``: the timing of hold queues, in seconds.
             - ``amqp_dead_letter_exchange``, ``amqp_dead_letter_routing_key``: what a policy sets for the queues.
+            - ``amqp_keep_queues``: whether a worker protects queues from the policy ``expires``.
             - ``queue_type`` ("classic" or "quorum"), ``queue_max_priority``: for queues that the app does not declare.
             - ``confirm_publish``: the default of `Message.confirm_publish`.
             - ``entities``: the app's queues and exchanges.
@@ -198,6 +200,8 @@ class AmqpBroker(Broker):
         self.wakeups.node = node
         node.relay_s = float(self._options.get("amqp_relay_s") or _RELAY_S)
         node.running_s = float(self._options.get("amqp_relay_running_s", _RUNNING_S))
+        if parse_flag("amqp_keep_queues", self._options.get("amqp_keep_queues", True)):
+            node.keep_alive = QueueKeepAlive(self.address, self.publish_topology, self.dead_keep_s)
         self._pull.run_pending_work = self._run_pending_work
         self._settler.await_copies = self._await_copies
         self._settler.wake_maintenance = node.wake_maintenance

@@ -15,7 +15,7 @@ from hashlib import sha256
 from msgspec import structs
 
 from celeriac.adapters.amqp.client.channel import AmqpChannel
-from celeriac.adapters.amqp.client.errors import NOT_FOUND, RESOURCE_LOCKED, ChannelRefused
+from celeriac.adapters.amqp.client.errors import NOT_FOUND, RESOURCE_LOCKED, ChannelRefused, is_queue_limit
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Outgoing, Unroutable
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.codec import methods, replies
@@ -151,6 +151,20 @@ class QueueBrowser:
             _requeue_all(channel)
         return gone
 
+    def rotate_tasks(self, queue: str) -> None:
+        """Replace the first task by a copy at the end. Unlike a requeue, this counts toward no delivery limit."""
+        with closing(self._connection.open_channel()) as channel:
+            for got in _get_messages(channel, queue, 1):
+                copy = _requeued_copy(got, decode_message(got.header, got.body, queue), queue)
+                self._send([(got.delivery_tag, copy)], channel)
+
+    def rotate_dead_letters(self, queue_name: str) -> None:
+        """Like `rotate_tasks`, for a dead-letter queue."""
+        with self._browse_exclusively(queue_name), closing(self._connection.open_channel()) as channel:
+            for got in _get_messages(channel, queue_name, 1):
+                copy = moved_copy(parse_dead_letter(got.header, got.body, queue_name), queue_name, self._keep_s)
+                self._send([(got.delivery_tag, copy)], channel)
+
     def _revive(self, chosen: Sequence[tuple[int, StoredDeadLetter]], channel: AmqpChannel) -> int:
         if not chosen:
             return 0
@@ -196,6 +210,8 @@ class QueueBrowser:
                     channel.call(ask, replies.QUEUE_DECLARE_OK)
                     break
                 except ChannelRefused as refused:
+                    if is_queue_limit(refused):
+                        break
                     if refused.code != RESOURCE_LOCKED:
                         raise
                     channel = self._connection.open_channel()

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from msgspec import Struct, structs
 
 from celeriac.adapters.amqp.client.declaring import DeclarationLock
-from celeriac.adapters.amqp.client.errors import ChannelRefused, is_not_permitted
+from celeriac.adapters.amqp.client.errors import ChannelRefused, is_not_permitted, is_queue_limit
 from celeriac.adapters.amqp.client.publisher import Outgoing
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.codec.errors import ProtocolError
@@ -217,7 +217,7 @@ def _death_time(table: Mapping[str, Any]) -> float:
 
 
 class DeadLettersRefused(StoreRejected):
-    """The user may not declare a dead-letter queue. A worker keeps the message unacknowledged and continues."""
+    """A dead-letter queue cannot be created. A worker keeps the message unacknowledged and continues."""
 
 
 class DeadLetterQueues:
@@ -230,8 +230,8 @@ class DeadLetterQueues:
         self._lock = DeclarationLock(connection)
         self._declared: dict[str, int] = {}
         """Per queue, the epoch of the connection on which it was declared."""
-        self._refused_until: dict[str, float] = {}
-        """Per queue that the user may not declare, the monotonic time of the next attempt."""
+        self._refusals: dict[str, tuple[str, float]] = {}
+        """Per queue that could not be declared, the reason and the monotonic time of the next attempt."""
 
     def declare(self, dead_letters: Iterable[tuple[str, bool]]) -> None:
         """Declare the dead-letter queues for (task queue, is parked) pairs.
@@ -271,17 +271,25 @@ class DeadLetterQueues:
         return "quorum" if known is not None and known.kind == "quorum" else "classic"
 
     def _declare(self, queue_name: str, kind: str) -> None:
-        refusal = f"the RabbitMQ user lacks permission for the queue {queue_name}; grant all three permissions on it"
-        if time.monotonic() < self._refused_until.get(queue_name, 0.0):
+        refusal, retry_at = self._refusals.get(queue_name, ("", 0.0))
+        if time.monotonic() < retry_at:
             raise DeadLettersRefused(refusal)
+        arguments = {"x-queue-type": "quorum"} if kind == "quorum" else {}
+        if queue_name == PARKED:
+            # Under the policy max-length, the server would otherwise drop tasks that have yet to run.
+            arguments["x-overflow"] = "reject-publish"
         try:
-            self._declarer.declare_each(
-                [DeclareQueue(queue_name, arguments={"x-queue-type": "quorum"} if kind == "quorum" else {})]
-            )
+            self._declarer.declare_each([DeclareQueue(queue_name, arguments=arguments)])
         except (ChannelRefused, StoreMisconfigured) as exc:
-            if not is_not_permitted(exc):
+            if is_not_permitted(exc):
+                refusal = (
+                    f"the RabbitMQ user lacks permission for the queue {queue_name}; grant all three permissions on it"
+                )
+            elif is_queue_limit(exc):
+                refusal = str(exc)
+            else:
                 raise
-            self._refused_until[queue_name] = time.monotonic() + REFUSED_S
+            self._refusals[queue_name] = (refusal, time.monotonic() + REFUSED_S)
             raise DeadLettersRefused(refusal) from exc
         if kind == "quorum":
             self._declarer.flush_if_new([queue_name])

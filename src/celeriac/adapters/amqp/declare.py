@@ -10,6 +10,7 @@ import re
 import secrets
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Any, NamedTuple, Union
 
 from celeriac.adapters.amqp.client.channel import AmqpChannel
@@ -177,6 +178,7 @@ _QUORUM_PRIORITIES_VERSION = (4, 0)
 """The first RabbitMQ version in which quorum queues have priorities. They need no argument for that."""
 _SCRATCH = {_TYPE: "quorum", "x-expires": 60_000, "x-quorum-initial-group-size": 1}
 """A single replica, because deleting a queue takes five seconds while one of its replicas is down."""
+_TRIAL = {_TYPE: "classic", "x-expires": 60_000}
 _PERSIST_DELAY_S = 1.2
 """The time within which the server persists a new quorum queue unprompted. Measured as 1.0 s on 3.10 and 4.2."""
 _FLAGS = ("durable", "exclusive", "auto_delete")
@@ -184,7 +186,7 @@ _NUMBERS = frozenset({"signedint", "unsignedint", "long", "short", "byte", "unsi
 
 
 REFUSED_S = 60.0
-"""How long an optional queue that the user may not declare is done without, before it is declared again."""
+"""How long an optional queue that the server has refused is done without, before it is declared again."""
 
 
 class DeadLetterExchange(NamedTuple):
@@ -275,6 +277,23 @@ class Declarer:
         """
         if not self._is_restricted and any(not (found.messages or found.consumers) for found in self.counts(quorums)):
             self.flush()
+
+    def check_room(self, count: int) -> None:
+        """Raise ChannelRefused unless the server allows `count` more queues. Raises StoreUnavailable.
+
+        AMQP does not show the limit, so this creates and deletes private queues. A shared queue could not be deleted
+        safely after a refusal, because another client may have begun to use it.
+        """
+        prefix = f"celeriac.scratch.{secrets.token_hex(4)}"
+        names = [f"{prefix}{number:02}" for number in range(count)]
+        with suppress(StoreMisconfigured):  # a user who may not create these has to try without the check
+            try:
+                self.declare_all(
+                    [DeclareQueue(name, durable=False, exclusive=True, arguments=_TRIAL) for name in names]
+                )
+            finally:
+                channel = self._opened()
+                channel.calls([(methods.queue_delete(channel.number, name), replies.QUEUE_DELETE_OK) for name in names])
 
     def is_missing(self, name: str) -> bool:
         """Return whether the queue does not exist, which the server logs as an error. Raises StoreUnavailable."""

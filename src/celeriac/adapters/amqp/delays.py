@@ -24,6 +24,8 @@ DELAY_S_MAX = 2**LEVELS - 1
 """The longest delay, about 8.5 years. A message due later reaches a worker then, which delays it again."""
 PREFIX = "celery_delayed_"
 """The name prefix of all delay exchanges and queues."""
+QUEUES = tuple(f"{PREFIX}{level}" for level in reversed(range(LEVELS)))
+"""The names of the delay queues, in the order in which they are declared."""
 DELIVERY = "celery_delayed_delivery"
 """The final exchange, which routes due messages to their task queues."""
 

@@ -6,11 +6,12 @@ import logging
 import time
 import warnings
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
 from celeriac.adapters.amqp import delays
 from celeriac.adapters.amqp.client.declaring import DeclarationLock
-from celeriac.adapters.amqp.client.errors import ChannelRefused, is_not_permitted
+from celeriac.adapters.amqp.client.errors import ChannelRefused, is_not_permitted, is_queue_limit
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.declare import (
     REFUSED_S,
@@ -18,7 +19,6 @@ from celeriac.adapters.amqp.declare import (
     KnownQueue,
     exchange_declarations,
     queue_declarations,
-    queue_names,
 )
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.model.entities import Entities, Exchange, Queue
@@ -30,12 +30,16 @@ from celeriac.system.fork import after_fork_each
 log = logging.getLogger("celeriac.amqp")
 
 _NO_DELAYS = (
-    "delayed tasks of queue %s wait in a worker instead of on the server, because the RabbitMQ user lacks permission "
-    "for the queues and exchanges celery_delayed_*: %s"
+    "delayed tasks of queue %s wait in a worker instead of on the server, because RabbitMQ refuses "
+    "the queues and exchanges celery_delayed_*: %s"
 )
 _SLOW_DELAYS = "delayed tasks go directly to their queues for a minute, and workers move them to the delay queues: %s"
 _SLOW_S = 60.0
 """How long sends do without the delay queues after their declaration has timed out."""
+_SPARE_QUEUES = 10
+"""The room that the delay queues must leave under a limit on queues, for replies, hold queues and dead letters."""
+_NO_ROOM_S = 3600.0
+"""How long a lack of room is remembered. Each check uses up the remaining room for a moment."""
 _DELAY_S_MIN = 1.0
 """Shorter delays are left to the worker, because the server counts whole seconds."""
 _BOUND_S = 60.0
@@ -45,7 +49,7 @@ any publish fail. Quorum delay queues, the default, keep unroutable messages unt
 
 
 class DelaysRefused(StoreRejected):
-    """The user may not use the server's delay queues. `AmqpTopology` has logged this."""
+    """The delay queues are forbidden, or there is no room for them. The task has to wait in a worker."""
 
 
 class Route(NamedTuple):
@@ -86,7 +90,7 @@ class AmqpTopology(Topology):
         self._connection = connection
         self._warned: set[str] = set()
         self._undelayed_until: dict[str, float] = {}
-        """Per queue that the user may not bind to the delay queues, the monotonic time of the next attempt."""
+        """Per queue that could not be bound to the delay queues, the monotonic time of the next attempt."""
         self._slow_until = 0.0
         """The monotonic time until which no send waits for the declaration of the delay queues."""
         self._reset_state()
@@ -110,7 +114,7 @@ class AmqpTopology(Topology):
     def routes(self, messages: Sequence[Message], now: float, *, must_delay: bool = False) -> list[Route]:
         """Return each message's route, declaring whatever it needs.
 
-        Messages with an ETA go through the delay queues. If the user may not use these, or the server is slow to create
+        Messages with an ETA go through the delay queues. If the server refuses these, or is slow to create
         them, they go directly to their queue, where a worker delays them. With `must_delay`, `DelaysRefused` or
         StoreUnavailable is raised instead.
         """
@@ -161,8 +165,8 @@ class AmqpTopology(Topology):
             # bindings.
             shared = delays.celery_bindings(self.entities.queue(queue))
             if shared:
-                with self._lock:
-                    self._bind_to_delays(known)
+                with self._lock, suppress(DelaysRefused):  # the queue is usable without delays
+                    self._bind_to_delays_if_permitted(known)
                     self._declarer.declare_all(shared)
                     self._cache.consumed.add(known.name)
         return known
@@ -269,14 +273,15 @@ class AmqpTopology(Topology):
             try:
                 self._bind_to_delays(known)
             except (ChannelRefused, StoreMisconfigured) as exc:
-                if not is_not_permitted(exc):
+                if not (is_not_permitted(exc) or is_queue_limit(exc)):
                     raise
                 if known.name not in self._undelayed_until:
                     log.warning(_NO_DELAYS, known.name, exc, extra={"action": "amqp_no_delays", "queue": known.name})
-                self._undelayed_until[known.name] = time.monotonic() + REFUSED_S
+                pause_s = _NO_ROOM_S if is_queue_limit(exc) else REFUSED_S
+                self._undelayed_until[known.name] = time.monotonic() + pause_s
             else:
                 return
-        raise DelaysRefused("the RabbitMQ user lacks permission for the queues and exchanges celery_delayed_*")
+        raise DelaysRefused("RabbitMQ refuses the queues and exchanges celery_delayed_*")
 
     def _bind_to_delays(self, known: KnownQueue) -> None:
         if not self._current_cache().has_delays:
@@ -288,14 +293,16 @@ class AmqpTopology(Topology):
     def _declare_delays(self) -> None:
         """Declare all delay levels in one write. Existing queues of another type are used as they are."""
         declarations = delays.level_declarations(self.entities.delay_kind)
-        are_new = self.entities.delay_kind == "quorum" and self._declarer.is_missing(queue_names(declarations)[-1])
+        are_new = self._declarer.is_missing(delays.QUEUES[-1])
+        if are_new and self._declarer.is_missing(delays.QUEUES[0]):
+            self._declarer.check_room(delays.LEVELS + _SPARE_QUEUES)
         try:
             self._declarer.declare_all(declarations)
         except (ChannelRefused, StoreMisconfigured) as exc:
-            if is_not_permitted(exc) and self._declarer.is_missing(queue_names(declarations)[-1]):
+            if is_not_permitted(exc) and are_new:
                 raise
             self._declarer.declare_each(declarations)
-        if are_new:
+        if are_new and self.entities.delay_kind == "quorum":
             self._declarer.flush()
 
     def _to_exchange(self, message: Message) -> Route:

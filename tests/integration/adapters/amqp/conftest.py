@@ -47,7 +47,8 @@ def open_broker() -> Iterator[Callable[..., AmqpBroker]]:
     """Open a broker that is closed after the test: ``open_broker(url, amqp_relay_s=0.3)``."""
 
     def make(url: str, **options: Any) -> AmqpBroker:
-        return AmqpBroker(url, {**PATIENT, **options})
+        # Tests watch connections and the server's log, to which keeping the queues would add at arbitrary times.
+        return AmqpBroker(url, {**PATIENT, "amqp_keep_queues": False, **options})
 
     with opener(make) as opened:
         yield opened

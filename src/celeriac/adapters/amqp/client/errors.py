@@ -13,6 +13,7 @@ RESOURCE_LOCKED = 405
 PRECONDITION_FAILED = 406
 NOT_ALLOWED = 530
 INTERNAL_ERROR = 541
+_QUEUE_LIMIT = "queue limit"
 
 
 class ChannelRefused(StoreRejected):
@@ -81,6 +82,7 @@ _BY_REASON: tuple[tuple[int, str, type[Exception], str], ...] = (
         FeatureRetired,
         "a queue uses a retired feature, such as durable=False or x-queue-master-locator; correct task_queues",
     ),
+    (PRECONDITION_FAILED, _QUEUE_LIMIT, StoreRejected, "there is no room for another queue; raise max-queues"),
     (PRECONDITION_FAILED, "invalid arg", StoreRejected, "an argument is not valid for this queue; correct task_queues"),
     (PRECONDITION_FAILED, "larger than", StoreRejected, "the message is larger than the server's max_message_size"),
 )
@@ -115,6 +117,11 @@ def is_access_refused(exc: BaseException) -> bool:
 def is_not_permitted(exc: BaseException) -> bool:
     """Return whether a declaration failed for lack of permission, perhaps followed by not finding the queue."""
     return is_access_refused(exc) or (exc.__context__ is not None and is_access_refused(exc.__context__))
+
+
+def is_queue_limit(exc: BaseException) -> bool:
+    """Return whether a declaration failed because the virtual host or the cluster allows no more queues."""
+    return isinstance(exc, ChannelRefused) and exc.code == PRECONDITION_FAILED and _QUEUE_LIMIT in exc.reason
 
 
 def copy_error(known: AmqpError) -> AmqpError:

@@ -9,17 +9,18 @@ from __future__ import annotations
 
 import itertools
 import logging
+import math
 import time
 from contextlib import suppress
 
-from celeriac.adapters.amqp.client.errors import ChannelRefused, InternalServerError, connection_error
+from celeriac.adapters.amqp.client.errors import ChannelRefused, InternalServerError, connection_error, is_queue_limit
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.consumer.dispatch import DeliveryDispatcher, front_queue_name, hold_queue_name
 from celeriac.adapters.amqp.consumer.front_queues import FRONT_S, FrontQueues
 from celeriac.adapters.amqp.consumer.prefetch import WINDOW_MAX
 from celeriac.adapters.amqp.consumer.unacked import AmqpConsumer, InboundChannel, QueueFeed, UnackedDelivery
-from celeriac.adapters.amqp.declare import Declarer, transit_queue
+from celeriac.adapters.amqp.declare import REFUSED_S, Declarer, transit_queue
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured
 
 log = logging.getLogger("celeriac.amqp")
@@ -60,8 +61,8 @@ class HoldQueues:
         self._leaderless: list[str] = []
         """Names of the hold queues that were abandoned while empty."""
         self._failed: dict[str, int] = {}
-        self._refused: set[str] = set()
-        """Task queues for which no hold queue can be created."""
+        self._refused_until: dict[str, float] = {}
+        """Per task queue for which no hold queue can be created, the monotonic time of the next attempt."""
         self._numbers = itertools.count(1)
         self._leader_s = _LEADER_S
 
@@ -89,7 +90,7 @@ class HoldQueues:
         feed = self._feeds.get(task_queue)
         if feed is not None and feed.source not in self._doubtful and _is_consumed(feed, inbound):
             return True
-        if task_queue in self._refused and feed is None:
+        if feed is None and time.monotonic() < self._refused_until.get(task_queue, 0.0):
             return False
         if feed is None:
             feed = QueueFeed(task_feed.queue, task_feed.ready)
@@ -101,7 +102,7 @@ class HoldQueues:
         try:
             self._ensure_usable(feed)
         except (ChannelRefused, StoreMisconfigured) as exc:
-            # A user without permission for a hold queue works without one.
+            # A user without permission or room for a hold queue works without one.
             self._refuse(task_queue, exc)
             return False
         except InternalServerError as exc:
@@ -117,7 +118,10 @@ class HoldQueues:
         return True
 
     def _refuse(self, task_queue: str, exc: Exception) -> None:
-        self._refused.add(task_queue)
+        is_logged = task_queue in self._refused_until
+        self._refused_until[task_queue] = time.monotonic() + (REFUSED_S if is_queue_limit(exc) else math.inf)
+        if is_logged:
+            return
         log.warning(
             "there is no hold queue for %s: its long-running tasks may also be delivered to other workers, and crashes "
             "of this node are not counted: %s",

@@ -12,11 +12,13 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 
 from celeriac.adapters.amqp.client.errors import copy_error
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.consumer.dispatch import DeliveryDispatcher
 from celeriac.adapters.amqp.consumer.front_queues import FRONT_POLL_S, FrontQueues
+from celeriac.adapters.amqp.consumer.keep_alive import QueueKeepAlive
 from celeriac.adapters.amqp.consumer.push import PushConsumer
 from celeriac.adapters.amqp.consumer.relay import HoldRelay
 from celeriac.adapters.amqp.consumer.settle import AmqpSettler
@@ -53,12 +55,12 @@ class MaintenanceThread(threading.Thread):
         if not self._called.is_set():
             self._called.set()
 
-    def stop(self) -> None:
-        """Stop the thread and wait up to five seconds for it."""
+    def stop(self, wait_s: float = 5.0) -> None:
+        """Stop the thread and wait up to `wait_s` for it."""
         self._stopping = True
         self._called.set()
         if threading.current_thread() is not self:
-            self.join(5.0)
+            self.join(wait_s)
 
     def run(self) -> None:
         """Run rounds until stopped, backing off after errors."""
@@ -147,6 +149,8 @@ class NodeConsumer:
         self._pauses_at = 0.0
         self._records_starts_at = 0.0
         self._maintenance: MaintenanceThread | None = None
+        self.keep_alive: QueueKeepAlive | None = None
+        self._keep_alive_thread: MaintenanceThread | None = None
 
     # ---------------------------------------------------------------- the node's thread
 
@@ -171,6 +175,9 @@ class NodeConsumer:
         if self._maintenance is None:
             self._maintenance = MaintenanceThread(self._run_round)
             self._maintenance.start()
+            if self.keep_alive is not None:
+                self._keep_alive_thread = MaintenanceThread(partial(self._keep_queues, self.keep_alive))
+                self._keep_alive_thread.start()
             # The first probe creates its queue, which is impossible once a node is cut off.
             self._connection.cluster.probe_now()
         self.is_listening = True
@@ -298,9 +305,14 @@ class NodeConsumer:
         self._maintenance = None
         if maintenance is not None:
             maintenance.stop()
+        if self._keep_alive_thread is not None:
+            self._keep_alive_thread.stop(_INTERVAL_S)
         self._connection.has_reader = False
         self.is_listening = False
         self.queues = ()
+
+    def _keep_queues(self, keep_alive: QueueKeepAlive) -> float:
+        return keep_alive.run_round(list(self.push.feeds.values()), lambda: self._maintenance is None)
 
     def _run_round(self) -> float:
         """Run one maintenance round and return the seconds until the next.

@@ -7,13 +7,14 @@ copy id (`DeliveryMarks.copy`) lets the duplicate be detected when there is a st
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from enum import Enum
 from itertools import repeat
 
 from msgspec import Struct
 from msgspec.structs import replace
 
+from celeriac.adapters.amqp import delays
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Nacked, Outgoing, Unroutable
 from celeriac.adapters.amqp.client.unconfirmed import UnconfirmedPublisher
 from celeriac.adapters.amqp.consumer.dispatch import EARLY_S, front_queue_name
@@ -62,7 +63,7 @@ class CopyResult(Enum):
     SUPERSEDED = 2
     """No copy was made, because another copy of the message takes precedence."""
     REFUSED = 3
-    """The task queue is full."""
+    """The queue for the copy is full."""
 
 
 class Republisher:
@@ -83,6 +84,8 @@ class Republisher:
         self._dead = dead
         self._dead_keep_s = dead_keep_s
         self._delayed_ids = delayed_ids
+        self._stored: set[UnackedDelivery] = set()
+        """Deliveries that were copied in a batch that met a full dead-letter queue. The caller repeats that batch."""
 
     def publish(self, messages: Sequence[Message], marks: Sequence[DeliveryMarks | None] = ()) -> None:
         """Publish new messages, each with its `marks` if given.
@@ -93,7 +96,20 @@ class Republisher:
         """
         if messages:
             now = time.time()
-            self._send(self._encode(messages, marks, now), messages, now)
+            items = self._encode(messages, marks, now)
+            try:
+                self._send(items, messages, now)
+            except Nacked as exc:
+                self._send_undelayed(items, messages, exc)
+
+    def _send_undelayed(self, items: Sequence[Outgoing], messages: Sequence[Message], refusal: Nacked) -> None:
+        """Send what a full delay queue has refused to its task queue, to wait in a worker. Raise any other refusal."""
+        if not all(items[at].exchange.startswith(delays.PREFIX) for at in refusal.unsent):
+            raise refusal
+        entities = self._topology.entities
+        self._resend(
+            items, refusal, lambda: [Route("", entities.queue(messages[at].queue).name) for at in refusal.unsent]
+        )
 
     def publish_unconfirmed(self, messages: Sequence[Message], publisher: UnconfirmedPublisher) -> None:
         """Write new messages without waiting for the server. Raises as `publish`, for what is known by then."""
@@ -163,27 +179,39 @@ class Republisher:
             self._publisher.publish(items)
         except Unroutable as exc:
             unsent = [messages[at] for at in exc.unsent]
-            try:
-                self._topology.forget({message.queue for message in unsent})
-                fresh = self._topology.routes(unsent, now)
-                again = [
-                    replace(items[at], exchange=route.exchange, routing_key=route.routing_key)
-                    for at, route in zip(exc.unsent, fresh, strict=True)
-                ]
-                self._publisher.publish(again)
-            except Unroutable as second:
-                positions = [exc.unsent[at] for at in second.unsent]
-                raise Unroutable(str(second), second.code, second.reason, positions) from exc
-            except StoreUnavailable as second:
-                if isinstance(second, Nacked):
-                    second.nacked = [exc.unsent[at] for at in second.nacked]
-                    second.unsent = [exc.unsent[at] for at in second.unsent]
-                # The rest of the batch is already stored.
-                second.maybe_sent = second.maybe_sent or len(unsent) < len(items)
-                raise
+            self._resend(items, exc, lambda: self._redeclared_routes(unsent, now))
+
+    def _redeclared_routes(self, messages: Sequence[Message], now: float) -> list[Route]:
+        self._topology.forget({message.queue for message in messages})
+        return self._topology.routes(messages, now)
+
+    def _resend(self, items: Sequence[Outgoing], first: Unroutable | Nacked, routes: Callable[[], list[Route]]) -> None:
+        """Publish the items that `first` left unsent by new routes. An error has their positions in `items`."""
+        try:
+            again = [
+                replace(items[at], exchange=route.exchange, routing_key=route.routing_key)
+                for at, route in zip(first.unsent, routes(), strict=True)
+            ]
+            self._publisher.publish(again)
+        except Unroutable as second:
+            positions = [first.unsent[at] for at in second.unsent]
+            raise Unroutable(str(second), second.code, second.reason, positions) from first
+        except StoreUnavailable as second:
+            if isinstance(second, Nacked):
+                second.nacked = [first.unsent[at] for at in second.nacked]
+                second.unsent = [first.unsent[at] for at in second.unsent]
+            # The rest of the batch is already stored.
+            second.maybe_sent = second.maybe_sent or len(first.unsent) < len(items)
+            raise
 
     def move(self, moves: Sequence[CopyRequest]) -> list[CopyResult]:
         """Publish copies and return what came of each. Raises StoreUnavailable, BrokerRejected."""
+        new = [move for move in moves if move.held not in self._stored]
+        results = dict(zip((move.held for move in new), self._move(new), strict=True))
+        self._stored.difference_update(move.held for move in moves)
+        return [results.get(move.held, CopyResult.STORED) for move in moves]
+
+    def _move(self, moves: Sequence[CopyRequest]) -> list[CopyResult]:
         names = self.copy_ids(moves)
         results = [CopyResult.SUPERSEDED if name is None else CopyResult.STORED for name in names]
         try:
@@ -191,7 +219,8 @@ class Republisher:
         except Nacked as exc:
             sent = [at for at, name in enumerate(names) if name is not None]
             refused = [sent[at] for at in exc.unsent]
-            if any(moves[at].death_info is not None or moves[at].only_delays for at in refused):
+            if any(moves[at].death_info is not None for at in refused):
+                self._stored.update(moves[at].held for at in set(sent).difference(refused))
                 raise
             for at in refused:
                 results[at] = CopyResult.REFUSED

@@ -209,6 +209,9 @@ class AmqpSettler:
         held = move.held
         with self._table.lock:
             self._table.restore(held)
+            if move.only_delays:
+                self._dispatcher.keep(held)
+                return
             held.is_handed_out = False
             held.is_start_recorded = False
             held.needs_copy = True

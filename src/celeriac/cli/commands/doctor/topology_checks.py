@@ -56,6 +56,12 @@ _REVOKED_LATE = (
     "a revoked task with a countdown shows as REVOKED only when it is due: RabbitMQ cannot list delayed tasks, so "
     "set state_backend to a Redis or SQL database URL to see it at once"
 )
+_POLICIES = (
+    "RabbitMQ's policies cannot be read over AMQP: check `rabbitmqctl list_policies` and `list_operator_policies`. "
+    "`expires` deletes delayed tasks and dead letters while no worker runs, `message-ttl` and `max-length` drop dead "
+    "letters and parked tasks, and `dead-letter-routing-key` misroutes delayed tasks. Exempt the queues "
+    "celery_delayed_*, celeriac.* and *.dead as the guide RabbitMQ describes"
+)
 _USE_INSTEAD = (
     "scale and alert on the console's metric celeriac_queue_messages; see the guide Monitoring and autoscaling"
 )
@@ -92,6 +98,7 @@ def check_topology(app: Celeriac, source: Source) -> Iterator[Finding]:
         is_revoked_late = bool(backend_url(conf)) and make_state(conf) is None
     except Exception:  # noqa: BLE001 - a result backend's class may be anyone's; the other checks report the cause
         return
+    yield Finding("note", "queue", _POLICIES)
     place = source.place_of("task_queues")
     for name in entities.names():
         arguments = entities.queue(name).arguments

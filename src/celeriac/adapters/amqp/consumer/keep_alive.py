@@ -1,0 +1,166 @@
+"""Protection of the queues without a consumer from the policy ``expires``, which deletes them with their messages.
+
+A classic queue counts as used when it is counted, a quorum queue only when a message is requested from it. That has a
+cost, and AMQP does not show whether a policy makes it necessary. Workers therefore share a queue that nobody uses,
+`SENTINEL`. Its age is a time for which an unused queue is known to survive, and the others are used twice as often.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Iterable
+from contextlib import closing
+
+from celeriac.adapters.amqp import delays
+from celeriac.adapters.amqp.browse import QueueBrowser
+from celeriac.adapters.amqp.client.errors import ChannelRefused
+from celeriac.adapters.amqp.client.publisher import AmqpPublisher
+from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
+from celeriac.adapters.amqp.client.url import AmqpAddress
+from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.consumer.dispatch import front_queue_name
+from celeriac.adapters.amqp.consumer.unacked import QueueFeed
+from celeriac.adapters.amqp.dead_letters import PARKED, dead_queue
+from celeriac.adapters.amqp.declare import DeclareQueue, Declarer, correct_declaration
+from celeriac.adapters.amqp.topology import AmqpTopology
+from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreUnavailable
+
+log = logging.getLogger("celeriac.amqp")
+
+SENTINEL = "celeriac.unused"
+_CREATED_AT = "x-max-length"
+"""The argument that holds the Unix time of the sentinel's creation, because reading a message would be a use."""
+_PAUSE_MIN_S = 3.0
+_PAUSE_MAX_S = 600.0
+"""Limits the pause, because a policy that is added later deletes at once what has been unused for longer."""
+_RETRIES = 4
+"""How often a failed round is repeated within one pause."""
+_HAS_POLICY = (
+    "RabbitMQ has deleted the unused queue %s, so the policy `expires` seems to apply. Delayed tasks and dead letters "
+    "are kept only while a worker runs; exempt their queues as the guide RabbitMQ describes"
+)
+
+
+class QueueKeepAlive:
+    """The periodic use of a worker's delay, front, dead-letter, parked and task queues. For one thread.
+
+    Each round has a connection of its own, because a request to a quorum queue without a leader may close it.
+    """
+
+    def __init__(self, address: AmqpAddress, topology: AmqpTopology, dead_keep_s: float) -> None:
+        self._connection = SharedAmqpConnection(address, "celeriac-keep-alive")
+        self._declarer = Declarer(self._connection)
+        self._browser = QueueBrowser(self._connection, AmqpPublisher(self._connection), topology, dead_keep_s)
+        self._created_at = 0
+        self._safe_s = 0.0
+        """How long a queue may stay unused. 0 before the first round."""
+        self._has_policy = False
+        self._absent_until: dict[str, float] = {}
+        """Per missing or forbidden queue, the monotonic time of the next request. The server logs each as an error."""
+
+    def run_round(self, feeds: Iterable[QueueFeed], is_stopping: Callable[[], bool]) -> float:
+        """Use the queues that belong to `feeds`, and return the seconds until the next round."""
+        if not self._safe_s:
+            # A starting worker's own queues come first, since the number of queues may be limited.
+            self._safe_s = _PAUSE_MIN_S
+            return _PAUSE_MIN_S
+        began_at = time.monotonic()
+        try:
+            with closing(self._connection):
+                self._connection.open()
+                self._read_sentinel()
+                uses = self._uses(feeds).items()
+                failed = [name for name, use in uses if not (is_stopping() or self._try_use(name, use))]
+        except STORE_ERRORS:  # the worker reports an outage on its other connections
+            failed = [SENTINEL]
+        pause_s = min(self._safe_s, _PAUSE_MAX_S) / (_RETRIES if failed else 1)
+        return max(_PAUSE_MIN_S, began_at + pause_s - time.monotonic())
+
+    def _read_sentinel(self) -> None:
+        """Declare the sentinel and derive the safe time from its age."""
+        created_at = self._created_at
+        try:
+            if not created_at or self._declarer.is_missing(SENTINEL):
+                created_at = int(time.time())
+            created_at = self._declare_sentinel(created_at)
+        except (ChannelRefused, StoreMisconfigured):
+            # No permission, or no room. Only a longer policy can then be withstood.
+            self._safe_s = self._safe_s if self._created_at else _PAUSE_MAX_S
+            return
+        except StoreUnavailable:
+            return  # a cluster with a silent node creates no queue, but the existing ones can be used
+        if self._created_at not in (0, created_at):
+            if not self._has_policy:
+                log.warning(_HAS_POLICY, SENTINEL, extra={"action": "amqp_queues_expire"})
+            self._has_policy = True
+            self._absent_until.clear()
+        self._created_at = created_at
+        self._safe_s = max(_PAUSE_MIN_S, (time.time() - created_at) / 2)
+
+    def _declare_sentinel(self, created_at: int) -> int:
+        """Return the time of its creation, which the server names in its refusal if that is not `created_at`."""
+        declaration = DeclareQueue(SENTINEL, arguments={"x-queue-type": "quorum", _CREATED_AT: created_at})
+        try:
+            self._declarer.declare_all([declaration])
+        except ChannelRefused as refused:
+            actual = correct_declaration(declaration, refused.reason)
+            if actual is None or _CREATED_AT not in actual.arguments:
+                raise
+            return int(actual.arguments[_CREATED_AT])
+        return created_at
+
+    def _uses(self, feeds: Iterable[QueueFeed]) -> dict[str, Callable[[str], object]]:
+        """Return the queues to keep, each with the function that uses it."""
+        # The lowest level is declared last, so no task waits in the others unless it exists.
+        uses: dict[str, Callable[[str], object]] = {delays.QUEUES[-1]: self._use_delays, PARKED: self._count}
+        for feed in feeds:
+            queue = feed.task_queue
+            uses[front_queue_name(queue)] = self._get_and_return
+            if feed.kind == "quorum":
+                uses[PARKED] = self._rotate_dead_letters
+                uses[dead_queue(queue)] = self._rotate_dead_letters
+            else:
+                uses[dead_queue(queue)] = self._count
+            # A busy or paused worker cancels its consumer.
+            if feed.consumer is None and not feed.needs_consumer:
+                uses[queue] = self._rotate_tasks if feed.kind == "quorum" and self._has_policy else self._count
+        return uses
+
+    def _try_use(self, name: str, use: Callable[[str], object]) -> bool:
+        """Use a queue if it exists. Return False if it is unavailable, and raise a store error if the server is."""
+        now = time.monotonic()
+        if now < self._absent_until.get(name, 0.0):
+            return True
+        self._connection.open()
+        try:
+            use(name)
+        except (ChannelRefused, StoreMisconfigured):
+            # The round that makes this request may be a whole pause later.
+            self._absent_until[name] = now + self._safe_s - _PAUSE_MAX_S
+        except StoreUnavailable:
+            return False
+        return True
+
+    def _count(self, name: str) -> replies.DeclareOk:
+        return self._declarer.counts([name])[0]
+
+    def _use_delays(self, lowest: str) -> None:
+        self._count(lowest)
+        failed = [name for name in delays.QUEUES if not self._try_use(name, self._get_and_return)]
+        if failed:
+            raise StoreUnavailable(f"queue {failed[0]} does not answer")
+
+    def _get_and_return(self, name: str) -> None:
+        """Use a queue that forwards a message at its delivery limit. A task that so arrives early is delayed again."""
+        # Closing the channel returns the message to its place. After a nack, RabbitMQ 3 would put it at the end.
+        with closing(self._connection.open_channel()) as channel:
+            channel.call(methods.basic_get(channel.number, name), replies.BASIC_GET_OK)
+
+    def _rotate_dead_letters(self, name: str) -> None:
+        self._count(name)
+        self._browser.rotate_dead_letters(name)
+
+    def _rotate_tasks(self, name: str) -> None:
+        if not self._count(name).consumers:
+            self._browser.rotate_tasks(name)

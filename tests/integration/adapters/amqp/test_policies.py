@@ -1,0 +1,236 @@
+"""Celeriac's own queues under the policies and limits of a virtual host."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from celeriac import Celeriac
+from celeriac.adapters.amqp import delays
+from celeriac.adapters.amqp.broker import AmqpBroker
+from celeriac.adapters.amqp.consumer.keep_alive import SENTINEL
+from celeriac.adapters.amqp.dead_letters import PARKED
+from celeriac.model.errors import BrokerUnavailable
+from celeriac.model.message import Bury, Message, Settlement
+from support.paths import ROOT
+from support.servers.rabbit import Vhost
+from support.servers.vhosts import declare_delays
+from support.waiting import eventually
+from support.workers import Worker, lines
+
+JOBS = """
+import time
+from pathlib import Path
+
+from celeriac import Celeriac
+from celeriac.exceptions import Reject
+
+app = Celeriac("jobs", broker={url!r}, broker_transport_options={{"amqp_relay_running_s": 0.5, "amqp_relay_s": 2}})
+app.conf.update({settings!r})
+
+
+@app.task(bind=True)
+def note(self, name, not_before=0.0, retries=0, until=""):
+    while until and not Path(until).exists():
+        time.sleep(0.05)
+    if self.request.retries < retries:
+        raise self.retry(countdown=3)
+    with Path("noted").open("a") as file:
+        file.write(f"{{name}}\\n" if time.time() >= not_before else "early\\n")
+
+
+@app.task
+def reject():
+    raise Reject("no", requeue=False)
+"""
+
+
+class Shop:
+    """A worker and a client."""
+
+    def __init__(self, vhost: Vhost, folder: Path, **settings: object) -> None:
+        settings["broker_connection_timeout"] = 30
+        (folder / "jobs.py").write_text(JOBS.format(url=vhost.url(), settings=settings))
+        self.worker = Worker(folder, "-c", "1")
+        self.app = Celeriac("client", broker=vhost.url(), set_as_current=False)
+        self.app.conf.update(settings)
+        self.sent: list[str] = []
+
+    def send(self, countdown: float = 0, **kwargs: object) -> None:
+        self.sent.append(f"task-{len(self.sent):03}")
+        self.app.send_task("jobs.note", [self.sent[-1], time.time() + countdown], kwargs, countdown=countdown or None)
+
+    def assert_all_run(self) -> None:
+        noted = self.worker.folder / "noted"
+        eventually(lambda: len(lines(noted)) >= len(self.sent), 40)
+        assert sorted(lines(noted)) == self.sent
+
+    def await_log(self, text: str) -> None:
+        eventually(lambda: text in self.worker.output(), 40, text)
+
+
+@pytest.fixture
+def start(vhost: Vhost, tmp_path: Path) -> Iterator[Callable[..., Shop]]:
+    shops: list[Shop] = []
+
+    def started(**settings: object) -> Shop:
+        shops.append(Shop(vhost, tmp_path, **settings))
+        shops[-1].worker.ready()
+        return shops[-1]
+
+    yield started
+    for shop in shops:
+        shop.app.close()
+        shop.worker.kill_all()
+
+
+def set_policy(vhost: Vhost, definition: dict[str, object], pattern: str = ".*") -> None:
+    policy = {"pattern": pattern, "definition": definition, "apply-to": "queues"}
+    vhost.server.http("PUT", f"policies/{vhost.quoted}/owner", policy)
+
+
+def limit_queues(vhost: Vhost, count: int) -> None:
+    vhost.server.http("PUT", f"vhost-limits/{vhost.quoted}/max-queues", {"value": count})
+
+
+def await_expiry(vhost: Vhost) -> None:
+    """Wait until the policy has deleted a queue that is younger than all the others."""
+    vhost.declare("control", x_queue_type="quorum")
+    eventually(lambda: "control" not in vhost.names(), 60)
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize("kind", ["classic", "quorum"])
+def test_nothing_is_lost_to_the_policy_expires_while_a_worker_runs(vhost, start, tmp_path, kind):
+    set_policy(vhost, {"expires": 14_000, "delivery-limit": 3} if kind == "quorum" else {"expires": 14_000})
+    shop = start(task_default_queue_type=kind)
+    for countdown in (30, 31, 40):
+        shop.send(countdown)
+    shop.app.send_task("jobs.reject")
+    shop.app.send_task("jobs.unknown")
+    shop.await_log("the policy `expires` seems to apply")
+    shop.send(until="go")
+    for _ in range(12):
+        shop.send()
+    await_expiry(vhost)
+    await_expiry(vhost)
+    assert "celeriac.front.celery" in vhost.names()
+    (tmp_path / "go").touch()
+
+    shop.assert_all_run()
+    assert shop.worker.stop() == 0
+    assert [len(vhost.look(queue)) for queue in ("celery.dead", PARKED)] == [1, 1]
+
+
+def test_a_worker_uses_the_queues_that_have_no_consumer_and_reports_a_deleted_one(vhost, start):
+    declare_delays(vhost)
+    shop = start(task_default_queue_type="quorum")
+    shop.send(countdown=3000)
+    shop.app.send_task("jobs.reject")
+
+    def was_used(queue: str) -> bool:
+        return queue in vhost.names() and vhost.queue(queue).get("message_stats", {}).get("get", 0) > 0
+
+    eventually(lambda: was_used("celery_delayed_11") and was_used("celery.dead"), 40)
+    assert "`expires`" not in shop.worker.output()
+    vhost.delete(SENTINEL)
+    shop.await_log("the policy `expires` seems to apply")
+
+
+@pytest.mark.parametrize(
+    "definition",
+    [
+        {"max-length": 1},
+        pytest.param({"max-length": 1, "overflow": "reject-publish"}, marks=pytest.mark.proof),
+        pytest.param({"max-length": 1, "overflow": "drop-head"}, marks=pytest.mark.proof),
+        pytest.param({"message-ttl": 1000}, marks=pytest.mark.proof),
+        pytest.param({"message-ttl": 600_000, "dead-letter-exchange": "amq.fanout"}, marks=pytest.mark.proof),
+    ],
+    ids=str,
+)
+def test_delayed_and_long_tasks_run_once_under_a_policy(vhost, start, tmp_path, definition):
+    # Only the highest level in use is limited: the server needs minutes to repeat a move to a full one.
+    set_policy(vhost, definition, r"^celery_delayed_2$|^celeriac\.")
+    declare_delays(vhost)
+    shop = start()
+    shop.send(retries=1)
+    for _ in range(8):
+        shop.send(countdown=6)
+    shop.send(until="go")
+    eventually(lambda: any(name.startswith("celeriac.hold.") for name in vhost.names()), 20)
+    (tmp_path / "go").touch()
+
+    shop.assert_all_run()
+
+
+def test_a_full_parked_queue_neither_drops_nor_doubles_a_task(vhost: Vhost, open_broker: Callable[..., AmqpBroker]):
+    set_policy(vhost, {"max-length": 2}, PARKED)
+    broker = open_broker(vhost.url())
+    broker.publish([Message(task_id, "t", "q", b"{}", b"[]") for task_id in "abc"])
+    settlements = [Settlement(one.receipt, Bury("unknown", parked=True)) for one in broker.take(["q"], 3, 10)]
+
+    with pytest.raises(BrokerUnavailable, match=f"{PARKED}.*queue is full"):
+        broker.settle(settlements)
+    assert len(vhost.take(PARKED)) == 2
+    broker.settle(settlements)
+
+    assert [letter.message.id for letter in broker.admin.dead("q", 10)] == ["c"]
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {},
+        pytest.param(
+            {"task_default_queue_type": "quorum", "task_default_exchange_type": "topic"}, marks=pytest.mark.proof
+        ),
+    ],
+    ids=["classic", "quorum on a topic exchange"],
+)
+def test_countdowns_and_ping_work_under_a_limit_on_queues(vhost, start, settings):
+    limit_queues(vhost, delays.LEVELS + 2)
+    shop = start(**settings)
+    shop.send(countdown=3)
+    shop.send(retries=1)
+
+    shop.assert_all_run()
+    assert len(shop.app.control.ping(timeout=30, limit=1)) == 1
+    assert not vhost.names() & set(delays.QUEUES)
+    eventually(lambda: not any("scratch" in name for name in vhost.names()))
+
+
+def test_a_worker_goes_on_without_room_for_any_further_queue(vhost, start, open_broker, tmp_path):
+    shop = start()
+    shop.app.send_task("jobs.unknown")
+    admin = open_broker(vhost.url()).admin
+    eventually(lambda: admin.dead(None, 10))
+    limit_queues(vhost, 1)
+    shop.send(until="go")
+    shop.await_log("there is no hold queue for celery")
+    (tmp_path / "go").touch()
+    shop.app.send_task("jobs.reject")
+    shop.send(countdown=2)
+
+    shop.assert_all_run()
+    shop.await_log('"celery.dead": queue limit')
+    assert shop.worker.stop() == 0
+    assert len(admin.dead(None, 10)) == 1
+    eventually(lambda: len(vhost.look("celery")) == 1, what="the rejected task is back")
+
+
+def test_the_exemption_in_the_guide_replaces_the_owners_policy(vhost):
+    (command,) = re.findall(r"rabbitmqctl (set_policy .*)", (ROOT / "docs/guides/rabbitmq.md").read_text())
+    vhost.server.ctl(*shlex.split(command.replace("-p shop", f"-p {vhost.name}")))
+    set_policy(vhost, {"expires": 500})
+    exempt = {"celery_delayed_3": "quorum", "celeriac.front.q": "quorum", "q.dead": "classic", PARKED: "classic"}
+    for queue, kind in exempt.items():
+        vhost.declare(queue, x_queue_type=kind)
+
+    await_expiry(vhost)
+
+    assert vhost.names() == set(exempt)
