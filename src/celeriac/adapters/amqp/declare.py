@@ -264,7 +264,8 @@ class Declarer:
         made = DeclareQueue(scratch, arguments=_SCRATCH).frames(channel.number)
         try:
             channel.calls([made, (methods.queue_delete(channel.number, scratch), replies.QUEUE_DELETE_OK)])
-        except (ChannelRefused, StoreMisconfigured):
+        except (ChannelRefused, StoreMisconfigured) as exc:
+            log.info("waiting for the server to record a new queue: %s", exc, extra={"action": "amqp_no_scratch"})
             time.sleep(_PERSIST_DELAY_S)
         except StoreUnavailable:
             if not self._connection.can_publish:
@@ -285,7 +286,7 @@ class Declarer:
         AMQP does not show the limit, so this creates and deletes private queues. A shared queue could not be deleted
         safely after a refusal, because another client may have begun to use it.
         """
-        prefix = f"celeriac.scratch.{secrets.token_hex(4)}"
+        prefix = SCRATCH_PREFIX + secrets.token_hex(4)
         names = [f"{prefix}{number:02}" for number in range(count)]
         with suppress(StoreMisconfigured):  # a user who may not create these has to try without the check
             try:

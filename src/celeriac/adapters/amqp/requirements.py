@@ -14,6 +14,7 @@ from celeriac.adapters.amqp.bus import BusOptions
 from celeriac.adapters.amqp.client.probe import PROBE_QUEUE
 from celeriac.adapters.amqp.client.url import AmqpAddress
 from celeriac.adapters.amqp.consumer.dispatch import FRONT_PREFIX, HOLD_PREFIX
+from celeriac.adapters.amqp.consumer.keep_alive import SENTINEL
 from celeriac.adapters.amqp.dead_letters import PARKED, dead_queue
 from celeriac.adapters.amqp.declare import SCRATCH_PREFIX
 from celeriac.model.entities import DIRECT, Entities, Queue
@@ -62,7 +63,8 @@ def _shared(usage: BrokerUsage, bus: BusOptions) -> Iterator[Resource]:
     yield Resource("queue", PARKED, _UNBOUND, "unknown tasks")
     yield Resource("queue", f"{HOLD_PREFIX}*", _UNBOUND, "long tasks")
     yield Resource("queue", f"{FRONT_PREFIX}*", _UNBOUND, "interrupted tasks")
-    yield Resource("queue", f"{SCRATCH_PREFIX}*", ("configure",), "new quorum queues")
+    yield Resource("queue", f"{SCRATCH_PREFIX}*", ("configure",), "creating queues safely")
+    yield Resource("queue", SENTINEL, ("configure",), "noticing expiry")
     yield Resource("queue", f"{LOCK_PREFIX}*", ("configure",), "listing dead letters")
     yield Resource("queue", f"{delays.PREFIX}*", _ALL, "delays")
     yield Resource("exchange", f"{delays.PREFIX}*", _ALL, "delays")

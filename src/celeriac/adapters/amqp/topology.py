@@ -301,6 +301,9 @@ class AmqpTopology(Topology):
         except (ChannelRefused, StoreMisconfigured) as exc:
             if is_not_permitted(exc) and are_new:
                 raise
+            # A binding of two exchanges needs the permission to write, without which each delayed send would fail.
+            if is_not_permitted(exc):
+                self._declarer.declare_all(declarations[-1:])
             self._declarer.declare_each(declarations)
         if are_new and self.entities.delay_kind == "quorum":
             self._declarer.flush()

@@ -84,8 +84,10 @@ class QueueKeepAlive:
             if not created_at or self._declarer.is_missing(SENTINEL):
                 created_at = int(time.time())
             created_at = self._declare_sentinel(created_at)
-        except (ChannelRefused, StoreMisconfigured):
+        except (ChannelRefused, StoreMisconfigured) as exc:
             # No permission, or no room. Only a longer policy can then be withstood.
+            if not self._created_at and self._safe_s != _PAUSE_MAX_S:
+                log.warning("the policy `expires` cannot be noticed: %s", exc, extra={"action": "amqp_no_sentinel"})
             self._safe_s = self._safe_s if self._created_at else _PAUSE_MAX_S
             return
         except StoreUnavailable:
