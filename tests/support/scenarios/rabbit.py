@@ -112,8 +112,10 @@ class RabbitInspector:
         }
 
     def channels(self) -> tuple[int, int]:
-        """How many connections and channels clients have."""
-        connections = self.vhost.connections()
+        """How many connections and channels clients have, without the brief ones on which workers keep their queues."""
+        connections = [
+            one for one in self.vhost.connections() if one.get("user_provided_name") != "celeriac-keep-alive"
+        ]
         return len(connections), sum(int(connection.get("channels", 0)) for connection in connections)
 
     def close_channels(self) -> None:

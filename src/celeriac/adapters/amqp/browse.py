@@ -14,6 +14,7 @@ from hashlib import sha256
 
 from msgspec import structs
 
+from celeriac.adapters.amqp import delays
 from celeriac.adapters.amqp.client.channel import AmqpChannel
 from celeriac.adapters.amqp.client.errors import NOT_FOUND, RESOURCE_LOCKED, ChannelRefused, is_queue_limit
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Outgoing, Unroutable
@@ -165,6 +166,17 @@ class QueueBrowser:
             for got in _get_messages(channel, queue_name, 1):
                 copy = moved_copy(parse_dead_letter(got.header, got.body, queue_name), queue_name, self._keep_s)
                 self._send([(got.delivery_tag, copy)], channel)
+
+    def rotate_delayed(self, queue_name: str) -> None:
+        """Replace the first task of a delay queue by a copy that waits for the remaining time."""
+        with closing(self._connection.open_channel()) as channel:
+            for got in _get_messages(channel, queue_name, 1):
+                message, marks, _, _ = decode_message(got.header, got.body, queue_name)
+                if message.eta_at is not None:
+                    left_s = message.eta_at - time.time()
+                    key = delays.with_delay(got.routing_key, left_s)
+                    copy = Outgoing(delays.entry_exchange(left_s), key, copy_properties(got.header, marks), got.body)
+                    self._send([(got.delivery_tag, copy)], channel)
 
     def _revive(self, chosen: Sequence[tuple[int, StoredDeadLetter]], channel: AmqpChannel) -> int:
         if not chosen:

@@ -35,8 +35,17 @@ _ANY_DELAY = "*." * LEVELS
 
 def delay_key(queue: str, delay_s: float) -> str:
     """Return the routing key that delivers a message to `queue` after `delay_s`, rounded down to whole seconds."""
+    return _bits(delay_s) + _key_suffix(queue)
+
+
+def with_delay(routing_key: str, delay_s: float) -> str:
+    """Return the routing key of a delayed message with another delay."""
+    return _bits(delay_s) + routing_key[_PREFIX_BYTES:]
+
+
+def _bits(delay_s: float) -> str:
     seconds = min(max(int(delay_s), 0), DELAY_S_MAX)
-    return ".".join(f"{seconds:0{LEVELS}b}") + "." + _key_suffix(queue)
+    return ".".join(f"{seconds:0{LEVELS}b}") + "."
 
 
 def key_before_delay(routing_key: str, queue: str) -> str | None:

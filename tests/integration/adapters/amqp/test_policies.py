@@ -106,9 +106,10 @@ def await_expiry(vhost: Vhost) -> None:
 
 @pytest.mark.proof
 @pytest.mark.parametrize("kind", ["classic", "quorum"])
-def test_nothing_is_lost_to_the_policy_expires_while_a_worker_runs(vhost, start, tmp_path, kind):
+@pytest.mark.parametrize("state_backend", [None, "sqlite:///{}/state.db"], ids=["stateless", "with a state store"])
+def test_nothing_is_lost_to_the_policy_expires_while_a_worker_runs(vhost, start, tmp_path, kind, state_backend):
     set_policy(vhost, {"expires": 14_000, "delivery-limit": 3} if kind == "quorum" else {"expires": 14_000})
-    shop = start(task_default_queue_type=kind)
+    shop = start(task_default_queue_type=kind, state_backend=state_backend and state_backend.format(tmp_path))
     for countdown in (30, 31, 40):
         shop.send(countdown)
     shop.app.send_task("jobs.reject")
@@ -124,6 +125,7 @@ def test_nothing_is_lost_to_the_policy_expires_while_a_worker_runs(vhost, start,
 
     shop.assert_all_run()
     assert shop.worker.stop() == 0
+    assert kind == "classic" or "may have run before" not in shop.worker.output()
     assert [len(vhost.look(queue)) for queue in ("celery.dead", PARKED)] == [1, 1]
 
 
@@ -217,7 +219,7 @@ def test_a_worker_goes_on_without_room_for_any_further_queue(vhost, start, open_
     shop.send(countdown=2)
 
     shop.assert_all_run()
-    shop.await_log('"celery.dead": queue limit')
+    shop.await_log("'celery.dead': queue limit")
     assert shop.worker.stop() == 0
     assert len(admin.dead(None, 10)) == 1
     eventually(lambda: len(vhost.look("celery")) == 1, what="the rejected task is back")

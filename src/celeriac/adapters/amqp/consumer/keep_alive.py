@@ -22,9 +22,10 @@ from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.consumer.dispatch import front_queue_name
 from celeriac.adapters.amqp.consumer.unacked import QueueFeed
 from celeriac.adapters.amqp.dead_letters import PARKED, dead_queue
-from celeriac.adapters.amqp.declare import DeclareQueue, Declarer, correct_declaration
+from celeriac.adapters.amqp.declare import DeclareQueue, Declarer, correct_declaration, server_version
 from celeriac.adapters.amqp.topology import AmqpTopology
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreUnavailable
+from celeriac.model.errors import DecodeError, EncodeError
 
 log = logging.getLogger("celeriac.amqp")
 
@@ -38,7 +39,7 @@ _RETRIES = 4
 """How often a failed round is repeated within one pause."""
 _HAS_POLICY = (
     "RabbitMQ has deleted the unused queue %s, so the policy `expires` seems to apply. Delayed tasks and dead letters "
-    "are kept only while a worker runs; exempt their queues as the guide RabbitMQ describes"
+    "are kept only while a worker runs, unless their queues are exempt as the guide RabbitMQ describes"
 )
 
 
@@ -140,6 +141,8 @@ class QueueKeepAlive:
         except (ChannelRefused, StoreMisconfigured):
             # The round that makes this request may be a whole pause later.
             self._absent_until[name] = now + self._safe_s - _PAUSE_MAX_S
+        except (DecodeError, EncodeError):
+            pass  # the message cannot be copied and has returned, but the request has counted as a use
         except StoreUnavailable:
             return False
         return True
@@ -149,13 +152,15 @@ class QueueKeepAlive:
 
     def _use_delays(self, lowest: str) -> None:
         self._count(lowest)
-        failed = [name for name in delays.QUEUES if not self._try_use(name, self._get_and_return)]
+        # On RabbitMQ 4, a task that was returned would reach its queue as a redelivery.
+        use = self._get_and_return if server_version(self._connection.server) < (4,) else self._browser.rotate_delayed
+        failed = [name for name in reversed(delays.QUEUES) if not self._try_use(name, use)]
         if failed:
             raise StoreUnavailable(f"queue {failed[0]} does not answer")
 
     def _get_and_return(self, name: str) -> None:
         """Use a queue that forwards a message at its delivery limit. A task that so arrives early is delayed again."""
-        # Closing the channel returns the message to its place. After a nack, RabbitMQ 3 would put it at the end.
+        # Closing the channel returns the message to its place. A nack may put it at the end.
         with closing(self._connection.open_channel()) as channel:
             channel.call(methods.basic_get(channel.number, name), replies.BASIC_GET_OK)
 
