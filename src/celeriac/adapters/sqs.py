@@ -16,6 +16,7 @@ import threading
 import time
 import uuid
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from http import HTTPStatus
 from typing import Any, NamedTuple, cast
@@ -26,14 +27,16 @@ from msgspec import structs
 
 from celeriac.adapters.base.aws import classify, error_code, make_session
 from celeriac.adapters.base.dead_letters import DEAD_QUEUE, PARKED_QUEUE
-from celeriac.adapters.base.errors import StoreRejected, StoreUnavailable
+from celeriac.adapters.base.errors import QueueDenied, StoreRejected, StoreUnavailable
+from celeriac.adapters.base.held import HeldMessage
 from celeriac.adapters.base.long_polls import LongPollBroker
 from celeriac.adapters.base.queues import QueueItem, Received, Traits, receive_in_batches
-from celeriac.adapters.base.simple_broker import HOLD_S_MAX, HeldMessage
+from celeriac.adapters.base.simple_broker import HOLD_S_MAX
 from celeriac.adapters.base.tls import parse_tls_options
 from celeriac.model.attempts import Cause, after
 from celeriac.model.errors import CeleriacError
 from celeriac.model.message import Bury, Depth, Receipt, Release
+from celeriac.model.requirements import BrokerUsage, Requirements, Resource
 from celeriac.model.urls import netloc, parse_url
 from celeriac.runtime.batches import batched_by_size
 
@@ -52,6 +55,16 @@ _TASK_QUEUES_ONLY = re.compile(r"Redrive|Fifo|Deduplication")
 _NO_QUEUE = re.compile(r"NonExistentQueue|QueueDoesNotExist")
 _NOT_ALLOWED = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\ufffe\uffff]")
 _COUNTS = ("ApproximateNumberOfMessages", "ApproximateNumberOfMessagesDelayed", "ApproximateNumberOfMessagesNotVisible")
+_MESSAGE_ACTIONS = (
+    "sqs:SendMessage",
+    "sqs:ReceiveMessage",
+    "sqs:DeleteMessage",
+    "sqs:ChangeMessageVisibility",
+    "sqs:GetQueueAttributes",
+)
+_DENIABLE = frozenset({"GetQueueUrl", "CreateQueue", "GetQueueAttributes", "SendMessageBatch", "ReceiveMessage"})
+"""A worker goes on if one of these is denied. If it cannot delete or renew messages, further tasks would run twice."""
+_PARTITIONS = {"cn-": "aws-cn", "us-gov-": "aws-us-gov"}
 
 
 class _Policy(NamedTuple):
@@ -103,7 +116,8 @@ class SqsBroker(LongPollBroker):
         self._clients = {}
         self._creating = threading.Lock()
         if not self._predefined:  # their policies often allow nothing but sending and receiving
-            self._find(DEAD_QUEUE)
+            with suppress(QueueDenied), self._translating():  # the server answers, and may allow other queues
+                self._find(DEAD_QUEUE)
 
     def _disconnect(self) -> None:
         for client, _ in list(self._clients.values()):
@@ -112,6 +126,8 @@ class SqsBroker(LongPollBroker):
     def _translate(self, exc: Exception) -> type[CeleriacError]:
         if _NO_QUEUE.search(error_code(exc)):
             self._urls.clear()  # it was deleted, so the retry creates it
+        if "AccessDenied" in error_code(exc) and cast("Any", exc).operation_name in _DENIABLE:
+            return QueueDenied
         return classify(exc)
 
     def _was_not_sent(self, exc: BaseException) -> bool:
@@ -130,6 +146,36 @@ class SqsBroker(LongPollBroker):
             "visibility timeout, until its redrive policy removes them; add them, or such a policy"
         )
         return [*super().notices(), notice]
+
+    def requirements(self, usage: BrokerUsage) -> Requirements:
+        """Return the queues that an app needs, and an IAM policy for them."""
+        purposes = {source: "tasks" for queue in usage.queues for source in self._sources(queue)}
+        purposes |= {DEAD_QUEUE: "dead letters", PARKED_QUEUE: "unknown tasks"}
+        actions: tuple[str, ...] = _MESSAGE_ACTIONS
+        if self._predefined:
+            by_arn = {self._arn(name): "tasks" for name in self._predefined}
+            by_arn |= {self._arn(queue): purpose for queue, purpose in purposes.items() if self._entry(queue)}
+        else:
+            by_arn = {self._arn(queue): purpose for queue, purpose in purposes.items()}
+            if usage.has_direct_queues:
+                by_arn[f"{self._arn('')}*-dq2*"] = "tasks"
+            actions += ("sqs:GetQueueUrl", "sqs:CreateQueue")
+            if self.options.get("queue_tags"):
+                actions += ("sqs:TagQueue",)
+        resources = [Resource("queue", arn.rpartition(":")[2], actions, purpose) for arn, purpose in by_arn.items()]
+        statements = [{"Effect": "Allow", "Action": actions, "Resource": list(by_arn)}]
+        if not self._predefined:
+            resources.append(Resource("account", "*", ("sqs:ListQueues",), "listing queues"))
+            statements.append({"Effect": "Allow", "Action": ["sqs:ListQueues"], "Resource": ["*"]})
+        return Requirements(resources, json.dumps({"Version": "2012-10-17", "Statement": statements}, indent=2))
+
+    def _arn(self, queue: str) -> str:
+        """Return the name of a queue in IAM policies. Only the URL of a predefined queue tells its account."""
+        entry = self._entry(queue)
+        account, name = entry["url"].split("/")[-2:] if entry else ("*", self._name(queue))
+        region = entry.get("region") or self._region
+        partition = next((each for start, each in _PARTITIONS.items() if region.startswith(start)), "aws")
+        return f"arn:{partition}:sqs:{region}:{account}:{name}"
 
     # ---------------------------------------------------------------- clients and queues
 
@@ -195,7 +241,7 @@ class SqsBroker(LongPollBroker):
         name = self._name(queue)
         if url is None:
             if self._predefined:
-                raise StoreRejected(f"the queue {name!r} is not in the transport option predefined_queues; add it")
+                raise QueueDenied(f"the queue {name!r} is not in the transport option predefined_queues; add it")
             given = self.options.get("sqs-creation-attributes", {})
             if queue in {DEAD_QUEUE, PARKED_QUEUE}:
                 given = {key: value for key, value in given.items() if not _TASK_QUEUES_ONLY.search(key)}
@@ -269,14 +315,13 @@ class SqsBroker(LongPollBroker):
             due_at=time.time() + verdict.after_s,
         )
         with self._lock:
-            self._undelivered[receipt.key] = kept
+            self._undelivered.add(kept)
         return True
 
-    def _hand_back(self, claim: HeldMessage) -> None:
-        if _is_in_order(claim):
+    def _hand_back(self, claims: Sequence[HeldMessage]) -> None:
+        for claim in filter(_is_in_order, claims):
             self._leave(claim, 0.0)
-        else:
-            super()._hand_back(claim)
+        super()._hand_back([claim for claim in claims if not _is_in_order(claim)])
 
     def _is_overdue(self, claim: HeldMessage, unwanted_s: float) -> bool:
         if not _is_in_order(claim):
@@ -287,7 +332,7 @@ class SqsBroker(LongPollBroker):
 
     def _return_undelivered(self, unwanted_s: float) -> None:
         with self._lock:
-            queues = {claim.source for claim in self._undelivered.values() if _is_in_order(claim)}
+            queues = {claim.source for claim in self._undelivered if _is_in_order(claim)}
         for queue in queues:
             self._policy(queue)  # `_is_overdue` runs under the lock, and cannot ask
         super()._return_undelivered(unwanted_s)

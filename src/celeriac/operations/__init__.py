@@ -16,6 +16,7 @@ from celeriac.model.errors import InvalidArgument, NotFound
 from celeriac.model.failures import FailureGroup
 from celeriac.model.inspection import LogLine, Stack, StackFrame, TaskStack
 from celeriac.model.ports import Broker
+from celeriac.model.requirements import Requirements, Resource
 from celeriac.operations.activity import ActivityOperations, ActivityPoint, ActivityReport, TaskTotals
 from celeriac.operations.bulk import BulkAction, BulkReport
 from celeriac.operations.connections import Connections
@@ -84,6 +85,8 @@ __all__ = [
     "ReadyAge",
     "Reason",
     "ReleaseReport",
+    "Requirements",
+    "Resource",
     "ResultText",
     "RunStats",
     "SchemaChange",

@@ -36,6 +36,7 @@ CELERIAC_ONLY = frozenset(
         errors.JournalMismatch,
         errors.TransactionBroken,
         errors.LoginRefused,
+        errors.AccessDenied,
         errors.MissingDependency,
         errors.NotFound,
         errors.NoEffectWarning,

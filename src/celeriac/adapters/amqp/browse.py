@@ -14,8 +14,9 @@ from hashlib import sha256
 
 from msgspec import structs
 
+from celeriac.adapters.amqp import delays
 from celeriac.adapters.amqp.client.channel import AmqpChannel
-from celeriac.adapters.amqp.client.errors import NOT_FOUND, RESOURCE_LOCKED, ChannelRefused
+from celeriac.adapters.amqp.client.errors import NOT_FOUND, RESOURCE_LOCKED, ChannelRefused, is_queue_limit
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Outgoing, Unroutable
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.codec import methods, replies
@@ -34,6 +35,7 @@ _BATCH = 256
 """The number of messages requested in one write."""
 _VISIT_S = 60.0
 """The time limit of one visit, enough for about a million messages."""
+LOCK_PREFIX = "celeriac.browse-lock."
 _LOCK_S = 10.0
 """How long to wait for another client's visit, which a busy server may prolong. A dead client's lock is released by the
 server. After the timeout both proceed, and each sees only the messages that the other does not hold.
@@ -151,6 +153,31 @@ class QueueBrowser:
             _requeue_all(channel)
         return gone
 
+    def rotate_tasks(self, queue: str) -> None:
+        """Replace the first task by a copy at the end. Unlike a requeue, this counts toward no delivery limit."""
+        with closing(self._connection.open_channel()) as channel:
+            for got in _get_messages(channel, queue, 1):
+                copy = _requeued_copy(got, decode_message(got.header, got.body, queue), queue)
+                self._send([(got.delivery_tag, copy)], channel)
+
+    def rotate_dead_letters(self, queue_name: str) -> None:
+        """Like `rotate_tasks`, for a dead-letter queue."""
+        with self._browse_exclusively(queue_name), closing(self._connection.open_channel()) as channel:
+            for got in _get_messages(channel, queue_name, 1):
+                copy = moved_copy(parse_dead_letter(got.header, got.body, queue_name), queue_name, self._keep_s)
+                self._send([(got.delivery_tag, copy)], channel)
+
+    def rotate_delayed(self, queue_name: str) -> None:
+        """Replace the first task of a delay queue by a copy that waits for the remaining time."""
+        with closing(self._connection.open_channel()) as channel:
+            for got in _get_messages(channel, queue_name, 1):
+                message, marks, _, _ = decode_message(got.header, got.body, queue_name)
+                if message.eta_at is not None:
+                    left_s = message.eta_at - time.time()
+                    key = delays.with_delay(got.routing_key, left_s)
+                    copy = Outgoing(delays.entry_exchange(left_s), key, copy_properties(got.header, marks), got.body)
+                    self._send([(got.delivery_tag, copy)], channel)
+
     def _revive(self, chosen: Sequence[tuple[int, StoredDeadLetter]], channel: AmqpChannel) -> int:
         if not chosen:
             return 0
@@ -186,7 +213,7 @@ class QueueBrowser:
             yield False
             return
         digest = sha256(queue_name.encode()).hexdigest()[:_DIGEST_CHARS]
-        lock = f"celeriac.browse-lock.{digest}"
+        lock = LOCK_PREFIX + digest
         until = time.monotonic() + _LOCK_S
         channel = self._connection.open_channel()
         try:
@@ -196,6 +223,8 @@ class QueueBrowser:
                     channel.call(ask, replies.QUEUE_DECLARE_OK)
                     break
                 except ChannelRefused as refused:
+                    if is_queue_limit(refused):
+                        break
                     if refused.code != RESOURCE_LOCKED:
                         raise
                     channel = self._connection.open_channel()

@@ -6,6 +6,7 @@ Each inherits from the matching error of both ports, so that it needs no transla
 from __future__ import annotations
 
 from celeriac.model.errors import (
+    AccessDenied,
     BackendMisconfigured,
     BackendRejected,
     BackendUnavailable,
@@ -30,6 +31,10 @@ class StoreRejected(BrokerRejected, BackendRejected):
 
 class StoreMisconfigured(BrokerMisconfigured, BackendMisconfigured):
     """The configuration or the database file must be changed."""
+
+
+class QueueDenied(StoreMisconfigured, AccessDenied):
+    """The user lacks a right on one queue, exchange or key. The message names it."""
 
 
 class StoreLoginRefused(StoreMisconfigured, LoginRefused):

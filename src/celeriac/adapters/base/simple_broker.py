@@ -24,13 +24,16 @@ from msgspec.structs import replace
 
 from celeriac.adapters.base.admin import SimpleAdmin
 from celeriac.adapters.base.dead_letters import DEAD_QUEUE, PARKED_QUEUE, DeadLetterStore, encode_dead_letter
-from celeriac.adapters.base.errors import STORE_ERRORS, StoreRejected, StoreUnavailable
+from celeriac.adapters.base.denials import Denials, Use
+from celeriac.adapters.base.errors import STORE_ERRORS, QueueDenied, StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.base.held import HeldMessage, Undelivered
 from celeriac.adapters.base.options import parse_seconds_option
 from celeriac.adapters.base.outages import OutageWatch
 from celeriac.adapters.base.priorities import LEVELS, NORMAL, QueueOrder, priority_level, validate_message
 from celeriac.adapters.base.queues import QueueHooks, QueueItem, Received, Traits
 from celeriac.adapters.base.state_failures import StateFailures
 from celeriac.model.attempts import Cause, after
+from celeriac.model.errors import BackendUnavailable
 from celeriac.model.facts import BrokerFacts
 from celeriac.model.message import (
     Ack,
@@ -52,30 +55,17 @@ _GROWTH_BYTES = 4096
 """The part that is left for counters and for the reason of a dead letter."""
 HOLD_S_MAX = 600.0
 """A delayed message that is held in memory is replaced after this time, because systems limit the length of a claim."""
+_HAND_BACK_MIN = 10
+_HAND_BACK_MAX = 500
+"""The bounds of a batch of messages that return to their queue. A crash in the middle of one repeats its messages."""
+_CLOSE_S = 5.0
+"""The time for returning messages at a stop. The rest return when their leases end."""
 _FREE_DELIVERIES = 5
 """Without a state store, it is unknown whether a lost delivery was running. Those beyond this number count a crash."""
 _RUNS_S = 7 * 86400.0
 _LONG_POLL_S = 1.0
 _PARKED_CHECK_S = 30.0
 _EXPIRY_CHECK_S = 3600.0
-
-
-@dataclass
-class HeldMessage:
-    """A message that this process holds."""
-
-    source: str
-    """The queue of the system, which differs from that of the message with ``priority_queues``."""
-    received: Received
-    envelope: Envelope
-    """With counters that include this delivery and the lost ones before it."""
-    receipt: Receipt
-    claimed_at: float
-    lease_until: float
-    """Both times are monotonic."""
-    lost_runs: int = 0
-    due_at: float = 0.0
-    """The earliest time of delivery, in POSIX seconds."""
 
 
 @dataclass
@@ -151,8 +141,10 @@ class SimpleBroker(QueueHooks):
         self._lock = threading.Condition()
         self._claims: dict[int | str, HeldMessage] = {}
         """The delivered messages, by the key of their receipt."""
-        self._undelivered: dict[int | str, HeldMessage] = {}
-        """Messages that are claimed, but are not due or could not be checked for revocation yet."""
+        self._undelivered = Undelivered()
+        self._unreported: set[Receipt] = set()
+        """Receipts that were settled by a call that then raised. They are not stale when the caller repeats them."""
+        self._denied_queues = Denials()
         self._running: set[int] = set()
         self._outages = OutageWatch(self._lease_s, self.timeout_s)
         self._idle: dict[tuple[str, ...], _Idle] = {}
@@ -166,11 +158,11 @@ class SimpleBroker(QueueHooks):
     def close(self) -> None:
         """Return undelivered messages and disconnect. Delivered ones stay claimed until their lease ends."""
         with self._lock:
-            undelivered = list(self._undelivered.values())
-            self._undelivered = {}
+            undelivered = list(self._undelivered)
         with suppress(*STORE_ERRORS), self._calling():  # otherwise their leases end
-            for claim in self._still_held(undelivered):
-                self._hand_back(claim)
+            self._hand_back_within(self._still_held(undelivered), _CLOSE_S)
+        with self._lock:
+            self._undelivered = Undelivered()
         super().close()
         self._wake()
 
@@ -178,6 +170,31 @@ class SimpleBroker(QueueHooks):
     def _calling(self) -> Iterator[None]:
         with self._outages.request(), super()._calling():
             yield
+
+    @contextmanager
+    def _using(self, queue: str, use: Use) -> Iterator[None]:
+        """Enclose a consumer's request about one queue. Raises QueueDenied if the server refuses only that queue."""
+        self._denied_queues.check(queue, use)
+        try:
+            with self._translating():
+                yield
+        except StoreMisconfigured as exc:
+            if not self._is_about_one_queue(exc):
+                raise
+            raise self._denied_queues.add(queue, use, exc) from exc
+        self._denied_queues.clear(queue, use)
+
+    def _is_about_one_queue(self, error: StoreMisconfigured) -> bool:
+        """Tell a denied queue from a refused login. Where the adapter cannot, a renewed lease proves the login."""
+        if isinstance(error, QueueDenied):
+            return True
+        if isinstance(error, BackendUnavailable):  # a password or a certificate
+            return False
+        with self._lock:
+            claims = list(itertools.islice(self._claims.values(), 1))
+        with suppress(*STORE_ERRORS), self._translating():
+            return bool(self._renew_claims(claims, self._lease_s))
+        return False
 
     def _wake(self) -> None:
         with self._lock:
@@ -204,13 +221,28 @@ class SimpleBroker(QueueHooks):
             batches[target].append(outgoing._replace(is_new=True))
         with self._calling():
             try:
-                with self._translating():
-                    for target, batch in batches.items():
-                        self._send(target, batch)
+                self._send_batches(batches, messages)
             except StoreUnavailable as exc:
                 exc.maybe_sent = len(messages) > 1 or not self._was_not_sent(exc.__cause__ or exc)
                 raise
         self._wake()
+
+    def _send_batches(self, batches: Mapping[str, Sequence[QueueItem]], messages: Sequence[Message]) -> None:
+        """Send the batch of each queue that accepts it. QueueDenied lists the others among `messages`."""
+        denied: dict[str, Exception] = {}
+        for target, batch in batches.items():
+            try:
+                with self._translating():
+                    self._send(target, batch)
+            except StoreMisconfigured as exc:
+                if not self._is_about_one_queue(exc):
+                    raise
+                denied[target] = exc
+        if denied:
+            unsent = {id(item.message) for target in denied for item in batches[target]}
+            error = QueueDenied("; ".join(f"the queue {name} cannot be written: {why}" for name, why in denied.items()))
+            error.refused = [at for at, message in enumerate(messages) if id(message) in unsent]
+            raise error
 
     def _outgoing(self, envelope: Envelope) -> tuple[str, QueueItem]:
         """Return the system's queue for a message, and what to store there."""
@@ -231,11 +263,40 @@ class SimpleBroker(QueueHooks):
         return (f"{queue}.high", queue, f"{queue}.low") if self._priority_queues else (queue,)
 
     def _requeue(self, claim: HeldMessage, envelope: Envelope) -> bool:
-        return self._move(claim.source, claim.received.handle, *self._outgoing(envelope))
+        return self._replace_claim(claim, *self._outgoing(envelope))
 
-    def _hand_back(self, claim: HeldMessage) -> None:
-        """Return an undelivered message to its queue."""
-        self._requeue(claim, claim.envelope._replace(attempts=claim.envelope.attempts - 1))
+    def _replace_claim(self, claim: HeldMessage, target: str, copy: QueueItem) -> bool:
+        with self._using(target, "written"):
+            return self._move(claim.source, claim.received.handle, target, copy)
+
+    def _hand_back_within(self, claims: Iterable[HeldMessage], limit_s: float) -> None:
+        """Return undelivered messages to their queues. No batch starts after `limit_s` seconds."""
+        deadline = time.monotonic() + limit_s
+        left = iter(claims)
+        size = _HAND_BACK_MIN  # batches grow, so that a slow system does not overrun the limit by much
+        while batch := list(itertools.islice(left, size)):
+            with self._lock:
+                undelivered = [claim for claim in batch if self._undelivered.remove(claim)]
+            self._hand_back(undelivered)
+            if time.monotonic() >= deadline:
+                return
+            size = min(2 * size, _HAND_BACK_MAX)
+
+    def _hand_back(self, claims: Sequence[HeldMessage]) -> None:
+        """Replace messages that were not delivered by copies. Those whose copies are denied stay here."""
+        routes: dict[tuple[str, str], dict[Any, QueueItem]] = defaultdict(dict)
+        for claim in claims:
+            target, copy = self._outgoing(claim.envelope._replace(attempts=claim.envelope.attempts - 1))
+            routes[claim.source, target][claim.received.handle] = copy
+        for (source, target), copies in routes.items():
+            try:
+                with self._using(target, "written"):
+                    self._move_many(source, target, copies)
+            except QueueDenied:
+                with self._lock:
+                    for claim in claims:
+                        if claim.source == source and claim.received.handle in copies:
+                            self._undelivered.add(claim)
 
     # ---------------------------------------------------------------- taking
 
@@ -268,28 +329,36 @@ class SimpleBroker(QueueHooks):
             if deliveries or now >= until:
                 return deliveries
 
-    def _due(self, queues: Collection[str]) -> list[HeldMessage]:
-        now = time.time()
+    def _due(self, queues: Iterable[str], limit: int) -> list[HeldMessage]:
         with self._lock:
-            return [
-                claim
-                for claim in self._undelivered.values()
-                if claim.envelope.message.queue in queues and claim.due_at <= now
-            ]
+            return self._undelivered.due(queues, limit, time.time())
 
     def _fill(self, queues: Sequence[str], limit: int, wait_s: float) -> bool:
-        """Receive until `limit` undelivered messages are due. Return whether anything was received."""
-        wanted = limit - len(self._due(queues))
+        """Receive until `limit` undelivered messages are due. Return whether anything was received.
+
+        A queue that may not be read is skipped. QueueDenied is raised only if there is no other.
+        """
+        wanted = limit - len(self._due(queues, limit))
         has_received = False
+        has_read = False
+        denial = None
         for queue in self._queue_order.arrange(queues):
             for source in self._sources(queue):
                 if wanted <= 0:
                     return has_received
                 began = time.monotonic()
-                got = self._receive(source, wanted, self._lease_s + wait_s, wait_s if wanted == limit else 0.0)
+                try:
+                    with self._using(source, "read"):
+                        got = self._receive(source, wanted, self._lease_s + wait_s, wait_s if wanted == limit else 0.0)
+                except QueueDenied as exc:
+                    denial = exc
+                    continue
+                has_read = True
                 has_received = has_received or bool(got)
                 for received in got:
                     wanted -= self._admit(queue, source, received, began + self._lease_s + wait_s)
+        if denial is not None and not has_read:
+            raise denial
         return has_received
 
     def _admit(self, queue: str, source: str, received: Received, lease_until: float) -> bool:
@@ -304,16 +373,17 @@ class SimpleBroker(QueueHooks):
             source, received, envelope, receipt, claimed_at=time.monotonic(), lease_until=lease_until, due_at=due_at
         )
         if not is_due and (lost or min(self.traits.delay_max_s, self._delay_max_s(source)) > 0):
-            self._requeue(claim, envelope)
-            return False
+            with suppress(QueueDenied):  # it waits in this process instead
+                self._requeue(claim, envelope)
+                return False
         claim.envelope = envelope._replace(attempts=receipt.attempt)
         with self._lock:
-            self._undelivered[receipt.key] = claim
+            self._undelivered.add(claim, is_due)
         return is_due
 
     def _deliver(self, queues: Sequence[str], limit: int) -> list[Delivery]:
         """Deliver due messages. While the state store is unavailable, they stay undelivered."""
-        due = self._due(queues)[:limit]
+        due = self._due(queues, limit)
         if not due:
             return []
         cancelled = self.state.cancelled([claim.envelope.message.id for claim in due])
@@ -326,7 +396,7 @@ class SimpleBroker(QueueHooks):
         deliveries: list[Delivery] = []
         with self._lock:
             for claim in due:
-                if self._undelivered.pop(claim.receipt.key, None) is None:
+                if not self._undelivered.remove(claim):
                     continue  # another thread was faster
                 self._claims[claim.receipt.key] = claim
                 envelope = self._with_lost_deliveries(claim)
@@ -382,11 +452,14 @@ class SimpleBroker(QueueHooks):
         claim = self._claims.get(receipt.key)
         return claim if claim is not None and claim.receipt == receipt else None
 
+    def _not_held(self, receipts: Iterable[Receipt]) -> list[Receipt]:
+        return [each for each in receipts if self._claim_of(each) is None and each not in self._unreported]
+
     def _drop(self, claims: Iterable[HeldMessage]) -> None:
         with self._lock:
             for claim in claims:
                 self._claims.pop(claim.receipt.key, None)
-                self._undelivered.pop(claim.receipt.key, None)
+                self._undelivered.remove(claim)
 
     def _apply(
         self, claims: Iterable[HeldMessage], hook: Callable[[str, list[Any]], Collection[Any]]
@@ -422,19 +495,21 @@ class SimpleBroker(QueueHooks):
     def extend(self, receipts: Sequence[Receipt], lease_s: float) -> Sequence[Receipt]:
         """Renew all leases of this process, and return those of `receipts` that are no longer held."""
         with self._lock:
-            claims = [*self._claims.values(), *self._undelivered.values()]
+            claims = [*self._claims.values(), *self._undelivered]
         with self._calling():
             self._renew_claims(claims, lease_s)
             self._return_undelivered(self._lease_s)
-        return [receipt for receipt in receipts if self._claim_of(receipt) is None]
+        return self._not_held(receipts)
 
     def _return_undelivered(self, unwanted_s: float) -> None:
-        """Hand back overdue messages, few at a time, because the next renewal must not be late."""
+        """Hand back overdue messages, for a short time only, because the next renewal must not be late."""
         with self._lock:
-            overdue = [claim for claim in self._undelivered.values() if self._is_overdue(claim, unwanted_s)][:10]
-            self._drop(overdue)
-        for claim in overdue:
-            self._hand_back(claim)
+            overdue = [claim for claim in self._undelivered if self._is_overdue(claim, unwanted_s)]
+        now = time.time()
+        due = [claim for claim in overdue if claim.due_at <= now]
+        # Few of the others, or a worker would copy all its countdowns again and again.
+        oldest = [claim for claim in overdue if claim.due_at > now][:_HAND_BACK_MIN]
+        self._hand_back_within([*due, *oldest], self._lease_s / 10)
 
     def _is_overdue(self, claim: HeldMessage, unwanted_s: float) -> bool:
         """Return whether an undelivered message was held for too long, or has been due for `unwanted_s` seconds."""
@@ -445,7 +520,7 @@ class SimpleBroker(QueueHooks):
         """Return those of `receipts` that are known to be no longer held."""
         with self._calling():
             self._still_held([claim for claim in map(self._claim_of, receipts) if claim is not None])
-        return [receipt for receipt in receipts if self._claim_of(receipt) is None]
+        return self._not_held(receipts)
 
     def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> SettleResult:
         """Apply verdicts. Records and follow-ups are rejected: the caller writes them first."""
@@ -458,7 +533,7 @@ class SimpleBroker(QueueHooks):
         for each in settlements:
             if each.receipt is None:
                 continue
-            if each.receipt in verdicts or self._claim_of(each.receipt) is None:
+            if each.receipt in verdicts:
                 stale.append(each.receipt)
             else:
                 verdicts[each.receipt] = each.verdict
@@ -470,8 +545,7 @@ class SimpleBroker(QueueHooks):
     def _apply_verdicts(self, verdicts: Mapping[Receipt, Ack | Release | Bury]) -> set[Receipt]:
         """Apply verdicts, and return the receipts that were still held."""
         # The order of the keys is the order in which the messages were taken.
-        claims = [claim for claim in map(self._claim_of, sorted(verdicts)) if claim is not None]
-        done: set[Receipt] = set()
+        claims = sorted(filter(None, map(self._claim_of, verdicts)), key=lambda claim: claim.receipt)
         acked: list[HeldMessage] = []
         for claim in self._still_held(claims):
             verdict = verdicts[claim.receipt]
@@ -480,13 +554,14 @@ class SimpleBroker(QueueHooks):
                 continue
             was_held = self._bury(claim, verdict) if isinstance(verdict, Bury) else self._return(claim, verdict)
             if was_held:
-                done.add(claim.receipt)
+                self._unreported.add(claim.receipt)
             self._drop([claim])
             self._wake()
         lost = self._apply(acked, self._ack)
         self._drop(acked)
-        done |= {claim.receipt for claim in acked} - {claim.receipt for claim in lost}
-        return done
+        replaced = self._unreported.intersection(verdicts)
+        self._unreported -= replaced
+        return replaced | ({claim.receipt for claim in acked} - {claim.receipt for claim in lost})
 
     def _return(self, claim: HeldMessage, verdict: Release) -> bool:
         old = claim.envelope
@@ -499,7 +574,7 @@ class SimpleBroker(QueueHooks):
     def _bury(self, claim: HeldMessage, verdict: Bury) -> bool:
         envelope = claim.envelope._replace(crashes=claim.envelope.crashes + verdict.crashed)
         letter = QueueItem(encode_dead_letter(envelope, verdict, claim.received.data))
-        return self._move(claim.source, claim.received.handle, PARKED_QUEUE if verdict.parked else DEAD_QUEUE, letter)
+        return self._replace_claim(claim, PARKED_QUEUE if verdict.parked else DEAD_QUEUE, letter)
 
     # ---------------------------------------------------------------- used by StateFailures
 
@@ -531,7 +606,7 @@ class SimpleBroker(QueueHooks):
     def _purge_undelivered(self, queue: str) -> int:
         """Delete the messages of a queue that this object holds but has not delivered, and return their number."""
         with self._lock:
-            held = [claim for claim in self._undelivered.values() if claim.envelope.message.queue == queue]
+            held = [claim for claim in self._undelivered if claim.envelope.message.queue == queue]
             self._drop(held)
         lost = self._apply(held, self._ack)
         return len(held) - len(lost)

@@ -19,7 +19,7 @@ from celeriac.control.client import NO_REPLY_TTL_S, ControlChannel
 from celeriac.control.commands import BadArguments, checked_arguments, find_command
 from celeriac.control.messages import MalformedMessage, Request, control_topic, decode_request
 from celeriac.core.engine.events import LeaseLost, TasksCancelled
-from celeriac.model.errors import SchemaTooNew
+from celeriac.model.errors import AccessDenied, SchemaTooNew
 from celeriac.model.message import Receipt
 from celeriac.model.ports import Broker, Clock, Subscription
 from celeriac.runtime.backoff import Backoff
@@ -217,7 +217,7 @@ class LeaseRenewer(threading.Thread):
             if self._node.trimmer is not None:
                 self._node.trimmer.trim_if_due()
             if now >= self._unpark_at:
-                if count := self._node.unpark():
+                if count := self._unpark():
                     self._unpark_at = now + min(_UNPARK_PAUSE_S + count / _UNPARKS_PER_S, _UNPARK_PAUSE_MAX_S)
                 elif self._broker.facts.run_tracking != "slot_table":  # only a local store has one
                     # A new worker checks at once. Older ones back off to spare a remote server.
@@ -228,6 +228,13 @@ class LeaseRenewer(threading.Thread):
             self._report("sweep_failed", f"could not recover the tasks of dead workers, trying again: {exc}")
         else:
             self._report.clear("sweep_failed")
+
+    def _unpark(self) -> int:
+        try:
+            return self._node.unpark()
+        except AccessDenied as exc:
+            self._report("unpark_denied", f"parked messages cannot be returned to their queues: {exc}")
+            return 0
 
 
 class ControlListener(threading.Thread):
