@@ -9,12 +9,11 @@ from contextlib import suppress
 from datetime import datetime, timezone
 from functools import cache
 from statistics import median
-from typing import Literal, NamedTuple, cast
+from typing import Literal, NamedTuple
 
 from msgspec import Struct
 
 from celeriac.beat import EntryInfo, Schedules
-from celeriac.beat.store import BeatApp
 from celeriac.control.worker_registry import LOST_S
 from celeriac.model.errors import ImproperlyConfigured, OperationalError
 from celeriac.model.ports.failures import FailureStore
@@ -97,7 +96,7 @@ class HealthOperations:
 
     def of_schedules(self, entries: Sequence[EntryInfo] | None = None) -> Sequence[HealthWarning]:
         """Return the warnings about schedules. `entries` is the result of `app.schedules.list`, if it is at hand."""
-        schedules = Schedules(cast("BeatApp", self._connections.app))
+        schedules = Schedules(self._connections.app)
         has_scheduler = schedules.has_scheduler()
         if has_scheduler is None:
             return []

@@ -294,7 +294,7 @@ def test_a_missing_write_permission_is_a_configuration_error(rabbit_server: Rabb
         rabbit_server.allow(user, rabbit_vhost.name, write="^$")
         publisher = AmqpPublisher(SharedAmqpConnection(AmqpAddress.parse(rabbit_vhost.url(user=user), {}), "test", 0))
 
-        with pytest.raises(StoreMisconfigured, match="permissions"):
+        with pytest.raises(StoreMisconfigured, match="permission write on the exchange"):
             publisher.publish([Outgoing("amq.topic", "k", PERSISTENT, b"")])
         publisher.close()
     finally:
