@@ -6,32 +6,38 @@ As in Celery, a queue is a topic, a record's value is the JSON envelope, and wor
 from __future__ import annotations
 
 import ctypes
-import itertools
 import threading
 import time
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from typing import Any
 
 from confluent_kafka import KafkaError, KafkaException, TopicPartition  # pyright: ignore[reportMissingImports]
 
 from celeriac.adapters.base.dead_letters import DEAD_QUEUE, PARKED_QUEUE
-from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.base.errors import QueueDenied, StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.queues import QueueItem, Received, Traits
 from celeriac.adapters.base.simple_broker import SimpleBroker
 from celeriac.adapters.kafka.cluster import KafkaCluster, error_code, log
-from celeriac.adapters.kafka.config import GROUP_SUFFIX, KafkaConfig
+from celeriac.adapters.kafka.config import KafkaConfig
 from celeriac.adapters.kafka.member import Member
-from celeriac.adapters.kafka.progress import Report
+from celeriac.adapters.kafka.progress import PartitionState, Report
+from celeriac.adapters.kafka.rights import create_command, grant_commands
 from celeriac.model.errors import CeleriacError
 from celeriac.model.message import Depth
+from celeriac.model.requirements import BrokerUsage, Requirements, Resource
 from celeriac.wire.envelope import decode_envelope
 
 _LETTERS = (DEAD_QUEUE, PARKED_QUEUE)
 _LETTER_SETTINGS = {"cleanup.policy": "delete", "retention.ms": "-1", "retention.bytes": "-1"}
-_INDEX_GROUP = "celeriac-queues"
-"""A group without members. Its commits name the topics that were created as queues."""
+_QUEUE_RIGHTS = ("Read", "Write", "DescribeConfigs")
+_LETTER_RIGHTS = (*_QUEUE_RIGHTS, "Delete")
+_SIZE = "max.message.bytes"
+_SERVER_BYTES_MAX = 1_048_588
+"""The default of that setting."""
+_DENIED_S = 5.0
+"""The time after which the server is asked again about a topic that could not be consumed."""
 _RECORD_OVERHEAD_BYTES = 1024
 _JOIN_S = 10.0
 """By default, a server makes the first member of a group wait for 3 s, and waits 6 s or more for a dead one."""
@@ -43,20 +49,14 @@ _ERRORS: dict[int | None, type[CeleriacError]] = {
     **dict.fromkeys(
         (
             KafkaError._INVALID_ARG,  # noqa: SLF001 - the driver marks its own codes with an underscore
-            KafkaError.TOPIC_AUTHORIZATION_FAILED,
-            KafkaError.GROUP_AUTHORIZATION_FAILED,
             KafkaError.CLUSTER_AUTHORIZATION_FAILED,
-            KafkaError.INVALID_REPLICATION_FACTOR,
-            KafkaError.INVALID_CONFIG,
             KafkaError.INVALID_SESSION_TIMEOUT,
             KafkaError.INCONSISTENT_GROUP_PROTOCOL,
             KafkaError.POLICY_VIOLATION,
         ),
         StoreMisconfigured,
     ),
-    **dict.fromkeys(
-        (KafkaError.MSG_SIZE_TOO_LARGE, KafkaError.INVALID_RECORD, KafkaError.TOPIC_EXCEPTION), StoreRejected
-    ),
+    KafkaError.TOPIC_EXCEPTION: StoreRejected,
 }
 
 
@@ -83,6 +83,9 @@ class KafkaBroker(SimpleBroker):
         self._joining = threading.Lock()
         self._existing: set[str] = set()
         self._inspected: set[str] = set()
+        self._consumable: set[str] = set()
+        self._denials: dict[str, tuple[str, float]] = {}
+        """By topic, why it cannot be consumed, and the monotonic time until which that is assumed."""
 
     # ---------------------------------------------------------------- the connection
 
@@ -123,31 +126,43 @@ class KafkaBroker(SimpleBroker):
         topic = config.topic_of(queue)
         if topic not in self._existing:
             if queue in _LETTERS:
-                self._current().create(topic, 1, config.topic_config | _LETTER_SETTINGS)
+                self._current().create(topic, 1, config.topic_config | self._size_settings() | _LETTER_SETTINGS)
             elif self._current().create(topic, config.partitions, config.topic_config):
-                with suppress(KafkaException):  # the queue is then listed once it has had a worker
-                    self._current().commit(config.prefix + _INDEX_GROUP, [TopicPartition(topic, 0, 0)])
+                with suppress(KafkaException, QueueDenied):  # the queue is then listed once it has had a worker
+                    self._current().commit(config.listing_group_of(topic), [TopicPartition(topic, 0, 0)])
             self._existing.add(topic)
         return topic
+
+    def _size_settings(self) -> dict[str, str]:
+        """Return the settings with which a topic accepts the messages of all known queues."""
+        cluster = self._current()
+        topics = {*self._members, *map(self._config.topic_of, self._configured_queues())}
+        limits: list[int] = []
+        for topic in topics.intersection(cluster.metadata().topics):
+            try:
+                limits.append(int(cluster.settings(topic)[_SIZE]))
+            except (KafkaException, QueueDenied):
+                limits.append(self._config.message_bytes_max)
+        return {_SIZE: str(max(limits))} if limits else {}
 
     def _queues(self) -> Iterable[str]:
         # A cluster usually has other topics too.
         cluster = self._current()
-        topics = {group.removesuffix(GROUP_SUFFIX) for group in cluster.groups() if group.endswith(GROUP_SUFFIX)}
-        existing = [each for each in cluster.metadata().topics if each.startswith(self._config.topic_of(""))]
-        index = cluster.commits(self._config.prefix + _INDEX_GROUP, [TopicPartition(each, 0) for each in existing])
-        topics.update(each.topic for each in index if each.offset >= 0)
-        topics.update(map(self._config.topic_of, self._configured_queues()))
-        return [self._config.queue_of(each) for each in existing if each in topics]
+        config = self._config
+        groups = cluster.groups()
+        configured = set(map(config.topic_of, self._configured_queues()))
+        existing = [each for each in cluster.metadata().topics if each.startswith(config.topic_of(""))]
+        return [config.queue_of(each) for each in existing if each in configured or config.is_queue(each, groups)]
 
     def _configured_queues(self) -> Iterable[str]:
         entities = self.options.get("entities")
         return entities().names() if entities else ()
 
     def notices(self) -> Sequence[str]:
-        """Return the notices to log when a worker starts, with the settings of topics that can lose tasks."""
+        """Return the notices to log when a worker starts, with missing rights and settings that can lose tasks."""
         with self._calling():
             risks = [risk for queue in self._configured_queues() for risk in self._risks(queue)]
+            risks += [*self._missing_rights(), *self._small_topics()]
         return [*super().notices(), *risks]
 
     def _risks(self, queue: str) -> Iterator[str]:
@@ -164,11 +179,82 @@ class KafkaBroker(SimpleBroker):
             )
         try:
             settings = self._current().settings(topic)
-        except KafkaException as exc:
+        except (KafkaException, QueueDenied) as exc:
             yield f"the settings of Kafka topic {topic} cannot be checked for the loss of tasks: {exc}"
             return
         for setting, fix in _risky_settings(settings, replicas):
             yield f"Kafka topic {topic} can lose tasks because of {setting}={settings[setting]}; {fix}"
+
+    def _small_topics(self) -> Iterator[str]:
+        cluster = self._current()
+        for topic in filter(cluster.partitions, map(self._config.topic_of, _LETTERS)):
+            with suppress(KafkaException, QueueDenied):  # a missing right has its own notice
+                limit = int(cluster.settings(topic)[_SIZE])
+                needed = int(self._size_settings().get(_SIZE, 0))
+                if limit < needed:
+                    yield f"Kafka topic {topic} cannot hold the largest tasks of the queues; set {_SIZE} to {needed}"
+
+    # ---------------------------------------------------------------- rights
+
+    def requirements(self, usage: BrokerUsage) -> Requirements:
+        """Return the topics and groups of an app, with the commands that create them and grant their rights."""
+        config = self._config
+        topics = self._needed_topics(usage.queues)
+        prefixes = dict.fromkeys(config.group_of(each.name) for each in topics)
+        if config.prefix and all(each.startswith(config.topic_of("")) for each in prefixes):
+            prefixes = {config.topic_of(""): None}
+        groups = [Resource("group", f"{each}*", ("Read",), "the progress of workers") for each in prefixes]
+        settings = {_SIZE: str(max(config.message_bytes_max, _SERVER_BYTES_MAX))} | config.topic_config
+        commands = []
+        for topic in topics:
+            if config.queue_of(topic.name) in _LETTERS:
+                commands.append(create_command(topic.name, 1, config.replicas, settings | _LETTER_SETTINGS))
+            else:
+                commands.append(create_command(topic.name, config.partitions, config.replicas, settings))
+        commands += grant_commands([*topics, *groups], config.user)
+        return Requirements([*topics, *groups], "\n".join(commands))
+
+    def _needed_topics(self, queues: Iterable[str]) -> list[Resource]:
+        topic_of = self._config.topic_of
+        sources = [source for queue in queues for source in self._sources(queue)]
+        return [
+            *(Resource("topic", topic_of(each), _QUEUE_RIGHTS, "tasks") for each in sources),
+            Resource("topic", topic_of(DEAD_QUEUE), _LETTER_RIGHTS, "dead letters"),
+            Resource("topic", topic_of(PARKED_QUEUE), _LETTER_RIGHTS, "tasks that no worker knows yet"),
+        ]
+
+    def _missing_rights(self) -> Iterator[str]:
+        cluster = self._current()
+        for topic in self._needed_topics(self._configured_queues()):
+            try:
+                cluster.require(topic.name, *topic.rights)
+                if cluster.partitions(topic.name):
+                    cluster.require_groups(topic.name)
+            except QueueDenied as exc:
+                yield str(exc)
+
+    def _check_consuming(self, topic: str) -> None:
+        """Raise QueueDenied unless the user may consume a topic. A consumer reports only its first refusal."""
+        if topic not in self._consumable:
+            self._current().require(topic, "Read")
+            self._current().require_groups(topic)
+            self._consumable.add(topic)
+
+    @contextmanager
+    def _consuming(self, queue: str) -> Iterator[Member]:
+        """Yield the member of a queue. Raises QueueDenied, and repeats that for a while without asking the server."""
+        topic = self._config.topic_of(queue)
+        reason, until = self._denials.get(topic, ("", 0.0))
+        if time.monotonic() < until:
+            raise QueueDenied(reason)
+        try:
+            with self._current().needing(topic, "Read"):
+                self._check_consuming(self._created_topic(queue))
+                yield self._member(queue)
+        except QueueDenied as exc:
+            self._consumable.discard(topic)
+            self._denials[topic] = (str(exc), time.monotonic() + _DENIED_S)
+            raise
 
     # ---------------------------------------------------------------- messages
 
@@ -183,14 +269,15 @@ class KafkaBroker(SimpleBroker):
             return self._members[topic]
 
     def _receive(self, queue: str, limit: int, lease_s: float, wait_s: float) -> Sequence[Received]:
-        member = self._member(queue)
         if queue in _LETTERS:
+            self._current().require(self._config.topic_of(queue), "Write", "Delete")  # or the search could not end
             return self._receive_alone(queue, limit, lease_s)
-        if queue not in self._inspected:
-            for risk in self._risks(queue):
-                log.warning("%s", risk, extra={"action": "broker_notice"})
-        self._gather_delayed(queue, member.scattered())
-        return member.receive(limit, lease_s, _is_delayed)
+        with self._consuming(queue) as member:
+            if queue not in self._inspected:
+                for risk in self._risks(queue):
+                    log.warning("%s", risk, extra={"action": "broker_notice"})
+            self._gather_delayed(queue, member.scattered())
+            return member.receive(limit, lease_s, _is_delayed)
 
     def _gather_delayed(self, queue: str, positions: Collection[tuple[int, int]]) -> None:
         """Move delayed messages from between finished ones to the end of the topic, where they are consecutive."""
@@ -206,27 +293,29 @@ class KafkaBroker(SimpleBroker):
 
     def _receive_alone(self, queue: str, limit: int, lease_s: float) -> Sequence[Received]:
         """Wait for all partitions of a queue. Return no records only if none are left."""
-        member = self._member(queue)
-        ends = self._bounds(self._config.topic_of(queue))
+        ends = self._current().bounds(self._config.topic_of(queue))
         deadline = time.monotonic() + _JOIN_S + self.timeout_s
         renew_at = time.monotonic() + self._lease_s / 3
         while time.monotonic() < deadline:
-            fetched = member.owned()
-            got = member.receive(limit, lease_s)
+            with self._consuming(queue) as member:
+                fetched = member.owned()
+                got = member.receive(limit, lease_s)
             if got or all(fetched.get(number, -1) >= offsets.stop for number, offsets in ends.items()):
                 return got
             if time.monotonic() > renew_at:  # a worker revives messages on the thread that renews its leases
                 renew_at = time.monotonic() + self._lease_s / 3
                 self.extend([], self._lease_s)
             time.sleep(_POLL_S)
-        member.leave()
+        self._member(queue).leave()
         raise StoreUnavailable(f"another process is reading the Kafka queue {queue}; try again")
 
     def _renew(self, queue: str, handles: Sequence[Any], lease_s: float) -> Collection[Any]:
-        return self._member(queue).renew(handles, lease_s)
+        with self._consuming(queue) as member:
+            return member.renew(handles, lease_s)
 
     def _ack(self, queue: str, handles: Sequence[Any]) -> Collection[Any]:
-        return self._member(queue).ack(handles)
+        with self._consuming(queue) as member:
+            return member.ack(handles)
 
     def _end_search(self, queue: str, kept: Sequence[Received]) -> None:
         # Kafka forgets the commits of an idle group after a week, so removed letters must really be deleted. It deletes
@@ -244,15 +333,20 @@ class KafkaBroker(SimpleBroker):
 
     # ---------------------------------------------------------------- administration
 
-    def _bounds(self, topic: str) -> dict[int, range]:
-        cluster = self._current()
-        return {number: cluster.bounds(topic, number) for number in cluster.partitions(topic)}
-
     def _unfinished(self, topic: str) -> tuple[dict[int, list[int]], dict[int, list[int]], dict[int, range]]:
         """Return the offsets that are claimed, that have returned and that were never delivered, by partition."""
         cluster = self._current()
-        bounds = self._bounds(topic)
-        states = cluster.progress(topic, bounds) if bounds else {}
+        bounds = cluster.bounds(topic)
+        try:
+            if not bounds:
+                cluster.require(topic, "Read")  # a hidden queue must not look empty
+            bounds = {number: offsets for number, offsets in bounds.items() if offsets}
+            states = cluster.progress(topic, bounds)
+        except QueueDenied:
+            if self._config.queue_of(topic) not in _LETTERS:
+                raise
+            # Every count of a queue reads the letters. Removed ones are deleted, so that needs no group.
+            states = {number: PartitionState(offsets.start) for number, offsets in bounds.items()}
         holders = {each.holder for state in states.values() for each in state.unfinished.values()}
         reports = {holder: cluster.reports(topic, holder, bounds) for holder in holders}
         has_members = bool(holders) and cluster.has_members(topic)
@@ -272,12 +366,20 @@ class KafkaBroker(SimpleBroker):
         claimed, returned, fresh = self._unfinished(topic)
         share = _COUNTED_MAX // max(1, len(fresh)) + 1
         sample = {number: [*claimed[number], *returned[number], *fresh[number][:share]] for number in fresh}
-        delayed = Counter[bool]()
+        found = self._current().read(topic, {number: sorted(offsets) for number, offsets in sample.items()})
         held = {(number, offset) for number, offsets in claimed.items() for offset in offsets}
-        for position, data in self._current().read(topic, {n: sorted(each) for n, each in sample.items()}).items():
-            delayed[position in held] += _is_delayed(data)
-        waiting = sum(map(len, itertools.chain(returned.values(), fresh.values())))
-        return Depth(queue, waiting - delayed[False], delayed=sum(delayed.values()), claimed=len(held) - delayed[True])
+        delayed = Counter(position in held for position, data in found.items() if _is_delayed(data))
+        # The markers of transactions and aborted records have offsets too. The unread part is assumed to have as many.
+        task_fraction = len(found) / max(1, sum(map(len, sample.values())))
+        unread = sum(len(offsets[share:]) for offsets in fresh.values())
+        waiting = len(found.keys() - held) + max(min(1, unread), round(unread * task_fraction))
+        return Depth(
+            queue,
+            ready=waiting - delayed[False],
+            delayed=delayed.total(),
+            claimed=len(held) - delayed[True],
+            is_estimate=unread > 0 and task_fraction < 1,
+        )
 
     def _peek(self, queue: str, limit: int) -> Sequence[bytes]:
         topic = self._config.topic_of(queue)
@@ -292,6 +394,7 @@ class KafkaBroker(SimpleBroker):
     def _purge(self, queue: str) -> int:
         topic = self._config.topic_of(queue)
         if not self._current().partitions(topic):
+            self._current().require(topic, "Read")
             return 0
         is_member = topic in self._members and self._members[topic].is_subscribed
         if not is_member and self._current().has_members(topic):

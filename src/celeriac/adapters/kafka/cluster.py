@@ -6,8 +6,9 @@ import logging
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -15,9 +16,10 @@ import confluent_kafka as kafka  # pyright: ignore[reportMissingImports]
 from confluent_kafka import KafkaError, KafkaException, TopicPartition  # pyright: ignore[reportMissingImports]
 from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic  # pyright: ignore[reportMissingImports]
 
-from celeriac.adapters.base.errors import StoreLoginRefused, StoreUnavailable, TlsError
+from celeriac.adapters.base.errors import StoreLoginRefused, StoreRejected, StoreUnavailable, TlsError
 from celeriac.adapters.kafka.config import KafkaConfig
 from celeriac.adapters.kafka.progress import PartitionState, Report
+from celeriac.adapters.kafka.rights import creation_denied, group_denied, topic_denied
 from celeriac.runtime.batches import batched
 
 log = logging.getLogger("celeriac.kafka")
@@ -28,7 +30,9 @@ _PAUSE_S = 0.05
 _WINDOW = 2000
 """The number of messages that are sent before waiting for the server."""
 _REPLICAS = 3
-_UNUSED_S = 60.0
+_UNUSED_S = 90.0
+"""Longer than the usual interval between two requests for metrics."""
+_FIRST_WAITS_S = (0.25, 0.25, 0.5)
 _SOON_OVER = {
     KafkaError.COORDINATOR_LOAD_IN_PROGRESS,
     KafkaError.COORDINATOR_NOT_AVAILABLE,
@@ -40,6 +44,21 @@ _SOON_OVER = {
 }
 """Errors of a topic that has just been created, or of a server that has just taken over."""
 _REFUSALS = {KafkaError._AUTHENTICATION: StoreLoginRefused, KafkaError._SSL: TlsError}  # noqa: SLF001 - as above
+_NOT_CREATED = {
+    KafkaError.POLICY_VIOLATION,
+    KafkaError.INVALID_CONFIG,
+    KafkaError.INVALID_PARTITIONS,
+    KafkaError.INVALID_REPLICATION_FACTOR,
+}
+_TOPIC_DENIED = {KafkaError.TOPIC_AUTHORIZATION_FAILED, KafkaError.CLUSTER_AUTHORIZATION_FAILED}
+"""A producer gets the second if it may write to no topic at all."""
+_REJECTED = {
+    KafkaError.MSG_SIZE_TOO_LARGE: "raise its max.message.bytes",
+    KafkaError.RECORD_LIST_TOO_LARGE: "raise its segment.bytes",
+    KafkaError.INVALID_RECORD: "check its cleanup.policy and the validation of records",
+    KafkaError.TOPIC_EXCEPTION: "check its name",
+}
+_FAILED_EARLIER = KafkaError._FATAL  # noqa: SLF001 - as above
 END_OF_PARTITION = KafkaError._PARTITION_EOF  # noqa: SLF001 - as above
 
 
@@ -61,7 +80,8 @@ def checked(partitions: Iterable[TopicPartition]) -> list[TopicPartition]:
 @dataclass
 class _Clients:
     admin: AdminClient
-    producer: kafka.Producer
+    producer: kafka.Producer | None
+    """None after a fatal error, until the next send."""
 
 
 class KafkaCluster:
@@ -122,6 +142,46 @@ class KafkaCluster:
 
         return self._retrying(request)
 
+    # ---------------------------------------------------------------- rights
+
+    @contextmanager
+    def needing(self, topic: str, *rights: str) -> Iterator[None]:
+        """Enclose requests that need these rights on a topic, and name the topic or its group if one is refused."""
+        try:
+            yield
+        except KafkaException as exc:
+            code = error_code(exc)
+            if code == KafkaError.GROUP_AUTHORIZATION_FAILED:
+                raise group_denied(self.config.group_of(topic)) from exc
+            if code in _TOPIC_DENIED:
+                raise topic_denied(topic, *rights) from exc
+            if code in _REJECTED:
+                raise StoreRejected(f"Kafka rejected a write to the topic {topic}: {exc}; {_REJECTED[code]}") from exc
+            raise
+
+    def require(self, topic: str, *rights: str) -> None:
+        """Raise QueueDenied if the server says that the user lacks one of these rights. The topic need not exist."""
+        admin = self._admin  # it must outlive the request
+        answers = admin.describe_topics(
+            kafka.TopicCollection([topic]), include_authorized_operations=True, request_timeout=self.timeout_s
+        )
+        try:
+            with self.needing(topic, *rights):
+                operations = answers[topic].result(2 * self.timeout_s).authorized_operations
+        except KafkaException as exc:
+            if error_code(exc) not in _SOON_OVER:
+                raise
+            return
+        granted = {each.name.title().replace("_", "") for each in operations or ()}
+        missing = [right for right in rights if right not in granted]
+        if granted and missing:  # not every server reports them
+            raise topic_denied(topic, *missing)
+
+    def require_groups(self, topic: str) -> None:
+        """Raise QueueDenied unless the user may see a topic's group, and those that start with its name."""
+        for group in (self.config.group_of(topic), self.config.listing_group_of(topic)):
+            self.commits(group, [TopicPartition(topic, 0)])
+
     # ---------------------------------------------------------------- topics
 
     def metadata(self) -> Any:
@@ -139,7 +199,7 @@ class KafkaCluster:
             raise StoreUnavailable(f"no Kafka server of {self.config.servers} answered: {reason}") from exc
 
     def partitions(self, topic: str) -> list[int]:
-        """Return the partitions of a topic, or none if it does not exist."""
+        """Return the partitions of a topic, or none if it does not exist or the user has no right on it."""
         # Asking about a single topic could make the server create it.
         found = self.metadata().topics.get(topic)
         return sorted(found.partitions) if found else []
@@ -153,35 +213,51 @@ class KafkaCluster:
         try:
             self._ask(self._admin.create_topics, NewTopic(topic, partitions, replicas, config=dict(settings)))
         except KafkaException as exc:
-            if error_code(exc) != KafkaError.TOPIC_ALREADY_EXISTS:
+            code = error_code(exc)
+            if code in _TOPIC_DENIED:
+                self.require(topic, "Read", "Write")  # it may exist, and be hidden from this user
+                raise creation_denied(topic, "the user lacks the right Create") from exc
+            if code in _NOT_CREATED:
+                raise creation_denied(topic, exc.args[0].str()) from exc
+            if code != KafkaError.TOPIC_ALREADY_EXISTS:
                 raise
-        self._retrying(lambda: self._require(topic))
+        self._retrying(lambda: self._check_exists(topic))
         return True
 
-    def _require(self, topic: str) -> None:
+    def _check_exists(self, topic: str) -> None:
         if not self.partitions(topic):
             raise KafkaException(KafkaError(KafkaError.UNKNOWN_TOPIC_OR_PART))
 
     def settings(self, topic: str) -> dict[str, str]:
         """Return the effective settings of a topic."""
-        entries = self._ask(self._admin.describe_configs, ConfigResource("topic", topic))
+        with self.needing(topic, "DescribeConfigs"):
+            entries = self._ask(self._admin.describe_configs, ConfigResource("topic", topic))
         return {name: entry.value for name, entry in entries.items()}
 
     def delete_before(self, topic: str, partition: int, offset: int) -> None:
         """Delete the records of a partition before an offset."""
-        self._ask(self._admin.delete_records, TopicPartition(topic, partition, offset))
+        with self.needing(topic, "Delete"):
+            self._ask(self._admin.delete_records, TopicPartition(topic, partition, offset))
 
     # ---------------------------------------------------------------- sending
 
     def send(self, topic: str, values: Sequence[bytes]) -> None:
         """Store records, and return when all replicas that are in sync have them."""
-        try:
-            for some in batched(values, _WINDOW):
-                self._send(self._current().producer, topic, some)
-        except KafkaException as exc:
-            if isinstance(exc.args[0], KafkaError) and exc.args[0].fatal():
-                self._current().producer = kafka.Producer(self.config.producer(self.timeout_s))
-            raise
+        clients = self._current()
+        producer = clients.producer
+        if producer is None:
+            producer = kafka.Producer(self.config.producer(self.timeout_s))
+            clients.producer = producer
+        with self.needing(topic, "Write"):
+            try:
+                for some in batched(values, _WINDOW):
+                    self._send(producer, topic, some)
+            except KafkaException as exc:
+                code = error_code(exc)
+                if code == _FAILED_EARLIER or (code is not None and exc.args[0].fatal()):
+                    clients.producer = None
+                    producer.poll(0)  # raises the cause of an earlier failure
+                raise
 
     def _send(self, producer: kafka.Producer, topic: str, values: Sequence[bytes]) -> None:
         reports: list[tuple[KafkaError | None, int | None]] = []
@@ -216,35 +292,58 @@ class KafkaCluster:
         """Return whether a topic's group has members."""
         return self.groups().get(self.config.group_of(topic), False)
 
-    def _of_group(self, group: str, request: Callable[[kafka.Consumer], Any]) -> list[TopicPartition]:
+    def _of_group(self, group: str, topic: str, request: Callable[[kafka.Consumer], Any]) -> list[TopicPartition]:
         """Make a request about a group's offsets, through a consumer that does not join it.
 
         Keep to consumers for this: the administration client's requests about single groups are not dependable.
         """
-        with self._asking_groups:
+        with self._asking_groups, self.needing(topic, "Read"):
             self._current()
             now = time.monotonic()
             for name in [name for name, (_, used_at) in self._outsiders.items() if now - used_at > _UNUSED_S]:
                 self._outsiders.pop(name)[0].close()
-            if group in self._outsiders:
-                consumer = self._outsiders[group][0]
-            else:
-                limits = dict.fromkeys(("session.timeout.ms", "socket.timeout.ms"), int(self.timeout_s * 1000) + 1500)
-                consumer = kafka.Consumer({**self.config.consumer(group), **limits, "group.id": group})
+            consumer = self._outsiders[group][0] if group in self._outsiders else self._new_outsider(group, topic)
             self._outsiders[group] = (consumer, now)
-            consumer.poll(0)  # errors wait in memory until then
-            answer: list[TopicPartition] = self._retrying(lambda: checked(request(consumer)))
+            self._raise_denial(group, consumer)
+            try:
+                answer: list[TopicPartition] = self._retrying(lambda: checked(request(consumer)))
+            except KafkaException:
+                self._raise_denial(group, consumer)
+                raise
             return answer
 
+    def _new_outsider(self, group: str, topic: str) -> kafka.Consumer:
+        limits = dict.fromkeys(("session.timeout.ms", "socket.timeout.ms"), int(self.timeout_s * 1000) + 1500)
+        consumer = kafka.Consumer({**self.config.consumer(topic), **limits, "group.id": group})
+        # A request about a denied group only times out, so the first ones are short.
+        for wait_s in _FIRST_WAITS_S:
+            with suppress(KafkaException):
+                consumer.committed([TopicPartition(topic, 0)], timeout=wait_s)
+                break
+            self._raise_denial(group, consumer)
+        return consumer
+
+    def _raise_denial(self, group: str, consumer: kafka.Consumer) -> None:
+        """Discard the errors that a consumer keeps in memory, but raise KafkaException if its group was denied."""
+        while (event := consumer.poll(0)) is not None:
+            if _is_group_denial(event):
+                self._outsiders.pop(group, None)  # a consumer reports this only once
+                consumer.close()
+                raise KafkaException(event.error())
+
     def commits(self, group: str, partitions: list[TopicPartition]) -> list[TopicPartition]:
-        """Return a group's commits in these partitions. The offset is negative where there is none."""
+        """Return a group's commits in partitions of one topic. The offset is negative where there is none."""
         if not partitions:
             return []
-        return self._of_group(group, lambda consumer: consumer.committed(partitions, timeout=self.timeout_s))
+        return self._of_group(
+            group, partitions[0].topic, lambda consumer: consumer.committed(partitions, timeout=self.timeout_s)
+        )
 
     def commit(self, group: str, partitions: list[TopicPartition]) -> None:
         """Commit offsets of a group that has no members."""
-        self._of_group(group, lambda consumer: consumer.commit(offsets=partitions, asynchronous=False))
+        self._of_group(
+            group, partitions[0].topic, lambda consumer: consumer.commit(offsets=partitions, asynchronous=False)
+        )
 
     def progress(self, topic: str, partitions: Collection[int]) -> dict[int, PartitionState]:
         """Return the committed state of one or more partitions."""
@@ -266,21 +365,30 @@ class KafkaCluster:
 
     # ---------------------------------------------------------------- browsing
 
-    def _current_reader(self) -> kafka.Consumer:
+    def _current_reader(self, topic: str) -> kafka.Consumer:
         self._current()
         if self._reader is None:
-            self._reader = kafka.Consumer({**self.config.consumer(self.config.prefix), "fetch.wait.max.ms": 10})
+            # The driver needs a group and looks it up, although the reader never uses it.
+            self._reader = kafka.Consumer({**self.config.consumer(topic), "fetch.wait.max.ms": 10})
         return self._reader
 
-    def bounds(self, topic: str, partition: int) -> range:
-        """Return the offsets that a partition has."""
-        subject = TopicPartition(topic, partition)
-        with self._reading:
-            reader = self._current_reader()
-            found = self._retrying(lambda: reader.get_watermark_offsets(subject, timeout=self.timeout_s))
-        if found is None:
-            raise StoreUnavailable(f"Kafka did not report the offsets of {topic} (broker_connection_timeout)")
-        return range(*found)
+    def bounds(self, topic: str) -> dict[int, range]:
+        """Return the offsets that each partition has, with two requests to each server."""
+        partitions = self.partitions(topic)
+        if not partitions:
+            return {}
+        starts = self._offsets_at(topic, partitions, kafka.OFFSET_BEGINNING)
+        ends = self._offsets_at(topic, partitions, kafka.OFFSET_END)
+        return {number: range(starts[number], ends[number]) for number in partitions}
+
+    def _offsets_at(self, topic: str, partitions: Iterable[int], position: int) -> dict[int, int]:
+        subjects = [TopicPartition(topic, number, position) for number in partitions]
+        with self._reading, self.needing(topic, "Read"):
+            reader = self._current_reader(topic)
+            found = self._retrying(lambda: checked(reader.offsets_for_times(subjects, timeout=self.timeout_s)))
+        if any(each.offset < 0 for each in found):
+            raise StoreUnavailable(f"Kafka did not report the offsets of all partitions of {topic}")
+        return {each.partition: each.offset for each in found}
 
     def read(self, topic: str, wanted: Mapping[int, Sequence[int]]) -> dict[tuple[int, int], bytes]:
         """Return the values of records by partition and offset, given ascending offsets by partition."""
@@ -288,8 +396,8 @@ class KafkaCluster:
         found: dict[tuple[int, int], bytes] = {}
         if not left:
             return found
-        with self._reading:
-            reader = self._current_reader()
+        with self._reading, self.needing(topic, "Read"):
+            reader = self._current_reader(topic)
             reader.assign([TopicPartition(topic, partition, offsets[0]) for partition, offsets in left.items()])
             try:
                 while any(left.values()):
@@ -304,6 +412,8 @@ class KafkaCluster:
         record = reader.poll(self.timeout_s)
         if record is None:
             raise StoreUnavailable(f"Kafka did not send the records of {topic} (broker_connection_timeout)")
+        if _is_group_denial(record):
+            return
         partition, offset = position_of(record)
         offsets = left[partition]
         if record.error():
@@ -316,6 +426,11 @@ class KafkaCluster:
                 reader.incremental_unassign([TopicPartition(topic, partition)])
             elif offsets[0] - offset > SEEK_RECORDS:
                 reader.seek(TopicPartition(topic, partition, offsets[0]))
+
+
+def _is_group_denial(event: kafka.Message) -> bool:
+    error = event.error()
+    return error is not None and error.code() == KafkaError.GROUP_AUTHORIZATION_FAILED
 
 
 def position_of(record: kafka.Message) -> tuple[int, int]:

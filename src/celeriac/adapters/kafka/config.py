@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from typing import Any
 
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.base.options import parse_seconds_option, refuse_tls_options
 from celeriac.model.urls import netloc, parse_urls
 
-GROUP_SUFFIX = "-consumer-group"
+_GROUP_SUFFIX = "-consumer-group"
+_REQUEST_BYTES_MAX = 100_000_000
+"""About the largest request that a server accepts by default."""
 _PARTITIONS = 12
 _SESSION_S_MIN = 6.0
 """The shortest session that a server allows by default."""
@@ -67,6 +69,7 @@ class KafkaConfig:
                 "the user in broker_url needs the transport option security_protocol: SASL_SSL or SASL_PLAINTEXT"
             )
         self.servers: str = self._common["bootstrap.servers"]
+        self.user: str | None = self._common.get("sasl.username")
         self.message_bytes_max = int(self._merged("producer", {}).get("message.max.bytes", 1_000_000))
         self._session_s = max(_SESSION_S_MIN, parse_seconds_option(options, ("lease_s",), _SESSION_S_MIN))
 
@@ -88,12 +91,16 @@ class KafkaConfig:
             "message.timeout.ms": int(timeout_s * 1000),
             "socket.nagle.disable": True,
         }
-        return self._merged("producer", defaults)
+        settings = self._merged("producer", defaults)
+        # `publish` limits the size of new tasks. A worker must be able to move whatever another sender has stored.
+        settings["message.max.bytes"] = max(self.message_bytes_max, _REQUEST_BYTES_MAX)
+        settings["batch.size"] = min(self.message_bytes_max, int(settings.get("batch.size", 1_000_000)))
+        return settings
 
     def consumer(self, topic: str) -> dict[str, Any]:
         """Return the settings of a consumer in the group that Celery uses for a topic."""
         defaults = {
-            "group.id": topic + GROUP_SUFFIX,
+            "group.id": topic + _GROUP_SUFFIX,
             "auto.offset.reset": "earliest",
             "enable.auto.commit": False,
             "enable.partition.eof": True,
@@ -107,8 +114,16 @@ class KafkaConfig:
         return self._merged("consumer", defaults)
 
     def group_of(self, topic: str) -> str:
-        """Return the consumer group of a topic."""
+        """Return the consumer group of a topic. The topic's other groups start with it, so one ACL covers them."""
         return str(self.consumer(topic)["group.id"])
+
+    def listing_group_of(self, topic: str) -> str:
+        """Return the group, without members, whose existence says that a topic was created as a queue."""
+        return f"{self.group_of(topic)}.queue.{topic}"
+
+    def is_queue(self, topic: str, groups: Container[str]) -> bool:
+        """Return whether the existing groups show that a topic is a queue."""
+        return topic + _GROUP_SUFFIX in groups or self.listing_group_of(topic) in groups
 
     def topic_of(self, queue: str) -> str:
         """Return the topic of a queue. Celery drops ``@``; other characters that Kafka forbids are escaped."""

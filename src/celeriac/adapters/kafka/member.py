@@ -225,7 +225,7 @@ class Member:
                 self._consumer.seek(TopicPartition(self._topic, number, wanted))
 
     def _skip_to(self, number: int, offset: int) -> None:
-        """Continue at an unexpected offset, because the server has deleted records or has replaced the log."""
+        """Continue at an unexpected offset, because of a transaction, deleted records or a replaced log."""
         owned = self._owned[number]
         if offset < owned.expected:
             log.warning("Kafka topic %s, partition %d: the log starts again at offset %d", self._topic, number, offset)
@@ -234,7 +234,7 @@ class Member:
             self._claims = {handle: at for handle, at in self._claims.items() if handle.partition != number}
             self._finished = {each for each in self._finished if each[0] != number}
             owned.values.clear()
-        elif owned.expected:  # without a commit, the log may start anywhere
+        elif 0 < owned.expected < self._log_start(number):  # without a commit, the log may start anywhere
             log.warning(
                 "Kafka topic %s, partition %d: offsets %d to %d are gone, and any tasks there did not run; check "
                 "retention.ms, retention.bytes and cleanup.policy",
@@ -245,6 +245,11 @@ class Member:
             del unfinished[gone]
         owned.expected = offset
         self._review_at = 0.0
+
+    def _log_start(self, number: int) -> int:
+        """Return the first offset of a partition, as of the last fetch."""
+        start, _ = self._consumer.get_watermark_offsets(TopicPartition(self._topic, number), cached=True)
+        return int(start)
 
     def _review(self) -> None:
         """Learn what became of the claims that were not settled through this owner."""
