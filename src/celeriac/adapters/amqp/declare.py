@@ -175,6 +175,7 @@ _DEFAULT_TYPE_VERSION = (3, 11)
 """The first RabbitMQ version in which a virtual host can have a default queue type."""
 _QUORUM_PRIORITIES_VERSION = (4, 0)
 """The first RabbitMQ version in which quorum queues have priorities. They need no argument for that."""
+SCRATCH_PREFIX = "celeriac.scratch."
 _SCRATCH = {_TYPE: "quorum", "x-expires": 60_000, "x-quorum-initial-group-size": 1}
 """A single replica, because deleting a queue takes five seconds while one of its replicas is down."""
 _PERSIST_DELAY_S = 1.2
@@ -256,7 +257,7 @@ class Declarer:
         """
         persisted_at = time.monotonic() + _PERSIST_DELAY_S
         # Use few distinct names, because the server keeps each one in memory until it stops.
-        scratch = f"celeriac.scratch.{secrets.token_hex(2)}"
+        scratch = SCRATCH_PREFIX + secrets.token_hex(2)
         channel = self._opened()
         made = DeclareQueue(scratch, arguments=_SCRATCH).frames(channel.number)
         try:
@@ -373,7 +374,7 @@ class Declarer:
         for _ in range(_DIFFERENCES_MAX):
             try:
                 self.declare_all([declaration])
-            except StoreMisconfigured:
+            except StoreMisconfigured as denied:
                 # A user without permission to declare may still use an existing queue.
                 if declaration.passive:
                     raise
@@ -381,7 +382,7 @@ class Declarer:
                 try:
                     self.declare_all([declaration._replace(passive=True)])
                 except ChannelRefused as missing:
-                    missing.args = (f"{missing}; the user lacks the permission to declare it",)
+                    missing.args = (f"{missing}; the user lacks the permission to declare it: {denied}",)
                     raise
                 return declaration
             except ChannelRefused as refused:
