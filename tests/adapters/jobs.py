@@ -48,15 +48,15 @@ def wait_for(name):
 
 @app.task
 def step(name, seconds=0.0, then=""):
-    """Note the start and the end in the file `steps`. `then` is "fail", "requeue", or "crash" for the first run."""
+    """Note the start and the end in the file `steps`. `then` is "fail", "reject", "requeue", or "crash" (once)."""
     steps = Path("steps")
     with steps.open("a") as notes:
         notes.write(f"+{name} ")
     time.sleep(seconds)
     if then == "fail":
         raise ValueError("as requested")
-    if then == "requeue":
-        raise importlib.import_module(f"{library.__name__}.exceptions").Reject(requeue=True)
+    if then in {"reject", "requeue"}:
+        raise importlib.import_module(f"{library.__name__}.exceptions").Reject(requeue=then == "requeue")
     if then == "crash" and steps.read_text().split().count(f"+{name}") == 1:
         os._exit(1)
     with steps.open("a") as notes:

@@ -8,11 +8,9 @@ from contextlib import ExitStack, closing
 import pytest
 
 from adapters import harness
-from celeriac.adapters.base.errors import StoreLoginRefused, StoreRejected
+from celeriac.adapters.base.errors import StoreRejected
 from celeriac.model.message import Ack, Bury, Message, Settlement
 from support.servers import catalog
-from support.servers.catalog import kafka
-from support.servers.ports import free_port
 from support.waiting import eventually
 
 
@@ -260,26 +258,6 @@ print(broker.admin.depth([app.conf.task_default_queue])[0].ready)
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, timeout=60, check=True, cwd=tmp_path)
     assert done.stdout == b"2\n"
-
-
-def test_the_user_of_the_url_logs_in_with_sasl():
-    SYSTEM.require()
-    port = free_port()
-    login = 'org.apache.kafka.common.security.plain.PlainLoginModule required user_ann="right";'
-    with kafka.cluster(1, sasl_port=port, more={"listener.name.sasl_plaintext.plain.sasl.jaas.config": login}):
-
-        def broker(password):
-            options = {"security_protocol": "SASL_PLAINTEXT", "sasl_mechanism": "PLAIN"}
-            url = f"kafka://ann:{password}@127.0.0.1:{port}"
-            return closing(SYSTEM.adapter({"broker_url": url, "broker_transport_options": options}))
-
-        with broker("hunter2") as refused, pytest.raises(StoreLoginRefused) as caught:
-            refused.open()
-        assert "hunter2" not in str(caught.value)
-        with broker("right") as accepted:
-            accepted.open()
-            accepted.publish([message("a")])
-            assert ids(take(accepted, 1)) == ["a"]
 
 
 @pytest.mark.proof

@@ -18,14 +18,14 @@ _START_S = 180.0
 def _command(run, number, controller_ports, more, sasl_port=None):
     """Return the command of one server, which is both broker and controller. `more` overrides its settings."""
     copies = len(controller_ports)
-    ports = {"PLAINTEXT": run.port, "CONTROLLER": controller_ports[number], "SASL_PLAINTEXT": sasl_port}
+    ports = {"PLAINTEXT": run.port, "CONTROLLER": controller_ports[number], "SASL_SSL": sasl_port}
     settings = {
         "process.roles": "broker,controller",
         "node.id": number,
         "controller.quorum.voters": ",".join(f"{n}@127.0.0.1:{port}" for n, port in enumerate(controller_ports)),
         "controller.listener.names": "CONTROLLER",
         "listeners": ",".join(f"{name}://127.0.0.1:{port}" for name, port in ports.items() if port),
-        "listener.security.protocol.map": "CONTROLLER:PLAINTEXT,PLAINTEXT:PLAINTEXT,SASL_PLAINTEXT:SASL_PLAINTEXT",
+        "listener.security.protocol.map": "CONTROLLER:PLAINTEXT,PLAINTEXT:PLAINTEXT,SASL_SSL:SASL_SSL",
         "sasl.enabled.mechanisms": "PLAIN",
         "log.dirs": run.folder / "data",
         "log.index.size.max.bytes": 65536,
