@@ -179,7 +179,9 @@ class KafkaBroker(SimpleBroker):
         topic = self._created_topic(queue)
         with self._joining:
             if topic not in self._members:
-                self._members[topic] = Member(self._current(), topic, self._outages.leases_may_end)
+                self._members[topic] = Member(
+                    self._current(), topic, self._outages.leases_may_end, queue not in _LETTERS
+                )
             return self._members[topic]
 
     def _receive(self, queue: str, limit: int, lease_s: float, wait_s: float) -> Sequence[Received]:
@@ -189,7 +191,7 @@ class KafkaBroker(SimpleBroker):
         if queue not in self._inspected:
             for risk in self._risks(queue):
                 log.warning("%s", risk, extra={"action": "broker_notice"})
-        self._gather_delayed(queue, member.scattered())
+        self._gather_delayed(queue, set(member.scattered()))
         return member.receive(limit, lease_s, _is_delayed)
 
     def _gather_delayed(self, queue: str, positions: Collection[tuple[int, int]]) -> None:

@@ -2,6 +2,9 @@
 
 The owner of a partition commits each claim and each acknowledgement, and Kafka refuses the commits of a former owner.
 A claim outlasts a rebalance: its holder then writes reports, which the new owner reads.
+
+A busy member leaves its partitions only to one that announces demand. The group is then never empty, which matters
+because a server makes the first member of an empty group wait.
 """
 
 from __future__ import annotations
@@ -11,7 +14,7 @@ import secrets
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -22,20 +25,27 @@ from confluent_kafka import KafkaError, KafkaException, TopicPartition  # pyrigh
 from celeriac.adapters.base.errors import STORE_ERRORS
 from celeriac.adapters.base.queues import Received
 from celeriac.adapters.kafka.cluster import SEEK_RECORDS, KafkaCluster, checked, error_code, log, position_of
-from celeriac.adapters.kafka.progress import PartitionState, Report, Unfinished
+from celeriac.adapters.kafka.progress import PartitionState, Report, Span, Unfinished, spans_of
 
 _TICK_S = 0.1
 _REVIEW_S = 0.25
 _LOOKAHEAD = 300
 """The number of delayed records that one `receive` may claim in addition to its limit."""
 _BUFFERED_MAX = 1000
-"""A member that has no demand polls one record in each tick, and leaves the group when it has this many."""
+"""A member that has no demand polls one record in each tick, and pauses its partitions when it has this many."""
 _SPANS_MAX = 200
 """Well below the number that fits into the metadata of a commit."""
-_BUSY_S = 3.0
-"""After this long without demand, the partitions are left to other members if records wait."""
-_BUSY_MAYBE_ALONE_S = 10.0
-"""The owner of a topic's only partition cannot tell whether there are others, and joining an empty group takes 3 s."""
+_BUSY_S = 2.0
+"""After this long without demand, waiting records are left to an idle member."""
+_LONG_BUSY_S = 30.0
+"""After this long, they are also left to a member that is working on a backlog of its own."""
+_BUSY_S_MAX = 300.0
+"""After this long, they are left to any other member, because Celery's workers announce nothing."""
+_ANNOUNCE_S = 2.0
+_FIRST_FETCH_S = 0.5
+"""For this long after an assignment, a member that has no records may just not have fetched them."""
+_DEMAND = "demand"
+"""The holder of the report that all members overwrite to announce demand. It holds nothing if its writer was idle."""
 _STANDBY_S = 10.0
 _FAILURES = (KafkaException, TimeoutError, *STORE_ERRORS)
 _NOT_THE_OWNER = {
@@ -52,6 +62,7 @@ class RecordHandle(NamedTuple):
     partition: int
     offset: int
     deliveries: int
+    topic: str
 
 
 @dataclass
@@ -72,13 +83,14 @@ class Member:
         cluster: The shared clients.
         topic: An existing topic.
         leases_may_end: Returns False after an outage, during which nobody could renew a lease.
+        is_shared: Whether members pass partitions to each other while they are busy.
     """
 
-    def __init__(self, cluster: KafkaCluster, topic: str, leases_may_end: Callable[[], bool]) -> None:
+    def __init__(self, cluster: KafkaCluster, topic: str, leases_may_end: Callable[[], bool], is_shared: bool) -> None:
         self._cluster = cluster
         self._topic = topic
         self._partitions = len(cluster.partitions(topic))
-        self._busy_s = _BUSY_S if self._partitions > 1 else _BUSY_MAYBE_ALONE_S
+        self._is_shared = is_shared
         self._leases_may_end = leases_may_end
         self._id = secrets.token_hex(6)
         self._lock = threading.RLock()
@@ -95,7 +107,17 @@ class Member:
         """The partitions and offsets that were acknowledged only in reports."""
         self._error: Exception | None = None
         self._review_at = 0.0
-        self._busy_at = 0.0
+        self._are_claims_reviewed = False
+        """Whether each record that the owned partitions attribute to this member is known to be in `_claims`."""
+        self._scattered: dict[int, list[Span]] = {}
+        """The claims in the partitions of other members that have too many spans."""
+        self._paused: list[TopicPartition] = []
+        self._asked_at = 0.0
+        self._announce_at = math.inf
+        self._own_demand: Report | None = None
+        """The announcement that the thread is to write."""
+        self._seen_demand: Report | None = None
+        """The last announcement that was read since this member became busy."""
         self._standby_warning_at: float | None = None
         self._has_warned = False
         self._closed = threading.Event()
@@ -112,28 +134,70 @@ class Member:
     # ---------------------------------------------------------------- membership
 
     def _run(self) -> None:
-        """Take part in rebalances while nobody asks for records."""
+        """Take part in rebalances while nobody asks for records, and exchange announcements of demand."""
+        share_at = 0.0 if self._is_shared else math.inf
         while not self._closed.wait(_TICK_S):
-            with self._lock:
-                try:
+            try:
+                with self._lock:
                     self._poll(len(self._fresh) + 1)
-                    if self.is_subscribed and time.monotonic() > self._busy_at:
-                        self._make_way()
-                except Exception as exc:  # noqa: BLE001 - the next `receive` raises it
-                    self._error = exc
+                    if len(self._fresh) > _BUFFERED_MAX and self._busy_s() > _BUSY_S and not self._paused:
+                        self._paused = [TopicPartition(self._topic, number) for number in self._owned]
+                        self._consumer.pause(self._paused)
+                if time.monotonic() >= share_at:
+                    share_at = self._share() + time.monotonic()
+            except Exception as exc:  # noqa: BLE001 - the next `receive` raises it
+                self._error = exc
+
+    def _busy_s(self) -> float:
+        return time.monotonic() - self._asked_at
+
+    def _share(self) -> float:
+        """Announce demand or answer that of others, and return the seconds until the next time."""
+        demand, self._own_demand = self._own_demand, None
+        try:
+            if demand is not None:
+                self._cluster.write_reports(self._topic, _DEMAND, {0: demand})
+            if self._owned and self._busy_s() > _BUSY_S:
+                self._make_way()
+        except _FAILURES as exc:  # tasks still run
+            if error_code(exc) not in _NOT_THE_OWNER:
+                log.warning("Kafka topic %s: busy workers cannot pass tasks to idle ones: %s", self._topic, exc)
+                return _LONG_BUSY_S
+        return _REVIEW_S
 
     def _make_way(self) -> None:
-        """Leave the group if records wait here that another member could take."""
-        self._busy_at = time.monotonic() + self._busy_s
-        has_waiting = self._fresh or self._returned or self._other_holders()
-        is_alone = 1 < self._partitions <= len(self._owned)
-        if len(self._fresh) > _BUFFERED_MAX or (has_waiting and not is_alone):
-            self.leave()
+        """Leave the group if records wait here that another member would take."""
+        with self._lock:
+            self._review()
+            if not (self._fresh or self._returned) or self._is_alone():
+                self._seen_demand = None
+                return
+            if self._busy_s() > _BUSY_S_MAX:
+                self.leave()
+                return
+        demand = self._cluster.reports(self._topic, _DEMAND, [0])[0]
+        with self._lock:
+            if self._busy_s() <= _BUSY_S:
+                return
+            # Only a change shows that the writer has demand now, whatever its clock says.
+            is_new = self._seen_demand not in {None, demand}
+            self._seen_demand = demand
+            if is_new and (not demand.held or self._busy_s() > _LONG_BUSY_S):
+                self.leave()
 
-    def _other_holders(self) -> set[str]:
-        return {each.holder for owned in self._owned.values() for each in owned.progress.unfinished.values()} - {
-            self._id
-        }
+    def _is_alone(self) -> bool:
+        """Return whether the group has no other member. The owner of a topic's only partition cannot tell."""
+        return 1 < self._partitions == len(self._owned)
+
+    def _note_demand(self, got: Sequence[Received]) -> None:
+        if self._asked_at >= self._announce_at and not self._is_alone():
+            self._announce_at = self._asked_at + _ANNOUNCE_S
+            self._own_demand = Report(time.time(), held=frozenset(each.handle.offset for each in got[:1]))
+
+    def _resume(self) -> None:
+        paused, self._paused = self._paused, []
+        if paused:
+            self._consumer.resume(paused)
 
     def leave(self) -> None:
         """Give up all partitions until the next `receive`. Claims stay."""
@@ -152,11 +216,16 @@ class Member:
             self._error = exc
             stored = {}
         self._owned = {number: _Owned(progress, progress.oldest) for number, progress in stored.items()}
+        self._are_claims_reviewed = False
+        self._announce_at = time.monotonic() + (_FIRST_FETCH_S if partitions else 0.0)
         self._review_at = 0.0
         consumer.assign([TopicPartition(self._topic, number, owned.expected) for number, owned in self._owned.items()])
 
     def _on_revoke(self, *_: object) -> None:
         numbers = set(self._owned)
+        self._resume()
+        self._announce_at = math.inf
+        self._seen_demand = None
         self._owned = {}
         self._fresh.clear()
         self._returned.clear()
@@ -175,23 +244,28 @@ class Member:
         with self._lock:
             try:
                 self._prepare(limit + _LOOKAHEAD)
-                return self._claim(limit, lease_s, is_delayed)
+                got = self._claim(limit, lease_s, is_delayed)
             except _FAILURES as exc:
                 # Joining again restores the committed state, whatever this step has left behind.
                 self.leave()
                 if error_code(exc) not in _NOT_THE_OWNER:
                     raise
                 return []
+            self._note_demand(got)
+            return got
 
     def _prepare(self, limit: int) -> None:
         now = time.monotonic()
-        self._busy_at = now + self._busy_s
+        self._asked_at = now
+        self._seen_demand = None
         if self._error is not None:
             error, self._error = self._error, None
             raise error
         if not self.is_subscribed:
             self._consumer.subscribe([self._topic], on_assign=self._on_assign, on_revoke=self._on_revoke)
             self.is_subscribed = True
+        if len(self._fresh) < limit:
+            self._resume()
         self._poll(limit)
         if now >= self._review_at:
             self._review()
@@ -249,24 +323,49 @@ class Member:
     def _review(self) -> None:
         """Learn what became of the claims that were not settled through this owner."""
         self._review_at = time.monotonic() + _REVIEW_S
-        reports = {holder: self._cluster.reports(self._topic, holder, self._owned) for holder in self._other_holders()}
+        holders = {span.holder for owned in self._owned.values() for span in owned.progress.unfinished.spans}
+        reports = {holder: self._cluster.reports(self._topic, holder, self._owned) for holder in holders - {self._id}}
         now = time.time() if self._leases_may_end() else -math.inf
+        reviews_own = not self._are_claims_reviewed or min(self._claims.values(), default=math.inf) <= now
+        self._are_claims_reviewed = True
         changed: set[int] = set()
         self._returned.clear()
         for number, owned in self._owned.items():
-            unfinished = owned.progress.unfinished
-            for offset, (deliveries, holder) in list(unfinished.items()):
-                report = reports.get(holder, {}).get(number) or Report()
-                handle = RecordHandle(number, offset, deliveries)
-                until_at = report.until_at if offset in report.held else self._claims.get(handle, 0.0)
-                if offset in report.finished or (number, offset) in self._finished:
-                    del unfinished[offset]
-                    owned.values.pop(offset, None)
-                    changed.add(number)
-                elif until_at <= now and offset in owned.values:
-                    self._returned.append((number, offset))
+            finished: list[int] = []
+            for span in owned.progress.unfinished.spans:
+                if span.holder != self._id:
+                    finished += self._review_other(number, span, reports[span.holder].get(number) or Report(), now)
+                elif reviews_own:
+                    finished += self._review_own(number, span, now)
+            for offset in finished:
+                del owned.progress.unfinished[offset]
+                owned.values.pop(offset, None)
+                changed.add(number)
         self._commit(changed)
         self._finished = {each for each in self._finished if each[0] not in self._owned}
+
+    def _review_other(self, number: int, span: Span, report: Report, now: float) -> set[int]:
+        """Note the returned records in a span of another member, and return the finished offsets."""
+        offsets = set(span.offsets())
+        finished = offsets & report.finished
+        finished.update(offset for partition, offset in self._finished if partition == number and offset in offsets)
+        if now > -math.inf:
+            ended = offsets if report.until_at <= now else offsets - report.held
+            fetched = self._owned[number].values.keys() & (ended - finished)
+            self._returned.extend((number, offset) for offset in sorted(fetched))
+        return finished
+
+    def _review_own(self, number: int, span: Span, now: float) -> list[int]:
+        """Note the returned records in a span of this member, and return the finished offsets."""
+        finished: list[int] = []
+        for offset in span.offsets():
+            handle = RecordHandle(number, offset, span.deliveries, self._topic)
+            self._are_claims_reviewed &= handle in self._claims
+            if (number, offset) in self._finished:
+                finished.append(offset)
+            elif self._claims.get(handle, 0.0) <= now and offset in self._owned[number].values:
+                self._returned.append((number, offset))
+        return finished
 
     def _claim(self, limit: int, lease_s: float, is_delayed: Callable[[bytes], bool] | None) -> list[Received]:
         got: list[Received] = []
@@ -276,7 +375,7 @@ class Member:
                 number, offset = self._returned.popleft()
                 owned = self._owned[number]
                 deliveries = owned.progress.unfinished[offset].deliveries + 1
-                self._claims.pop(RecordHandle(number, offset, deliveries - 1), None)
+                self._claims.pop(RecordHandle(number, offset, deliveries - 1, self._topic), None)
             else:
                 number, offset, value = self._fresh.popleft()
                 owned = self._owned[number]
@@ -287,9 +386,8 @@ class Member:
             is_due = is_delayed is None or not is_delayed(owned.values[offset])
             due += is_due
             # A delayed task cannot have run, so its earlier deliveries do not count.
-            got.append(
-                Received(RecordHandle(number, offset, deliveries), owned.values[offset], deliveries if is_due else 1)
-            )
+            handle = RecordHandle(number, offset, deliveries, self._topic)
+            got.append(Received(handle, owned.values[offset], deliveries if is_due else 1))
         self._commit({each.handle.partition for each in got})
         self._claims.update(dict.fromkeys((each.handle for each in got), time.time() + lease_s))
         return got
@@ -303,7 +401,7 @@ class Member:
             self._claims.update(dict.fromkeys(held, time.time() + lease_s))
             self._forget_returned()
             numbers = {handle.partition for handle in held}
-            self._report(numbers - self._commit_owned(numbers, ()))
+            self._report(numbers - self._commit_owned(numbers, held, finishes=False), held)
             return [handle for handle in handles if handle not in self._claims]
 
     def ack(self, handles: Sequence[RecordHandle]) -> list[RecordHandle]:
@@ -311,7 +409,7 @@ class Member:
         with self._lock:
             self._forget_returned()
             numbers = {handle.partition for handle in handles}
-            self._report(numbers - self._commit_owned(numbers, handles), handles)
+            self._report(numbers - self._commit_owned(numbers, handles, finishes=True), handles, finishes=True)
             lost = [handle for handle in handles if handle not in self._claims]
             for handle in handles:
                 self._claims.pop(handle, None)
@@ -323,11 +421,11 @@ class Member:
             self._returned.clear()
             self._review_at = 0.0
 
-    def _commit_owned(self, numbers: set[int], finished: Iterable[RecordHandle]) -> set[int]:
+    def _commit_owned(self, numbers: set[int], handles: Sequence[RecordHandle], finishes: bool) -> set[int]:
         """Commit those of the partitions that this member still owns, and return them."""
         owned = {number: self._owned[number] for number in numbers if number in self._owned}
-        self._drop_lost({number: each.progress for number, each in owned.items()})
-        for handle in finished:
+        self._drop_lost({number: each.progress for number, each in owned.items()}, handles)
+        for handle in handles if finishes else ():
             if handle.partition in owned and handle in self._claims:
                 del owned[handle.partition].progress.unfinished[handle.offset]
                 owned[handle.partition].values.pop(handle.offset, None)
@@ -346,19 +444,22 @@ class Member:
             offsets = [TopicPartition(self._topic, n, each.oldest, each.encode()) for n, each in states.items()]
             checked(self._consumer.commit(offsets=offsets, asynchronous=False))
 
-    def _drop_lost(self, states: dict[int, PartitionState]) -> None:
-        """Forget the claims that these states of partitions do not confirm."""
-        for handle in list(self._claims):
+    def _drop_lost(self, states: dict[int, PartitionState], handles: Sequence[RecordHandle]) -> None:
+        """Forget those of the claims that these states of partitions do not confirm."""
+        for handle in handles:
             state = states.get(handle.partition)
             if state is not None and state.unfinished.get(handle.offset) != (handle.deliveries, self._id):
-                del self._claims[handle]
+                self._claims.pop(handle, None)
 
-    def _report(self, numbers: Collection[int], finished: Iterable[RecordHandle] = ()) -> None:
+    def _report(self, numbers: Collection[int], handles: Sequence[RecordHandle] = (), finishes: bool = False) -> None:
         """Tell the owners of partitions which claims this member still holds there, and which it has finished."""
         if not numbers:
             return
-        self._drop_lost(self._cluster.progress(self._topic, numbers))
-        done = self._finished | {each[:2] for each in finished if each in self._claims and each.partition in numbers}
+        states = self._cluster.progress(self._topic, numbers)
+        self._drop_lost(states, handles)
+        done = {(n, offset) for n, offset in self._finished if n not in states or not states[n].is_finished(offset)}
+        if finishes:
+            done.update(each[:2] for each in handles if each in self._claims and each.partition in numbers)
         reports: dict[int, Report] = {}
         for number in numbers:
             leases = {handle.offset: at for handle, at in self._claims.items() if handle.partition == number}
@@ -367,16 +468,21 @@ class Member:
                 held=frozenset(leases),
                 finished=frozenset(offset for partition, offset in done if partition == number),
             )
+            spans = spans_of(reports[number].held - reports[number].finished)
+            is_crowded = max(len(spans), len(states[number].unfinished.spans)) > _SPANS_MAX
+            self._scattered[number] = spans if is_crowded else []
         self._cluster.write_reports(self._topic, self._id, reports)
         self._finished = done
 
-    def scattered(self) -> set[tuple[int, int]]:
+    def scattered(self) -> list[tuple[int, int]]:
         """Return the partitions and offsets of records to move, so that each partition's state still fits a commit."""
-        found: set[tuple[int, int]] = set()
+        found: list[tuple[int, int]] = []
         with self._lock:
+            crowded, self._scattered = self._scattered, {}
             for number, owned in self._owned.items():
-                spans = owned.progress.spans() if len(owned.progress.unfinished) > _SPANS_MAX else []
-                if len(spans) > _SPANS_MAX:
-                    shortest = sorted(spans, key=lambda span: span.count)[: len(spans) * 3 // 4]
-                    found.update((number, offset) for span in shortest for offset in span.offsets())
+                if len(owned.progress.unfinished.spans) > _SPANS_MAX:
+                    crowded[number] = [span for span in owned.progress.unfinished.spans if span.holder == self._id]
+            for number, spans in crowded.items():
+                shortest = sorted(spans, key=lambda span: span.count)[: len(spans) * 3 // 4]
+                found += [(number, offset) for span in shortest for offset in span.offsets()]
         return found

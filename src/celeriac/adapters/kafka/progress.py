@@ -7,14 +7,17 @@ that of the oldest unfinished record, which is all that Celery reads. The metada
 from __future__ import annotations
 
 import base64
+import bisect
 import zlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, MutableMapping
 from dataclasses import dataclass, field
+from operator import attrgetter
 from typing import NamedTuple, TypeVar
 
 import msgspec
 
 _CHARS_MAX = 4096
+_FIRST = attrgetter("first")
 _T = TypeVar("_T")
 
 
@@ -39,14 +42,59 @@ class Span(msgspec.Struct, array_like=True):
         return range(self.first, self.first + self.count)
 
 
+class SpanMap(MutableMapping[int, Unfinished]):
+    """Unfinished records by ascending offset. They are kept as spans, so that a commit does not visit each of them."""
+
+    def __init__(self, spans: Iterable[Span] = ()) -> None:
+        self.spans = list(spans)
+
+    def __len__(self) -> int:
+        return sum(span.count for span in self.spans)
+
+    def __iter__(self) -> Iterator[int]:
+        return (offset for span in self.spans for offset in span.offsets())
+
+    def __getitem__(self, offset: int) -> Unfinished:
+        span = self.spans[self._index_of(offset)]
+        return Unfinished(span.deliveries, span.holder)
+
+    def __setitem__(self, offset: int, state: Unfinished) -> None:
+        spans = self.spans
+        index = len(spans)
+        if spans and offset < spans[-1].first + spans[-1].count:
+            self.pop(offset, None)
+            index = bisect.bisect(spans, offset, key=_FIRST)
+        before = spans[index - 1] if index else None
+        if before is not None and before.first + before.count == offset and (before.deliveries, before.holder) == state:
+            before.count += 1
+        else:
+            spans.insert(index, Span(offset, 1, *state))
+
+    def __delitem__(self, offset: int) -> None:
+        index = self._index_of(offset)
+        span = self.spans[index]
+        if offset > span.first:
+            self.spans.insert(index, Span(span.first, offset - span.first, span.deliveries, span.holder))
+            index += 1
+        span.count -= offset + 1 - span.first
+        span.first = offset + 1
+        if not span.count:
+            del self.spans[index]
+
+    def _index_of(self, offset: int) -> int:
+        index = bisect.bisect(self.spans, offset, key=_FIRST) - 1
+        if index < 0 or offset >= self.spans[index].first + self.spans[index].count:
+            raise KeyError(offset)
+        return index
+
+
 @dataclass
 class PartitionState:
     """The state of a partition. A record before `next` is finished unless it is in `unfinished`."""
 
     next: int = 0
     """The first offset that was never delivered."""
-    unfinished: dict[int, Unfinished] = field(default_factory=dict)
-    """In ascending order of offsets."""
+    unfinished: SpanMap = field(default_factory=SpanMap)
 
     @classmethod
     def decode(cls, offset: int, metadata: str | None) -> PartitionState:
@@ -56,22 +104,16 @@ class PartitionState:
         if stored is None or stored[0] != offset:
             return cls(max(0, offset))
         _, next_offset, spans = stored
-        return cls(
-            next_offset, {each: Unfinished(span.deliveries, span.holder) for span in spans for each in span.offsets()}
-        )
+        return cls(next_offset, SpanMap(spans))
 
     @property
     def oldest(self) -> int:
         """The offset to commit: nothing before it is unfinished."""
-        return next(iter(self.unfinished), self.next)
-
-    def spans(self) -> list[Span]:
-        """Return the unfinished records as spans."""
-        return _spans(self.unfinished.items())
+        return self.unfinished.spans[0].first if self.unfinished.spans else self.next
 
     def encode(self) -> str:
         """Return the metadata. If it would be too long, the newest records are described as never delivered."""
-        spans = self.spans()
+        spans = self.unfinished.spans.copy()
         next_offset = self.next
         while len(text := _pack((self.oldest, next_offset, spans))) > _CHARS_MAX:
             kept = len(spans) * 3 // 4
@@ -81,7 +123,12 @@ class PartitionState:
 
     def wanted_from(self, offset: int) -> int:
         """Return the first offset from `offset` on whose record is not finished."""
-        return next((each for each in self.unfinished if each >= offset), max(offset, self.next))
+        starts = (span.first for span in self.unfinished.spans if span.first + span.count > offset)
+        return max(offset, next(starts, self.next))
+
+    def is_finished(self, offset: int) -> bool:
+        """Return whether a record was delivered and acknowledged."""
+        return offset < self.next and offset not in self.unfinished
 
 
 class Report(NamedTuple):
@@ -100,29 +147,29 @@ class Report(NamedTuple):
 
     def encode(self) -> str:
         """Return the metadata. If it would be too long, records are left out, and so are delivered again."""
-        state = Unfinished(0, "")
-        held = _spans((each, state) for each in sorted(self.held))
-        finished = _spans((each, state) for each in sorted(self.finished))
+        held = spans_of(self.held)
+        finished = spans_of(self.finished)
         while len(text := _pack((self.until_at, held, finished))) > _CHARS_MAX:
             longer = max(held, finished, key=len)
             del longer[len(longer) * 3 // 4 :]
         return text
 
 
-def _spans(records: Iterable[tuple[int, Unfinished]]) -> list[Span]:
+def spans_of(offsets: Iterable[int]) -> list[Span]:
+    """Return offsets as ascending spans."""
     spans: list[Span] = []
     continuation = None
-    for offset, state in records:
-        if (offset, state) == continuation:
+    for offset in sorted(offsets):
+        if offset == continuation:
             spans[-1].count += 1
         else:
-            spans.append(Span(offset, 1, *state))
-        continuation = (offset + 1, state)
+            spans.append(Span(offset, 1))
+        continuation = offset + 1
     return spans
 
 
 def _offsets(spans: Iterable[Span]) -> frozenset[int]:
-    return frozenset(offset for span in spans for offset in span.offsets())
+    return frozenset[int]().union(*map(Span.offsets, spans))
 
 
 def _pack(value: object) -> str:

@@ -6,7 +6,7 @@ import pytest
 
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.kafka.config import KafkaConfig
-from celeriac.adapters.kafka.progress import PartitionState, Report, Unfinished
+from celeriac.adapters.kafka.progress import PartitionState, Report, Span, SpanMap, Unfinished
 
 
 @pytest.mark.parametrize(
@@ -42,7 +42,8 @@ def test_a_commit_fits_kafkas_limit_and_never_describes_an_unfinished_record_as_
     draw = random.Random(count)
     offsets = sorted(draw.sample(range(10**12, 10**12 + 10**6), count))
     unfinished = {each: Unfinished(draw.randint(1, 3), draw.choice(["a" * 12, "b" * 12])) for each in offsets}
-    progress = PartitionState(10**12 + 10**6, unfinished)
+    progress = PartitionState(10**12 + 10**6)
+    progress.unfinished.update(unfinished)
     text = progress.encode()
     stored = PartitionState.decode(progress.oldest, text)
     assert len(text) <= 4096
@@ -55,6 +56,23 @@ def test_a_commit_fits_kafkas_limit_and_never_describes_an_unfinished_record_as_
     assert (Report.decode(text) == report) is is_complete
 
 
-@pytest.mark.parametrize("metadata", [None, "", "é", "AAAA", PartitionState(90, {7: Unfinished(1, "a")}).encode()])
+@pytest.mark.parametrize(
+    "metadata", [None, "", "é", "AAAA", PartitionState(90, SpanMap([Span(7, 1, 1, "a")])).encode()]
+)
 def test_the_metadata_of_another_program_or_another_offset_is_ignored(metadata):
     assert PartitionState.decode(3, metadata) == PartitionState(3)
+
+
+def test_spans_behave_like_a_sorted_dictionary_and_consecutive_records_share_one():
+    draw = random.Random(1)
+    model = dict.fromkeys(range(10, 30), Unfinished(1, "a"))
+    records = SpanMap()
+    records.update(model)
+    assert records.spans == [Span(10, 20, 1, "a")]
+    for _ in range(1000):
+        offset = draw.randrange(40)
+        if draw.randrange(3):
+            records[offset] = model[offset] = Unfinished(1, draw.choice("aaab"))
+        else:
+            assert records.pop(offset, None) == model.pop(offset, None)
+        assert list(records.items()) == sorted(model.items())
