@@ -265,7 +265,9 @@ class KafkaBroker(SimpleBroker):
         topic = self._created_topic(queue)
         with self._joining:
             if topic not in self._members:
-                self._members[topic] = Member(self._current(), topic, self._outages.leases_may_end)
+                self._members[topic] = Member(
+                    self._current(), topic, self._outages.leases_may_end, queue not in _LETTERS
+                )
             return self._members[topic]
 
     def _receive(self, queue: str, limit: int, lease_s: float, wait_s: float) -> Sequence[Received]:
