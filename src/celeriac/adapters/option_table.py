@@ -133,7 +133,7 @@ _SQS = _SIMPLE | _names("""
 """)
 _KAFKA = _SIMPLE | _names("""
     security_protocol sasl_mechanism num_partitions replication_factor topic_config kafka_common_config
-    kafka_producer_config kafka_consumer_config kafka_admin_config queue_name_prefix
+    kafka_producer_config kafka_consumer_config kafka_admin_config queue_name_prefix delay_topics
 """)
 _PUBSUB = _SIMPLE | _names("""
     queue_name_prefix wait_time_seconds ack_deadline_seconds enable_exactly_once_delivery emulator_host

@@ -6,10 +6,11 @@ As in Celery, a queue is a topic, a record's value is the JSON envelope, and wor
 from __future__ import annotations
 
 import ctypes
+import random
 import threading
 import time
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any
 
@@ -17,25 +18,25 @@ from confluent_kafka import KafkaError, KafkaException, TopicPartition  # pyrigh
 
 from celeriac.adapters.base.dead_letters import DEAD_QUEUE, PARKED_QUEUE
 from celeriac.adapters.base.errors import QueueDenied, StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.base.held import HeldMessage
 from celeriac.adapters.base.queues import QueueItem, Received, Traits
 from celeriac.adapters.base.simple_broker import SimpleBroker
 from celeriac.adapters.kafka.cluster import KafkaCluster, error_code, log
-from celeriac.adapters.kafka.config import KafkaConfig
-from celeriac.adapters.kafka.member import Member
+from celeriac.adapters.kafka.config import DELAYED_SUFFIX, NO_EXPIRY, SIZE_SETTING, KafkaConfig
+from celeriac.adapters.kafka.delays import SHORT_DELAY_S, DelayTopics
+from celeriac.adapters.kafka.member import FAILURES, Member, RecordHandle
 from celeriac.adapters.kafka.progress import PartitionState, Report
 from celeriac.adapters.kafka.rights import create_command, grant_commands
 from celeriac.model.errors import CeleriacError
-from celeriac.model.message import Depth
+from celeriac.model.message import Depth, Receipt
 from celeriac.model.requirements import BrokerUsage, Requirements, Resource
 from celeriac.wire.envelope import decode_envelope
 
 _LETTERS = (DEAD_QUEUE, PARKED_QUEUE)
-_LETTER_SETTINGS = {"cleanup.policy": "delete", "retention.ms": "-1", "retention.bytes": "-1"}
 _QUEUE_RIGHTS = ("Read", "Write", "DescribeConfigs")
 _LETTER_RIGHTS = (*_QUEUE_RIGHTS, "Delete")
-_SIZE = "max.message.bytes"
 _SERVER_BYTES_MAX = 1_048_588
-"""The default of that setting."""
+"""The default of ``max.message.bytes``."""
 _DENIED_S = 5.0
 """The time after which the server is asked again about a topic that could not be consumed."""
 _RECORD_OVERHEAD_BYTES = 1024
@@ -44,6 +45,17 @@ _JOIN_S = 10.0
 _POLL_S = 0.02
 _COUNTED_MAX = 1000
 """The number of messages of a queue that are read to see whether they are delayed."""
+_DELAYS_COUNTED_MAX = 20_000
+"""The same for a delay topic that no worker has read."""
+_DELAYS_POLL_S = 0.2
+_GATHERED_MAX = 2000
+_RECORD_S = 5.0
+_RECORD_S_MAX = 3.0
+"""The least time between two copies of the commits, and the time for making them at a stop."""
+_OFFSETS_EXPIRE = (
+    "Kafka forgets which tasks have run when a queue has no worker for offsets.retention.minutes, by default a week, "
+    "and those that its topic retains then run again; set state_backend, which keeps a copy"
+)
 _RETENTION_MS_MIN = 7 * 86_400_000
 _ERRORS: dict[int | None, type[CeleriacError]] = {
     **dict.fromkeys(
@@ -83,6 +95,9 @@ class KafkaBroker(SimpleBroker):
         self._joining = threading.Lock()
         self._existing: set[str] = set()
         self._inspected: set[str] = set()
+        self._delays = DelayTopics(self._current)
+        self._delays_poll_at: dict[str, float] = {}
+        self._record_at = 0.0
         self._consumable: set[str] = set()
         self._denials: dict[str, tuple[str, float]] = {}
         """By topic, why it cannot be consumed, and the monotonic time until which that is assumed."""
@@ -90,10 +105,11 @@ class KafkaBroker(SimpleBroker):
     # ---------------------------------------------------------------- the connection
 
     def _connect(self) -> None:
-        self._cluster = KafkaCluster(self._config, self.timeout_s)
+        self._cluster = KafkaCluster(self._config, self.timeout_s, self._store)
         self._cluster.metadata()
 
     def _disconnect(self) -> None:
+        self._record_progress()
         with self._joining:
             clients = [*self._members.values(), self._cluster]
             self._members = {}
@@ -126,7 +142,9 @@ class KafkaBroker(SimpleBroker):
         topic = config.topic_of(queue)
         if topic not in self._existing:
             if queue in _LETTERS:
-                self._current().create(topic, 1, config.topic_config | self._size_settings() | _LETTER_SETTINGS)
+                self._current().create(topic, 1, config.topic_config | self._size_settings() | NO_EXPIRY)
+            elif queue.endswith(DELAYED_SUFFIX):
+                self._delays.create(topic.removesuffix(DELAYED_SUFFIX))
             elif self._current().create(topic, config.partitions, config.topic_config):
                 with suppress(KafkaException, QueueDenied):  # the queue is then listed once it has had a worker
                     self._current().commit(config.listing_group_of(topic), [TopicPartition(topic, 0, 0)])
@@ -140,10 +158,10 @@ class KafkaBroker(SimpleBroker):
         limits: list[int] = []
         for topic in topics.intersection(cluster.metadata().topics):
             try:
-                limits.append(int(cluster.settings(topic)[_SIZE]))
+                limits.append(int(cluster.settings(topic)[SIZE_SETTING]))
             except (KafkaException, QueueDenied):
                 limits.append(self._config.message_bytes_max)
-        return {_SIZE: str(max(limits))} if limits else {}
+        return {SIZE_SETTING: str(max(limits))} if limits else {}
 
     def _queues(self) -> Iterable[str]:
         # A cluster usually has other topics too.
@@ -161,8 +179,11 @@ class KafkaBroker(SimpleBroker):
     def notices(self) -> Sequence[str]:
         """Return the notices to log when a worker starts, with missing rights and settings that can lose tasks."""
         with self._calling():
-            risks = [risk for queue in self._configured_queues() for risk in self._risks(queue)]
+            queues = [queue + suffix for queue in self._configured_queues() for suffix in ("", DELAYED_SUFFIX)]
+            risks = [risk for queue in queues for risk in self._risks(queue)]
             risks += [*self._missing_rights(), *self._small_topics()]
+        if self._store is None:
+            risks.append(_OFFSETS_EXPIRE)
         return [*super().notices(), *risks]
 
     def _risks(self, queue: str) -> Iterator[str]:
@@ -182,17 +203,17 @@ class KafkaBroker(SimpleBroker):
         except (KafkaException, QueueDenied) as exc:
             yield f"the settings of Kafka topic {topic} cannot be checked for the loss of tasks: {exc}"
             return
-        for setting, fix in _risky_settings(settings, replicas):
+        for setting, fix in _risky_settings(settings, replicas, holds_delays=queue.endswith(DELAYED_SUFFIX)):
             yield f"Kafka topic {topic} can lose tasks because of {setting}={settings[setting]}; {fix}"
 
     def _small_topics(self) -> Iterator[str]:
         cluster = self._current()
         for topic in filter(cluster.partitions, map(self._config.topic_of, _LETTERS)):
             with suppress(KafkaException, QueueDenied):  # a missing right has its own notice
-                limit = int(cluster.settings(topic)[_SIZE])
-                needed = int(self._size_settings().get(_SIZE, 0))
+                limit = int(cluster.settings(topic)[SIZE_SETTING])
+                needed = int(self._size_settings().get(SIZE_SETTING, 0))
                 if limit < needed:
-                    yield f"Kafka topic {topic} cannot hold the largest tasks of the queues; set {_SIZE} to {needed}"
+                    yield f"Kafka topic {topic} cannot hold the largest tasks of the queues; set {SIZE_SETTING} to {needed}"
 
     # ---------------------------------------------------------------- rights
 
@@ -204,11 +225,11 @@ class KafkaBroker(SimpleBroker):
         if config.prefix and all(each.startswith(config.topic_of("")) for each in prefixes):
             prefixes = {config.topic_of(""): None}
         groups = [Resource("group", f"{each}*", ("Read",), "the progress of workers") for each in prefixes]
-        settings = {_SIZE: str(max(config.message_bytes_max, _SERVER_BYTES_MAX))} | config.topic_config
+        settings = {SIZE_SETTING: str(max(config.message_bytes_max, _SERVER_BYTES_MAX))} | config.topic_config
         commands = []
         for topic in topics:
             if config.queue_of(topic.name) in _LETTERS:
-                commands.append(create_command(topic.name, 1, config.replicas, settings | _LETTER_SETTINGS))
+                commands.append(create_command(topic.name, 1, config.replicas, settings | NO_EXPIRY))
             else:
                 commands.append(create_command(topic.name, config.partitions, config.replicas, settings))
         commands += grant_commands([*topics, *groups], config.user)
@@ -259,7 +280,8 @@ class KafkaBroker(SimpleBroker):
     # ---------------------------------------------------------------- messages
 
     def _send(self, queue: str, messages: Sequence[QueueItem]) -> None:
-        self._current().send(self._created_topic(queue), [each.data for each in messages])
+        topic = self._created_topic(queue)
+        self._current().send(topic, [each.data for each in self._delays.divert(topic, messages)])
 
     def _member(self, queue: str) -> Member:
         topic = self._created_topic(queue)
@@ -274,22 +296,78 @@ class KafkaBroker(SimpleBroker):
         if queue in _LETTERS:
             self._current().require(self._config.topic_of(queue), "Write", "Delete")  # or the search could not end
             return self._receive_alone(queue, limit, lease_s)
+        due_times: dict[bytes, float] = {}
+
+        def is_delayed(data: bytes) -> bool:
+            due_at = _due_at(data)
+            delay_s = due_at - time.time()
+            if delay_s > SHORT_DELAY_S:
+                due_times[data] = due_at
+            return delay_s > 0
+
+        got = self._receive_shared(queue, limit, lease_s, is_delayed)
+        # From here on nothing raises, because these records are claimed.
+        if due_times:
+            got = self._move_countdowns(queue, got, due_times)
+        if time.monotonic() >= self._delays_poll_at.get(queue, 0.0):
+            got += self._receive_countdowns(queue, max(1, limit - len(got)), lease_s)
+        return got
+
+    def _receive_shared(
+        self, queue: str, limit: int, lease_s: float, is_delayed: Callable[[bytes], bool]
+    ) -> list[Received]:
         with self._consuming(queue) as member:
             if queue not in self._inspected:
                 for risk in self._risks(queue):
                     log.warning("%s", risk, extra={"action": "broker_notice"})
-            self._gather_delayed(queue, member.scattered())
-            return member.receive(limit, lease_s, _is_delayed)
+            return member.receive(limit, lease_s, is_delayed)
 
-    def _gather_delayed(self, queue: str, positions: Collection[tuple[int, int]]) -> None:
-        """Move delayed messages from between finished ones to the end of the topic, where they are consecutive."""
-        if not positions:
+    def _move_countdowns(self, queue: str, got: list[Received], due_times: Mapping[bytes, float]) -> list[Received]:
+        """Move the records that have one of these values to the delay topic, and return those that stay."""
+        topic = self._config.topic_of(queue)
+        delayed = [each for each in got if each.data in due_times]
+        try:
+            if not self._delays.store(topic, [(due_times[each.data], each.data) for each in delayed]):
+                return got
+            self._ack(queue, [each.handle for each in delayed])
+        except FAILURES as exc:
+            self._delays.avoid(topic, exc)
+            return got
+        return [each for each in got if each.data not in due_times]
+
+    def _receive_countdowns(self, queue: str, limit: int, lease_s: float) -> list[Received]:
+        """Claim records of the delay topic, if there is one. Its failures do not hold up the queue."""
+        topic = self._config.topic_of(queue)
+        got: list[Received] = []
+        pause_s = _DELAYS_POLL_S
+        try:
+            if topic + DELAYED_SUFFIX in self._members or self._delays.exists(topic):
+                got = self._receive_shared(queue + DELAYED_SUFFIX, limit, lease_s, _is_delayed)
+        except FAILURES as exc:
+            pause_s = _DENIED_S
+            self._delays.warn_once("the countdowns of Kafka topic %s wait until they can be read: %s", topic, exc)
+        self._delays_poll_at[queue] = 0.0 if got else time.monotonic() + pause_s
+        return got
+
+    def _fill(self, queues: Sequence[str], limit: int, wait_s: float) -> bool:
+        self._gather_delayed()
+        return super()._fill(queues, limit, wait_s)
+
+    def _hand_back(self, claims: Sequence[HeldMessage]) -> None:
+        super()._hand_back(claims)
+        self._gather_delayed()
+
+    def _gather_delayed(self) -> None:
+        """Move delayed messages from between finished ones to the end of their topic, where they are consecutive."""
+        if not self._undelivered:
             return
-        with self._lock:
-            held = [
-                each for each in self._undelivered if each.source == queue and each.received.handle[:2] in positions
-            ]
-        self._hand_back_within(held, self._lease_s / 10)
+        for topic, member in list(self._members.items()):
+            if positions := set(member.scattered()[:_GATHERED_MAX]):
+                with self._lock:
+                    held = [each for each in self._undelivered if each.received.handle[:2] in positions]
+                    held = [each for each in held if each.received.handle.topic == topic]
+                    self._drop(held)
+                super()._hand_back(sorted(held, key=lambda claim: claim.due_at))
 
     def _receive_alone(self, queue: str, limit: int, lease_s: float) -> Sequence[Received]:
         """Wait for all partitions of a queue. Return no records only if none are left."""
@@ -310,12 +388,46 @@ class KafkaBroker(SimpleBroker):
         raise StoreUnavailable(f"another process is reading the Kafka queue {queue}; try again")
 
     def _renew(self, queue: str, handles: Sequence[Any], lease_s: float) -> Collection[Any]:
-        with self._consuming(queue) as member:
-            return member.renew(handles, lease_s)
+        lost: list[RecordHandle] = []
+        for source, some in _by_source(queue, handles).items():
+            try:
+                with self._consuming(source) as member:
+                    lost += member.renew(some, lease_s)
+            except QueueDenied:
+                if source == queue:
+                    raise
+                lost += some  # the countdowns stay in their topic, and the other leases must be renewed
+        return lost
 
     def _ack(self, queue: str, handles: Sequence[Any]) -> Collection[Any]:
-        with self._consuming(queue) as member:
-            return member.ack(handles)
+        lost: list[RecordHandle] = []
+        for source, some in _by_source(queue, handles).items():
+            with self._consuming(source) as member:
+                lost += member.ack(some)
+        return lost
+
+    def extend(self, receipts: Sequence[Receipt], lease_s: float) -> Sequence[Receipt]:
+        """Renew all leases of this process, and return those of `receipts` that are no longer held."""
+        lost = super().extend(receipts, lease_s)
+        if time.monotonic() >= self._record_at:
+            self._record_progress(limit_s=lease_s / 10)
+            self._record_at = time.monotonic() + _RECORD_S
+        return lost
+
+    def _record_progress(self, limit_s: float = _RECORD_S_MAX) -> None:
+        """Copy changed commits to the state store, and delete finished countdowns, which never expire."""
+        deadline = time.monotonic() + limit_s
+        changed = [(topic, member) for topic, member in list(self._members.items()) if member.has_progressed]
+        random.shuffle(changed)  # the time may not be enough for all
+        for topic, member in changed:
+            try:
+                member.save_progress()
+                if topic.endswith(DELAYED_SUFFIX):
+                    self._current().delete_finished(topic)
+            except FAILURES as exc:
+                self._delays.warn_once("Kafka topic %s: finished tasks were not recorded or deleted: %s", topic, exc)
+            if time.monotonic() > deadline:
+                return
 
     def _end_search(self, queue: str, kept: Sequence[Received]) -> None:
         # Kafka forgets the commits of an idle group after a week, so removed letters must really be deleted. It deletes
@@ -326,8 +438,7 @@ class KafkaBroker(SimpleBroker):
         try:
             self._send(queue, [QueueItem(each.data) for each in kept])
             self._ack(queue, [each.handle for each in kept])
-            for number, progress in self._current().progress(topic, self._current().partitions(topic)).items():
-                self._current().delete_before(topic, number, progress.oldest)
+            self._current().delete_finished(topic)
         finally:
             self._member(queue).leave()
 
@@ -361,10 +472,32 @@ class KafkaBroker(SimpleBroker):
         fresh = {number: range(max(states[number].next, each.start), each.stop) for number, each in bounds.items()}
         return claimed, returned, fresh
 
+    def _with_delays(self, queue: str) -> list[str]:
+        """Return a queue, and the queue of its countdowns if that has records and this user may read them."""
+        topic = self._config.topic_of(queue + DELAYED_SUFFIX)
+        try:
+            if queue not in _LETTERS and any(self._current().bounds(topic).values()):
+                self._check_consuming(topic)
+                return [queue + DELAYED_SUFFIX, queue]
+        except QueueDenied as exc:
+            self._delays.warn_once("the countdowns in Kafka topic %s are left out: %s", topic, exc)
+        return [queue]
+
     def _count(self, queue: str) -> Depth:
+        counts = [self._count_topic(source) for source in self._with_delays(queue)]
+        return Depth(
+            queue,
+            ready=sum(each.ready for each in counts),
+            delayed=sum(each.delayed for each in counts),
+            claimed=sum(each.claimed for each in counts),
+            is_estimate=any(each.is_estimate for each in counts),
+        )
+
+    def _count_topic(self, queue: str) -> Depth:
         topic = self._config.topic_of(queue)
         claimed, returned, fresh = self._unfinished(topic)
-        share = _COUNTED_MAX // max(1, len(fresh)) + 1
+        sample_size = _DELAYS_COUNTED_MAX if queue.endswith(DELAYED_SUFFIX) else _COUNTED_MAX
+        share = sample_size // max(1, len(fresh)) + 1
         sample = {number: [*claimed[number], *returned[number], *fresh[number][:share]] for number in fresh}
         found = self._current().read(topic, {number: sorted(offsets) for number, offsets in sample.items()})
         held = {(number, offset) for number, offsets in claimed.items() for offset in offsets}
@@ -382,6 +515,9 @@ class KafkaBroker(SimpleBroker):
         )
 
     def _peek(self, queue: str, limit: int) -> Sequence[bytes]:
+        return [data for source in self._with_delays(queue) for data in self._peek_topic(source, limit)]
+
+    def _peek_topic(self, queue: str, limit: int) -> Sequence[bytes]:
         topic = self._config.topic_of(queue)
         _, returned, fresh = self._unfinished(topic)
         count = max(limit, _COUNTED_MAX)
@@ -399,6 +535,9 @@ class KafkaBroker(SimpleBroker):
         is_member = topic in self._members and self._members[topic].is_subscribed
         if not is_member and self._current().has_members(topic):
             raise StoreRejected(f"Kafka cannot purge the queue {queue} while workers consume it; stop them first")
+        return sum(map(self._purge_topic, self._with_delays(queue)))
+
+    def _purge_topic(self, queue: str) -> int:
         count = 0
         try:
             while got := self._receive_alone(queue, 1000, self._lease_s):
@@ -408,15 +547,30 @@ class KafkaBroker(SimpleBroker):
         return count
 
 
+def _by_source(queue: str, handles: Iterable[RecordHandle]) -> dict[str, list[RecordHandle]]:
+    """Divide handles between a queue and the queue of its countdowns."""
+    delayed = queue.removesuffix(DELAYED_SUFFIX) + DELAYED_SUFFIX
+    divided: dict[str, list[RecordHandle]] = {}
+    for handle in handles:
+        divided.setdefault(delayed if handle.topic.endswith(DELAYED_SUFFIX) else queue, []).append(handle)
+    return divided
+
+
+def _due_at(data: bytes) -> float:
+    return decode_envelope(data, "").message.eta_at or 0.0
+
+
 def _is_delayed(data: bytes) -> bool:
-    return (decode_envelope(data, "").message.eta_at or 0.0) > time.time()
+    return _due_at(data) > time.time()
 
 
-def _risky_settings(settings: Mapping[str, str], replicas: int) -> Iterator[tuple[str, str]]:
+def _risky_settings(settings: Mapping[str, str], replicas: int, holds_delays: bool) -> Iterator[tuple[str, str]]:
     """Yield the settings of a topic that can lose tasks, each with its fix."""
     if "compact" in settings["cleanup.policy"]:
         yield "cleanup.policy", "tasks have no key, so set it to delete"
-    if 0 <= int(settings["retention.ms"]) < _RETENTION_MS_MIN:
+    if holds_delays and int(settings["retention.ms"]) >= 0:
+        yield "retention.ms", "longer countdowns are deleted while no worker runs, so set it to -1"
+    elif 0 <= int(settings["retention.ms"]) < _RETENTION_MS_MIN:
         yield "retention.ms", "older tasks are deleted even if they have not run, so set it to a week or more"
     if int(settings["retention.bytes"]) >= 0:
         yield "retention.bytes", "the oldest tasks of a longer backlog are deleted, so set it to -1"

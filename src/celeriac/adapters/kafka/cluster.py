@@ -17,6 +17,8 @@ from confluent_kafka import KafkaError, KafkaException, TopicPartition  # pyrigh
 from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic  # pyright: ignore[reportMissingImports]
 
 from celeriac.adapters.base.errors import StoreLoginRefused, StoreRejected, StoreUnavailable, TlsError
+from celeriac.adapters.base.state import StateStore
+from celeriac.adapters.kafka.checkpoints import Checkpoints
 from celeriac.adapters.kafka.config import KafkaConfig
 from celeriac.adapters.kafka.progress import PartitionState, Report
 from celeriac.adapters.kafka.rights import creation_denied, group_denied, topic_denied
@@ -87,8 +89,9 @@ class _Clients:
 class KafkaCluster:
     """The clients that all queues share. Thread-safe. The methods raise KafkaException or a store error."""
 
-    def __init__(self, config: KafkaConfig, timeout_s: float) -> None:
+    def __init__(self, config: KafkaConfig, timeout_s: float, store: StateStore | None) -> None:
         self.config = config
+        self._checkpoints = None if store is None else Checkpoints(store, self._topic_id)
         self.timeout_s = timeout_s
         self._errors: deque[KafkaError] = deque(maxlen=10)
         self._clients: _Clients | None = _Clients(
@@ -182,6 +185,11 @@ class KafkaCluster:
         for group in (self.config.group_of(topic), self.config.listing_group_of(topic)):
             self.commits(group, [TopicPartition(topic, 0)])
 
+    def require_commits(self, topic: str) -> None:
+        """Raise QueueDenied unless the user may also commit in a topic's groups."""
+        self.require_groups(topic)
+        self.commit(self.config.listing_group_of(topic), [TopicPartition(topic, 0, 0)])
+
     # ---------------------------------------------------------------- topics
 
     def metadata(self) -> Any:
@@ -233,6 +241,11 @@ class KafkaCluster:
         with self.needing(topic, "DescribeConfigs"):
             entries = self._ask(self._admin.describe_configs, ConfigResource("topic", topic))
         return {name: entry.value for name, entry in entries.items()}
+
+    def _topic_id(self, topic: str) -> str | None:
+        admin = self._admin  # it must outlive the request
+        found = self._ask(lambda names, **more: admin.describe_topics(kafka.TopicCollection(names), **more), topic)
+        return str(found.topic_id) if found.topic_id and found.topic_id.get_most_significant_bits() else None
 
     def delete_before(self, topic: str, partition: int, offset: int) -> None:
         """Delete the records of a partition before an offset."""
@@ -346,9 +359,30 @@ class KafkaCluster:
         )
 
     def progress(self, topic: str, partitions: Collection[int]) -> dict[int, PartitionState]:
-        """Return the committed state of one or more partitions."""
-        commits = self.commits(self.config.group_of(topic), [TopicPartition(topic, each) for each in partitions])
-        return {each.partition: PartitionState.decode(each.offset, each.metadata) for each in commits}
+        """Return the committed state of partitions, or its copy where Kafka has forgotten it."""
+        group = self.config.group_of(topic)
+        commits = self.commits(group, [TopicPartition(topic, each) for each in partitions])
+        states = {each.partition: PartitionState.decode(each.offset, each.metadata) for each in commits}
+        missing = [each.partition for each in commits if each.offset < 0]
+        if missing and self._checkpoints is not None:
+            states |= self._checkpoints.load(group, topic, missing)
+        return states
+
+    def save_progress(self, topic: str, reported: Iterable[tuple[int, int]]) -> None:
+        """Copy the committed state of a topic to the state store, with further finished partitions and offsets."""
+        if self._checkpoints is None or (topic_id := self._topic_id(topic)) is None:
+            return
+        states = self.progress(topic, self.partitions(topic))
+        for number, offset in reported:
+            states[number].unfinished.pop(offset, None)
+        self._checkpoints.save(self.config.group_of(topic), topic, topic_id, states)
+
+    def delete_finished(self, topic: str) -> None:
+        """Delete the records before the oldest unfinished one of each partition."""
+        bounds = self.bounds(topic)
+        for number, state in self.progress(topic, bounds).items():
+            if state.oldest > bounds[number].start:
+                self.delete_before(topic, number, state.oldest)
 
     def reports(self, topic: str, holder: str, partitions: Collection[int]) -> dict[int, Report]:
         """Return a member's reports by partition."""

@@ -7,9 +7,13 @@ from collections.abc import Container, Mapping
 from typing import Any
 
 from celeriac.adapters.base.errors import StoreMisconfigured
-from celeriac.adapters.base.options import parse_seconds_option, refuse_tls_options
+from celeriac.adapters.base.options import parse_flag, parse_seconds_option, refuse_tls_options
 from celeriac.model.urls import netloc, parse_urls
 
+DELAYED_SUFFIX = ".celeriac-delayed"
+SIZE_SETTING = "max.message.bytes"
+NO_EXPIRY = {"cleanup.policy": "delete", "retention.ms": "-1", "retention.bytes": "-1"}
+"""The settings of the topics from which Celeriac deletes records itself."""
 _GROUP_SUFFIX = "-consumer-group"
 _REQUEST_BYTES_MAX = 100_000_000
 """About the largest request that a server accepts by default."""
@@ -44,6 +48,7 @@ class KafkaConfig:
         self.prefix = str(options.get("queue_name_prefix") or "")
         self.partitions = _parse_count(options, "num_partitions") or _PARTITIONS
         self.replicas = _parse_count(options, "replication_factor")
+        self.uses_delay_topics = parse_flag("delay_topics", options.get("delay_topics", True))
         self.topic_config = {name: _text(value) for name, value in _parse_settings(options, "topic_config").items()}
         self._given = {
             "common": _parse_settings(options, "kafka_common_config"),
@@ -123,6 +128,8 @@ class KafkaConfig:
 
     def is_queue(self, topic: str, groups: Container[str]) -> bool:
         """Return whether the existing groups show that a topic is a queue."""
+        if topic.endswith(DELAYED_SUFFIX):
+            return False
         return topic + _GROUP_SUFFIX in groups or self.listing_group_of(topic) in groups
 
     def topic_of(self, queue: str) -> str:

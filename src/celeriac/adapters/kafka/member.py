@@ -25,6 +25,7 @@ from confluent_kafka import KafkaError, KafkaException, TopicPartition  # pyrigh
 from celeriac.adapters.base.errors import STORE_ERRORS
 from celeriac.adapters.base.queues import Received
 from celeriac.adapters.kafka.cluster import SEEK_RECORDS, KafkaCluster, checked, error_code, log, position_of
+from celeriac.adapters.kafka.config import DELAYED_SUFFIX
 from celeriac.adapters.kafka.progress import PartitionState, Report, Span, Unfinished, spans_of
 
 _TICK_S = 0.1
@@ -47,7 +48,7 @@ _FIRST_FETCH_S = 0.5
 _DEMAND = "demand"
 """The holder of the report that all members overwrite to announce demand. It holds nothing if its writer was idle."""
 _STANDBY_S = 10.0
-_FAILURES = (KafkaException, TimeoutError, *STORE_ERRORS)
+FAILURES = (KafkaException, TimeoutError, *STORE_ERRORS)
 _NOT_THE_OWNER = {
     KafkaError.ILLEGAL_GENERATION,
     KafkaError.UNKNOWN_MEMBER_ID,
@@ -96,6 +97,8 @@ class Member:
         self._lock = threading.RLock()
         self._consumer = kafka.Consumer(cluster.config.consumer(topic))
         self.is_subscribed = False
+        self.has_progressed = False
+        """Whether records have finished since `save_progress`."""
         self._owned: dict[int, _Owned] = {}
         self._fresh: deque[tuple[int, int, bytes]] = deque()
         """The partitions, offsets and values of fetched records that were never delivered."""
@@ -119,7 +122,7 @@ class Member:
         self._seen_demand: Report | None = None
         """The last announcement that was read since this member became busy."""
         self._standby_warning_at: float | None = None
-        self._has_warned = False
+        self._has_warned = topic.endswith(DELAYED_SUFFIX)  # the warning about its queue is enough
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._run, name="celeriac-kafka", daemon=True)
         self._thread.start()
@@ -159,7 +162,7 @@ class Member:
                 self._cluster.write_reports(self._topic, _DEMAND, {0: demand})
             if self._owned and self._busy_s() > _BUSY_S:
                 self._make_way()
-        except _FAILURES as exc:  # tasks still run
+        except FAILURES as exc:  # tasks still run
             if error_code(exc) not in _NOT_THE_OWNER:
                 log.warning("Kafka topic %s: busy workers cannot pass tasks to idle ones: %s", self._topic, exc)
                 return _LONG_BUSY_S
@@ -212,7 +215,7 @@ class Member:
         numbers = [each.partition for each in partitions] if self.is_subscribed else []
         try:
             stored = self._cluster.progress(self._topic, numbers) if numbers else {}
-        except _FAILURES as exc:
+        except FAILURES as exc:
             self._error = exc
             stored = {}
         self._owned = {number: _Owned(progress, progress.oldest) for number, progress in stored.items()}
@@ -229,7 +232,7 @@ class Member:
         self._owned = {}
         self._fresh.clear()
         self._returned.clear()
-        with suppress(*_FAILURES):  # the next renewal tries again
+        with suppress(*FAILURES):  # the next renewal tries again
             self._report(numbers & {handle.partition for handle in self._claims})
 
     def owned(self) -> dict[int, int]:
@@ -245,7 +248,7 @@ class Member:
             try:
                 self._prepare(limit + _LOOKAHEAD)
                 got = self._claim(limit, lease_s, is_delayed)
-            except _FAILURES as exc:
+            except FAILURES as exc:
                 # Joining again restores the committed state, whatever this step has left behind.
                 self.leave()
                 if error_code(exc) not in _NOT_THE_OWNER:
@@ -308,7 +311,8 @@ class Member:
             self._claims = {handle: at for handle, at in self._claims.items() if handle.partition != number}
             self._finished = {each for each in self._finished if each[0] != number}
             owned.values.clear()
-        elif 0 < owned.expected < self._log_start(number):  # without a commit, the log may start anywhere
+        # Without a commit, the log may start anywhere.
+        elif owned.expected and owned.progress.wanted_from(owned.expected) < self._log_start(number):
             log.warning(
                 "Kafka topic %s, partition %d: offsets %d to %d are gone, and any tasks there did not run; check "
                 "retention.ms, retention.bytes and cleanup.policy",
@@ -333,9 +337,10 @@ class Member:
         now = time.time() if self._leases_may_end() else -math.inf
         reviews_own = not self._are_claims_reviewed or min(self._claims.values(), default=math.inf) <= now
         self._are_claims_reviewed = True
-        changed: set[int] = set()
+        changed = {number for number, owned in self._owned.items() if owned.progress.is_restored}
         self._returned.clear()
         for number, owned in self._owned.items():
+            owned.progress.is_restored = False
             finished: list[int] = []
             for span in owned.progress.unfinished.spans:
                 if span.holder != self._id:
@@ -347,6 +352,7 @@ class Member:
                 owned.values.pop(offset, None)
                 changed.add(number)
         self._commit(changed)
+        self.has_progressed |= bool(changed)
         self._finished = {each for each in self._finished if each[0] not in self._owned}
 
     def _review_other(self, number: int, span: Span, report: Report, now: float) -> set[int]:
@@ -415,6 +421,7 @@ class Member:
             self._forget_returned()
             numbers = {handle.partition for handle in handles}
             self._report(numbers - self._commit_owned(numbers, handles, finishes=True), handles, finishes=True)
+            self.has_progressed = True
             lost = [handle for handle in handles if handle not in self._claims]
             for handle in handles:
                 self._claims.pop(handle, None)
@@ -478,6 +485,17 @@ class Member:
             self._scattered[number] = spans if is_crowded else []
         self._cluster.write_reports(self._topic, self._id, reports)
         self._finished = done
+
+    def save_progress(self) -> None:
+        """Copy the group's commits to the state store."""
+        with self._lock:
+            self.has_progressed = False
+            reported = list(self._finished)
+        try:
+            self._cluster.save_progress(self._topic, reported)
+        except FAILURES:
+            self.has_progressed = True
+            raise
 
     def scattered(self) -> list[tuple[int, int]]:
         """Return the partitions and offsets of records to move, so that each partition's state still fits a commit."""

@@ -95,6 +95,8 @@ class PartitionState:
     next: int = 0
     """The first offset that was never delivered."""
     unfinished: SpanMap = field(default_factory=SpanMap)
+    is_restored: bool = False
+    """Whether this is a copy from the state store that is not committed yet."""
 
     @classmethod
     def decode(cls, offset: int, metadata: str | None) -> PartitionState:
