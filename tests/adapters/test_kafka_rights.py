@@ -15,6 +15,7 @@ from adapters.test_kafka import SYSTEM, ack, ids, message, take
 from celeriac import chord
 from celeriac.adapters.base.errors import QueueDenied, StoreLoginRefused
 from celeriac.model.message import Bury, Message, Settlement
+from celeriac_conformance.broker.denials import BrokerDenialTests
 from support.servers.catalog import kafka
 from support.servers.ports import free_port
 from support.servers.tls import Authority
@@ -181,6 +182,25 @@ def bury(broker, deliveries):
     broker.settle([Settlement(each.receipt, Bury("why")) for each in deliveries])
 
 
+class TestDenials(BrokerDenialTests):
+    shared = True
+
+    @pytest.fixture(autouse=True)
+    def _with_tenant(self, tenant):
+        self.tenant = tenant
+        self.broker = tenant.broker(password=None)
+
+    def setup_method(self):
+        """The fixture opens the broker instead."""
+
+    def teardown_method(self):
+        """The fixture closes it."""
+
+    def restricted_broker(self):
+        self.tenant.owner.grant(*(self.tenant.acl(name, right) for name, right in RIGHTS if name in {"q", GROUPS}))
+        return self.tenant.broker()
+
+
 def test_a_wrong_password_is_refused_and_not_shown(tenant):
     with pytest.raises(StoreLoginRefused) as caught:
         tenant.broker(password="hunter2")
@@ -289,7 +309,11 @@ def test_a_user_without_rights_is_told_one_after_another(tenant):
     broker = tenant.broker()
     with pytest.raises(QueueDenied, match=tenant.denial("q", "Read")):
         counts(broker)
+    owner.grant(*(tenant.acl(name, right) for name, right in RIGHTS if name == DEAD))
+    assert f"create the topic {tenant.prefix}{DEAD}: the user lacks the right Create" in str(broker.notices())
+    owner.revoke(*owner.acls())
     owner.grant(tenant.acl("q", "Read"))
+    broker = tenant.broker()
     for right, text in [("Create", f"create the topic {topic}: .* Create"), ("Write", tenant.denial("q", "Write"))]:
         with pytest.raises(QueueDenied, match=text):
             broker.publish([message("a")])

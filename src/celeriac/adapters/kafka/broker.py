@@ -11,6 +11,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from typing import Any
 
@@ -26,17 +27,15 @@ from celeriac.adapters.kafka.config import DELAYED_SUFFIX, NO_EXPIRY, SIZE_SETTI
 from celeriac.adapters.kafka.delays import SHORT_DELAY_S, DelayTopics
 from celeriac.adapters.kafka.member import FAILURES, Member, RecordHandle
 from celeriac.adapters.kafka.progress import PartitionState, Report
-from celeriac.adapters.kafka.rights import create_command, grant_commands
+from celeriac.adapters.kafka.rights import needed_topics, requirements_of
 from celeriac.model.errors import CeleriacError
 from celeriac.model.message import Depth, Receipt
 from celeriac.model.requirements import BrokerUsage, Requirements, Resource
 from celeriac.wire.envelope import decode_envelope
 
 _LETTERS = (DEAD_QUEUE, PARKED_QUEUE)
-_QUEUE_RIGHTS = ("Read", "Write", "DescribeConfigs")
-_LETTER_RIGHTS = (*_QUEUE_RIGHTS, "Delete")
-_SERVER_BYTES_MAX = 1_048_588
-"""The default of ``max.message.bytes``."""
+_CHECKS_AT_ONCE = 8
+"""Checking a group takes a connection of its own."""
 _DENIED_S = 5.0
 """The time after which the server is asked again about a topic that could not be consumed."""
 _RECORD_OVERHEAD_BYTES = 1024
@@ -219,40 +218,27 @@ class KafkaBroker(SimpleBroker):
 
     def requirements(self, usage: BrokerUsage) -> Requirements:
         """Return the topics and groups of an app, with the commands that create them and grant their rights."""
-        config = self._config
-        topics = self._needed_topics(usage.queues)
-        prefixes = dict.fromkeys(config.group_of(each.name) for each in topics)
-        if config.prefix and all(each.startswith(config.topic_of("")) for each in prefixes):
-            prefixes = {config.topic_of(""): None}
-        groups = [Resource("group", f"{each}*", ("Read",), "the progress of workers") for each in prefixes]
-        settings = {SIZE_SETTING: str(max(config.message_bytes_max, _SERVER_BYTES_MAX))} | config.topic_config
-        commands = []
-        for topic in topics:
-            if config.queue_of(topic.name) in _LETTERS:
-                commands.append(create_command(topic.name, 1, config.replicas, settings | NO_EXPIRY))
-            else:
-                commands.append(create_command(topic.name, config.partitions, config.replicas, settings))
-        commands += grant_commands([*topics, *groups], config.user)
-        return Requirements([*topics, *groups], "\n".join(commands))
+        return requirements_of(self._config, self._needed_topics(usage.queues))
 
     def _needed_topics(self, queues: Iterable[str]) -> list[Resource]:
-        topic_of = self._config.topic_of
-        sources = [source for queue in queues for source in self._sources(queue)]
-        return [
-            *(Resource("topic", topic_of(each), _QUEUE_RIGHTS, "tasks") for each in sources),
-            Resource("topic", topic_of(DEAD_QUEUE), _LETTER_RIGHTS, "dead letters"),
-            Resource("topic", topic_of(PARKED_QUEUE), _LETTER_RIGHTS, "tasks that no worker knows yet"),
-        ]
+        return needed_topics(self._config, [source for queue in queues for source in self._sources(queue)])
 
-    def _missing_rights(self) -> Iterator[str]:
+    def _missing_rights(self) -> list[str]:
         cluster = self._current()
-        for topic in self._needed_topics(self._configured_queues()):
+        existing = cluster.metadata().topics
+
+        def notice_of(topic: Resource) -> str | None:
             try:
                 cluster.require(topic.name, *topic.rights)
-                if cluster.partitions(topic.name):
-                    cluster.require_groups(topic.name)
+                if topic.name not in existing:
+                    cluster.require_creation(topic.name)
+                cluster.require_groups(topic.name)
             except QueueDenied as exc:
-                yield str(exc)
+                return f"a right for {topic.purpose} is missing: {exc}"
+            return None
+
+        with ThreadPoolExecutor(_CHECKS_AT_ONCE) as threads:
+            return list(filter(None, threads.map(notice_of, self._needed_topics(self._configured_queues()))))
 
     def _check_consuming(self, topic: str) -> None:
         """Raise QueueDenied unless the user may consume a topic. A consumer reports only its first refusal."""
@@ -453,9 +439,11 @@ class KafkaBroker(SimpleBroker):
                 cluster.require(topic, "Read")  # a hidden queue must not look empty
             bounds = {number: offsets for number, offsets in bounds.items() if offsets}
             states = cluster.progress(topic, bounds)
-        except QueueDenied:
+        except QueueDenied as exc:
             if self._config.queue_of(topic) not in _LETTERS:
                 raise
+            if not bounds:
+                self._delays.warn_once("any tasks in Kafka topic %s are left out: %s", topic, exc)
             # Every count of a queue reads the letters. Removed ones are deleted, so that needs no group.
             states = {number: PartitionState(offsets.start) for number, offsets in bounds.items()}
         holders = {each.holder for state in states.values() for each in state.unfinished.values()}

@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import confluent_kafka as kafka  # pyright: ignore[reportMissingImports]
@@ -34,7 +35,8 @@ _WINDOW = 2000
 _REPLICAS = 3
 _UNUSED_S = 90.0
 """Longer than the usual interval between two requests for metrics."""
-_FIRST_WAITS_S = (0.25, 0.25, 0.5)
+_FIRST_WAITS = (0.05, 0.1, 0.25, 0.6)
+"""Fractions of the timeout."""
 _SOON_OVER = {
     KafkaError.COORDINATOR_LOAD_IN_PROGRESS,
     KafkaError.COORDINATOR_NOT_AVAILABLE,
@@ -181,14 +183,21 @@ class KafkaCluster:
             raise topic_denied(topic, *missing)
 
     def require_groups(self, topic: str) -> None:
-        """Raise QueueDenied unless the user may see a topic's group, and those that start with its name."""
-        for group in (self.config.group_of(topic), self.config.listing_group_of(topic)):
-            self.commits(group, [TopicPartition(topic, 0)])
+        """Raise QueueDenied if the user has no right on the groups that start with that of a topic."""
+        with self.needing(topic, "Read"):
+            self._new_outsider(self.config.listing_group_of(topic), topic).close()
 
     def require_commits(self, topic: str) -> None:
         """Raise QueueDenied unless the user may also commit in a topic's groups."""
-        self.require_groups(topic)
         self.commit(self.config.listing_group_of(topic), [TopicPartition(topic, 0, 0)])
+
+    def require_creation(self, topic: str) -> None:
+        """Raise QueueDenied if the user may not create a topic. Creates nothing."""
+        try:
+            self._ask(partial(self._admin.create_topics, validate_only=True), NewTopic(topic, 1))
+        except KafkaException as exc:
+            if error_code(exc) in _TOPIC_DENIED:  # other errors may not apply to the real settings
+                raise creation_denied(topic) from exc
 
     # ---------------------------------------------------------------- topics
 
@@ -224,7 +233,7 @@ class KafkaCluster:
             code = error_code(exc)
             if code in _TOPIC_DENIED:
                 self.require(topic, "Read", "Write")  # it may exist, and be hidden from this user
-                raise creation_denied(topic, "the user lacks the right Create") from exc
+                raise creation_denied(topic) from exc
             if code in _NOT_CREATED:
                 raise creation_denied(topic, exc.args[0].str()) from exc
             if code != KafkaError.TOPIC_ALREADY_EXISTS:
@@ -315,34 +324,28 @@ class KafkaCluster:
             now = time.monotonic()
             for name in [name for name, (_, used_at) in self._outsiders.items() if now - used_at > _UNUSED_S]:
                 self._outsiders.pop(name)[0].close()
-            consumer = self._outsiders[group][0] if group in self._outsiders else self._new_outsider(group, topic)
-            self._outsiders[group] = (consumer, now)
-            self._raise_denial(group, consumer)
+            consumer = self._outsiders.pop(group)[0] if group in self._outsiders else self._new_outsider(group, topic)
+            _close_if_denied(consumer)
             try:
                 answer: list[TopicPartition] = self._retrying(lambda: checked(request(consumer)))
-            except KafkaException:
-                self._raise_denial(group, consumer)
+            except Exception:
+                _close_if_denied(consumer)
+                self._outsiders[group] = (consumer, now)
                 raise
+            self._outsiders[group] = (consumer, now)
             return answer
 
     def _new_outsider(self, group: str, topic: str) -> kafka.Consumer:
+        """Return a consumer that does not join its group. Raises KafkaException if that is denied."""
         limits = dict.fromkeys(("session.timeout.ms", "socket.timeout.ms"), int(self.timeout_s * 1000) + 1500)
         consumer = kafka.Consumer({**self.config.consumer(topic), **limits, "group.id": group})
         # A request about a denied group only times out, so the first ones are short.
-        for wait_s in _FIRST_WAITS_S:
+        for fraction in _FIRST_WAITS:
             with suppress(KafkaException):
-                consumer.committed([TopicPartition(topic, 0)], timeout=wait_s)
+                consumer.committed([TopicPartition(topic, 0)], timeout=fraction * self.timeout_s)
                 break
-            self._raise_denial(group, consumer)
+            _close_if_denied(consumer)
         return consumer
-
-    def _raise_denial(self, group: str, consumer: kafka.Consumer) -> None:
-        """Discard the errors that a consumer keeps in memory, but raise KafkaException if its group was denied."""
-        while (event := consumer.poll(0)) is not None:
-            if _is_group_denial(event):
-                self._outsiders.pop(group, None)  # a consumer reports this only once
-                consumer.close()
-                raise KafkaException(event.error())
 
     def commits(self, group: str, partitions: list[TopicPartition]) -> list[TopicPartition]:
         """Return a group's commits in partitions of one topic. The offset is negative where there is none."""
@@ -465,6 +468,14 @@ class KafkaCluster:
 def _is_group_denial(event: kafka.Message) -> bool:
     error = event.error()
     return error is not None and error.code() == KafkaError.GROUP_AUTHORIZATION_FAILED
+
+
+def _close_if_denied(consumer: kafka.Consumer) -> None:
+    """Discard the errors that a consumer keeps. If its group was denied, which it reports once, close it and raise."""
+    while (event := consumer.poll(0)) is not None:
+        if _is_group_denial(event):
+            consumer.close()
+            raise KafkaException(event.error())
 
 
 def position_of(record: kafka.Message) -> tuple[int, int]:

@@ -341,6 +341,9 @@ class Member:
         self._returned.clear()
         for number, owned in self._owned.items():
             owned.progress.is_restored = False
+            if not self._fresh and owned.progress.next < owned.expected:
+                owned.progress.next = owned.expected  # the marker of a transaction would count as lag
+                changed.add(number)
             finished: list[int] = []
             for span in owned.progress.unfinished.spans:
                 if span.holder != self._id:
