@@ -218,7 +218,7 @@ def test_the_printed_rights_are_enough(tenant, options):
     failed = site.task("touch", "missing/file").delay()
     eventually(lambda: site.app.operations.failures.find(failed.id), WAIT_S)
     (site.folder / "missing").mkdir()
-    output_of(site, "failures", "retry", failed.id)
+    output_of(site, "retry", failed.id)
     eventually(failed.successful, WAIT_S)
 
     unknown = site.task("of_the_next_release").delay()
@@ -258,7 +258,7 @@ def test_a_missing_right_is_named_and_no_task_is_lost(tenant, name, right):
 
     tenant.owner.grant(tenant.acl(name, right))
     if (name, right) == ("q", "Write"):
-        output_of(site, "failures", "retry", workflow.parent.id)
+        output_of(site, "retry", workflow.parent.id)
     eventually(lambda: workflow.result == 7, WAIT_S)
     eventually(lambda: counts(observer) == {"delayed": 1, "dead": 1, "parked": 1}, WAIT_S)
     assert sorted(site.steps()) == ["+last", "+rejected", "-last"]
@@ -362,3 +362,21 @@ def test_transactions_leave_no_false_count_lag_or_warning(tenant, caplog):
         assert not counts(broker)
         eventually(lambda: not broker.take(["q"], 1, 0.1) and reader.committed([partition])[0].offset == 7, 20)
     assert "are gone" not in caplog.text
+
+    producer.begin_transaction()
+    producer.produce(topic, task)
+    producer.commit_transaction(WAIT_S)
+    eventually(lambda: counts(broker) == {"ready": 1}, WAIT_S)
+    broker.publish([message(f"m{number}") for number in range(1099)])
+    assert [(each.ready, each.is_estimate) for each in broker.admin.depth(["q"])] == [(1100, True)]
+
+
+def test_a_count_asks_for_all_partitions_at_once(tenant, capfd):
+    broker = tenant.broker(
+        password=None, num_partitions=12, kafka_consumer_config={"debug": "protocol", "log_level": 7}
+    )
+    broker.publish([message(f"m{number}") for number in range(100)])
+    counts(broker)  # waits until each partition has a leader
+    capfd.readouterr()
+    assert counts(broker) == {"ready": 100}
+    assert capfd.readouterr().err.count("Sent ListOffsetsRequest") == 2
