@@ -9,6 +9,7 @@ import pytest
 
 from adapters import harness
 from celeriac.adapters.base.errors import StoreLoginRefused, StoreRejected
+from celeriac.adapters.kafka.config import DELAYED_SUFFIX
 from celeriac.model.message import Ack, Bury, Message, Settlement
 from support.servers import catalog
 from support.servers.catalog import kafka
@@ -77,9 +78,10 @@ def connect(tmp_path):
     given = SYSTEM.fresh(tmp_path) | {"worker_lease_s": 120, "task_default_queue": "q"}
     with ExitStack() as stack:
 
-        def connect(**more):
+        def connect(state_backend=None, **more):
             options = given["broker_transport_options"] | {"num_partitions": 1} | more
-            broker = stack.enter_context(closing(SYSTEM.adapter(given | {"broker_transport_options": options})))
+            own = {"broker_transport_options": options, "state_backend": state_backend}
+            broker = stack.enter_context(closing(SYSTEM.adapter(given | own)))
             broker.open()
             return broker
 
@@ -139,8 +141,9 @@ def test_a_busy_worker_passes_on_its_partition_and_keeps_its_task_and_its_countd
 
 
 @pytest.mark.parametrize("delayed_each", [3, 5000], ids=["many scattered countdowns", "a long finished run"])
-def test_a_successor_repeats_no_finished_task_and_receives_every_countdown(connect, delayed_each):
-    first = connect()
+@pytest.mark.parametrize("delay_topics", [True, False])
+def test_a_successor_repeats_no_finished_task_and_receives_every_countdown(connect, delayed_each, delay_topics):
+    first = connect(delay_topics=delay_topics)
     draw = random.Random(1)
     later = time.time() + 3600
     sent = [message(f"m{n}", eta_at=None if n and draw.randrange(delayed_each) else later) for n in range(12_000)]
@@ -158,6 +161,144 @@ def test_a_successor_repeats_no_finished_task_and_receives_every_countdown(conne
     second = connect()
     assert ids(take(second, 1)) == [held.message.id]
     assert second.admin.purge("q") == delayed
+
+
+def members(topic):
+    admin = admin_client()
+    (answer,) = admin.describe_consumer_groups([f"{topic}-consumer-group"]).values()
+    return {each.member_id for each in answer.result().members}
+
+
+def stored(topic):
+    """Return the offsets that the first partition has."""
+    from confluent_kafka import Consumer, TopicPartition
+
+    with closing(Consumer({"bootstrap.servers": f"127.0.0.1:{catalog.port_of('kafka')}", "group.id": "x"})) as reader:
+        return range(*reader.get_watermark_offsets(TopicPartition(topic, 0), 30))
+
+
+def forget_offsets(topic):
+    eventually(lambda: not members(topic), 30)
+    admin = admin_client()
+    (deleted,) = admin.delete_consumer_groups([f"{topic}-consumer-group"]).values()
+    deleted.result()
+
+
+def idle_until(broker, condition):
+    def step():
+        assert not broker.take(["q"], 1, 0.1)
+        return condition()
+
+    eventually(step, 30)
+
+
+def test_a_busy_worker_stays_in_its_group_while_nobody_wants_its_backlog(connect):
+    broker = connect(kafka_consumer_config={})
+    names = [f"m{number}" for number in range(3000)]
+    broker.publish([message(name) for name in names])
+    got = take(broker, 1)
+    before = members(connect.topic)
+    member = broker._members[connect.topic]
+    with member._lock:  # as after minutes of long tasks
+        eventually(lambda: member._poll(1100) or len(member._fresh) >= 1100)
+    time.sleep(4)
+    assert members(connect.topic) == before != set()
+    assert ids(got + take(broker, 2999)) == names
+
+
+def test_a_countdown_leaves_no_lag_outlasts_its_worker_and_is_deleted_when_done(connect):
+    first = connect()
+    first.publish([message("start")])
+    ack(first, take(first, 1))
+    due_at = time.time() + 20
+    first.publish([message("countdown", eta_at=due_at), message("behind")])
+    ack(first, take(first, 1))
+    assert committed(connect.topic) == [3]
+    assert [(each.queue, each.ready, each.delayed) for each in first.admin.depth()] == [("q", 0, 1)]
+    first.close()
+    second = connect()
+    eventually(lambda: second.admin.depth(["q"])[0].ready == 1, 60)
+    assert time.time() >= due_at
+    assert ids(second.admin.peek("q", 5)) == ["countdown"]
+    (got,) = take(second, 1)
+    assert (got.message.id, got.redelivered) == ("countdown", False)
+    ack(second, [got])
+    second.close()
+    assert not stored(connect.topic + DELAYED_SUFFIX)
+
+
+@pytest.mark.parametrize("delay_topics", [True, False])
+def test_countdowns_in_any_order_run_once_through_a_rebalance_and_a_stop(connect, delay_topics):
+    first, second = (connect(delay_topics=delay_topics, num_partitions=2, kafka_consumer_config={}) for _ in range(2))
+    draw = random.Random(1)
+    sent = [message(f"m{number}", eta_at=time.time() + draw.uniform(15, 21)) for number in range(6000)]
+    first.publish([*sent, message("start")])
+    done = []
+
+    def work(brokers):
+        for broker in brokers * 5:
+            got = broker.take(["q"], 50, 0.01)
+            assert all((each.message.eta_at or 0) <= time.time() for each in got)
+            ack(broker, got)
+            done.extend(ids(got))
+        return len(done)
+
+    eventually(lambda: work([first]) > 1, 60)
+    eventually(lambda: work([first, second]) > 4000, 120)
+    first.close()
+    eventually(lambda: work([second]) > len(sent), 120)
+    assert sorted(done) == sorted(["start", *(each.id for each in sent)])
+    (depth,) = second.admin.depth(["q"])
+    assert (depth.ready, depth.delayed, depth.claimed) == (0, 0, 0)
+
+
+def test_a_worker_without_delay_topics_returns_their_countdowns_to_the_queue(connect):
+    first = connect()
+    first.publish([message("a", eta_at=time.time() + 3600)])
+    idle_until(first, lambda: first._undelivered)
+    first.close()
+    assert len(stored(connect.topic + DELAYED_SUFFIX)) == 1
+    second = connect(delay_topics=False)
+    idle_until(second, lambda: second._undelivered)
+    second.close()
+    assert (len(stored(connect.topic + DELAYED_SUFFIX)), len(stored(connect.topic))) == (0, 2)
+
+
+def test_a_countdown_beyond_the_retention_goes_to_the_delay_topic_or_is_warned_of(connect, caplog):
+    warning = "longer than retention.ms (3600 s)"
+    worker = connect(topic_config={"retention.ms": 3_600_000})
+    worker.publish([message("within", eta_at=time.time() + 3000)])
+    assert warning not in caplog.text
+    worker.publish([message("beyond", eta_at=time.time() + 4000)])
+    assert warning in caplog.text
+    idle_until(worker, lambda: committed(connect.topic) == [2])
+    caplog.clear()
+    connect().publish([message("direct", eta_at=time.time() + 10**8)])
+    assert "longer than" not in caplog.text
+    assert (len(stored(connect.topic)), len(stored(connect.topic + DELAYED_SUFFIX))) == (2, 3)
+
+
+@pytest.mark.parametrize("is_replaced", [False, True], ids=["expired offsets", "a new topic of the same name"])
+def test_the_copy_of_the_offsets_skips_exactly_the_finished_tasks(connect, tmp_path, is_replaced):
+    state = f"sqlite:///{tmp_path}/state.db"
+    first = connect(state)
+    assert "offsets.retention.minutes" in "".join(connect().notices())
+    assert "offsets.retention.minutes" not in "".join(first.notices())
+    first.publish([message(name) for name in "abcd"])
+    ack(first, take(first, 3)[::2])
+    first.extend([], 0.1)
+    first.close()
+    forget_offsets(connect.topic)
+    second = connect(state)
+    expected = ["b", "d"]
+    if is_replaced:
+        admin = admin_client()
+        admin.delete_topics([connect.topic])[connect.topic].result()
+        eventually(lambda: connect.topic not in admin.list_topics(timeout=30).topics, 30)
+        expected = list("vwxyz")
+        second.publish([message(name) for name in expected])
+    eventually(lambda: second.admin.depth(["q"])[0].ready == len(expected))
+    assert sorted(ids(take(second, len(expected)))) == expected
 
 
 def test_sends_to_new_topics_are_stored_once(connect):

@@ -28,7 +28,7 @@ def sending(stage):
     def send():
         for number in itertools.count():
             with suppress(OperationalError):  # the task may or may not run
-                stage.task("step", f"t{number}", 0.02).apply_async(countdown=None if number % 10 else 5)
+                stage.task("step", f"t{number}", 0.02).apply_async(countdown=None if number % 10 else 5 + number % 20)
                 confirmed.append(f"t{number}")
             if stop.wait(0.03):
                 return
@@ -109,3 +109,21 @@ def test_no_task_is_lost_to_rebalances_killed_workers_or_killed_leaders(tmp_path
             assert long.get(WAIT_S) == "gate"
             eventually(lambda: {f"-{name}" for name in confirmed} <= set(stage.steps()), WAIT_S)
             print(f"{len(confirmed)} tasks; the long task started {len(starts.read_text().split())} times")
+
+
+def test_workers_with_a_backlog_of_slow_tasks_pause_for_under_a_second(tmp_path):
+    SYSTEM.require()
+    with kafka.cluster(1) as (node,):
+        settings = {"broker_url": f"kafka://127.0.0.1:{node.run.port}", "worker_lease_s": 30}
+        with harness.staged(tmp_path, **settings) as stage:
+            for number in range(100):
+                stage.task("step", f"t{number}", 5).delay()
+            for name in "ab":
+                stage.begin("celeriac", "-c", "1", "-n", name)
+
+            def time_of_start(count):
+                eventually(lambda: sum(step[0] == "+" for step in stage.steps()) >= count, WAIT_S)
+                return time.monotonic()
+
+            began = time_of_start(4)
+            assert time_of_start(4 + 2 * 4) - began < 4 * (5 + 1)
