@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from celeriac.adapters.base.broker import BaseBroker
 from celeriac.model.facts import Durability
 from celeriac.model.message import Depth, Message
+from celeriac.wire.envelope import Envelope
 
 _RECEIVE_S_MAX = 1.0
 
@@ -67,6 +68,8 @@ class Received(NamedTuple):
     data: bytes
     deliveries: int = 1
     """How often the stored message has been received, including now. If only a redelivery flag is known, 1 or 2."""
+    envelope: Envelope | None = None
+    """The decoded `data`, if the adapter had to read it."""
 
 
 def receive_in_batches(

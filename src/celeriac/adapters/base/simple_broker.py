@@ -363,7 +363,9 @@ class SimpleBroker(QueueHooks):
 
     def _admit(self, queue: str, source: str, received: Received, lease_until: float) -> bool:
         """Keep a received message for delivery, or postpone it. Return whether it is due."""
-        envelope = decode_envelope(received.data, queue)
+        envelope = received.envelope
+        if envelope is None or source != queue:  # the adapter knows only the name of the priority level
+            envelope = decode_envelope(received.data, queue)
         lost = received.deliveries - 1
         due_at = envelope.message.eta_at or 0.0
         is_due = due_at <= time.time()

@@ -10,7 +10,7 @@ import random
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from typing import Any
@@ -282,44 +282,35 @@ class KafkaBroker(SimpleBroker):
         if queue in _LETTERS:
             self._current().require(self._config.topic_of(queue), "Write", "Delete")  # or the search could not end
             return self._receive_alone(queue, limit, lease_s)
-        due_times: dict[bytes, float] = {}
-
-        def is_delayed(data: bytes) -> bool:
-            due_at = _due_at(data)
-            delay_s = due_at - time.time()
-            if delay_s > SHORT_DELAY_S:
-                due_times[data] = due_at
-            return delay_s > 0
-
-        got = self._receive_shared(queue, limit, lease_s, is_delayed)
-        # From here on nothing raises, because these records are claimed.
-        if due_times:
-            got = self._move_countdowns(queue, got, due_times)
+        # Only the first step may raise, because the others would leave claimed records behind.
+        got = self._receive_shared(queue, limit, lease_s)
+        got = self._move_countdowns(queue, got)
         if time.monotonic() >= self._delays_poll_at.get(queue, 0.0):
             got += self._receive_countdowns(queue, max(1, limit - len(got)), lease_s)
         return got
 
-    def _receive_shared(
-        self, queue: str, limit: int, lease_s: float, is_delayed: Callable[[bytes], bool]
-    ) -> list[Received]:
+    def _receive_shared(self, queue: str, limit: int, lease_s: float) -> list[Received]:
         with self._consuming(queue) as member:
             if queue not in self._inspected:
                 for risk in self._risks(queue):
                     log.warning("%s", risk, extra={"action": "broker_notice"})
-            return member.receive(limit, lease_s, is_delayed)
+            return member.receive(limit, lease_s, queue.removesuffix(DELAYED_SUFFIX))
 
-    def _move_countdowns(self, queue: str, got: list[Received], due_times: Mapping[bytes, float]) -> list[Received]:
-        """Move the records that have one of these values to the delay topic, and return those that stay."""
+    def _move_countdowns(self, queue: str, got: list[Received]) -> list[Received]:
+        """Move the records with long countdowns to the delay topic, and return those that stay."""
+        soon_at = time.time() + SHORT_DELAY_S
+        delayed = [each for each in got if _due_at(each) > soon_at]
+        if not delayed:
+            return got
         topic = self._config.topic_of(queue)
-        delayed = [each for each in got if each.data in due_times]
         try:
-            if not self._delays.store(topic, [(due_times[each.data], each.data) for each in delayed]):
+            if not self._delays.store(topic, [(_due_at(each), each.data) for each in delayed]):
                 return got
             self._ack(queue, [each.handle for each in delayed])
         except FAILURES as exc:
             self._delays.avoid(topic, exc)
             return got
-        return [each for each in got if each.data not in due_times]
+        return [each for each in got if _due_at(each) <= soon_at]
 
     def _receive_countdowns(self, queue: str, limit: int, lease_s: float) -> list[Received]:
         """Claim records of the delay topic, if there is one. Its failures do not hold up the queue."""
@@ -328,7 +319,7 @@ class KafkaBroker(SimpleBroker):
         pause_s = _DELAYS_POLL_S
         try:
             if topic + DELAYED_SUFFIX in self._members or self._delays.exists(topic):
-                got = self._receive_shared(queue + DELAYED_SUFFIX, limit, lease_s, _is_delayed)
+                got = self._receive_shared(queue + DELAYED_SUFFIX, limit, lease_s)
         except FAILURES as exc:
             pause_s = _DENIED_S
             self._delays.warn_once("the countdowns of Kafka topic %s wait until they can be read: %s", topic, exc)
@@ -544,12 +535,13 @@ def _by_source(queue: str, handles: Iterable[RecordHandle]) -> dict[str, list[Re
     return divided
 
 
-def _due_at(data: bytes) -> float:
-    return decode_envelope(data, "").message.eta_at or 0.0
+def _due_at(record: Received) -> float:
+    assert record.envelope is not None
+    return record.envelope.message.eta_at or 0.0
 
 
 def _is_delayed(data: bytes) -> bool:
-    return _due_at(data) > time.time()
+    return (decode_envelope(data, "").message.eta_at or 0.0) > time.time()
 
 
 def _risky_settings(settings: Mapping[str, str], replicas: int, holds_delays: bool) -> Iterator[tuple[str, str]]:

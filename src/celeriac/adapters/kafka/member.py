@@ -27,6 +27,7 @@ from celeriac.adapters.base.queues import Received
 from celeriac.adapters.kafka.cluster import SEEK_RECORDS, KafkaCluster, checked, error_code, log, position_of
 from celeriac.adapters.kafka.config import DELAYED_SUFFIX
 from celeriac.adapters.kafka.progress import PartitionState, Report, Span, Unfinished, spans_of
+from celeriac.wire.envelope import decode_envelope
 
 _TICK_S = 0.1
 _REVIEW_S = 0.25
@@ -242,12 +243,15 @@ class Member:
 
     # ---------------------------------------------------------------- receiving
 
-    def receive(self, limit: int, lease_s: float, is_delayed: Callable[[bytes], bool] | None = None) -> list[Received]:
-        """Claim up to `limit` of the records that have been fetched, and the delayed ones before them."""
+    def receive(self, limit: int, lease_s: float, queue: str | None = None) -> list[Received]:
+        """Claim up to `limit` of the records that have been fetched.
+
+        With the name of their `queue`, they are decoded, and the delayed ones do not count towards the limit.
+        """
         with self._lock:
             try:
                 self._prepare(limit + _LOOKAHEAD)
-                got = self._claim(limit, lease_s, is_delayed)
+                got = self._claim(limit, lease_s, queue)
             except FAILURES as exc:
                 # Joining again restores the committed state, whatever this step has left behind.
                 self.leave()
@@ -381,7 +385,7 @@ class Member:
                 self._returned.append((number, offset))
         return finished
 
-    def _claim(self, limit: int, lease_s: float, is_delayed: Callable[[bytes], bool] | None) -> list[Received]:
+    def _claim(self, limit: int, lease_s: float, queue: str | None) -> list[Received]:
         got: list[Received] = []
         due = 0
         while due < limit and len(got) - due < _LOOKAHEAD and (self._returned or self._fresh):
@@ -397,11 +401,12 @@ class Member:
                 owned.progress.next = offset + 1
                 owned.values[offset] = value
             owned.progress.unfinished[offset] = Unfinished(deliveries, self._id)
-            is_due = is_delayed is None or not is_delayed(owned.values[offset])
+            envelope = None if queue is None else decode_envelope(owned.values[offset], queue)
+            is_due = envelope is None or (envelope.message.eta_at or 0.0) <= time.time()
             due += is_due
             # A delayed task cannot have run, so its earlier deliveries do not count.
             handle = RecordHandle(number, offset, deliveries, self._topic)
-            got.append(Received(handle, owned.values[offset], deliveries if is_due else 1))
+            got.append(Received(handle, owned.values[offset], deliveries if is_due else 1, envelope))
         self._commit({each.handle.partition for each in got})
         self._claims.update(dict.fromkeys((each.handle for each in got), time.time() + lease_s))
         return got

@@ -98,7 +98,9 @@ class Tenant(Site):
         with never_rerun():
             eventually(have_succeeded, WAIT_S)
             assert [result.get(WAIT_S) for result, _ in self.values] == [value for _, value in self.values]
-            eventually(lambda: {each.message.id for each in self.app.operations.dead_letters.list()} == self.letters, WAIT_S)
+            eventually(
+                lambda: {each.message.id for each in self.app.operations.dead_letters.list()} == self.letters, WAIT_S
+            )
 
 
 @pytest.fixture(scope="module")
