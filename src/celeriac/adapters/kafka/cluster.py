@@ -21,7 +21,7 @@ from celeriac.adapters.base.errors import StoreLoginRefused, StoreRejected, Stor
 from celeriac.adapters.base.state import StateStore
 from celeriac.adapters.kafka.checkpoints import Checkpoints
 from celeriac.adapters.kafka.config import KafkaConfig
-from celeriac.adapters.kafka.progress import PartitionState, Report
+from celeriac.adapters.kafka.progress import Demand, PartitionState, Report
 from celeriac.adapters.kafka.rights import creation_denied, group_denied, topic_denied
 from celeriac.runtime.batches import batched
 
@@ -396,6 +396,15 @@ class KafkaCluster:
         """Replace a member's reports in some partitions."""
         commits = [TopicPartition(topic, partition, 0, report.encode()) for partition, report in reports.items()]
         self.commit(self._reports_group(topic, holder), commits)
+
+    def demand(self, topic: str) -> Demand:
+        """Return the last announcement of a topic's members."""
+        (commit,) = self.commits(self._reports_group(topic, "demand"), [TopicPartition(topic, 0)])
+        return Demand.decode(commit.metadata)
+
+    def announce(self, topic: str, demand: Demand) -> None:
+        """Replace that announcement."""
+        self.commit(self._reports_group(topic, "demand"), [TopicPartition(topic, 0, 0, demand.encode())])
 
     def _reports_group(self, topic: str, holder: str) -> str:
         return f"{self.config.group_of(topic)}.{holder}"

@@ -26,7 +26,7 @@ from celeriac.adapters.base.errors import STORE_ERRORS
 from celeriac.adapters.base.queues import Received
 from celeriac.adapters.kafka.cluster import SEEK_RECORDS, KafkaCluster, checked, error_code, log, position_of
 from celeriac.adapters.kafka.config import DELAYED_SUFFIX
-from celeriac.adapters.kafka.progress import PartitionState, Report, Span, Unfinished, spans_of
+from celeriac.adapters.kafka.progress import Demand, PartitionState, Report, Span, Unfinished, spans_of
 from celeriac.wire.envelope import decode_envelope
 
 _TICK_S = 0.1
@@ -37,8 +37,10 @@ _BUFFERED_MAX = 1000
 """A member that has no demand polls one record in each tick, and pauses its partitions when it has this many."""
 _SPANS_MAX = 200
 """Well below the number that fits into the metadata of a commit."""
+_BUSY_S_MIN = 0.5
+"""After this long without demand, waiting records are left to a member that has no partition."""
 _BUSY_S = 2.0
-"""After this long without demand, waiting records are left to an idle member."""
+"""After this long, they are left to any idle member. Each rebalance interrupts the whole group."""
 _LONG_BUSY_S = 30.0
 """After this long, they are also left to a member that is working on a backlog of its own."""
 _BUSY_S_MAX = 300.0
@@ -46,8 +48,6 @@ _BUSY_S_MAX = 300.0
 _ANNOUNCE_S = 2.0
 _FIRST_FETCH_S = 0.5
 """For this long after an assignment, a member that has no records may just not have fetched them."""
-_DEMAND = "demand"
-"""The holder of the report that all members overwrite to announce demand. It holds nothing if its writer was idle."""
 _STANDBY_S = 10.0
 FAILURES = (KafkaException, TimeoutError, *STORE_ERRORS)
 _NOT_THE_OWNER = {
@@ -118,9 +118,9 @@ class Member:
         self._paused: list[TopicPartition] = []
         self._asked_at = 0.0
         self._announce_at = math.inf
-        self._own_demand: Report | None = None
+        self._own_demand: Demand | None = None
         """The announcement that the thread is to write."""
-        self._seen_demand: Report | None = None
+        self._seen_demand: Demand | None = None
         """The last announcement that was read since this member became busy."""
         self._standby_warning_at: float | None = None
         self._has_warned = topic.endswith(DELAYED_SUFFIX)  # the warning about its queue is enough
@@ -160,8 +160,8 @@ class Member:
         demand, self._own_demand = self._own_demand, None
         try:
             if demand is not None:
-                self._cluster.write_reports(self._topic, _DEMAND, {0: demand})
-            if self._owned and self._busy_s() > _BUSY_S:
+                self._cluster.announce(self._topic, demand)
+            if self._owned and self._busy_s() > _BUSY_S_MIN:
                 self._make_way()
         except FAILURES as exc:  # tasks still run
             if error_code(exc) not in _NOT_THE_OWNER:
@@ -179,14 +179,14 @@ class Member:
             if self._busy_s() > _BUSY_S_MAX:
                 self.leave()
                 return
-        demand = self._cluster.reports(self._topic, _DEMAND, [0])[0]
+        demand = self._cluster.demand(self._topic)
         with self._lock:
-            if self._busy_s() <= _BUSY_S:
+            if self._busy_s() <= _BUSY_S_MIN:
                 return
             # Only a change shows that the writer has demand now, whatever its clock says.
             is_new = self._seen_demand not in {None, demand}
             self._seen_demand = demand
-            if is_new and (not demand.held or self._busy_s() > _LONG_BUSY_S):
+            if is_new and self._busy_s() > demand.busy_s:
                 self.leave()
 
     def _is_alone(self) -> bool:
@@ -194,9 +194,15 @@ class Member:
         return 1 < self._partitions == len(self._owned)
 
     def _note_demand(self, got: Sequence[Received]) -> None:
-        if self._asked_at >= self._announce_at and not self._is_alone():
-            self._announce_at = self._asked_at + _ANNOUNCE_S
-            self._own_demand = Report(time.time(), held=frozenset(each.handle.offset for each in got[:1]))
+        now = self._asked_at
+        if now < self._announce_at or self._is_alone():
+            return
+        is_newly_without_partition = self._standby_warning_at is not None and now < self._standby_warning_at
+        self._announce_at = now + (_REVIEW_S if is_newly_without_partition else _ANNOUNCE_S)
+        if self._owned:
+            self._own_demand = Demand(time.time(), _LONG_BUSY_S if got else _BUSY_S)
+        else:
+            self._own_demand = Demand(time.time(), _BUSY_S_MIN)
 
     def _resume(self) -> None:
         paused, self._paused = self._paused, []

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import base64
 import bisect
+import math
 import zlib
 from collections.abc import Iterable, Iterator, MutableMapping
 from dataclasses import dataclass, field
@@ -155,6 +156,23 @@ class Report(NamedTuple):
             longer = max(held, finished, key=len)
             del longer[len(longer) * 3 // 4 :]
         return text
+
+
+class Demand(NamedTuple):
+    """A member's announcement that it wants records. All members of a group overwrite the same one."""
+
+    sent_at: float = 0.0
+    busy_s: float = math.inf
+    """A member that has been busy for this long should leave its partitions."""
+
+    @classmethod
+    def decode(cls, metadata: str | None) -> Demand:
+        """Return the announcement in a commit, or one that asks for nothing."""
+        return _unpack(metadata, cls) or cls()
+
+    def encode(self) -> str:
+        """Return the metadata."""
+        return _pack(self)
 
 
 def spans_of(offsets: Iterable[int]) -> list[Span]:
