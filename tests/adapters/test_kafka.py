@@ -317,6 +317,14 @@ def test_queues_are_listed_to_another_process_without_the_other_topics(connect):
     assert [(each.queue, each.ready, each.delayed) for each in connect().admin.depth()] == [("mail/é", 1, 1)]
 
 
+def test_a_count_creates_no_topic(connect):
+    broker = connect(kafka_common_config={"allow.auto.create.topics": True})
+    assert [each.ready for each in broker.admin.depth(["absent"])] == [0]
+    broker.publish([message("a")])  # the server creates topics in order
+    topics = admin_client().list_topics(timeout=30).topics
+    assert [each for each in topics if each.startswith(connect.topic[:-1])] == [connect.topic]
+
+
 def test_a_queue_that_has_workers_is_not_purged(connect):
     worker = connect()
     worker.publish([message("a"), message("b")])

@@ -201,10 +201,10 @@ class KafkaCluster:
 
     # ---------------------------------------------------------------- topics
 
-    def metadata(self) -> Any:
-        """Return the servers and the topics."""
+    def metadata(self, topic: str | None = None) -> Any:
+        """Return the servers, and one topic or all that the user may see."""
         try:
-            return self._admin.list_topics(timeout=self.timeout_s)
+            return self._admin.list_topics(topic, timeout=self.timeout_s)
         except KafkaException as exc:
             # The exception only says that no server answered.
             self._admin.poll(0)
@@ -217,7 +217,7 @@ class KafkaCluster:
 
     def partitions(self, topic: str) -> list[int]:
         """Return the partitions of a topic, or none if it does not exist or the user has no right on it."""
-        # Asking about a single topic could make the server create it.
+        # Workers repeat this, and the server would log each question about a single topic that it denies.
         found = self.metadata().topics.get(topic)
         return sorted(found.partitions) if found else []
 
@@ -411,7 +411,7 @@ class KafkaCluster:
 
     def bounds(self, topic: str) -> dict[int, range]:
         """Return the offsets that each partition has, with two requests to each server."""
-        partitions = self.partitions(topic)
+        partitions = sorted(self.metadata(topic).topics[topic].partitions)
         if not partitions:
             return {}
         starts = self._offsets_at(topic, partitions, kafka.OFFSET_BEGINNING)

@@ -82,8 +82,8 @@ class KafkaConfig:
         return {**defaults, **self._common, **self._given[role]}
 
     def admin(self) -> dict[str, Any]:
-        """Return the settings of the administration client."""
-        return self._merged("admin", {})
+        """Return the settings of the administration client, whose questions about a topic must not create it."""
+        return self._merged("admin", {}) | {"allow.auto.create.topics": False}
 
     def producer(self, timeout_s: float) -> dict[str, Any]:
         """Return the settings of a producer that gives up on a message after `timeout_s` seconds."""
