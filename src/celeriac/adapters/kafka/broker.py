@@ -6,57 +6,68 @@ As in Celery, a queue is a topic, a record's value is the JSON envelope, and wor
 from __future__ import annotations
 
 import ctypes
-import itertools
+import random
 import threading
 import time
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
 from typing import Any
 
 from confluent_kafka import KafkaError, KafkaException, TopicPartition  # pyright: ignore[reportMissingImports]
 
 from celeriac.adapters.base.dead_letters import DEAD_QUEUE, PARKED_QUEUE
-from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.base.errors import QueueDenied, StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.base.held import HeldMessage
 from celeriac.adapters.base.queues import QueueItem, Received, Traits
 from celeriac.adapters.base.simple_broker import SimpleBroker
 from celeriac.adapters.kafka.cluster import KafkaCluster, error_code, log
-from celeriac.adapters.kafka.config import GROUP_SUFFIX, KafkaConfig
-from celeriac.adapters.kafka.member import Member
-from celeriac.adapters.kafka.progress import Report
+from celeriac.adapters.kafka.config import DELAYED_SUFFIX, NO_EXPIRY, SIZE_SETTING, KafkaConfig
+from celeriac.adapters.kafka.delays import SHORT_DELAY_S, DelayTopics
+from celeriac.adapters.kafka.member import FAILURES, Member, RecordHandle
+from celeriac.adapters.kafka.progress import PartitionState, Report
+from celeriac.adapters.kafka.rights import needed_topics, requirements_of
 from celeriac.model.errors import CeleriacError
-from celeriac.model.message import Depth
+from celeriac.model.message import Depth, Receipt
+from celeriac.model.requirements import BrokerUsage, Requirements, Resource
 from celeriac.wire.envelope import decode_envelope
 
 _LETTERS = (DEAD_QUEUE, PARKED_QUEUE)
-_LETTER_SETTINGS = {"cleanup.policy": "delete", "retention.ms": "-1", "retention.bytes": "-1"}
-_INDEX_GROUP = "celeriac-queues"
-"""A group without members. Its commits name the topics that were created as queues."""
+_CHECKS_AT_ONCE = 8
+"""Checking a group takes a connection of its own."""
+_DENIED_S = 5.0
+"""The time after which the server is asked again about a topic that could not be consumed."""
 _RECORD_OVERHEAD_BYTES = 1024
 _JOIN_S = 10.0
 """By default, a server makes the first member of a group wait for 3 s, and waits 6 s or more for a dead one."""
 _POLL_S = 0.02
 _COUNTED_MAX = 1000
 """The number of messages of a queue that are read to see whether they are delayed."""
+_DELAYS_COUNTED_MAX = 20_000
+"""The same for a delay topic that no worker has read."""
+_DELAYS_POLL_S = 0.2
+_GATHERED_MAX = 2000
+_RECORD_S = 5.0
+_RECORD_S_MAX = 3.0
+"""The least time between two copies of the commits, and the time for making them at a stop."""
+_OFFSETS_EXPIRE = (
+    "Kafka forgets which tasks have run when a queue has no worker for offsets.retention.minutes, by default a week, "
+    "and those that its topic retains then run again; set state_backend, which keeps a copy"
+)
 _RETENTION_MS_MIN = 7 * 86_400_000
 _ERRORS: dict[int | None, type[CeleriacError]] = {
     **dict.fromkeys(
         (
             KafkaError._INVALID_ARG,  # noqa: SLF001 - the driver marks its own codes with an underscore
-            KafkaError.TOPIC_AUTHORIZATION_FAILED,
-            KafkaError.GROUP_AUTHORIZATION_FAILED,
             KafkaError.CLUSTER_AUTHORIZATION_FAILED,
-            KafkaError.INVALID_REPLICATION_FACTOR,
-            KafkaError.INVALID_CONFIG,
             KafkaError.INVALID_SESSION_TIMEOUT,
             KafkaError.INCONSISTENT_GROUP_PROTOCOL,
             KafkaError.POLICY_VIOLATION,
         ),
         StoreMisconfigured,
     ),
-    **dict.fromkeys(
-        (KafkaError.MSG_SIZE_TOO_LARGE, KafkaError.INVALID_RECORD, KafkaError.TOPIC_EXCEPTION), StoreRejected
-    ),
+    KafkaError.TOPIC_EXCEPTION: StoreRejected,
 }
 
 
@@ -83,14 +94,21 @@ class KafkaBroker(SimpleBroker):
         self._joining = threading.Lock()
         self._existing: set[str] = set()
         self._inspected: set[str] = set()
+        self._delays = DelayTopics(self._current)
+        self._delays_poll_at: dict[str, float] = {}
+        self._record_at = 0.0
+        self._consumable: set[str] = set()
+        self._denials: dict[str, tuple[str, float]] = {}
+        """By topic, why it cannot be consumed, and the monotonic time until which that is assumed."""
 
     # ---------------------------------------------------------------- the connection
 
     def _connect(self) -> None:
-        self._cluster = KafkaCluster(self._config, self.timeout_s)
+        self._cluster = KafkaCluster(self._config, self.timeout_s, self._store)
         self._cluster.metadata()
 
     def _disconnect(self) -> None:
+        self._record_progress()
         with self._joining:
             clients = [*self._members.values(), self._cluster]
             self._members = {}
@@ -123,31 +141,48 @@ class KafkaBroker(SimpleBroker):
         topic = config.topic_of(queue)
         if topic not in self._existing:
             if queue in _LETTERS:
-                self._current().create(topic, 1, config.topic_config | _LETTER_SETTINGS)
+                self._current().create(topic, 1, config.topic_config | self._size_settings() | NO_EXPIRY)
+            elif queue.endswith(DELAYED_SUFFIX):
+                self._delays.create(topic.removesuffix(DELAYED_SUFFIX))
             elif self._current().create(topic, config.partitions, config.topic_config):
-                with suppress(KafkaException):  # the queue is then listed once it has had a worker
-                    self._current().commit(config.prefix + _INDEX_GROUP, [TopicPartition(topic, 0, 0)])
+                with suppress(KafkaException, QueueDenied):  # the queue is then listed once it has had a worker
+                    self._current().commit(config.listing_group_of(topic), [TopicPartition(topic, 0, 0)])
             self._existing.add(topic)
         return topic
+
+    def _size_settings(self) -> dict[str, str]:
+        """Return the settings with which a topic accepts the messages of all known queues."""
+        cluster = self._current()
+        topics = {*self._members, *map(self._config.topic_of, self._configured_queues())}
+        limits: list[int] = []
+        for topic in topics.intersection(cluster.metadata().topics):
+            try:
+                limits.append(int(cluster.settings(topic)[SIZE_SETTING]))
+            except (KafkaException, QueueDenied):
+                limits.append(self._config.message_bytes_max)
+        return {SIZE_SETTING: str(max(limits))} if limits else {}
 
     def _queues(self) -> Iterable[str]:
         # A cluster usually has other topics too.
         cluster = self._current()
-        topics = {group.removesuffix(GROUP_SUFFIX) for group in cluster.groups() if group.endswith(GROUP_SUFFIX)}
-        existing = [each for each in cluster.metadata().topics if each.startswith(self._config.topic_of(""))]
-        index = cluster.commits(self._config.prefix + _INDEX_GROUP, [TopicPartition(each, 0) for each in existing])
-        topics.update(each.topic for each in index if each.offset >= 0)
-        topics.update(map(self._config.topic_of, self._configured_queues()))
-        return [self._config.queue_of(each) for each in existing if each in topics]
+        config = self._config
+        groups = cluster.groups()
+        configured = set(map(config.topic_of, self._configured_queues()))
+        existing = [each for each in cluster.metadata().topics if each.startswith(config.topic_of(""))]
+        return [config.queue_of(each) for each in existing if each in configured or config.is_queue(each, groups)]
 
     def _configured_queues(self) -> Iterable[str]:
         entities = self.options.get("entities")
         return entities().names() if entities else ()
 
     def notices(self) -> Sequence[str]:
-        """Return the notices to log when a worker starts, with the settings of topics that can lose tasks."""
+        """Return the notices to log when a worker starts, with missing rights and settings that can lose tasks."""
         with self._calling():
-            risks = [risk for queue in self._configured_queues() for risk in self._risks(queue)]
+            queues = [queue + suffix for queue in self._configured_queues() for suffix in ("", DELAYED_SUFFIX)]
+            risks = [risk for queue in queues for risk in self._risks(queue)]
+            risks += [*self._missing_rights(), *self._small_topics()]
+        if self._store is None:
+            risks.append(_OFFSETS_EXPIRE)
         return [*super().notices(), *risks]
 
     def _risks(self, queue: str) -> Iterator[str]:
@@ -164,67 +199,212 @@ class KafkaBroker(SimpleBroker):
             )
         try:
             settings = self._current().settings(topic)
-        except KafkaException as exc:
+        except (KafkaException, QueueDenied) as exc:
             yield f"the settings of Kafka topic {topic} cannot be checked for the loss of tasks: {exc}"
             return
-        for setting, fix in _risky_settings(settings, replicas):
+        for setting, fix in _risky_settings(settings, replicas, holds_delays=queue.endswith(DELAYED_SUFFIX)):
             yield f"Kafka topic {topic} can lose tasks because of {setting}={settings[setting]}; {fix}"
+
+    def _small_topics(self) -> Iterator[str]:
+        cluster = self._current()
+        for topic in filter(cluster.partitions, map(self._config.topic_of, _LETTERS)):
+            with suppress(KafkaException, QueueDenied):  # a missing right has its own notice
+                limit = int(cluster.settings(topic)[SIZE_SETTING])
+                needed = int(self._size_settings().get(SIZE_SETTING, 0))
+                if limit < needed:
+                    yield f"Kafka topic {topic} cannot hold the largest tasks of the queues; set {SIZE_SETTING} to {needed}"
+
+    # ---------------------------------------------------------------- rights
+
+    def requirements(self, usage: BrokerUsage) -> Requirements:
+        """Return the topics and groups of an app, with the commands that create them and grant their rights."""
+        return requirements_of(self._config, self._needed_topics(usage.queues))
+
+    def _needed_topics(self, queues: Iterable[str]) -> list[Resource]:
+        return needed_topics(self._config, [source for queue in queues for source in self._sources(queue)])
+
+    def _missing_rights(self) -> list[str]:
+        cluster = self._current()
+        existing = cluster.metadata().topics
+
+        def notice_of(topic: Resource) -> str | None:
+            try:
+                cluster.require(topic.name, *topic.rights)
+                if topic.name not in existing:
+                    cluster.require_creation(topic.name)
+                cluster.require_groups(topic.name)
+            except QueueDenied as exc:
+                return f"a right for {topic.purpose} is missing: {exc}"
+            return None
+
+        with ThreadPoolExecutor(_CHECKS_AT_ONCE) as threads:
+            return list(filter(None, threads.map(notice_of, self._needed_topics(self._configured_queues()))))
+
+    def _check_consuming(self, topic: str) -> None:
+        """Raise QueueDenied unless the user may consume a topic. A consumer reports only its first refusal."""
+        if topic not in self._consumable:
+            self._current().require(topic, "Read")
+            self._current().require_groups(topic)
+            self._consumable.add(topic)
+
+    @contextmanager
+    def _consuming(self, queue: str) -> Iterator[Member]:
+        """Yield the member of a queue. Raises QueueDenied, and repeats that for a while without asking the server."""
+        topic = self._config.topic_of(queue)
+        reason, until = self._denials.get(topic, ("", 0.0))
+        if time.monotonic() < until:
+            raise QueueDenied(reason)
+        try:
+            with self._current().needing(topic, "Read"):
+                self._check_consuming(self._created_topic(queue))
+                yield self._member(queue)
+        except QueueDenied as exc:
+            self._consumable.discard(topic)
+            self._denials[topic] = (str(exc), time.monotonic() + _DENIED_S)
+            raise
 
     # ---------------------------------------------------------------- messages
 
     def _send(self, queue: str, messages: Sequence[QueueItem]) -> None:
-        self._current().send(self._created_topic(queue), [each.data for each in messages])
+        topic = self._created_topic(queue)
+        self._current().send(topic, [each.data for each in self._delays.divert(topic, messages)])
 
     def _member(self, queue: str) -> Member:
         topic = self._created_topic(queue)
         with self._joining:
             if topic not in self._members:
-                self._members[topic] = Member(self._current(), topic, self._outages.leases_may_end)
+                self._members[topic] = Member(
+                    self._current(), topic, self._outages.leases_may_end, queue not in _LETTERS
+                )
             return self._members[topic]
 
     def _receive(self, queue: str, limit: int, lease_s: float, wait_s: float) -> Sequence[Received]:
-        member = self._member(queue)
         if queue in _LETTERS:
+            self._current().require(self._config.topic_of(queue), "Write", "Delete")  # or the search could not end
             return self._receive_alone(queue, limit, lease_s)
-        if queue not in self._inspected:
-            for risk in self._risks(queue):
-                log.warning("%s", risk, extra={"action": "broker_notice"})
-        self._gather_delayed(queue, member.scattered())
-        return member.receive(limit, lease_s, _is_delayed)
+        # Only the first step may raise, because the others would leave claimed records behind.
+        got = self._receive_shared(queue, limit, lease_s)
+        got = self._move_countdowns(queue, got)
+        if time.monotonic() >= self._delays_poll_at.get(queue, 0.0):
+            got += self._receive_countdowns(queue, max(1, limit - len(got)), lease_s)
+        return got
 
-    def _gather_delayed(self, queue: str, positions: Collection[tuple[int, int]]) -> None:
-        """Move delayed messages from between finished ones to the end of the topic, where they are consecutive."""
-        if not positions:
+    def _receive_shared(self, queue: str, limit: int, lease_s: float) -> list[Received]:
+        with self._consuming(queue) as member:
+            if queue not in self._inspected:
+                for risk in self._risks(queue):
+                    log.warning("%s", risk, extra={"action": "broker_notice"})
+            return member.receive(limit, lease_s, queue.removesuffix(DELAYED_SUFFIX))
+
+    def _move_countdowns(self, queue: str, got: list[Received]) -> list[Received]:
+        """Move the records with long countdowns to the delay topic, and return those that stay."""
+        soon_at = time.time() + SHORT_DELAY_S
+        delayed = [each for each in got if _due_at(each) > soon_at]
+        if not delayed:
+            return got
+        topic = self._config.topic_of(queue)
+        try:
+            if not self._delays.store(topic, [(_due_at(each), each.data) for each in delayed]):
+                return got
+            self._ack(queue, [each.handle for each in delayed])
+        except FAILURES as exc:
+            self._delays.avoid(topic, exc)
+            return got
+        return [each for each in got if _due_at(each) <= soon_at]
+
+    def _receive_countdowns(self, queue: str, limit: int, lease_s: float) -> list[Received]:
+        """Claim records of the delay topic, if there is one. Its failures do not hold up the queue."""
+        topic = self._config.topic_of(queue)
+        got: list[Received] = []
+        pause_s = _DELAYS_POLL_S
+        try:
+            if topic + DELAYED_SUFFIX in self._members or self._delays.exists(topic):
+                got = self._receive_shared(queue + DELAYED_SUFFIX, limit, lease_s)
+        except FAILURES as exc:
+            pause_s = _DENIED_S
+            self._delays.warn_once("the countdowns of Kafka topic %s wait until they can be read: %s", topic, exc)
+        self._delays_poll_at[queue] = 0.0 if got else time.monotonic() + pause_s
+        return got
+
+    def _fill(self, queues: Sequence[str], limit: int, wait_s: float) -> bool:
+        self._gather_delayed()
+        return super()._fill(queues, limit, wait_s)
+
+    def _hand_back(self, claims: Sequence[HeldMessage]) -> None:
+        super()._hand_back(claims)
+        self._gather_delayed()
+
+    def _gather_delayed(self) -> None:
+        """Move delayed messages from between finished ones to the end of their topic, where they are consecutive."""
+        if not self._undelivered:
             return
-        with self._lock:
-            held = [
-                each for each in self._undelivered if each.source == queue and each.received.handle[:2] in positions
-            ]
-        self._hand_back_within(held, self._lease_s / 10)
+        for topic, member in list(self._members.items()):
+            if positions := set(member.scattered()[:_GATHERED_MAX]):
+                with self._lock:
+                    held = [each for each in self._undelivered if each.received.handle[:2] in positions]
+                    held = [each for each in held if each.received.handle.topic == topic]
+                    self._drop(held)
+                super()._hand_back(sorted(held, key=lambda claim: claim.due_at))
 
     def _receive_alone(self, queue: str, limit: int, lease_s: float) -> Sequence[Received]:
         """Wait for all partitions of a queue. Return no records only if none are left."""
-        member = self._member(queue)
-        ends = self._bounds(self._config.topic_of(queue))
+        ends = self._current().bounds(self._config.topic_of(queue))
         deadline = time.monotonic() + _JOIN_S + self.timeout_s
         renew_at = time.monotonic() + self._lease_s / 3
         while time.monotonic() < deadline:
-            fetched = member.owned()
-            got = member.receive(limit, lease_s)
+            with self._consuming(queue) as member:
+                fetched = member.owned()
+                got = member.receive(limit, lease_s)
             if got or all(fetched.get(number, -1) >= offsets.stop for number, offsets in ends.items()):
                 return got
             if time.monotonic() > renew_at:  # a worker revives messages on the thread that renews its leases
                 renew_at = time.monotonic() + self._lease_s / 3
                 self.extend([], self._lease_s)
             time.sleep(_POLL_S)
-        member.leave()
+        self._member(queue).leave()
         raise StoreUnavailable(f"another process is reading the Kafka queue {queue}; try again")
 
     def _renew(self, queue: str, handles: Sequence[Any], lease_s: float) -> Collection[Any]:
-        return self._member(queue).renew(handles, lease_s)
+        lost: list[RecordHandle] = []
+        for source, some in _by_source(queue, handles).items():
+            try:
+                with self._consuming(source) as member:
+                    lost += member.renew(some, lease_s)
+            except QueueDenied:
+                if source == queue:
+                    raise
+                lost += some  # the countdowns stay in their topic, and the other leases must be renewed
+        return lost
 
     def _ack(self, queue: str, handles: Sequence[Any]) -> Collection[Any]:
-        return self._member(queue).ack(handles)
+        lost: list[RecordHandle] = []
+        for source, some in _by_source(queue, handles).items():
+            with self._consuming(source) as member:
+                lost += member.ack(some)
+        return lost
+
+    def extend(self, receipts: Sequence[Receipt], lease_s: float) -> Sequence[Receipt]:
+        """Renew all leases of this process, and return those of `receipts` that are no longer held."""
+        lost = super().extend(receipts, lease_s)
+        if time.monotonic() >= self._record_at:
+            self._record_progress(limit_s=lease_s / 10)
+            self._record_at = time.monotonic() + _RECORD_S
+        return lost
+
+    def _record_progress(self, limit_s: float = _RECORD_S_MAX) -> None:
+        """Copy changed commits to the state store, and delete finished countdowns, which never expire."""
+        deadline = time.monotonic() + limit_s
+        changed = [(topic, member) for topic, member in list(self._members.items()) if member.has_progressed]
+        random.shuffle(changed)  # the time may not be enough for all
+        for topic, member in changed:
+            try:
+                member.save_progress()
+                if topic.endswith(DELAYED_SUFFIX):
+                    self._current().delete_finished(topic)
+            except FAILURES as exc:
+                self._delays.warn_once("Kafka topic %s: finished tasks were not recorded or deleted: %s", topic, exc)
+            if time.monotonic() > deadline:
+                return
 
     def _end_search(self, queue: str, kept: Sequence[Received]) -> None:
         # Kafka forgets the commits of an idle group after a week, so removed letters must really be deleted. It deletes
@@ -235,22 +415,28 @@ class KafkaBroker(SimpleBroker):
         try:
             self._send(queue, [QueueItem(each.data) for each in kept])
             self._ack(queue, [each.handle for each in kept])
-            for number, progress in self._current().progress(topic, self._current().partitions(topic)).items():
-                self._current().delete_before(topic, number, progress.oldest)
+            self._current().delete_finished(topic)
         finally:
             self._member(queue).leave()
 
     # ---------------------------------------------------------------- administration
 
-    def _bounds(self, topic: str) -> dict[int, range]:
-        cluster = self._current()
-        return {number: cluster.bounds(topic, number) for number in cluster.partitions(topic)}
-
     def _unfinished(self, topic: str) -> tuple[dict[int, list[int]], dict[int, list[int]], dict[int, range]]:
         """Return the offsets that are claimed, that have returned and that were never delivered, by partition."""
         cluster = self._current()
-        bounds = self._bounds(topic)
-        states = cluster.progress(topic, bounds) if bounds else {}
+        bounds = cluster.bounds(topic)
+        try:
+            if not bounds:
+                cluster.require(topic, "Read")  # a hidden queue must not look empty
+            bounds = {number: offsets for number, offsets in bounds.items() if offsets}
+            states = cluster.progress(topic, bounds)
+        except QueueDenied as exc:
+            if self._config.queue_of(topic) not in _LETTERS:
+                raise
+            if not bounds:
+                self._delays.warn_once("any tasks in Kafka topic %s are left out: %s", topic, exc)
+            # Every count of a queue reads the letters. Removed ones are deleted, so that needs no group.
+            states = {number: PartitionState(offsets.start) for number, offsets in bounds.items()}
         holders = {each.holder for state in states.values() for each in state.unfinished.values()}
         reports = {holder: cluster.reports(topic, holder, bounds) for holder in holders}
         has_members = bool(holders) and cluster.has_members(topic)
@@ -265,19 +451,52 @@ class KafkaBroker(SimpleBroker):
         fresh = {number: range(max(states[number].next, each.start), each.stop) for number, each in bounds.items()}
         return claimed, returned, fresh
 
+    def _with_delays(self, queue: str) -> list[str]:
+        """Return a queue, and the queue of its countdowns if that has records and this user may read them."""
+        topic = self._config.topic_of(queue + DELAYED_SUFFIX)
+        try:
+            if queue not in _LETTERS and any(self._current().bounds(topic).values()):
+                self._check_consuming(topic)
+                return [queue + DELAYED_SUFFIX, queue]
+        except QueueDenied as exc:
+            self._delays.warn_once("the countdowns in Kafka topic %s are left out: %s", topic, exc)
+        return [queue]
+
     def _count(self, queue: str) -> Depth:
+        counts = [self._count_topic(source) for source in self._with_delays(queue)]
+        return Depth(
+            queue,
+            ready=sum(each.ready for each in counts),
+            delayed=sum(each.delayed for each in counts),
+            claimed=sum(each.claimed for each in counts),
+            is_estimate=any(each.is_estimate for each in counts),
+        )
+
+    def _count_topic(self, queue: str) -> Depth:
         topic = self._config.topic_of(queue)
         claimed, returned, fresh = self._unfinished(topic)
-        share = _COUNTED_MAX // max(1, len(fresh)) + 1
+        sample_size = _DELAYS_COUNTED_MAX if queue.endswith(DELAYED_SUFFIX) else _COUNTED_MAX
+        share = sample_size // max(1, len(fresh)) + 1
         sample = {number: [*claimed[number], *returned[number], *fresh[number][:share]] for number in fresh}
-        delayed = Counter[bool]()
+        found = self._current().read(topic, {number: sorted(offsets) for number, offsets in sample.items()})
         held = {(number, offset) for number, offsets in claimed.items() for offset in offsets}
-        for position, data in self._current().read(topic, {n: sorted(each) for n, each in sample.items()}).items():
-            delayed[position in held] += _is_delayed(data)
-        waiting = sum(map(len, itertools.chain(returned.values(), fresh.values())))
-        return Depth(queue, waiting - delayed[False], delayed=sum(delayed.values()), claimed=len(held) - delayed[True])
+        delayed = Counter(position in held for position, data in found.items() if _is_delayed(data))
+        # The markers of transactions and aborted records have offsets too. The unread part is assumed to have as many.
+        task_fraction = len(found) / max(1, sum(map(len, sample.values())))
+        unread = sum(len(offsets[share:]) for offsets in fresh.values())
+        waiting = len(found.keys() - held) + max(min(1, unread), round(unread * task_fraction))
+        return Depth(
+            queue,
+            ready=waiting - delayed[False],
+            delayed=delayed.total(),
+            claimed=len(held) - delayed[True],
+            is_estimate=unread > 0 and task_fraction < 1,
+        )
 
     def _peek(self, queue: str, limit: int) -> Sequence[bytes]:
+        return [data for source in self._with_delays(queue) for data in self._peek_topic(source, limit)]
+
+    def _peek_topic(self, queue: str, limit: int) -> Sequence[bytes]:
         topic = self._config.topic_of(queue)
         _, returned, fresh = self._unfinished(topic)
         count = max(limit, _COUNTED_MAX)
@@ -290,10 +509,14 @@ class KafkaBroker(SimpleBroker):
     def _purge(self, queue: str) -> int:
         topic = self._config.topic_of(queue)
         if not self._current().partitions(topic):
+            self._current().require(topic, "Read")
             return 0
         is_member = topic in self._members and self._members[topic].is_subscribed
         if not is_member and self._current().has_members(topic):
             raise StoreRejected(f"Kafka cannot purge the queue {queue} while workers consume it; stop them first")
+        return sum(map(self._purge_topic, self._with_delays(queue)))
+
+    def _purge_topic(self, queue: str) -> int:
         count = 0
         try:
             while got := self._receive_alone(queue, 1000, self._lease_s):
@@ -303,15 +526,31 @@ class KafkaBroker(SimpleBroker):
         return count
 
 
+def _by_source(queue: str, handles: Iterable[RecordHandle]) -> dict[str, list[RecordHandle]]:
+    """Divide handles between a queue and the queue of its countdowns."""
+    delayed = queue.removesuffix(DELAYED_SUFFIX) + DELAYED_SUFFIX
+    divided: dict[str, list[RecordHandle]] = {}
+    for handle in handles:
+        divided.setdefault(delayed if handle.topic.endswith(DELAYED_SUFFIX) else queue, []).append(handle)
+    return divided
+
+
+def _due_at(record: Received) -> float:
+    assert record.envelope is not None
+    return record.envelope.message.eta_at or 0.0
+
+
 def _is_delayed(data: bytes) -> bool:
     return (decode_envelope(data, "").message.eta_at or 0.0) > time.time()
 
 
-def _risky_settings(settings: Mapping[str, str], replicas: int) -> Iterator[tuple[str, str]]:
+def _risky_settings(settings: Mapping[str, str], replicas: int, holds_delays: bool) -> Iterator[tuple[str, str]]:
     """Yield the settings of a topic that can lose tasks, each with its fix."""
     if "compact" in settings["cleanup.policy"]:
         yield "cleanup.policy", "tasks have no key, so set it to delete"
-    if 0 <= int(settings["retention.ms"]) < _RETENTION_MS_MIN:
+    if holds_delays and int(settings["retention.ms"]) >= 0:
+        yield "retention.ms", "longer countdowns are deleted while no worker runs, so set it to -1"
+    elif 0 <= int(settings["retention.ms"]) < _RETENTION_MS_MIN:
         yield "retention.ms", "older tasks are deleted even if they have not run, so set it to a week or more"
     if int(settings["retention.bytes"]) >= 0:
         yield "retention.bytes", "the oldest tasks of a longer backlog are deleted, so set it to -1"

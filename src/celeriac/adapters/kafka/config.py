@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from typing import Any
 
 from celeriac.adapters.base.errors import StoreMisconfigured
-from celeriac.adapters.base.options import parse_seconds_option, refuse_tls_options
+from celeriac.adapters.base.options import parse_flag, parse_seconds_option, refuse_tls_options
 from celeriac.model.urls import netloc, parse_urls
 
-GROUP_SUFFIX = "-consumer-group"
+DELAYED_SUFFIX = ".celeriac-delayed"
+SIZE_SETTING = "max.message.bytes"
+NO_EXPIRY = {"cleanup.policy": "delete", "retention.ms": "-1", "retention.bytes": "-1"}
+"""The settings of the topics from which Celeriac deletes records itself."""
+_GROUP_SUFFIX = "-consumer-group"
+_REQUEST_BYTES_MAX = 100_000_000
+"""About the largest request that a server accepts by default."""
 _PARTITIONS = 12
 _SESSION_S_MIN = 6.0
 """The shortest session that a server allows by default."""
@@ -42,6 +48,7 @@ class KafkaConfig:
         self.prefix = str(options.get("queue_name_prefix") or "")
         self.partitions = _parse_count(options, "num_partitions") or _PARTITIONS
         self.replicas = _parse_count(options, "replication_factor")
+        self.uses_delay_topics = parse_flag("delay_topics", options.get("delay_topics", True))
         self.topic_config = {name: _text(value) for name, value in _parse_settings(options, "topic_config").items()}
         self._given = {
             "common": _parse_settings(options, "kafka_common_config"),
@@ -67,6 +74,7 @@ class KafkaConfig:
                 "the user in broker_url needs the transport option security_protocol: SASL_SSL or SASL_PLAINTEXT"
             )
         self.servers: str = self._common["bootstrap.servers"]
+        self.user: str | None = self._common.get("sasl.username")
         self.message_bytes_max = int(self._merged("producer", {}).get("message.max.bytes", 1_000_000))
         self._session_s = max(_SESSION_S_MIN, parse_seconds_option(options, ("lease_s",), _SESSION_S_MIN))
 
@@ -74,8 +82,8 @@ class KafkaConfig:
         return {**defaults, **self._common, **self._given[role]}
 
     def admin(self) -> dict[str, Any]:
-        """Return the settings of the administration client."""
-        return self._merged("admin", {})
+        """Return the settings of the administration client, whose questions about a topic must not create it."""
+        return self._merged("admin", {}) | {"allow.auto.create.topics": False}
 
     def producer(self, timeout_s: float) -> dict[str, Any]:
         """Return the settings of a producer that gives up on a message after `timeout_s` seconds."""
@@ -88,12 +96,16 @@ class KafkaConfig:
             "message.timeout.ms": int(timeout_s * 1000),
             "socket.nagle.disable": True,
         }
-        return self._merged("producer", defaults)
+        settings = self._merged("producer", defaults)
+        # `publish` limits the size of new tasks. A worker must be able to move whatever another sender has stored.
+        settings["message.max.bytes"] = max(self.message_bytes_max, _REQUEST_BYTES_MAX)
+        settings["batch.size"] = min(self.message_bytes_max, int(settings.get("batch.size", 1_000_000)))
+        return settings
 
     def consumer(self, topic: str) -> dict[str, Any]:
         """Return the settings of a consumer in the group that Celery uses for a topic."""
         defaults = {
-            "group.id": topic + GROUP_SUFFIX,
+            "group.id": topic + _GROUP_SUFFIX,
             "auto.offset.reset": "earliest",
             "enable.auto.commit": False,
             "enable.partition.eof": True,
@@ -107,8 +119,18 @@ class KafkaConfig:
         return self._merged("consumer", defaults)
 
     def group_of(self, topic: str) -> str:
-        """Return the consumer group of a topic."""
+        """Return the consumer group of a topic. The topic's other groups start with it, so one ACL covers them."""
         return str(self.consumer(topic)["group.id"])
+
+    def listing_group_of(self, topic: str) -> str:
+        """Return the group, without members, whose existence says that a topic was created as a queue."""
+        return f"{self.group_of(topic)}.queue.{topic}"
+
+    def is_queue(self, topic: str, groups: Container[str]) -> bool:
+        """Return whether the existing groups show that a topic is a queue."""
+        if topic.endswith(DELAYED_SUFFIX):
+            return False
+        return topic + _GROUP_SUFFIX in groups or self.listing_group_of(topic) in groups
 
     def topic_of(self, queue: str) -> str:
         """Return the topic of a queue. Celery drops ``@``; other characters that Kafka forbids are escaped."""
