@@ -421,8 +421,8 @@ class KafkaBroker(SimpleBroker):
 
     # ---------------------------------------------------------------- administration
 
-    def _unfinished(self, topic: str) -> tuple[dict[int, list[int]], dict[int, list[int]], dict[int, range]]:
-        """Return the offsets that are claimed, that have returned and that were never delivered, by partition."""
+    def _bounds_and_progress(self, topic: str) -> tuple[dict[int, range], dict[int, PartitionState]]:
+        """Return the offsets and the committed states of the partitions that have records."""
         cluster = self._current()
         bounds = cluster.bounds(topic)
         try:
@@ -437,6 +437,12 @@ class KafkaBroker(SimpleBroker):
                 self._delays.warn_once("any tasks in Kafka topic %s are left out: %s", topic, exc)
             # Every count of a queue reads the letters. Removed ones are deleted, so that needs no group.
             states = {number: PartitionState(offsets.start) for number, offsets in bounds.items()}
+        return bounds, states
+
+    def _unfinished(self, topic: str) -> tuple[dict[int, list[int]], dict[int, list[int]], dict[int, range]]:
+        """Return the offsets that are claimed, that have returned and that were never delivered, by partition."""
+        cluster = self._current()
+        bounds, states = self._bounds_and_progress(topic)
         holders = {each.holder for state in states.values() for each in state.unfinished.values()}
         reports = {holder: cluster.reports(topic, holder, bounds) for holder in holders}
         has_members = bool(holders) and cluster.has_members(topic)

@@ -78,10 +78,10 @@ def _create_command(config: KafkaConfig, topic: Resource) -> str:
     return f"kafka-topics.sh {_CONNECTION} {shlex.join(words)}"
 
 
-def _grant_command(config: KafkaConfig, resource: Resource) -> str:
+def _grant_command(config: KafkaConfig, target: Resource) -> str:
     principal = shlex.quote(f"User:{config.user}") if config.user else '"$PRINCIPAL"'
-    pattern = "prefixed" if resource.name.endswith("*") else "literal"
-    words = [f"--{resource.kind}", resource.name.removesuffix("*"), "--resource-pattern-type", pattern]
-    for right in resource.rights:
+    pattern = "prefixed" if target.name.endswith("*") else "literal"
+    words = [f"--{target.kind}", target.name.removesuffix("*"), "--resource-pattern-type", pattern]
+    for right in target.rights:
         words += ["--operation", right]
     return f"kafka-acls.sh {_CONNECTION} --add --allow-principal {principal} {shlex.join(words)}"
