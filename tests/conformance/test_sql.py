@@ -77,6 +77,7 @@ class OnSqlite(_Sql):
 
 
 class Results(
+    backend_suite.BackendTransferTests,
     backend_suite.BackendStorageTests,
     backend_suite.BackendWaitTests,
     backend_suite.BackendWatchTests,

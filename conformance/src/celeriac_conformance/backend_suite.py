@@ -16,12 +16,14 @@ from __future__ import annotations
 from celeriac_conformance.backend.costs import BackendCostTests
 from celeriac_conformance.backend.histories import BackendModelTests
 from celeriac_conformance.backend.storage import BackendStorageTests
+from celeriac_conformance.backend.transfer import BackendTransferTests
 from celeriac_conformance.backend.waiting import BackendConcurrencyTests, BackendWaitTests
 from celeriac_conformance.backend.watch import BackendWatchTests
 
 
 class BackendSuite(
     BackendStorageTests,
+    BackendTransferTests,
     BackendWaitTests,
     BackendWatchTests,
     BackendConcurrencyTests,

@@ -35,6 +35,7 @@ from celeriac_conformance.broker.failures import BrokerFailureTests
 from celeriac_conformance.broker.histories import BrokerModelTests
 from celeriac_conformance.broker.lanes import BrokerLaneTests
 from celeriac_conformance.broker.settlement import BrokerSettlementTests
+from celeriac_conformance.broker.transfer import BrokerTransferTests
 from celeriac_conformance.broker.waiting import BrokerWaitTests
 
 
@@ -46,6 +47,7 @@ class BrokerContractTests(
     BrokerBacklogTests,
     BrokerFailureTests,
     BrokerLaneTests,
+    BrokerTransferTests,
     BrokerFactTests,
 ):
     """Level 1 of the broker suite: every rule of the contract and every declared fact."""

@@ -102,6 +102,8 @@ class BrokerFacts(Struct, frozen=True):
     """
     may_poll: bool = False
     """Whether it is normal for `Wakeups.listen` to return no descriptor, so that a worker does not warn of it."""
+    is_movable: bool = False
+    """Whether it implements `Broker.transfer`. It then also has the parts `admin`, `failures` and `lanes`."""
 
 
 class BackendFacts(Struct, frozen=True):
@@ -130,6 +132,8 @@ class BackendFacts(Struct, frozen=True):
 
     False for a cache, a local folder or a store that charges per request.
     """
+    is_movable: bool = False
+    """Whether it implements `Backend.transfer`. It is then a `StateBackend` with `sorted` and resumable `chords`."""
 
 
 class PoolFacts(Struct, frozen=True):

@@ -33,6 +33,13 @@ def keep_s_of(part: HeaderResult) -> int:
     return math.ceil(min(part.keep_s, _KEEP_S_MAX))
 
 
+def stored_result(group_id: str, task_id: str, index: int | None, entry: bytes, keep_s: float | None) -> HeaderResult:
+    """Return a result that a store has counted. Only a failure has `keep_s`."""
+    if keep_s is None:
+        return HeaderResult(group_id, task_id, index, entry)
+    return HeaderResult(group_id, task_id, index, entry, is_failure=True, keep_s=keep_s)
+
+
 def held_ttl_s(keep_s: float) -> float:
     """Return the lifetime of a failed chord. The task that completed it may have to run again to fail the body."""
     return max(keep_s, COMPLETED_CHORD_TTL_S)

@@ -30,7 +30,7 @@ class MemoryBackend(SqliteBackend):
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         super().__init__(url, options)
-        self.facts = replace(self.facts, name="memory", durability="none", shared=False)
+        self.facts = replace(self.facts, name="memory", durability="none", shared=False, is_movable=False)
         self._writes = 0
 
     def write(self, records: Sequence[Record]) -> None:

@@ -53,7 +53,9 @@ class MemoryBroker(SqliteBroker):
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         super().__init__(url, options)
-        self.facts = replace(self.facts, name="memory", durability="none", shared=False, run_tracking="none")
+        self.facts = replace(
+            self.facts, name="memory", durability="none", shared=False, is_movable=False, run_tracking="none"
+        )
 
     def register_owner(self, slot_table_bytes: int) -> None:
         """Return None, because the messages die with the node."""

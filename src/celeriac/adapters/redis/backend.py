@@ -19,6 +19,7 @@ from celeriac.adapters.redis.sorted_keys import RedisSortedKeys
 from celeriac.model.facts import BackendFacts
 from celeriac.model.message import Record
 from celeriac.model.ports import ResultWaits, ResultWatch, StateBackend
+from celeriac.model.ports.transfer import BackendTransfer
 from celeriac.model.states import READY_STATES
 from celeriac.runtime.batches import batched
 
@@ -53,6 +54,7 @@ class RedisBackend(StateBackend):
             expires=True,
             pushes=True,
             is_default_state=True,
+            is_movable=True,
             store_id=layout.store_id,
         )
 
@@ -67,6 +69,12 @@ class RedisBackend(StateBackend):
     def notices(self) -> Sequence[str]:
         """Return warnings about the ways in which the server can lose results."""
         return fetch_notices(self._connection.shared, has_tasks=False)
+
+    def transfer(self) -> BackendTransfer:
+        """Return the access to all of its contents."""
+        from celeriac.adapters.redis.transfer import RedisBackendTransfer  # imported lazily: senders do not need it
+
+        return RedisBackendTransfer(self._connection.shared, self._layout, self, self.chords)
 
     def write(self, records: Sequence[Record]) -> None:
         """Store records and notify waiters. The last record of an id wins, but a SUCCESS is never replaced."""

@@ -54,6 +54,7 @@ from celeriac.model.message import (
     SettleResult,
 )
 from celeriac.model.ports import Broker
+from celeriac.model.ports.transfer import BrokerTransfer
 from celeriac.model.server_clock import ServerClock
 
 _SWEEP_S = 0.5
@@ -165,6 +166,7 @@ class RedisBroker(Broker):
             cancels=True,
             lanes="ordered",
             run_tracking="reported",
+            is_movable=True,
             store_id=address.store_id if layout is None else layout.store_id,
         )
 
@@ -219,6 +221,12 @@ class RedisBroker(Broker):
     def server_clock(self) -> ServerClock:
         """Return the server's clock, by which messages are due."""
         return self._clock
+
+    def transfer(self) -> BrokerTransfer:
+        """Return the access to all of its contents."""
+        from celeriac.adapters.redis.transfer import RedisBrokerTransfer  # imported lazily: senders do not need it
+
+        return RedisBrokerTransfer(self._shared, self._keys, self._publisher)
 
     def notices(self) -> Sequence[str]:
         """Return warnings about the server's durability and topology."""

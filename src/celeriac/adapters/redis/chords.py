@@ -7,18 +7,29 @@ Celery's keys, so that any worker can count a retried task.
 
 from __future__ import annotations
 
+import math
+import re
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 
 import msgspec
+from msgspec.structs import replace
 
-from celeriac.adapters.base.chords import COMPLETED_CHORD_TTL_S, REOPENED_CHORD_TTL_S, keep_s_of, results_ttl_s
+from celeriac.adapters.base.chords import (
+    COMPLETED_CHORD_TTL_S,
+    REOPENED_CHORD_TTL_S,
+    keep_s_of,
+    results_ttl_s,
+    stored_result,
+)
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.transport import Argument, Command
 from celeriac.adapters.redis.result_connections import BackendConnection
 from celeriac.adapters.redis.results import RecordLayout, milliseconds, run_repeatable, set_command
-from celeriac.model.chords import ChordFailures, ChordHeader, CompletedHeader, HeaderResult
+from celeriac.model.chords import KEEP_S_DEFAULT, ChordFailures, ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.failures import FailureLimits
 from celeriac.model.ports import ChordStore
+from celeriac.model.ports.transfer import StoredChord
 from celeriac.runtime.batches import batched
 
 _TTL_S_MAX = 10**9
@@ -28,6 +39,9 @@ _SUFFIXES = (".j", ".t", ".s", ".d", ".c", "", ".celeriac:1:failures")
 _FAILED_CHORDS = ("celeriac:1:failed-chords", "celeriac:1:failed-chord-bytes")
 _RESULTS = ".celeriac:1:results:"
 _COMPLETED_BY = ".celeriac:1:completed-by:"
+_ADDED = ".celeriac:1:added-tasks"
+CHORD_KEY = re.compile(r"\.[jtsdc]$|\.celeriac:1:")
+"""Tells the other keys of a chord from its saved group."""
 # The states of a member in the reply of ``chord_withdraw.lua``.
 _COUNTED_AS_FAILURE = 1
 _COUNTED_OTHERWISE = 2
@@ -63,7 +77,7 @@ class RedisChordStore(ChordStore):
     def add_header_task(self, group_id: str, task_id: str, expires_s: float | None) -> None:
         """Increase a chord's size by one task. Idempotent per task."""
         base = self._layout.group_key(group_id)
-        keys = [f"{base}.t", f"{base}.celeriac:1:added-tasks"]
+        keys = [f"{base}.t", base + _ADDED]
         self._connection.shared.eval(
             script("chord_add_task"), keys, [task_id, _seconds(expires_s), int(COMPLETED_CHORD_TTL_S)]
         )
@@ -128,6 +142,74 @@ class RedisChordStore(ChordStore):
         failed = frozenset(task_id for task_id, state in found if state == _COUNTED_AS_FAILURE)
         final = frozenset(task_id for task_id, state in found if state == _COUNTED_OTHERWISE)
         return ChordFailures(total, bool(has_failed), failed, final)
+
+    def read_stored(self, name: str) -> StoredChord | None:
+        """Return a whole chord, if `name` is its id followed by the suffix of its size or of its final results."""
+        group_id, is_complete, completed_by = name.partition(_RESULTS)
+        if is_complete:
+            key = self._layout.group_key(name)
+            results = self._read_results(group_id, key, [], {}, keep_s=0)
+            # Only the id of the last task is known, and no other matters any more.
+            results[-1:] = [replace(part, task_id=completed_by) for part in results[-1:]]
+            results = [replace(part, index=index) for index, part in enumerate(results)]
+            return StoredChord(self._read_header(group_id, key, len(results)), [], results, completed_by)
+        return self._read_open(name.removesuffix(".s")) if name.endswith(".s") else None
+
+    def _read_open(self, group_id: str) -> StoredChord | None:
+        base = self._layout.group_key(group_id)
+        results_key, extra_key, size_key, counted_key, claim_key, _, failures_key, *_ = self._keys(base)
+        reads: list[Command] = [
+            ("MGET", size_key, extra_key, claim_key, f"{failures_key}-keep"),
+            ("SMEMBERS", counted_key),
+            ("SMEMBERS", base + _ADDED),
+            ("HGETALL", failures_key),
+        ]
+        (size, extra, claim, keep_s), members, added, fields = run_repeatable(self._connection.shared, reads)
+        if size is None or claim == b"done":
+            return None
+        failures = dict(zip(fields[::2], fields[1::2], strict=True))
+        holder = failures.pop(b"completed_by", None)
+        unnamed = int(extra or 0) - len(added) - (holder is not None)  # Celery adds tasks without their ids
+        return StoredChord(
+            header=self._read_header(group_id, size_key, int(size) + unnamed),
+            added_ids=sorted(task_id.decode() for task_id in added),
+            results=self._read_results(group_id, results_key, members, failures, float(keep_s or KEEP_S_DEFAULT)),
+            completed_by=None if holder is None else holder.decode().rpartition(":")[0],
+        )
+
+    def _read_header(self, group_id: str, expiring_key: str, size: int) -> ChordHeader:
+        reads = [("GET", self._layout.group_key(group_id)), ("TTL", expiring_key)]
+        saved, left_s = run_repeatable(self._connection.shared, reads)
+        return ChordHeader(group_id, size, saved or b"", None if left_s == -1 else max(left_s, 1))
+
+    def _read_results(
+        self, group_id: str, key: str, members: Sequence[bytes], failures: Mapping[bytes, bytes], keep_s: float
+    ) -> list[HeaderResult]:
+        """Pair entries with counted members. Successes of equal score may be swapped, as they are never withdrawn."""
+        shared = self._connection.shared
+        is_ordered = shared.call("TYPE", key) == b"zset"
+        if is_ordered:
+            reply = shared.call("ZRANGE", key, 0, -1, "WITHSCORES")
+            scored = list(zip(reply[::2], map(float, reply[1::2]), strict=True))
+        else:
+            scored = [(entry, math.inf) for entry in shared.call("LRANGE", key, 0, -1)]
+        results = [_result_of(group_id, member, entry, keep_s) for member, entry in sorted(failures.items())]
+        by_score = defaultdict[float, list[bytes]](list)
+        for member in sorted(set(members).difference(failures), reverse=True):
+            by_score[float(member.rpartition(b":")[2]) if is_ordered else math.inf].append(member)
+        failed = set(failures.values())
+        for number, (entry, score) in enumerate(scored):
+            if entry not in failed:
+                # Older releases of Celery record no members.
+                member = by_score[score].pop() if by_score[score] else b"unknown-%d:%f" % (number, score)
+                results.append(_result_of(group_id, member, entry, keep_s=None))
+        return results
+
+
+def _result_of(group_id: str, member: bytes, entry: bytes, keep_s: float | None) -> HeaderResult:
+    task_id, _, score = member.decode().rpartition(":")
+    index = None if math.isinf(float(score)) else int(float(score))
+    return stored_result(group_id, task_id, index, entry, keep_s)
 
 
 def _score(index: int | None) -> str:

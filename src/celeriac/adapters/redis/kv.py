@@ -19,7 +19,7 @@ from celeriac.adapters.redis.results import milliseconds, set_command
 from celeriac.model.ports import AtomicKvStore
 from celeriac.runtime.batches import batched
 
-_OWN = "celeriac:1:kv:"
+KV_PREFIX = "celeriac:1:kv:"
 _CHUNK = 1000
 _SCANNED = 4000
 """The number of server keys, of any application, that one SCAN call examines."""
@@ -31,7 +31,7 @@ class RedisKv(AtomicKvStore):
 
     def __init__(self, connection: BackendConnection, prefix: str) -> None:
         self._connection = connection
-        self._prefix = f"{prefix}{_OWN}"
+        self._prefix = f"{prefix}{KV_PREFIX}"
 
     def _key(self, key: str) -> bytes:
         return f"{self._prefix}{key}".encode("utf-8", "surrogatepass")
@@ -43,7 +43,7 @@ class RedisKv(AtomicKvStore):
     def set(self, key: str, value: bytes, ttl_s: float | None) -> None:
         """Set the value and lifetime of `key`, replacing any previous ones."""
         check_entry(key, value, ttl_s)
-        self._connection.shared.call(*set_command(self._key(key), value, *_expiry_arguments(ttl_s)))
+        self._connection.shared.call(*set_command(self._key(key), value, *expiry_arguments(ttl_s)))
 
     def delete_many(self, keys: Sequence[str]) -> None:
         """Delete `keys`."""
@@ -73,7 +73,7 @@ class RedisKv(AtomicKvStore):
     def set_many(self, entries: Sequence[tuple[str, bytes]], ttl_s: float) -> None:
         """Set the value and lifetime of each key, in one round trip."""
         check_entries(entries, ttl_s)
-        expiry = _expiry_arguments(ttl_s)
+        expiry = expiry_arguments(ttl_s)
         if entries:
             check_replies(
                 self._connection.shared.run([set_command(self._key(key), value, *expiry) for key, value in entries])
@@ -112,5 +112,6 @@ class RedisKv(AtomicKvStore):
         return bool(self._connection.shared.eval(script("compare_and_set"), [self._key(key)], args))
 
 
-def _expiry_arguments(ttl_s: float | None) -> tuple[bytes | int, ...]:
+def expiry_arguments(ttl_s: float | None) -> tuple[bytes | int, ...]:
+    """Return the options of a SET for a lifetime."""
     return () if ttl_s is None else (b"PX", milliseconds(ttl_s))

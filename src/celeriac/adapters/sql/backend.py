@@ -18,6 +18,7 @@ from celeriac.adapters.sql.watch import SqlWaits
 from celeriac.model.facts import BackendFacts
 from celeriac.model.message import Record
 from celeriac.model.ports import StateBackend
+from celeriac.model.ports.transfer import BackendTransfer
 
 
 def backend_database(url: str, options: Mapping[str, Any]) -> tuple[Database, dict[str, Any]]:
@@ -73,6 +74,7 @@ class SqlBackend(StateBackend):
             durability="power" if db.is_shared else "none",
             expires=True,
             pushes=self.waits.listener.is_possible,
+            is_movable=db.is_shared,
             store_id=db.store_id,
             is_default_state=True,
         )
@@ -99,6 +101,12 @@ class SqlBackend(StateBackend):
     def migrate_schema(self, *, may_upgrade: bool, is_dry_run: bool) -> Sequence[str]:
         """Create the tables of results, keys, chords and the task history, and return the statements."""
         return self._tables.migrate(may_upgrade=may_upgrade, is_dry_run=is_dry_run)
+
+    def transfer(self) -> BackendTransfer:
+        """Return the access to all of its contents."""
+        from celeriac.adapters.sql.transfer import SqlBackendTransfer  # imported lazily: senders do not need it
+
+        return SqlBackendTransfer(self.database, self.results)
 
     def write(self, records: Sequence[Record]) -> None:
         """Store records. The last record of an id wins, but a SUCCESS is never replaced."""

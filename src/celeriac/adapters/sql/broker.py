@@ -53,6 +53,7 @@ from celeriac.model.facts import BrokerFacts
 from celeriac.model.ids import random_id
 from celeriac.model.message import Ack, Claim, Delivery, Message, Receipt, Release, Settlement, SettleResult
 from celeriac.model.ports import Broker
+from celeriac.model.ports.transfer import BrokerTransfer
 from celeriac.model.server_clock import ServerClock
 from celeriac.system.fork import after_fork_each
 
@@ -153,6 +154,7 @@ class SqlBroker(Broker):
             lanes="ordered",
             run_tracking="reported",
             may_poll=True,  # most databases have no notifications
+            is_movable=db.is_shared,
             store_id=db.store_id,
         )
         self.become_new_owner()
@@ -190,6 +192,12 @@ class SqlBroker(Broker):
     def server_clock(self) -> ServerClock:
         """Return the server's clock, by which messages are due."""
         return self._clock
+
+    def transfer(self) -> BrokerTransfer:
+        """Return the access to all of its contents."""
+        from celeriac.adapters.sql.transfer import SqlBrokerTransfer  # imported lazily: senders do not need it
+
+        return SqlBrokerTransfer(self.database)
 
     def publish(self, messages: Sequence[Message]) -> None:
         """Store all of `messages` in one transaction, or none. After an error with `maybe_sent`, either may be true."""

@@ -21,6 +21,7 @@ from celeriac.adapters.base.chords import (
     keep_s_of,
     next_offsets,
     results_ttl_s,
+    stored_result,
 )
 from celeriac.adapters.sql.database import BATCH_ROWS, Database
 from celeriac.adapters.sql.dialects import NEVER, NOW, POSTGRESQL, SECONDS, expiry
@@ -29,6 +30,7 @@ from celeriac.adapters.sql.schema import chord, chord_part
 from celeriac.adapters.sql.statements import array_parameter, fetch, fetch_and_commit, submit
 from celeriac.model.chords import ChordFailures, ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.ports import ChordStore
+from celeriac.model.ports.transfer import StoredChord
 from celeriac.runtime.batches import batched
 
 _ADDED, _RESULT, _FAILED, _HELD = range(4)
@@ -337,6 +339,24 @@ def read_results(conn: sa.Connection, group_id: str) -> CompletedHeader:
     rows = conn.execute(query.where(chord_part.c.chord_id == group_id, chord_part.c.kind == _RESULT)).all()
     entries = [row.entry or b"" for row in sorted(rows, key=lambda row: header_sort_key(row.header_index, row.task_id))]
     return CompletedHeader(tuple(entries), next((row.saved for row in rows if row.saved), b""))
+
+
+def read_stored(conn: sa.Connection, row: Any) -> StoredChord:
+    """Return the whole chord of a row, which also has ``left_s``."""
+    parts = conn.execute(
+        chord_part.select().where(_OF_CHORD).order_by(chord_part.c.task_id), {"group_id": row.id}
+    ).all()
+    keep_s_by_id = {part.task_id: part.keep_s for part in parts if part.kind == _FAILED}
+    return StoredChord(
+        header=ChordHeader(row.id, row.expected, row.saved or b"", row.left_s),
+        added_ids=[part.task_id for part in parts if part.kind == _ADDED],
+        results=[
+            stored_result(row.id, part.task_id, part.header_index, part.entry or b"", keep_s_by_id.get(part.task_id))
+            for part in parts
+            if part.kind == _RESULT
+        ],
+        completed_by=next((part.task_id for part in parts if part.kind == _HELD), row.completed_by),
+    )
 
 
 def delete_expired(conn: sa.Connection) -> int:

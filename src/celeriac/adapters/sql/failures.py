@@ -7,7 +7,7 @@ cannot deadlock on the other counts. Those that only acknowledge tasks never wai
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import sqlalchemy as sa
@@ -107,17 +107,18 @@ def _count(conn: sa.Connection, entries: Iterable[Any], sign: int) -> None:
         conn.execute(dead_letter_count.delete().where(counts.kind != _STORE, counts.total <= 0))
 
 
-def index(conn: sa.Connection, buried: Sequence[tuple[int, Bury]]) -> None:
-    """Index the messages with these keys, which this transaction has buried."""
+def index(conn: sa.Connection, buried: Sequence[tuple[int, Bury]], times: Mapping[int, float] | None = None) -> None:
+    """Index the messages with these keys, which this transaction has buried: now, or at their `times`."""
     lock_index(conn)
     keys = [key for key, _ in buried]
     last, now = conn.execute(sa.select(counts.total, NOW).where(_is_count(_STORE, _POSITION))).one()
     groups = set(conn.scalars(sa.select(counts.name).where(counts.kind == _GROUP)))
     described = sa.select(m.id, m.queue, m.task, sa.func.length(m.data).label("size"))
     rows = {row.id: row for some in batched(keys, BATCH_ROWS) for row in conn.execute(described.where(m.id.in_(some)))}
-    first = max(last + 1, base.position_at(float(now)))
+    position = last
     entries = []
-    for position, (key, verdict) in enumerate(buried, first):
+    for key, verdict in buried:
+        position = max(position + 1, base.position_at(float(now) if times is None else times[key]))
         group = base.group_id(rows[key].task, verdict)
         if group not in groups and len(groups) >= GROUPS_MAX:
             group = base.MIXED_GROUPS[verdict.failed]
@@ -135,7 +136,7 @@ def index(conn: sa.Connection, buried: Sequence[tuple[int, Bury]]) -> None:
         )
     conn.execute(dead_letter.insert(), entries)
     _count(conn, entries, 1)
-    _add(conn, _STORE, _POSITION, first + len(buried) - 1 - last)
+    _add(conn, _STORE, _POSITION, position - last)
 
 
 def unindex(conn: sa.Connection, keys: Sequence[int]) -> None:

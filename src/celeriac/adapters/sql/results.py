@@ -16,13 +16,14 @@ from datetime import datetime, timezone
 from typing import Any
 
 import sqlalchemy as sa
+from msgspec.structs import replace
 from sqlalchemy.dialects import postgresql
 
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured
 from celeriac.adapters.sql import chords, schema
 from celeriac.adapters.sql.database import BATCH_ROWS, Database, Row, delete_some
 from celeriac.adapters.sql.dialects import BYTES, MOMENT, MYSQL, NEVER, POSTGRESQL, SECONDS, SERIAL, TEXT, name_type
-from celeriac.adapters.sql.rows import columns_of, record_of
+from celeriac.adapters.sql.rows import columns_of, done_at, record_of
 from celeriac.adapters.sql.statements import BulkInsert, fetch, notify
 from celeriac.model.errors import BackendRejected
 from celeriac.model.message import Record
@@ -108,6 +109,7 @@ class ResultTable:
         replaceable = table.c.status.is_distinct_from(SUCCESS) | self._is_expired if "status" in table.c else sa.true()
         named = db.among(key, "ids")
         self._read = sa.select(*(table.c[name] for name in self._names)).where(named, ~self._is_expired)
+        self.all_rows = sa.select(table.c.id, *self._read.selected_columns)
         self._read_one = sa.select(*self._read.selected_columns).where(key == sa.bindparam("key"), ~self._is_expired)
         status = table.c.status if "status" in table.c else sa.null()
         self._lock = sa.select(key.label("record_id"), status.label("status")).where(named).with_for_update()
@@ -205,8 +207,8 @@ class Results:
         self.tasks = ResultTable(db, tasks, db.read(schema.column_names, tasks))
         self.groups = ResultTable(db, groups, db.read(schema.column_names, groups))
 
-    def write(self, conn: sa.Connection, records: Sequence[Record]) -> None:
-        """Store records and notify the processes that wait for them."""
+    def write(self, conn: sa.Connection, records: Sequence[Record], *, keeps_dates: bool = False) -> None:
+        """Store records and notify the processes that wait for them. Unless `keeps_dates`, they are dated now."""
         now = time.time()
         tasks: dict[str, Row] = {}
         groups: dict[str, Row] = {}
@@ -215,6 +217,8 @@ class Results:
             key = record.id.removeprefix(SAVED_GROUP)
             if key not in rows or rows[key]["status"] != SUCCESS:
                 rows[key] = _row_of(record, now)
+                if keeps_dates:
+                    rows[key]["date_done"] = _naive_utc(done_at(record) or now)
         if tasks:
             self.tasks.write(conn, tasks)
         if groups:
@@ -243,11 +247,27 @@ class Results:
         found = {
             key: record_of(key, row["status"], row, self._formats)
             for key, row in self.tasks.read(conn, task_ids).items()
-            if row["status"] is not None and (row["status"] != PENDING or row["result"] is not None)
+            if _has_record(row)
         }
         for key, row in self.groups.read(conn, group_ids).items():
             found[SAVED_GROUP + key] = record_of(SAVED_GROUP + key, _GROUP_STATE, row, self._formats)
         return [found.get(each) for each in ids]
+
+    def unexpired_record(self, row: Row) -> Record | None:
+        """Return the record of a row of either table with the time that it has left, or None."""
+        expires_at = row.get("expires_at")
+        if expires_at is None and self._expires_s and (done := row["date_done"]):
+            expires_at = done.replace(tzinfo=done.tzinfo or timezone.utc).timestamp() + self._expires_s
+        left_s = None if expires_at is None or expires_at >= NEVER else expires_at - time.time()
+        if left_s is not None and left_s <= 0:
+            return None
+        if "taskset_id" in row:
+            record = record_of(SAVED_GROUP + row["taskset_id"], _GROUP_STATE, row, self._formats)
+        elif _has_record(row):
+            record = record_of(row["task_id"], row["status"], row, self._formats)
+        else:
+            return None
+        return replace(record, expires_s=left_s)
 
     def forget(self, conn: sa.Connection, ids: Sequence[str]) -> None:
         """Delete records."""
@@ -267,6 +287,10 @@ class Results:
                     self._clean_at = now
             if self._db.write(chords.delete_expired) == BATCH_ROWS:  # they hold copies of results
                 self._clean_at = now
+
+
+def _has_record(row: Row) -> bool:
+    return row["status"] is not None and (row["status"] != PENDING or row["result"] is not None)
 
 
 def _row_of(record: Record, now: float) -> Row:

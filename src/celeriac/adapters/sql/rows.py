@@ -45,6 +45,16 @@ def columns_of(record: Record) -> dict[str, Any]:
         return {"result": b"%b%b\0%b" % (_UNSPLIT, record.content_type.encode(), record.payload)}
 
 
+def done_at(record: Record) -> float | None:
+    """Return the POSIX time at which a record's task has ended, or None if it does not say."""
+    try:
+        done = by_content_type(record.content_type).loads(_decompressed(record.payload))["date_done"]
+        moment = done if isinstance(done, datetime) else datetime.fromisoformat(done)
+    except (CeleriacError, LookupError, TypeError, ValueError):
+        return None
+    return moment.replace(tzinfo=moment.tzinfo or timezone.utc).timestamp()
+
+
 def _split(record: Record) -> dict[str, Any]:
     payload = record.payload
     method = ""

@@ -15,6 +15,7 @@ from celeriac.model.errors import BackendUnavailable
 from celeriac.model.facts import BackendFacts
 from celeriac.model.message import Record
 from celeriac.model.ports import ResultWaits, ResultWatch, StateBackend
+from celeriac.model.ports.transfer import BackendTransfer
 
 
 class SqliteWaits(ResultWaits):
@@ -69,6 +70,7 @@ class SqliteBackend(StateBackend):
             durability=options.get("durability", "process"),
             expires=True,
             pushes=True,
+            is_movable=True,
             store_id=self._store.store_id,
             is_default_state=True,
         )
@@ -81,6 +83,12 @@ class SqliteBackend(StateBackend):
         """Close files and sockets. Idempotent."""
         if self._handle.is_open:
             self._handle.close()
+
+    def transfer(self) -> BackendTransfer:
+        """Return the access to all of its contents."""
+        from celeriac.adapters.sqlite.transfer import SqliteTransfer  # imported lazily: senders do not need it
+
+        return SqliteTransfer(self._handle)
 
     def write(self, records: Sequence[Record]) -> None:
         """Store records in one transaction. The last record of an id wins, but a SUCCESS is never replaced."""

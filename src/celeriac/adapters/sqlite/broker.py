@@ -31,6 +31,7 @@ from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.facts import BrokerFacts
 from celeriac.model.message import Claim, Delivery, Message, Receipt, Settlement, SettleResult
 from celeriac.model.ports import Broker, SlotTableFile
+from celeriac.model.ports.transfer import BrokerTransfer
 
 _WAIT_MIN_S = 0.001
 
@@ -87,6 +88,7 @@ class SqliteBroker(Broker):
             cancels=True,
             lanes="ordered",
             run_tracking="slot_table",
+            is_movable=True,
             store_id=self._store.store_id,
         )
 
@@ -108,6 +110,12 @@ class SqliteBroker(Broker):
             self._owner.close_files()
         finally:
             self._handle.close()
+
+    def transfer(self) -> BrokerTransfer:
+        """Return the access to all of its contents."""
+        from celeriac.adapters.sqlite.transfer import SqliteTransfer  # imported lazily: senders do not need it
+
+        return SqliteTransfer(self._handle)
 
     def publish(self, messages: Sequence[Message]) -> None:
         """Store all of `messages` in one transaction, or raise and store none."""

@@ -25,12 +25,14 @@ from celeriac.adapters.base.chords import (
     keep_s_of,
     next_offsets,
     results_ttl_s,
+    stored_result,
 )
 from celeriac.adapters.sqlite.driver import ClockedConnection
 from celeriac.adapters.sqlite.kv import ALIVE, Clocks, clocks
 from celeriac.adapters.sqlite.store import StoreHandle
 from celeriac.model.chords import KEEP_S_DEFAULT, ChordFailures, ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.ports import ChordStore
+from celeriac.model.ports.transfer import StoredChord
 
 # More than one write can add, so that expired rows never accumulate.
 _REMOVE_WITH_EACH_WRITE = 4
@@ -59,6 +61,8 @@ _ADD_RESULT = (
 _COUNT = "update chord set counted=counted + :added where key=:key"
 _IS_COUNTED = "select 1 from chord_part where chord=:key and task_id=:task and entry is not null"
 _COMPLETE = f"update chord set id=:id, {_LIFE} where key=:key"  # noqa: S608
+_RESULTS = "\nresults"
+"""Ends the id of the row that has the results of a completed chord."""
 _FAILED = "\nfailed "
 _HELD = "\nheld "
 """The prefixes of markers. A task id follows: that of the failed task, or of the task that completed the chord."""
@@ -161,7 +165,7 @@ def _add_result(conn: ClockedConnection, part: HeaderResult) -> int | CompletedH
     The results of a chord that has failed are returned at once, because they may change after this transaction.
     """
     now = clocks(conn)
-    results_id = f"{part.group_id}\nresults"
+    results_id = part.group_id + _RESULTS
     row = _get_or_create(conn, part.group_id, part.expires_s, now)
     if row.completed_by == part.task_id:
         results = _find(conn, results_id, now)
@@ -300,6 +304,24 @@ def _read_results(conn: ClockedConnection, key: int) -> CompletedHeader:
     saved = next((data for data, section, _, _ in rows[:1] if section == _SAVED_SECTION), b"")
     entries = [data for data, section, _, _ in rows if section != _SAVED_SECTION]
     return CompletedHeader(tuple(entries), saved)
+
+
+def read_stored(conn: ClockedConnection, key: int, row_id: str, size: int, left_s: float | None) -> StoredChord:
+    """Return the whole chord of a row that has a size."""
+    group_id = row_id.removesuffix(_RESULTS)
+    (saved,) = conn.execute("select max(saved) from chord_header where chord=?", (key,)).fetchone()
+    (completed_by,) = conn.execute("select max(completed_by) from chord where id=?", (group_id,)).fetchone()
+    if (held := _first_mark(conn, _Row(key), _HELD)) is not None:
+        completed_by = held.removeprefix(_HELD)
+    keep_s_by_mark = dict(conn.execute(f"select task_id, position {_MARKS}", {"key": key, "mark": _FAILED}).fetchall())
+    parts = conn.execute("select task_id, position, announced, entry from chord_part where chord=?", (key,)).fetchall()
+    results = [
+        stored_result(group_id, task_id, index, entry, keep_s_by_mark.get(_FAILED + task_id))
+        for task_id, index, _, entry in parts
+        if entry is not None
+    ]
+    added_ids = [task_id for task_id, _, announced, _ in parts if announced]
+    return StoredChord(ChordHeader(group_id, size, saved or b"", left_s), added_ids, results, completed_by)
 
 
 def _get_or_create(conn: ClockedConnection, group_id: str, expires_s: float | None, now: Clocks) -> _Row:

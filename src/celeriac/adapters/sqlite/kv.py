@@ -21,6 +21,7 @@ _REMOVE_WITH_EACH_WRITE = 4
 # A scan reads this many keys per transaction.
 _SCAN_MAX = 500
 ALIVE = "(expires_at is null or case when boot_id=:boot then expires_monotonic>:mono else expires_at>:wall end)"
+LEFT_S = "case when boot_id=:boot then expires_monotonic-:mono else expires_at-:wall end"
 _GET = f"select value from kv where key=:key and {ALIVE}"  # noqa: S608 - our own text, here and below
 _GET_MANY = f"select key, value from kv where key in (select value from json_each(:keys)) and {ALIVE}"  # noqa: S608
 _PUT = (

@@ -22,6 +22,7 @@ from celeriac.adapters.sqlite.schema import StateRow
 from celeriac.model.attempts import Cause, after
 from celeriac.model.failures import GROUPS_MAX
 from celeriac.model.message import Ack, Bury, Message, Receipt, Verdict
+from celeriac.model.ports.transfer import StoredMessage
 
 _encode = msgspec.msgpack.Encoder().encode
 UNREADABLE = (msgspec.DecodeError, UnicodeDecodeError)
@@ -235,7 +236,7 @@ def _apply_verdict(conn: ClockedConnection, key: int | str, state: StateRow, ver
     if verdict.crashed:
         state = state._replace(crashes=state.crashes + 1)
     if isinstance(verdict, Bury):
-        _bury(conn, key, state, verdict)
+        _bury(conn, key, state, verdict, conn.clock.wall())
         return
     if verdict.interruption:
         count_start(conn, key, verdict.interruption)
@@ -244,18 +245,28 @@ def _apply_verdict(conn: ClockedConnection, key: int | str, state: StateRow, ver
 
 def bury_acknowledged(conn: ClockedConnection, queues: QueueIds, message: Message, verdict: Bury) -> None:
     """Store a message anew, as a dead letter, that was acknowledged before it ran."""
-    (packed,) = pack([message])
+    insert_stored(conn, queues, StoredMessage("", message, attempt=1, burial=verdict, buried_at=conn.clock.wall()))
+
+
+def insert_stored(conn: ClockedConnection, queues: QueueIds, stored: StoredMessage) -> None:
+    """Insert a message with its state and its counters."""
+    (packed,) = pack([stored.message])
     key = conn.execute(_INSERT_MESSAGE, (conn.lowest_new_key(1), packed.data)).lastrowid
     assert key is not None
-    state = StateRow(queues.declare(conn, packed.queue), packed.rank, attempt=1, crashes=0)
-    _bury(conn, key, state, verdict)
+    if stored.history:
+        conn.execute("update message set history=? where key=?", (stored.history, key))
+    state = StateRow(queues.declare(conn, packed.queue), packed.rank, stored.attempt, stored.crashes)
+    due_at = packed.eta_at if packed.eta_at is not None and packed.eta_at > conn.clock.wall() else None
+    if stored.burial is not None:
+        _bury(conn, key, state, stored.burial, stored.buried_at)
+    elif not packed.ordered or lanes.join(conn, key, state, due_at):
+        enqueue(conn, key, state, due_at)
 
 
-def _bury(conn: ClockedConnection, key: int | str, state: StateRow, verdict: Bury) -> None:
+def _bury(conn: ClockedConnection, key: int | str, state: StateRow, verdict: Bury, buried_at: float) -> None:
     """Add the state row of a dead letter. Unless it is parked, it gets a position and a group in the index of failures."""
     data = _data_of(conn, key)
     message = decode_message(data)
-    buried_at = conn.clock.wall()
     position = None
     group = None
     error = None

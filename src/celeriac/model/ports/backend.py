@@ -11,6 +11,7 @@ from celeriac.model.message import Record
 from celeriac.model.ports.adapter import StoreAdapter
 from celeriac.model.ports.chords import ChordStore
 from celeriac.model.ports.stores import AtomicKvStore, KvStore, SortedStore
+from celeriac.model.ports.transfer import BackendTransfer
 
 
 class Backend(StoreAdapter):
@@ -65,6 +66,10 @@ class Backend(StoreAdapter):
 
     def cleanup(self) -> None:
         """Delete expired records, unless the store does that itself. The task ``celery.backend_cleanup`` calls this."""
+
+    def transfer(self) -> BackendTransfer:
+        """Return what ``celeriac migrate`` lists and fills the open store with, if ``facts.is_movable``."""
+        raise NotImplementedError
 
     def user_backend(self) -> object | None:
         """Return the instance of the backend class, written for Celery, that this adapter wraps, or None."""

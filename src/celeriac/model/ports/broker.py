@@ -24,6 +24,7 @@ from celeriac.model.ports.failures import FailureStore
 from celeriac.model.ports.lanes import Lanes
 from celeriac.model.ports.topology import Topology
 from celeriac.model.ports.transactions import Transactions
+from celeriac.model.ports.transfer import BrokerTransfer
 from celeriac.model.ports.wakeups import Wakeups
 from celeriac.model.server_clock import ServerClock
 
@@ -149,6 +150,10 @@ class Broker(StoreAdapter):
         A node then converts the `eta_at` of follow-ups to it, and warns if its own clock differs.
         """
         return None
+
+    def transfer(self) -> BrokerTransfer:
+        """Return what ``celeriac migrate`` lists and fills the open store with, if ``facts.is_movable``."""
+        raise NotImplementedError
 
     def push_delay_s(self) -> float:
         """Return the seconds from a settlement to the arrival of the next message, if the server pushes messages.

@@ -1,0 +1,244 @@
+"""Listing and filling all of Celeriac's and Celery's keys on Redis."""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import chain, count
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from celeriac.adapters.base.records import record_of
+from celeriac.adapters.redis.chords import CHORD_KEY, RedisChordStore
+from celeriac.adapters.redis.client.errors import check_replies
+from celeriac.adapters.redis.client.scripts import script
+from celeriac.adapters.redis.client.shared import SharedRedisConnection
+from celeriac.adapters.redis.client.transport import Argument, Command
+from celeriac.adapters.redis.dead_letters import index_arguments, parse_dead_letter
+from celeriac.adapters.redis.exchanges import scan_bindings
+from celeriac.adapters.redis.keys import RedisKeys, escape_glob
+from celeriac.adapters.redis.kv import KV_PREFIX, expiry_arguments
+from celeriac.adapters.redis.lease_scripts import BuryVerdict
+from celeriac.adapters.redis.publish import RedisPublisher
+from celeriac.adapters.redis.results import RecordLayout, milliseconds
+from celeriac.model.message import Bury, Priority, Record
+from celeriac.model.ports import Backend
+from celeriac.model.ports.transfer import (
+    BackendTransfer,
+    BrokerTransfer,
+    StoredChord,
+    StoredKey,
+    StoredMessage,
+    Transfer,
+)
+from celeriac.wire.envelope import decode_envelope, priority_step, with_counters
+from celeriac.wire.records import SAVED_GROUP
+
+_PAGE = 200
+_TAG = re.compile(rb'"delivery_tag": ?"([^"]*)"')
+_LEVELS = (5, 5, 5, 4, 4, 4, 3, 3, 3, 2)
+"""By priority number. No number goes before None, which is 0."""
+_HIGH_LEVEL = 8
+_PRIORITIES: tuple[Priority, ...] = ("low", "low", "low", 6, 3, None, "high", "high", "high", "high")
+"""By level."""
+
+
+class _RedisTransfer(Transfer):
+    def __init__(self, shared: SharedRedisConnection, prefix: str) -> None:
+        self._shared = shared
+        self._kv_prefix = prefix + KV_PREFIX
+
+    def _run(self, commands: Sequence[Command]) -> list[Any]:
+        return check_replies(self._shared.run(commands)) if commands else []
+
+    def _key(self, key: str) -> bytes:
+        return (self._kv_prefix + key).encode("utf-8", "surrogatepass")
+
+    def _scan(self, prefix: str) -> Iterator[dict[str, bytes]]:
+        """Yield batches of the keys with a prefix, by the rest of their names."""
+        for keys in self._shared.scan(f"{escape_glob(prefix)}*", _PAGE):
+            yield {key.decode("utf-8", "surrogatepass").removeprefix(prefix): key for key in keys}
+
+    def read_keys(self, keys: Sequence[str]) -> Sequence[bytes | None]:
+        return list(self._shared.call("MGET", *map(self._key, keys)))
+
+    def write_keys(self, entries: Sequence[StoredKey]) -> None:
+        self._run([("SET", self._key(key), value, *expiry_arguments(ttl_s)) for key, value, ttl_s in entries])
+
+
+class RedisBrokerTransfer(_RedisTransfer, BrokerTransfer):
+    """The queues of one store."""
+
+    def __init__(self, shared: SharedRedisConnection, keys: RedisKeys, publisher: RedisPublisher) -> None:
+        super().__init__(shared, keys.prefix)
+        self._keys = keys
+        self._publisher = publisher
+
+    def queues(self) -> Sequence[str]:
+        """Return the queues that Celeriac has used or Celery has declared."""
+        names = {name.decode("utf-8", "replace") for name in self._shared.call("SMEMBERS", self._keys.queues)}
+        names.update(queue for queue, _, _ in scan_bindings(self._shared, self._keys, math.inf))
+        names.update(chain.from_iterable(self._scan(self._keys.paused_lanes(""))))
+        return sorted(name for name in names if not self._keys.is_reserved(name))
+
+    def sort_messages(self) -> None:
+        """Move the messages with the priority "high" to their lane. In the list, the newest is first."""
+        for queue in self.queues():
+            while not self._shared.eval(script("collect_high"), [self._keys.own_prefix], [queue]):
+                pass
+
+    def messages(self) -> Iterator[StoredMessage]:
+        """Yield the ready, delayed and parked messages."""
+        for queue in self.queues():
+            yield from self._in_lanes(queue)
+            numbers = self._scored(f"{self._keys.own_prefix}parked:{queue}")
+            parked = (self._parked(queue, number, at) for number, at in numbers)
+            delayed = (_delayed(queue, member, at) for member, at in self._scored(self._keys.due(queue)))
+            yield from (each for each in chain(parked, delayed) if each is not None and not each.message.ordered)
+            for key in self._keys.lists_of(queue):
+                last = -1  # senders add at the other end
+                while raws := self._shared.call("LRANGE", key, last - _PAGE + 1, last):
+                    yield from (_stored(queue, raw) for raw in reversed(raws))
+                    last -= _PAGE
+
+    def _pages(self, key: str, *options: str) -> Iterator[list[bytes]]:
+        """Yield the members of a sorted set. A sender's additions can only make some appear twice."""
+        for first in count(0, _PAGE):
+            reply = self._shared.call("ZRANGE", key, first, first + _PAGE - 1, *options)
+            if not reply:
+                return
+            yield reply
+
+    def _scored(self, key: str) -> Iterator[tuple[bytes, float]]:
+        for reply in self._pages(key, "WITHSCORES"):
+            yield from zip(reply[::2], map(float, reply[1::2]), strict=True)
+
+    def _in_lanes(self, queue: str) -> Iterator[StoredMessage]:
+        """Yield the ready messages of all lanes, and in their places the other messages of ordered lanes."""
+        keys = self._keys.lanes(queue)
+        for entries in self._pages(keys.entries):
+            raws, places = self._run([("HMGET", keys.ready, *entries), ("HMGET", keys.held, *entries)])
+            for raw, place in zip(raws, places, strict=True):
+                stored = self._held(queue, place or b"") if raw is None else _stored(queue, raw)
+                if stored is not None:
+                    yield stored
+
+    def _held(self, queue: str, place: bytes) -> StoredMessage | None:
+        """Return the message that a value of ``lanes-held`` refers to, unless it is claimed."""
+        match place.split():
+            case [b"parked", number]:
+                parked_at = self._shared.call("ZSCORE", f"{self._keys.own_prefix}parked:{queue}", number)
+                return self._parked(queue, number, float(parked_at or 0))
+            case [b"delayed", due_at, digits]:
+                member = self._shared.eval(
+                    script("read_due"), [self._keys.due(queue)], [due_at, b"%x" % (int(digits, 16) - 1), 1]
+                )
+                return _delayed(queue, member[0], float(member[1])) if member else None
+        return None
+
+    def _parked(self, queue: str, number: bytes, at: float) -> StoredMessage | None:
+        text = self._shared.call("HGET", f"{self._keys.own_prefix}dead-letters", number)
+        if text is None:
+            return None
+        letter = parse_dead_letter(text, at)
+        stored = _stored(queue, text.partition(b"\n")[2])
+        return stored._replace(crashes=letter.crashes, burial=Bury(letter.reason, parked=True), buried_at=at)
+
+    def load_messages(self, messages: Mapping[str, StoredMessage], keep_s: float) -> None:
+        """Store the messages whose keys are absent, and those keys, in one script."""
+        for queue in {each.message.queue for each in messages.values()}:
+            self._keys.check(queue)
+            self._run(self._keys.declaration(queue))
+        arguments: list[Argument] = [milliseconds(keep_s)]
+        for key, each in messages.items():
+            message = each.message
+            list_key, raw = self._publisher.encode(message)
+            fields = BuryVerdict(
+                position=0,
+                queue=message.queue,
+                step=priority_step(message.priority, self._keys.steps),
+                task_id=message.id,
+                task=message.task,
+                reason="" if each.burial is None else each.burial.reason,
+                index=None if each.burial is None else index_arguments(message.task, each.burial),
+                deliveries=each.attempt,
+                crashes=each.crashes,
+            )
+            raw = with_counters(raw, each.attempt, each.crashes, each.history)
+            buried_at = "" if each.burial is None else repr(each.buried_at)
+            arguments += (self._key(key), list_key, raw, msgspec.json.encode(fields), buried_at)
+        self._shared.eval(script("load_messages"), [self._keys.own_prefix], arguments)
+
+    def cancellations(self) -> Iterator[tuple[str, float]]:
+        """Yield all cancellations."""
+        now = self._shared.server_time()
+        return ((task_id.decode(), until_at - now) for task_id, until_at in self._scored(self._keys.cancelled))
+
+    def level_of(self, priority: Priority) -> int:
+        """Return the level of a priority."""
+        return _HIGH_LEVEL if priority == "high" else _LEVELS[priority_step(priority, self._keys.steps)]
+
+    def priority_at(self, level: int) -> Priority:
+        """Return the priority for a level."""
+        return _PRIORITIES[level]
+
+
+def _stored(queue: str, raw: bytes) -> StoredMessage:
+    envelope = decode_envelope(raw, queue)
+    message = envelope.message
+    # Not the whole envelope, which changes when it becomes due.
+    identity = msgspec.msgpack.encode((queue, _TAG.findall(raw), message.id, message.body))
+    key = hashlib.sha256(identity).hexdigest()
+    return StoredMessage(key, message, envelope.attempts, envelope.crashes, envelope.history)
+
+
+def _delayed(queue: str, member: bytes, due_at: float) -> StoredMessage:
+    _, _, raw = member.split(b" ", 2)
+    stored = _stored(queue, raw)
+    return stored._replace(message=replace(stored.message, eta_at=due_at))
+
+
+class RedisBackendTransfer(_RedisTransfer, BackendTransfer):
+    """The results, keys and chords of one store."""
+
+    def __init__(
+        self, shared: SharedRedisConnection, layout: RecordLayout, backend: Backend, chords: RedisChordStore
+    ) -> None:
+        super().__init__(shared, layout.prefix)
+        self._layout = layout
+        self._backend = backend
+        self._chords = chords
+
+    def _strings(self, prefix: str) -> Iterator[StoredKey]:
+        """Yield the keys with this prefix that hold strings, without the prefix."""
+        for keys in filter(None, self._scan(prefix)):
+            values, *lifetimes = self._run([("MGET", *keys.values()), *(("PTTL", key) for key in keys.values())])
+            for name, value, left_ms in zip(keys, values, lifetimes, strict=True):
+                if value is not None:
+                    yield StoredKey(name, value, None if left_ms == -1 else max(left_ms, 1) / 1000)
+
+    def entries(self) -> Iterator[StoredKey]:
+        """Yield all keys."""
+        return self._strings(self._kv_prefix)
+
+    def records(self) -> Iterator[Record]:
+        """Yield the records of tasks, and then the saved groups."""
+        formats = self._layout.formats
+        for task_id, value, left_s in self._strings(self._layout.task_prefix.decode()):
+            yield replace(record_of(task_id, value, formats), expires_s=left_s)
+        for name, value, left_s in self._strings(self._layout.group_key("")):
+            if not CHORD_KEY.search(name):
+                yield replace(record_of(SAVED_GROUP + name, value, formats), expires_s=left_s)
+
+    def load_records(self, records: Sequence[Record]) -> None:
+        """Store records."""
+        self._backend.write(records)
+
+    def chords(self) -> Iterator[StoredChord]:
+        """Yield the registered chords."""
+        names = chain.from_iterable(self._scan(self._layout.group_key("")))
+        return filter(None, map(self._chords.read_stored, names))
