@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import threading
 import time
+from contextlib import closing, suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from celeriac.beat.scheduler import PersistentScheduler, Scheduler, logger
 from celeriac.beat.store_scheduler import StoreScheduler
+from celeriac.control.move_marks import refuse_marked
 from celeriac.model.errors import ImproperlyConfigured
+from celeriac.model.ports import Backend, Broker
 from celeriac.runtime.signals import beat_embedded_init, beat_init
 from celeriac.settings.sources import resolve
 
@@ -90,6 +93,7 @@ class Service:
         Args:
             embedded_process: Whether this is part of a worker, in which case `beat_embedded_init` is sent too.
         """
+        self._refuse_moved_stores()
         scheduler = self.scheduler
         logger.info("beat: Starting...", extra={"action": "beat.starting"})
         try:
@@ -104,6 +108,15 @@ class Service:
                     scheduler._do_sync()  # noqa: SLF001 - Celery's name, which subclasses override
         finally:
             self.sync()
+
+    def _refuse_moved_stores(self) -> None:
+        stores: list[Broker | Backend] = []
+        with suppress(ImproperlyConfigured):  # the scheduler reports that if it needs the store
+            stores.append(self.app.make_broker())
+            stores.append(self.app.make_state_store("beat"))
+        for store in {store.facts.store_id: store for store in stores if store.facts.is_movable}.values():
+            with closing(store):
+                refuse_marked(store)
 
     def _sleep_until(self, end: float) -> None:
         while not self._is_stopping and (left_s := end - time.monotonic()) > 0:

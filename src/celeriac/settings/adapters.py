@@ -240,7 +240,7 @@ def make_broker_at(conf: Settings, address: BrokerAddress) -> Broker:
     results = backend_url(conf)
     if row.name and row.name == backend_row(results).name:
         # On the same server, broker and backend may share transactions.
-        options["result_backend"] = {"url": results, "options": _backend_options(conf)}
+        options["result_backend"] = {"url": results, "options": _backend_options(conf, results)}
     elif row.name == "sql":
         options["result_backend"] = None  # it would otherwise create the result tables
     if cls.has_exchanges or cls.needs_state:
@@ -265,7 +265,7 @@ def make_backend(conf: Settings, cls: type | None = None, **overrides: Any) -> B
     `cls` is a class to use instead of the one that the URL selects.
     """
     url = backend_url(conf)
-    options = {**_backend_options(conf), **overrides}
+    options = {**_backend_options(conf, url), **overrides}
     aliases = (conf["override_backends"] or {}) if cls is None else {parse_url(url).scheme: cls}
     backend = open_backend_class(url, options, aliases, conf.owner)
     if cls is None:
@@ -347,7 +347,7 @@ def make_state_store(conf: Settings, needed_by: str) -> StateBackend:
     store: Backend | None = make_state(conf)
     url = broker_url(conf)
     if store is None and conf["state_backend"] is None and can_keep_results(url):
-        store = make_backend(conf) if backend_url(conf) == url else open_backend_class(url, _own_options(conf), {})
+        store = make_backend(conf) if backend_url(conf) == url else open_backend_class(url, _own_options(conf, url), {})
     if not isinstance(store, StateBackend):
         raise ImproperlyConfigured(
             f"{needed_by} needs a store that all workers share, and none is configured; "
@@ -356,10 +356,25 @@ def make_state_store(conf: Settings, needed_by: str) -> StateBackend:
     return store
 
 
-def _own_options(conf: Settings) -> dict[str, Any]:
-    """Return the options of a store on the broker's server."""
+def make_stores_at(conf: Settings, url: str) -> list[Backend | None]:
+    """Return the unopened result store that the app would have at `url`, and then its other stores there.
+
+    Their number does not depend on `url`. Raises BackendMisconfigured.
+    """
+    url = _SQLALCHEMY_SQLITE.sub("sqlite:", url)
+    options = _backend_options(conf, url)
+    if conf["state_backend"] is None and make_state(conf) is None:  # the state is kept with the broker's options
+        options |= {**_own_options(conf, url), "has_results": True}
+    stores = [open_backend_class(url, options, {})]
+    if conf["state_backend"] or conf["task_blob_store"]:
+        stores.append(make_store(conf, url))
+    return stores
+
+
+def _own_options(conf: Settings, url: str) -> dict[str, Any]:
+    """Return the options of a store on the server of the broker at `url`."""
     given = conf["broker_transport_options"]
-    if broker_row(broker_url(conf)).name == "sql":
+    if broker_row(url).name == "sql":
         given = {**given, "has_results": False}
     else:
         given = {name: value for name, value in given.items() if name in (*_CONNECTION_OPTIONS, "global_keyprefix")}
@@ -369,7 +384,7 @@ def _own_options(conf: Settings) -> dict[str, Any]:
 def _inherited_tls(conf: Settings, url: Any) -> dict[str, Any]:
     """Return the TLS settings of the result backend or broker on the same server, for a store that has none itself."""
     for other, options in (
-        (backend_url(conf), _backend_tls(conf)),
+        (backend_url(conf), _backend_tls(conf, backend_url(conf))),
         (broker_url(conf), _broker_tls(broker_address(conf))),
     ):
         if options and (url == other or (is_same_server(url, other) and not find_tls_options(url, {}))):
@@ -392,8 +407,8 @@ def _broker_tls(address: BrokerAddress) -> dict[str, Any]:
     return find_tls_options("", {"broker_use_ssl": address.use_ssl or None, **address.transport_options})
 
 
-def _backend_tls(conf: Settings) -> dict[str, Any]:
-    setting = conf["redis_backend_use_ssl"] if backend_row(backend_url(conf)).name == "redis" else None
+def _backend_tls(conf: Settings, url: Any) -> dict[str, Any]:
+    setting = conf["redis_backend_use_ssl"] if backend_row(url).name == "redis" else None
     return find_tls_options("", {"redis_backend_use_ssl": setting or None, **conf["result_backend_transport_options"]})
 
 
@@ -451,11 +466,11 @@ def _broker_options(conf: Settings, address: BrokerAddress, row: Adapter) -> dic
     return {**options, **address.transport_options}
 
 
-def _backend_options(conf: Settings) -> dict[str, Any]:
-    row = backend_row(backend_url(conf))
+def _backend_options(conf: Settings, url: Any) -> dict[str, Any]:
+    row = backend_row(url)
     derived = _BACKEND_OPTIONS[row.name](conf) if row.name in _BACKEND_OPTIONS else {}
     options = {**_options(conf), "result_formats": result_formats(conf), **derived, **_row_settings(conf, row)}
-    tls = _backend_tls(conf) or _inherited_tls(conf, backend_url(conf))
+    tls = _backend_tls(conf, url) or _inherited_tls(conf, url)
     return {**options, **tls, **conf["result_backend_transport_options"]}
 
 

@@ -1,32 +1,50 @@
-"""Copy or move waiting messages to another broker."""
+"""Move tasks, results and state to another store."""
 
 from __future__ import annotations
 
+import sys
+import time
+from collections import Counter
+from collections.abc import Mapping
+from contextlib import ExitStack
 from typing import Any
 
 import click
 
+from celeriac.app.base import Celeriac
 from celeriac.app.migrate import Body, MigrationState, QueuedMessage, migrate_tasks
 from celeriac.cli import params as cli_params
 from celeriac.cli.command import CliCommand
 from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.invocation import Invocation, load_app
 from celeriac.cli.output.text import counted
+from celeriac.operations.move.copying import Tally
+from celeriac.operations.move.run import MoveRefused, StoreMove, Survey, unmark
+from celeriac.operations.move.stores import can_move, name_of
 
 _EPILOG = """
 \b
 Examples:
-  celeriac -A proj migrate redis://old redis://new          copy the app's queues
-  celeriac -A proj migrate -a amqp://old redis://new        move them
-  celeriac -A proj migrate -a -Q mail:outbox URL URL        move one queue to another name
+  celeriac -A proj migrate sqlite:///celeriac.db redis://new   move everything
+  celeriac -A proj migrate -a amqp://old redis://new           move only the messages
+  celeriac -A proj migrate -a -Q mail:outbox URL URL           give one queue another name
 
-Without -a, the messages also stay in the source, and run twice if workers consume from both.
+Stop all workers and schedulers before moving everything. If the command is interrupted, run it again.
+
+-a, -Q, -T, -n and -F imply --messages-only, and so do brokers other than SQLite, Redis, PostgreSQL and MySQL.
+Without -a, the messages then also stay in the source, and run twice if workers consume from both.
 """
+_SELECTING = ("ack_messages", "queues", "tasks", "limit", "forever")
+_PROGRESS_S = 1.0
 
 
 @click.command(cls=CliCommand, epilog=_EPILOG)
 @click.argument("source")
-@click.argument("destination")
+@click.argument("destination", required=False)
+@click.option("--dry-run", is_flag=True, help="Show what would be moved.")
+@click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation on a terminal.")
+@click.option("--unmark", "unmarks", is_flag=True, help="Let workers use SOURCE again after it was moved.")
+@click.option("--messages-only", is_flag=True, help="Copy only the waiting messages, as Celery does.")
 @click.option("-a", "--ack-messages", is_flag=True, help="Remove each message from the source once it is copied.")
 @click.option("-Q", "--queues", metavar="A,OLD:NEW", help="Queues to migrate. [default: all configured queues]")
 @click.option("-T", "--tasks", type=cli_params.NAMES, metavar="A,B", help="Migrate only the tasks with these names.")
@@ -37,17 +55,104 @@ Without -a, the messages also stay in the source, and run twice if workers consu
     type=click.FloatRange(min=0),
     default=1.0,
     metavar="SECONDS",
-    help="Stop after this long without a message. [default: 1]",
+    help="With --messages-only, stop after this long without one. [default: 1]",
 )
 @click.option("-F", "--forever", is_flag=True, help="Keep migrating new messages until interrupted.")
 @click.pass_obj
-def migrate(invocation: Invocation, /, source: str, destination: str, **params: Any) -> int:
-    """Copy or move the waiting messages from the broker at the URL SOURCE to the one at DESTINATION."""
+def migrate(invocation: Invocation, /, source: str, destination: str | None, **params: Any) -> int:
+    """Move everything in the store at the URL SOURCE to the one at DESTINATION, or only its waiting messages."""
     app = load_app(invocation)
+    selection = {name: params[name] for name in _SELECTING}
+    wants_messages = params["messages_only"] or any(selection.values())
     try:
-        state = migrate_tasks(source, destination, app=app, callback=None if invocation.quiet else _show, **params)
+        if params["unmarks"]:
+            if destination is not None or wants_messages or params["dry_run"]:
+                raise click.UsageError("--unmark takes one URL and no other option.")
+            return _unmark(app, source)
+        if destination is None:
+            raise click.UsageError("Missing argument 'DESTINATION'.")
+        if not wants_messages and can_move(app.conf, source, destination):
+            with ExitStack() as stack:
+                return _move(StoreMove(app, source, destination, stack), params, is_quiet=invocation.quiet)
+        if params["dry_run"]:
+            raise click.UsageError("--dry-run does not apply when only messages are moved; see `celeriac queues`.")
+        callback = None if invocation.quiet else _show
+        return _move_messages(app, source, destination, callback=callback, timeout=params["timeout"], **selection)
+    except MoveRefused as exc:
+        raise CommandError(f"Cannot migrate: {exc}.") from exc
     except ValueError as exc:
         raise CommandError(f"Cannot migrate: {exc}.", "See `celeriac migrate --help`.", EXIT_USAGE) from exc
+
+
+def _unmark(app: Celeriac, url: str) -> int:
+    mark = unmark(app, url)
+    if mark is None:
+        click.echo("The store was not marked.")
+    else:
+        click.echo(f"Unmarked. Use only one of {mark.source} and {mark.destination}, or tasks will run twice.")
+    return 0
+
+
+def _move(move: StoreMove, params: Mapping[str, Any], *, is_quiet: bool) -> int:
+    if not params["dry_run"]:
+        move.require_unused()
+        move.recover_claims()
+    survey = move.survey()
+    click.echo(f"From {move.source.name} to {move.destination.name}:")
+    rows = [f"{tally.count:>12,}  {noun}" for noun, tally in survey.missing.items()]
+    click.echo("\n".join(rows) or "  nothing to copy")
+    for role, store in move.stores_elsewhere().items():
+        click.echo(f"The app's {role} is {name_of(store)}. Go on using it, or move it separately.")
+    if survey.conflicts and not move.is_complete:
+        hint = "Choose an empty destination, or delete these there."
+        raise CommandError("The destination has other records of these names.", hint, details=_listed(survey.conflicts))
+    if params["dry_run"]:
+        _report_left(survey if move.is_complete else Survey(unsupported=survey.unsupported))
+        return 0
+    if sys.stdin.isatty() and not params["yes"]:
+        click.confirm("Workers will refuse the source from now on. Move?", abort=True)
+    copied = Counter[str]()
+    shown_at = time.monotonic()
+
+    def show(noun: str, count: int) -> None:
+        nonlocal shown_at
+        copied[noun] += count
+        total = survey.missing[noun].count
+        if not is_quiet and (copied[noun] == total or time.monotonic() - shown_at >= _PROGRESS_S):
+            shown_at = time.monotonic()
+            click.echo(f"Copied {noun}: {copied[noun]:,} of {total:,}", err=True)
+
+    left = move.run(show)
+    if move.is_complete:
+        click.echo(f"Moved {counted(copied.total(), 'record')}. Workers and senders can now use the destination.")
+    _report_left(left)
+    return 0
+
+
+def _report_left(left: Survey) -> None:
+    """Raise CommandError if something is only in the source."""
+    reasons = {
+        "Sent or changed since the move began": left.missing,
+        "Changed in both stores, so the destination's version applies": left.conflicts,
+        "Not supported by the destination": left.unsupported,
+    }
+    if details := "\n".join(f"{reason}:\n{_listed(tallies)}" for reason, tallies in reasons.items() if tallies):
+        hint = "Stop whatever still sends to the source, and run the move again." if left.missing else ""
+        raise CommandError("Some records stay in the source.", hint, details=details)
+
+
+def _listed(tallies: Mapping[str, Tally]) -> str:
+    lines = []
+    for noun, tally in tallies.items():
+        more = tally.count - len(tally.examples)
+        lines.append(f"  {noun}: {', '.join(tally.examples)}" + (f" and {more:,} more" if more else ""))
+    return "\n".join(lines)
+
+
+def _move_messages(app: Celeriac, source: str, destination: str, **params: Any) -> int:
+    state = migrate_tasks(source, destination, app=app, **params)
+    if source != destination:
+        click.echo("Only messages were migrated. Any results, state and dead letters stay where they are.", err=True)
     is_move = params["ack_messages"]
     click.echo(f"{'Moved' if is_move else 'Copied'} {counted(state.count, 'message')}.")
     if is_move and state.delayed:

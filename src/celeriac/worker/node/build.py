@@ -50,6 +50,7 @@ from celeriac.worker.node.startup import (
     log_broker_notices,
     log_store_notices,
     open_stores,
+    refuse_moved_stores,
     retry_until_available,
     revive_known,
 )
@@ -116,6 +117,7 @@ def build_node(worker: WorkController, tasks: Mapping[str, Runnable], host: Node
             stores.callback(backend.close)
         stores.callback(broker.close)
         attempt(lambda: open_stores(broker, backend))
+        refuse_moved_stores(app, broker, backend)
         pool: HostedPool = attempt(lambda: host.make_pool(broker))
         attempt(lambda: log_broker_notices(broker, config.queues))
         log_store_notices(app, broker, backend, tasks)

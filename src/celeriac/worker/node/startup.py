@@ -8,6 +8,7 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import closing, suppress
 from typing import TypeVar
 
+from celeriac.control.move_marks import refuse_marked
 from celeriac.model.errors import BrokerRejected, ImproperlyConfigured, LoginRefused, OperationalError, SchemaTooNew
 from celeriac.model.ports import (
     Backend,
@@ -51,6 +52,18 @@ def open_stores(broker: Broker, backend: Backend | None) -> None:
     broker.open()
     if backend is not None:
         backend.open()
+
+
+def refuse_moved_stores(app: WorkerApp, broker: Broker, backend: Backend | None) -> None:
+    """Raise ImproperlyConfigured if ``celeriac migrate`` has moved one of the worker's stores, or is filling it."""
+    refuse_marked(broker, backend)
+    try:
+        state = app.make_state_store("the worker")
+    except ImproperlyConfigured:
+        return
+    if state.facts.store_id not in {store.facts.store_id for store in (broker, backend) if store is not None}:
+        with closing(state):
+            refuse_marked(state)
 
 
 def log_broker_notices(broker: Broker, queues: Collection[str]) -> None:

@@ -1,0 +1,89 @@
+"""The copying of one kind of thing. The destination keeps a *receipt* for each item: a key with its content's digest."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from celeriac.control.move_marks import MOVE_PREFIX
+from celeriac.model.ports.transfer import StoredKey
+from celeriac.operations.move.contents import BATCH_ITEMS, RECEIPT_KEEP_S, Item, Kind
+from celeriac.runtime.batches import batched_by_size
+
+_BATCH_BYTES = 4 * 2**20
+_EXAMPLES_MAX = 5
+_BEGUN = b"begun"
+"""The receipt of an item that may have been written."""
+
+
+@dataclass
+class Tally:
+    """A number of items, and the names of the first."""
+
+    count: int = 0
+    examples: list[str] = field(default_factory=list)
+
+    def add(self, name: str) -> None:
+        """Count one item."""
+        self.count += 1
+        if len(self.examples) < _EXAMPLES_MAX:
+            self.examples.append(name)
+
+
+class Difference(NamedTuple):
+    """The items of one batch that the destination has not received as they are now."""
+
+    missing: dict[str, Item]
+    """By the keys of their receipts."""
+    conflicts: list[Item]
+    """Those in whose place it has something other than a copy."""
+
+
+def _digest(content: bytes) -> bytes:
+    return hashlib.blake2b(content, digest_size=12).digest() if content else b""
+
+
+def differences(kind: Kind, move_id: str) -> Iterator[Difference]:
+    """Compare the source with the destination, one batch at a time."""
+
+    def receipt_key(item: Item) -> str:
+        return MOVE_PREFIX + _digest(ascii((move_id, kind.noun, item.key)).encode()).hex()
+
+    batches = batched_by_size(kind.items(), BATCH_ITEMS, _BATCH_BYTES, lambda item: item.size_bytes + len(item.content))
+    for items in batches:
+        batch = {receipt_key(item): item for item in items}
+        receipts = dict(zip(batch, kind.receipts.read_keys(list(batch)), strict=True))
+        missing = {key: item for key, item in batch.items() if receipts[key] != _digest(item.content)}
+        conflicts = []
+        if missing and kind.read is not None:
+            found = kind.read([item.value for item in missing.values()])
+            for key, present in zip(list(missing), found, strict=True):
+                if present is None or _is_copy(kind, missing[key], present, receipts[key]):
+                    missing[key] = missing[key]._replace(replaces=present)
+                else:
+                    conflicts.append(missing.pop(key))
+        yield Difference(missing, conflicts)
+
+
+def _is_copy(kind: Kind, item: Item, present: bytes, receipt: bytes | None) -> bool:
+    if kind.is_verbatim:
+        return present == item.content or _digest(present) == receipt
+    return receipt is not None
+
+
+def copy_missing(kind: Kind, move_id: str) -> Iterator[int]:
+    """Write what the destination lacks, and yield the size of each batch once it is stored."""
+    if kind.write is None:
+        return
+    for batch, _ in differences(kind, move_id):
+        if not batch:
+            continue
+        if not kind.is_verbatim:  # after a kill, nothing else would tell the copies from conflicts
+            kind.receipts.write_keys([StoredKey(key, _BEGUN, RECEIPT_KEEP_S) for key in batch])
+        kind.write(batch)
+        if not kind.writes_receipts:
+            receipts = [StoredKey(key, _digest(item.content), RECEIPT_KEEP_S) for key, item in batch.items()]
+            kind.receipts.write_keys(receipts)
+        yield len(batch)

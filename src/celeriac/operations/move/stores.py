@@ -1,0 +1,62 @@
+"""The broker and the stores that an app would have at a URL."""
+
+from __future__ import annotations
+
+import re
+from contextlib import ExitStack
+from pathlib import Path
+
+from celeriac.adapters.registry import find_kombu_tables
+from celeriac.adapters.table import backend_row, broker_row
+from celeriac.model.errors import ImproperlyConfigured
+from celeriac.model.ports import Backend, Broker, StateBackend
+from celeriac.model.ports.transfer import Transfer
+from celeriac.model.urls import mask_url
+from celeriac.settings import Settings
+from celeriac.settings.adapters import database_file, make_broker, make_stores_at
+
+_RESULTS_SCHEME = re.compile(r"^(?:db|database)\+(?=postgres|mysql|mariadb)")
+_MOVABLE = ("sqlite", "redis", "sql", "django")
+
+
+def can_move(conf: Settings, source: str, destination: str) -> bool:
+    """Return whether more than messages can be moved between two URLs."""
+    options = {"base_dir": conf.resolve_path(), **conf["broker_transport_options"]}
+    are_movable = all(backend_row(url).name in _MOVABLE for url in (source, destination))
+    return are_movable and find_kombu_tables(source, options) is None
+
+
+def name_of(store: Broker | Backend) -> str:
+    """Return the address of a store, without a password."""
+    return mask_url(store.facts.store_id.removeprefix("django+")).rstrip("#")
+
+
+class Stores:
+    """Everything at one URL, opened with the app's options until `stack` is closed.
+
+    Raises:
+        ImproperlyConfigured: The URL is invalid, or `must_exist` is set and there is no such SQLite file.
+    """
+
+    def __init__(self, conf: Settings, url: str, stack: ExitStack, *, must_exist: bool) -> None:
+        file = database_file(url, conf.resolve_path())
+        if must_exist and file is not None and not Path(file).exists():
+            raise ImproperlyConfigured(f"there is no file {file}; check the URL")
+        broker_url = _RESULTS_SCHEME.sub("", url)
+        self.broker = make_broker(conf, url=broker_url) if broker_row(broker_url).name else None
+        """None for a URL that can hold only results."""
+        self.backends: list[StateBackend] = []
+        """The result store, and then the other stores of keys. Their options may give them other prefixes or schemas."""
+        for backend in make_stores_at(conf, url):
+            if not (isinstance(backend, StateBackend) and backend.facts.is_movable):
+                raise ImproperlyConfigured(f"{mask_url(url)} cannot be moved as a whole; pass --messages-only")
+            self.backends.append(backend)
+        self.name = name_of(self.backends[0])
+        self.names: set[str] = set()
+        self.transfers: list[Transfer] = []
+        stores: list[Broker | Backend | None] = [self.broker, *self.backends]
+        for store in filter(None, stores):
+            stack.callback(store.close)
+            store.open()
+            self.names.add(name_of(store))
+            self.transfers.append(store.transfer())
