@@ -9,6 +9,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
+from celeriac.control.move_marks import refuse_marked
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.facts import BackendFacts, BrokerFacts
 from celeriac.model.ports import Backend, Broker
@@ -57,6 +58,7 @@ class ServerOperations:
 
     def check_broker(self) -> Sequence[str]:
         """Connect to the broker, and return the warnings that a starting worker would log about it."""
+        refuse_marked(self._connections.broker())
         return self._connections.broker().notices()
 
     def check_backend(self) -> Sequence[str]:
@@ -67,6 +69,7 @@ class ServerOperations:
         with closing(backend):
             backend.open()
             backend.read(["doctor"])
+            refuse_marked(backend)
             return backend.notices()
 
     def migrate_schema(self, *, upgrade: bool = False, dry_run: bool = False) -> Sequence[SchemaChange]:

@@ -14,6 +14,8 @@ from celeriac.runtime.batches import batched_by_size
 
 _BATCH_BYTES = 4 * 2**20
 _EXAMPLES_MAX = 5
+_UNUSED_COUNTER = b"0"
+"""What reading an absent counter leaves, as a worker does that was only tried on the destination."""
 _BEGUN = b"begun"
 """The receipt of an item that may have been written."""
 
@@ -60,16 +62,16 @@ def differences(kind: Kind, move_id: str) -> Iterator[Difference]:
         if missing and kind.read is not None:
             found = kind.read([item.value for item in missing.values()])
             for key, present in zip(list(missing), found, strict=True):
-                if present is None or _is_copy(kind, missing[key], present, receipts[key]):
+                if present is None or _may_replace(kind, missing[key], present, receipts[key]):
                     missing[key] = missing[key]._replace(replaces=present)
                 else:
                     conflicts.append(missing.pop(key))
         yield Difference(missing, conflicts)
 
 
-def _is_copy(kind: Kind, item: Item, present: bytes, receipt: bytes | None) -> bool:
+def _may_replace(kind: Kind, item: Item, present: bytes, receipt: bytes | None) -> bool:
     if kind.is_verbatim:
-        return present == item.content or _digest(present) == receipt
+        return present in {item.content, _UNUSED_COUNTER} or _digest(present) == receipt
     return receipt is not None
 
 
