@@ -29,7 +29,7 @@ from support.processes import run_python
 
 DAY_S = 86400.0
 KINDS = ("sqlite", "redis", "postgres", "mariadb")
-QUICK_PAIRS = {("sqlite", "redis"), ("redis", "postgres"), ("postgres", "sqlite")}
+QUICK_PAIRS = {("sqlite", "redis"), ("redis", "postgres")}
 PAIRS = [
     pytest.param(*pair, marks=() if pair in QUICK_PAIRS else pytest.mark.proof)
     for pair in itertools.product(KINDS, KINDS)
@@ -134,6 +134,7 @@ def check_filled(old, new):
 def test_everything_is_moved_once(store, source, destination):
     old, new = store(source), store(destination)
     fill(old)
+    new.backend.kv.incr("key", 0, None)  # a counter that was only read is no conflict
     assert migrate(old, new) == 0
     check_filled(old, new)
     new.backend.kv.delete_many(["key"])
@@ -272,7 +273,8 @@ def test_the_source_keeps_its_data_and_is_refused_until_it_is_unmarked(store, ca
     old.check_start()
     assert migrate(old, new) == 0
     assert "Copied waiting tasks: 1 of 1" in capsys.readouterr().err
-    for start in (old.check_start, Service(old.app).start):
+    servers = old.app.operations.servers
+    for start in (old.check_start, Service(old.app).start, servers.check_broker, servers.check_backend):
         with pytest.raises(ImproperlyConfigured, match=r"was moved to .*2\.db"):
             start()
     assert (migrate(old, store()), migrate(new, old)) == (1, 1)
@@ -294,7 +296,7 @@ def test_separate_stores_are_named_and_can_be_moved_one_by_one(store, capsys):
     WorkerRegistry(state.backend.kv).remove(["w1@host"])
     for moved in (state, results, old):
         assert main(["migrate", moved.url, new.url], app=old.app) == 0
-        with pytest.raises(ImproperlyConfigured, match=f"{moved.url[-5:]} was moved"):
+        with pytest.raises(ImproperlyConfigured, match=f"{moved.url} was moved"):
             old.check_start()
     assert "The app's state store is " in capsys.readouterr().out
     assert (new.drain(), new.app.AsyncResult("result").result) == (["a"], 7)
@@ -336,6 +338,7 @@ sys.exit(main(["migrate", sys.argv[1], "django://"], app=app) or main(["migrate"
 """
 
 
+@pytest.mark.proof
 def test_everything_moves_to_and_from_djangos_database(store, tmp_path):
     old, new = store(), store()
     fill(old)
@@ -345,7 +348,7 @@ def test_everything_moves_to_and_from_djangos_database(store, tmp_path):
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize(("source", "destination"), sorted(QUICK_PAIRS))
+@pytest.mark.parametrize(("source", "destination"), [*sorted(QUICK_PAIRS), ("postgres", "sqlite")])
 def test_a_move_needs_far_less_memory_than_the_store_has_data(store, source, destination):
     old, new = store(source), store(destination)
     for batch in range(100):
