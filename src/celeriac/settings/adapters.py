@@ -466,7 +466,8 @@ def _broker_options(conf: Settings, address: BrokerAddress, row: Adapter) -> dic
     return {**options, **address.transport_options}
 
 
-def _backend_options(conf: Settings, url: Any) -> dict[str, Any]:
+def _backend_options(conf: Settings, url: Any = None) -> dict[str, Any]:
+    url = url or backend_url(conf)
     row = backend_row(url)
     derived = _BACKEND_OPTIONS[row.name](conf) if row.name in _BACKEND_OPTIONS else {}
     options = {**_options(conf), "result_formats": result_formats(conf), **derived, **_row_settings(conf, row)}
