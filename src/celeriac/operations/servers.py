@@ -10,6 +10,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from celeriac.control.messages import CONTROL_NAME, control_topic
+from celeriac.control.move_marks import refuse_marked
 from celeriac.core.options import ADDRESS
 from celeriac.core.route import Destination
 from celeriac.model.errors import ImproperlyConfigured, QueueNotFound
@@ -67,6 +68,7 @@ class ServerOperations:
 
     def check_broker(self) -> Sequence[str]:
         """Connect to the broker, and return the warnings that a starting worker would log about it."""
+        refuse_marked(self._connections.broker())
         return self._connections.broker().notices()
 
     def check_backend(self) -> Sequence[str]:
@@ -77,6 +79,7 @@ class ServerOperations:
         with closing(backend):
             backend.open()
             backend.read(["doctor"])
+            refuse_marked(backend)
             return backend.notices()
 
     def requirements(self, queues: Sequence[str] = ()) -> Requirements | None:

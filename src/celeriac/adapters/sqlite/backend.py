@@ -16,6 +16,7 @@ from celeriac.model.errors import BackendUnavailable
 from celeriac.model.facts import BackendFacts
 from celeriac.model.message import Record
 from celeriac.model.ports import ResultWaits, ResultWatch, StateBackend
+from celeriac.model.ports.transfer import BackendTransfer
 
 
 class SqliteWaits(ResultWaits):
@@ -71,6 +72,7 @@ class SqliteBackend(StateBackend):
             durability=options.get("durability", "process"),
             expires=True,
             pushes=True,
+            is_movable=True,
             store_id=self._store.store_id,
             is_default_state=True,
         )
@@ -83,6 +85,12 @@ class SqliteBackend(StateBackend):
         """Close files and sockets. Idempotent."""
         if self._handle.is_open:
             self._handle.close()
+
+    def transfer(self) -> BackendTransfer:
+        """Return the access to all of its contents."""
+        from celeriac.adapters.sqlite.transfer import SqliteTransfer  # imported lazily: senders do not need it
+
+        return SqliteTransfer(self._handle)
 
     def write(self, records: Sequence[Record]) -> None:
         """Store records in one transaction. The last record of an id wins, but a SUCCESS is never replaced."""
