@@ -12,6 +12,7 @@ from msgspec import Struct
 from celeriac.beat.scheduler import default_entries, send_entry
 from celeriac.beat.store import (
     LATE_S,
+    BeatApp,
     RunRecord,
     ScheduleStore,
     StoredEntry,
@@ -23,7 +24,7 @@ from celeriac.beat.store import (
     run_key,
 )
 from celeriac.beat.ticks import tick_options
-from celeriac.client.protocols import AppLike, TaskLike
+from celeriac.client.protocols import TaskLike
 from celeriac.model.errors import CeleriacError, CeleriacWarning, ImproperlyConfigured
 from celeriac.model.ids import new_id
 from celeriac.result import AsyncResult
@@ -65,7 +66,7 @@ class Schedules:
     With message signing, changes are signed, and stored entries without a trusted signature are refused.
     """
 
-    def __init__(self, app: AppLike) -> None:
+    def __init__(self, app: BeatApp) -> None:
         self._app = app
         self._store = ScheduleStore(app)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from datetime import timedelta
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, Generic, Protocol, TypeVar, cast
 from zlib import crc32
 
 import msgspec
@@ -131,6 +131,18 @@ class BucketTable(Generic[_Row]):
         raise BackendUnavailable(f"other processes keep changing the key {self._prefix}{bucket}; try again")
 
 
+class BeatApp(AppLike, Protocol):
+    """The members of `celeriac.Celeriac` that the stored schedules use."""
+
+    def make_state_store(self, needed_by: str) -> StateBackend:
+        """Return a new, unopened state store. Raises ImproperlyConfigured, naming `needed_by`, if there is none."""
+        ...
+
+    def load_schedule(self) -> Mapping[str, Any]:
+        """Import the task modules and return the entries that the code declares."""
+        ...
+
+
 class ScheduleStore:
     """The keys of one app's schedules: in the state store or, if there is none, in a local SQLite file.
 
@@ -139,7 +151,7 @@ class ScheduleStore:
         filename: The name of that file, without its suffix. Defaults to `beat_schedule_filename`.
     """
 
-    def __init__(self, app: AppLike, filename: str | None = None) -> None:
+    def __init__(self, app: BeatApp, filename: str | None = None) -> None:
         self.namespace: str = app.conf["beat_namespace"] or app.conf["task_default_queue"]
         self.local_file: str | None = None
         """The path of the local file, or None if the state store is used."""

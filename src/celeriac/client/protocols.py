@@ -105,10 +105,6 @@ class AppLike(Protocol):
         """The registered tasks by name."""
         ...
 
-    def load_schedule(self) -> Mapping[str, Any]:
-        """Import the app's task modules, and return the declared periodic tasks."""
-        ...
-
     def load_tasks(self) -> Mapping[str, TaskLike]:
         """Import the app's task modules, and return `tasks`."""
         ...

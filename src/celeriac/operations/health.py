@@ -9,11 +9,12 @@ from contextlib import suppress
 from datetime import datetime, timezone
 from functools import cache
 from statistics import median
-from typing import Literal, NamedTuple
+from typing import Literal, NamedTuple, cast
 
 from msgspec import Struct
 
 from celeriac.beat import EntryInfo, Schedules
+from celeriac.beat.store import BeatApp
 from celeriac.control.worker_registry import LOST_S
 from celeriac.model.errors import ImproperlyConfigured, OperationalError
 from celeriac.model.ports.failures import FailureStore
@@ -96,7 +97,7 @@ class HealthOperations:
 
     def of_schedules(self, entries: Sequence[EntryInfo] | None = None) -> Sequence[HealthWarning]:
         """Return the warnings about schedules. `entries` is the result of `app.schedules.list`, if it is at hand."""
-        schedules = Schedules(self._connections.app)
+        schedules = Schedules(cast("BeatApp", self._connections.app))
         has_scheduler = schedules.has_scheduler()
         if has_scheduler is None:
             return []

@@ -6,9 +6,11 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
+from typing import cast
 
 from msgspec import Struct
 
+from celeriac.beat.store import BeatApp
 from celeriac.control.messages import CONTROL_NAME, control_topic
 from celeriac.core.options import ADDRESS
 from celeriac.core.route import Destination
@@ -109,7 +111,7 @@ class ServerOperations:
         router = app.router()
         yield from router.routed_addresses()
         of_tasks = [{key: getattr(task, key, None) for key in ADDRESS} for task in app.tasks.values()]
-        entries = app.load_schedule().values()
+        entries = cast("BeatApp", app).load_schedule().values()
         of_entries = [entry.get("options") or {} for entry in entries if isinstance(entry, Mapping)]
         for options in ({}, *of_tasks, *of_entries):
             with suppress(QueueNotFound, NotImplementedError):  # a call reports it
