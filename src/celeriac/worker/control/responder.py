@@ -18,7 +18,7 @@ from celeriac.control.client import ControlChannel
 from celeriac.control.commands import BadArguments, checked_arguments, find_command
 from celeriac.control.messages import Reply, Request, encode_reply
 from celeriac.core.engine.events import TasksCancelled
-from celeriac.model.errors import CeleriacError
+from celeriac.model.errors import AccessDenied, CeleriacError
 from celeriac.runtime.throttle import LogThrottle
 from celeriac.worker.control.custom import CUSTOM_COMMANDS, CustomCommand
 from celeriac.worker.control.handlers import CommandHandlers
@@ -205,8 +205,12 @@ class ControlResponder(threading.Thread):
         except Exception as exc:  # noqa: BLE001 - the encoder meets values of the user's
             error = {"error": f"the answer cannot be sent: {_error(exc)}"}
             payload = encode_reply(replace(reply, answer=error), request.reply_to, self._channel.accept)
-        with suppress(CeleriacError):  # the caller sees a missing reply
+        try:
             self._channel.bus.publish_topic(request.reply_to, payload)
+        except CeleriacError as exc:
+            # The caller sees a missing reply, and an outage is logged elsewhere.
+            if isinstance(exc, AccessDenied) and self._throttle.allow(time.monotonic()):
+                log.warning("a remote command cannot be answered: %s", exc, extra={"action": "control_reply_denied"})
 
 
 def _name(request: Request) -> str:

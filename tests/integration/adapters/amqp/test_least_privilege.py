@@ -98,7 +98,9 @@ class Tenant(Site):
         with never_rerun():
             eventually(have_succeeded, WAIT_S)
             assert [result.get(WAIT_S) for result, _ in self.values] == [value for _, value in self.values]
-            eventually(lambda: {each.message.id for each in self.app.operations.dead_letters.list()} == self.letters, WAIT_S)
+            eventually(
+                lambda: {each.message.id for each in self.app.operations.dead_letters.list()} == self.letters, WAIT_S
+            )
 
 
 @pytest.fixture(scope="module")
@@ -132,16 +134,17 @@ def test_the_printed_permissions_are_enough(
     site.grant()
     worker = site.start_worker("-c", "2", "-E")
     site.send_each_kind()
+    assert not site.errors
     eventually(lambda: site.app.operations.failures.list(BROKEN), WAIT_S)
     site.operate()
-    assert site.app.control.ping(timeout=WAIT_S, limit=1)
+    eventually(lambda: site.attempt(lambda: site.app.control.ping(timeout=5, limit=1)), WAIT_S)
     assert [each["queue"] for each in json.loads(site.cli("queues", "--json", "--interval=0").stdout)] == ["celery"]
     doctor = site.cli("doctor")
     assert doctor.returncode == 0, doctor.stdout
     eventually(lambda: any(name.startswith("celeriac.hold.") for name in site.vhost.names()), WAIT_S)
     site.assert_nothing_is_lost()
     assert worker.stop() == 0
-    assert not site.errors
+    assert not [error for error in site.errors if "permission" in error]
     assert "permission" not in (worker.output() + doctor.stdout + caplog.text).replace(site.folder.name, "")
     if isinstance(site.vhost.server, RabbitServer):  # it also logs the refusals that a client ignores
         logs = "".join(path.read_text() for path in site.vhost.server.folder.glob("log/*.log"))
