@@ -13,11 +13,8 @@ from celeriac.beat.renames import inherited_pauses, record_origin
 from celeriac.beat.scheduler import default_entries, send_entry
 from celeriac.beat.store import (
     LATE_S,
-<<<<<<< HEAD
     PAUSED,
-=======
     BeatApp,
->>>>>>> rights
     RunRecord,
     ScheduleStore,
     StoredEntry,

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from typing import Literal, NamedTuple
+from typing import Literal, NamedTuple, cast
 
 from msgspec import Struct
 
 from celeriac.beat import Schedules
+from celeriac.beat.store import BeatApp
 from celeriac.client.blobs import make_blobs
 from celeriac.client.journals.index import scan_index, unfinished_journals
 from celeriac.client.journals.store import StoredJournal
@@ -155,7 +156,7 @@ class _Check:
                 self._add(message.task, problem, state, message.id)
 
     def add_schedules(self) -> None:
-        for info in Schedules(self._app).list():
+        for info in Schedules(cast("BeatApp", self._app)).list():
             entry = info.entry
             if entry is None:
                 self._add(str(info.name), _Problem(str(info.error)), "scheduled", str(info.name))

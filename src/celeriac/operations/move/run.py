@@ -11,8 +11,8 @@ from itertools import islice
 
 from msgspec.structs import replace
 
+from celeriac.beat.store import BeatApp
 from celeriac.client.control import make_control_channel
-from celeriac.client.protocols import AppLike
 from celeriac.control.client import request_replies
 from celeriac.control.messages import Request
 from celeriac.control.move_marks import MOVE_PREFIX, MoveMark, read_mark, write_mark
@@ -55,7 +55,7 @@ class StoreMove:
         MoveRefused: Another move involves one of the stores.
     """
 
-    def __init__(self, app: AppLike, source: str, destination: str, stack: ExitStack) -> None:
+    def __init__(self, app: BeatApp, source: str, destination: str, stack: ExitStack) -> None:
         self._app = app
         self.source = Stores(app.conf, source, stack, must_exist=True)
         self.destination = Stores(app.conf, destination, stack, must_exist=False)
@@ -220,7 +220,7 @@ def _users_of(store: StateBackend) -> set[str]:
     return users
 
 
-def unmark(app: AppLike, url: str) -> MoveMark | None:
+def unmark(app: BeatApp, url: str) -> MoveMark | None:
     """Let workers use a store that a move has marked, and return that mark."""
     with ExitStack() as stack:
         stores = Stores(app.conf, url, stack, must_exist=True)
