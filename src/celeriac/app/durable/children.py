@@ -104,7 +104,7 @@ class WorkflowCall(WaitCall):
         errors: Mapping[int, Exception],
     ) -> None:
         for error in errors.values():
-            if isinstance(error, JournalMismatch):  # that task has only stopped, so this one must not undo its own work
+            if _is_stop(error):  # that task has only stopped, so this one must not undo its own work
                 self._keep_open(is_reopened=True)
                 self._writer.fail(JournalMismatch, self.key, f"a task that it has called has stopped: {error}")
         if retryable_errors := self._to_retry(errors, progress.retries):
@@ -253,6 +253,13 @@ class WorkflowCall(WaitCall):
             if member not in failures:
                 values[member] = workflows.result_as_annotated(self._app, node, values[member])
         return values
+
+
+def _is_stop(error: Exception) -> bool:
+    """Return whether a workflow has failed with JournalMismatch. A chord passes its header's error on only as text."""
+    if isinstance(error, ChordError):
+        return f" raised {JournalMismatch.__name__}(" in str(error)
+    return isinstance(error, JournalMismatch)
 
 
 def revoke_children(app: AppLike, caller: RequestFields, task_ids: Sequence[str], *, terminate: bool = False) -> None:
