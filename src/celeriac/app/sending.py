@@ -11,7 +11,7 @@ from celeriac.client.debounce import is_debounced
 from celeriac.client.other_brokers import check_chord, check_message, check_task, producer_for
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.client.resolved import ResolvedOptions
-from celeriac.model.context import peek_run
+from celeriac.model.context import is_in_dry_run, peek_run
 from celeriac.model.durable import cancelled_id_error
 from celeriac.model.errors import BackendError, ImproperlyConfigured, JournalLost
 from celeriac.model.ticks import TICK_HEADER
@@ -33,7 +33,11 @@ def publish_call(
     debounce = resolved.policy.debounce
     # Tested by name, because every member of a group comes here with options.
     may_choose_broker = options and ("connection" in options or "producer" in options or "publisher" in options)
-    if may_choose_broker and (producer := producer_for(app, options)) is not app.producer:
+    is_in_task = peek_run() is not None
+    if is_in_task and is_in_dry_run():
+        encoded = make_call(app, resolved, args, kwargs, options, task, is_sent=False)
+        task_id = encoded.message.id
+    elif may_choose_broker and (producer := producer_for(app, options)) is not app.producer:
         check_task(resolved)
         if options.get("chord"):
             check_chord(app, options)
@@ -57,7 +61,7 @@ def publish_call(
     result = AsyncResult(task_id, task_name=message.task, app=app, ignored=encoded.ignores_result, sent=True)
     if task_id == message.id and not message.exchange:  # with an exchange, the queue is only a label
         result.destination = (message.queue, message.eta_at)
-    if peek_run() is not None:
+    if is_in_task:
         record_child(result, resolved, options)
     return result
 

@@ -62,6 +62,7 @@ from celeriac.model.context import (
     context_of_call,
     enter_run,
     get_current_run,
+    is_in_dry_run,
     leave_run,
 )
 from celeriac.model.durable import Duplicate, DurableControl, DurableJob
@@ -563,8 +564,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         target = task_id or request.id
         if target is None:
             raise RuntimeError(f"{self.name}: update_state() needs a task_id outside of a run")
-        run = get_current_run()
-        if run is not None and run.durable is not None and run.durable.is_dry:
+        if is_in_dry_run():
             return
         own = request if target == request.id else None
         state = state or "PROGRESS"

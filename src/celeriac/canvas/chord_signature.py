@@ -17,6 +17,7 @@ from celeriac.client.producer import current_batch
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.model.call_options import CallOptions
 from celeriac.model.canvas import NODES, Chain, Chord, Group, Node, apply_partial, is_empty
+from celeriac.model.context import is_in_dry_run
 from celeriac.result import AsyncResult
 
 if TYPE_CHECKING:
@@ -150,7 +151,7 @@ class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
         lazy = self._lazy
         app = self.app
         is_batched = current_batch() is not None or "transaction" in options or bool(broker_choice(options))
-        if lazy is None or is_empty(lazy[0].body) or is_batched or app.conf["task_always_eager"]:
+        if lazy is None or is_empty(lazy[0].body) or is_batched or app.conf["task_always_eager"] or is_in_dry_run():
             return super().apply_async(args, kwargs, route_name, **options)
         return cast("AsyncResult[R]", stream_chord(*lazy, app, tuple(args or ()), kwargs or {}, options))
 

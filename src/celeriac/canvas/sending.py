@@ -38,7 +38,7 @@ from celeriac.model.canvas import (
     parts_of,
 )
 from celeriac.model.chords import ChordHeader
-from celeriac.model.context import get_worker_run
+from celeriac.model.context import get_worker_run, is_in_dry_run
 from celeriac.model.derived_ids import SEED_PROPERTY, DerivedIds
 from celeriac.model.errors import CeleriacWarning, EncodeError
 from celeriac.result import AsyncResult, ResultBase
@@ -145,7 +145,8 @@ class _PreparedWorkflow(Struct, frozen=True):
 
     def register_chords(self, app: AppLike) -> None:
         """Store the sizes of the chords. Call it before `send`: a worker needs them to count a finished task."""
-        app.result_consumer.chord_store().register_chords(self.headers)
+        if not is_in_dry_run():
+            app.result_consumer.chord_store().register_chords(self.headers)
 
     def send(self, app: AppLike, options: Mapping[str, Any]) -> ResultBase:
         """Send the first calls in one batch and return the workflow's result."""

@@ -534,6 +534,14 @@ def get_worker_run() -> Run | None:
     return run
 
 
+def is_in_dry_run() -> bool:
+    """Return whether the caller belongs to a replay that only checks a durable task, and must not send or write."""
+    run = _current.get()
+    while run is not None and not (run.durable is not None and run.durable.is_dry):
+        run = run.parent
+    return run is not None
+
+
 def is_batch_item(run: Run) -> bool:
     """Return whether a run only waits, on an event loop, for a batch that processes its message."""
     return run.is_on_loop and run.task.policy.batch is not None

@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from celeriac import durable, group
+from celeriac import chord, durable, group
 from celeriac.app.durable.dry_run import find_replay_problem
 from celeriac.client.journals.store import find_stored
 from celeriac.exceptions import JournalMismatch
@@ -119,6 +119,47 @@ def test_a_check_runs_no_step_and_writes_nothing_even_if_the_wait_is_over(app, s
     assert app.backend.get_task_meta(subscription.id)["result"] == []
 
 
+def test_a_check_drops_what_the_body_sends_outside_its_steps(app, sandbox, release):
+    plain = app.task(name="plain")(lambda: None)
+    unique = app.task(name="unique", unique_for=60)(lambda: None)
+    debounced = app.task(name="debounced", debounce=60)(lambda: None)
+    sender = app.task(name="sender")(lambda: plain.delay().id)
+
+    @app.task(durable=True)
+    async def task():
+        if release:
+            one = plain.si
+            for signature in (
+                one(),
+                unique.s(),
+                debounced.s(),
+                one() | one(),
+                group(one(), one()),
+                chord([one()], one()),
+            ):
+                signature.delay()
+                await signature.adelay()
+            chord((one() for _ in range(2)), one()).delay()
+            await plain.adelay()
+            await unique.adelay()
+            app.send_task("elsewhere")
+            sender()
+            assert result.notify("go")
+            assert await result.anotify("go")
+        await durable.await_for("go")
+
+    def contents():
+        store = app.state_store.open("test")
+        return len(sandbox.sent), store.get_many(sorted(store.scan("")))
+
+    result = task.delay()
+    sandbox.drain()
+    before = contents()
+    release.add("sends")
+    assert find_replay_problem(find_stored(app, result.id)) is None
+    assert contents() == before
+
+
 def test_a_check_reports_a_body_that_raises_hangs_or_is_not_durable(app, sandbox):
     code = [int]
 
@@ -208,8 +249,22 @@ def test_a_retry_from_a_removed_wait_goes_on_without_it(app, sandbox, release):
     assert app.AsyncResult(result.id).get() == 0
 
 
-@pytest.mark.parametrize("shape", [lambda signature: signature, lambda signature: group([signature])])
+SHAPES = {
+    "task": lambda child, _: child,
+    "group": lambda child, other: group(other, child),
+    "start of a chain": lambda child, other: child | other,
+    "end of a chain": lambda child, other: other | child,
+    "group in a chain": lambda child, other: other | group([child]),
+    "header": lambda child, other: chord([child], other),
+    "body": lambda child, other: chord([other], child),
+    "nested header": lambda child, other: chord([chord([child], other)], other.clone()),
+}
+
+
+@pytest.mark.parametrize("shape", SHAPES)
 def test_the_caller_of_a_stopped_task_stops_too_and_resumes_with_it(app, sandbox, did, release, retry, shape):
+    other = app.task(name="other")(lambda: None)
+
     @app.task(durable=True)
     def child():
         durable.step("new" if release else "old", did, "charge")
@@ -218,7 +273,7 @@ def test_the_caller_of_a_stopped_task_stops_too_and_resumes_with_it(app, sandbox
     @app.task(durable=True, autoretry_for=(Exception,))
     def parent():
         try:
-            durable.call("child", shape(child.s()))
+            durable.call("child", SHAPES[shape](child.si(), other.si()))
         except Exception:
             durable.step("refund", did, "refund")
 

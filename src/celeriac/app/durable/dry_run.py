@@ -25,7 +25,7 @@ def find_replay_problem(stored: StoredJournal, *, timeout_s: float = _TIMEOUT_S)
     """Run a task's body up to its first unfinished call, and return why a worker could not continue it, if so.
 
     No step, hook or signal receiver runs, and neither the journal nor the task's state changes. The body's code outside
-    its steps does run.
+    its steps does run, but the tasks and events that it sends are dropped.
 
     Args:
         stored: A journal that has been read. Only that of a suspended task has the arguments; any other gives None.

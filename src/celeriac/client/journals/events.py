@@ -16,6 +16,7 @@ from celeriac.client.options import resolve_options_by_name
 from celeriac.client.protocols import AppLike
 from celeriac.core import durable as rules
 from celeriac.core.durable import Event, Journal
+from celeriac.model.context import is_in_dry_run
 from celeriac.model.durable import NOTIFY_TASK
 from celeriac.model.errors import EncodeError
 from celeriac.model.ids import new_id
@@ -35,6 +36,8 @@ def notify(app: AppLike, recipient: Recipient, name: str, value: Any, *, key: st
     try:
         rules.check_name(name)
         event = Event(_event_id(name, key), name, app.times.wall(), stored.encode(value))
+        if is_in_dry_run():
+            return rules.with_event(stored.journal, event) is not None
         if app.producer.is_in_transaction():
             return _send_as_message(stored, recipient, event)
         return _add(stored, recipient, event)
