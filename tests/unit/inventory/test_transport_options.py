@@ -162,6 +162,7 @@ def test_each_option_that_an_adapter_reads_is_in_the_table():
         "has_own_schema",
         "has_results",
         "join_caller",
+        "own_prefix",
         "result_persistent",
         "session",
     }
