@@ -626,3 +626,16 @@ def test_an_eager_run_is_logged_unless_its_error_propagates(run):
                 invert.apply([0], throw=True)
         assert [record.levelname for record in logs.records] == ["INFO", "ERROR"], logs.output
     """)
+
+
+def test_a_call_that_does_not_fit_its_task_fails_without_being_parked(run):
+    run("""
+        import pytest
+        from celery import Celery
+        from celery.contrib.testing.worker import start_worker
+
+        app = Celery(broker="sqlite:///store.db", backend="sqlite:///store.db")
+        app.task(name="greet")(lambda user: user)
+        with start_worker(app, perform_ping_check=False), pytest.raises(TypeError, match="argument 'language'$"):
+            app.send_task("greet", ["ann"], {"language": "fr"}).get(60)
+    """)

@@ -1,13 +1,18 @@
 """Calls that do not fit the signature that their task has in a worker, as in a rolling deploy."""
 
+import json
+import os
 from contextlib import closing
 
 import pytest
+from cryptography.fernet import Fernet
 
-from celeriac import chord
+from celeriac import chord, exceptions
 from celeriac.testing import Sandbox
 from support.paths import APPS
+from support.processes import run_python
 from support.reruns import never_rerun
+from support.signers import make_signer
 from support.waiting import WAIT_S, eventually
 from support.workers import Site
 
@@ -154,3 +159,54 @@ def test_in_the_sandbox_an_unfit_call_is_not_parked(site):
     site.app.task(name="release_jobs.plain")(lambda: None)
     with Sandbox(site.app), pytest.raises(TypeError, match="positional argument"):
         site.send("plain", "ann").get(WAIT_S)
+
+
+@pytest.mark.parametrize(
+    ("site", "is_race"),
+    [
+        ("sqlite", False),
+        *(pytest.param(name, True, marks=pytest.mark.proof) for name in ("sqlite", "redis", "postgres", "rabbit")),
+    ],
+    indirect=["site"],
+)
+def test_beside_an_old_worker_the_new_one_runs_each_call_once(site, is_race):
+    old = site.start_worker("-c", "1", "-n", "old@test")
+    site.start_worker("-c", "1", "-n", "new@test", "-Q", "other", environment=NEW)
+    kinds = ["coroutine", "once", "plain"]
+    results = [site.send(kind, kind, kwargs=FRENCH) for kind in kinds]
+    for result in results:  # both workers requeue them, and only the old one claims them
+        await_parked(site, result)
+
+    def timeout_text():
+        with pytest.raises(exceptions.TimeoutError) as caught:
+            results[0].get(0.5)
+        return str(caught.value)
+
+    eventually(lambda: "unexpected keyword argument 'language'" in timeout_text(), WAIT_S)
+    site.app.control.add_consumer("celery", destination=["new@test"])
+    if not is_race:
+        site.app.control.cancel_consumer("celery", destination=["old@test"])
+    assert [result.get(WAIT_S) for result in results] == kinds
+    with never_rerun():
+        assert sorted(site.lines("runs")) == kinds
+        assert old.output().count("is parked for a worker") == len(kinds)
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize("serializer", ["auth", "encrypted"])
+def test_a_signed_or_encrypted_call_stays_valid_while_it_is_parked(site, serializer):
+    settings = {"task_serializer": serializer, "accept_content": [serializer], "result_accept_content": ["json"]}
+    if serializer == "auth":
+        settings |= make_signer(site.folder, "shop").settings()
+    else:
+        settings["encryption_keys"] = [Fernet.generate_key().decode()]
+    site.environment["SETTINGS"] = json.dumps(settings)
+    program = "from release_jobs import app; app.send_task('release_jobs.plain', ['ann'], {'language': 'fr'}, task_id='sealed', countdown=0.1)"
+    sent = run_python(["-c", program], cwd=site.folder, env=os.environ | site.environment)
+    assert sent.returncode == 0, sent.stderr
+    old = site.start_worker("-c", "1")
+    reason = await_parked(site, site.app.AsyncResult("sealed"))
+    assert old.stop() == 0
+    assert ("language" in reason + old.output()) is (serializer == "auth")
+    site.start_worker("-c", "1", environment=NEW)
+    eventually(lambda: site.lines("runs") == ["ann"])

@@ -1,6 +1,7 @@
 """Two releases of an app. With RELEASE=new, its tasks have the further parameter `language`."""
 
 import functools
+import json
 import os
 from pathlib import Path
 
@@ -9,6 +10,9 @@ from celeriac import Celeriac, Task, durable
 app = Celeriac("release_jobs", task_track_started=True)
 app.conf.task_unfit_wait_s = float(os.environ.get("UNFIT_WAIT_S", "3600"))
 app.conf.task_unknown = os.environ.get("TASK_UNKNOWN", "park")
+app.conf.update(json.loads(os.environ.get("SETTINGS", "{}")))
+if app.conf.task_serializer == "auth":
+    app.setup_security()
 
 
 def note(file, line):
