@@ -65,6 +65,8 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 
 # Some workers accept pickle, and containers run the tests as root.
 os.environ["C_FORCE_ROOT"] = "1"
+# Keeping RabbitMQ's queues opens connections and moves messages at arbitrary times. See the fixture `kept_queues`.
+os.environ["CELERIAC_AMQP_KEEP_QUEUES"] = "0"
 
 # Before the first test helper that imports it: the suites that others may run are in there.
 pytest.register_assert_rewrite("celeriac_conformance", "support.doctor", "support.interrupts", "support.workers")

@@ -207,7 +207,8 @@ class AmqpBroker(Broker):
         self.wakeups.node = node
         node.relay_s = float(self._options.get("amqp_relay_s") or _RELAY_S)
         node.running_s = float(self._options.get("amqp_relay_running_s", _RUNNING_S))
-        if parse_flag("amqp_keep_queues", self._options.get("amqp_keep_queues", True)):
+        keeps_queues = self._options.get("amqp_keep_queues", os.environ.get("CELERIAC_AMQP_KEEP_QUEUES") or True)
+        if parse_flag("amqp_keep_queues", keeps_queues):
             node.keep_alive = QueueKeepAlive(self.address, self.publish_topology, self.dead_keep_s)
         self._pull.run_pending_work = self._run_pending_work
         self._settler.await_copies = self._await_copies

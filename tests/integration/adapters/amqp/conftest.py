@@ -55,6 +55,18 @@ def open_broker() -> Iterator[Callable[..., AmqpBroker]]:
 
 
 @pytest.fixture
+def kept_queues(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let workers keep their queues in use, as they do outside tests. A message can then be briefly invisible."""
+    monkeypatch.delenv("CELERIAC_AMQP_KEEP_QUEUES")
+
+
+@pytest.fixture(autouse=True)
+def _kept_queues_in_proofs(request: pytest.FixtureRequest) -> None:
+    if request.node.get_closest_marker("proof"):
+        request.getfixturevalue("kept_queues")
+
+
+@pytest.fixture
 def slow_holds(monkeypatch: pytest.MonkeyPatch) -> None:
     """Extend the leader timeout, so that a queue that a busy server creates slowly does not appear leaderless."""
     for module in (hold_queues, front_queues):

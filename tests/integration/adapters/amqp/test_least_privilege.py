@@ -127,6 +127,7 @@ def tenant(rabbit_vhost: Vhost, tmp_path: Path, last_cleanup: ExitStack) -> Tena
 
 @pytest.mark.delays
 @pytest.mark.parametrize("fixture", ["tenant", pytest.param("tls_tenant", marks=pytest.mark.proof)])
+@pytest.mark.usefixtures("kept_queues")
 def test_the_printed_permissions_are_enough(
     fixture: str, request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture
 ) -> None:

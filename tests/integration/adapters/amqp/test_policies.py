@@ -6,6 +6,7 @@ import re
 import shlex
 import time
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -129,6 +130,7 @@ def test_nothing_is_lost_to_the_policy_expires_while_a_worker_runs(vhost, start,
     assert [len(vhost.look(queue)) for queue in ("celery.dead", PARKED)] == [1, 1]
 
 
+@pytest.mark.usefixtures("kept_queues")
 def test_a_worker_uses_the_queues_that_have_no_consumer_and_reports_a_deleted_one(vhost, start):
     declare_delays(vhost)
     shop = start(task_default_queue_type="quorum")
@@ -170,6 +172,77 @@ def test_delayed_and_long_tasks_run_once_under_a_policy(vhost, start, tmp_path, 
     shop.assert_all_run()
 
 
+@pytest.mark.proof
+@pytest.mark.parametrize("kind", ["classic", "quorum"])
+@pytest.mark.parametrize(
+    ("queue", "definition", "kept"),
+    [
+        ("q.dead", {"message-ttl": 500}, "none"),
+        (PARKED, {"message-ttl": 500}, "none"),
+        ("q.dead", {"max-length": 2}, "newest"),
+        (PARKED, {"max-length": 2}, "all"),
+        ("q.dead", {"max-length": 2, "overflow": "reject-publish"}, "all"),
+        ("q.dead", {"expires": 5000}, "none"),
+        (PARKED, {"expires": 5000}, "none"),
+    ],
+    ids=str,
+)
+def test_what_a_policy_leaves_of_dead_letters_without_a_worker(vhost, open_broker, kind, queue, definition, kept):
+    set_policy(vhost, definition, queue)
+    broker = open_broker(vhost.url(), queue_type=kind)
+    ids = list("abcdef")
+    broker.publish([Message(task_id, "t", "q", b"{}", b"[]") for task_id in ids])
+    for delivery in broker.take(["q"], len(ids), 10):
+        with suppress(BrokerUnavailable):  # a refused message stays held
+            broker.settle([Settlement(delivery.receipt, Bury("why", parked=queue == PARKED))])
+    held = [one.message.id for one in broker.held()]
+    if "expires" in definition:
+        eventually(lambda: queue not in vhost.names(), 20)
+
+    expected = {"none": [], "newest": ids[-2:], "all": ids}[kept]
+    eventually(lambda: sorted([one.message.id for one in broker.admin.dead("q", 10)] + held) == expected)
+    assert bool(held) == (kept == "all")
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize("definition", [{"expires": 14_000}, {"message-ttl": 500}, {"max-length": 1}], ids=str)
+def test_a_held_task_of_a_killed_worker_runs_again_under_a_policy(vhost, start, tmp_path, definition):
+    set_policy(vhost, definition, r"^celeriac\.|^control$")
+    shop = start()
+    shop.send(until="go")
+    eventually(lambda: any(name.startswith("celeriac.hold.") for name in vhost.names()), 20)
+    eventually(lambda: vhost.queue("celery").get("message_stats", {}).get("ack"), 20)
+    if "expires" in definition:
+        await_expiry(vhost)
+    shop.worker.kill_all()
+    (tmp_path / "go").touch()
+
+    start()
+    eventually(lambda: set(lines(tmp_path / "noted")) == set(shop.sent), 40)
+
+
+@pytest.mark.proof
+@pytest.mark.timeout(900)
+def test_a_task_that_meets_a_full_delay_queue_arrives_minutes_later(vhost, open_broker):
+    set_policy(vhost, {"max-length": 1}, "^celery_delayed_2$")
+    declare_delays(vhost)
+    broker = open_broker(vhost.url())
+    due_at = time.time() + 14  # through the levels of eight and of four seconds
+    for task_id in "abcd":
+        broker.publish([Message(task_id, "t", "q", b"{}", b"[]", eta_at=due_at)])
+        time.sleep(0.3)  # a quorum queue accepts a burst beyond its limit
+    late_s: list[int] = []
+
+    def have_arrived() -> bool:
+        time.sleep(1)
+        late_s.extend(round(time.time() - due_at) for _ in vhost.take("q"))
+        return len(late_s) >= 4
+
+    eventually(have_arrived, 400)
+    print(f"seconds late: {late_s}")
+    assert 60 < max(late_s) < 400
+
+
 def test_a_full_parked_queue_neither_drops_nor_doubles_a_task(vhost: Vhost, open_broker: Callable[..., AmqpBroker]):
     set_policy(vhost, {"max-length": 2}, PARKED)
     broker = open_broker(vhost.url())
@@ -194,6 +267,7 @@ def test_a_full_parked_queue_neither_drops_nor_doubles_a_task(vhost: Vhost, open
     ],
     ids=["classic", "quorum on a topic exchange"],
 )
+@pytest.mark.usefixtures("kept_queues")
 def test_countdowns_and_ping_work_under_a_limit_on_queues(vhost, start, settings):
     limit_queues(vhost, delays.LEVELS + 2)
     shop = start(**settings)
