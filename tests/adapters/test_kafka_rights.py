@@ -14,6 +14,7 @@ from adapters import harness
 from adapters.test_kafka import SYSTEM, ack, ids, message, take
 from celeriac import chord
 from celeriac.adapters.base.errors import QueueDenied, StoreLoginRefused
+from celeriac.cli.failure import EXIT_CONFIG
 from celeriac.model.message import Bury, Message, Settlement
 from celeriac_conformance.broker.denials import BrokerDenialTests
 from support.servers.catalog import kafka
@@ -134,7 +135,12 @@ class Tenant:
             options["security_protocol"] = "SASL_SSL"
             options["sasl_mechanism"] = "PLAIN"
             options["kafka_common_config"] = {"ssl.ca.location": str(self.owner.authority.cert)}
-        return {"broker_url": url, "broker_transport_options": options, "task_default_queue": "q"}
+        return {
+            "broker_url": url,
+            "broker_transport_options": options,
+            "task_default_queue": "q",
+            "broker_connection_timeout": 20,  # the first TLS handshake of a new server is slow
+        }
 
     def broker(self, **options):
         broker = self._stack.enter_context(closing(SYSTEM.adapter(self.settings(**options))))
@@ -245,19 +251,27 @@ def test_a_missing_right_is_named_and_no_task_is_lost(tenant, name, right):
     last = site.task("step", "last").delay()
 
     tenant.owner.revoke(tenant.acl(name, right))
-    site.begin()
+    is_readable = (name, right) not in {("q", "Read"), (GROUPS, "Read")}
+    is_writable = (name, right) != ("q", "Write")
+    worker = site.begin()
     doctor = site.cli("doctor")
+    assert doctor.returncode == (0 if is_readable and is_writable else 1)
     assert tenant.denial(name, right) in " ".join(doctor.stdout.split())
     eventually(lambda: tenant.denial(name, right) in site.logs(), WAIT_S)
-    if (name, right) not in {("q", "Read"), (GROUPS, "Read")}:
+    if is_readable:
         last.get(WAIT_S)
         assert site.app.control.ping(timeout=WAIT_S, limit=1)
-    if (name, right) == ("q", "Write"):
+    else:
+        assert worker.process.wait(WAIT_S) == EXIT_CONFIG
+        assert not re.search(r"\bready\b", worker.output())
+    if not is_writable:
         failure = eventually(lambda: site.app.operations.failures.find(workflow.parent.id), WAIT_S)
         assert tenant.denial(name, right) in str(failure)
 
     tenant.owner.grant(tenant.acl(name, right))
-    if (name, right) == ("q", "Write"):
+    if not is_readable:
+        site.begin("celeriac", "-c", "2", "-Q", "denied,q")  # one readable queue is enough
+    if not is_writable:
         output_of(site, "retry", workflow.parent.id)
     eventually(lambda: workflow.result == 7, WAIT_S)
     eventually(lambda: counts(observer) == {"delayed": 1, "dead": 1, "parked": 1}, WAIT_S)

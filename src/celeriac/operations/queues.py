@@ -563,6 +563,14 @@ class QueueOperations:
         if broker.topology is not None:
             broker.topology.check_queue(queue)
 
+    def check_rights(self, queue: str) -> None:
+        """Check that the app may consume a queue and send to it, on a broker that can tell beforehand.
+
+        Raises:
+            AccessDenied: A right is missing.
+        """
+        self._connections.broker().check_rights(queue, sends=True)
+
     def stored_bindings(self) -> Sequence[QueueBinding] | None:
         """Return the bindings that the broker stores, or None without connecting if it cannot list them."""
         unopened = self._connections.make_broker().topology

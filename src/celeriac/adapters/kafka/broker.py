@@ -220,19 +220,29 @@ class KafkaBroker(SimpleBroker):
         """Return the topics and groups of an app, with the commands that create them and grant their rights."""
         return requirements_of(self._config, self._needed_topics(usage.queues))
 
+    def check_rights(self, queue: str, *, sends: bool = False) -> None:
+        """Raise QueueDenied unless the user may consume a queue and, with `sends`, send to it."""
+        topic = self._config.topic_of(queue)
+        rights = ("Read", "Write") if sends else ("Read",)
+        with self._calling():
+            self._check_topic(topic, rights, exists=bool(self._current().partitions(topic)))
+
+    def _check_topic(self, topic: str, rights: Sequence[str], exists: bool) -> None:
+        cluster = self._current()
+        cluster.require(topic, *rights)
+        if not exists:
+            cluster.require_creation(topic)
+        cluster.require_groups(topic)
+
     def _needed_topics(self, queues: Iterable[str]) -> list[Resource]:
         return needed_topics(self._config, [source for queue in queues for source in self._sources(queue)])
 
     def _missing_rights(self) -> list[str]:
-        cluster = self._current()
-        existing = cluster.metadata().topics
+        existing = self._current().metadata().topics
 
         def notice_of(topic: Resource) -> str | None:
             try:
-                cluster.require(topic.name, *topic.rights)
-                if topic.name not in existing:
-                    cluster.require_creation(topic.name)
-                cluster.require_groups(topic.name)
+                self._check_topic(topic.name, topic.rights, exists=topic.name in existing)
             except QueueDenied as exc:
                 return f"a right for {topic.purpose} is missing: {exc}"
             return None
@@ -243,8 +253,7 @@ class KafkaBroker(SimpleBroker):
     def _check_consuming(self, topic: str) -> None:
         """Raise QueueDenied unless the user may consume a topic. A consumer reports only its first refusal."""
         if topic not in self._consumable:
-            self._current().require(topic, "Read")
-            self._current().require_groups(topic)
+            self._check_topic(topic, ["Read"], exists=True)
             self._consumable.add(topic)
 
     @contextmanager

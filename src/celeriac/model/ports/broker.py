@@ -145,6 +145,17 @@ class Broker(StoreAdapter):
             BrokerUnavailable: The broker cannot be reached.
         """
 
+    def check_rights(self, queue: str, *, sends: bool = False) -> None:
+        """Ask the server, if it can tell beforehand, whether this user may consume a queue. Changes nothing.
+
+        Args:
+            queue: The queue, which need not exist.
+            sends: Whether the user must also be allowed to send to it.
+
+        Raises:
+            AccessDenied: A right is missing. The message names it.
+        """
+
     def requirements(self, usage: BrokerUsage) -> Requirements | None:
         """Return what an app needs on the server, or None if the broker cannot tell. Does not connect."""
         return None

@@ -51,6 +51,7 @@ from celeriac.worker.node.startup import (
     log_store_notices,
     open_stores,
     refuse_moved_stores,
+    require_readable_queue,
     retry_until_available,
     revive_known,
 )
@@ -120,6 +121,7 @@ def build_node(worker: WorkController, tasks: Mapping[str, Runnable], host: Node
         refuse_moved_stores(app, broker, backend)
         pool: HostedPool = attempt(lambda: host.make_pool(broker))
         attempt(lambda: log_broker_notices(broker, config.queues))
+        attempt(lambda: require_readable_queue(broker, config.queues))
         log_store_notices(app, broker, backend, tasks)
         with suppress(AccessDenied):  # the lease renewer tries again, and logs it
             attempt(lambda: revive_known(broker, tasks))

@@ -90,6 +90,20 @@ def log_broker_notices(broker: Broker, queues: Collection[str]) -> None:
                 log.warning("queue %s cannot be consumed: %s", queue, exc, extra={"action": "queue_unusable"})
 
 
+def require_readable_queue(broker: Broker, queues: Collection[str]) -> None:
+    """Raise AccessDenied if the worker has queues, and the broker knows that it may consume none of them."""
+    denials: list[AccessDenied] = []
+    for queue in queues:
+        try:
+            broker.check_rights(queue)
+        except AccessDenied as exc:
+            denials.append(exc)
+        else:
+            return
+    if denials:
+        raise denials[0]
+
+
 def log_store_notices(app: WorkerApp, broker: Broker, backend: Backend | None, tasks: Mapping[str, Runnable]) -> None:
     """Log the notices of the result store and of a state store with journals, where these are separate stores.
 

@@ -25,7 +25,7 @@ from celeriac.cli.failure import EXIT_USAGE, CommandError, to_command_error
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app
 from celeriac.core.options import ADDRESS, nearest, override_route
-from celeriac.model.errors import BackendUnavailable, BrokerRejected, BrokerUnavailable, CeleriacError
+from celeriac.model.errors import AccessDenied, BackendUnavailable, BrokerRejected, BrokerUnavailable, CeleriacError
 from celeriac.model.urls import mask_url
 from celeriac.settings.adapters import backend_url, broker_url, is_same_server
 from celeriac.settings.defaults import SETTINGS
@@ -203,8 +203,10 @@ def _check_broker(app: Celeriac, tasks: Mapping[str, Any], source: Source, timeo
         for queue, place in list(queues.items()):
             try:
                 operations.queues.check_name(queue)
+                operations.queues.check_rights(queue)
             except BrokerRejected as exc:
-                yield Finding("error", "queue", f"the queue {queue} cannot be consumed: {exc}", place)
+                use = "used" if isinstance(exc, AccessDenied) else "consumed"
+                yield Finding("error", "queue", f"the queue {queue} cannot be {use}: {exc}", place)
                 del queues[queue]
         if operations.servers.can_administer() and queues:
             operations.queues.list(list(queues))  # needs the rights to read them
