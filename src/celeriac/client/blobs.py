@@ -26,7 +26,7 @@ from celeriac.model.urls import mask_url
 from celeriac.settings import Settings
 from celeriac.settings.adapters import make_store
 
-_PREFIX = "celeriac-blob-"
+BLOB_PREFIX = "celeriac-blob-"
 _KEY_CHARS = 64
 
 
@@ -63,11 +63,11 @@ class KvBlobStore:
 
     def put(self, key: str, data: bytes, keep_s: float | None) -> None:
         """Store a blob and restart its lifetime."""
-        self._kv.set(_PREFIX + key, data, keep_s)
+        self._kv.set(BLOB_PREFIX + key, data, keep_s)
 
     def get(self, key: str) -> bytes | None:
         """Return a blob, or None if it is absent or has expired."""
-        return self._kv.get_many([_PREFIX + key])[0]
+        return self._kv.get_many([BLOB_PREFIX + key])[0]
 
 
 class BlobOffloader:

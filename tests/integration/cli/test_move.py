@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import itertools
+import json
 import sys
 import time
 import tracemalloc
 from contextlib import ExitStack, closing
 from typing import NamedTuple
+from urllib.parse import urlsplit
 
 import pytest
 from msgspec.structs import replace
@@ -101,6 +103,7 @@ def fill(old):
     old.broker.lanes.pause_lanes("q", ["acme"], "tenant=acme")
     old.app.backend.store_result("result", 7, "SUCCESS")
     old.backend.kv.set("key", b"value", DAY_S)
+    old.backend.kv.set("celeriac-blob-1", b"body", DAY_S)
     old.backend.sorted.write_sorted({b"\0": b"", b"\xff": b"last"})
     chords = old.backend.chords
     for name, size in {"open": 3, "failed": 2, "done": 2}.items():
@@ -120,6 +123,7 @@ def check_filled(old, new):
     transfer = new.backend.transfer()
     lifetimes = [entry.ttl_s for entry in transfer.entries() if entry[:2] == ("key", b"value")]
     assert lifetimes + [record.expires_s for record in transfer.records()] == pytest.approx([DAY_S] * 2, abs=600)
+    assert new.backend.kv.get_many(["celeriac-blob-1"]) == [b"body"]
     assert new.backend.sorted.read_sorted([b"\0", b"\xff"]) == [b"", b"last"]
     chords = new.backend.chords
     assert chords.add_result(HeaderResult("open", "a", 0, b"again")) is None
@@ -244,9 +248,6 @@ OBSTACLES = {
     "in use by w1@host": lambda _, new: record_worker(new),
     "in use by a scheduler": lambda old, _: tick(old),
     "still holds tasks of q": lambda old, _: hold_task(old),
-    "is pickled": lambda old, _: old.backend.write(
-        [Record("p", "SUCCESS", b"", content_type="application/x-python-serialize")]
-    ),
 }
 
 
@@ -322,14 +323,57 @@ def test_the_commits_of_atomic_tasks_move_between_databases_and_are_otherwise_li
     assert "commits of atomic tasks: paid" in capsys.readouterr().err
 
 
+def test_single_records_that_cannot_be_stored_are_listed_and_the_rest_is_moved(store, capsys):
+    old, new = store(), store("postgres")
+    old.send("a", "m" * 300, "b")
+    old.backend.write([Record("p", "SUCCESS", b"", content_type="application/x-python-serialize")])
+    for task_id in ("good", "r" * 300):
+        old.app.backend.store_result(task_id, 7, "SUCCESS")
+    assert migrate(old, new) == 1
+    listed = capsys.readouterr().err
+    assert all(text in listed for text in ("t[mmm", "more than 255 characters", "p (it is pickled", "rrr ("))
+    new.check_start()
+    assert (new.drain(), new.app.AsyncResult("good").result) == (["a", "b"], 7)
+
+
+def test_a_destination_that_rejects_many_records_stays_closed_to_workers(store):
+    old, new = store(), store("redis")
+    old.send(*map(str, range(101)), queue="unacked")
+    assert migrate(old, new) != 0
+    with pytest.raises(ImproperlyConfigured, match="is not complete"):
+        new.check_start()
+
+
+@pytest.mark.parametrize("last", ["sqlite", pytest.param("postgres", marks=pytest.mark.proof)])
+def test_a_state_store_moves_with_the_failures_that_it_keeps_for_another_broker(store, tmp_path, last):
+    def app_with(state):
+        options = {"state_backend": state.url, "result_backend_transport_options": {"global_keyprefix": "r:"}}
+        return Celeriac("files", broker=f"filesystem://{tmp_path}/queues", set_as_current=False, **options)
+
+    stores = [store(kind) for kind in ("sqlite", "redis", "redis", last)]
+    with app_with(stores[0]) as app, closing(app.make_broker()) as broker:
+        broker.open()
+        app.send_task("t", task_id="failed")
+        broker.settle([Settlement(broker.take(["celery"], 1, 30)[0].receipt, Bury("why", failed=True))])
+        for old, new in itertools.pairwise(stores):
+            old.backend.kv.incr("moves", 1, None)
+            assert main(["migrate", old.url, new.url], app=app) == 0
+    assert not stores[1].broker.failures.totals().count
+    assert stores[-1].backend.kv.get_many(["moves"]) == [b"3"]
+    with app_with(stores[-1]) as app, closing(app.make_broker()) as broker:
+        broker.open()
+        assert broker.admin.revive(["failed"]) == 1
+        assert broker.take(["celery"], 1, 30)[0].message.id == "failed"
+
+
 DJANGO = """
-import sys, django
+import json, sys, django
 from django.conf import settings
 from django.core.management import call_command
 from celeriac import Celeriac
 from celeriac.cli import main
 
-database = {"ENGINE": "django.db.backends.sqlite3", "NAME": "site.db"}
+database = json.loads(sys.argv[3])
 settings.configure(INSTALLED_APPS=["celeriac.contrib.django"], DATABASES={"default": database})
 django.setup()
 call_command("migrate", verbosity=0)
@@ -339,10 +383,16 @@ sys.exit(main(["migrate", sys.argv[1], "django://"], app=app) or main(["migrate"
 
 
 @pytest.mark.proof
-def test_everything_moves_to_and_from_djangos_database(store, tmp_path):
+@pytest.mark.parametrize("engine", ["sqlite3", "postgresql"])
+def test_everything_moves_to_and_from_djangos_database(store, tmp_path, request, engine):
+    database = {"ENGINE": f"django.db.backends.{engine}", "NAME": "site.db"}
+    if engine == "postgresql":
+        url = urlsplit(request.getfixturevalue("postgres_url"))
+        database |= {"NAME": url.path[1:], "HOST": url.hostname, "PORT": url.port, "USER": url.username}
+        database["PASSWORD"] = url.password or ""
     old, new = store(), store()
     fill(old)
-    done = run_python(["-c", DJANGO, old.url, new.url], cwd=tmp_path)
+    done = run_python(["-c", DJANGO, old.url, new.url, json.dumps(database)], cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     check_filled(old, new)
 

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from celeriac.adapters.base.failures import BaseFailureStore, position_at
 from celeriac.adapters.base.state import BrokerState, StateStore
 from celeriac.model.errors import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
-from celeriac.model.failures import PAGE_MAX, FailureGroup, FailureLimits, FailureTotals
+from celeriac.model.failures import ARCHIVED_TYPE, PAGE_MAX, FailureGroup, FailureLimits, FailureTotals
 from celeriac.model.message import Ack, Bury, DeadLetter, Message, Receipt, Settlement, Verdict
 from celeriac.model.ports import BrokerAdmin, FailureStore
 
@@ -268,7 +268,7 @@ def _pack(message: Message, tag: str) -> Message:
         queue=tag + message.queue,
         headers=b"{}",
         body=msgspec.msgpack.encode(message),
-        content_type="application/x-celeriac-failure",
+        content_type=ARCHIVED_TYPE,
         content_encoding="binary",
     )
 

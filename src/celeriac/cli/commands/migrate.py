@@ -134,7 +134,7 @@ def _report_left(left: Survey) -> None:
     reasons = {
         "Sent or changed since the move began": left.missing,
         "Changed in both stores, so the destination's version applies": left.conflicts,
-        "Not supported by the destination": left.unsupported,
+        "Cannot be stored in the destination": left.unsupported,
     }
     if details := "\n".join(f"{reason}:\n{_listed(tallies)}" for reason, tallies in reasons.items() if tallies):
         hint = "Stop whatever still sends to the source, and run the move again." if left.missing else ""

@@ -9,9 +9,10 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from celeriac.client.blobs import BLOB_PREFIX
 from celeriac.control.move_marks import MOVE_PREFIX
-from celeriac.model.errors import BackendUnavailable, ImproperlyConfigured
-from celeriac.model.failures import FailureLimits
+from celeriac.model.errors import BackendUnavailable
+from celeriac.model.failures import ARCHIVED_TYPE, FailureLimits
 from celeriac.model.message import Bury, Message
 from celeriac.model.ports import Broker, ChordStore, SortedStore, StateBackend
 from celeriac.model.ports.transfer import BrokerTransfer, StoredChord, StoredMessage, Transfer
@@ -41,6 +42,8 @@ class Item(NamedTuple):
     size_bytes: int = 0
     replaces: bytes | None = None
     """What `Kind.read` has found in its place."""
+    obstacle: str = ""
+    """Why it cannot be copied, if that is known in advance."""
 
 
 Batch = Mapping[str, Item]
@@ -67,33 +70,40 @@ def _values(batch: Batch) -> list[Any]:
     return [item.value for item in batch.values()]
 
 
-def state_kinds(source: StateBackend, destination: StateBackend, *, is_in_use: bool) -> Iterator[Kind]:
-    """Yield the keys and the sorted keys. `is_in_use` tells whether workers may be changing the destination's."""
+def key_kind(source: StateBackend, destination: StateBackend, *, are_blobs: bool, is_in_use: bool) -> Kind:
+    """Return the blobs or the other keys. `is_in_use` tells whether workers may be changing the destination's."""
     target = destination.transfer()
 
     def entries() -> Iterator[Item]:
         for entry in source.transfer().entries():
-            if not entry.key.startswith(_OF_PROCESSES):
+            if not entry.key.startswith(_OF_PROCESSES) and entry.key.startswith(BLOB_PREFIX) == are_blobs:
                 yield Item(entry.key, entry.key, entry, entry.value)
 
     def swap(batch: Batch) -> None:
         for item in batch.values():
-            if not destination.kv.compare_and_set(item.key, item.replaces, item.content, item.value.ttl_s):
+            expected = (item.replaces, item.content)  # the second if this batch is being repeated
+            if not any(
+                destination.kv.compare_and_set(item.key, old, item.content, item.value.ttl_s) for old in expected
+            ):
                 raise BackendUnavailable(f"a worker has just changed the key {item.key!r}; run the command again")
 
-    yield Kind(
-        "state keys",
+    return Kind(
+        "blobs" if are_blobs else "state keys",
         target,
         entries,
         write=swap if is_in_use else lambda batch: target.write_keys(_values(batch)),
         read=lambda found: target.read_keys([entry.key for entry in found]),
     )
+
+
+def sorted_kind(source: StateBackend, destination: StateBackend) -> Kind:
+    """Return the sorted keys."""
     index = destination.sorted
     assert index is not None
     assert source.sorted is not None
-    yield Kind(
+    return Kind(
         "history and index entries",
-        target,
+        destination.transfer(),
         partial(_sorted_entries, source.sorted),
         write=lambda batch: index.write_sorted({item.value: item.content for item in batch.values()}),
         read=index.read_sorted,
@@ -120,12 +130,9 @@ def result_kinds(source: StateBackend, destination: StateBackend, conf: Settings
     def records() -> Iterator[Item]:
         for record in source.transfer().records():
             # A SQL database has to load a record to convert it from or to its columns.
-            if record.content_type == PickleSerializer.content_type and not accepts_pickles:
-                raise ImproperlyConfigured(
-                    f"the result of {record.id} is pickled; pass an app with -A whose result_accept_content allows "
-                    "that, or forget the result"
-                )
-            yield Item(record.id, record.id, record, record.payload)
+            is_refused = record.content_type == PickleSerializer.content_type and not accepts_pickles
+            obstacle = "it is pickled; pass an app with -A that accepts pickled results" if is_refused else ""
+            yield Item(record.id, record.id, record, record.payload, obstacle=obstacle)
 
     def chords() -> Iterator[Item]:
         for chord in source.transfer().chords():
@@ -189,10 +196,6 @@ def broker_kinds(source: Broker, destination: Broker, *, is_in_use: bool) -> lis
         for item in batch.values():
             admin.cancel([item.key], max(item.value, _CANCEL_S_MIN))
 
-    def load(batch: Batch) -> None:
-        converted = {key: _converted(item.value, origin, target) for key, item in batch.items()}
-        target.load_messages(converted, RECEIPT_KEEP_S)
-
     pauses = Kind("pauses", target, partial(_pauses, source), pause)
     completions = Kind(
         "commits of atomic tasks",
@@ -201,8 +204,8 @@ def broker_kinds(source: Broker, destination: Broker, *, is_in_use: bool) -> lis
         None if destination.transactions is None else lambda batch: target.load_completions(_values(batch)),
     )
     messages = [
-        Kind("failures and dead letters", target, partial(_letters, source), load, writes_receipts=True),
-        Kind("waiting tasks", target, lambda: map(_message_item, origin.messages()), load, writes_receipts=True),
+        _message_kind("failures and dead letters", origin, target, partial(_letters, source, are_archived=False)),
+        _message_kind("waiting tasks", origin, target, origin.messages),
     ]
     revocations = Kind(
         "revocations", target, lambda: (Item(name, name, left_s) for name, left_s in origin.cancellations()), cancel
@@ -221,13 +224,15 @@ def _pauses(broker: Broker) -> Iterator[Item]:
             yield Item(f"{lane} {depth.queue}", f"{label} in {depth.queue}", (depth.queue, lane, label))
 
 
-def _letters(broker: Broker) -> Iterator[Item]:
+def _letters(broker: Broker, *, are_archived: bool) -> Iterator[StoredMessage]:
     assert broker.failures is not None
     cursor: int | None = 0
     while cursor is not None:
         page = broker.failures.page(limit=BATCH_ITEMS, cursor=cursor, oldest_first=True)
         for letter in page.letters:
-            stored = StoredMessage(
+            if (letter.message.content_type == ARCHIVED_TYPE) != are_archived:  # a database has both in one table
+                continue
+            yield StoredMessage(
                 key=repr(letter.buried_at),
                 message=letter.message,
                 attempt=1,
@@ -235,7 +240,6 @@ def _letters(broker: Broker) -> Iterator[Item]:
                 burial=Bury(letter.reason, error=letter.error, failed=letter.failed),
                 buried_at=letter.buried_at,
             )
-            yield _message_item(stored)
         cursor = page.cursor
 
 
@@ -244,8 +248,24 @@ def call_name(message: Message) -> str:
     return f"{message.task}[{message.id}]"
 
 
-def _message_item(stored: StoredMessage) -> Item:
-    return Item(stored.key, call_name(stored.message), stored, size_bytes=len(stored.message.body))
+def archive_kind(source: Broker, destination: Broker) -> Kind:
+    """Return the failures that a state store keeps for other brokers, given the results of its `make_broker`."""
+    letters = partial(_letters, source, are_archived=True)
+    return _message_kind("failures of other brokers", source.transfer(), destination.transfer(), letters)
+
+
+def _message_kind(
+    noun: str, source: BrokerTransfer, destination: BrokerTransfer, messages: Callable[[], Iterator[StoredMessage]]
+) -> Kind:
+    def items() -> Iterator[Item]:
+        for stored in messages():
+            yield Item(stored.key, call_name(stored.message), stored, size_bytes=len(stored.message.body))
+
+    def load(batch: Batch) -> None:
+        converted = {key: _converted(item.value, source, destination) for key, item in batch.items()}
+        destination.load_messages(converted, RECEIPT_KEEP_S)
+
+    return Kind(noun, destination, items, load, writes_receipts=True)
 
 
 def _converted(stored: StoredMessage, source: BrokerTransfer, destination: BrokerTransfer) -> StoredMessage:

@@ -8,11 +8,15 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from celeriac.control.move_marks import MOVE_PREFIX
+from celeriac.model.errors import BackendRejected, BrokerRejected
 from celeriac.model.ports.transfer import StoredKey
-from celeriac.operations.move.contents import BATCH_ITEMS, RECEIPT_KEEP_S, Item, Kind
+from celeriac.operations.move.contents import BATCH_ITEMS, RECEIPT_KEEP_S, Batch, Item, Kind
 from celeriac.runtime.batches import batched_by_size
 
 _BATCH_BYTES = 4 * 2**20
+_REJECTIONS_MAX = 100
+"""With more, the fault is probably the store's, and workers must not start without all these items."""
+_REASON_CHARS_MAX = 200
 _EXAMPLES_MAX = 5
 _UNUSED_COUNTER = b"0"
 """What reading an absent counter leaves, as a worker does that was only tried on the destination."""
@@ -75,17 +79,32 @@ def _may_replace(kind: Kind, item: Item, present: bytes, receipt: bytes | None) 
     return receipt is not None
 
 
-def copy_missing(kind: Kind, move_id: str) -> Iterator[int]:
-    """Write what the destination lacks, and yield the size of each batch once it is stored."""
+def copy_missing(kind: Kind, move_id: str, rejections: dict[str, str]) -> Iterator[int]:
+    """Write what the destination lacks, and yield the number of items that each batch has stored.
+
+    The reasons why it has rejected others are added to `rejections`, by the keys of their receipts.
+    """
     if kind.write is None:
         return
-    for batch, _ in differences(kind, move_id):
-        if not batch:
-            continue
-        if not kind.is_verbatim:  # after a kill, nothing else would tell the copies from conflicts
-            kind.receipts.write_keys([StoredKey(key, _BEGUN, RECEIPT_KEEP_S) for key in batch])
+    for missing, _ in differences(kind, move_id):
+        if batch := {key: item for key, item in missing.items() if not item.obstacle}:
+            yield _copy(kind, batch, rejections)
+
+
+def _copy(kind: Kind, batch: Batch, rejections: dict[str, str]) -> int:
+    assert kind.write is not None
+    if not kind.is_verbatim:  # after a kill, nothing else would tell the copies from conflicts
+        kind.receipts.write_keys([StoredKey(key, _BEGUN, RECEIPT_KEEP_S) for key in batch])
+    try:
         kind.write(batch)
-        if not kind.writes_receipts:
-            receipts = [StoredKey(key, _digest(item.content), RECEIPT_KEEP_S) for key, item in batch.items()]
-            kind.receipts.write_keys(receipts)
-        yield len(batch)
+    except (BrokerRejected, BackendRejected) as exc:
+        if len(batch) > 1:
+            return sum(_copy(kind, {key: item}, rejections) for key, item in batch.items())
+        if len(rejections) == _REJECTIONS_MAX:
+            raise
+        (key,) = batch
+        rejections[key] = str(exc)[:_REASON_CHARS_MAX]
+        return 0
+    if not kind.writes_receipts:
+        kind.receipts.write_keys([StoredKey(key, _digest(item.content), RECEIPT_KEEP_S) for key, item in batch.items()])
+    return len(batch)

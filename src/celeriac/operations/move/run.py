@@ -68,6 +68,7 @@ class StoreMove:
         self._record_key = f"{MOVE_PREFIX}from:{self._mark.source[-300:]}"
         record = read_mark(self.destination.transfers[0], self._record_key)
         self._check_marks(record)
+        self._rejections: dict[str, str] = {}
         self._has_begun = record is not None
         self.is_complete = record is not None and record.is_complete
         """Whether workers may use the destination. A further run copies what has been sent to the source since."""
@@ -91,12 +92,19 @@ class StoreMove:
 
     def _kinds(self) -> Iterator[contents.Kind]:
         """Yield the kinds in the order of copying, in which a message follows everything that it needs."""
-        pairs = zip(self.source.backends, self.destination.backends, strict=True)
-        for old, new in {(name_of(old), name_of(new)): (old, new) for old, new in pairs}.values():
-            yield from contents.state_kinds(old, new, is_in_use=self.is_complete)
-        yield from contents.result_kinds(self.source.backends[0], self.destination.backends[0], self._app.conf)
-        if self.source.broker is not None and self.destination.broker is not None:
-            yield from contents.broker_kinds(self.source.broker, self.destination.broker, is_in_use=self.is_complete)
+        source = self.source
+        destination = self.destination
+        # If the app's options separate only the destination's stores, the keys go to its state store.
+        pairs = ((source.backends[0], destination.backends[0]), (source.state, destination.state))
+        for old, new in {name_of(old): (old, new) for old, new in pairs}.values():
+            yield contents.key_kind(old, new, are_blobs=False, is_in_use=self.is_complete)
+            yield contents.sorted_kind(old, new)
+        yield contents.key_kind(source.backends[-1], destination.backends[-1], are_blobs=True, is_in_use=False)
+        yield from contents.result_kinds(source.backends[0], destination.backends[0], self._app.conf)
+        if source.archive is not None and destination.archive is not None:
+            yield contents.archive_kind(source.archive, destination.archive)
+        if source.broker is not None and destination.broker is not None:
+            yield from contents.broker_kinds(source.broker, destination.broker, is_in_use=self.is_complete)
 
     def _app_stores(self) -> dict[str, Broker | Backend]:
         """Return the unopened stores that the app is configured with, by role."""
@@ -158,8 +166,11 @@ class StoreMove:
         for kind in self._kinds():
             tallies = survey.unsupported if kind.write is None else survey.missing
             for missing, conflicts in differences(kind, self._mark.id):
-                for item in missing.values():
-                    tallies[kind.noun].add(item.name)
+                for key, item in missing.items():
+                    if reason := item.obstacle or self._rejections.get(key):
+                        survey.unsupported[kind.noun].add(f"{item.name} ({reason})")
+                    else:
+                        tallies[kind.noun].add(item.name)
                 for item in conflicts:
                     survey.conflicts[kind.noun].add(item.name)
         if not self._has_begun:
@@ -180,7 +191,7 @@ class StoreMove:
         """
         self._begin()
         for kind in self._kinds():
-            for count in copy_missing(kind, self._mark.id):
+            for count in copy_missing(kind, self._mark.id, self._rejections):
                 on_copied(kind.noun, count)
         self.require_unused()  # one may have been starting when the marks were written
         left = self.survey()

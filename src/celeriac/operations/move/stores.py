@@ -52,10 +52,13 @@ class Stores:
             if not (isinstance(backend, StateBackend) and backend.facts.is_movable):
                 raise ImproperlyConfigured(f"{mask_url(url)} cannot be moved as a whole; pass --messages-only")
             self.backends.append(backend)
+        self.state = self.backends[-1 if conf["state_backend"] else 0]
+        self.archive = None if self.state.make_broker is None else self.state.make_broker()
+        """Where `state` keeps the failures of other brokers."""
         self.name = name_of(self.backends[0])
         self.names: set[str] = set()
         self.transfers: list[Transfer] = []
-        stores: list[Broker | Backend | None] = [self.broker, *self.backends]
+        stores: list[Broker | Backend | None] = [self.broker, *self.backends, self.archive]
         for store in filter(None, stores):
             stack.callback(store.close)
             store.open()
