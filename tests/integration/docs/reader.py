@@ -4,7 +4,7 @@
 |---|---|
 | `python`, with a file name in a first comment | The file is saved, or extended if the comment says "add". |
 | any other `python` | It is pasted into one Python shell. A comment behind a `print` is what that prints. |
-| `console` | Each `$` line runs on a terminal, and prints the lines below it. A server is left running, until the same command starts it again. |
+| `console` | Each `$` line runs on a terminal, and prints the lines below it. A server is left running, until the same command starts it again or the store is moved. |
 | `text`, after `<!-- log -->` | The worker's log has these lines. |
 
 In shown output, `...` stands for any text, and ids, times, durations, host names and the folder may differ. An id that a
@@ -35,6 +35,7 @@ _BLOCK = re.compile(r"^(<!-- log -->\n)?```(\w*)\n(.*?)^```$", re.MULTILINE | re
 _FILE = re.compile(r"# ([\w/]+\.py)( \(add .*\))?\n")
 _PRINTS = re.compile(r"^\s*print\(.*\)\s+# (.+)$", re.MULTILINE)
 _SERVER = re.compile(r"celeriac .*\bworker\b|uvicorn ")
+_MOVE = re.compile(r"celeriac .*\bmigrate\b")
 _READY = re.compile(r"ready for tasks|Uvicorn running")
 _ESCAPE = re.compile(r"\x1b\[[\d;?]*\w")
 _ID = r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}"
@@ -120,6 +121,9 @@ class Reader(ExitStack):
 
     def _type(self, command: str, shown: str) -> None:
         command = re.sub(_ID, lambda found: self._ids.get(found[0], found[0]), command)
+        if _MOVE.match(command):
+            for server in self._servers.values():
+                _stop(server)
         if not _SERVER.match(command):
             self._expect(command, shown, lambda: self._run(command))
             return

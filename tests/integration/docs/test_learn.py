@@ -13,6 +13,7 @@ from support.paths import ROOT
 from . import reader
 
 PAGES = sorted([*ROOT.glob("docs/learn/*.md"), *ROOT.glob("docs/recipes/*.md")])
+_REDIS = "redis://queue.internal"
 _DATABASE = "postgresql+asyncpg://localhost/shop"
 
 
@@ -21,6 +22,8 @@ def test_a_page_works_as_written(path: Path, tmp_path: Path, request: pytest.Fix
     page = path.read_text(encoding="utf-8")
     if _DATABASE in page:
         page = page.replace(_DATABASE, request.getfixturevalue("postgres_url").replace("://", "+asyncpg://"))
+    if _REDIS in page:
+        page = page.replace(_REDIS, request.getfixturevalue("redis_url"))
     with reader.Reader(tmp_path) as someone:
         someone.follow(page)
     if someone.differences:
