@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
-from celeriac.beat.store import PAUSED, Origin, ScheduleStore, decode_fields, fingerprint_of
+from celeriac.beat.store import PAUSED, EntryOrigin, ScheduleStore, decode_fields, fingerprint_of
 from celeriac.schedules.entries import make_entry
 
 log = logging.getLogger("celeriac.beat")
@@ -22,7 +22,7 @@ def record_origin(store: ScheduleStore, declared: Mapping[str, Any], name: str) 
     fingerprints = _fingerprints(store, declared)
     own = fingerprints.get(name)
     siblings = frozenset(other for other, fingerprint in fingerprints.items() if fingerprint == own)
-    origin = Origin(store.app.main or "", own, siblings)
+    origin = EntryOrigin(store.app.main or "", own, siblings)
     store.origins.update([name], lambda _name, _row: origin)
 
 
@@ -60,7 +60,7 @@ def carry_over_pauses(store: ScheduleStore, declared: Mapping[str, Any]) -> None
     store.origins.update(gone, lambda _name, _row: None)
 
 
-def _gone(store: ScheduleStore, declared: Mapping[str, Any]) -> dict[str, tuple[Origin, dict[str, Any]]]:
+def _gone(store: ScheduleStore, declared: Mapping[str, Any]) -> dict[str, tuple[EntryOrigin, dict[str, Any]]]:
     """Return the origin and the changed fields of each changed entry that has left this app's code."""
     gone = {}
     for name, origin in store.origins.read().items():

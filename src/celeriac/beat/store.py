@@ -59,7 +59,7 @@ class StoredEntry(Struct, frozen=True, array_like=True, gc=False):
 PAUSED = StoredEntry(b'{"enabled": false}', is_override=True, since=0.0)
 
 
-class Origin(Struct, frozen=True, array_like=True):
+class EntryOrigin(Struct, frozen=True, array_like=True):
     """What identifies an entry of the code apart from its name, as of its last change in the store."""
 
     declared_by: str
@@ -183,7 +183,7 @@ class ScheduleStore:
             )
         self.entries = BucketTable(self.kv, self.key("entries:"), StoredEntry)
         self.runs = BucketTable(self.kv, self.key("runs:"), RunRecord)
-        self.origins = BucketTable(self.kv, self.key("origins:"), Origin)
+        self.origins = BucketTable(self.kv, self.key("origins:"), EntryOrigin)
 
     def kv(self) -> AtomicKvStore:
         """Return the open store. Raises BackendUnavailable."""
