@@ -639,7 +639,8 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
                 method does not return.
 
         Raises:
-            Replaced: Ends the task. It is a subclass of `Ignore`; do not catch it.
+            Replaced: Ends the task. It is a subclass of `Ignore`; do not catch it. A durable task gets an
+                exception that ``except Exception`` does not catch.
             ValueError: `sig` is an empty workflow.
             ImproperlyConfigured: `sig` already belongs to a chord.
         """

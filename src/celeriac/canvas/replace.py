@@ -19,6 +19,7 @@ from celeriac.execution.chords import chord_life_s, retry_backend_call
 from celeriac.model.call import RequestFields
 from celeriac.model.context import amend_fields, get_current_run
 from celeriac.model.derived_ids import DerivedIds
+from celeriac.model.durable import Replacing
 from celeriac.model.errors import ImproperlyConfigured, Replaced
 from celeriac.result import AsyncResult
 from celeriac.wire.serialization.encryption import ENCRYPTED
@@ -51,6 +52,9 @@ def replace_task(task: TaskLike, sig: Mapping[str, Any]) -> Any:
         for send in sends
         for message in task.follow_ups(send.leaf.task, send.leaf.args, send.leaf.kwargs, options_of(send))
     ]
+    run = get_current_run()
+    if run is not None and run.durable is not None and run.durable.is_in_body:
+        raise Replacing from Replaced(messages, headers)
     raise Replaced(messages, headers)
 
 

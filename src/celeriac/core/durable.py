@@ -78,6 +78,8 @@ class RecordedStep(Struct, frozen=True, gc=False, array_like=True):
     place: Place = "body"
     is_cleanup: bool = False
     """Whether it may have undone other steps: it has done work in the handler of an error, or under `shielded`."""
+    is_in_handler: bool = False
+    """Whether it is clean-up for the first of those reasons."""
 
 
 class SentCall(Struct, frozen=True, gc=False, array_like=True):
@@ -106,6 +108,8 @@ class OpenStep(Struct, frozen=True, omit_defaults=True):
     is_reopened: bool = False
     """Whether its error has ended a run, so that the retry of the task tries it again at once."""
     place: Place = "body"
+    is_cleanup: bool = False
+    """See `RecordedStep`. A refund that has failed, as with a timeout, may have had its effect."""
 
 
 class Event(Struct, frozen=True, gc=False, array_like=True):

@@ -56,12 +56,12 @@ class Subtasks:
             run.subtasks = None
             for task in self._own(run):
                 task.cancel()
-        if pending := self._pending():
+        if pending := self.pending():
             await asyncio.wait(pending, timeout=_POLL_S)
         own = self._own(run)
         if own:
             log_tasks.subtasks_left(run, _names_of(own), _NOT_ENDED)
-        if spared := self._pending() - own:
+        if spared := self.pending() - own:
             reason = (
                 "they are a library's, or another task awaits them; start them in a preload or in `celeriac.detached()`"
             )
@@ -97,14 +97,15 @@ class Subtasks:
         parent = self.origins[task].parent
         return None if parent is None else parent()
 
-    def _pending(self) -> set[asyncio.Task[Any]]:
+    def pending(self) -> set[asyncio.Task[Any]]:
+        """Return the unfinished subtasks on the running loop."""
         loop = asyncio.get_running_loop()
         return {task for task in self.origins if not task.done() and task.get_loop() is loop}
 
     def _own(self, run: Run) -> set[asyncio.Task[Any]]:
         """Return the unfinished subtasks that the application has created for this run alone."""
         task_module = type(run.task).__module__
-        created = {task for task in self._pending() if not _is_library(self.origins[task].module, task_module)}
+        created = {task for task in self.pending() if not _is_library(self.origins[task].module, task_module)}
         return {task for task in created if not self._serves_another_run(task, run)}
 
     def _serves_another_run(self, task: asyncio.Task[Any] | None, run: Run) -> bool:

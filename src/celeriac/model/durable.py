@@ -71,6 +71,10 @@ class Suspended(BaseException):
     """The messages that continue the task, published with the end of this run."""
 
 
+class Replacing(BaseException):
+    """Carries `Replaced`, as its cause, out of a durable body, where ``except Exception`` would take that for a failure."""
+
+
 class Revoked(BaseException):
     """Ends the run of a revoked durable task. The node then ends the task as it ends any revoked one."""
 
@@ -106,13 +110,18 @@ class DurableControl(Protocol):
     new_steps: list[tuple[str, float]]
     """The names of the steps that this run has recorded, with their durations in seconds."""
     follows_retry: bool
-    """Whether the task has waited for a retry, so that its stored state is RETRY."""
+    """Whether the task has waited for a retry or has failed, so that its stored state is out of date."""
     is_dry: bool
     """Whether it only checks the code against the journal, and must change nothing."""
 
     @property
     def release_after_s(self) -> float:
         """The delay of the message, if the run has given up because of its store or another run."""
+        ...
+
+    @property
+    def is_in_body(self) -> bool:
+        """Whether the body has begun and not ended."""
         ...
 
     def enclose(self, body: Callable[[], Any]) -> Any:

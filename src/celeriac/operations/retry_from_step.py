@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from celeriac.client.journals.store import StoredJournal, find_stored
 from celeriac.core import durable as rules
-from celeriac.core.durable import Journal, RecordedStep
+from celeriac.core.durable import Journal, OpenStep, RecordedStep
 from celeriac.model.errors import InvalidArgument, NotFound
 from celeriac.model.ids import new_id
 from celeriac.model.message import DeadLetter
@@ -105,6 +105,13 @@ def _warnings(plan: _Plan) -> list[str]:
     names = [key for key, step in plan.forgotten.items() if step.kind != "done"]
     names += plan.stored.journal.open_steps
     warnings = [f"these steps are forgotten and run again: {_listed(names)}"]
+    entries: dict[str, RecordedStep | OpenStep] = {**plan.forgotten, **plan.stored.journal.open_steps}
+    cleanups = [key for key in names if entries[key].is_cleanup]
+    if cleanups and cleanups[0] != names[0]:
+        warnings.append(
+            f"the steps keep their idempotency keys, so a provider will not repeat what {_listed(cleanups)} may have "
+            "undone, such as a refunded charge; for that, send a task with a new id instead"
+        )
     events = [step.event for step in plan.forgotten.values() if step.event]
     if events:
         warnings.append(f"these events have been read and must be sent again, with new keys: {_listed(events)}")

@@ -336,6 +336,7 @@ def test_what_a_revocation_interrupts_in_a_handler(app, sandbox, did, caplog, wa
     is_timer = wait in ("sleep", "event")
     goes_on = place == "shielded" or (place != "timeout" and not is_timer)
     assert (result.state, did[-1], "ship" in did, "goes on" in did) == ("REVOKED", "refund", False, goes_on)
+    assert ("was revoked, but goes on" in caplog.text) == goes_on
     assert caplog.text.count("durable.shielded()") == (is_timer and not goes_on)
 
 

@@ -70,7 +70,7 @@ def subscription(app, sandbox, did, release):
         ("rename", "step 'bill': it is new"),
         ("rename wait", "step 'pause': it is new"),
         ("more mail", "step 'mail#7': it is new"),
-        ("less mail", "step 'mail#2': its record is that of an earlier cycle"),
+        ("less mail", "step 'mail#2': its record precedes the last wait"),
         ("raise", "step 'refund': the body has raised AssertionError"),
         ("replace", "replace(): it is new"),
     ],
@@ -207,7 +207,8 @@ def test_a_retry_does_not_pass_over_a_refund(app, sandbox, did, release, retry, 
     with pytest.raises(JournalMismatch, match="passed over the recorded clean-up 'refund'"):
         retry(result).get()
     assert did == ["charge", "refund"]
-    app.operations.durable.retry(result.id, from_step="charge")
+    report = app.operations.durable.retry(result.id, from_step="charge")
+    assert any("keep their idempotency keys" in warning for warning in report.warnings)
     app.AsyncResult(result.id).get()
     assert did[2:] == (["charge"] if rest == "return" else ["charge", "ship"])
 
@@ -328,3 +329,123 @@ def test_a_revocation_reaches_the_replacement(app, sandbox, did, moment):
         result.revoke()
     sandbox.advance(100)
     assert (result.state, did) == ("REVOKED", ["charge", "close"])
+
+
+@pytest.mark.parametrize("kind", ["def", "async def"])
+def test_a_replacement_is_no_error_and_does_not_follow_a_cancellation(app, sandbox, did, kind):
+    def replace(month):
+        try:
+            return task.replace(task.s(month + 1)) if month < 5 else None
+        except Exception:
+            did("refund")
+
+    def blocking(month):
+        try:
+            durable.sleep("month", 100)
+        except durable.Cancelled:
+            durable.step("close", did, f"close {month}")
+        return replace(month)
+
+    async def awaiting(month):
+        try:
+            await durable.asleep("month", 100)
+        except durable.Cancelled:
+            await durable.astep("close", did.later, f"close {month}")
+        return replace(month)
+
+    task = app.task(durable=True, name="task")(blocking if kind == "def" else awaiting)
+    assert task.apply([0]).successful()
+    result = task.delay(0)
+    sandbox.advance(150)
+    result.revoke()
+    sandbox.advance(1000)
+    assert (result.state, did) == ("REVOKED", ["close 1"])
+
+
+async def _gathered_refund(step, is_old):
+    try:
+        assert not is_old
+        await asyncio.gather(step("ship"), step("mail"))
+    except AssertionError:
+        await asyncio.gather(step("refund"), step("restock"))
+        raise
+
+
+async def _failed_refund(step, is_old):
+    try:
+        assert not is_old
+        await step("ship")
+    except AssertionError:
+        await step("refund", fails=True)
+
+
+async def _refund_in_finally(step, is_old):
+    try:
+        assert not is_old
+    finally:
+        await step("settle")
+    await step("ship")
+
+
+async def _renamed_in_branches(step, is_old):
+    for month in range(2):
+        await asyncio.gather(step("charge" if is_old else "bill"), step("mail", fails=is_old and month == 1))
+
+
+async def _use_removed(step, is_old):
+    for _ in range(1 + is_old):
+        await step("price")
+    await step("charge", fails=is_old)
+
+
+async def _first_use_removed(step, is_old):
+    if is_old:
+        await step("mail")
+    await durable.asleep("nap", 0)
+    await step("mail", fails=is_old)
+
+
+@pytest.mark.parametrize(
+    "body",
+    [_gathered_refund, _failed_refund, _refund_in_finally, _renamed_in_branches, _use_removed, _first_use_removed],
+)
+def test_a_failed_task_stops_if_its_retry_takes_another_path(app, sandbox, did, release, retry, body):
+    def step(name, fails=False):
+        return durable.astep(name, did.later, name, KeyError() if fails else None)
+
+    @app.task(durable=True)
+    async def task():
+        await body(step, is_old=not release)
+
+    result = task.delay()
+    sandbox.drain()
+    did.clear()
+    release.add("new")
+    assert (type(retry(result).result), did) == (JournalMismatch, [])
+
+
+def test_branches_that_take_a_lock_in_another_order_go_on_with_a_warning(app, sandbox, did, release, retry, caplog):
+    async def branch(lock, name):
+        async with lock:
+            await durable.astep(name, did.later, name)
+
+    @app.task(durable=True)
+    async def task():
+        lock = asyncio.Lock()
+        await asyncio.gather(*(branch(lock, name) for name in [*release, "a"]))
+        assert release
+
+    result = task.delay()
+    sandbox.drain()
+    release.add("b")
+    assert (retry(result).state, did) == ("SUCCESS", ["a", "b"])
+    assert "runs the new step 'b' although" in caplog.text
+
+
+def test_a_failed_task_that_is_sent_again_is_pending_while_it_waits(app, sandbox, release):
+    task = app.task(durable=True, name="task")(lambda: durable.wait_for(min(release)))
+    for state in ("FAILURE", "PENDING"):
+        task.apply_async(task_id="id")
+        sandbox.drain()
+        assert app.AsyncResult("id").state == state
+        release.add("go")

@@ -651,7 +651,7 @@ def test_an_item_that_the_integration_rolls_back_and_repeats_is_not_skipped(app,
     assert did == [0, 1, 1, 2]
 
 
-def test_changed_code_keeps_values_of_moved_steps_and_warns_of_removed_ones(app, sandbox, did, caplog):
+def test_changed_code_keeps_values_of_steps_and_warns_of_removed_ones(app, sandbox, did, caplog):
     def old():
         durable.step("kept", did, "kept", 1)
         durable.step("old name", did, "old name")
@@ -660,9 +660,10 @@ def test_changed_code_keeps_values_of_moved_steps_and_warns_of_removed_ones(app,
     def new():
         if not durable.done("kept"):
             durable.step("only for new tasks", did, "only for new tasks")
+        value = durable.step("kept", did, "changed", 2)
         durable.sleep("nap", 60)
         durable.step("added", did, "added")
-        return durable.step("kept", did, "changed", 2)
+        return value
 
     code = [old]
     result = app.task(durable=True, name="task")(lambda: code[-1]() or None).delay()

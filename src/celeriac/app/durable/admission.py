@@ -71,6 +71,7 @@ class _Claim(Struct):
         claimant = self.claimant
         final_state = self.job.final_state
         self.follows_retry |= journal.wait is not None and journal.wait.kind == "retry"
+        self.follows_retry |= journal.end == states.FAILURE
         if self.job.is_cancelled:
             journal = rules.revoked(journal, "cancel") or journal
         self.admission = rules.admit(journal, claimant, self.now)

@@ -15,7 +15,7 @@ from typing import Any, ClassVar, NoReturn
 from msgspec.structs import replace
 
 from celeriac.app.durable.branches import GRACE_S, Branch, Use, running_step
-from celeriac.app.durable.drivers import Driver, is_asyncio_cancellation
+from celeriac.app.durable.drivers import ON_LOOP, Driver, is_asyncio_cancellation
 from celeriac.app.durable.keys import ADVICE
 from celeriac.app.durable.options import StepRetries
 from celeriac.app.durable.run import DurableRun, StepRetry, Suspension
@@ -55,6 +55,7 @@ class DurableCall(ABC):
     _arguments: object = ()
     """What it passes to the user's code."""
     _use: Use
+    _is_in_handler: bool
     _is_cleanup: bool
     """Whether it is exempt from a cancellation."""
 
@@ -79,7 +80,8 @@ class DurableCall(ABC):
         """Make the call, and return or raise its outcome."""
         run = self.run
         branch = await self._enter()
-        self._is_cleanup = run.branches.is_shielded() or (self.has_effect and run.branches.is_handling_failure())
+        self._is_in_handler = self.has_effect and run.branches.is_handling_failure()
+        self._is_cleanup = self._is_in_handler or run.branches.is_shielded()
         try:
             self._use = run.branches.begin_use(branch, self.name)
         except ValueError as error:
@@ -208,11 +210,13 @@ class DurableCall(ABC):
         is_in_body = self._use.branch is self.run.branches.body
         problem = None
         if is_in_body:
-            problem = replay.problem_of_record(self._use)
+            problem = replay.problem_of_record(self.key, is_in_handler=self._is_in_handler)
             replay.note_call(self.key, is_wait=self.is_wait)
         is_work = self._outcome() is None
         if is_work:
             problem = await self._problem_of_work("body" if is_in_body else "branch")
+        if is_work and not is_in_body and problem is None:
+            problem = await self._problem_among_branches()
         if problem is not None and self.run.branches.is_handling_failure():  # that error is the likely cause
             error = sys.exc_info()[1]
             text = f"the body has raised {type(error).__name__}, and this call is in its handler; {problem}"
@@ -226,14 +230,38 @@ class DurableCall(ABC):
         """Like `Replay.problem_of_work`, but give the other branches time to reach their entries."""
         run = self.run
         is_concurrent = run.replay.is_concurrent or run.branches.has_others or run.branches.body.caller is None
+        find_problem = partial(run.replay.problem_of_work, place)
+        return await self._lasting_problem(find_problem) if is_concurrent else find_problem()
+
+    async def _problem_among_branches(self) -> str | None:
+        """Return why a branch must not do work before the records of other branches have been reached.
+
+        That is certain only if all asyncio tasks wait here. Any other may be slow, or may wait for this one's semaphore.
+        """
+        run = self.run
+        replay = run.replay
+        if self._writer.open_step(self.key) is None and not run.repeats_lost_steps:
+            replay.waiting_callers.add(self._use.branch.caller)
+            problem = await self._lasting_problem(replay.problem_among_branches)
+            if problem is not None:
+                subtasks = run.run.subtasks if self._driver is ON_LOOP else None
+                if subtasks is not None and subtasks.pending() <= replay.waiting_callers:
+                    return problem
+                run.warn(
+                    f"runs the new step {self.key!r} although recorded steps lie ahead; if it was renamed, it is repeated"
+                )
+        replay.last_branch_key = None
+        return None
+
+    async def _lasting_problem(self, find_problem: Callable[[], str | None]) -> str | None:
         # Counting the turns keeps a blocked event loop from using up the time.
-        for _ in range(round(GRACE_S / _POLL_S) if is_concurrent else 0):
-            if run.replay.problem_of_work(place) is None:
+        for _ in range(round(GRACE_S / _POLL_S)):
+            if find_problem() is None:
                 return None
             await self._driver.sleep(_POLL_S)
-            if run.is_ending:
-                await run.stop(self._driver)
-        return run.replay.problem_of_work(place)
+            if self.run.is_ending:
+                await self.run.stop(self._driver)
+        return find_problem()
 
     def _check_idempotency_keys(self) -> None:
         problem = self.run.keys.note_call(self.key, self._arguments)
@@ -265,7 +293,12 @@ class DurableCall(ABC):
 
     def _keep_open(self, **changes: Any) -> OpenStep:
         """Update this call's progress, and queue it for the next write."""
-        progress = replace(self._progress(), place=self.run.branches.place_of(self._use), **changes)
+        progress = replace(
+            self._progress(),
+            place=self.run.branches.place_of(self._use),
+            is_cleanup=self._is_cleanup and self.has_effect,
+            **changes,
+        )
         self._writer.keep_open(self.key, progress)
         return progress
 
@@ -282,6 +315,12 @@ class DurableCall(ABC):
         if run.is_ending:
             await run.stop(self._driver)
         branch = self._use.branch
+        if journal.revocation and self._is_cleanup and not (run.cancelled_calls or run.has_deferred_cancellation):
+            run.has_deferred_cancellation = True
+            run.warn(
+                f"was revoked, but goes on with {self.key!r}, which is shielded or handles an error; it is cancelled at "
+                "its next other call, so a loop needs one. revoke(terminate=True) ends it at once"
+            )
         if not journal.revocation or self._is_cleanup:
             return False
         return not any(run.branches.surely_precedes(use, branch) for use in run.cancelled_calls)
@@ -301,6 +340,7 @@ class DurableCall(ABC):
             after=previous_key,
             place=run.branches.place_of(self._use),
             is_cleanup=self._is_cleanup and self.has_effect,
+            is_in_handler=self._is_in_handler,
             **fields,
         )
 

@@ -165,7 +165,7 @@ class WorkflowCall(WaitCall):
                 attempts[member] = attempts.get(member, 0) + 1
             task_ids[member] = await self._start(children, self._caller(sent_call, member, attempts.get(member, 0)))
         sent_call = SentCall(sent_call.id, tuple(task_ids), attempts)
-        self._writer.keep_open(self.key, replace(progress, sent=sent_call, retry_at=None, is_reopened=False))
+        self._keep_open(until_at=progress.until_at, sent=sent_call, retry_at=None, is_reopened=False)
         if children.messages:
             await self.run.suspend(self._driver, Suspension("call", self.key, progress.until_at, children=children))
 

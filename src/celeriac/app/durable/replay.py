@@ -9,15 +9,18 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from celeriac.app.durable.branches import Branches, Use
+from celeriac.app.durable.branches import Branches
 from celeriac.app.durable.writer import JournalWriter
 from celeriac.core import durable as rules
 from celeriac.core.durable import GUARD_PREFIX, OpenStep, Place, RecordedStep
 
-_ADVICE = 'roll the code back, or keep the old path under `if not durable.changed("NAME"):`, and retry the task'
-_NEW_CALL_ADVICE = (
-    'roll the code back, or put the new path under `if durable.changed("NAME"):` and the old one under `else:`, and '
-    "retry the task. If the code has not changed, it depends on a value that has to come from a step"
+_ADVICE = (
+    'deploy the code that last ran this task, or put the new path under `if durable.changed("NAME"):` and the old one '
+    "under `else:`, and retry the task. If the code has not changed, it depends on a value that has to come from a step"
+)
+_CLEANUP_ADVICE = (
+    "if it has undone earlier steps, send a task with a new id, which has new idempotency keys; if not, retry this one "
+    "--from that clean-up. If the clean-up was removed from the code, guard that with durable.changed"
 )
 
 
@@ -41,7 +44,13 @@ class Replay:
             if step.place == "body":  # another branch may reach its records at any time
                 self._last_keys["branch"] = key
         self._open_keys = [key for key, step in open_steps.items() if step.place == "body" and not _is_void(step)]
-        self._cleanups = {key: step for key, step in calls.items() if step.is_cleanup and step.place != "overlap"}
+        self.last_branch_key = self._last_keys.get("body")
+        """The record that branches wait for, until one of them does work."""
+        self.waiting_callers: set[object] = set()
+        """The threads and asyncio tasks that have begun to wait for it."""
+        entries: dict[str, RecordedStep | OpenStep] = {**calls, **open_steps}
+        self._cleanups = {key: step for key, step in entries.items() if step.is_cleanup and step.place != "overlap"}
+        self._last_uses = {rules.name_of(key): key for key, step in calls.items() if step.place == "body"}
         self._void_steps = {key: step for key, step in open_steps.items() if _is_void(step)}
         self._last_guards = _last_guards(records)
         self.is_concurrent = any(step.place != "body" for step in calls.values())
@@ -57,24 +66,35 @@ class Replay:
         for key, step in self._cleanups.items():
             is_in_sequence = "body" in (step.place, place)
             if is_in_sequence and not self._branches.has_used(key):
-                return (
-                    f"the replay has passed over the recorded clean-up {key!r}, which may have undone earlier steps; leave "
-                    "the task failed, or retry it --from the first step that has to be done again. If the clean-up was "
-                    f"removed from the code, {_ADVICE}"
-                )
+                return f"the replay has passed over the recorded clean-up {key!r}; {_CLEANUP_ADVICE}"
         return None
 
     def problem_of_work(self, place: Place = "body") -> str | None:
         """Return why no new work may be done here, or None."""
-        problem = self.skipped_cleanup(place)
-        if problem is None and (key := self.key_ahead(place)) is not None:
-            return f"it is new, but this task had already got to {key!r}, so it has not run; {_NEW_CALL_ADVICE}"
-        return problem
+        problem = self.skipped_cleanup(place) or _problem_of_new_call(self.key_ahead(place))
+        return problem or self._missing_use()
 
-    def problem_of_record(self, use: Use) -> str | None:
+    def problem_among_branches(self) -> str | None:
+        """Return the problem of a new call while `last_branch_key` lies ahead, or None."""
+        key = self.last_branch_key
+        return None if key is None or self._branches.has_used(key) else _problem_of_new_call(key)
+
+    def _missing_use(self) -> str | None:
+        for name, key in self._last_uses.items():
+            if self._branches.occurrences(name) and not self._branches.has_used(key):
+                return f"a use of the name {name!r} was removed, so the others may have got wrong records; {_ADVICE}"
+        self._last_uses = {}
+        return None
+
+    def problem_of_record(self, key: str, *, is_in_handler: bool) -> str | None:
         """Return why a call of the body must not take the record with its key, or None."""
-        if use.occurrence > 1 and self._positions.get(use.key, self._wait_position) < self._wait_position:
-            return f"its record is that of an earlier cycle, because a use of this name was removed or moved; {_ADVICE}"
+        step = self._writer.step(key)
+        if step is not None and step.is_in_handler and not is_in_handler:
+            return (
+                self.skipped_cleanup() or f"it was recorded as clean-up after an error that is gone; {_CLEANUP_ADVICE}"
+            )
+        if self._positions.get(key, self._wait_position) < self._wait_position:
+            return f"its record precedes the last wait, because a use of this name was removed or moved; {_ADVICE}"
         return None
 
     def note_call(self, key: str, *, is_wait: bool) -> None:
@@ -94,9 +114,14 @@ class Replay:
             if not self._branches.has_used(key):
                 writer.record(key, replace(guard, payload=writer.encode(key, False)))
         self._last_keys = {}
+        self.last_branch_key = None
         self._void_steps = {}
         self._last_guards = {}
         self._cleanups = {}
+
+
+def _problem_of_new_call(key_ahead: str | None) -> str | None:
+    return key_ahead and f"it is new, but this task had already got to {key_ahead!r}, so it has not run; {_ADVICE}"
 
 
 def _is_void(step: OpenStep) -> bool:

@@ -40,7 +40,7 @@ from celeriac.logs import tasks as log_tasks
 from celeriac.model import states
 from celeriac.model.call import Call, RequestFields
 from celeriac.model.context import Run, amend_fields, await_body, environment_of
-from celeriac.model.durable import TICKET_HEADER, Cancelled, OnRecord, RecordPoint, Revoked, Suspended
+from celeriac.model.durable import TICKET_HEADER, Cancelled, OnRecord, RecordPoint, Replacing, Revoked, Suspended
 from celeriac.model.errors import CeleriacError, EncodeError, JournalMismatch, Reject, Replaced, Retry
 from celeriac.model.ids import new_id
 from celeriac.model.result_handle import tuple_if_handle
@@ -105,6 +105,7 @@ class DurableRun:
         """The calls whose errors are not yet known to have been caught, by key."""
         self.cancelled_calls: list[Use] = []
         """The calls that have raised `Cancelled`."""
+        self.has_deferred_cancellation = False
         self.signals = stored.journal.signals
         """The value of `Journal.signals` at the last check for a revocation."""
         self.repeats_lost_steps = stored.journal.may_be_in_step and not self._was_only_unfit()
@@ -135,6 +136,11 @@ class DurableRun:
     def release_after_s(self) -> float:
         """See `DurableControl`."""
         return self.writer.release_after_s
+
+    @property
+    def is_in_body(self) -> bool:
+        """See `DurableControl`."""
+        return self.transactions is not None
 
     @property
     def fields(self) -> RequestFields:
@@ -347,6 +353,9 @@ class DurableRun:
         return ending
 
     def _ending_of_body(self, error: BaseException | None) -> BaseException | None:
+        if isinstance(error, Replacing):
+            # A replacement would be cancelled too, and would clean up and replace itself again.
+            error = Cancelled() if self.cancelled_calls else error.__cause__
         if error is None and (unawaited_calls := self.unawaited.waiting()):
             call = unawaited_calls[0]
             self.run.retry_calls.clear()
