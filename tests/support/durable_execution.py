@@ -172,7 +172,8 @@ class Execution:
         self.app.task(lambda: durable.step("first", int), name="first", durable=True).delay().get()
 
     def _send(self) -> Any:
-        return self.main.apply_async(task_id=TASK_ID, link=self.app.tasks["continuation"].si())
+        # As a follow-up, which its sender does not check, so that the duplicate of a cancelled task reaches the worker too.
+        return self.main.apply_async(task_id=TASK_ID, link=self.app.tasks["continuation"].si(), add_to_parent=False)
 
     def _act(self, action: Action, result: Any) -> None:
         if action.kind == "revoke":
