@@ -12,10 +12,10 @@ signature, and a wait for an event fails the task with RuntimeError.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
-from contextlib import AbstractContextManager
 from functools import wraps
 from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, cast, overload
 
+from celeriac.app.durable.branches import ShieldedBlock
 from celeriac.app.durable.calls import idempotency_key, is_changed, is_done
 from celeriac.app.durable.children import WorkflowCall
 from celeriac.app.durable.drivers import BLOCKING, ON_LOOP, Driver, run_blocking
@@ -247,10 +247,10 @@ async def acall(
     return await _workflow_call(ON_LOOP, name, signature, timeout, propagate).perform()
 
 
-def shielded() -> AbstractContextManager[None]:
+def shielded() -> ShieldedBlock:
     """Return a context manager in which no durable call raises `Cancelled`. The next call after it does.
 
-    Use it, with a plain ``with`` in coroutines too, for clean-up that waits or that runs steps concurrently. It covers the
+    Use it, in ``with`` or ``async with``, for clean-up that waits or that runs steps concurrently. It covers the
     asyncio tasks that start in it, and the threads that get a copy of its context. It does not hold off a termination.
     """
     return _current("shielded").branches.shielded()

@@ -193,7 +193,7 @@ def test_a_revocation_does_not_interrupt_the_handling_of_an_error(app, sandbox, 
             await durable.astep("a", asyncio.to_thread, result.revoke)
             raise KeyError
         except KeyError:
-            with durable.shielded():
+            async with durable.shielded():
                 await refund(did)
         await durable.astep("next", did.later, "next")
 

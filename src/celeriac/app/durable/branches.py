@@ -9,10 +9,8 @@ from __future__ import annotations
 import itertools
 import sys
 import threading
-from collections.abc import Generator
 from concurrent.futures import Future
-from contextlib import contextmanager
-from contextvars import ContextVar
+from contextvars import ContextVar, Token
 from typing import Any
 
 from msgspec import Struct
@@ -67,6 +65,26 @@ _shielded_run: ContextVar[object] = ContextVar("celeriac_shielded_run", default=
 TASK_SCOPED.extend((_branch, _shielded_run))
 running_step: ContextVar[object] = ContextVar("celeriac_step", default=None)
 """The step whose function is running in the current context."""
+
+
+class ShieldedBlock:
+    """The context manager of `durable.shielded`. The branches that start in it inherit it with their context."""
+
+    def __init__(self, run_id: object) -> None:
+        self._run_id = run_id
+        self._tokens: list[Token[object]] = []
+
+    def __enter__(self) -> None:
+        self._tokens.append(_shielded_run.set(self._run_id))
+
+    def __exit__(self, *_: object) -> None:
+        _shielded_run.reset(self._tokens.pop())
+
+    async def __aenter__(self) -> None:
+        self.__enter__()
+
+    async def __aexit__(self, *_: object) -> None:
+        self.__exit__()
 
 
 class Branches:
@@ -180,14 +198,9 @@ class Branches:
 
     # Clean-up
 
-    @contextmanager
-    def shielded(self) -> Generator[None]:
-        """Implement `durable.shielded`. The branches that start in the block inherit it with their context."""
-        token = _shielded_run.set(self._id)
-        try:
-            yield
-        finally:
-            _shielded_run.reset(token)
+    def shielded(self) -> ShieldedBlock:
+        """Implement `durable.shielded`."""
+        return ShieldedBlock(self._id)
 
     def is_shielded(self) -> bool:
         """Return whether the caller is in a `shielded` block of this run."""
