@@ -449,3 +449,26 @@ def test_a_failed_task_that_is_sent_again_is_pending_while_it_waits(app, sandbox
         sandbox.drain()
         assert app.AsyncResult("id").state == state
         release.add("go")
+
+
+def test_a_waiting_task_stops_until_it_is_durable_again(app, sandbox, did, retry):
+    task = app.task(durable=True, name="task")(lambda: durable.sleep("nap", 5) if task.durable else did("charge"))
+    result = task.delay()
+    sandbox.drain()
+    task.durable = False
+    with pytest.raises(JournalMismatch, match="restore durable=True"):
+        result.get()
+    task.durable = True
+    assert (retry(result).state, did) == ("SUCCESS", [])
+
+
+def test_the_rollback_of_a_removal_stops_the_task_until_the_newer_code_is_back(
+    sandbox, did, release, subscription, retry
+):
+    release.add("no log")
+    sandbox.advance(100)
+    release.clear()
+    assert type(subscription.get(propagate=False)) is JournalMismatch
+    release.add("no log")
+    retry(subscription).get()
+    assert did == ["charge 3", "charge 4"]

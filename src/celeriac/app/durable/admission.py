@@ -32,7 +32,15 @@ from celeriac.model.durable import (
     DurableJob,
     cancelled_id_error,
 )
-from celeriac.model.errors import BackendRejected, CeleriacError, DecodeError, JournalLost, TaskError, TaskRevokedError
+from celeriac.model.errors import (
+    BackendRejected,
+    CeleriacError,
+    DecodeError,
+    JournalLost,
+    JournalMismatch,
+    TaskError,
+    TaskRevokedError,
+)
 from celeriac.model.hidden import hides_all
 from celeriac.model.ids import new_id
 from celeriac.model.message import Ack, Release
@@ -128,6 +136,9 @@ def begin_run(task: TaskLike, fields: RequestFields, job: DurableJob) -> Durable
         return _REVOKE
     durable_run = DurableRun(task, run, stored, job.on_record)
     durable_run.follows_retry = claim.follows_retry
+    if not task.durable and stored.journal.result is None:  # its body would repeat the recorded work
+        text = f"task {task.name} began as a durable task; restore durable=True and its steps, and retry the task"
+        durable_run.writer.ending = JournalMismatch(text)
     return durable_run
 
 
