@@ -347,7 +347,7 @@ class Explainer:
         self._searched_in_part = dict.fromkeys(depth.queue for depth in used[self._queues_max :])
         if self._broker.failures is not None and self._broker.failures.is_in_broker:
             letters = self._broker.failures.find([*self._wanted][: self._messages_max])
-            yield from ((each.message, partial(_describe_dead, each)) for each in letters if not each.failed)
+            yield from ((each.message, partial(self._describe_letter, each)) for each in letters if not each.failed)
         for depth in used[: self._queues_max]:
             if sees_all:
                 yield from self._queued_messages(depth)
@@ -355,7 +355,7 @@ class Explainer:
                 self._searched_in_part[depth.queue] = None
             if depth.parked or depth.dead:
                 for letter in self._admin.dead(depth.queue, self._messages_max):
-                    yield letter.message, partial(_describe_dead, letter)
+                    yield letter.message, partial(self._describe_letter, letter)
 
     def _queued_messages(self, depth: Depth) -> Iterator[tuple[Message, Callable[[], Reason]]]:
         # In the order in which a message passes through them, so that one that moves on meanwhile is still found.
@@ -426,6 +426,13 @@ class Explainer:
         if found.state == "delayed" and found.due_at is not None:
             return self._describe_delayed(found, _format_timestamp(found.due_at))
         return self._describe_ready(depth, message, lane)
+
+    def _describe_letter(self, letter: DeadLetter) -> Reason:
+        reason = _describe_dead(letter)
+        # A worker that it fits hands it back until its turn, and any other then parks it again.
+        if reason.kind == "unfit_call" and (limit := self._limit_of(letter.message)):
+            return replace(reason, text=f"{reason.text}; a worker that it fits also has to wait for {limit}")
+        return reason
 
     def _superseded_by(self, message: Message) -> str | None:
         """Return the id of the call that has replaced a debounced one. A task that is not imported may be debounced."""
