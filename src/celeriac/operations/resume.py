@@ -22,6 +22,7 @@ from celeriac.model.canvas import FollowingSteps
 from celeriac.model.chords import ChordFailures
 from celeriac.model.durable import NOTIFY_TASK, Caller, caller_of
 from celeriac.model.errors import ContentDisallowed, DecodeError, ImproperlyConfigured, SecurityError
+from celeriac.model.failures import UNSENT_REASON
 from celeriac.model.message import DeadLetter
 from celeriac.model.ports import ChordStore
 from celeriac.model.states import FAILURE, PENDING
@@ -50,6 +51,7 @@ _UNREADABLE = "the message is malformed, so the task will fail again"
 _REPLIES = "the result backend sends results to their callers, so the failures of the later steps cannot be reset"
 _NO_STORE = "the result store cannot count a member of a chord again, so a body that has failed will not run"
 _RESULTS_GONE = "the result store no longer has the results of the chord, so its body will not run"
+_BODY_UNSENT = "the chord has completed, so its body is sent again only if the header's results have not expired"
 _COUNTED = "the chord has counted the task for good, as Celery does, so its body will not get the new result"
 
 
@@ -103,6 +105,8 @@ class _Steps(Struct):
     """The calls of durable tasks that they end."""
     has_errbacks: bool = False
     obstacle: str | None = None
+    is_unsent: bool = False
+    """Whether the task has run and been counted, and the broker has refused what follows it."""
 
 
 class _Chord(Struct):
@@ -152,6 +156,7 @@ class _Batch:
             steps = _steps_of(fields.chain or ())
             if fields.chord and fields.group:
                 steps.positions.append(chord_position(fields.id, fields.group, fields.group_index, fields.chord))
+                steps.is_unsent = letter.reason.startswith(UNSENT_REASON)
         except ContentDisallowed:
             return _Steps(obstacle=_NOT_DECODED)
         except (DecodeError, SecurityError, ImproperlyConfigured):
@@ -212,7 +217,7 @@ class _Batch:
                 chord = self._chords[group_id]
                 ids = {each.task_id for each in positions}
                 if chord.failures is None or not ids.isdisjoint(chord.failures.final_ids):
-                    obstacle = obstacle or self._why_not_reopened(chord)
+                    obstacle = obstacle or self._why_not_reopened(chord, steps)
                 elif group_id not in seen:
                     seen.add(group_id)
                     if steps is own:
@@ -221,9 +226,11 @@ class _Batch:
                     waiting.append(chord.body)
         return Resumption(task_id, obstacle, has_errbacks, counts)
 
-    def _why_not_reopened(self, chord: _Chord) -> str:
+    def _why_not_reopened(self, chord: _Chord, member: _Steps) -> str:
         if chord.failures is not None:
             return _COUNTED
+        if member.is_unsent:
+            return _BODY_UNSENT
         return _NO_STORE if self._store() is None else _RESULTS_GONE
 
     def reset(self, letters: Sequence[DeadLetter]) -> None:

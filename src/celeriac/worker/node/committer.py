@@ -21,6 +21,7 @@ from celeriac.model.errors import (
     ImproperlyConfigured,
     OperationalError,
 )
+from celeriac.model.failures import UNSENT_REASON
 from celeriac.model.message import (
     Ack,
     Bury,
@@ -363,7 +364,7 @@ class Committer:
                     self._published[id(settlement)] = settlement, [*refused, *messages[at:]]
                     raise
                 refused.append(message)
-                reason = f"the next task {message.task} cannot be sent: queue {message.queue}: {exc}"
+                reason = f"{UNSENT_REASON} {message.task} cannot be sent: queue {message.queue}: {exc}"
         if not refused:
             return None
         return _Refusal(FinalState(FAILURE, "BrokerRejected", (reason,), unsent=tuple(refused)), needs_child=True)
