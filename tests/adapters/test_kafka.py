@@ -414,3 +414,18 @@ def test_chaos_loses_nothing():
     SYSTEM.require()
     url = f"kafka://127.0.0.1:{catalog.port_of('kafka')}"
     harness.run_chaos(url, "--tasks", "8000", "--kill-each", "5s", "--recovery-max", "30s")
+
+
+def test_failures_and_pauses_outlast_a_change_of_the_bootstrap_servers(tmp_path):
+    given = SYSTEM.fresh(tmp_path) | {"state_backend": f"sqlite:///{tmp_path}/state.db"}
+    url = given["broker_url"]
+    with closing(SYSTEM.adapter(given)) as broker:
+        broker.open()
+        broker.admin.pause("q", True)
+        broker.failures.keep(
+            [Settlement(None, Bury("failed", failed=True, message=Message("a", "t", "q", b"{}", b"[]")))]
+        )
+    with closing(SYSTEM.adapter(given | {"broker_url": f"{url};{url.replace('127.0.0.1', 'localhost')}"})) as broker:
+        broker.open()
+        assert broker.failures.find(["a"])
+        assert broker.state.is_paused("q")

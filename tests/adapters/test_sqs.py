@@ -7,7 +7,7 @@ import pytest
 from msgspec import structs
 
 from adapters import harness, test_s3
-from celeriac import Celeriac
+from celeriac import Celeriac, chord
 from celeriac.model.attempts import Cause
 from celeriac.model.errors import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
 from celeriac.model.message import Ack, Bury, Message, Release, Settlement
@@ -283,3 +283,30 @@ def test_a_creation_attribute_that_the_service_refuses_is_a_configuration_error(
     attributes = {"sqs-creation-attributes": {"RedrivePolicy": "{}"}}
     with opened(ON_ELASTICMQ.fresh(tmp_path), **attributes) as broker, pytest.raises(BrokerMisconfigured):
         broker.publish([message("a", "q")])
+
+
+def test_a_failure_belongs_to_the_apps_that_have_its_predefined_queue(tmp_path):
+    given = SYSTEM.fresh(tmp_path) | {"state_backend": f"sqlite:///{tmp_path}/state.db"}
+    with opened(given) as owner:
+        live, staging, mail = ({"url": owner._url(name)} for name in ("live", "staging", "mail"))
+    with opened(given, predefined_queues={"q": live}) as broker:
+        broker.failures.keep([Settlement(None, Bury("failed", failed=True, message=message("a", "q")))])
+    for queues, count in (({"q": staging, "mail": mail}, 0), ({"mail": mail, "q": live}, 1)):
+        with opened(given, predefined_queues=queues) as broker:
+            assert len(broker.failures.groups()) == len(broker.failures.page(limit=5).letters) == count
+            assert broker.failures.revive(["a"], None).messages == count
+            assert not broker.failures.find(["a"])
+
+
+def test_the_retry_of_a_chord_whose_body_was_refused_does_not_deny_that_it_can_run(tmp_path):
+    given = SYSTEM.fresh(tmp_path)
+    with opened(given) as owner:
+        queues = {name: {"url": owner._url(name)} for name in ("celery", "celeriac-dead", "celeriac-parked")}
+    given["broker_transport_options"]["predefined_queues"] = queues
+    with harness.staged(tmp_path, **given) as stage:
+        stage.begin()
+        chord([stage.task("add", 1, 2)], stage.task("total").set(queue="missing"), app=stage.app).delay()
+        letters = stage.app.operations.dead_letters
+        (letter,) = eventually(letters.list, 60)
+        (warning,) = letters.retrying([letter.message.id]).preview().warnings
+        assert "its body is sent again" in warning

@@ -32,6 +32,7 @@ from celeriac.adapters.base.held import HeldMessage
 from celeriac.adapters.base.long_polls import LongPollBroker
 from celeriac.adapters.base.queues import QueueItem, Received, Traits, receive_in_batches
 from celeriac.adapters.base.simple_broker import HOLD_S_MAX
+from celeriac.adapters.base.state_failures import QueueAddresses
 from celeriac.adapters.base.tls import parse_tls_options
 from celeriac.model.attempts import Cause, after
 from celeriac.model.errors import CeleriacError
@@ -111,6 +112,10 @@ class SqsBroker(LongPollBroker):
         self._unblocked: set[str] = set()
         """FIFO queues in which a group may have become free. A long poll that began earlier may miss that."""
         super().__init__(url, options, _TRAITS, f"sqs://{parsed.host or ''}/{self._region}/{self._prefix}")
+        if self.failures is not None and self._predefined:
+            # By queue, because the processes of one app may list different ones.
+            arns = {self._arn(name) for name, entry in self._predefined.items() if entry.get("url")}
+            self.failures.addresses = QueueAddresses(arns, self._arn)
 
     def _connect(self) -> None:
         self._clients = {}
@@ -172,7 +177,7 @@ class SqsBroker(LongPollBroker):
     def _arn(self, queue: str) -> str:
         """Return the name of a queue in IAM policies. Only the URL of a predefined queue tells its account."""
         entry = self._entry(queue)
-        account, name = entry["url"].split("/")[-2:] if entry else ("*", self._name(queue))
+        account, name = f"/{entry['url']}".split("/")[-2:] if entry else ("*", self._name(queue))
         region = entry.get("region") or self._region
         partition = next((each for start, each in _PARTITIONS.items() if region.startswith(start)), "aws")
         return f"arn:{partition}:sqs:{region}:{account}:{name}"

@@ -37,10 +37,15 @@ class BaseBroker(BaseAdapter, Broker):
         kv = options.get("state")
         if isinstance(kv, str):
             kv = cast("StateBackend", open_backend_class(kv, {"connect_timeout_s": self.timeout_s}, {}))
-        self._store = None if kv is None else StateStore(kv, lambda: state_namespace or store_id, "broker")
+        self._namespace = state_namespace or store_id
+        self._store = None if kv is None else StateStore(kv, self._state_namespace, "broker")
         self.state = BrokerState(self._store)
         if self._store is not None:
             self.bus = KvBus(self._store, parse_seconds_option(options, ("state_polling_interval",), 0.1))
+
+    def _state_namespace(self) -> str:
+        """Return the part of the state's keys that identifies the queues. Override it if the server has to be asked."""
+        return self._namespace
 
     def close(self) -> None:
         """Disconnect from the broker and the state store. Idempotent."""

@@ -11,7 +11,7 @@ Both moves write before they remove. A crash in between leaves a task in both pl
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from hashlib import blake2b
@@ -30,6 +30,7 @@ from celeriac.model.ports import BrokerAdmin, FailureStore
 
 log = logging.getLogger("celeriac.worker")
 
+_TAG_BYTES = 6
 _decode_message = msgspec.msgpack.Decoder(Message).decode
 
 
@@ -55,6 +56,13 @@ class Removed(NamedTuple):
     """The ids without a failure. Only these are searched among the broker's dead letters, which is slow."""
 
 
+class QueueAddresses(NamedTuple):
+    """What identifies the queues of a broker whose own address does not. Each has a tag of its own."""
+
+    known: Collection[str]
+    of_queue: Callable[[str], str]
+
+
 class _Archive(NamedTuple):
     failures: FailureStore
     admin: BrokerAdmin
@@ -64,6 +72,7 @@ class StateFailures(BaseFailureStore):
     """The part `failures` of a broker whose state store keeps them. Thread-safe."""
 
     is_in_broker = False
+    addresses = QueueAddresses(("",), lambda _queue: "")
 
     def __init__(self, broker: FailureSource, store: StateStore) -> None:
         self._broker = broker
@@ -78,12 +87,14 @@ class StateFailures(BaseFailureStore):
     def _used_key(self) -> str:
         return self._store.key("failures", "used")
 
-    def _tag(self) -> str:
-        return blake2b(self._used_key().encode(), digest_size=6).hexdigest() + "."
+    def _tag(self, address: str) -> str:
+        return blake2b((self._used_key() + address).encode(), digest_size=_TAG_BYTES).hexdigest() + "."
 
-    def _tagged(self, names: Sequence[str]) -> list[str]:
-        tag = self._tag()
-        return [tag + name for name in names]
+    def _tag_of(self, message: Message) -> str:
+        return self._tag(self.addresses.of_queue(message.queue))
+
+    def _tags(self) -> tuple[str, ...]:
+        return tuple(map(self._tag, self.addresses.known))
 
     def _has_archive(self) -> bool:
         """Return whether a failure was ever kept. Until then, no connection is opened and no table created for them."""
@@ -134,12 +145,14 @@ class StateFailures(BaseFailureStore):
         return [Ack()] * len(failures)
 
     def _add(self, failures: Sequence[tuple[Message, Bury]]) -> None:
-        tag = self._tag()
         key = self._used_key()
-        ids = self._tagged([message.id for message, _ in failures])
+        ids = [self._tag_of(message) + message.id for message, _ in failures]
         with self._archive() as archive:
             earlier = [_unpack(each) for each in archive.failures.find(ids)]
-        packed = [Settlement(None, replace(verdict, message=_pack(message, tag))) for message, verdict in failures]
+        packed = [
+            Settlement(None, replace(verdict, message=_pack(message, self._tag_of(message))))
+            for message, verdict in failures
+        ]
         with self._store.as_broker() as broker:
             broker.settle(packed)
         with self._store.session() as kv:
@@ -180,18 +193,20 @@ class StateFailures(BaseFailureStore):
         """Delete failures, but not those that the same tasks have had since."""
         if not letters:
             return 0
-        ids = self._tagged([*{each.message.id for each in letters}])
+        ids = {each.message.id for each in letters}
+        newest_at = max(each.buried_at for each in letters)
+        tags = self._tags()
         with self._archive() as archive:
-            return archive.admin.drop(ids, until_at=max(each.buried_at for each in letters))
+            return sum(archive.admin.drop([tag + task_id for task_id in ids], until_at=newest_at) for tag in tags)
 
     def count_by_queue(self) -> dict[str, int]:
         """Return the number of failures of each queue that has any."""
         if not self._has_archive():
             return {}
-        tag = self._tag()
+        tags = self._tags()
         with self._archive() as archive:
-            own = [each for each in archive.admin.depth() if each.queue.startswith(tag)]
-        return {each.queue.removeprefix(tag): each.failed for each in own if each.failed}
+            own = [each for each in archive.admin.depth() if each.queue.startswith(tags)]
+        return {_untagged(each.queue): each.failed for each in own if each.failed}
 
     # ---------------------------------------------------------------- FailureStore
 
@@ -199,9 +214,10 @@ class StateFailures(BaseFailureStore):
         """Return the failures with these task ids, newest first."""
         if not ids or not self._has_archive():
             return ()
-        tagged_ids = self._tagged(ids)
+        tags = self._tags()
         with self._archive() as archive:
-            return [_unpack(each) for each in archive.failures.find(tagged_ids)]
+            found = [each for tag in tags for each in archive.failures.find([tag + task_id for task_id in ids])]
+        return sorted(map(_unpack, found), key=lambda each: -each.buried_at)
 
     def cancelled(self, ids: Sequence[str]) -> frozenset[str]:
         """Return those of these task ids that are cancelled."""
@@ -225,13 +241,13 @@ class StateFailures(BaseFailureStore):
     def _groups(self) -> list[FailureGroup]:
         if not self._has_archive():
             return []
-        tag = self._tag()
+        tags = self._tags()
         with self._archive() as archive:
             stored = archive.failures.groups()
         groups = [
-            replace(each, task=each.task.removeprefix(tag), example_id=each.example_id.removeprefix(tag))
+            replace(each, task=_untagged(each.task), example_id=_untagged(each.example_id))
             for each in stored
-            if each.task.startswith(tag) and not each.is_mixed
+            if each.task.startswith(tags) and not each.is_mixed
         ]
         # Only a mixed group can have members from several brokers.
         for mixed in (each for each in stored if each.is_mixed):
@@ -246,7 +262,7 @@ class StateFailures(BaseFailureStore):
     ) -> list[tuple[int, DeadLetter]]:
         if not self._has_archive():
             return []
-        tag = self._tag()
+        tags = self._tags()
 
         def read(store: FailureStore) -> Iterator[DeadLetter]:
             page_of = partial(store.page, group, since_at=low / 1e6, until_at=high / 1e6, oldest_first=oldest_first)
@@ -257,7 +273,7 @@ class StateFailures(BaseFailureStore):
                 yield from page.letters
 
         with self._archive() as archive:
-            own = (each for each in read(archive.failures) if each.message.id.startswith(tag))
+            own = (each for each in read(archive.failures) if each.message.id.startswith(tags))
             return [(position_at(each.buried_at), _unpack(each)) for each in islice(own, limit)]
 
 
@@ -271,6 +287,10 @@ def _pack(message: Message, tag: str) -> Message:
         content_type=ARCHIVED_TYPE,
         content_encoding="binary",
     )
+
+
+def _untagged(name: str) -> str:
+    return name.partition(".")[2]
 
 
 def _unpack(letter: DeadLetter) -> DeadLetter:

@@ -77,6 +77,7 @@ class KafkaBroker(SimpleBroker):
     takes_several_urls = True
     handles_tls_options = True
     _cluster: KafkaCluster | None = None
+    _cluster_id = ""
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         config = KafkaConfig(url, options)
@@ -105,7 +106,13 @@ class KafkaBroker(SimpleBroker):
 
     def _connect(self) -> None:
         self._cluster = KafkaCluster(self._config, self.timeout_s, self._store)
-        self._cluster.metadata()
+        self._cluster_id = self._cluster.metadata().cluster_id or self._config.servers
+
+    def _state_namespace(self) -> str:
+        """Name the cluster by its id, because the bootstrap servers differ between processes and over time."""
+        if not self._cluster_id:
+            raise StoreUnavailable("the Kafka broker has not connected yet")
+        return f"kafka://{self._cluster_id}/{self._config.prefix}"
 
     def _disconnect(self) -> None:
         self._record_progress()
