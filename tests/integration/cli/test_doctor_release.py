@@ -106,6 +106,7 @@ def test_doctor_reads_only_a_sample(site):
 
 @pytest.mark.parametrize("site", ["rabbit"], indirect=True)
 def test_on_rabbitmq_doctor_reads_waiting_calls_on_request(site):
+    write(site.folder, jobs=CODE.replace("durable=True", ""))  # there is no state store
     site.send("remind", "ann")
     assert "waiting and delayed calls were not checked" in report(site, code=0)
     assert "1 call of jobs.remind (1 waiting" in report(site, "--peek")
@@ -135,3 +136,15 @@ def test_doctor_replays_journals_without_a_step_or_a_write(site):
     )
     assert not (site.folder / "pay").exists()
     assert rows() == before != []
+
+
+@pytest.mark.parametrize(
+    ("site", "option"),
+    [("rabbit", "ordered_by='user'"), ("rabbit", "durable=True"), ("sqlite", "atomic=True"), ("sqlite", "Request=int")],
+    indirect=["site"],
+)
+def test_doctor_reports_an_option_for_which_a_worker_would_not_start(site, option):
+    write(site.folder, jobs=f"from celeriac import Celeriac\napp = Celeriac()\n@app.task({option})\ndef job(user): ...")
+    found = messages(doctor(site.folder, "-A jobs doctor -t 0 --json", 1, **site.environment), "app")
+    assert "error: a worker would not start" in found
+    assert option.partition("=")[0] in found

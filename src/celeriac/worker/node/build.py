@@ -17,7 +17,6 @@ from celeriac.adapters.registry import CLIENT_BROKERS
 from celeriac.control.client import ControlChannel
 from celeriac.control.counts import QueueCounter
 from celeriac.core.engine.step import new_state
-from celeriac.core.options import require_lanes
 from celeriac.logs.errors import log_server_error
 from celeriac.model.clock import SystemClock
 from celeriac.model.errors import AccessDenied, ImproperlyConfigured
@@ -29,7 +28,6 @@ from celeriac.wire.serialization.serializers import RUNS_CODE
 from celeriac.worker.autoscale import PoolScaling, PoolSize
 from celeriac.worker.bootsteps.controller import WorkController
 from celeriac.worker.bootsteps.lifecycle import UserComponents
-from celeriac.worker.child.atomic import require_atomic_broker
 from celeriac.worker.config import UNREACHABLE, UNREACHABLE_HINT, ProbeOptions, WorkerConfig
 from celeriac.worker.control.handlers import CommandHandlers, ControlTargets
 from celeriac.worker.control.service import ControlService, open_state_file
@@ -43,12 +41,13 @@ from celeriac.worker.node.failures import FailureTrimmer
 from celeriac.worker.node.keys import configure_limits
 from celeriac.worker.node.loop import Node, NodeServices
 from celeriac.worker.node.overlaps import OverlapRenewer
-from celeriac.worker.node.permits import PermitService, require_state_store
+from celeriac.worker.node.permits import PermitService
 from celeriac.worker.node.refusals import RefusedOutcomes
 from celeriac.worker.node.skew import SkewWatch
 from celeriac.worker.node.startup import (
     log_broker_notices,
     log_store_notices,
+    make_broker_for,
     open_stores,
     refuse_moved_stores,
     require_readable_queue,
@@ -102,13 +101,8 @@ def build_node(worker: WorkController, tasks: Mapping[str, Runnable], host: Node
     app = worker.app
     config = worker.config
     attempt: Callable[[Callable[[], Any]], Any] = partial(retry_until_available, config.startup_outage_max_s)
-    require_state_store(app, tasks)
-    broker = app.make_broker()
+    broker = make_broker_for(app, tasks)
     CLIENT_BROKERS.pop(id(broker), None)  # the worker of a test session outlives the sandboxes of its tests
-    for name, task in tasks.items():
-        if task.policy.lane is not None:
-            require_lanes(broker.facts, name, is_ordered=task.policy.lane.is_ordered)
-    require_atomic_broker(broker, tasks)
     backend = app.make_backend()
     if not (broker.facts.shared or config.is_solo):
         raise ImproperlyConfigured(f"{UNREACHABLE}. {UNREACHABLE_HINT}")

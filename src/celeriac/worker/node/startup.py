@@ -9,6 +9,7 @@ from contextlib import closing, suppress
 from typing import TypeVar
 
 from celeriac.control.move_marks import refuse_marked
+from celeriac.core.options import require_lanes
 from celeriac.model.errors import (
     AccessDenied,
     BrokerRejected,
@@ -24,7 +25,9 @@ from celeriac.model.ports import (
 from celeriac.model.ports.broker import why_no_failures
 from celeriac.model.run import Runnable
 from celeriac.runtime.backoff import Backoff
+from celeriac.worker.child.atomic import require_atomic_broker
 from celeriac.worker.config import WorkerApp
+from celeriac.worker.node.permits import require_state_store
 
 T = TypeVar("T")
 
@@ -53,6 +56,17 @@ def retry_until_available(timeout_s: float | None, act: Callable[[], T]) -> T:
                 logged = str(exc)
                 log.warning("cannot start yet, trying again: %s", logged, extra={"action": "broker_unavailable"})
         time.sleep(backoff.next_delay())
+
+
+def make_broker_for(app: WorkerApp, tasks: Mapping[str, Runnable]) -> Broker:
+    """Return the unopened broker. Raises ImproperlyConfigured if it or the state store cannot serve a task's options."""
+    require_state_store(app, tasks)
+    broker = app.make_broker()
+    for name, task in tasks.items():
+        if task.policy.lane is not None:
+            require_lanes(broker.facts, name, is_ordered=task.policy.lane.is_ordered)
+    require_atomic_broker(broker, tasks)
+    return broker
 
 
 def open_stores(broker: Broker, backend: Backend | None) -> None:

@@ -115,7 +115,7 @@ def _check(
 ) -> Iterator[Finding]:
     from celeriac.cli.commands.doctor.alembic_checks import check_alembic
     from celeriac.cli.commands.doctor.app_checks import Loaded, check_servers, check_settings
-    from celeriac.cli.commands.doctor.definition_checks import check_definitions, check_sender
+    from celeriac.cli.commands.doctor.definition_checks import check_definitions, check_sender, check_start
     from celeriac.cli.commands.doctor.loaded_checks import check_loaded
     from celeriac.cli.commands.doctor.option_checks import check_options, check_values
     from celeriac.cli.commands.doctor.release_checks import check_release
@@ -146,6 +146,7 @@ def _check(
         later += check_servers(loaded.app, loaded.tasks, source, timeout_s)
         if _can_read_work(loaded, later):
             with cwd_in_path():
+                later += check_start(loaded.app, loaded.tasks)
                 later += check_release(loaded.app, **release)
     # A refused name or setting also fails the import or the connection, and is reported once.
     causes = [one for one in found if one.level == "error" and one.place]

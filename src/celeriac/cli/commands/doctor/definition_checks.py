@@ -15,6 +15,8 @@ from celeriac.cli.commands.doctor.source_checks import Finding, Source
 from celeriac.model.errors import CeleriacError
 from celeriac.model.urls import mask_url
 from celeriac.settings.adapters import broker_url
+from celeriac.worker.bootsteps.notifier import request_classes
+from celeriac.worker.node.startup import make_broker_for
 
 _SENDER_S = 60.0
 _MARK = "broker of the sender: "
@@ -45,6 +47,15 @@ def check_definitions(app: Celeriac, tasks: Mapping[str, Any], source: Source) -
     for remark in remarks:
         place = place_of_task(tasks[remark.task]) if remark.task else source.place_of(remark.setting)
         yield Finding("warning", "setting", remark.text, place)
+
+
+def check_start(app: Celeriac, tasks: Mapping[str, Any]) -> Iterator[Finding]:
+    """Yield the first option of a task for which a worker would refuse to start."""
+    try:
+        make_broker_for(app, tasks)
+        request_classes(tasks)
+    except (CeleriacError, TypeError, ValueError) as error:
+        yield Finding("error", "app", f"a worker would not start: {error}")
 
 
 def check_sender(app: Celeriac, source: Source) -> Iterator[Finding]:
