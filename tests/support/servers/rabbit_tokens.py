@@ -43,7 +43,7 @@ class Tokens:
             "sub": "shop",
             "aud": ["rabbitmq"],
             "exp": int(time.time()) + self.lifetime_s,
-            "scope": [f"rabbitmq.{right}:*/{self.queues}" for right in ("configure", "write", "read")],
+            "scope": [f"rabbitmq.{right}:*/{self.queues}/*" for right in ("configure", "write", "read")],
         }
         signed = ".".join(_encoded(json.dumps(part).encode()) for part in (header, claims))
         return "", f"{signed}.{_encoded(hmac.digest(_KEY, signed.encode(), 'sha256'))}"

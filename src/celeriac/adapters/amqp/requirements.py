@@ -44,7 +44,8 @@ def requirements_of(
         found.append(Resource("queue", PROBE_QUEUE, ("configure",), "health of nodes"))
     resources = list(dict.fromkeys(found))
     patterns = [_pattern(resources, right) for right in _ALL]
-    command = ["rabbitmqctl", "set_permissions", "-p", address.vhost, address.endpoints[0].user, *patterns]
+    user = address.endpoints[0].user if address.credentials is None else "USER_OF_THE_CREDENTIAL_PROVIDER"
+    command = ["rabbitmqctl", "set_permissions", "-p", address.vhost, user, *patterns]
     return Requirements(resources, shlex.join(command))
 
 

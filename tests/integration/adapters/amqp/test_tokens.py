@@ -67,13 +67,19 @@ def test_an_open_connection_gets_the_new_token_after_its_provider_has_failed(vho
         assert connection.epoch == 1
 
 
+def test_the_printed_grant_does_not_name_the_user_that_a_provider_replaces():
+    options = {"credential_provider": Tokens}
+    with closing(Celeriac(broker="amqp://", broker_transport_options=options, set_as_current=False)) as app:
+        assert "-p / USER_OF_THE_CREDENTIAL_PROVIDER " in app.operations.servers.requirements().grant
+
+
 @pytest.mark.proof
 def test_a_worker_a_client_and_a_probe_outlast_their_tokens(vhost, tmp_path):
     url = vhost.url(user="nobody", credential_provider="support.servers.rabbit_tokens.Tokens")
     (tmp_path / "jobs.py").write_text(JOBS.format(url=url, tests=str(ROOT / "tests")))
     address = AmqpAddress.parse(url, PATIENT)
     duration_s = 2 * Tokens().lifetime_s
-    worker = Worker(tmp_path, "-c", "1")
+    worker = Worker(tmp_path, "-c", "1", "-E")
     try:
         with (
             Celeriac("client", broker=url, backend="rpc://", set_as_current=False) as app,
@@ -85,9 +91,10 @@ def test_a_worker_a_client_and_a_probe_outlast_their_tokens(vhost, tmp_path):
                 assert probe.check() is Health.SERVING
                 time.sleep(1)
             assert result.get(timeout=30) == duration_s
-            assert app.send_task("jobs.wait", [0]).get(timeout=30) == 0
+            assert app.send_task("jobs.wait", [0], countdown=3).get(timeout=30) == 0
             assert len(app.control.ping(timeout=20, limit=1)) == 1
         assert lines(tmp_path / "started") == [str(duration_s), "0", "0"]
+        assert "ACCESS_REFUSED" not in worker.output()
         assert "expired" not in worker.output()
     finally:
         worker.kill_all()
