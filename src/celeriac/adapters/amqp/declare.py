@@ -179,6 +179,7 @@ _QUORUM_PRIORITIES_VERSION = (4, 0)
 SCRATCH_PREFIX = "celeriac.scratch."
 _SCRATCH = {_TYPE: "quorum", "x-expires": 60_000, "x-quorum-initial-group-size": 1}
 """A single replica, because deleting a queue takes five seconds while one of its replicas is down."""
+_REPLY_QUEUES = 3
 _TRIAL = {_TYPE: "classic", "x-expires": 60_000}
 _PERSIST_DELAY_S = 1.2
 """The time within which the server persists a new quorum queue unprompted. Measured as 1.0 s on 3.10 and 4.2."""
@@ -296,6 +297,14 @@ class Declarer:
             finally:
                 channel = self._opened()
                 channel.calls([(methods.queue_delete(channel.number, name), replies.QUEUE_DELETE_OK) for name in names])
+
+    def check_room_for_optional(self, name: str) -> None:
+        """Raise as `check_room` if creating this queue would leave too little room for the replies of clients."""
+        try:
+            self.check_room(1 + _REPLY_QUEUES)
+        except ChannelRefused:
+            if self.is_missing(name):
+                raise
 
     def is_missing(self, name: str) -> bool:
         """Return whether the queue does not exist, which the server logs as an error. Raises StoreUnavailable."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import re
 import shlex
 import time
@@ -16,7 +17,7 @@ from celeriac.adapters.amqp import delays
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.adapters.amqp.consumer.keep_alive import SENTINEL
 from celeriac.adapters.amqp.dead_letters import PARKED
-from celeriac.model.errors import BrokerUnavailable
+from celeriac.model.errors import BrokerRejected, BrokerUnavailable
 from celeriac.model.message import Bury, Message, Settlement
 from support.paths import ROOT
 from support.servers.rabbit import Vhost
@@ -267,7 +268,6 @@ def test_a_full_parked_queue_neither_drops_nor_doubles_a_task(vhost: Vhost, open
     ],
     ids=["classic", "quorum on a topic exchange"],
 )
-@pytest.mark.usefixtures("kept_queues")
 def test_countdowns_and_ping_work_under_a_limit_on_queues(vhost, start, settings):
     limit_queues(vhost, delays.LEVELS + 2)
     shop = start(**settings)
@@ -278,6 +278,48 @@ def test_countdowns_and_ping_work_under_a_limit_on_queues(vhost, start, settings
     assert len(shop.app.control.ping(timeout=30, limit=1)) == 1
     assert not vhost.names() & set(delays.QUEUES)
     eventually(lambda: not any("scratch" in name for name in vhost.names()))
+
+
+@pytest.mark.usefixtures("kept_queues")
+def test_optional_queues_leave_room_for_ping(vhost, start):
+    limit_queues(vhost, 5)
+    shop = start()
+    shop.send(until="never")
+    shop.await_log("there is no hold queue for celery")
+    shop.await_log("the policy `expires` cannot be noticed")
+
+    def is_answered() -> bool:
+        with suppress(BrokerRejected):  # a test for room takes it for a moment
+            return bool(shop.app.control.ping(timeout=30, limit=1))
+        return False
+
+    eventually(is_answered)
+    assert "celeriac.front.celery" not in vhost.names()
+
+
+@pytest.mark.proof
+def test_no_countdown_is_lost_when_workers_are_killed_while_they_keep_the_queues(vhost, start, tmp_path):
+    declare_delays(vhost)
+    settings = {"task_default_queue_type": "quorum", "state_backend": f"sqlite:///{tmp_path}/state.db"}
+    first = start(**settings)
+    due_at = time.time() + 75
+    for number in range(20):
+        first.send(countdown=75 + number / 2)
+
+    def count_rounds() -> int:
+        logs = "".join(path.read_text() for path in vhost.server.folder.glob("log/*.log"))
+        return len(re.findall(f"keep-alive.*granted access to vhost '{vhost.name}'", logs))
+
+    shop = first
+    while time.time() < due_at - 25:
+        rounds = count_rounds()
+        eventually(lambda before=rounds: count_rounds() > before, 20)
+        time.sleep(random.uniform(0, 0.3))
+        shop.worker.kill_all()
+        shop = start(**settings)
+
+    time.sleep(max(0, due_at + 12 - time.time()))
+    first.assert_all_run()
 
 
 def test_a_worker_goes_on_without_room_for_any_further_queue(vhost, start, open_broker, tmp_path):

@@ -71,6 +71,8 @@ class FrontQueues:
             had_leader = self._declared_until.pop(task_queue, None) is not None
             why = "it does not answer; delete it if this persists"
             try:
+                if not had_leader:
+                    self._declarer.check_room_for_optional(name)
                 self._declarer.declare_all([transit_queue(name, FRONT_S, task_queue)])
                 if not had_leader:
                     self._declarer.flush_if_new([name])

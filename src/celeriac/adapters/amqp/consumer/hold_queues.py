@@ -100,6 +100,8 @@ class HoldQueues:
             feed.is_hold = True
             feed.source = hold_queue_name(self._dispatcher.instance, task_queue)
         try:
+            if task_queue not in self._feeds:
+                self._declarer.check_room_for_optional(feed.source)
             self._ensure_usable(feed)
         except (ChannelRefused, StoreMisconfigured) as exc:
             # A user without permission or room for a hold queue works without one.

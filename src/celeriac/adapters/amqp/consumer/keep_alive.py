@@ -83,6 +83,7 @@ class QueueKeepAlive:
         created_at = self._created_at
         try:
             if not created_at or self._declarer.is_missing(SENTINEL):
+                self._declarer.check_room_for_optional(SENTINEL)
                 created_at = int(time.time())
             created_at = self._declare_sentinel(created_at)
         except (ChannelRefused, StoreMisconfigured) as exc:
