@@ -31,6 +31,8 @@ from celeriac.runtime.backoff import Backoff
 log = logging.getLogger("celeriac.amqp")
 
 _INTERVAL_S = 1.0
+_LOG_AGAIN_S = 300.0
+"""How often the same error is logged. A round that succeeds in between may only have skipped the step that fails."""
 _GATHER_S = 0.0005
 _BACKOFF_FIRST_S = 0.25
 """The pause after the first failed round. It doubles up to one second."""
@@ -49,6 +51,7 @@ class MaintenanceThread(threading.Thread):
         self._called = threading.Event()
         self._stopping = False
         self._last_error = ""
+        self._logged_at = 0.0
 
     def call(self) -> None:
         """Request a round now. Thread-safe."""
@@ -77,7 +80,6 @@ class MaintenanceThread(threading.Thread):
                 pause_s = _INTERVAL_S
             else:
                 backoff.reset()
-                self._last_error = ""
             began = time.monotonic()
             self._called.wait(pause_s)
             if time.monotonic() - began < _GATHER_S:
@@ -86,10 +88,12 @@ class MaintenanceThread(threading.Thread):
 
     def _log_error(self, exc: Exception, exc_info: bool = False) -> None:
         text = str(exc)
-        if text != self._last_error:
+        now = time.monotonic()
+        if text != self._last_error or now >= self._logged_at + _LOG_AGAIN_S:
+            self._logged_at = now
             self._last_error = text
             log.warning(
-                "RabbitMQ maintenance failed in this worker, trying again: %s",
+                "maintenance failed in this worker, trying again: %s",
                 text,
                 exc_info=exc_info,
                 extra={"action": "amqp_maintenance_failed"},
