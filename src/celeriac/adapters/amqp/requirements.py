@@ -28,6 +28,7 @@ _RESULT_QUEUES = {
     "rpc": ("????????-????-????-????-????????????",),
     "amqp": ("*celery-*-meta-*", "*celeriac-kv-*"),
 }
+_SCOPES_NOTE = "# An OAuth 2 token needs these permissions as scopes instead; this command does not affect it."
 _GENERATED_ID = re.compile(r"[0-9a-f-]{36}$")
 
 
@@ -44,8 +45,10 @@ def requirements_of(
         found.append(Resource("queue", PROBE_QUEUE, ("configure",), "health of nodes"))
     resources = list(dict.fromkeys(found))
     patterns = [_pattern(resources, right) for right in _ALL]
-    command = ["rabbitmqctl", "set_permissions", "-p", address.vhost, address.endpoints[0].user, *patterns]
-    return Requirements(resources, shlex.join(command))
+    is_user_in_url = address.credentials is None and address.login_method != "EXTERNAL"
+    user = shlex.quote(address.endpoints[0].user) if is_user_in_url else '"${RABBITMQ_USER:?}"'
+    command = f"rabbitmqctl set_permissions -p {shlex.quote(address.vhost)} {user} {shlex.join(patterns)}"
+    return Requirements(resources, command if address.credentials is None else f"{_SCOPES_NOTE}\n{command}")
 
 
 def _of_queue(queue: Queue, options: Mapping[str, Any]) -> Iterator[Resource]:
