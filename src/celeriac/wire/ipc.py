@@ -37,7 +37,7 @@ class JobFrame(Struct, frozen=True, gc=False, array_like=True):
     attempt: int
     history: int
     """Earlier starts of the task (see `celeriac.model.attempts`)."""
-    final_state: tuple[str, str, tuple[Any, ...], tuple[Message, ...]] | None = None
+    final_state: tuple[str, str, tuple[Any, ...], tuple[Message, ...], bool] | None = None
     wants_summary: bool = False
     """Whether the outcome should also be reported as text, for monitors."""
     group: str | None = None

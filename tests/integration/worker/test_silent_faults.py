@@ -161,6 +161,8 @@ def test_a_chord_whose_body_redis_refuses_fails_and_calls_its_error_callback(
         assert "lacks permission" in str(result.get(WAIT_S, propagate=False))
         eventually(lambda: lines(tmp_path / "alarm"))
         eventually(result.parent.ready)
+        (letter,) = eventually(jobs["app"].operations.dead_letters.list)
+        assert letter.reason.startswith("a retry runs this task again")
     finally:
         worker.kill_all()
         jobs["app"].close()

@@ -22,6 +22,18 @@ def retried(self):
 
 
 @app.task
+def charge():
+    with Path("charged").open("a") as file:
+        file.write("charged\n")
+    return 1
+
+
+@app.task
+def double(value):
+    return 2 * value
+
+
+@app.task
 def broken():
     if not Path("repair.go").exists():
         raise ValueError("not repaired")

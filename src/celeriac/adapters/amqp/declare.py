@@ -24,7 +24,7 @@ from celeriac.adapters.amqp.codec.replies import (
     QUEUE_DECLARE_OK,
     Kind,
 )
-from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
+from celeriac.adapters.base.errors import QueueDenied, StoreMisconfigured, StoreUnavailable
 from celeriac.model.entities import Exchange, Queue
 
 _NOTHING: Mapping[str, Any] = {}
@@ -402,8 +402,7 @@ class Declarer:
                 try:
                     self.declare_all([declaration._replace(passive=True)])
                 except ChannelRefused as missing:
-                    missing.args = (f"{missing}; the user lacks the permission to declare it: {denied}",)
-                    raise
+                    raise QueueDenied(f"{denied}; and {missing}") from denied
                 return declaration
             except ChannelRefused as refused:
                 if refused.code != PRECONDITION_FAILED or declaration.passive:

@@ -24,6 +24,8 @@ class FinalState(Struct, frozen=True, gc=False):
     args: tuple[Any, ...]
     unsent: tuple[Message, ...] = ()
     """Follow-ups that the broker has refused. If there are any, the state is theirs and not that of the job's task."""
+    are_unsent_kept: bool = False
+    """Whether they are stored as failures, so that a retry does not need the job's message."""
 
 
 class Job(Struct, frozen=True, gc=False):

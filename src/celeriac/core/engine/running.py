@@ -126,7 +126,8 @@ def on_refused(state: EngineState, event: OutcomeRefused, now: Now, out: StepOut
     final = FinalState(*event.final)
     task = state.tasks.get(head.task) or TaskPolicy(head.task)
     job = InFlightJob(state.take_seq(), event.arrival, head, task, acked=event.acked)
-    verdict = event.verdict if isinstance(event.verdict, Bury) else Bury(final.args[0])
+    reason = f"a retry runs this task again; {final.args[0]}" if final.unsent else final.args[0]
+    verdict = event.verdict if isinstance(event.verdict, Bury) else Bury(reason)
     schedule_failure_path(state, out, now, job, verdict, final)
 
 

@@ -61,7 +61,7 @@ def final_verdict(job: InFlightJob, reported: Verdict) -> Verdict:
     """
     verdict = job.verdict or reported
     if job.verdict is not None and job.final is not None:
-        if job.final.unsent and job.acked:  # the task itself has not failed
+        if job.final.unsent and (job.acked or job.final.are_unsent_kept):  # the task itself has not failed
             return ACK
         verdict = _with_failure(job.verdict, reported, job.final)
     if not isinstance(verdict, Bury) or verdict.parked:

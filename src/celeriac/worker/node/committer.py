@@ -11,6 +11,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac.core.engine.effects import FinalState
+from celeriac.core.engine.settle import failure_of
 from celeriac.logs import tasks
 from celeriac.model.attempts import Cause
 from celeriac.model.errors import (
@@ -25,6 +26,7 @@ from celeriac.model.message import (
     Ack,
     Bury,
     Claim,
+    ErrorSummary,
     Message,
     Receipt,
     Record,
@@ -62,6 +64,10 @@ class RefusalHandler(Protocol):
 
     def final_state(self, settlement: Settlement, final: FinalState) -> bool:
         """Have a child run the failure path for a refused settlement, and settle anew. Return False if none can."""
+        ...
+
+    def keeps_failures(self, settlement: Settlement) -> bool:
+        """Return whether the task of a settlement has `keep_failures`."""
         ...
 
     def encode_failure(self, record: Record, final: FinalState) -> Sequence[Record]:
@@ -351,6 +357,7 @@ class Committer:
         count_by_id = Counter(message.id for message in settlement.follow_ups)
         refused: list[Message] = []
         reason = ""
+        are_denied = True
         for at, message in enumerate(messages):
             try:
                 # The refused attempt may have stored it. Alone, it would pass for a copy of another with the same id.
@@ -363,10 +370,30 @@ class Committer:
                     self._published[id(settlement)] = settlement, [*refused, *messages[at:]]
                     raise
                 refused.append(message)
+                are_denied = are_denied and isinstance(exc, AccessDenied)
                 reason = f"the next task {message.task} cannot be sent: queue {message.queue}: {exc}"
         if not refused:
             return None
-        return _Refusal(FinalState(FAILURE, "BrokerRejected", (reason,), unsent=tuple(refused)), needs_child=True)
+        self._published[id(settlement)] = settlement, refused
+        are_kept = are_denied and self._keep_denied(settlement, refused, reason)
+        failure = FinalState(FAILURE, "BrokerRejected", (reason,), unsent=tuple(refused), are_unsent_kept=are_kept)
+        return _Refusal(failure, needs_child=True)
+
+    def _keep_denied(self, settlement: Settlement, steps: Sequence[Message], reason: str) -> bool:
+        """Keep denied steps as failures, so that a retry does not repeat the task before them. Return whether they are."""
+        # Only in a state store. A broker's own store would have to register the denied queue, and then could not count.
+        failures = None if self._broker.facts.atomic_commit else self._broker.failures
+        head = settlement.head
+        if failures is None or head is None or self._refusals is None or not isinstance(settlement.verdict, Ack):
+            return False
+        # A failure returns directly to a queue, and a task's own retry is represented by its dead letter.
+        if any(step.exchange or step.id == head.id for step in steps) or not self._refusals.keeps_failures(settlement):
+            return False
+        verdict = failure_of(ErrorSummary("BrokerRejected", reason))
+        with suppress(BrokerRejected):  # the lookup shows it
+            self._broker.settle([Settlement(None, replace(verdict, message=step)) for step in steps])
+        ids = {step.id for step in steps}
+        return ids == {letter.message.id for letter in failures.find(list(ids))}
 
     def _lost(self, settlements: Sequence[Settlement]) -> tuple[Receipt, ...]:
         """Return the receipts known to be stale, if the broker can check that before anything is written."""

@@ -34,6 +34,10 @@ class RefusedOutcomes:
         self.events.append(OutcomeRefused(job.arrival, job.head, job.acked, settlement.verdict, astuple(final)))
         return True
 
+    def keeps_failures(self, settlement: Settlement) -> bool:
+        """Return whether the task of a settlement has `keep_failures`."""
+        return any(job.head is settlement.head and job.task.keep_failures for job in self.uncommitted)
+
     def encode_failure(self, record: Record, final: FinalState) -> Sequence[Record]:
         """Return the short record that is written in place of a refused one."""
         context = self._context

@@ -91,7 +91,7 @@ class Tenant(Site):
         self.release("repair")
 
         def have_succeeded() -> bool:
-            if self.app.operations.failures.list(BROKEN):
+            if self.app.operations.failures.list(BROKEN).tasks:
                 self.app.operations.failures.retry(BROKEN)
             return all(self.app.AsyncResult(result.id).successful() for result, _ in self.values)
 
@@ -134,14 +134,14 @@ def test_the_printed_permissions_are_enough(
     site: Tenant = request.getfixturevalue(fixture)
     site.grant()
     worker = site.start_worker("-c", "2", "-E")
+    doctor = site.cli("doctor")  # before the unknown task, which it would report
+    assert doctor.returncode == 0, doctor.stdout
     site.send_each_kind()
     assert not site.errors
-    eventually(lambda: site.app.operations.failures.list(BROKEN), WAIT_S)
+    eventually(lambda: site.app.operations.failures.list(BROKEN).tasks, WAIT_S)
     site.operate()
     eventually(lambda: site.attempt(lambda: site.app.control.ping(timeout=5, limit=1)), WAIT_S)
     assert [each["queue"] for each in json.loads(site.cli("queues", "--json", "--interval=0").stdout)] == ["celery"]
-    doctor = site.cli("doctor")
-    assert doctor.returncode == 0, doctor.stdout
     eventually(lambda: any(name.startswith("celeriac.hold.") for name in site.vhost.names()), WAIT_S)
     site.assert_nothing_is_lost()
     assert worker.stop() == 0
@@ -226,6 +226,44 @@ def test_a_setting_adds_its_permissions(settings: dict[str, Any], right: str, na
             app.conf.update({"broker_url": "amqp://", **given})
             pattern = patterns_in(app.operations.servers.requirements().grant)[right]
         assert bool(re.search(pattern, name)) == bool(given)
+
+
+def test_the_retry_of_a_denied_step_does_not_repeat_the_task_before_it(tenant: Tenant) -> None:
+    tenant.grant()
+    worker = tenant.start_worker("-c", "1")
+
+    def step(name: str, **options: str) -> Any:
+        return tenant.app.signature(f"rights_jobs.{name}", **options)
+
+    workflows = [
+        step("charge") | step("double", queue="billing") | step("double"),
+        chord([step("charge"), step("charge")], step("total", queue="billing"), app=tenant.app),
+        step("charge") | chord([step("double"), step("double", queue="billing")], step("total"), app=tenant.app),
+    ]
+    results = [workflow.delay() for workflow in workflows]
+    eventually(lambda: all(tenant.app.AsyncResult(result.id).failed() for result in results), WAIT_S)
+    assert worker.stop() == 0
+    tenant.grant(**patterns_in(tenant.cli("schema", "grant", "-Q", "billing").stdout))
+    failures = tenant.app.operations.failures
+    assert [each.message.queue for each in failures.list().tasks] == ["billing"] * 3
+    failures.retry(FailureFilter())
+    tenant.start_worker("-c", "1", "-Q", "celery,billing")
+    assert [result.get(WAIT_S) for result in results] == [4, 2, 4]
+    with never_rerun():
+        assert len(tenant.lines("charged")) == 4
+
+
+class Tokens:
+    def get_credentials(self) -> tuple[str, str]:
+        raise AssertionError("listing the rights needs no login")
+
+
+@pytest.mark.parametrize(
+    "settings", [{"broker_transport_options": {"credential_provider": Tokens}}, {"broker_login_method": "EXTERNAL"}]
+)
+def test_no_user_is_guessed_if_the_url_does_not_decide_it(settings: dict[str, Any]) -> None:
+    with Celeriac(broker="amqps://host", set_as_current=False, **settings) as app:
+        assert ' -p / "${RABBITMQ_USER:?}" ' in app.operations.servers.requirements().grant
 
 
 def test_the_command_adds_queues_without_connecting_and_explains_other_brokers(tmp_path: Path) -> None:
