@@ -31,6 +31,7 @@ from celeriac.adapters.amqp.dead_letters import (
 )
 from celeriac.adapters.amqp.delayed_ids import DelayedIds
 from celeriac.adapters.amqp.topology import AmqpTopology
+from celeriac.adapters.base.denials import Denials
 from celeriac.adapters.base.state import BrokerState
 from celeriac.adapters.base.state_failures import StateFailures
 from celeriac.model.message import DeadLetter, Depth, MessageState, PeekedMessage
@@ -98,6 +99,7 @@ class AmqpAdmin(BrokerAdmin):
             broker.consume_connection, broker.publisher, broker.publish_topology, broker.dead_keep_s
         )
         self._is_parking_refused = False
+        self._denials = Denials()
         # Use the consuming connection, so that a worker needs no second connection to scan.
         self._parking = DeadLetterQueues(broker.consume_connection, broker.consume_topology)
         self._parked = _NEVER_SCANNED
@@ -128,7 +130,8 @@ class AmqpAdmin(BrokerAdmin):
             return False
 
         if PARKED in counts and counts[PARKED].messages:
-            self._browser.visit(PARKED, count_parked)
+            with self._denials.skipping(PARKED):
+                self._browser.visit(PARKED, count_parked)
         held = Counter(each.message.queue for each in self._broker.held())
         paused = self._broker.state.paused(names)
         found: list[Depth] = []
@@ -177,7 +180,8 @@ class AmqpAdmin(BrokerAdmin):
             return False
 
         for dead_queue_name in self._dead_letter_queues(None if server_name is None else [server_name]):
-            self._browser.visit(dead_queue_name, collect)
+            with self._denials.skipping(dead_queue_name):
+                self._browser.visit(dead_queue_name, collect)
         return [letter for _, _, letter in sorted(newest, reverse=True)]
 
     def find_delayed(self, ids: Sequence[str]) -> Sequence[str]:

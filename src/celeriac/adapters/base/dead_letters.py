@@ -16,6 +16,7 @@ from typing import Any
 
 import msgspec
 
+from celeriac.adapters.base.denials import Denials
 from celeriac.adapters.base.queues import QueueHooks, QueueItem, Received
 from celeriac.model.message import Bury, DeadLetter
 from celeriac.wire.envelope import Envelope, decode_envelope
@@ -76,6 +77,7 @@ class DeadLetterStore:
 
     def __init__(self, broker: QueueHooks) -> None:
         self._broker = broker
+        self._denials = Denials()
 
     def read(self) -> list[DeadLetter]:
         """Return all dead letters."""
@@ -83,7 +85,9 @@ class DeadLetterStore:
         for queue in (DEAD_QUEUE, PARKED_QUEUE):
             stored = self._broker._peek(queue, sys.maxsize)
             if stored is None:
-                stored = [data for _, data in self._search(queue, set(), math.inf)]
+                stored = []
+                with self._denials.skipping(queue), self._broker._translating():
+                    stored = [data for _, data in self._search(queue, set(), math.inf)]
             letters += [_decode(data)[0] for data in stored]
         return letters
 

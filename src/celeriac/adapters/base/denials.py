@@ -1,16 +1,18 @@
-"""The queues that a server has denied to a `SimpleBroker`."""
+"""The queues that a server has denied to a broker."""
 
 from __future__ import annotations
 
 import logging
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Literal
 
 from celeriac.adapters.base.errors import QueueDenied
 
 log = logging.getLogger("celeriac.broker")
 
-Use = Literal["read", "written"]
+Use = Literal["read", "written", "listed"]
 
 _REMEMBERED_S = 5.0
 
@@ -35,6 +37,14 @@ class Denials:
             log.warning("%s", text, extra={"action": "queue_denied", "queue": queue})
         self._recent[queue, use] = text, time.monotonic() + _REMEMBERED_S
         return QueueDenied(text)
+
+    @contextmanager
+    def skipping(self, queue: str) -> Iterator[None]:
+        """Enclose the listing of a queue of dead letters. If it is denied, warn and go on without them."""
+        try:
+            yield
+        except QueueDenied as exc:
+            self.add(queue, "listed", exc)
 
     def clear(self, queue: str, use: Use) -> None:
         """Note that the server allows this."""

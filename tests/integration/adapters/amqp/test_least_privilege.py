@@ -6,14 +6,14 @@ import json
 import re
 import shlex
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from celeriac import Celeriac, chord
-from celeriac.exceptions import AccessDenied, BrokerRejected, CeleriacError
+from celeriac.exceptions import AccessDenied, BrokerRejected, BrokerUnavailable, CeleriacError
 from celeriac.model.entities import Broadcast, Exchange, Queue
 from celeriac.operations import FailureFilter
 from support.reruns import never_rerun
@@ -81,6 +81,11 @@ class Tenant(Site):
             if result := self.attempt(signature.delay):
                 self.values.append((result, value))
 
+    def answers_ping(self) -> bool:
+        with suppress(BrokerUnavailable):  # the first broadcast has only a second to open its channel
+            return bool(self.app.control.ping(timeout=5, limit=1))
+        return False
+
     def operate(self) -> None:
         self.attempt(self.app.operations.dead_letters.list)
         self.attempt(lambda: self.app.control.ping(timeout=0.5, limit=1))
@@ -139,13 +144,13 @@ def test_the_printed_permissions_are_enough(
     site.send_each_kind()
     assert not site.errors
     eventually(lambda: site.app.operations.failures.list(BROKEN).tasks, WAIT_S)
+    eventually(site.answers_ping, WAIT_S)
     site.operate()
-    eventually(lambda: site.attempt(lambda: site.app.control.ping(timeout=5, limit=1)), WAIT_S)
     assert [each["queue"] for each in json.loads(site.cli("queues", "--json", "--interval=0").stdout)] == ["celery"]
     eventually(lambda: any(name.startswith("celeriac.hold.") for name in site.vhost.names()), WAIT_S)
     site.assert_nothing_is_lost()
     assert worker.stop() == 0
-    assert not [error for error in site.errors if "permission" in error]
+    assert not site.errors
     assert "permission" not in (worker.output() + doctor.stdout + caplog.text).replace(site.folder.name, "")
     if isinstance(site.vhost.server, RabbitServer):  # it also logs the refusals that a client ignores
         logs = "".join(path.read_text() for path in site.vhost.server.folder.glob("log/*.log"))
@@ -251,6 +256,20 @@ def test_the_retry_of_a_denied_step_does_not_repeat_the_task_before_it(tenant: T
     assert [result.get(WAIT_S) for result in results] == [4, 2, 4]
     with never_rerun():
         assert len(tenant.lines("charged")) == 4
+
+
+def test_a_kept_failure_is_listed_and_retried_without_the_right_to_read_dead_letters(tenant: Tenant) -> None:
+    tenant.grant(read=r"^(?!celeriac\.parked|celery\.dead)" + tenant.patterns["read"])
+    *_, result = map(tenant.send, ["unknown", "rejected", "broken"])
+    tenant.start_worker("-c", "1")
+    eventually(lambda: tenant.app.operations.failures.list(BROKEN).tasks, WAIT_S)
+    eventually(lambda: {"celeriac.parked", "celery.dead"} <= tenant.vhost.names(), WAIT_S)
+    listed = tenant.cli("failures", "list")
+    assert result.id in listed.stdout
+    assert "lacks the permission read on the queue celery.dead" in listed.stderr
+    tenant.release("repair")
+    assert tenant.cli("retry", result.id).returncode == 0
+    assert result.get(WAIT_S) == "repaired"
 
 
 class Tokens:
