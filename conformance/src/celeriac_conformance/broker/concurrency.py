@@ -120,7 +120,7 @@ class BrokerConcurrencyTests(BrokerTestBase):
         for client in clients:
             done.update(name for name, _ in client.answer(_BOUND_S))
         # If this process stalled while publishing, the clients saw an idle queue and stopped early.
-        while left := self.take(wait_s=0.05):
+        while left := self.take(wait_s=_BOUND_S if ids - set(done) else 0.05):
             done.update(ids_of(left))
             self.broker.settle([Settlement(each.receipt, Ack()) for each in left])
         assert set(done) == ids, f"{len(ids - set(done))} of {len(ids)} were lost"
