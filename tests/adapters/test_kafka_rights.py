@@ -316,6 +316,34 @@ def test_a_refused_request_names_the_right_and_changes_nothing(tenant):
         assert counts(broker) == {"ready": 1, "dead": 2}
 
 
+def test_the_dead_letters_of_another_app_are_left_alone(tenant):
+    tenant.deploy()
+    observer = tenant.broker(password=None)
+    observer.publish([message("mine"), message("theirs", "payroll")])
+    bury(observer, take(observer, 1) + take(observer, 1, "payroll"))
+    own = tenant.broker().admin
+    assert [(each.queue, each.dead) for each in own.depth()] == [("q", 1)]
+    assert ids(own.dead(None, 10)) == ["mine"]
+    assert (own.revive(["mine", "theirs"]), own.drop(["theirs"])) == (1, 0)
+    assert ids(observer.admin.dead(None, 10)) == ["theirs"]
+
+
+def test_purge_deletes_the_countdowns_of_a_killed_worker(tenant):
+    site = tenant.deploy()
+    worker = site.begin()
+    site.task("now").apply_async(countdown=3600)
+    # Joining a group takes longer than half of this lease, which must not count as an outage.
+    with closing(SYSTEM.adapter(tenant.settings() | {"worker_lease_s": 4})) as broker:
+        broker.open()
+        cluster = broker._current()
+        topics = [tenant.prefix + name for name in ("q", DELAYED)]
+        eventually(lambda: [len(cluster.progress(each, [0])[0].unfinished) for each in topics] == [0, 1], WAIT_S)
+        worker.kill_all()
+        eventually(lambda: not any(map(cluster.has_members, topics)), WAIT_S)
+        assert broker.admin.purge("q") == 1
+        assert not counts(broker)
+
+
 def test_a_user_without_rights_is_told_one_after_another(tenant):
     owner = tenant.owner
     topic = f"{tenant.prefix}q"

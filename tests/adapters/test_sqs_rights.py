@@ -15,6 +15,7 @@ from adapters import harness
 from adapters.test_sqs import SYSTEM, message, opened
 from celeriac import Celeriac, chord
 from celeriac.exceptions import AccessDenied, BrokerMisconfigured, BrokerRejected
+from celeriac.model.message import Bury, Settlement
 from celeriac_conformance.broker.denials import BrokerDenialTests
 from support.waiting import eventually
 
@@ -81,6 +82,20 @@ def test_an_error_of_unknown_extent_is_about_one_queue_only_if_a_lease_can_be_re
         with pytest.raises(BrokerMisconfigured) as raised:
             broker.publish([message("b", "other")])
         assert not isinstance(raised.value, AccessDenied)
+
+
+def test_the_dead_letters_of_another_app_are_left_alone(tmp_path):
+    given = SYSTEM.fresh(tmp_path)
+    proxy = restricted(given["broker_url"], lambda action, arn: not arn.endswith("-payroll"))
+    with opened(given) as owner, proxy as url, opened(given | {"broker_url": url}) as broker:
+        owner.publish([message("mine", "q"), message("theirs", "payroll")])
+        for _ in range(2):
+            (delivery,) = eventually(lambda: owner.take(["q", "payroll"], 1, 0.1))
+            owner.settle([Settlement(delivery.receipt, Bury("why"))])
+        assert [(each.queue, each.dead) for each in broker.admin.depth()] == [("q", 1)]
+        assert [each.message.id for each in broker.admin.dead(None, 10)] == ["mine"]
+        assert (broker.admin.revive(["mine", "theirs"]), broker.admin.drop(["theirs"])) == (1, 0)
+        assert [each.message.id for each in owner.admin.dead(None, 10)] == ["theirs"]
 
 
 def test_a_delayed_message_that_may_not_be_copied_stays_in_the_worker(tmp_path):

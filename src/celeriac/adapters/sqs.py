@@ -264,6 +264,9 @@ class SqsBroker(LongPollBroker):
             names = [url.rpartition("/")[2] for page in pages for url in page.get("QueueUrls", ())]
         return [name.removeprefix(prefix) for name in names]
 
+    def _check_visible(self, queue: str) -> None:
+        self._count(queue)
+
     def _listed_name(self, queue: str) -> str:
         return self._name(queue).removeprefix(self._name(""))
 

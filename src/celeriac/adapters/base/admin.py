@@ -9,6 +9,7 @@ from contextlib import AbstractContextManager
 from typing import Protocol
 
 from celeriac.adapters.base.dead_letters import DEAD_QUEUE, PARKED_QUEUE, DeadLetterStore
+from celeriac.adapters.base.errors import QueueDenied
 from celeriac.adapters.base.queues import QueueItem, Traits
 from celeriac.adapters.base.state import BrokerState
 from celeriac.adapters.base.state_failures import StateFailures
@@ -26,6 +27,7 @@ class AdministeredBroker(Protocol):
     _lease_s: float
 
     def _calling(self) -> AbstractContextManager[None]: ...
+    def _translating(self) -> AbstractContextManager[None]: ...
     def _count(self, queue: str) -> Depth: ...
     def _peek(self, queue: str, limit: int) -> Sequence[bytes] | None: ...
     def _purge(self, queue: str) -> int: ...
@@ -57,7 +59,17 @@ class SimpleAdmin(BrokerAdmin):
             letters = self._dead_letters.read()
             names = sorted(set(queues) or self._all_queues(letters).union(failed))
             paused = self._broker.state.paused(names)
-            return [self._depth_of(queue, letters, failed.get(queue, 0), is_paused=queue in paused) for queue in names]
+            required = {*queues, *failed}
+            depths: list[Depth] = []
+            for queue in names:
+                try:
+                    with self._broker._translating():
+                        depths.append(self._depth_of(queue, letters, failed.get(queue, 0), is_paused=queue in paused))
+                except QueueDenied:
+                    # The system may also list the queues of other apps.
+                    if queue in required or queue in self._expected_queues():
+                        raise
+            return depths
 
     def _all_queues(self, letters: Iterable[DeadLetter]) -> set[str]:
         """Return the task queues, without those that hold their priority levels or dead letters."""

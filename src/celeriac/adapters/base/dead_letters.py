@@ -1,7 +1,8 @@
 """Dead letters as messages in two ordinary queues, which all queues of a `SimpleBroker` share.
 
 A dead letter is a line of JSON followed by the message as it was stored. The queues are searched by claiming their
-messages, so two searches at the same time may each miss some.
+messages, so two searches at the same time may each miss some. Other apps may share those two queues, so the letters of
+a queue that this user may not read are left alone.
 """
 # ruff: noqa: SLF001 - this class is part of SimpleBroker and calls its hooks
 
@@ -12,10 +13,12 @@ import sys
 import time
 from collections.abc import Callable, Generator, Sequence
 from contextlib import closing
+from functools import cache
 from typing import Any
 
 import msgspec
 
+from celeriac.adapters.base.errors import QueueDenied
 from celeriac.adapters.base.queues import QueueHooks, QueueItem, Received
 from celeriac.model.message import Bury, DeadLetter
 from celeriac.wire.envelope import Envelope, decode_envelope
@@ -85,7 +88,16 @@ class DeadLetterStore:
             if stored is None:
                 stored = [data for _, data in self._search(queue, set(), math.inf)]
             letters += [_decode(data)[0] for data in stored]
-        return letters
+        is_visible = cache(self._is_visible)
+        return [letter for letter in letters if is_visible(letter.message.queue)]
+
+    def _is_visible(self, queue: str) -> bool:
+        try:
+            with self._broker._translating():
+                self._broker._check_visible(queue)
+        except QueueDenied:
+            return False
+        return True
 
     def remove(
         self,
@@ -99,16 +111,21 @@ class DeadLetterStore:
         The search of each queue ends after about `limit_s` seconds.
         """
         broker = self._broker
+        is_visible = cache(self._is_visible)
+
+        def is_selected(letter: DeadLetter) -> bool:
+            return matches(letter) and is_visible(letter.message.queue)
+
         count = 0
         for queue in queues:
             stored = broker._peek(queue, sys.maxsize)
-            if stored is not None and not any(matches(_decode(data)[0]) for data in stored):
+            if stored is not None and not any(is_selected(_decode(data)[0]) for data in stored):
                 continue
             removed: set[Any] = set()
             with closing(self._search(queue, removed, limit_s)) as search:
                 for handle, data in search:
                     letter, envelope = _decode(data)
-                    if matches(letter):
+                    if is_selected(letter):
                         if revive is None:
                             count += not broker._ack(queue, [handle])
                         else:

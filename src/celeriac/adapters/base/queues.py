@@ -164,6 +164,9 @@ class QueueHooks(BaseBroker):
         """Return the names of the existing queues, if they can be listed."""
         return ()
 
+    def _check_visible(self, queue: str) -> None:
+        """Raise an error that translates to QueueDenied if this user may not read a queue, which need not exist."""
+
     def _listed_name(self, queue: str) -> str:
         """Return the name that `_queues` has for a queue, on a system that replaces characters in names."""
         return queue

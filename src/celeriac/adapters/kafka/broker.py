@@ -13,6 +13,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any
 
 from confluent_kafka import KafkaError, KafkaException, TopicPartition  # pyright: ignore[reportMissingImports]
@@ -97,6 +98,7 @@ class KafkaBroker(SimpleBroker):
         self._delays = DelayTopics(self._current)
         self._delays_poll_at: dict[str, float] = {}
         self._record_at = 0.0
+        self._purging: set[str] = set()
         self._consumable: set[str] = set()
         self._denials: dict[str, tuple[str, float]] = {}
         """By topic, why it cannot be consumed, and the monotonic time until which that is assumed."""
@@ -227,6 +229,9 @@ class KafkaBroker(SimpleBroker):
         with self._calling():
             self._check_topic(topic, rights, exists=bool(self._current().partitions(topic)))
 
+    def _check_visible(self, queue: str) -> None:
+        self._current().require(self._config.topic_of(queue), "Read")
+
     def _check_topic(self, topic: str, rights: Sequence[str], exists: bool) -> None:
         cluster = self._current()
         cluster.require(topic, *rights)
@@ -283,9 +288,13 @@ class KafkaBroker(SimpleBroker):
         with self._joining:
             if topic not in self._members:
                 self._members[topic] = Member(
-                    self._current(), topic, self._outages.leases_may_end, queue not in _LETTERS
+                    self._current(), topic, partial(self._leases_may_end, queue), queue not in _LETTERS
                 )
             return self._members[topic]
+
+    def _leases_may_end(self, queue: str) -> bool:
+        # A purge waits for its group, which must not look like an outage.
+        return queue in self._purging or self._outages.leases_may_end()
 
     def _receive(self, queue: str, limit: int, lease_s: float, wait_s: float) -> Sequence[Received]:
         if queue in _LETTERS:
@@ -533,11 +542,15 @@ class KafkaBroker(SimpleBroker):
 
     def _purge_topic(self, queue: str) -> int:
         count = 0
+        self._purging.add(queue)
         try:
             while got := self._receive_alone(queue, 1000, self._lease_s):
                 count += len(got) - len(self._ack(queue, [each.handle for each in got]))
         finally:
+            self._purging.discard(queue)
             self._member(queue).leave()
+        if held := self._count_topic(queue).delayed:
+            log.warning("%d countdowns in %s are still held by a worker; purge again after worker_lease_s", held, queue)
         return count
 
 
