@@ -291,7 +291,7 @@ def migrate_tasks(
     reading = _connected(app, source) if kombu is None else Connection(kombu, kombu.facts.store_id)
     with reading as reader, _connected(app, dest) as writer:
         broker = reader.broker
-        if broker.facts.store_id == writer.broker.facts.store_id and any(renamed.get(n, n) in names for n in names):
+        if broker.facts.queues_id == writer.broker.facts.queues_id and any(renamed.get(n, n) in names for n in names):
             raise ValueError("source and destination are the same; give another broker, or rename the queue as OLD:NEW")
         copy: Filter = partial(migrate, writer, queues=renamed)
         # Listed first, so that a message that becomes due during the scan is not missed.

@@ -114,7 +114,7 @@ class Service:
         with suppress(ImproperlyConfigured):  # the scheduler reports that if it needs the store
             stores.append(self.app.make_broker())
             stores.append(self.app.make_state_store("beat"))
-        for store in {store.facts.store_id: store for store in stores if store.facts.is_movable}.values():
+        for store in (each for each in stores if each.facts.is_movable):
             with closing(store):
                 refuse_marked(store)
 

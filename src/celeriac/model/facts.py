@@ -104,6 +104,13 @@ class BrokerFacts(Struct, frozen=True):
     """Whether it is normal for `Wakeups.listen` to return no descriptor, so that a worker does not warn of it."""
     is_movable: bool = False
     """Whether it implements `Broker.transfer`. It then also has the parts `admin`, `failures` and `lanes`."""
+    own_store_id: str = ""
+    """Set by a broker whose `store_id` may be that of results in another database of its server."""
+
+    @property
+    def queues_id(self) -> str:
+        """The identity of the store that has the queues. Compare brokers by this."""
+        return self.own_store_id or self.store_id
 
 
 class BackendFacts(Struct, frozen=True):

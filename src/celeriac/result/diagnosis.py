@@ -524,7 +524,9 @@ class Explainer:
             if depth.paused:
                 return Reason("paused", f"queue {depth.queue!r} is paused")
         for queue in unconsumed(self._app, self._broker, [depth.queue for depth in depths[: self._queues_max]]) or ():
-            return Reason("no_worker", f"no worker consumes queue {queue!r} in {mask_url(self._broker.facts.store_id)}")
+            return Reason(
+                "no_worker", f"no worker consumes queue {queue!r} in {mask_url(self._broker.facts.queues_id)}"
+            )
         return None
 
 

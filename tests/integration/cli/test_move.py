@@ -286,6 +286,19 @@ def test_the_source_keeps_its_data_and_is_refused_until_it_is_unmarked(store, ca
     assert "data of an earlier move" in capsys.readouterr().err
 
 
+def test_the_databases_of_one_redis_server_are_told_apart(store, capsys):
+    results, new = store("redis"), store("redis")
+    old = store("redis", backend=results.url)
+    old.send("a", queue="celery")
+    assert migrate(old, old, "-a") == 2
+    assert migrate(old, new, "-a", "-t", "0") == 0
+    assert (old.drain("celery"), new.drain("celery")) == ([], ["a"])
+    assert migrate(old, new) == 0
+    assert f"The app's result store is {results.url}" in capsys.readouterr().out
+    with pytest.raises(ImproperlyConfigured, match="was moved"):
+        Service(old.app).start()
+
+
 def test_separate_stores_are_named_and_can_be_moved_one_by_one(store, capsys):
     results, state, new = store(), store(), store()
     old = store(backend=results.url, state_backend=state.url)

@@ -167,6 +167,7 @@ class RedisBroker(Broker):
             lanes="ordered",
             run_tracking="reported",
             is_movable=True,
+            own_store_id=address.store_id,
             store_id=address.store_id if layout is None else layout.store_id,
         )
 

@@ -28,7 +28,8 @@ def can_move(conf: Settings, source: str, destination: str) -> bool:
 
 def name_of(store: Broker | Backend) -> str:
     """Return the address of a store, without a password."""
-    name = mask_url(store.facts.store_id.removeprefix("django+")).rstrip("#")
+    store_id = store.facts.queues_id if isinstance(store, Broker) else store.facts.store_id
+    name = mask_url(store_id.removeprefix("django+")).rstrip("#")
     return re.sub(r"^sqlite:///(?!/)", "sqlite:////", name)  # users may copy it, and three slashes mean a relative path
 
 
