@@ -290,6 +290,7 @@ def test_the_databases_of_one_redis_server_are_told_apart(store, capsys):
     results, new = store("redis"), store("redis")
     old = store("redis", backend=results.url)
     old.send("a", queue="celery")
+    assert migrate(old, old._replace(url=old.url.replace("127.0.0.1", "localhost"))) == 2
     assert migrate(old, old, "-a") == 2
     assert migrate(old, new, "-a", "-t", "0") == 0
     assert (old.drain("celery"), new.drain("celery")) == ([], ["a"])
@@ -312,7 +313,10 @@ def test_separate_stores_are_named_and_can_be_moved_one_by_one(store, capsys):
         assert main(["migrate", moved.url, new.url], app=old.app) == 0
         with pytest.raises(ImproperlyConfigured, match=f"{moved.url} was moved"):
             old.check_start()
-    assert "The app's state store is " in capsys.readouterr().out
+    shown = capsys.readouterr().out
+    assert f"The app's broker is {old.url}. Go on" in shown
+    assert f"The app's state store: {state.url} was moved" in shown
+    assert f"{state.url}. Go on" not in shown
     assert (new.drain(), new.app.AsyncResult("result").result) == (["a"], 7)
     assert new.backend.kv.get_many(["key"]) == [b"value"]
 

@@ -6,7 +6,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from typing import Any
 
 import click
@@ -18,6 +18,8 @@ from celeriac.cli.command import CliCommand
 from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.invocation import Invocation, load_app
 from celeriac.cli.output.text import counted
+from celeriac.control.move_marks import refuse_marked
+from celeriac.model.errors import ImproperlyConfigured
 from celeriac.operations.move.copying import Tally
 from celeriac.operations.move.run import MoveRefused, StoreMove, Survey, unmark
 from celeriac.operations.move.stores import can_move, name_of
@@ -102,7 +104,13 @@ def _move(move: StoreMove, params: Mapping[str, Any], *, is_quiet: bool) -> int:
     rows = [f"{tally.count:>12,}  {noun}" for noun, tally in survey.missing.items()]
     click.echo("\n".join(rows) or "  nothing to copy")
     for role, store in move.stores_elsewhere().items():
-        click.echo(f"The app's {role} is {name_of(store)}. Go on using it, or move it separately.")
+        try:
+            with closing(store):
+                refuse_marked(store)
+        except ImproperlyConfigured as exc:
+            click.echo(f"The app's {role}: {exc}.")
+        else:
+            click.echo(f"The app's {role} is {name_of(store)}. Go on using it, or move it separately.")
     if survey.conflicts and not move.is_complete:
         hint = "Choose an empty destination, or delete these there."
         raise CommandError("The destination has other records of these names.", hint, details=_listed(survey.conflicts))

@@ -20,6 +20,7 @@ from celeriac.control.worker_registry import LOST_S, WorkerRegistry
 from celeriac.model.errors import CeleriacError, ImproperlyConfigured
 from celeriac.model.ids import new_id
 from celeriac.model.ports import Backend, Broker, StateBackend
+from celeriac.model.ports.transfer import StoredKey
 from celeriac.operations.move import contents
 from celeriac.operations.move.copying import Tally, copy_missing, differences
 from celeriac.operations.move.stores import Stores, name_of
@@ -28,6 +29,7 @@ from celeriac.settings.adapters import make_backend, make_broker, worker_lease_s
 _REPEAT_DAYS = 7
 """How long a move can be repeated. Its receipts last a day longer."""
 _COMPARED_CALLS_MAX = 100_000
+_PROBE_KEEP_S = 600.0
 _PING_S = 1.0
 _SWEEP_EACH_S = 0.2
 _LEASES_AWAITED = 3
@@ -59,7 +61,7 @@ class StoreMove:
         self._app = app
         self.source = Stores(app.conf, source, stack, must_exist=True)
         self.destination = Stores(app.conf, destination, stack, must_exist=False)
-        if self.source.name == self.destination.name:
+        if _are_same(self.source, self.destination):
             raise ValueError("source and destination are the same; give another store, or rename a queue with -Q")
         if self.source.broker is not None and self.destination.broker is None:
             raise MoveRefused(f"{self.destination.name} cannot be a broker; use SQLite, Redis, PostgreSQL or MySQL")
@@ -205,9 +207,6 @@ class StoreMove:
 
     def _begin(self) -> None:
         write_mark(self.source.transfers, self._mark)
-        if self._mark in map(read_mark, self.destination.transfers):
-            write_mark(self.source.transfers, None)
-            raise ValueError("source and destination are the same; give another store")
         if not self.is_complete:
             record = replace(self._mark, is_on_source=False)
             write_mark(self.destination.transfers, record)
@@ -215,6 +214,14 @@ class StoreMove:
         self._has_begun = True
         if self.source.broker is not None:
             self.source.broker.transfer().sort_messages()
+
+
+def _are_same(source: Stores, destination: Stores) -> bool:
+    """Return whether a key written to one appears in the other. Addresses cannot tell, as a host has several names."""
+    key = f"{MOVE_PREFIX}probe:{new_id()}"
+    for store in destination.transfers:
+        store.write_keys([StoredKey(key, b"1", _PROBE_KEEP_S)])
+    return any(store.read_keys([key])[0] for store in source.transfers)
 
 
 def _calls_in(stores: Stores) -> Iterator[str]:
