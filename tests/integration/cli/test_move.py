@@ -383,6 +383,23 @@ def test_a_state_store_moves_with_the_failures_that_it_keeps_for_another_broker(
         assert broker.take(["celery"], 1, 30)[0].message.id == "failed"
 
 
+@pytest.mark.proof
+def test_a_task_that_failed_on_rabbitmq_is_retried_after_its_result_store_has_moved(store, rabbit_url):
+    def app_with(backend, divisor):
+        app = Celeriac("rabbit", broker=rabbit_url, backend=backend, set_as_current=False)
+        app.task(name="divide", shared=False)(lambda: 6 // divisor)
+        return app
+
+    old, new = store("redis"), store("mariadb")
+    with app_with(old.url, divisor=0) as app:
+        with start_worker(app, perform_ping_check=False):
+            assert isinstance(app.send_task("divide", task_id="a").get(60, propagate=False), ZeroDivisionError)
+        assert main(["migrate", old.url, new.url], app=app) == 0
+    with app_with(f"db+{new.url}", divisor=2) as app, start_worker(app, perform_ping_check=False):
+        assert main(["retry", "--all", "--yes"], app=app) == 0
+        assert app.AsyncResult("a").get(60) == 3
+
+
 DJANGO = """
 import json, sys, django
 from django.conf import settings
