@@ -286,6 +286,20 @@ def test_the_source_keeps_its_data_and_is_refused_until_it_is_unmarked(store, ca
     assert "data of an earlier move" in capsys.readouterr().err
 
 
+def test_the_databases_of_one_redis_server_are_told_apart(store, capsys):
+    results, new = store("redis"), store("redis")
+    old = store("redis", backend=results.url)
+    old.send("a", queue="celery")
+    assert migrate(old, old._replace(url=old.url.replace("127.0.0.1", "localhost"))) == 2
+    assert migrate(old, old, "-a") == 2
+    assert migrate(old, new, "-a", "-t", "0") == 0
+    assert (old.drain("celery"), new.drain("celery")) == ([], ["a"])
+    assert migrate(old, new) == 0
+    assert f"The app's result store is {results.url}" in capsys.readouterr().out
+    with pytest.raises(ImproperlyConfigured, match="was moved"):
+        Service(old.app).start()
+
+
 def test_separate_stores_are_named_and_can_be_moved_one_by_one(store, capsys):
     results, state, new = store(), store(), store()
     old = store(backend=results.url, state_backend=state.url)
@@ -299,7 +313,10 @@ def test_separate_stores_are_named_and_can_be_moved_one_by_one(store, capsys):
         assert main(["migrate", moved.url, new.url], app=old.app) == 0
         with pytest.raises(ImproperlyConfigured, match=f"{moved.url} was moved"):
             old.check_start()
-    assert "The app's state store is " in capsys.readouterr().out
+    shown = capsys.readouterr().out
+    assert f"The app's broker is {old.url}. Go on" in shown
+    assert f"The app's state store: {state.url} was moved" in shown
+    assert f"{state.url}. Go on" not in shown
     assert (new.drain(), new.app.AsyncResult("result").result) == (["a"], 7)
     assert new.backend.kv.get_many(["key"]) == [b"value"]
 
@@ -364,6 +381,23 @@ def test_a_state_store_moves_with_the_failures_that_it_keeps_for_another_broker(
         broker.open()
         assert broker.admin.revive(["failed"]) == 1
         assert broker.take(["celery"], 1, 30)[0].message.id == "failed"
+
+
+@pytest.mark.proof
+def test_a_task_that_failed_on_rabbitmq_is_retried_after_its_result_store_has_moved(store, rabbit_url):
+    def app_with(backend, divisor):
+        app = Celeriac("rabbit", broker=rabbit_url, backend=backend, set_as_current=False)
+        app.task(name="divide", shared=False)(lambda: 6 // divisor)
+        return app
+
+    old, new = store("redis"), store("mariadb")
+    with app_with(old.url, divisor=0) as app:
+        with start_worker(app, perform_ping_check=False):
+            assert isinstance(app.send_task("divide", task_id="a").get(60, propagate=False), ZeroDivisionError)
+        assert main(["migrate", old.url, new.url], app=app) == 0
+    with app_with(f"db+{new.url}", divisor=2) as app, start_worker(app, perform_ping_check=False):
+        assert main(["retry", "--all", "--yes"], app=app) == 0
+        assert app.AsyncResult("a").get(60) == 3
 
 
 DJANGO = """
