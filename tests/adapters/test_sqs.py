@@ -303,7 +303,7 @@ def test_the_retry_of_a_chord_whose_body_was_refused_does_not_deny_that_it_can_r
     with opened(given) as owner:
         queues = {name: {"url": owner._url(name)} for name in ("celery", "celeriac-dead", "celeriac-parked")}
     given["broker_transport_options"]["predefined_queues"] = queues
-    with harness.staged(tmp_path, **given) as stage:
+    with harness.staged(tmp_path, **given, task_keep_failures=False) as stage:
         stage.begin()
         chord([stage.task("add", 1, 2)], stage.task("total").set(queue="missing"), app=stage.app).delay()
         letters = stage.app.operations.dead_letters

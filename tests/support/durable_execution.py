@@ -16,7 +16,7 @@ from decimal import Decimal
 from typing import Any, NamedTuple
 
 from celeriac import Celeriac, durable, group
-from celeriac.exceptions import ChordError, TaskRevokedError
+from celeriac.exceptions import ChordError
 from celeriac.model.context import get_current_run
 from celeriac.testing import Sandbox
 from support.durable_programs import LAST_EVENT, TASK_TRIES, UNIT_S, Action, Program
@@ -180,8 +180,7 @@ class Execution:
             result.revoke()
         elif action.kind == "duplicate":
             if self.is_disturbed and result.state != "FAILURE":  # that would ask for a retry
-                with suppress(TaskRevokedError):  # the id of a cancelled task is refused
-                    self._send()
+                self._send()
         elif action.kind == "malformed event":
             self.accepted.append(result.notify(action.event, {"number": "none"}))
         elif action.kind == "repeated event":

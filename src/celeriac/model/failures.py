@@ -11,7 +11,7 @@ from celeriac.model.message import DeadLetter, ErrorSummary
 
 GROUPS_MAX = 500
 """The most groups in a store. Further errors go to a mixed group, until a group has become empty."""
-UNSENT_REASON = "the next task"
+UNSENT_REASON = "a retry runs this task again"
 """The start of the reason of a dead letter whose follow-up the broker has refused."""
 ARCHIVED_TYPE = "application/x-celeriac-failure"
 """The content type of a message in which a state store keeps the failure of another broker."""

@@ -51,6 +51,7 @@ from celeriac.core.engine.state import (
 )
 from celeriac.core.engine.unfit import on_unfit
 from celeriac.core.engine.waits import stop_waiting
+from celeriac.model.failures import UNSENT_REASON
 from celeriac.model.message import Bury, Release
 from celeriac.model.policy import TaskPolicy
 from celeriac.model.states import FAILURE, RETRY, REVOKED, SKIPPED, SUCCESS
@@ -126,7 +127,7 @@ def on_refused(state: EngineState, event: OutcomeRefused, now: Now, out: StepOut
     final = FinalState(*event.final)
     task = state.tasks.get(head.task) or TaskPolicy(head.task)
     job = InFlightJob(state.take_seq(), event.arrival, head, task, acked=event.acked)
-    reason = f"a retry runs this task again; {final.args[0]}" if final.unsent else final.args[0]
+    reason = f"{UNSENT_REASON}; {final.args[0]}" if final.unsent else final.args[0]
     verdict = event.verdict if isinstance(event.verdict, Bury) else Bury(reason)
     schedule_failure_path(state, out, now, job, verdict, final)
 

@@ -22,7 +22,6 @@ from celeriac.model.errors import (
     ImproperlyConfigured,
     OperationalError,
 )
-from celeriac.model.failures import UNSENT_REASON
 from celeriac.model.message import (
     Ack,
     Bury,
@@ -372,7 +371,7 @@ class Committer:
                     raise
                 refused.append(message)
                 are_denied = are_denied and isinstance(exc, AccessDenied)
-                reason = f"{UNSENT_REASON} {message.task} cannot be sent: queue {message.queue}: {exc}"
+                reason = f"the next task {message.task} cannot be sent: queue {message.queue}: {exc}"
         if not refused:
             return None
         self._published[id(settlement)] = settlement, refused

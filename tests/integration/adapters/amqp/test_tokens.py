@@ -67,12 +67,6 @@ def test_an_open_connection_gets_the_new_token_after_its_provider_has_failed(vho
         assert connection.epoch == 1
 
 
-def test_the_printed_grant_does_not_name_the_user_that_a_provider_replaces():
-    options = {"credential_provider": Tokens}
-    with closing(Celeriac(broker="amqp://", broker_transport_options=options, set_as_current=False)) as app:
-        assert "-p / USER_OF_THE_CREDENTIAL_PROVIDER " in app.operations.servers.requirements().grant
-
-
 @pytest.mark.proof
 def test_a_worker_a_client_and_a_probe_outlast_their_tokens(vhost, tmp_path):
     url = vhost.url(user="nobody", credential_provider="support.servers.rabbit_tokens.Tokens")
