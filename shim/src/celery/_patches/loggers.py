@@ -10,6 +10,7 @@ RENAMED = {
     "amqp": "celery.amqp",
     "azure.requests": "celery.azure.requests",
     "beat": "celery.beat",
+    "broker": "celery.broker",
     "bus": "celery.bus",
     "client": "celery.app",
     "console": "celery.console",
