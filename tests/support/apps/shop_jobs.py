@@ -34,7 +34,7 @@ def make_app(**settings) -> Celeriac:
         return "second"
 
     @app.task(name="quiet", ignore_result=True)
-    def quiet():
+    def quiet(note=""):
         return "not stored"
 
     @app.task(name="die")

@@ -80,7 +80,7 @@ def test_missing_permissions_in_a_virtual_host_are_a_configuration_error(
         rabbit_server.allow(user, rabbit_vhost.name, configure="^mine$")
         link = SharedAmqpConnection(AmqpAddress.parse(rabbit_vhost.url(user=user), {}), "test of ways in", 0)
         channel = link.open_channel(ignore_event)
-        with pytest.raises(StoreMisconfigured, match=r"permissions.*queue 'yours'"):
+        with pytest.raises(StoreMisconfigured, match=r"permission configure.*queue 'yours'"):
             channel.call(methods.queue_declare(channel.number, "yours"), replies.QUEUE_DECLARE_OK)
         assert link.is_open
         link.close()
