@@ -63,3 +63,24 @@ def test_an_annotation_names_a_parameter_however_it_is_passed(tmp_path):
         site.run("-c", "from shop import post; post.enqueue(7); post.enqueue(account=7); post.enqueue(8)")
         messages = [each.message for each in site.app.producer.broker().admin.peek("celery", 9)]
         assert sorted(Counter(each.lane for each in messages if each.ordered).values()) == [1, 2]
+
+
+def test_a_task_that_runs_while_its_result_is_being_read_has_its_attempt(tmp_path):
+    program = """
+import sys
+from celeriac.testing import Sandbox
+from shop import app, job
+
+def run_before_the_outcome_is_read(frame, event, _):
+    if frame.f_code.co_name == "get_task_meta":
+        sys.setprofile(None)
+        sandbox.drain()
+
+with Sandbox(app) as sandbox:
+    result = job.enqueue()
+    sys.setprofile(run_before_the_outcome_is_read)
+    result.refresh()
+assert (result.is_finished, result.attempts) == (True, 1), result
+"""
+    with SampleProject(PROJECT, tmp_path) as site:
+        site.run("-c", program)

@@ -90,8 +90,10 @@ class CeleriacBackend(_backends.BaseTaskBackend):  # type: ignore[misc,name-defi
         fields = _load(app, str(result_id))
         if fields is None:
             raise _exceptions.TaskResultDoesNotExist(result_id)
-        result = _result(str(result_id), fields)
         meta = app.backend.get_task_meta(str(result_id))
+        if meta["status"] in states.READY_STATES and not fields["worker_ids"]:
+            fields = _load(app, str(result_id)) or fields  # it may have started and ended between the two reads
+        result = _result(str(result_id), fields)
         if meta["status"] in states.READY_STATES:
             done_at = datetime.fromisoformat(meta["date_done"]).timestamp() if meta["date_done"] else None
             if meta["status"] == states.SUCCESS:
