@@ -106,7 +106,8 @@ def test_moving_the_slot_of_a_busy_app_creates_no_key_twice_and_loses_nothing(cl
     url = cluster.url(global_keyprefix=prefix)
     confirmed: list[str] = []
     taken: list[str] = []
-    with opened(RedisBroker(url, {})) as broker, opened(RedisBackend(url, {})) as store:
+    # Nothing here renews the claims that stay open, so their lease has to outlast the test on a slow machine.
+    with opened(RedisBroker(url, {"lease_s": 3600})) as broker, opened(RedisBackend(url, {})) as store:
 
         def send(count: int) -> None:
             with suppress(BrokerUnavailable):
