@@ -31,6 +31,9 @@ numbers go first and None equals 0; ``high`` goes before all numbers.
 LANE_CHARS_MAX = 100
 """The longest name of a lane."""
 
+OWN_NAME_START = b'"celeriac_'
+"""How the names of Celeriac's own headers and properties begin, in JSON."""
+
 _BROKER_HEADERS = frozenset({"x-death", "x-delivery-count", "x-acquired-count", "x-celeriac"})
 _BROKER_HEADER_PREFIXES = ("x-first-death-", "x-last-death-", "x-celeriac-")
 
@@ -144,6 +147,8 @@ class Delivery(Struct, frozen=True, gc=False):
     counts as a possible start."""
     stored_at: float | None = None
     """The POSIX time at which the message was stored, if the broker knows it."""
+    head: Head | None = None
+    """What `decode_head` returns for the message, if the broker has had to read the headers anyway."""
 
 
 def history_of(delivery: Delivery) -> int:
@@ -325,3 +330,5 @@ class Head(Struct, frozen=True, gc=False):
     kwargsrepr: str = ""
     linked: bool = False
     """Whether the message may have callbacks, errbacks, a chain or a chord, so that its outcome affects other tasks."""
+    has_own_headers: bool = False
+    """Whether the message may have a header of Celeriac's own, such as that of a periodic task."""

@@ -37,6 +37,10 @@ class JobFrame(Struct, frozen=True, gc=False, array_like=True):
     attempt: int
     history: int
     """Earlier starts of the task (see `celeriac.model.attempts`)."""
+    is_plain: bool = False
+    """Whether the job passes the allow-list in `celeriac.core.engine.plain`."""
+    ignore_result: bool | None = None
+    """For a plain job, the header of this name."""
     final_state: tuple[str, str, tuple[Any, ...], tuple[Message, ...], bool] | None = None
     wants_summary: bool = False
     """Whether the outcome should also be reported as text, for monitors."""

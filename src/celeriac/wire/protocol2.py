@@ -15,7 +15,7 @@ from celeriac.model.canvas import NODES, Leaf
 from celeriac.model.errors import DecodeError, EncodeError
 from celeriac.model.hidden import ALL_HIDDEN
 from celeriac.model.iso import format_iso
-from celeriac.model.message import Head, Message
+from celeriac.model.message import OWN_NAME_START, Head, Message
 from celeriac.model.ports import Serializer
 from celeriac.wire import protocol1
 from celeriac.wire.envelope_parts import split_json_object
@@ -321,6 +321,7 @@ def decode_head(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -> H
         argsrepr=fields.argsrepr or "",
         kwargsrepr=fields.kwargsrepr or "",
         linked=linked,
+        has_own_headers=message.headers.find(OWN_NAME_START) >= 0,
     )
 
 

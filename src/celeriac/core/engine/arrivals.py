@@ -8,6 +8,7 @@ from celeriac.core.engine.admission import admit, note_claim
 from celeriac.core.engine.deferral import learn_lanes
 from celeriac.core.engine.effects import FinalState, LogMessage, SettleItem
 from celeriac.core.engine.events import Arrival, Delivered, Now
+from celeriac.core.engine.plain import is_plain_delivery, is_plain_task
 from celeriac.core.engine.settle import ACK, BACK, move_to_lane, revocation_of, schedule_failure_path, settle_arrival
 from celeriac.core.engine.state import (
     ALONE_WAIT_S,
@@ -100,6 +101,7 @@ def _accept(state: EngineState, arrival: Arrival, release_at: float, now: Now, o
         return None
     is_once = task.acks_late is False and not delivery.message.ordered  # an acknowledgement frees the lane
     job = InFlightJob(state.take_seq(), arrival, head, task, once=is_once, release_at=release_at)
+    job.is_plain = is_plain_task(task) and is_plain_delivery(delivery, head)
     job.needs_start_record = delivery.needs_start_record and not is_once
     if delivery.crashes and delivery.crashes >= state.policy.crash_limit:
         _fail_at_crash_limit(state, job, now, out)

@@ -57,7 +57,9 @@ def _fill_children(
                 child.blocked = False
             if _assign(state, child, held, now, out):
                 final_state = None if held.verdict is None else held.final
-                runs.setdefault(child.id, []).append(Job(held.seq, held.arrival, final_state))
+                runs.setdefault(child.id, []).append(
+                    Job(held.seq, held.arrival, final_state, held.is_plain and final_state is None)
+                )
             jobs_max = child.depth if is_prefetch else child.slots
             is_any_full |= len(child.in_flight) >= jobs_max
         if is_any_full and backlog:

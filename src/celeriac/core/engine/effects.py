@@ -38,6 +38,7 @@ class Job(Struct, frozen=True, gc=False):
     seq: int
     arrival: Arrival
     final_state: FinalState | None = None
+    is_plain: bool = False
 
 
 class SettleItem(Struct, frozen=True, gc=False):

@@ -75,6 +75,10 @@ class InFlightJob(Struct, gc=False):
     arrival: Arrival
     head: Head
     task: TaskPolicy
+    release_at: float = inf
+    """When the job is handed back, or settled without its failure path, if it is still in the backlog."""
+    is_plain: bool = False
+    """Whether the job passes the allow-list in `celeriac.core.engine.plain`."""
     once: bool = False
     """Whether the job runs at most once, and so is acknowledged before it starts."""
     acked: bool = False
@@ -85,8 +89,6 @@ class InFlightJob(Struct, gc=False):
     sent_at: float = 0.0
     started_at: float | None = None
     recalled: bool = False
-    release_at: float = inf
-    """When the job is handed back, or settled without its failure path, if it is still in the backlog."""
     lost: bool = False
     """Whether the lease is lost, in which case the outcome is discarded."""
     interrupted: bool = False

@@ -422,7 +422,7 @@ class Node:
         for delivery in deliveries:
             held[delivery.receipt] = delivery
             try:
-                head = decode_head(delivery.message, accept)
+                head = delivery.head or decode_head(delivery.message, accept)
                 if self._config.hidden and (hidden := hidden_in_worker(self._config, self._context.tasks, head.task)):
                     head = hidden.in_fields(head)  # its sender may not have hidden them
             except Exception as exc:  # noqa: BLE001 - no malformed message may end the node
@@ -470,6 +470,8 @@ class Node:
                 message=delivery.message,
                 attempt=attempt,
                 history=0 if is_first_run else history_of(delivery),
+                is_plain=job.is_plain,
+                ignore_result=head.ignore_result if head else None,
                 final_state=None if job.final_state is None else astuple(job.final_state),
                 wants_summary=needs_summary,
                 group=deferrable_group,
