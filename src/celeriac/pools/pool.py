@@ -16,15 +16,18 @@ from contextlib import suppress
 
 from msgspec import Struct
 
+from celeriac.core.engine.settle import ACK
 from celeriac.model.errors import DecodeError
 from celeriac.model.facts import PoolFacts
 from celeriac.model.policy import GREEN_POOLS, ISOLATED_CHILDREN_MAX, InterruptKind, PoolPolicy, extra_slots_max
+from celeriac.model.states import SUCCESS
 from celeriac.pools.hosts import SOFT_SIGNAL
 from celeriac.pools.inspection import InspectedChild
-from celeriac.pools.slot_table import SlotTable
+from celeriac.pools.slot_table import SUCCESS_RECORDS, SlotTable
 from celeriac.pools.spawner import ABANDON, SHUTDOWN_SIGNAL, Exited, Spawned, Spawner
 from celeriac.system.signals import Signals, signal_number
 from celeriac.wire.ipc import (
+    DoneFrame,
     ExitFrame,
     FrameReader,
     FromChild,
@@ -33,6 +36,7 @@ from celeriac.wire.ipc import (
     JobsFrame,
     RecallFrame,
     ResizeFrame,
+    SuccessesFrame,
     pack,
 )
 
@@ -51,7 +55,7 @@ def facts_of(pool: PoolPolicy) -> PoolFacts:
 def records_of(facts: PoolFacts) -> int:
     """Return the number of slot table records that one child of this kind needs."""
     slots = facts.slots_per_child
-    return slots if facts.by_signal else slots + extra_slots_max(facts.name, slots, _EXTRA_MIN)
+    return 1 + SUCCESS_RECORDS if facts.by_signal else slots + extra_slots_max(facts.name, slots, _EXTRA_MIN)
 
 
 def records_needed(pools: Sequence[PoolPolicy]) -> int:
@@ -109,16 +113,50 @@ class ChildInfo(Struct, frozen=True, gc=False):
 class _ChildSlots:
     """The kind of a child, its index in the spawner, and its records in the slot table."""
 
-    __slots__ = ("alone", "count", "facts", "first", "index", "seen")
+    __slots__ = ("alone", "collected", "count", "facts", "first", "index", "last_sent", "records", "seen")
 
     def __init__(self, facts: PoolFacts, index: int, records: range, *, alone: bool) -> None:
         self.facts = facts
         self.index = index
         self.alone = alone
         self.first = records.start
-        self.count = len(records)
+        self.records = records
+        self.count = 1 if facts.by_signal else len(records)
+        """The number of records that are slots."""
+        self.collected: set[int] = set()
+        """The successes that were taken from the slot table, and whose frame has not arrived."""
+        self.last_sent: Mapping[int, float] = {}
+        """The successes of the latest frame, which the slot table and the next frame may repeat."""
         self.seen = [0] * self.count
         """The job of each slot that was last reported as started."""
+
+    def expand(self, frames: Sequence[FromChild | SuccessesFrame]) -> list[FromChild]:
+        """Replace each `SuccessesFrame` with the outcomes that were not reported before."""
+        expanded: list[FromChild] = []
+        for frame in frames:
+            if isinstance(frame, SuccessesFrame):
+                expanded += self._unreported(frame.runtimes_s)
+                self.collected.difference_update(frame.runtimes_s)
+                self.last_sent = frame.runtimes_s
+            else:
+                expanded.append(frame)
+        return expanded
+
+    def collect(self, slot_table: SlotTable) -> list[DoneFrame]:
+        """Return the successes in the slot table that were not reported before."""
+        if not self.facts.by_signal:
+            return []
+        runtimes_s = slot_table.successes(self.first)
+        frames = self._unreported(runtimes_s)
+        self.collected.update(frame.seq for frame in frames)
+        return frames
+
+    def _unreported(self, runtimes_s: Mapping[int, float]) -> list[DoneFrame]:
+        return [
+            DoneFrame(seq, SUCCESS, ACK, runtime_s)
+            for seq, runtime_s in runtimes_s.items()
+            if seq not in self.collected and seq not in self.last_sent
+        ]
 
 
 class _ChildConnection:
@@ -180,6 +218,7 @@ class HostedPool:
         child_slots = _ChildSlots(facts_of(self._pools[pool]), index, self._free[pool, alone].pop(), alone=alone)
         self._child_slots[child] = child_slots
         self._children[index] = child
+        self._slot_table.wipe(child_slots.first, len(child_slots.records))
         self._slot_table.assign(child_slots.first, child_slots.count)
         self._limit_recycling(pool)
         self.spawner.spawn(index, pool, child_slots.first)
@@ -282,6 +321,8 @@ class HostedPool:
                 # The child cannot read the frame while a task blocks its hub.
                 self.spawner.kill(child_slots.index, SOFT_SIGNAL)
             return
+        if seq in self._slot_table.successes(child_slots.first):
+            return
         if child_slots.facts.kills and how != "soft" and self._slot_table.running(child_slots.first)[0] != seq:
             # The job has already ended; do not kill the next one.
             return
@@ -320,7 +361,7 @@ class HostedPool:
         if data:
             self.is_congested |= len(data) >= _CONGESTED_BYTES
             try:
-                return connection.reader.feed(data)
+                return self._child_slots[child].expand(connection.reader.feed(data))
             except DecodeError:
                 # A task wrote to descriptors not its own.
                 connection.broken = True
@@ -340,14 +381,14 @@ class HostedPool:
         connection = self._connections.pop(child, None)
         unread_frames: Sequence[FromChild] = ()
         if connection is not None:
-            unread_frames = self._drain(connection)
+            unread_frames = [*child_slots.expand(self._drain(connection)), *child_slots.collect(self._slot_table)]
             if connection.broken:
                 # Its outcomes are unreadable, and one of the latest jobs most likely corrupted the stream.
                 running = self._slot_table.all_last(child_slots.first, child_slots.count)
         records = range(child_slots.first, child_slots.first + child_slots.count)
         started_at = dict(map(self._slot_table.running, records))
         self._slot_table.wipe(child_slots.first, child_slots.count)
-        self._free[child_slots.facts.name, child_slots.alone].append(records)
+        self._free[child_slots.facts.name, child_slots.alone].append(child_slots.records)
         self._limit_recycling(child_slots.facts.name)
         self._exited.append(child)
         if len(self._exited) > _EXITED_MAX:
@@ -366,6 +407,11 @@ class HostedPool:
             logs=logs,
             started_at=started_at,
         )
+
+    def newly_succeeded(self) -> list[tuple[int, list[DoneFrame]]]:
+        """Return (child, outcomes) for the successes that children have not sent yet. Each is reported only once."""
+        collected = ((child, self._child_slots[child].collect(self._slot_table)) for child in self._connections)
+        return [(child, frames) for child, frames in collected if frames]
 
     def newly_started(self) -> list[tuple[int, int, float]]:
         """Return (child, job number, monotonic start time) for each running job not reported before."""
@@ -415,8 +461,8 @@ class HostedPool:
         self._connections.clear()
         self.inspected.clear()
 
-    def _drain(self, connection: _ChildConnection) -> list[FromChild]:
-        frames: list[FromChild] = []
+    def _drain(self, connection: _ChildConnection) -> list[FromChild | SuccessesFrame]:
+        frames: list[FromChild | SuccessesFrame] = []
         try:
             while data := connection.data.recv(connection.reader.wanted):
                 frames += connection.reader.feed(data)

@@ -2,6 +2,9 @@
 
 Two sockets connect it to the node. Jobs and outcomes use *data*. Recalls use *control*, where a thread answers them
 while the main thread runs a task. One lock guards the job queue, so a job is either started or returned, never both.
+
+Short plain jobs that only need an acknowledgement share one frame. Until it is sent, they are noted in the slot table,
+where the node finds them if the next job is slow or ends the process.
 """
 
 from __future__ import annotations
@@ -19,10 +22,12 @@ from typing import NamedTuple
 from celeriac.model.chords import HeaderResult
 from celeriac.model.errors import SoftTimeLimitExceeded
 from celeriac.model.message import Record
+from celeriac.model.run import JobResult, Usage
+from celeriac.model.states import SUCCESS
 from celeriac.pools.blocked_jobs import BlockedJobs, BlockedScope
 from celeriac.pools.hosts import SOFT_SIGNAL, ChildLimits, Performer, Sockets, control_frames, pack_failure, remove_jobs
 from celeriac.pools.meters import ProcessMeter
-from celeriac.pools.slot_table import SlotTable
+from celeriac.pools.slot_table import SUCCESSES_MAX, SlotTable
 from celeriac.system.channels import RECEIVE_NOW, poller_of
 from celeriac.system.signals import set_handler
 from celeriac.wire.ipc import (
@@ -37,12 +42,15 @@ from celeriac.wire.ipc import (
     RecordFrame,
     ResumedFrame,
     ReturnedFrame,
+    SuccessesFrame,
     WaitingFrame,
     pack,
 )
 
 _WAIT_MS = 1000
 _PART_WAIT_S = 1.0
+_HOLD_S = 0.004
+"""For this long after an outcome was sent, successes may wait for a shared frame."""
 
 
 class SlotRef(NamedTuple):
@@ -79,6 +87,9 @@ class PreforkHost:
         self._waiting: deque[JobFrame] = deque()
         self._lock = threading.Lock()
         self._send_lock = threading.Lock()
+        self._held: dict[int, float] = {}
+        """The run times of the unsent successes, by job number. Only `serve` changes it, between jobs."""
+        self._hold_until = 0.0
         self._leaving = False
         self._pid = os.getpid()
         self._seq = 0
@@ -108,6 +119,7 @@ class PreforkHost:
                 break
             if self._run(job):
                 break
+        self._flush()
         self._slot_table.clear(self._record)
         self._give_back(None)
 
@@ -132,6 +144,8 @@ class PreforkHost:
             if not is_idle:
                 # No job is queued, so mark the slot as idle.
                 is_idle = True
+                if self._held:
+                    self._flush()
                 self._slot_table.clear(self._record)
             self._poll(_WAIT_MS)
 
@@ -151,19 +165,25 @@ class PreforkHost:
         return True
 
     def _run(self, job: JobFrame) -> bool:
-        """Run one job and send its outcome. Return whether the child must exit afterwards."""
-        self._slot_table.begin(self._record, 0 if job.final_state else job.key, job.seq, time.monotonic_ns())
-        self._seq = job.seq
+        """Run one job and report its outcome. Return whether the child must exit afterwards."""
+        started_at = time.monotonic()
+        seq = job.seq
+        held_count = len(self._held)
+        may_hold = started_at < self._hold_until and held_count < SUCCESSES_MAX
+        if held_count and not may_hold:
+            self._flush()
+        self._slot_table.begin(self._record, 0 if job.final_state else job.key, seq, int(started_at * 1e9))
+        self._seq = seq
         self._group = job.group
         performed = self._perform(job)
         self._seq = 0
         if self._waits.depths:  # rare, and this is the path of every task
-            self._waits.forget(job.seq)
+            self._waits.forget(seq)
         if os.getpid() != self._pid:
             # The task forked and this is the forked process. Only the original reports the outcome.
             os._exit(0)
         self._count += 1
-        retiring = performed.retires or (self._is_limited and self._limits.is_reached(job.seq, self._count, self._send))
+        retiring = performed.retires or (self._is_limited and self._limits.is_reached(seq, self._count, self._send))
         usage = None
         if self._meter is not None:
             try:
@@ -171,30 +191,37 @@ class PreforkHost:
             except IndexError:  # not tested first, because the other thread may give the jobs back
                 next_task = None
             usage = self._meter.after_run(job.message.task, performed.runtime_s, next_task)
-        try:  # `pack_done` with the chord result, inline because every task passes here
+        if may_hold and job.is_plain and self._waiting and not (retiring or usage) and _is_bare_success(performed):
+            self._slot_table.note_success(self._record, held_count, seq, performed.runtime_s)
+            self._held[seq] = performed.runtime_s
+        else:
+            self._send_done(job, performed, usage, retiring)
+            self._hold_until = started_at + _HOLD_S
+        return retiring
+
+    def _send_done(self, job: JobFrame, performed: JobResult, usage: Usage | None, retiring: bool) -> None:
+        try:  # `pack_done` with the chord result, inline and positional because most tasks pass here
             frame = pack(
                 DoneFrame(
-                    seq=job.seq,
-                    state=performed.state,
-                    verdict=performed.verdict,
-                    runtime_s=performed.runtime_s,
-                    records=performed.records,
-                    follow_ups=performed.follow_ups,
-                    retiring=retiring,
-                    summary=performed.summary,
-                    header_result=self._part,
-                    split=performed.split,
-                    usage=usage,
+                    job.seq,
+                    performed.state,
+                    performed.verdict,
+                    performed.runtime_s,
+                    performed.records,
+                    performed.follow_ups,
+                    retiring,
+                    performed.summary,
+                    self._part,
+                    performed.split,
+                    usage,
                 )
             )
         except Exception as exc:  # noqa: BLE001 - a lone surrogate in an id, an oversized frame, or no memory
             frame = pack_failure(job, exc, retiring, self._perform)
-        with self._send_lock:
-            self._data.sendall(frame)
+        self._flush(frame)
         if self._part is not None:
             self._part = None
             self._part_lock.release()
-        return retiring
 
     def defer_count(self, part: HeaderResult) -> bool:
         """Send the current job's chord result with its outcome if the next job is in the same chord. Return if so."""
@@ -212,9 +239,22 @@ class PreforkHost:
         self._send(RecordFrame(record))
 
     def _send(self, frame: FromChild) -> None:
+        """Send a frame after the held successes, from any thread. They stay held; the node drops the repetition."""
         data = pack(frame)
         with self._send_lock:
+            if self._held:
+                data = pack(SuccessesFrame(self._held.copy())) + data
             self._data.sendall(data)
+
+    def _flush(self, data: bytes = b"") -> None:
+        """Send and forget the held successes, and then send `data`."""
+        with self._send_lock:
+            if self._held:
+                self._data.sendall(pack(SuccessesFrame(self._held)) + data)
+                self._held.clear()
+                self._slot_table.clear_successes(self._record)
+            elif data:
+                self._data.sendall(data)
 
     def _listen(self) -> None:
         """Handle control frames on a separate thread, so that recalls are answered while a task runs."""
@@ -257,3 +297,10 @@ class PreforkHost:
     def _on_soft_signal(self, _signum: int, _frame: FrameType | None) -> None:
         if self.is_asked_to_stop():
             self._break_in(SoftTimeLimitExceeded())
+
+
+def _is_bare_success(result: JobResult) -> bool:
+    """Return whether a job was short, and its number and run time are all that the node needs."""
+    if result.records or result.follow_ups or result.summary or result.split is not None:
+        return False
+    return result.state == SUCCESS and result.runtime_s < _HOLD_S

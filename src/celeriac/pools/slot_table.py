@@ -19,6 +19,9 @@ word  meaning
 The slots of one child have consecutive records. A child writes the record before running the body, so after a crash the
 node knows which jobs had started. Aligned 8-byte stores are atomic on supported machines. Word 0 is written last, so a
 reader that sees it set also sees the others.
+
+The record of a single-slot child is followed by `SUCCESS_RECORDS` more, for the successes that it has not sent yet. Words
+1 to 6 are pairs of a job number and a run time in seconds, and word 7 of the first is the number of pairs. Word 0 stays 0.
 """
 
 from __future__ import annotations
@@ -36,6 +39,12 @@ _STOPPING = 5
 _REQUEST = 6
 _RECORD_COUNT = 7
 
+SUCCESS_RECORDS = 16
+# These positions count from the start of the slot's own record.
+_SUCCESS_COUNT = _WORDS + 7
+_SUCCESS_PAIRS = tuple(record * _WORDS + word for record in range(1, SUCCESS_RECORDS + 1) for word in (1, 3, 5))
+SUCCESSES_MAX = len(_SUCCESS_PAIRS)
+
 
 class SlotTable:
     """Slot records in shared memory, numbered from 0.
@@ -51,6 +60,7 @@ class SlotTable:
         self.records = records
         self._memory = memory
         self._words = memoryview(memory)[: records * RECORD_BYTES].cast("Q")
+        self._floats = memoryview(memory)[: records * RECORD_BYTES].cast("d")
 
     def begin(self, record: int, key: int, seq: int, started_ns: int) -> None:
         """Record that a slot starts job `seq`."""
@@ -69,6 +79,27 @@ class SlotTable:
         words[at] = 0
         words[at + _SEQ] = 0
         words[at + _STOP_SEQ] = 0
+
+    def note_success(self, record: int, index: int, seq: int, runtime_s: float) -> None:
+        """Record an unsent success of a single-slot child, after `index` earlier ones."""
+        at = record * _WORDS
+        pair = at + _SUCCESS_PAIRS[index]
+        self._floats[pair + 1] = runtime_s
+        self._words[pair] = seq
+        self._words[at + _SUCCESS_COUNT] = index + 1
+
+    def clear_successes(self, record: int) -> None:
+        """Record that a single-slot child has sent its successes."""
+        self._words[record * _WORDS + _SUCCESS_COUNT] = 0
+
+    def successes(self, record: int) -> dict[int, float]:
+        """Return the run times of a single-slot child's unsent successes, by job number.
+
+        The child may send and replace them meanwhile, but it never writes the number of a job that has not succeeded.
+        """
+        at = record * _WORDS
+        pairs = _SUCCESS_PAIRS[: self._words[at + _SUCCESS_COUNT]]
+        return {self._words[at + pair]: self._floats[at + pair + 1] for pair in pairs}
 
     def wipe(self, first: int, count: int) -> None:
         """Reset a range of records, including their last job."""
@@ -152,4 +183,5 @@ class SlotTable:
     def close(self) -> None:
         """Unmap the shared memory."""
         self._words.release()
+        self._floats.release()
         self._memory.close()

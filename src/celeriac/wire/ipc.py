@@ -28,7 +28,7 @@ FRAME_BYTES_MAX = 1 << 31
 """Maximum frame size in bytes, well within the range of the 4-byte length."""
 
 
-class JobFrame(Struct, frozen=True, gc=False, array_like=True):
+class JobFrame(Struct, frozen=True, gc=False, array_like=True, omit_defaults=True):
     """A job for a child. `final_state` has the fields of a `FinalState`, for a run that ended without a stored outcome."""
 
     seq: int
@@ -92,7 +92,7 @@ class ReadyFrame(Struct, frozen=True, gc=False, array_like=True, tag="ready"):
     pid: int
 
 
-class DoneFrame(Struct, frozen=True, gc=False, array_like=True, tag="done"):
+class DoneFrame(Struct, frozen=True, gc=False, array_like=True, omit_defaults=True, tag="done"):
     """Child to node: the outcome of a job."""
 
     seq: int
@@ -107,6 +107,13 @@ class DoneFrame(Struct, frozen=True, gc=False, array_like=True, tag="done"):
     """The task's result for its chord, which the node must count before it commits the outcome."""
     split: str | None = None
     usage: Usage | None = None
+
+
+class SuccessesFrame(Struct, frozen=True, gc=False, array_like=True, tag="successes"):
+    """Child to node: these jobs have succeeded and only need an acknowledgement. The pool makes a `DoneFrame` of each."""
+
+    runtimes_s: dict[int, float]
+    """The run times by job number."""
 
 
 class RecordFrame(Struct, frozen=True, gc=False, array_like=True, tag="record"):
@@ -147,10 +154,10 @@ FromChild = Union[ReadyFrame, DoneFrame, RecordFrame, ReturnedFrame, WaitingFram
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_to_child = msgspec.msgpack.Decoder(ToChild)
-_decode_from_child = msgspec.msgpack.Decoder(FromChild)
+_decode_from_child = msgspec.msgpack.Decoder(Union[FromChild, SuccessesFrame])
 
 
-def pack(frame: ToChild | FromChild) -> bytes:
+def pack(frame: ToChild | FromChild | SuccessesFrame) -> bytes:
     """Encode a frame with its length prefix. Raise `ValueError` if it is too large or cannot be encoded."""
     data = _encode(frame)
     length = len(data)

@@ -21,7 +21,6 @@ from msgspec.structs import replace
 
 from celeriac.model.run import Runnable
 from celeriac.pools.hosts import Sockets
-from celeriac.pools.pool import facts_of, records_of
 from celeriac.pools.prefork import SlotRef
 from celeriac.runtime.patching import patch_suspended
 from celeriac.runtime.restart import begin_restart, can_restart, export_to_restart, restart_process
@@ -175,7 +174,7 @@ class _MainProcess:
             sock.setblocking(True)  # the app may have set a default timeout
         slot_table = map_slot_table(table_fd, message.slot_table.offset, message.slot_table.size)
         os.close(table_fd)
-        records = records_of(facts_of(config.policy.pools[0]))
+        records = len(slot_table.assigned(record))
         self._is_busy = lambda: any(slot_table.all_running(record, records))
         self._is_serving = True
         try:

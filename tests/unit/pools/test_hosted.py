@@ -9,14 +9,14 @@ import socket
 
 import pytest
 
-from celeriac.model.message import Message
+from celeriac.model.message import Ack, Message
 from celeriac.model.policy import ISOLATED_CHILDREN_MAX, PoolPolicy
 from celeriac.pools.hosts import SOFT_SIGNAL
 from celeriac.pools.pool import ChildInfo, HostedPool, facts_of, records_needed, records_of
-from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
+from celeriac.pools.slot_table import RECORD_BYTES, SUCCESS_RECORDS, SUCCESSES_MAX, SlotTable
 from celeriac.pools.spawner import Exited, Spawned
 from celeriac.wire import ipc
-from celeriac.wire.ipc import FrameReader, InterruptFrame, JobFrame, RecallFrame
+from celeriac.wire.ipc import DoneFrame, FrameReader, InterruptFrame, JobFrame, RecallFrame, SuccessesFrame, pack
 
 pytestmark = pytest.mark.posix("the test forks its children; tests/portable runs the pools")
 
@@ -82,7 +82,11 @@ def test_each_child_has_its_own_slot_table_records(made):
     for child, (name, alone) in enumerate(kinds):
         pool.start(child, name, alone=alone)
     assert [place for place, _, _ in spawner.spawned] == list(range(len(kinds)))
-    taken = [set(marks.assigned(first)) for _, _, first in spawner.spawned]
+    assigned = [marks.assigned(first) for _, _, first in spawner.spawned]
+    taken = [
+        set(range(own.start, own.stop + SUCCESS_RECORDS * (name == "prefork")))
+        for own, (name, _) in zip(assigned, kinds, strict=True)
+    ]
     assert all(alone or len(own) == records_of(KINDS[name]) for own, (name, alone) in zip(taken, kinds, strict=True))
     assert sum(map(len, taken)) == len(set().union(*taken))
     assert max(set().union(*taken)) < marks.records
@@ -106,6 +110,38 @@ def test_the_records_of_a_new_child_are_clean(made):
     assert pool.gone(Exited(place, 0, "signal 9")).running == (17,)
     pool.start(2, "threads")
     assert marks.all_running(first, 8) == [0] * 8
+
+
+def test_a_held_success_is_reported_once_from_the_slot_table_or_a_frame(made):
+    pool, spawner, marks, up = made
+    pool.start(1, "prefork")
+    up()
+    place, _, first = spawner.spawned[0]
+
+    def done(seq):
+        return DoneFrame(seq, "SUCCESS", Ack(), seq / 1000)
+
+    def send(*seqs):
+        up.data.sendall(pack(SuccessesFrame({seq: seq / 1000 for seq in seqs})))
+        return pool.readable(1)
+
+    marks.note_success(first, 0, 5, 0.005)
+    pool.interrupt(1, 5, "soft", "SIGTERM")
+    assert spawner.killed == []
+    assert pool.newly_succeeded() == [(1, [done(5)])]
+    assert pool.newly_succeeded() == []
+    marks.note_success(first, 1, 3, 0.003)
+    assert send(5, 3) == [done(3)]
+    assert pool.newly_succeeded() == []
+    assert send(5, 3, 9) == [done(9)]
+    last = range(10, 10 + SUCCESSES_MAX)
+    for index, seq in enumerate(last):
+        marks.note_success(first, index, seq, seq / 1000)
+    assert (pool.keys_running(), pool.newly_started()) == ([], [])
+    assert pool.gone(Exited(place, 0, "signal 9")).unread_frames == tuple(map(done, last))
+    pool.start(2, "prefork")
+    up()
+    assert pool.newly_succeeded() == []
 
 
 def test_each_started_job_is_reported_once_with_its_start_time(made):

@@ -284,13 +284,16 @@ class Node:
         return request
 
     def _poll_started(self, events: Sequence[ev.Event]) -> list[ev.Event]:
-        """Poll the slot table for jobs that have started. Children do not report starts."""
+        """Poll the slot table for starts, which children do not report, and for successes that wait behind a slow job."""
         seen = self._pool.newly_started()
+        successes: list[ev.Event] = []
+        for child, frames in self._pool.newly_succeeded():
+            self._from_child(child, frames, successes)
         if self._observers.watching:
             # A child clears its slot after it has sent the outcome, which the engine may not have seen yet.
-            finished = {event.seq for event in events if isinstance(event, ev.JobFinished)}
+            finished = {event.seq for event in (*events, *successes) if isinstance(event, ev.JobFinished)}
             self._observers.started([(child, seq, at) for child, seq, at in seen if seq not in finished])
-        return [ev.JobStarted(child, seq, at) for child, seq, at in seen]
+        return [*successes, *(ev.JobStarted(child, seq, at) for child, seq, at in seen)]
 
     def _gather(self, ready: Sequence[tuple[selectors.SelectorKey, int]], events: list[ev.Event]) -> None:
         uncommitted = self._services.refusals.uncommitted
@@ -394,6 +397,7 @@ class Node:
         except EOFError:
             log.critical("the main process is gone; the node is exiting", extra={"action": "main_lost"})
             self._context.exit_code = 1
+            events += self._poll_started(events)  # the last successes of a solo pool
             return
         for item in received:
             if isinstance(item, Spawned):

@@ -1,0 +1,63 @@
+"""Short tasks share a report to the node. Whatever happens to the next task, the finished ones are committed once."""
+
+from __future__ import annotations
+
+import fcntl
+import signal
+import sqlite3
+from contextlib import closing
+
+import pytest
+
+from support.paths import APPS
+from support.reruns import never_rerun
+from support.waiting import SCALE, WAIT_S, eventually
+from support.workers import Site
+
+BEFORE = 30
+TOTAL = 40
+
+
+def unsettled(site):
+    with closing(sqlite3.connect(site.folder / "celeriac.db", timeout=WAIT_S)) as database:
+        return database.execute("select count(*) from message where key not in (select key from dead)").fetchone()[0]
+
+
+@pytest.mark.parametrize(
+    ("pool", "event"),
+    [
+        *(("prefork", event) for event in ("crash", "hard_limit", "terminate", "hold_gil")),
+        *(("solo", event) for event in ("recall", "shutdown")),
+        *(pytest.param("prefork", event, marks=pytest.mark.proof) for event in ("recall", "shutdown")),
+        *(
+            pytest.param("solo", event, marks=pytest.mark.proof)
+            for event in ("crash", "hard_limit", "terminate", "hold_gil")
+        ),
+    ],
+)
+def test_short_tasks_run_once_whatever_happens_to_their_neighbour(tmp_path, pool, event):
+    options = ("-P", pool, "-c", "1", "--prefetch-multiplier", str(TOTAL))
+    with closing(Site(tmp_path, APPS / "short_jobs.py")) as site, (tmp_path / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        with site.app.batch():
+            for number in range(BEFORE):
+                site.send("step", number, ignore_result=True)
+            limit_s = 0.5 * SCALE if event == "hard_limit" else None
+            neighbour = site.send("step", BEFORE, event, time_limit=limit_s, ignore_result=True)
+            for number in range(BEFORE + 1, TOTAL):
+                site.send("step", number, ignore_result=True)
+        worker = site.start_worker(*options, log_level="warning", is_awaited=False)
+        eventually((tmp_path / "acted").exists)
+        eventually(lambda: unsettled(site) <= TOTAL - BEFORE)
+        if event == "terminate":
+            neighbour.revoke(terminate=True)
+        elif event == "shutdown":
+            worker.stop(signal.SIGQUIT)
+            site.start_worker(*options)
+        elif event == "recall":
+            site.release("step")
+        lock.close()
+        eventually(lambda: not unsettled(site))
+        with never_rerun():
+            others = sorted(number for number in map(int, site.lines("runs")) if number != BEFORE)
+            assert others == [*range(BEFORE), *range(BEFORE + 1, TOTAL)]

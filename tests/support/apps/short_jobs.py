@@ -1,0 +1,31 @@
+"""One short task, of which single calls do something else."""
+
+from __future__ import annotations
+
+import ctypes
+import fcntl
+import os
+import signal
+import time
+from pathlib import Path
+
+from celeriac import Celeriac
+
+app = Celeriac("short_jobs")
+
+
+@app.task(ignore_result=True)
+def step(number: int, action: str = "") -> None:
+    with Path("runs").open("a") as runs:
+        runs.write(f"{number}\n")
+    if not action or Path("acted").exists():
+        return
+    Path("acted").touch()
+    if action == "crash":
+        os.kill(os.getpid(), signal.SIGKILL)
+    elif action == "hold_gil":
+        with Path("lock").open() as lock:
+            ctypes.PyDLL(None).flock(lock.fileno(), fcntl.LOCK_EX)
+    else:
+        while not Path("step.go").exists():
+            time.sleep(0.01)
