@@ -300,7 +300,7 @@ class _EagerSession:
             if workflow is not None and not isinstance(outcome.raised, Replaced):
                 workflow.count_in_chord(outcome)
             if self.app.is_eager_like_celery and not (self._propagates and outcome.state == states.FAILURE):
-                log_outcome(task, fields, outcome, None, has_follow_ups=bool(run.retry_calls))
+                log_outcome(task, fields, outcome, has_follow_ups=bool(run.retry_calls))
         except BaseException:
             signals.postrun(None)
             raise

@@ -62,7 +62,6 @@ def execute(
     `release` when it is done with it, so that no frame of the body outlives the run.
     """
     task = run.task
-    task_id = run.context.id or ""
     hooks = task.own_hooks
     run.parent = peek_run()
     run.run_coroutine = run_coroutine
@@ -78,7 +77,7 @@ def execute(
                 if task.preload_function is not None:
                     task.ensure_preloaded()
                 if "before_start" in hooks:
-                    _call_to_end(run, partial(task.before_start, task_id, args, kwargs))
+                    _call_to_end(run, partial(task.before_start, run.context.id or "", args, kwargs))
                 value = task.perform(args, kwargs) if run.durable is None else run.durable.perform(args, kwargs)
                 if type(value) is CoroutineType and run_coroutine is not None:
                     value = run_body(run, value)

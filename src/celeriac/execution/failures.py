@@ -15,13 +15,14 @@ from celeriac.core.engine.effects import FinalState
 from celeriac.core.execute import traceback_text
 from celeriac.logs import tasks as log_tasks
 from celeriac.model import errors, states
-from celeriac.model.call import RequestFields
+from celeriac.model.call import RequestFields, RequestLabels
 from celeriac.model.errors import EncodeError, TaskError
 from celeriac.model.hidden import ENCRYPTED_TEXT, hides_all
 from celeriac.model.message import ErrorSummary, Head, Record
 from celeriac.model.run import ExceptionInfo, Outcome, ResultPolicy, Runnable
 from celeriac.wire.exceptions import format_exception, shortened_error, shown_error
 from celeriac.wire.records import RecordHead, encode_failure
+from celeriac.wire.saferepr import saferepr
 from celeriac.wire.serialization.serializers import accepted_serializer
 
 _TEXT_CHARS_MAX = 1000
@@ -142,10 +143,14 @@ def final_record(final: FinalState, head: Head, reply_to: str, results: ResultPo
     return encode_failure(record_head, exception_of(final), traceback=None, done_at=wall, state=final.state)
 
 
-def log_outcome(
-    task: Runnable, fields: RequestFields, outcome: Outcome, text: str | None, *, has_follow_ups: bool
-) -> None:
-    """Log the end of a run, without what is encrypted. `text` shows the return value, if that is known already."""
+def shown_result(task: Runnable, labels: RequestLabels | RequestFields, value: object) -> str:
+    """Return the text of a return value for logs and events."""
+    return ENCRYPTED_TEXT if hides_all(labels) else saferepr(value, task.resultrepr_maxsize)
+
+
+def log_outcome(task: Runnable, fields: RequestFields, outcome: Outcome, *, has_follow_ups: bool) -> None:
+    """Log the end of a run, without what is encrypted."""
+    text = None
     is_expected = outcome.state == states.FAILURE and isinstance(outcome.error, task.throws)
     if hides_all(fields):
         outcome = shown_outcome(fields, outcome)

@@ -27,9 +27,19 @@ from celeriac.runtime.signals import (
 )
 
 RUN_SIGNALS = (task_prerun, task_postrun, task_success, task_failure, task_retry, task_internal_error)
-get_receivers = attrgetter("receivers")
-"""``any(map(get_receivers, RUN_SIGNALS))`` tells whether a run needs `RunSignals`, and calls no Python function."""
 _is_internal = attrgetter("is_internal")
+
+
+def has_run_receivers() -> bool:
+    """Return whether one of `RUN_SIGNALS` has a receiver. Every task asks, and a loop takes several times as long."""
+    return bool(
+        task_prerun.receivers
+        or task_postrun.receivers
+        or task_success.receivers
+        or task_failure.receivers
+        or task_retry.receivers
+        or task_internal_error.receivers
+    )
 
 
 class RunSignals:

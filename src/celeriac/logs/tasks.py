@@ -15,7 +15,7 @@ from celeriac.logs.format import on_one_line
 from celeriac.logs.setup import write_info
 from celeriac.model import states
 from celeriac.model.attempts import Cause
-from celeriac.model.call import RequestFields
+from celeriac.model.call import RequestFields, RequestLabels
 from celeriac.model.context import Run
 from celeriac.model.message import Head, Message
 from celeriac.model.run import Outcome, Runnable
@@ -105,6 +105,12 @@ def outcome_dropped(head: Head, reason: str) -> None:
     _write(logging.WARNING, "task.outcome_dropped", LOG_DROPPED, data)
 
 
+def task_succeeded(labels: RequestLabels | RequestFields, runtime_s: float, shown: str) -> None:
+    """Log a success. `shown` is the result's repr."""
+    if logger.isEnabledFor(logging.INFO):
+        _write(logging.INFO, "task.succeeded", LOG_SUCCESS, _data(labels, runtime=runtime_s, return_value=shown))
+
+
 def task_ended(
     task: Runnable,
     fields: RequestFields,
@@ -120,9 +126,7 @@ def task_ended(
     state = outcome.state
     if state == states.SUCCESS:
         if logger.isEnabledFor(logging.INFO):
-            value = shown or saferepr(outcome.value, task.resultrepr_maxsize)
-            data = _data(fields, runtime=outcome.runtime_s, return_value=value)
-            _write(logging.INFO, "task.succeeded", LOG_SUCCESS, data)
+            task_succeeded(fields, outcome.runtime_s, shown or saferepr(outcome.value, task.resultrepr_maxsize))
     elif state == states.FAILURE:
         _failed(fields, outcome, is_expected)
         if outcome.error is not None and not is_expected:
@@ -269,7 +273,7 @@ def _text(error: BaseException | None) -> str:
         return type(error).__name__
 
 
-def _data(fields: RequestFields, **more: Any) -> dict[str, Any]:
+def _data(fields: RequestLabels | RequestFields, **more: Any) -> dict[str, Any]:
     return {
         "id": fields.id,
         "name": fields.shadow or fields.task,

@@ -78,6 +78,18 @@ class Call(Struct, frozen=True, gc=False, kw_only=True):
     """See `Message.confirm_publish`."""
 
 
+class RequestLabels(Struct, frozen=True, gc=False):
+    """The few of the `RequestFields` that the record and the log line of a success need. Each is the header of its name."""
+
+    id: str
+    task: str
+    shadow: str | None = None
+    group: str | None = None
+    parent_id: str | None = None
+    argsrepr: str = ""
+    kwargsrepr: str = ""
+
+
 class RequestFields(Struct, frozen=True, gc=False):
     """The decoded contents of a task message. Datetimes are as they were sent; a naive one is in UTC."""
 

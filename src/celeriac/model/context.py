@@ -16,7 +16,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac.model.atomic import AtomicControl
-from celeriac.model.call import Call, RequestFields, Signature
+from celeriac.model.call import Call, RequestFields, RequestLabels, Signature
 from celeriac.model.durable import DurableControl
 from celeriac.model.inspection import LogTail
 from celeriac.model.message import Record
@@ -121,7 +121,7 @@ class Context:
         A long task can check it to save its progress and retry before the grace period ends.
         """
         run = get_worker_run()
-        source: _Source | None = vars(self).get("_source")
+        source: RequestSource | None = vars(self).get("_source")
         if source is None and run is not None:  # a task that another one calls as a function
             source = vars(run.context).get("_source")
         return source is not None and source.place.is_stopping()
@@ -144,7 +144,7 @@ class Context:
         # Most runs read few attributes of their request, so each one is computed on first access.
         own = self.__dict__
         if name in _WITHOUT_MESSAGE:
-            source: _Source | None = own.get("_source")
+            source: RequestSource | None = own.get("_source")
             if source is None:
                 value = [] if name == "children" else _WITHOUT_MESSAGE[name]
             else:
@@ -211,30 +211,59 @@ _WITHOUT_MESSAGE: Mapping[str, Any] = {
 """The value of every attribute when there was no message."""
 
 
-class _Source(Struct, frozen=True):
+class UndecodedRequest(Protocol):
+    """A message whose headers are decoded on demand."""
+
+    args: Sequence[Any]
+    kwargs: Mapping[str, Any]
+
+    def decode(self) -> RequestFields:
+        """Decode the whole message."""
+        ...
+
+    def labels(self) -> RequestLabels | None:
+        """Decode only the labels, if that is possible."""
+        ...
+
+
+class RequestSource(Struct):
     """The inputs from which the context of a message is computed."""
 
-    fields: RequestFields
+    request: RequestFields | UndecodedRequest
     policy: TaskPolicy
     place: RunEnvironment
-    redelivered: bool
-    attempt: int
+    redelivered: bool = False
+    attempt: int = 1
+    _labels: RequestLabels | RequestFields | None = None
+
+    @property
+    def fields(self) -> RequestFields:
+        """The decoded message."""
+        request = self.request
+        if not isinstance(request, RequestFields):
+            request = self.request = request.decode()
+        return request
+
+    def labels(self) -> RequestLabels | RequestFields:
+        """Return the message's labels, and decode no more than those."""
+        request = self.request
+        if isinstance(request, RequestFields):
+            return request
+        if self._labels is None:
+            self._labels = request.labels() or self.fields
+        return self._labels
+
+    def context(self, task_id: str) -> Context:
+        """Return the context for a run."""
+        context = Context.__new__(Context)
+        # Read in most runs: cheaper set than made on demand.
+        context.__dict__ = {"_source": self, "id": task_id, "called_directly": False, "is_eager": False, "children": []}
+        return context
 
 
-def context_of(
-    fields: RequestFields, policy: TaskPolicy, place: RunEnvironment, redelivered: bool = False, attempt: int = 1
-) -> Context:
-    """Return the context for a run of a received message."""
-    context = Context.__new__(Context)
-    own = context.__dict__
-    own["_source"] = _Source(fields, policy, place, redelivered, attempt)
-    # Read in every run: cheaper set than made on demand.
-    own["id"] = fields.id
-    own["called_directly"] = False
-    own["is_eager"] = False
-    own["root_id"] = fields.root_id
-    own["children"] = []
-    return context
+def context_of(fields: RequestFields, policy: TaskPolicy, place: RunEnvironment, redelivered: bool = False) -> Context:
+    """Return the context for a run of a decoded message."""
+    return RequestSource(fields, policy, place, redelivered).context(fields.id)
 
 
 LINKS = frozenset({"chain", "callbacks", "errbacks"})
@@ -258,7 +287,7 @@ def _iso(moment: datetime | None) -> str | None:
     return None if moment is None else moment.isoformat()
 
 
-def _time_limits(source: _Source) -> tuple[float | None, float | None]:
+def _time_limits(source: RequestSource) -> tuple[float | None, float | None]:
     fields = source.fields
     policy = source.policy
     place = source.place
@@ -270,7 +299,7 @@ def _time_limits(source: _Source) -> tuple[float | None, float | None]:
 
 def queue_of_request(context: Context) -> str | None:
     """Return the queue that a request came from. The routing key names it only if the sender used no exchange."""
-    source: _Source | None = context.__dict__.get("_source")
+    source: RequestSource | None = context.__dict__.get("_source")
     if source is not None and source.fields.routing is not None:
         return source.fields.queue
     return (context.delivery_info or {}).get("routing_key")
@@ -283,16 +312,16 @@ def time_limits_of(context: Context) -> tuple[float | None, float | None]:
 
 def environment_of(context: Context) -> RunEnvironment:
     """Return the environment of a message's context."""
-    source: _Source = context.__dict__["_source"]
+    source: RequestSource = context.__dict__["_source"]
     return source.place
 
 
-def _ignores_result(source: _Source) -> bool:
+def _ignores_result(source: RequestSource) -> bool:
     requested = source.fields.ignore_result
     return source.policy.ignore_result if requested is None else requested
 
 
-def _delivery_info(source: _Source) -> dict[str, Any]:
+def _delivery_info(source: RequestSource) -> dict[str, Any]:
     exchange, routing_key = source.fields.routing or ("", source.fields.queue)
     return {
         "exchange": exchange,
@@ -302,7 +331,7 @@ def _delivery_info(source: _Source) -> dict[str, Any]:
     }
 
 
-def _properties(source: _Source) -> dict[str, Any]:
+def _properties(source: RequestSource) -> dict[str, Any]:
     fields = source.fields
     return {
         "correlation_id": fields.id,
@@ -314,7 +343,7 @@ def _properties(source: _Source) -> dict[str, Any]:
     }
 
 
-_FROM_MESSAGE: Mapping[str, Callable[[_Source], Any]] = {
+_FROM_MESSAGE: Mapping[str, Callable[[RequestSource], Any]] = {
     "fields": lambda source: source.fields,
     # A caller's own header of this name stays readable in `request.headers`.
     "attempt": lambda source: source.attempt,
@@ -387,9 +416,18 @@ class Run(Struct, eq=False):
     """True in a worker, where retries are collected in `retry_calls` and committed with the end of the run. If False,
     the app sends or runs them itself.
     """
-    retry_calls: list[Call] = []
     log: LogTail | None = None
     """Keeps the last lines that the run logs. None outside a worker."""
+    waiting: Callable[[], AbstractContextManager[None]] | None = None
+    """A context manager to enter while waiting for another task's result, which frees the slot meanwhile.
+
+    It is reentrant, and several coroutines or threads of one run may enter it at once. None outside a worker.
+    """
+    propagates: tuple[type[BaseException], ...] = ()
+    """Exceptions that go from the body or a hook straight to the caller. In a worker there are none."""
+    guard: Guard | None = None
+    """The thread's guard, if another thread may interrupt the run."""
+    retry_calls: list[Call] = []
     parent: Run | None = None
     """The run that called this one."""
     in_body: bool = False
@@ -410,19 +448,10 @@ class Run(Struct, eq=False):
     """Whether a pool runs it as a coroutine, from before its first signal."""
     custom_call: tuple[Any, object, list[Any]] | None = None
     """The coroutine task whose plain `__call__` is in progress, the caller's event loop, and the bodies that it got."""
-    guard: Guard | None = None
-    """The thread's guard, if another thread may interrupt the run."""
-    waiting: Callable[[], AbstractContextManager[None]] | None = None
-    """A context manager to enter while waiting for another task's result, which frees the slot meanwhile.
-
-    It is reentrant, and several coroutines or threads of one run may enter it at once. None outside a worker.
-    """
     started: DeferredStart | None = None
     """The pending write of the STARTED record; None once it is known to be written."""
     check_result: Callable[[Any, Any], None] | None = None
     """Called with the result and its serializer before it is stored, if the return annotation names models."""
-    propagates: tuple[type[BaseException], ...] = ()
-    """Exceptions that go from the body or a hook straight to the caller. In a worker there are none."""
     hooks: HookCaller | None = None
     """None if the run began without hooks and receivers."""
     on_outcome: Callable[[Outcome], None] | None = None

@@ -10,13 +10,14 @@ import msgspec
 from msgspec import UNSET
 
 from celeriac.model.blobs import BLOB
-from celeriac.model.call import Call, Linked, RequestFields
+from celeriac.model.call import Call, Linked, RequestFields, RequestLabels
 from celeriac.model.canvas import NODES, Leaf
 from celeriac.model.errors import DecodeError, EncodeError
 from celeriac.model.hidden import ALL_HIDDEN
 from celeriac.model.iso import format_iso
 from celeriac.model.message import OWN_NAME_START, Head, Message
 from celeriac.model.ports import Serializer
+from celeriac.model.shield import shielded
 from celeriac.wire import protocol1
 from celeriac.wire.envelope_parts import split_json_object
 from celeriac.wire.headers import (
@@ -54,6 +55,9 @@ NO_LINKS = b', {"callbacks": null, "errbacks": null, "chain": null, "chord": nul
 """The end of a JSON body whose call has no callbacks, as Celery writes it."""
 HEADERS_BYTES_MAX = 1024 * 1024
 """Maximum header size. Every process reads the headers, and logs and events repeat them."""
+_BEFORE_LINKS = slice(-len(NO_LINKS))
+_LAZY_BYTES_MAX = 1500
+"""Headers of this size hold no number that is too long, and no value that is nested too deeply."""
 _NO_STAMPS = b"{}}"
 """The end of the standard headers of a call without stamps."""
 _ONLY_DICTS = frozenset({dict})
@@ -69,6 +73,7 @@ _Step = msgspec.defstruct("_Step", KEYS, gc=False)
 _encode_fields = msgspec.json.Encoder().encode
 _decode_fields = msgspec.json.Decoder(HeaderFields).decode
 _decode_open_fields = msgspec.json.Decoder(OpenHeaderFields).decode
+_decode_labels = msgspec.json.Decoder(RequestLabels).decode
 
 
 def encode_call(call: Call, serializer: Serializer | None = None, protocol: int = 2) -> Message:
@@ -383,6 +388,51 @@ def decode_request(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -
             request, links, isinstance(signed, SignedSerializer) and signed.requires_signed_headers
         )
     return request
+
+
+class LazyRequest(msgspec.Struct, gc=False):
+    """A message whose arguments are decoded, and whose headers are decoded on demand."""
+
+    message: Message
+    args: Sequence[Any]
+    kwargs: Mapping[str, Any]
+
+    @shielded  # a time limit must not pass for an error of the decoder
+    def decode(self) -> RequestFields:
+        """Return what `decode_request` returns."""
+        message = self.message
+        try:
+            fields, custom = _decode_headers(message.headers)
+            return _request(message, fields, custom, self.args, self.kwargs, {})
+        except DecodeError:  # as for a repeated header; the task has started, so its outcome must be recorded
+            return RequestFields(
+                message.id, message.task, message.queue, self.args, self.kwargs, reply_to=message.reply_to
+            )
+
+    def labels(self) -> RequestLabels | None:
+        """Return the labels, or None if they need the lenient decoder."""
+        try:
+            labels = _decode_labels(self.message.headers)
+        except msgspec.DecodeError:
+            return None
+        return labels if labels.id else None
+
+
+def decode_lazily(message: Message, accept: Collection[str]) -> LazyRequest | None:
+    """Decode only the arguments of a plain job's message. Return None if `decode_request` has to judge the message."""
+    if message.content_type != "application/json" or message.content_encoding != "utf-8" or "json" not in accept:
+        return None
+    # `decode_head` has accepted the message, but it reads neither the ETA nor custom headers and properties.
+    unread = message.headers + message.properties
+    if len(unread) > _LAZY_BYTES_MAX or not unread.isascii() or unread.find(TYPE_MARK) >= 0:
+        return None
+    if unread.find(b'"eta":null') < 0 and unread.find(b'"eta": null') < 0:
+        return None
+    try:
+        args, kwargs = decode(message.body[_BEFORE_LINKS] + b"]")
+    except (DecodeError, ValueError):
+        return None
+    return LazyRequest(message, args, kwargs) if type(args) is list and type(kwargs) is dict else None
 
 
 def _decode_headers(data: bytes) -> tuple[HeaderFields, Mapping[str, Any]]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from operator import attrgetter
 
+from celeriac.model.hidden import ENCRYPTED_TEXT
 from celeriac.model.message import OWN_NAME_START, Delivery, Head
 from celeriac.model.policy import TaskPolicy
 
@@ -46,6 +47,9 @@ def is_plain_delivery(delivery: Delivery, head: Head) -> bool:
         or delivery.cancelled
         or delivery.needs_start_record
         or head.linked
+        or head.id != delivery.message.id  # the child reads no header before the run
+        or head.task != delivery.message.task
+        or head.argsrepr == ENCRYPTED_TEXT
         or head.has_own_headers
         or head.expires_at is not None
         or (properties and properties.find(OWN_NAME_START) >= 0)

@@ -28,7 +28,8 @@ def answer_duplicate(tasks: Mapping[str, Runnable], builder: OutcomeBuilder, dup
         builder.end_workflow(builder.finalize(own) if duplicate.error is None else own)
     else:
         fields = builder.fields
-        builder.fields = replace(fields, callbacks=None, errbacks=None)  # nothing has failed that they could handle
+        # Nothing has failed that the callbacks could handle.
+        builder.source = replace(builder.source, request=replace(fields, callbacks=None, errbacks=None))
         _open_workflow(tasks, builder)
         text = (
             f"task {fields.task}[{fields.id}] was sent twice, and only the steps after its first call follow it; "

@@ -40,12 +40,13 @@ from typing import Any
 from msgspec.structs import replace
 
 from celeriac.core.engine.effects import FinalState
+from celeriac.core.engine.plain import is_plain_task
 from celeriac.core.execute import call_hooks, execute, execute_async, raised_outcome, release
 from celeriac.execution.coroutine_interrupts import INTERRUPT_ERRORS, unwrap_interrupt
 from celeriac.execution.coroutines import run_in_thread
 from celeriac.execution.failures import exception_of, failure_record, summarize_error
 from celeriac.execution.hooks import RunHooks
-from celeriac.execution.signals import RUN_SIGNALS, RunSignals, get_receivers
+from celeriac.execution.signals import RunSignals, has_run_receivers
 from celeriac.execution.workflow import fallback_workflow, read_workflow
 from celeriac.logs import tasks as log_tasks
 from celeriac.logs.redirect import UNFINISHED_LINES, flush_unfinished_lines
@@ -53,7 +54,7 @@ from celeriac.model import states
 from celeriac.model.attempts import Cause, attempt_of, cause_of
 from celeriac.model.blobs import BLOB
 from celeriac.model.call import RequestFields
-from celeriac.model.context import TASK_SCOPED, Run, context_of, enter_run, leave_run, set_current_run
+from celeriac.model.context import TASK_SCOPED, RequestSource, Run, context_of, enter_run, leave_run, set_current_run
 from celeriac.model.durable import COPY_PROPERTY, Duplicate, DurableJob
 from celeriac.model.errors import (
     BackendError,
@@ -75,7 +76,7 @@ from celeriac.model.unfit import UNFIT_PROPERTY
 from celeriac.pools.meters import ThreadMeter
 from celeriac.wire.exceptions import format_exception, shown_error
 from celeriac.wire.ipc import JobFrame
-from celeriac.wire.protocol2 import decode_head, decode_request
+from celeriac.wire.protocol2 import decode_head, decode_lazily, decode_request
 from celeriac.wire.records import RecordHead
 from celeriac.worker.child.atomic import AtomicRun, yields_to_commit
 from celeriac.worker.child.duplicates import answer_duplicate
@@ -102,20 +103,29 @@ def perform(
     *,
     history: int = 0,
     final_state: FinalState | None = None,
-    wrapped: OutcomeBuilder | None = None,
 ) -> JobResult:
     """Run the task of `message`. With `final_state`, skip the body and only run the hooks and record that final state.
 
-    Once the body has started, this raises only the classes in `ProcessEnv.propagates`. `wrapped` is the run that has
-    already begun, when one of `RUN_WRAPPERS` calls back.
+    Once the body has started, this raises only the classes in `ProcessEnv.propagates`.
     """
-    builder = wrapped or _begin(tasks, message, slot, history, final_state)
+    builder = _begin(tasks, message, slot, history, final_state)
     if isinstance(builder, JobResult):
         return builder
-    if RUN_WRAPPERS and wrapped is None:
-        return RUN_WRAPPERS[0](builder.run, partial(perform, tasks, message, slot, wrapped=builder))
+    return _carry_out(tasks, message, slot, builder)
+
+
+def _carry_out(
+    tasks: Mapping[str, Runnable],
+    message: Message,
+    slot: ExecutionSlot,
+    builder: OutcomeBuilder,
+    is_wrapped: bool = False,
+) -> JobResult:
+    """Carry out a prepared run. `is_wrapped` is true when one of `RUN_WRAPPERS` calls back."""
     run = builder.run
-    fields = builder.fields
+    if RUN_WRAPPERS and not is_wrapped:
+        return RUN_WRAPPERS[0](run, partial(_carry_out, tasks, message, slot, builder, is_wrapped=True))
+    request = builder.source.request
     run.guard = slot.guard
     slot.run = run
     if slot.early is not None:
@@ -126,8 +136,8 @@ def perform(
             builder.signals.prerun()
         outcome = execute(
             run,
-            fields.args,
-            fields.kwargs,
+            request.args,
+            request.kwargs,
             slot.env.clock,
             finalize=builder.finalize,
             run_coroutine=slot.run_coroutine,
@@ -243,7 +253,7 @@ def _after_thread_calls(env: ProcessEnv, run: Run, result: JobResult) -> JobResu
 class JobSlot(ExecutionSlot):
     """A slot that runs the job frames sent by a node, looking their tasks up in `tasks`."""
 
-    __slots__ = ("_at_start", "_tasks")
+    __slots__ = ("_at_start", "_plain_policies", "_tasks")
 
     def __init__(
         self,
@@ -255,6 +265,8 @@ class JobSlot(ExecutionSlot):
         super().__init__(env, guard, waiting)
         self._tasks = tasks
         self._at_start = copy_context()
+        self._plain_policies: dict[str, TaskPolicy] = {}
+        """The policies that have passed the allow-list here. This process may change a task's options at any time."""
 
     def perform(self, job: JobFrame) -> JobResult:
         """Run one job. Raises only exceptions that must end the process."""
@@ -264,7 +276,9 @@ class JobSlot(ExecutionSlot):
         self.is_cancelled = job.is_cancelled
         self.log.seq = job.seq
         try:
-            if TICK_BYTES in job.message.headers:
+            if job.is_plain and final_state is None and (builder := self._begin_plain(job)):
+                return _carry_out(self._tasks, job.message, self, builder)
+            if job.message.headers.find(TICK_BYTES) >= 0:
                 return self._perform_tick(job, final_state)
             return perform(self._tasks, job.message, self, history=job.history, final_state=final_state)
         finally:
@@ -274,12 +288,35 @@ class JobSlot(ExecutionSlot):
                 if variable.get():
                     variable.set(self._at_start.get(variable))
 
+    def _begin_plain(self, job: JobFrame) -> OutcomeBuilder | None:
+        """Prepare the run of a plain job without decoding its headers. Return None if it needs `_begin`."""
+        message = job.message
+        task = self._tasks.get(message.task)
+        if task is None or has_run_receivers():
+            return None
+        policy = task.policy
+        if self._plain_policies.get(message.task) is not policy:
+            if not is_plain_task(policy):
+                return None
+            self._plain_policies[message.task] = policy
+        env = self.env
+        request = decode_lazily(message, env.accept)
+        if request is None:
+            return None
+        source = RequestSource(request, policy, env.run_environment)
+        builder = _builder_of(task, source, self, message, job.ignore_result)
+        if task.own_hooks:
+            builder.run.hooks = RunHooks(self.run_coroutine.run_hook)
+        if not builder.ignored:
+            _report_start(builder, history=0)
+        return builder
+
     def perform_async(self, job: JobFrame) -> Coroutine[Any, Any, JobResult]:
         """Run one job of a coroutine task. Await it in its own `asyncio.Task`."""
         self.wants_summary = job.wants_summary
         self.is_cancelled = job.is_cancelled
         self.log.seq = job.seq
-        if TICK_BYTES in job.message.headers:
+        if job.message.headers.find(TICK_BYTES) >= 0:
             return self._perform_tick_async(job)
         return perform_async(self._tasks, job.message, self, history=job.history)
 
@@ -359,22 +396,33 @@ def _begin(
 
 def _new_builder(task: Runnable, fields: RequestFields, slot: ExecutionSlot, history: int) -> OutcomeBuilder:
     """Create the run of a decoded message, and the builder of its outcome. An encrypted run keeps no log lines."""
-    env = slot.env
     policy = task.policy
     if policy.hidden is not None:  # its sender may not have hidden them
         fields = policy.hidden.in_fields(fields)
-    is_encrypted = not fields.kwargsrepr and hides_all(fields)
-    if is_encrypted:
-        env = env.encrypting()
     redelivered = history > 0
     attempt = _attempt_number(policy, history) if history else 1
-    context = context_of(fields, policy, env.run_environment, redelivered, attempt)
-    run = Run(task, context, collects=True, waiting=slot.waiting)
-    run.propagates = env.propagates
-    run.log = None if is_encrypted else slot.log
-    ignores_result = policy.ignore_result if fields.ignore_result is None else fields.ignore_result
+    source = RequestSource(fields, policy, slot.env.run_environment, redelivered, attempt)
+    builder = _builder_of(task, source, slot, fields, fields.ignore_result)
+    if not fields.kwargsrepr and hides_all(fields):
+        builder.env = slot.env.encrypting()
+        builder.run.log = None
+    return builder
+
+
+def _builder_of(
+    task: Runnable,
+    source: RequestSource,
+    slot: ExecutionSlot,
+    call: Message | RequestFields,
+    ignore_result: bool | None,
+) -> OutcomeBuilder:
+    env = slot.env
+    policy = source.policy
+    collects = True
+    run = Run(task, source.context(call.id), collects, slot.log, slot.waiting, env.propagates)
+    ignores_result = policy.ignore_result if ignore_result is None else ignore_result
     ignored = ignores_result or env.results.is_disabled
-    return OutcomeBuilder(env, run, policy, fields, ignored, slot.wants_summary)
+    return OutcomeBuilder(env, run, policy, source, call.reply_to, ignored, slot.wants_summary)
 
 
 def _attempt_number(policy: TaskPolicy, history: int) -> int:
@@ -404,7 +452,7 @@ def _prepare_run(
     if policy.debounce is not None and final_state is None and _is_superseded(builder, history):
         final_state = _SUPERSEDED
     sends_signals = policy.batch is None or policy.batch.sends_signals
-    if sends_signals and any(map(get_receivers, RUN_SIGNALS)):
+    if sends_signals and has_run_receivers():
         builder.signals = RunSignals(builder.run, fields)
     if builder.signals is not None or builder.run.task.own_hooks:
         builder.run.hooks = RunHooks(slot.run_coroutine.run_hook)

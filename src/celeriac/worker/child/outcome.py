@@ -23,6 +23,7 @@ from celeriac.execution.failures import (
     log_outcome,
     require_fit,
     shown_outcome,
+    shown_result,
     summarize_error,
     writable,
 )
@@ -35,6 +36,7 @@ from celeriac.model.call import RequestFields
 from celeriac.model.context import (
     LINKS,
     DeferredStart,
+    RequestSource,
     Run,
     amend_fields,
     enter_run,
@@ -92,7 +94,8 @@ class OutcomeBuilder(Struct, eq=False):
     env: ProcessEnv
     run: Run
     policy: TaskPolicy
-    fields: RequestFields
+    source: RequestSource
+    reply_to: str
     ignored: bool
     """Whether the result is ignored. Errors may still be stored."""
     wants_summary: bool = False
@@ -106,21 +109,27 @@ class OutcomeBuilder(Struct, eq=False):
     requeue_after_s: float = 0.0
     has_reported_start: bool = False
 
+    @property
+    def fields(self) -> RequestFields:
+        """The decoded message. The success of a plain job does not read it."""
+        return self.source.fields
+
     def finalize(self, outcome: Outcome) -> Outcome:
         """Encode the outcome. An encoding error turns it into a failure.
 
         If the body forked and the forked process returns here, that process exits.
         """
-        if self.run.is_copy:
+        run = self.run
+        if run.is_copy:
             exit_forked_task(outcome.raised)  # before its hooks run twice, and its end is logged twice
         if outcome.state != states.SUCCESS:
             outcome = self._after_interrupt(outcome)
-            if unfit := as_unfit(self.run, outcome.raised):
+            if unfit := as_unfit(run, outcome.raised):
                 release(outcome.raised)
                 return raised_outcome(unfit, outcome.runtime_s)
-        if self.run.retry_calls:
+        if run.retry_calls:
             outcome = self._encode_retries(outcome)
-        if not LINKS.isdisjoint(self.run.context.__dict__):
+        if not LINKS.isdisjoint(run.context.__dict__):
             outcome = self._relinked(outcome)
         workflow = self.workflow
         if workflow is not None and outcome.state == states.SUCCESS:
@@ -298,19 +307,19 @@ class OutcomeBuilder(Struct, eq=False):
         return True
 
     def _head(self) -> RecordHead:
-        fields = self.fields
+        labels = self.source.labels()
         env = self.env
         children = self.run.context.__dict__.get("children", ())
         return RecordHead(
-            task_id=fields.id,
-            group_id=fields.group,
-            parent_id=fields.parent_id,
-            children=[*map(tuple_if_handle, children)] if children else (),
-            extended=_extended(fields, env.run_environment.hostname) if env.results.extended else None,
-            expires_s=env.results.expires_s if self.policy.unique is None else env.results.lifetime_s(self.policy),
-            reply_to=fields.reply_to,
-            serializer=env.serializer,
-            compression=env.results.compression,
+            labels.id,
+            labels.group,
+            labels.parent_id,
+            [*map(tuple_if_handle, children)] if children else (),
+            _extended(self.fields, env.run_environment.hostname) if env.results.extended else None,
+            env.results.expires_s if self.policy.unique is None else env.results.lifetime_s(self.policy),
+            self.reply_to,
+            env.serializer,
+            env.results.compression,
         )
 
     def report_start(self, state: str = states.STARTED) -> None:
@@ -338,28 +347,25 @@ class OutcomeBuilder(Struct, eq=False):
         state = outcome.state
         if state == states.SUCCESS:
             verdict: Verdict = ACK
+            is_reported = self.wants_summary or log_tasks.logger.isEnabledFor(logging.INFO)
+            summary = self._report(outcome) if is_reported else None
+            if not (summary or self.run.record or self.workflow or self.follow_ups or self.policy.stats_by):
+                return JobResult(state, verdict, outcome.runtime_s)
         elif isinstance(outcome.raised, UnfitCall):
             return self._leave_unfit(outcome.raised)
         else:
             verdict = self._verdict(outcome)
-        summary = self._report(outcome)
-        if state == states.REJECTED and self._is_final_reject(outcome):
-            state = states.FAILURE
-        if outcome.raised is not None and self.signals is None:
-            release(outcome.raised)
+            summary = self._report(outcome)
+            if state == states.REJECTED and self._is_final_reject(outcome):
+                state = states.FAILURE
+            if outcome.raised is not None and self.signals is None:
+                release(outcome.raised)
         records = self.records()
         messages = self.messages()
         if self.env.results.blob_bytes_min is not None:
             records, messages = self._offload_blobs(records, messages)
-        return JobResult(
-            state,
-            verdict,
-            runtime_s=outcome.runtime_s,
-            records=records,
-            follow_ups=messages,
-            summary=summary,
-            split=_split_of(self.policy.stats_by, self.fields) if self.policy.stats_by else None,
-        )
+        split = _split_of(self.policy.stats_by, self.fields) if self.policy.stats_by else None
+        return JobResult(state, verdict, outcome.runtime_s, records, messages, summary, split=split)
 
     def _leave_unfit(self, unfit: UnfitCall) -> JobResult:
         """Return the result with which the node parks the message."""
@@ -373,19 +379,15 @@ class OutcomeBuilder(Struct, eq=False):
         summary = None
         try:
             if outcome.state == states.SUCCESS:
+                labels = self.source.labels()
+                text = shown_result(self.run.task, labels, outcome.value)
                 if self.wants_summary:
-                    summary = self._summarize(outcome)  # first, because the log line can reuse its text
-                if log_tasks.logger.isEnabledFor(logging.INFO):
-                    log_outcome(
-                        self.run.task,
-                        self.fields,
-                        outcome,
-                        None if summary is None else summary.text,
-                        has_follow_ups=bool(self.follow_ups),
-                    )
+                    text = writable(text)
+                    summary = OutcomeSummary(text, log=self._log_lines(), durable_steps=self._new_steps())
+                log_tasks.task_succeeded(labels, outcome.runtime_s, text)
             else:
                 if not self._is_stopped_on_request():
-                    log_outcome(self.run.task, self.fields, outcome, None, has_follow_ups=bool(self.follow_ups))
+                    log_outcome(self.run.task, self.fields, outcome, has_follow_ups=bool(self.follow_ups))
                 if self.wants_summary:
                     summary = self._summarize(outcome)
         except self.run.propagates:
@@ -424,15 +426,16 @@ class OutcomeBuilder(Struct, eq=False):
             log_tasks.blob_offload_failed(self.fields, error)
             return records, messages
 
+    def _log_lines(self) -> bytes:
+        return b"" if self.run.log is None else self.run.log.data
+
+    def _new_steps(self) -> tuple[tuple[str, float], ...]:
+        return () if self.run.durable is None else tuple(self.run.durable.new_steps[:_STEPS_SHOWN_MAX])
+
     def _summarize(self, outcome: Outcome) -> OutcomeSummary:
-        """Summarize the outcome as text. Call it before the exception's frames are released."""
-        log = b"" if self.run.log is None else self.run.log.data
-        steps = () if self.run.durable is None else tuple(self.run.durable.new_steps[:_STEPS_SHOWN_MAX])
-        if outcome.state == states.SUCCESS:
-            if hides_all(self.fields):
-                return OutcomeSummary(ENCRYPTED_TEXT, durable_steps=steps)
-            shown = writable(saferepr(outcome.value, self.run.task.resultrepr_maxsize))
-            return OutcomeSummary(shown, log=log, durable_steps=steps)
+        """Summarize an outcome other than a success as text. Call it before the exception's frames are released."""
+        log = self._log_lines()
+        steps = self._new_steps()
         if outcome.state in (states.SUSPENDED, states.REVOKED):
             return OutcomeSummary(str(outcome.raised), log=log, durable_steps=steps)
         error = outcome.raised if outcome.error is None else outcome.error

@@ -1,0 +1,170 @@
+"""A child gives a plain job the same request, hooks, signals, log records and outcome as any other job."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+from copy import deepcopy
+from logging.handlers import BufferingHandler
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from celeriac.core.engine.plain import is_plain_delivery
+from celeriac.logs import tasks as log_tasks
+from celeriac.model.call import Call
+from celeriac.model.clock import ManualClock
+from celeriac.model.context import Context, RunEnvironment, get_current_run
+from celeriac.model.errors import Ignore, Reject, Retry
+from celeriac.model.hidden import ALL_HIDDEN
+from celeriac.model.message import Delivery, Receipt
+from celeriac.model.run import ResultPolicy
+from celeriac.signals import task_prerun
+from celeriac.wire.ipc import JobFrame
+from celeriac.wire.protocol2 import NO_LINKS, decode_head, decode_lazily, encode_call
+from celeriac.worker.child.env import ProcessEnv
+from celeriac.worker.child.execute import JobSlot
+from support.sample_task import SampleTask, message_of
+
+
+def read_request():
+    context = get_current_run().context
+    return repr({name: getattr(context, name) for name in Context.__annotations__})
+
+
+def retry():
+    get_current_run().retry_calls.append(Call(id="id-1", task="sample", queue="celery", retries=1))
+    raise Retry
+
+
+def fail(error):
+    raise error
+
+
+BODIES = [
+    read_request,
+    lambda: None,
+    lambda: {"a": 1},
+    lambda: {1j},
+    lambda: asyncio.sleep(0, "awaited"),
+    lambda: Context.clear(get_current_run().context),
+    lambda: get_current_run().context.update(chain=7),
+    retry,
+    lambda: fail(KeyError("k")),
+    lambda: fail(Ignore()),
+    lambda: fail(Reject("no", requeue=False)),
+]
+HEADERS = st.fixed_dictionaries(
+    {},
+    optional={
+        "group": st.sampled_from(["group-1", 7]),
+        "parent_id": st.text(max_size=3),
+        "shadow": st.text(max_size=3),
+        "retries": st.sampled_from([2, "3", None]),
+        "ignore_result": st.sampled_from([True, False, None]),
+        "timelimit": st.just([5, 2.5]),
+        "stamps": st.just({"tenant": "a"}),
+        "kwargsrepr": st.none(),
+        "traceparent": st.text(max_size=5),
+    },
+)
+SETUPS = st.fixed_dictionaries(
+    {
+        "body": st.sampled_from(BODIES),
+        "options": st.dictionaries(
+            st.sampled_from(["ignore_result", "track_started", "store_errors_even_if_ignored"]), st.booleans()
+        ),
+        "results": st.dictionaries(st.sampled_from(["extended", "track_started", "is_disabled"]), st.booleans()),
+        "has_hooks": st.booleans(),
+        "wants_summary": st.booleans(),
+        "level": st.sampled_from([logging.INFO, logging.WARNING]),
+    }
+)
+BAD_DATE = {"__type__": "datetime", "__value__": "never"}
+
+
+def with_headers(headers, **call):
+    message = message_of(reply_to="client", **call)
+    return replace(message, headers=json.dumps(json.loads(message.headers) | headers).encode())
+
+
+def job_of(message):
+    head = decode_head(message)
+    is_plain = is_plain_delivery(Delivery(message=message, receipt=Receipt(1, 1)), head)
+    return JobFrame(1, 1, message, 1, 0, is_plain, head.ignore_result)
+
+
+def observe(job, *, body=read_request, options=(), results=(), has_hooks=True, wants_summary=True, level=logging.INFO):
+    seen = []
+
+    def run(*args, **kwargs):
+        seen.append(deepcopy((args, kwargs)))
+        return body()
+
+    task = SampleTask(run, **dict(options))
+    if not has_hooks:
+        task.own_hooks = frozenset()
+    env = ProcessEnv(RunEnvironment("here"), ResultPolicy(**dict(results)), on_started=seen.append, clock=ManualClock())
+    slot = JobSlot({"sample": task}, env)
+    handler = BufferingHandler(100)
+    logger = log_tasks.logger
+    old_level = logger.level
+    logger.addHandler(handler)
+    logger.setLevel(level)
+    try:
+        result = slot.perform(replace(job, wants_summary=wants_summary))
+    finally:
+        logger.removeHandler(handler)
+        logger.setLevel(old_level)
+        slot.close()
+    return result, seen, repr(task.calls), [(record.getMessage(), record.data) for record in handler.buffer]
+
+
+@given(HEADERS, st.lists(st.integers() | st.text(max_size=3) | st.uuids(), max_size=2), SETUPS)
+def test_a_plain_job_runs_like_any_other(headers, args, setup):
+    job = job_of(with_headers(headers, args=args, kwargs={"more": args}))
+    assert job.is_plain
+    assert decode_lazily(job.message, ["json"]) is not None
+    assert observe(job, **setup) == observe(replace(job, is_plain=False), **setup)
+
+
+@pytest.mark.parametrize(
+    ("message", "setup"),
+    [
+        (with_headers({"id": "other"}), {}),
+        (with_headers({"id": ""}), {"body": int}),
+        (with_headers({"task": "other"}), {}),
+        (with_headers({"eta": "never"}), {}),
+        (with_headers({"eta": "2020-01-01T00:00:00"}), {}),
+        (with_headers({"custom": BAD_DATE}), {}),
+        (with_headers({"argsrepr": "<encrypted>", "kwargsrepr": ""}), {"body": lambda: get_current_run().log}),
+        (replace(message_of(), properties=json.dumps({"custom": BAD_DATE}).encode()), {}),
+        (replace(message_of(), content_type="application/x-python-serialize"), {}),
+        *((replace(message_of(), body=start + NO_LINKS), {}) for start in (b"[null, null", b"[1, 2", b"[[]", b"{")),
+        (encode_call(Call(id="id-1", task="sample", queue="celery", args=(1,)), protocol=1), {}),
+        (message_of(), {"results": {"accept": ("pickle",)}}),
+        (message_of(args=("secret",)), {"options": {"hidden": ALL_HIDDEN}}),
+    ],
+)
+def test_an_unusual_message_is_judged_like_any_other(message, setup):
+    job = job_of(message)
+    assert observe(job, **setup) == observe(replace(job, is_plain=False), **setup)
+
+
+def test_a_signal_that_a_plain_job_connects_is_sent_for_the_next():
+    received = []
+
+    def receiver(task_id, **_):
+        received.append(task_id)
+
+    task = SampleTask(lambda: bool(task_prerun.connect(receiver)))
+    slot = JobSlot({"sample": task}, ProcessEnv(RunEnvironment(), ResultPolicy()))
+    try:
+        slot.perform(job_of(message_of()))
+        slot.perform(job_of(message_of()))
+    finally:
+        task_prerun.disconnect(receiver)
+    assert received == ["id-1"]
