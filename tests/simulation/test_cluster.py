@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from celeriac.core.engine import plain
 from simulation.seeds import FAILED
 from simulation.simulator.cluster import simulate
 from simulation.simulator.plan import MIXED_FROM
@@ -53,6 +54,13 @@ def test_twenty_thousand_clusters_lose_nothing(first):
 
 def test_a_seed_always_gives_the_same_run():
     assert simulate(7).history == simulate(7).history
+
+
+@pytest.mark.parametrize("seed", [*range(12), *range(MIXED_FROM, MIXED_FROM + 6)])
+def test_a_cluster_has_the_same_history_without_batches(seed, monkeypatch):
+    with_batches = simulate(seed).history
+    monkeypatch.setattr(plain, "is_plain_task", lambda task: False)
+    assert simulate(seed).history == with_batches
 
 
 def test_the_simulated_clusters_cover_every_kind_of_fault():

@@ -21,7 +21,7 @@ from celeriac.core.engine import (
     step,
     waits,
 )
-from celeriac.core.engine.effects import InterruptJob, Job, RequestMessages, RunJobs
+from celeriac.core.engine.effects import InterruptJob, RequestMessages, RunJobs
 from celeriac.core.engine.events import (
     ChildDied,
     Confirmed,
@@ -85,7 +85,7 @@ def forgets_what_it_should_hand_back(patch):
 def runs_at_most_once_before_it_is_confirmed(patch):
     def at_once(original, state, child, flight, out):
         original(state, child, flight, out)
-        out.effects.append(RunJobs(child.id, (Job(flight.seq, flight.arrival),)))
+        out.effects.append(RunJobs(child.id, (flight,)))
 
     wrap(patch, dispatch, "_request_confirmation", at_once)
 

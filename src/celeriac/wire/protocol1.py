@@ -9,7 +9,7 @@ from celeriac.model.call import Call, RequestFields
 from celeriac.model.canvas import as_signatures
 from celeriac.model.errors import ContentDisallowed, DecodeError, EncodeError
 from celeriac.model.iso import parse_iso
-from celeriac.model.message import Head, Message
+from celeriac.model.message import OWN_NAME_START, Head, Message
 from celeriac.model.ports import Serializer
 from celeriac.wire.headers import (
     NOT_CUSTOM_HEADERS,
@@ -133,6 +133,7 @@ def decode_head(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -> H
         parent_id=fields.parent_id,
         group=fields.group,
         linked=any(body.get(name) for name in ("callbacks", "errbacks", "chain", "chord", "taskset")),
+        has_own_headers=OWN_NAME_START in message.headers,
     )
 
 

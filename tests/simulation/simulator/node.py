@@ -37,6 +37,7 @@ from celeriac.model.message import Delivery, Head, Receipt
 from simulation.simulator.child import SimChild
 from simulation.simulator.plan import TASKS
 from simulation.simulator.world import WALL, Fact, SimWorld
+from support.engine_events import in_batches
 
 RENEW_S = 2.0
 """A node renews its lease this often."""
@@ -124,7 +125,7 @@ class SimNode:
                 marks += child.marks()
             events = [*events, *marks, Tick()]
         if events:
-            self._carry(engine.step(self.state, events, now))
+            self._carry(engine.step(self.state, in_batches(events), now))
             for event in events:
                 if isinstance(event, LeaseLost):
                     for receipt in event.receipts:

@@ -8,7 +8,7 @@ from celeriac.core.engine.admission import admit, note_claim
 from celeriac.core.engine.deferral import learn_lanes
 from celeriac.core.engine.effects import FinalState, LogMessage, SettleItem
 from celeriac.core.engine.events import Arrival, Delivered, Now
-from celeriac.core.engine.plain import is_plain_delivery, is_plain_task
+from celeriac.core.engine.plain import DeliveryBatch, split_claim
 from celeriac.core.engine.settle import ACK, BACK, move_to_lane, revocation_of, schedule_failure_path, settle_arrival
 from celeriac.core.engine.state import (
     ALONE_WAIT_S,
@@ -48,15 +48,16 @@ def on_delivered(state: EngineState, event: Delivered, now: Now, out: StepOutput
     first_seq = state.next_seq
     once_count = 0
     limited: list[InFlightJob] = []
-    for arrival in event.arrivals:
-        job = _accept(state, arrival, release_at, now, out)
-        if job is None:
+    for part in split_claim(state, event.arrivals, release_at):
+        if isinstance(part, DeliveryBatch):
+            _queue_batch(state, part)
             continue
-        if arrival.delivery.message.properties and not should_try(state, job, now, out):
+        job = _accept(state, part, release_at, now, out)
+        if job is None or (part.delivery.message.properties and not should_try(state, job, now, out)):
             continue
         if job.task.limits is not None:
             limited.append(job)
-        elif arrival.delivery.crashes:
+        elif part.delivery.crashes:
             _queue_crashed(state, job, now)
         else:
             state.pool_of(job.task).backlog.append(job)
@@ -71,6 +72,15 @@ def on_delivered(state: EngineState, event: Delivered, now: Now, out: StepOutput
             learn_lanes(state, event.arrivals)
     elif once_count or state.default_pool.once_share:
         _learn_once(state, state.default_pool, once_count, len(event.arrivals), first_seq)
+
+
+def _queue_batch(state: EngineState, batch: DeliveryBatch) -> None:
+    """Add plain jobs to the backlogs of their pools."""
+    if state.mixed and any(job.task.pool for job in batch.jobs):
+        for job in batch.jobs:
+            state.pool_of(job.task).backlog.append(job)
+    else:
+        state.default_pool.backlog.extend(batch.jobs)
 
 
 def _release_time(state: EngineState, now: Now) -> float:
@@ -101,7 +111,6 @@ def _accept(state: EngineState, arrival: Arrival, release_at: float, now: Now, o
         return None
     is_once = task.acks_late is False and not delivery.message.ordered  # an acknowledgement frees the lane
     job = InFlightJob(state.take_seq(), arrival, head, task, once=is_once, release_at=release_at)
-    job.is_plain = is_plain_task(task) and is_plain_delivery(delivery, head)
     job.needs_start_record = delivery.needs_start_record and not is_once
     if delivery.crashes and delivery.crashes >= state.policy.crash_limit:
         _fail_at_crash_limit(state, job, now, out)

@@ -2,74 +2,84 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Sequence
 from itertools import islice
 from math import inf
 
-from celeriac.core.engine.effects import Job, RecallJobs, RecordStart, RunJobs, SettleItem
+from celeriac.core.engine.effects import RecallJobs, RecordStart, RunJobs, SettleItem
 from celeriac.core.engine.events import Confirmed, Now
 from celeriac.core.engine.settle import ACK, hand_back, revoke
 from celeriac.core.engine.state import ChildState, EngineState, InFlightJob, PoolState, StepOutput
 
+_Runs = dict[int, list[InFlightJob]]
+"""The jobs that can be sent at once, by the id of their child."""
+
 
 def dispatch_backlog(state: EngineState, pool: PoolState, now: Now, out: StepOutput) -> None:
     """Dispatch a pool's backlog evenly to idle slots first, and then up to each child's prefetch depth."""
-    runs: dict[int, list[Job]] = {}
+    runs: _Runs = {}
     ready = [child for child in pool.hosts if child.up and not child.leaving]
-    _fill_children(state, pool, ready, runs, now, out, is_prefetch=False)
+    _fill_slots(state, pool, ready, runs, now, out)
     if pool.backlog and not pool.limited_ready:
         # A job that is sent during a recall would overtake those that are on their way back.
         unblocked = [child for child in ready if not (child.blocked or child.awaiting or child.recalls)]
-        _fill_children(state, pool, unblocked, runs, now, out, is_prefetch=True)
+        _fill_prefetch(state, pool, unblocked, runs, now)
     for child_id, jobs in runs.items():
         out.effects.append(RunJobs(child_id, tuple(jobs)))
 
 
-def _fill_children(
-    state: EngineState,
-    pool: PoolState,
-    children: list[ChildState],
-    runs: dict[int, list[Job]],
-    now: Now,
-    out: StepOutput,
-    *,
-    is_prefetch: bool,
+def _fill_slots(
+    state: EngineState, pool: PoolState, children: list[ChildState], runs: _Runs, now: Now, out: StepOutput
 ) -> None:
-    """Give each child one job in turn until its slots are full or, if `is_prefetch`, its prefetch depth is reached.
-
-    The jobs that can be sent at once are added to `runs`, under the id of their child.
-    """
+    """Give each child one job in turn until its slots are full."""
     backlog = pool.backlog
-    with_room = _with_room(children, is_prefetch=is_prefetch)
-    if len(with_room) > 1:
-        with_room.sort(key=_load)
-    while with_room:
-        is_any_full = False
-        for child in with_room:
-            if not backlog:
-                return
-            held = backlog[0]
-            if is_prefetch and (held.once or held.needs_start_record):
-                return  # it needs an idle slot, and later jobs must not overtake it
+    idle = [child for child in children if len(child.in_flight) < child.slots]
+    if len(idle) > 1:
+        idle.sort(key=_load)
+    turns = deque(idle)
+    while turns and backlog:
+        child = turns.popleft()
+        held = backlog.popleft()
+        child.progress_at = now.monotonic
+        child.blocked = False
+        if _assign(state, child, held, now, out):
+            runs.setdefault(child.id, []).append(held)
+        if len(child.in_flight) < child.slots:
+            turns.append(child)
+
+
+def _fill_prefetch(state: EngineState, pool: PoolState, children: list[ChildState], runs: _Runs, now: Now) -> None:
+    """Give each child one job in turn until its prefetch depth is reached."""
+    children.sort(key=_load)
+    while children := [child for child in children if len(child.in_flight) < child.depth]:
+        rounds = min([child.depth - len(child.in_flight) for child in children])
+        room = rounds * len(children)
+        jobs = _pop_for_prefetch(pool.backlog, room)
+        for position, child in enumerate(children[: len(jobs)]):
+            child.check_at = min(child.check_at, now.monotonic + state.policy.overrun_s)
+            share = jobs[position :: len(children)]
+            runs.setdefault(child.id, []).extend(share)
+            for held in share:
+                child.in_flight[held.seq] = held
+                held.sent_at = now.monotonic
+        if len(jobs) < room:
+            return
+
+
+def _pop_for_prefetch(backlog: deque[InFlightJob], count: int) -> list[InFlightJob]:
+    """Remove up to `count` jobs. Stop at one that needs an idle slot, which later jobs must not overtake."""
+    jobs: list[InFlightJob] = []
+    for held in islice(backlog, count):
+        if held.once or held.needs_start_record:
+            break
+        jobs.append(held)
+    if len(jobs) == len(backlog):
+        backlog.clear()
+    else:
+        for _ in jobs:
             backlog.popleft()
-            if len(child.in_flight) < child.slots:
-                child.progress_at = now.monotonic
-                child.blocked = False
-            if _assign(state, child, held, now, out):
-                final_state = None if held.verdict is None else held.final
-                runs.setdefault(child.id, []).append(
-                    Job(held.seq, held.arrival, final_state, held.is_plain and final_state is None)
-                )
-            jobs_max = child.depth if is_prefetch else child.slots
-            is_any_full |= len(child.in_flight) >= jobs_max
-        if is_any_full and backlog:
-            with_room = _with_room(with_room, is_prefetch=is_prefetch)
-
-
-def _with_room(children: list[ChildState], *, is_prefetch: bool) -> list[ChildState]:
-    if is_prefetch:
-        return [child for child in children if len(child.in_flight) < child.depth]
-    return [child for child in children if len(child.in_flight) < child.slots]
+    return jobs
 
 
 def dispatch_to_idle(state: EngineState, child: ChildState, held: InFlightJob, now: Now, out: StepOutput) -> None:
@@ -77,7 +87,7 @@ def dispatch_to_idle(state: EngineState, child: ChildState, held: InFlightJob, n
     child.progress_at = now.monotonic
     child.blocked = False
     if _assign(state, child, held, now, out):
-        out.effects.append(RunJobs(child.id, (Job(held.seq, held.arrival),)))
+        out.effects.append(RunJobs(child.id, (held,)))
 
 
 def _assign(state: EngineState, child: ChildState, held: InFlightJob, now: Now, out: StepOutput) -> bool:
@@ -137,7 +147,7 @@ def on_confirmed(state: EngineState, event: Confirmed, now: Now, out: StepOutput
             held.sent_at = now.monotonic
             child.progress_at = now.monotonic
             child.check_at = min(child.check_at, now.monotonic + state.policy.overrun_s)
-            out.effects.append(RunJobs(child.id, (Job(held.seq, held.arrival),)))
+            out.effects.append(RunJobs(child.id, (held,)))
 
 
 def _stop_awaiting(state: EngineState, held: InFlightJob, *, keep: bool) -> ChildState | None:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any, Literal, Union
+from typing import Any, Literal, Protocol, Union
 
 from msgspec import Struct
 
 from celeriac.core.engine.events import Arrival
 from celeriac.core.keys import Key
-from celeriac.model.message import Head, Message, Receipt, Record, Verdict
+from celeriac.model.message import Head, Message, Receipt, Settlement
 from celeriac.model.policy import InterruptKind, SharedLimit
 
 
@@ -28,28 +28,23 @@ class FinalState(Struct, frozen=True, gc=False):
     """Whether they are stored as failures, so that a retry does not need the job's message."""
 
 
-class Job(Struct, frozen=True, gc=False):
-    """One run of a task in a child.
-
-    With `final_state`, the child runs only the failure path (hooks, error callbacks and the result record) of a task whose
-    own process is gone.
-    """
+class Job(Protocol):
+    """One run of a task in a child: what a node may read of an `InFlightJob`."""
 
     seq: int
     arrival: Arrival
-    final_state: FinalState | None = None
-    is_plain: bool = False
+    head: Head
+    is_plain: bool
+
+    @property
+    def final_state(self) -> FinalState | None:
+        """If set, the child runs only the failure path (hooks, error callbacks and the result record) of the task."""
 
 
-class SettleItem(Struct, frozen=True, gc=False):
+class SettleItem(Settlement, frozen=True, gc=False):
     """One settlement to commit. If `final` is set, the node adds a record of that state for `head`."""
 
-    receipt: Receipt | None
-    verdict: Verdict
-    records: tuple[Record, ...] = ()
-    follow_ups: tuple[Message, ...] = ()
     final: FinalState | None = None
-    head: Head | None = None
     reply_to: str = ""
     confirm: bool = False
     """Whether the node must report the commit with a `Confirmed` event."""

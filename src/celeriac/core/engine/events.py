@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from math import inf
-from typing import Union
+from typing import Protocol, Union
 
 from msgspec import Struct
 
@@ -63,6 +64,29 @@ class JobFinished(Struct, frozen=True, gc=False):
     follow_ups: tuple[Message, ...] = ()
     retiring: bool = False
     """Whether the child has reached its task or memory limit. It then returns its unstarted jobs and exits."""
+
+
+class RunReport(Protocol):
+    """What a child reports of every finished job."""
+
+    @property
+    def seq(self) -> int:
+        """The number of the job."""
+
+    @property
+    def runtime_s(self) -> float:
+        """How long it ran."""
+
+    @property
+    def records(self) -> tuple[Record, ...]:
+        """The records to commit with it."""
+
+
+class JobsSucceeded(Struct, frozen=True, gc=False):
+    """The same as a `JobFinished` for each of several successes, with `Ack`, no follow-ups and a child that stays."""
+
+    child: int
+    successes: Sequence[RunReport]
 
 
 class JobWaiting(Struct, frozen=True, gc=False):
@@ -216,6 +240,7 @@ Event = Union[
     ChildReady,
     JobStarted,
     JobFinished,
+    JobsSucceeded,
     JobWaiting,
     JobResumed,
     JobsReturned,

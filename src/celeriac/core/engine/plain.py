@@ -1,10 +1,20 @@
-"""The allow-list of plain jobs, which need no decision of their own and are therefore handled in bulk."""
+"""The allow-list of plain jobs, which need no decision of their own and are therefore handled in bulk.
+
+A plain job is an ordinary `InFlightJob`, so a crash, a revocation or a time limit finds it where it finds any other.
+Only its way to a success is shorter: see `on_delivered`, `on_succeeded` and the child's `JobSlot`.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
+from itertools import count, groupby, repeat
 from operator import attrgetter
 
-from celeriac.model.message import OWN_NAME_START, Delivery, Head
+from msgspec import Struct
+
+from celeriac.core.engine.events import Arrival
+from celeriac.core.engine.state import EngineState, InFlightJob
+from celeriac.model.message import OWN_NAME_START
 from celeriac.model.policy import TaskPolicy
 
 PLAIN_OPTIONS = frozenset(
@@ -29,6 +39,13 @@ PLAIN_OPTIONS = frozenset(
 
 _other_options = attrgetter(*(name for name in TaskPolicy.__struct_fields__ if name not in PLAIN_OPTIONS))
 _DEFAULTS = _other_options(TaskPolicy(""))
+_head_of = attrgetter("head")
+
+
+class DeliveryBatch(Struct, frozen=True, gc=False):
+    """The jobs of consecutive plain messages of a claim."""
+
+    jobs: list[InFlightJob]
 
 
 def is_plain_task(task: TaskPolicy) -> bool:
@@ -36,17 +53,47 @@ def is_plain_task(task: TaskPolicy) -> bool:
     return task.acks_late is not False and _other_options(task) == _DEFAULTS
 
 
-def is_plain_delivery(delivery: Delivery, head: Head) -> bool:
-    """Return whether a delivery is a first run, without links, an expiry, or a header or property of Celeriac's own."""
-    properties = delivery.message.properties
-    return not (
-        delivery.history
-        or (delivery.redelivered and delivery.history is None)
-        or delivery.crashes
-        or delivery.cancelled
-        or delivery.needs_start_record
-        or head.linked
-        or head.has_own_headers
-        or head.expires_at is not None
-        or (properties and properties.find(OWN_NAME_START) >= 0)
-    )
+def split_claim(
+    state: EngineState, arrivals: Sequence[Arrival], release_at: float
+) -> Iterator[DeliveryBatch | Arrival]:
+    """Yield the plain messages of a claim as batches, and each other message by itself, in the order of the claim."""
+    names = _names_if_plain(arrivals)
+    tasks = {name: task for name in set(names) if (task := state.tasks.get(name)) and is_plain_task(task)}
+    start = 0
+    for is_plain, group in groupby(names, key=tasks.__contains__):
+        part_names = list(group)
+        part = arrivals[start : start + len(part_names)]
+        start += len(part)
+        if not is_plain:
+            yield from part
+            continue
+        seqs = count(state.next_seq)
+        state.next_seq += len(part)
+        policies = map(tasks.__getitem__, part_names)
+        jobs = map(InFlightJob, seqs, part, map(_head_of, part), policies, repeat(release_at), repeat(is_plain))
+        yield DeliveryBatch(list(jobs))
+
+
+def _names_if_plain(arrivals: Sequence[Arrival]) -> list[str]:
+    """Return the task name of each message that is a first run and needs no decision, and "" for each other."""
+    names: list[str] = []
+    for arrival in arrivals:
+        delivery = arrival.delivery
+        head = arrival.head
+        properties = delivery.message.properties
+        if (
+            head is None
+            or head.linked
+            or head.has_own_headers
+            or head.expires_at is not None
+            or delivery.history
+            or (delivery.redelivered and delivery.history is None)
+            or delivery.crashes
+            or delivery.cancelled
+            or delivery.needs_start_record
+            or (properties and properties.find(OWN_NAME_START) >= 0)
+        ):
+            names.append("")
+        else:
+            names.append(head.task)
+    return names

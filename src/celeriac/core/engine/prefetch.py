@@ -5,12 +5,14 @@ If the broker is far away, a child also holds the jobs that it starts before the
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from itertools import islice
 from math import ceil, inf
 
 from celeriac.core.engine.dispatch import queued_jobs, recall
-from celeriac.core.engine.events import JobFinished, Now, PrefetchChanged
+from celeriac.core.engine.events import Now, PrefetchChanged, RunReport
 from celeriac.core.engine.state import EPSILON_S, ChildState, EngineState, InFlightJob, StepOutput
+from celeriac.model.message import Message
 
 NOMINAL_MULTIPLIER = 4
 """What user code sees of an adaptive prefetch: Celery's default, because programs calculate with the value."""
@@ -52,10 +54,10 @@ def on_prefetch(state: EngineState, event: PrefetchChanged, _now: Now, _out: Ste
     state.pinned = event.extra is not None or state.policy.prefetch_multiplier is not None
 
 
-def least_time_s(job: InFlightJob, event: JobFinished) -> float:
+def least_time_s(job: InFlightJob, event: RunReport, follow_ups: Sequence[Message] = ()) -> float:
     """Return the time of a finished job as far as it is known without the node's clock."""
     size = len(job.arrival.delivery.message.body) + sum(len(record.payload) for record in event.records)
-    return event.runtime_s + (size + sum(len(each.body) for each in event.follow_ups)) / _BYTES_PER_S
+    return event.runtime_s + (size + sum(len(each.body) for each in follow_ups)) / _BYTES_PER_S
 
 
 def update_prefetch(state: EngineState, now: Now) -> None:

@@ -13,6 +13,7 @@ from celeriac.core.engine.effects import FinalState, InterruptJob, OutcomeDroppe
 from celeriac.core.engine.events import (
     JobFinished,
     JobsReturned,
+    JobsSucceeded,
     JobStarted,
     LeaseLost,
     Now,
@@ -73,12 +74,48 @@ def on_finished(state: EngineState, event: JobFinished, now: Now, out: StepOutpu
     if job is not None and not job.confirming:  # a confirming job was never sent, so no child can have finished it
         _free_slot(state, child, job, event, now, out)
         _settle_finished(state, job, event, now, out)
+    _after_finished(state, child, now, out, is_retiring=event.retiring)
+
+
+def on_succeeded(state: EngineState, event: JobsSucceeded, now: Now, out: StepOutput) -> None:
+    """Acknowledge the plain jobs to which nothing has happened since they were sent, and finish others one by one."""
+    child = state.children.get(event.child)
+    if child is None:
+        return
+    in_flight = child.in_flight
+    items = out.items
+    is_timed = now.busy_s > state.policy.overrun_s
+    count = len(event.successes)
+    for success in event.successes:
+        job = in_flight.get(success.seq)
+        if job is None or not job.is_plain or job.started_at is not None or job.lost:
+            finished = JobFinished(child.id, success.seq, SUCCESS, ACK, success.runtime_s, success.records)
+            on_finished(state, finished, now, out)
+            count -= 1
+            continue
+        del in_flight[job.seq]
+        items.append(SettleItem(job.arrival.delivery.receipt, ACK, success.records, (), job.head))
+        if is_timed:
+            child.done_s += least_time_s(job, success)
+    if count:
+        _count_finished(state, child, count)
+        _after_finished(state, child, now, out, is_retiring=False)
+
+
+def _after_finished(state: EngineState, child: ChildState, now: Now, out: StepOutput, *, is_retiring: bool) -> None:
     if not child.in_flight and child.pool_state.spares:
         swap_with_spare(state, child, now)
-    if event.retiring and not child.retired:
+    if is_retiring and not child.retired:
         begin_retirement(state, child, now, out)
     if child.leaving and not child.retired:
         leave_if_empty(state, child, now, out)
+
+
+def _count_finished(state: EngineState, child: ChildState, count: int) -> None:
+    if not child.done:
+        state.progressed.append(child)
+    child.done += count
+    child.has_finished_job = True
 
 
 def _free_slot(
@@ -86,12 +123,9 @@ def _free_slot(
 ) -> None:
     """Remove a finished job from its child, and count it for the child's prefetch depth."""
     del child.in_flight[job.seq]
-    if not child.done:
-        state.progressed.append(child)
-    child.done += 1
+    _count_finished(state, child, 1)
     if now.busy_s > state.policy.overrun_s:
-        child.done_s += least_time_s(job, event)
-    child.has_finished_job = True
+        child.done_s += least_time_s(job, event, event.follow_ups)
     if job.started_at is not None:
         child.seen -= 1
         if job.waiting:

@@ -119,6 +119,11 @@ class InFlightJob(Struct, gc=False):
         return self.verdict is not None
 
     @property
+    def final_state(self) -> FinalState | None:
+        """The state that a failure path concludes with, or None for a job that runs its task."""
+        return None if self.verdict is None else self.final
+
+    @property
     def is_local_failure_path(self) -> bool:
         """Whether this job is a failure path that no other node can run, because its message is acknowledged."""
         return self.acked and self.verdict is not None

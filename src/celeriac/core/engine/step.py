@@ -27,6 +27,7 @@ from celeriac.core.engine.events import (
     JobFinished,
     JobResumed,
     JobsReturned,
+    JobsSucceeded,
     JobStarted,
     JobWaiting,
     LeaseLost,
@@ -56,6 +57,7 @@ from celeriac.core.engine.running import (
     on_refused,
     on_returned,
     on_started,
+    on_succeeded,
     on_terminated_to_keep,
 )
 from celeriac.core.engine.settle import BACK
@@ -73,6 +75,7 @@ _HANDLERS: dict[type[Event], Callable[[EngineState, Any, Now, StepOutput], None]
     ChildReady: on_child_up,
     JobStarted: on_started,
     JobFinished: on_finished,
+    JobsSucceeded: on_succeeded,
     JobWaiting: on_waits,
     JobResumed: on_resumes,
     JobsReturned: on_returned,

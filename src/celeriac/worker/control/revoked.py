@@ -68,16 +68,17 @@ class RevokedTasks:
         self._keeps_ids = keeps_ids
         self._ids = RecentSet[str](IDS_MAX)
         self.any = False
-        """Whether anything has ever been revoked."""
+        """Whether any revocation is remembered here."""
 
     def note(self, event: TasksCancelled | StampsRevoked, state: EngineState) -> TasksCancelled:
         """Record a revocation and return the engine event for the tasks that the node holds."""
-        self.any = True
         if isinstance(event, StampsRevoked):
+            self.any = True
             self._stamps.add(event.headers)
             # The engine knows only ids, not stamps.
             return cancelled_in(state, event)
         if self._keeps_ids:
+            self.any = True
             self._ids.update(event.ids)
         return event
 

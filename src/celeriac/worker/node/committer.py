@@ -112,6 +112,13 @@ def _is_full(error: Exception) -> bool:
     return isinstance(error, BrokerUnavailable) and error.is_queue_full
 
 
+def _are_bare_acks(settlements: Sequence[Settlement]) -> bool:
+    for one in settlements:
+        if one.records or one.follow_ups or type(one.verdict) is not Ack or one.receipt is None:
+            return False
+    return True
+
+
 class Committer:
     """The writer of settlements to the broker and the result backend.
 
@@ -239,6 +246,8 @@ class Committer:
 
     def _in_order(self, settlements: Sequence[Settlement], claim: Claim | None) -> SettleResult:
         """Commit in several steps, of which the acknowledgement is the last."""
+        if _are_bare_acks(settlements):
+            return self._broker.settle(settlements, claim)
         lost = self._lost(settlements)
         if lost:
             # Another worker owns these messages now, so none of their effects may be written.

@@ -12,7 +12,7 @@ import logging
 import selectors
 import time
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from math import inf
 
@@ -29,7 +29,7 @@ from celeriac.logs import tasks as log_tasks
 from celeriac.logs.errors import log_server_error
 from celeriac.model.errors import SchemaTooNew
 from celeriac.model.message import Ack, Bury, Delivery, Head, Receipt, Record, Settlement, Verdict, history_of
-from celeriac.model.states import STARTED
+from celeriac.model.states import STARTED, SUCCESS
 from celeriac.pools.spawner import Exited, Spawned
 from celeriac.runtime.throttle import LogThrottle
 from celeriac.system.processes import EXIT_UNAVAILABLE
@@ -106,7 +106,7 @@ class Node:
         self._consumer = services.consumer
         self._gathering = Gathering(tuple(context.state.pools.values()))
         self._gathered = 0
-        """The number of events that the last wait has brought."""
+        """The number of frames that the last wait has brought."""
         self._busy_s = 0.0
         """The seconds between the last two waits."""
         self._records: list[Record] = []
@@ -212,9 +212,8 @@ class Node:
         watching = [each for each in self._observers.all if each.watches_tasks]
         if watching != self._observers.watching:
             self._observers.set_watching(watching)
-        before = len(events)
+        self._gathered = 0
         self._gather(ready, events)
-        self._gathered = len(events) - before
         if self._state.wake_at is not None and self._state.wake_at <= now:
             events += self._poll_started(events)
             events.append(ev.Tick())
@@ -288,7 +287,7 @@ class Node:
         seen = self._pool.newly_started()
         if self._observers.watching:
             # A child clears its slot after it has sent the outcome, which the engine may not have seen yet.
-            finished = {event.seq for event in events if isinstance(event, ev.JobFinished)}
+            finished = {outcome.seq for outcome in _outcomes_in(events)}
             self._observers.started([(child, seq, at) for child, seq, at in seen if seq not in finished])
         return [ev.JobStarted(child, seq, at) for child, seq, at in seen]
 
@@ -337,27 +336,52 @@ class Node:
     def _from_child(self, child: int, frames: Sequence[FromChild], events: list[ev.Event]) -> None:
         known = self._state.children.get(child)
         in_flight = {} if known is None else known.in_flight
-        self._observers.tell(self._observers.reading, "on_frames", frames, in_flight)
+        self._gathered += len(frames)
+        successes: list[DoneFrame] = []
+        successes_by_task: dict[str, list[DoneFrame]] = defaultdict(list)
+        other_frames: list[FromChild] = []
         for frame in frames:
-            if isinstance(frame, DoneFrame):
-                events.append(self._finished(child, in_flight.get(frame.seq), frame))
-            elif isinstance(frame, ReturnedFrame):
-                self._observers.returned(frame.seqs)
-                if self._consumer.chords is not None:
-                    self._consumer.chords.try_count()  # before a returned job can be counted by another child
-                events.append(ev.JobsReturned(child, frame.seqs))
-            elif isinstance(frame, RecordFrame):
-                self._records.append(frame.record)
-            elif isinstance(frame, WaitingFrame):
-                events.append(ev.JobWaiting(child, frame.seq))
-            elif isinstance(frame, ResumedFrame):
-                events.append(ev.JobResumed(child, frame.seq))
-            elif isinstance(frame, OverMemoryFrame):
-                self._warn_of_memory(frame, in_flight.get(frame.seq))
-            else:
-                self._start_failures.is_settled = True
-                self._pool.on_ready(child)
-                events.append(ev.ChildReady(child, self._pool.slots(child)))
+            if type(frame) is DoneFrame and frame.state == SUCCESS and not (frame.follow_ups or frame.retiring):
+                job = in_flight.get(frame.seq)
+                if job is not None and job.is_plain and type(frame.verdict) is Ack:
+                    successes.append(frame)
+                    successes_by_task[job.task.name].append(frame)
+                    continue
+            if successes:
+                events.append(self._succeeded(child, in_flight, successes))
+                successes = []
+            other_frames.append(frame)
+            self._on_frame(child, in_flight, frame, events)
+        if successes:
+            events.append(self._succeeded(child, in_flight, successes))
+        for task, of_task in successes_by_task.items():
+            self._count_finished(task, len(of_task))
+            self._observers.tell(self._observers.reading, "on_successes", task, of_task, in_flight)
+        if other_frames:
+            self._observers.tell(self._observers.reading, "on_frames", other_frames, in_flight)
+
+    def _on_frame(
+        self, child: int, in_flight: Mapping[int, InFlightJob], frame: FromChild, events: list[ev.Event]
+    ) -> None:
+        if isinstance(frame, DoneFrame):
+            events.append(self._finished(child, in_flight.get(frame.seq), frame))
+        elif isinstance(frame, ReturnedFrame):
+            self._observers.returned(frame.seqs)
+            if self._consumer.chords is not None:
+                self._consumer.chords.try_count()  # before a returned job can be counted by another child
+            events.append(ev.JobsReturned(child, frame.seqs))
+        elif isinstance(frame, RecordFrame):
+            self._records.append(frame.record)
+        elif isinstance(frame, WaitingFrame):
+            events.append(ev.JobWaiting(child, frame.seq))
+        elif isinstance(frame, ResumedFrame):
+            events.append(ev.JobResumed(child, frame.seq))
+        elif isinstance(frame, OverMemoryFrame):
+            self._warn_of_memory(frame, in_flight.get(frame.seq))
+        else:
+            self._start_failures.is_settled = True
+            self._pool.on_ready(child)
+            events.append(ev.ChildReady(child, self._pool.slots(child)))
 
     def _warn_of_memory(self, frame: OverMemoryFrame, job: InFlightJob | None) -> None:
         """Log that a child is over its memory limit, at most once a minute for each task."""
@@ -367,12 +391,22 @@ class Node:
         if throttle.allow(now):
             warn_of_memory(self._config, frame, head, throttle.pop_suppressed(now))
 
+    def _count_finished(self, task: str, count: int) -> None:
+        if task in self._context.totals:
+            self._context.totals[task] += count
+
+    def _succeeded(self, child: int, in_flight: Mapping[int, InFlightJob], frames: list[DoneFrame]) -> ev.JobsSucceeded:
+        """Note the successes of plain jobs, and return the engine's event."""
+        self._services.refusals.uncommitted.extend([in_flight[frame.seq] for frame in frames if frame.records])
+        if self._observers.watching:
+            self._observers.succeeded(child, frames, in_flight)
+        return ev.JobsSucceeded(child, frames)
+
     def _finished(self, child: int, job: InFlightJob | None, frame: DoneFrame) -> ev.JobFinished:
         """Note the end of a job, unless the engine has given it up, and return the engine's event."""
         if job is not None:
             self._services.refusals.uncommitted.append(job)
-            if job.head.task in self._context.totals:
-                self._context.totals[job.head.task] += 1
+            self._count_finished(job.head.task, 1)
             if frame.header_result is not None and self._consumer.chords is not None:
                 self._consumer.chords.add(job.receipt, frame.header_result)
             if self._observers.watching:
@@ -415,29 +449,31 @@ class Node:
                 events.append(self._announce_stop(item.name, self._stops.on_signal(item)))
 
     def _arrived(self, deliveries: Sequence[Delivery], refill_s: float) -> ev.Delivered:
-        arrivals: list[ev.Arrival] = []
         held = self._held
-        accept = self._config.results.accept
-        observers = self._observers
+        is_screened = self._config.hidden or self._revoked.any
+        arrivals: list[ev.Arrival] = []
         for delivery in deliveries:
             held[delivery.receipt] = delivery
-            try:
-                head = delivery.head or decode_head(delivery.message, accept)
-                if self._config.hidden and (hidden := hidden_in_worker(self._config, self._context.tasks, head.task)):
-                    head = hidden.in_fields(head)  # its sender may not have hidden them
-            except Exception as exc:  # noqa: BLE001 - no malformed message may end the node
-                log_tasks.message_unreadable(delivery.message.id, delivery.message.task, exc)
-                arrival = ev.Arrival(delivery, None, str(exc))
+            if delivery.head is None or is_screened:
+                arrivals.append(self._arrival_of(delivery))
             else:
-                if self._revoked.any and self._revoked.covers(delivery.message):
-                    delivery = replace(delivery, cancelled=True)  # noqa: PLW2901 - the engine need not know why
-                arrival = ev.Arrival(delivery, head, None)
-            arrivals.append(arrival)
-            if observers.watching:
-                observers.received(delivery, arrival.head)
-        if observers.watching:
-            observers.tell(observers.watching, "before_dispatch")
+                arrivals.append(ev.Arrival(delivery, delivery.head))
+        if self._observers.watching:
+            self._observers.received(arrivals)
         return ev.Delivered(tuple(arrivals), refill_s)
+
+    def _arrival_of(self, delivery: Delivery) -> ev.Arrival:
+        """Decode the head of a delivery, hide its arguments, and apply the revocations that only this node knows."""
+        try:
+            head = delivery.head or decode_head(delivery.message, self._config.results.accept)
+            if self._config.hidden and (hidden := hidden_in_worker(self._config, self._context.tasks, head.task)):
+                head = hidden.in_fields(head)  # its sender may not have hidden them
+        except Exception as exc:  # noqa: BLE001 - no malformed message may end the node
+            log_tasks.message_unreadable(delivery.message.id, delivery.message.task, exc)
+            return ev.Arrival(delivery, None, str(exc))
+        if self._revoked.any and self._revoked.covers(delivery.message):
+            delivery = replace(delivery, cancelled=True)  # the engine need not know why
+        return ev.Arrival(delivery, head)
 
     # Effects.
 
@@ -455,32 +491,41 @@ class Node:
     def _run_jobs(self, effect: fx.RunJobs) -> None:
         """Send jobs to a child."""
         needs_summary = self._observers.needs_summary
-        counts_chords = self._consumer.chords is not None
         frames: list[JobFrame] = []
         for job in effect.jobs:
             delivery = job.arrival.delivery
-            head = job.arrival.head
-            key, attempt = delivery.receipt
-            is_first_run = not (delivery.redelivered or delivery.history)
-            # A repeated run may be the one that has completed its chord, which only a child can find out.
-            deferrable_group = head.group if counts_chords and is_first_run and head and head.linked else None
-            frame = JobFrame(
-                seq=job.seq,
-                key=key if isinstance(key, int) else 0,
-                message=delivery.message,
-                attempt=attempt,
-                history=0 if is_first_run else history_of(delivery),
-                is_plain=job.is_plain,
-                ignore_result=head.ignore_result if head else None,
-                final_state=None if job.final_state is None else astuple(job.final_state),
-                wants_summary=needs_summary,
-                group=deferrable_group,
-                is_cancelled=delivery.cancelled,
-            )
+            receipt = delivery.receipt
+            key = receipt.key if type(receipt.key) is int else 0
+            if job.is_plain:
+                # In the order of the fields, because keywords would double the cost of this loop.
+                ignores = job.head.ignore_result
+                frame = JobFrame(job.seq, key, delivery.message, receipt.attempt, 0, True, ignores, None, needs_summary)
+            else:
+                frame = self._frame_of(effect.child, job, key)
             frames.append(frame)
-            if TICK_BYTES in delivery.message.headers:
-                self._services.overlaps.add(effect.child, frame)
         self._pool.submit(effect.child, frames)
+
+    def _frame_of(self, child: int, job: fx.Job, key: int) -> JobFrame:
+        """Return the frame of a job that is not plain. If it is a periodic task's, start to renew its key."""
+        delivery = job.arrival.delivery
+        head = job.head
+        is_first_run = not (delivery.redelivered or delivery.history)
+        # A repeated run may be the one that has completed its chord, which only a child can find out.
+        may_defer_count = self._consumer.chords is not None and is_first_run
+        frame = JobFrame(
+            seq=job.seq,
+            key=key,
+            message=delivery.message,
+            attempt=delivery.receipt.attempt,
+            history=0 if is_first_run else history_of(delivery),
+            final_state=None if job.final_state is None else astuple(job.final_state),
+            wants_summary=self._observers.needs_summary,
+            group=head.group if may_defer_count and head.linked else None,
+            is_cancelled=delivery.cancelled,
+        )
+        if delivery.message.headers.find(TICK_BYTES) >= 0:
+            self._services.overlaps.add(child, frame)
+        return frame
 
     def _apply_rare(self, effect: fx.Effect) -> None:
         if isinstance(effect, fx.RecallJobs):
@@ -514,23 +559,28 @@ class Node:
     def _settle(self, effect: fx.Settle) -> None:
         settlements: list[Settlement] = []
         confirm: list[Receipt] = []
-        observers = self._observers
+        held = self._held
+        if self._observers.watching:
+            self._observers.settled(effect.items)
         for item in effect.items:
-            receipt = item.receipt
-            records = item.records
-            if item.final is not None and item.head is not None:
-                record = final_record(item.final, item.head, item.reply_to, self._config.results, self._clock.wall())
-                records = (*records, record)
-            delivery = None if receipt is None else self._held.pop(receipt, None)
-            if observers.watching:
-                observers.settled(item, delivery)
-            if item.confirm and receipt is not None:
-                confirm.append(receipt)
-            verdict = item.verdict
-            if type(verdict) is Bury and verdict.failed and self._context.broker.failures is None:
-                verdict = self._instead_of_keeping(verdict, item.head)
-            settlements.append(Settlement(receipt, verdict, records, item.follow_ups, item.head))
+            if item.receipt is not None:
+                held.pop(item.receipt, None)
+                if item.confirm:
+                    confirm.append(item.receipt)
+            is_complete = item.ended is None and type(item.verdict) is not Bury
+            settlements.append(item if is_complete else self._completed(item))
         self._consumer.settle(settlements, confirm)
+
+    def _completed(self, item: fx.SettleItem) -> Settlement:
+        """Add the record of a final state that the engine has decided, and fit the verdict to the broker."""
+        records = item.records
+        if item.final is not None and item.head is not None:
+            record = final_record(item.final, item.head, item.reply_to, self._config.results, self._clock.wall())
+            records = (*records, record)
+        verdict = item.verdict
+        if type(verdict) is Bury and verdict.failed and self._context.broker.failures is None:
+            verdict = self._instead_of_keeping(verdict, item.head)
+        return Settlement(item.receipt, verdict, records, item.follow_ups, item.head)
 
     def _instead_of_keeping(self, failure: Bury, head: Head | None) -> Verdict:
         """Return the verdict for a failed task on a broker that keeps no failures."""
@@ -550,7 +600,7 @@ class Node:
 
         STARTED is left out if `events` already has the record that replaces it.
         """
-        ended = {record.id for event in events if type(event) is ev.JobFinished for record in event.records}
+        ended = {record.id for outcome in _outcomes_in(events) for record in outcome.records}
         records = [record for record in self._records if record.id not in ended or record.state != STARTED]
         self._records = []
         if self._context.backend is None or not records:
@@ -559,3 +609,11 @@ class Node:
             self._context.backend.write(records)
         except UNAVAILABLE_ERRORS as exc:
             log_server_error("started_not_written", f"could not store the STARTED state of tasks: {exc}")
+
+
+def _outcomes_in(events: Sequence[ev.Event]) -> Iterator[ev.RunReport]:
+    for event in events:
+        if isinstance(event, ev.JobFinished):
+            yield event
+        elif isinstance(event, ev.JobsSucceeded):
+            yield from event.successes

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Collection, Mapping, Sequence
 
 from celeriac.core.engine.effects import FinalState, InterruptJob, SettleItem
-from celeriac.core.engine.events import StopRequested
+from celeriac.core.engine.events import Arrival, StopRequested
 from celeriac.core.engine.state import InFlightJob
 from celeriac.model.durable import COPY_BYTES
 from celeriac.model.message import Delivery, Head, Release
@@ -39,7 +39,7 @@ class NodeObserver:
     needs_summary = True
     """Whether children must fill in `DoneFrame.summary`, which costs a ``repr`` of each result."""
     reads_frames = False
-    """Whether `on_frames` and `on_killed` are called, which costs far less for each task than `watches_tasks`."""
+    """Whether `on_frames`, `on_successes` and `on_killed` are called, which costs far less than `watches_tasks`."""
 
     # The life of the node.
 
@@ -80,6 +80,9 @@ class NodeObserver:
 
     def on_frames(self, frames: Sequence[FromChild], in_flight: Mapping[int, InFlightJob]) -> None:
         """A child has sent these frames, among them its outcomes. `in_flight` has its jobs by number."""
+
+    def on_successes(self, task: str, frames: Sequence[DoneFrame], in_flight: Mapping[int, InFlightJob]) -> None:
+        """Plain jobs of one task have succeeded. Their frames are left out of `on_frames`."""
 
     def on_ended(self, head: Head, delivery: Delivery | None, final: FinalState) -> None:
         """The node has decided a task's final state, as for a revoked task or one whose process died.
@@ -133,17 +136,37 @@ class Observers:
         for observer in observers:
             try:
                 getattr(observer, method)(*arguments)
-            except Exception:
-                if self._error_logs.allow(self._context.clock.monotonic()):
-                    log.exception("%s.%s failed", type(observer).__name__, method, extra={"action": "observer_failed"})
+            except Exception as error:  # noqa: BLE001 - it is logged
+                self._log_error(observer, method, error)
 
-    def received(self, delivery: Delivery, head: Head | None) -> None:
-        """Report a delivery."""
-        if head is not None and head.id in self._set_aside:
-            self._set_aside.remove(head.id)
-            return
-        if COPY_BYTES not in delivery.message.properties:  # the timer of a durable task may arrive after its end
-            self.tell(self.watching, "on_received", delivery, head)
+    def _tell_each(self, method: str, rows: Sequence[tuple[object, ...]]) -> None:
+        """Call a method of the watching observers with each row of arguments."""
+        for observer in self.watching:
+            call = getattr(observer, method)
+            for row in rows:
+                try:
+                    call(*row)
+                except Exception as error:  # noqa: BLE001 - it is logged
+                    self._log_error(observer, method, error)
+
+    def _log_error(self, observer: NodeObserver, method: str, error: Exception) -> None:
+        if self._error_logs.allow(self._context.clock.monotonic()):
+            log.error(
+                "%s.%s failed", type(observer).__name__, method, exc_info=error, extra={"action": "observer_failed"}
+            )
+
+    def received(self, arrivals: Sequence[Arrival]) -> None:
+        """Report the deliveries of a claim."""
+        rows: list[tuple[Delivery, Head | None]] = []
+        for arrival in arrivals:
+            head = arrival.head
+            properties = arrival.delivery.message.properties
+            if head is not None and head.id in self._set_aside:
+                self._set_aside.remove(head.id)
+            elif not (properties and COPY_BYTES in properties):  # the timer of a durable task may arrive after its end
+                rows.append((arrival.delivery, head))
+        self._tell_each("on_received", rows)
+        self.tell(self.watching, "before_dispatch")
 
     def started(self, seen: Sequence[tuple[int, int, float]]) -> None:
         """Report jobs that were seen running, given as (child, job number, monotonic time)."""
@@ -179,19 +202,41 @@ class Observers:
         is_interrupted = job.interrupted and job.final is not None and done.state in (FAILURE, RETRY)
         self.tell(self.watching, "on_interrupted" if is_interrupted else "on_finished", job, done)
 
+    def succeeded(self, child: int, frames: Sequence[DoneFrame], in_flight: Mapping[int, InFlightJob]) -> None:
+        """Do what `finished` does, for successes of plain jobs."""
+        pid = self._context.pool.pid_of(child)
+        now = self._context.clock.monotonic()
+        runs = [(job, done) for done in frames if not (job := in_flight[done.seq]).lost]
+        for observer in self.watching:
+            for job, done in runs:
+                try:
+                    if job.seq not in self._started:
+                        observer.on_started(job, pid, now - done.runtime_s)
+                except Exception as error:  # noqa: BLE001 - it is logged
+                    self._log_error(observer, "on_started", error)
+                try:
+                    observer.on_finished(job, done)
+                except Exception as error:  # noqa: BLE001 - it is logged
+                    self._log_error(observer, "on_finished", error)
+        if self._started:
+            self._started.difference_update([done.seq for done in frames])
+
     def returned(self, seqs: Collection[int]) -> None:
         """Forget jobs that a child has given back."""
         self._started.difference_update(seqs)
 
-    def settled(self, item: SettleItem, delivery: Delivery | None) -> None:
-        """Report a settlement that is about to be committed."""
-        if delivery is not None and (item.is_move or (type(item.verdict) is Release and not item.verdict.crashed)):
-            if len(self._set_aside) >= _SET_ASIDE_MAX:
-                self._set_aside.clear()
-            self._set_aside.add(delivery.message.id)
-        if item.ended is not None and item.head is not None:
-            self.tell(self.watching, "on_ended", item.head, delivery, item.ended)
-        self.tell(self.watching, "on_settled", item, delivery)
+    def settled(self, items: Sequence[SettleItem]) -> None:
+        """Report settlements that are about to be committed, while the node still holds their deliveries."""
+        held = self._context.held
+        rows = [(item, None if item.receipt is None else held.get(item.receipt)) for item in items]
+        for item, delivery in rows:
+            if delivery is not None and (item.is_move or (type(item.verdict) is Release and not item.verdict.crashed)):
+                if len(self._set_aside) >= _SET_ASIDE_MAX:
+                    self._set_aside.clear()
+                self._set_aside.add(delivery.message.id)
+            if item.ended is not None and item.head is not None:
+                self.tell(self.watching, "on_ended", item.head, delivery, item.ended)
+        self._tell_each("on_settled", rows)
 
     def child_lost(self, gone: ChildExit) -> None:
         """Report a child that has exited, and the jobs that it was running."""

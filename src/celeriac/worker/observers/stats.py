@@ -109,7 +109,7 @@ class StatsRecorder(NodeObserver):
             self._thread.join(_STOP_S)
 
     def on_frames(self, frames: Sequence[FromChild], in_flight: Mapping[int, InFlightJob]) -> None:
-        """Collect the runs that have ended. Every task passes here."""
+        """Collect the runs that have ended."""
         now = time.time()
         with self._lock:
             collected = self._collected
@@ -128,6 +128,23 @@ class StatsRecorder(NodeObserver):
                 count = len(runs.run_times_s)
                 if count <= _EXACT_WAITS_MAX or not count % _WAIT_SAMPLE_RUNS:
                     runs.add_wait(job, now - frame.runtime_s)
+
+    def on_successes(self, task: str, frames: Sequence[DoneFrame], in_flight: Mapping[int, InFlightJob]) -> None:
+        """Collect successes at once, with the same sample of waits as `on_frames`."""
+        now = time.time()
+        with self._lock:
+            runs = self._collected[task][None]
+            exact_count = max(0, _EXACT_WAITS_MAX - len(runs.run_times_s))
+            for frame in frames[:exact_count]:
+                runs.add_wait(in_flight[frame.seq], now - frame.runtime_s)
+            runs_since_sample = (len(runs.run_times_s) + exact_count) % _WAIT_SAMPLE_RUNS
+            first_sampled = exact_count + _WAIT_SAMPLE_RUNS - runs_since_sample - 1
+            runs.run_times_s += [frame.runtime_s for frame in frames]
+            for frame in frames[first_sampled::_WAIT_SAMPLE_RUNS]:
+                runs.add_wait(in_flight[frame.seq], now - frame.runtime_s)
+            for frame in frames:
+                if frame.usage is not None:
+                    runs.add_usage(frame.usage)
 
     def on_killed(self, job: InFlightJob, pid: int, at: float | None, log: bytes) -> None:
         """Collect a run that has ended with its process, which leaves no usage and no value."""

@@ -1,0 +1,27 @@
+"""The engine's events in the form in which a node passes them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import groupby
+
+from celeriac.core.engine.events import Event, JobFinished, JobsSucceeded
+from celeriac.model.message import Ack
+from celeriac.model.states import SUCCESS
+
+
+def in_batches(events: Sequence[Event]) -> list[Event]:
+    """Join the consecutive successes of each child."""
+    joined: list[Event] = []
+    for child, group in groupby(events, _child_if_success):
+        if child is None:
+            joined += group
+        else:
+            joined.append(JobsSucceeded(child, [event for event in group if isinstance(event, JobFinished)]))
+    return joined
+
+
+def _child_if_success(event: Event) -> int | None:
+    if not isinstance(event, JobFinished) or event.follow_ups or event.retiring:
+        return None
+    return event.child if event.state == SUCCESS and event.verdict == Ack() else None
