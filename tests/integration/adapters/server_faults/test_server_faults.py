@@ -278,6 +278,14 @@ class Refusals(Fleet):
         self.refuse_large_results()
         self.assert_fails(self.task("large") | self.task("mark", "never"), "cannot be stored", "large")
 
+        calls = [self.task("large") if number == 50 else self.task("mark", "neighbour") for number in range(100)]
+        with self.app.batch():
+            results = [call.delay() for call in calls]
+        assert "cannot be stored" in str(results.pop(50).get(WAIT_S, propagate=False))
+        assert [result.get(WAIT_S) for result in results] == ["neighbour"] * 99
+        with never_rerun():
+            assert (self.runs("neighbour"), self.runs("large")) == (99, 2)
+
 
 class TestOnRedis(faults.OnRedis, Outages, FullServer, Refusals):
     drains = True
