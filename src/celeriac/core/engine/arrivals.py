@@ -66,12 +66,16 @@ def on_delivered(state: EngineState, event: Delivered, now: Now, out: StepOutput
     if limited:
         admit(state, limited, now, out)
     if state.mixed:
-        for pool in state.pools.values():
-            _learn_once_mixed(state, pool, first_seq)
-        if state.lane_search is not None or (event.arrivals and event.arrivals[-1].delivery.message.lane):
-            learn_lanes(state, event.arrivals)
+        _learn_for_several_pools(state, event, first_seq)
     elif once_count or state.default_pool.once_share:
         _learn_once(state, state.default_pool, once_count, len(event.arrivals), first_seq)
+
+
+def _learn_for_several_pools(state: EngineState, event: Delivered, first_seq: int) -> None:
+    for pool in state.pools.values():
+        _learn_once_mixed(state, pool, first_seq)
+    if state.lane_search is not None or (event.arrivals and event.arrivals[-1].delivery.message.lane):
+        learn_lanes(state, event.arrivals)
 
 
 def _queue_batch(state: EngineState, batch: DeliveryBatch) -> None:
