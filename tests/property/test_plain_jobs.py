@@ -13,7 +13,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from celeriac.core.engine.plain import is_plain_delivery
+from celeriac.core.engine.events import Arrival
+from celeriac.core.engine.plain import _names_if_plain
 from celeriac.logs import tasks as log_tasks
 from celeriac.model.call import Call
 from celeriac.model.clock import ManualClock
@@ -93,7 +94,7 @@ def with_headers(headers, **call):
 
 def job_of(message):
     head = decode_head(message)
-    is_plain = is_plain_delivery(Delivery(message=message, receipt=Receipt(1, 1)), head)
+    is_plain = all(_names_if_plain([Arrival(Delivery(message=message, receipt=Receipt(1, 1)), head, None)]))
     return JobFrame(1, 1, message, 1, 0, is_plain, head.ignore_result)
 
 
