@@ -24,7 +24,7 @@ def run_without_lease(sandbox, sent):
     """Run a message as a worker does whose outcome the broker will drop."""
     app = sandbox.app
     env = make_env(app.worker_config(), app.tasks, lambda: False, sandbox.clock)
-    return JobSlot(app.tasks, env).perform(JobFrame(1, 0, sent.message, 1, 0, None))
+    return JobSlot(app.tasks, env).perform(JobFrame(1, 0, sent.message, 1, 0))
 
 
 def make_order(app, did):

@@ -165,7 +165,7 @@ class Hosting:
             name = body
         call = Call(id=f"id-{seq}", task=name, queue="celery", args=(seq, *args), kwargs={}, time_limit_s=LIMIT_S)
         message = encode_call(call)
-        return JobFrame(seq, seq, message, 1, 0, final_state)
+        return JobFrame(seq, seq, message, 1, 0, is_plain=True, final_state=final_state)
 
     def _give(self, frames: list[JobFrame]) -> list[int]:
         assert self.pool.submit(CHILD, frames)
