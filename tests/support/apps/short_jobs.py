@@ -12,6 +12,7 @@ from pathlib import Path
 from celeriac import Celeriac
 
 app = Celeriac("short_jobs")
+app.conf.worker_task_history = False  # it needs a summary of each run, which is sent at once
 
 
 @app.task(ignore_result=True)
