@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from msgspec.structs import replace
 
 from celeriac.app.review import review_app
+from celeriac.app.worker_options import check_single_process_tasks
 from celeriac.client.key_secret import copy_secret_to_new_keys
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.node_names import full_node_name
@@ -125,7 +126,8 @@ class AppWorker(WorkController):
 
         self.on_start()
         if threading.current_thread() is threading.main_thread():
-            beat = None if self.beat is None else self.beat.running(self.config.log_options("Beat"))
+            logs = self.config.log_options("Beat")
+            beat = None if self.beat is None else self.beat.running(logs, on_thread=self.config.policy.single_process)
             self.main_pid = os.getpid()
             self.exitcode = (
                 0 if self._stop_signal else run_worker(self, partial(self._after_logging_setup, banner), beat)
@@ -156,6 +158,8 @@ class AppWorker(WorkController):
         queues = self.app.queue_selection.apply(self.config.queues)
         if not queues:
             raise ImproperlyConfigured("app.queue_selection leaves the worker no queue to consume from")
+        if self.config.policy.single_process:
+            check_single_process_tasks(self.app.router(), self.app.tasks.values(), queues)
         self.config = replace(self.config, queues=queues)
         if banner is not None:
             self.config = replace(self.config, banner=banner(self.config))

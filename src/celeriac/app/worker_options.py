@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 import sys
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Any
 
 from celeriac.adapters.registry import DISABLED, may_keep_failures
@@ -13,10 +14,10 @@ from celeriac.control.messages import CONTROL_NAME
 from celeriac.control.warning_channels import warning_channels
 from celeriac.core.route import Router
 from celeriac.model.entities import DIRECT
-from celeriac.model.errors import EncodeError, ImproperlyConfigured
+from celeriac.model.errors import CeleriacError, EncodeError, ImproperlyConfigured
 from celeriac.model.node_names import full_node_name
 from celeriac.model.policy import EnginePolicy
-from celeriac.model.run import ResultPolicy
+from celeriac.model.run import ResultPolicy, Runnable
 from celeriac.model.tolerance import warn_no_effect
 from celeriac.runtime.mail import failure_mail_options
 from celeriac.settings import Settings
@@ -25,6 +26,7 @@ from celeriac.settings.logs import log_options
 from celeriac.settings.pools import PoolSelection, import_subclass
 from celeriac.settings.serializers import accepted_content, app_serializer, hidden_by_settings, result_serializer_name
 from celeriac.settings.validate import checked_value
+from celeriac.system.processes import CAN_FORK
 from celeriac.wire.serialization.compression import get_compression
 from celeriac.worker.autoscale import Autoscaler
 from celeriac.worker.config import EventOptions, HistoryOptions, ProbeOptions, WorkerConfig
@@ -32,6 +34,7 @@ from celeriac.worker.config import EventOptions, HistoryOptions, ProbeOptions, W
 _SHOWN_MAX = 80
 """The most characters of an invalid value that an error message shows."""
 _RETRY_PAUSE_MAX_S = 30
+_NOT_IN_ONE_PROCESS = "--single-process does not work with {}; {}, or leave out --single-process"
 _DEFAULT_AUTOSCALER = "celery.worker.autoscale:Autoscaler"
 
 
@@ -44,6 +47,7 @@ def worker_config(
     exclude_queues: Iterable[str] | str | None = None,
     concurrency: int | str | None = None,
     pool: str | None = None,
+    single_process: bool = False,
     async_slots: int | None = None,
     autoscale: str | tuple[int, int] | None = None,
     prefetch_multiplier: int | None = None,
@@ -67,6 +71,8 @@ def worker_config(
         ImproperlyConfigured: An option is invalid.
         TypeError: An option is unknown.
     """
+    if single_process:
+        pool = pool or conf.without_defaults().get("worker_pool", "solo")
     chosen = PoolSelection(conf, pool, concurrency, async_slots, autoscale)
     policy = EnginePolicy(
         pools=chosen.pools,
@@ -77,6 +83,7 @@ def worker_config(
         unfit_wait_s=_unfit_wait_s(conf),
         records_describe_call=bool(conf["result_extended"]),
         crash_limit=conf["task_crash_limit"],
+        single_process=single_process,
     )
     name = _hostname(full_node_name(hostname, socket.gethostname()))
     fields: dict[str, Any] = {
@@ -107,7 +114,47 @@ def worker_config(
     if unknown:
         raise TypeError(f"worker_config() has no option {min(unknown)!r}")
     conf.warn_once(find_ineffective_options(conf))  # before the worker forks, or else each process would warn
-    return WorkerConfig(**{**fields, **others})
+    config = WorkerConfig(**{**fields, **others})
+    if single_process:
+        _check_single_process(config, concurrency or conf["worker_concurrency"], async_slots)
+    return config
+
+
+def _check_single_process(config: WorkerConfig, concurrency: int | str | None, async_slots: int | None) -> None:
+    """Raise ImproperlyConfigured for an option or a setting that needs further processes or slots."""
+    conflicts = (
+        (not CAN_FORK, "Windows", "use another system"),
+        (not config.is_solo, "another pool (-P, worker_pool)", "pass -P solo"),
+        (isinstance(concurrency, int) and concurrency > 1, "several slots (-c, worker_concurrency)", "pass -c 1"),
+        (async_slots, "--async-slots", "remove that option"),
+        (config.tasks_per_child_max, "worker_max_tasks_per_child", "pass --max-tasks-per-child 0"),
+        (config.memory_per_child_max_kib, "worker_max_memory_per_child", "pass --max-memory-per-child 0"),
+        (config.start == "exec", "spawning (worker_start, worker_pool_start_method)", "pass --pool-start-method fork"),
+    )
+    for is_present, subject, fix in conflicts:
+        if is_present:
+            raise ImproperlyConfigured(_NOT_IN_ONE_PROCESS.format(subject, fix))
+
+
+def check_single_process_tasks(router: Router, tasks: Iterable[Runnable], queues: Iterable[str]) -> None:
+    """Raise ImproperlyConfigured if a task that is routed to one of `queues` asks for a process of another pool."""
+    for task in tasks:
+        policy = task.policy
+        if policy.pool not in {None, "asyncio"} and set(queues_of(router, [task])).intersection(queues):
+            option = "the batches" if policy.batch else f"pool={policy.pool!r}"
+            fix = "route that task to a queue of another worker"
+            raise ImproperlyConfigured(_NOT_IN_ONE_PROCESS.format(f"{option} of the task {task.name}", fix))
+
+
+def queues_of(router: Router, tasks: Iterable[Runnable]) -> list[str]:
+    """Return the queues that the tasks' options and the routing tables name. Router functions need a call to decide."""
+    queues: set[str] = set()
+    for task in tasks:  # not from `Task.resolved`, which would load the result store's driver into the main process
+        own = {key: value for key in ("queue", "exchange", "routing_key") if (value := getattr(task, key, None))}
+        with suppress(CeleriacError, NotImplementedError, TypeError, ValueError):  # a call reports a wrong route
+            if own or router.is_static:
+                queues.add(router.queue_of(own or router.route(task.name)))
+    return sorted(queues)
 
 
 def _unfit_wait_s(conf: Settings) -> float:

@@ -153,9 +153,9 @@ class EmbeddedBeat:
         self._stopping = threading.Event()
 
     @contextmanager
-    def running(self, logs: LogOptions) -> Iterator[None]:
+    def running(self, logs: LogOptions, *, on_thread: bool = False) -> Iterator[None]:
         """Run the scheduler during the block. Enter it in the worker's main process, before that has connections."""
-        if CAN_FORK and self.service.app.make_broker().facts.shared:
+        if CAN_FORK and not on_thread and self.service.app.make_broker().facts.shared:
             worker_pid = os.getpid()
             pid = fork()
             if pid == 0:

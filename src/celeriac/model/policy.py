@@ -250,6 +250,8 @@ class EnginePolicy(Struct, frozen=True, gc=False):
     """Whether a result has its task's name and arguments, which only a child can decode, even if the task never ran."""
     crash_limit: int = 3
     """The number of crashes after which a message becomes a dead letter."""
+    single_process: bool = False
+    """Whether the node is in the process of a solo pool, so that a task's crash ends it too."""
     crash_delays_s: tuple[float, ...] = (0.0, 1.0)
     """The delay before the retry after the first crash, the second, and so on. The last value repeats."""
     reserve_s: float = 0.1

@@ -89,7 +89,8 @@ class PreforkHost:
         self._count = 0
         self._meter: ProcessMeter | None = None
         self._waits = BlockedJobs(lambda seq: self._send(WaitingFrame(seq)), lambda seq: self._send(ResumedFrame(seq)))
-        self._poll = poller_of(self._data)
+        self.wait_for_jobs = poller_of(self._data)
+        """Called with a timeout in milliseconds when no job is queued."""
 
     def serve(self, *, soft_signal: bool = True, measures: bool = False) -> None:
         """Run jobs until the node requests an exit or closes the socket, or a child limit is reached.
@@ -133,7 +134,7 @@ class PreforkHost:
                 # No job is queued, so mark the slot as idle.
                 is_idle = True
                 self._slot_table.clear(self._record)
-            self._poll(_WAIT_MS)
+            self.wait_for_jobs(_WAIT_MS)
 
     def _receive(self) -> bool:
         """Queue the jobs that the node has sent. Return False if it has disconnected. Requires the lock."""

@@ -95,14 +95,16 @@ class _Thread:
             self.send_interrupt(error)
 
 
-class _ThreadSpawner:
+class ThreadSpawner:
     """A spawner that starts threads instead of processes."""
 
-    def __init__(self, config: WorkerConfig, tasks: Mapping[str, Runnable], slot_table: SlotTable, hub: Hub) -> None:
+    slot_table: SlotTable
+    """To be set before the first `spawn`."""
+
+    def __init__(self, config: WorkerConfig, tasks: Mapping[str, Runnable], hub: Hub) -> None:
         self._hub = hub
         self._config = config
         self._tasks = tasks
-        self._slot_table = slot_table
         self._mail = EventQueue()
         self._threads: dict[int, _Thread] = {}
 
@@ -158,8 +160,8 @@ class _ThreadSpawner:
     def _run_child(self, child: int, thread: _Thread, sockets: Sockets, record: int) -> None:
         status = "left"
         thread.guard = shield.mine = ThreadGuard()
-        env = make_env(self._config, self._tasks, self._slot_table.is_stopping)
-        start_inspector(env, sockets, SlotRef(self._slot_table, record), os.getpid(), owns_process=False)
+        env = make_env(self._config, self._tasks, self.slot_table.is_stopping)
+        start_inspector(env, sockets, SlotRef(self.slot_table, record), os.getpid(), owns_process=False)
         capture_logs()
         job_slot = JobSlot(self._tasks, env, thread.guard)
         thread.job_slot = job_slot
@@ -171,7 +173,7 @@ class _ThreadSpawner:
                 futures.wait([self._hub.submit(lambda: None)], _RECEIVERS_WAIT_S)
             return job_slot.perform(*job)
 
-        host = PreforkHost(sockets, SlotRef(self._slot_table, record), perform, job_slot.break_in, allowance)
+        host = PreforkHost(sockets, SlotRef(self.slot_table, record), perform, job_slot.break_in, allowance)
         env.on_started = host.keep
         job_slot.waiting = host.waiting
         try:
@@ -209,7 +211,8 @@ class EmbeddedWorker:
         worker.create_steps(config, tasks)
         records = records_needed([pool])
         slot_table = SlotTable(mmap.mmap(-1, records * RECORD_BYTES), records)
-        self._spawner = _ThreadSpawner(config, tasks, slot_table, worker.hub)
+        self._spawner = ThreadSpawner(config, tasks, worker.hub)
+        self._spawner.slot_table = slot_table
         host = NodeHost(
             make_pool=lambda _broker: HostedPool(self._spawner, slot_table, selectors.DefaultSelector(), [pool]),
             policies=LivePolicies(tasks),

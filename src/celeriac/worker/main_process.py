@@ -196,10 +196,7 @@ class _MainProcess:
 
     def _on_serving(self) -> None:
         if not self._is_ready:
-            self._hub.call(partial(self._worker.on_consumer_ready, self._worker.consumer))
-            self._hub.call(partial(worker_ready.send, self._worker.consumer))
-            if self._hub.exit_code is not None:
-                raise SystemExit(self._hub.exit_code)  # before it takes a task
+            send_ready(self._worker)
             self._is_ready = True
 
     def _finish(self, ended: WorkerEnded) -> int:
@@ -220,7 +217,7 @@ class _MainProcess:
             reap(ended.pid)  # returns at once if an earlier main process has forked it
         if ended.restart_environment is not None and self._rendezvous.launcher_pid:
             begin_restart()
-            _exit_with_handlers(0)  # a normal exit would wait for the app's threads
+            exit_with_handlers(0)  # a normal exit would wait for the app's threads
         elif ended.restart_environment is not None and not self._is_restart_cancelled:
             keep_rendezvous(None)
             for name, value in ended.restart_environment.items():
@@ -245,7 +242,7 @@ class _MainProcess:
         self._is_quitting = True
         if self._rendezvous.launcher_pid and self._is_stopping:
             self._send_shutdown()
-            _exit_with_handlers(0)
+            exit_with_handlers(0)
         elif self._rendezvous.launcher_pid:
             exit_now(_EXIT_REPLACE)
         elif not self._is_stopping and not can_restart():
@@ -278,7 +275,7 @@ class _MainProcess:
         elif isinstance(message, ServePool):
             self._to_main.put((message, descriptors))
         elif self._is_serving:
-            _exit_with_handlers(self._end(message))
+            exit_with_handlers(self._end(message))
         else:
             self._has_ended = True
             self._hub.remove(self._channel)
@@ -290,6 +287,15 @@ class _MainProcess:
             reap_orphans(())
 
 
-def _exit_with_handlers(code: int) -> NoReturn:
+def send_ready(worker: WorkController) -> None:
+    """Send `worker_ready` on this thread. If user code has asked to exit, raise SystemExit before a task is taken."""
+    worker.hub.call(partial(worker.on_consumer_ready, worker.consumer))
+    worker.hub.call(partial(worker_ready.send, worker.consumer))
+    if worker.hub.exit_code is not None:
+        raise SystemExit(worker.hub.exit_code)
+
+
+def exit_with_handlers(code: int) -> NoReturn:
+    """Run the exit handlers and end the process, without waiting for its threads."""
     atexit._run_exitfuncs()  # noqa: SLF001 - there is no public equivalent
     exit_now(code)

@@ -75,7 +75,13 @@ def run_worker(
     config = with_preloads(with_pools_of(config, policies), tasks)
     log_pool_warnings(config, policies)
     known_servers_fd = create_known_servers()
-    if _has_store_in_memory(worker, config):
+    if config.policy.single_process:
+        from celeriac.worker.single_process import SingleProcessWorker  # imported lazily: most workers fork
+
+        worker.create_steps(config, tasks)
+        with beside:
+            code = SingleProcessWorker(worker, tasks, signals, partial(_restart_if_asked, signals, reloader)).run()
+    elif _has_store_in_memory(worker, config):
         with beside:
             code = _run_embedded(worker, config, signals)
     elif not CAN_FORK:
@@ -94,11 +100,15 @@ def run_worker(
             return run_in_main(worker, tasks, signals, supervise, listening)
         with patch_suspended(config.green_pool), beside:
             code = Supervisor(worker, tasks, signals, starter=starter).run()
+    _restart_if_asked(signals, reloader)
+    return code
+
+
+def _restart_if_asked(signals: MainSignals, reloader: Reloader) -> None:
     if signals.restarts:
         for name, value in reloader.restart_environment().items():
             export_to_restart(name, value)
         restart_process(runs_exit_handlers=True)
-    return code
 
 
 def _check_psutil(config: WorkerConfig) -> None:

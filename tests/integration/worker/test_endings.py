@@ -56,7 +56,7 @@ class Difference:
         self.endings, self.pools, self.fields = endings, pools, fields
 
 
-POOLS = ("prefork", "threads", "asyncio", "mixed", "gevent", "eventlet", "solo")
+POOLS = ("prefork", "threads", "asyncio", "mixed", "gevent", "eventlet", "solo", "single")
 GREEN = ("gevent", "eventlet")
 SINGLE_PROCESS = ("threads", *GREEN, "solo")
 CELERY_POOLS = ("prefork", *SINGLE_PROCESS)
@@ -133,6 +133,7 @@ SAMPLE = {
     "gevent": ["reject", "terminate", "child killed"],
     "eventlet": ["retry", "soft limit"],
     "solo": ["raise", HARD, "terminate", COLD],
+    "single": ["soft limit", "terminate", RESISTED, COLD_EARLY],
 }
 """The endings that `make test` runs for each pool, with the pool's usual body and in each form by turns."""
 
@@ -157,7 +158,7 @@ class Cell(Struct, frozen=True):
         """The pool that runs the body. Some workers add an asyncio child for coroutines."""
         if self.body == "async" and self.pool in ("mixed", *GREEN):
             return "asyncio"
-        return "prefork" if self.pool == "mixed" else self.pool
+        return {"mixed": "prefork", "single": "solo"}.get(self.pool, self.pool)
 
     @property
     def has_neighbour(self) -> bool:
@@ -178,6 +179,8 @@ def cells() -> Iterator[Any]:
         usual, other = ("async", "def") if pool in ("asyncio", "mixed") else ("def", "async")
         sample = {Cell(pool, ending, usual, FORMS[n % 3]) for n, ending in enumerate(reversed(SAMPLE[pool]))}
         for ending in ENDINGS:
+            if pool == "single" and ending in ("child killed", "recycling"):  # see test_single_process.py
+                continue
             for cell in (*(Cell(pool, ending, usual, form) for form in FORMS), Cell(pool, ending, other, "chain")):
                 yield pytest.param(cell, id=str(cell), marks=() if cell in sample else pytest.mark.proof)
 
@@ -197,7 +200,7 @@ class EndingSite(Site):
     def serve(self, cell: Cell) -> Worker:
         """Return a worker for the cell. With one slot, the next task gets the slot of the task that has ended."""
         options = ["-c", "2" if cell.has_neighbour else "1"]
-        options += [] if cell.pool == "mixed" else ["-P", cell.pool]
+        options += {"mixed": [], "single": ["--single-process"]}.get(cell.pool, ["-P", cell.pool])
         options += ["--max-tasks-per-child", "1"] if cell.ending == "recycling" else []
         options += ["--without-mingle", "--without-gossip"] if self.package == "celery" else []
         if options != self.options:

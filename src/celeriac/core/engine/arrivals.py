@@ -20,7 +20,7 @@ from celeriac.core.engine.state import (
 )
 from celeriac.core.engine.unfit import should_try
 from celeriac.core.lanes import is_lane_of
-from celeriac.model.message import Bury, Delivery, Head
+from celeriac.model.message import Bury, Delivery, Head, history_of
 from celeriac.model.policy import LaneRule, TaskPolicy
 from celeriac.model.states import FAILURE
 
@@ -100,7 +100,9 @@ def _accept(state: EngineState, arrival: Arrival, release_at: float, now: Now, o
         return None
     is_once = task.acks_late is False and not delivery.message.ordered  # an acknowledgement frees the lane
     job = InFlightJob(state.take_seq(), arrival, head, task, once=is_once, release_at=release_at)
-    job.needs_start_record = delivery.needs_start_record and not is_once
+    # A task can end a single process before it is reported as running, and would then end every worker in turn.
+    may_crash_unseen = delivery.needs_start_record or (state.policy.single_process and history_of(delivery) > 0)
+    job.needs_start_record = may_crash_unseen and not is_once
     if delivery.crashes and delivery.crashes >= state.policy.crash_limit:
         _fail_at_crash_limit(state, job, now, out)
         return None

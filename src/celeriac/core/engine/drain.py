@@ -22,6 +22,7 @@ from celeriac.core.engine.state import (
     UNWIND_WAIT_S,
     ChildState,
     EngineState,
+    InFlightJob,
     PoolState,
     StepOutput,
 )
@@ -92,11 +93,19 @@ def _has_sent_jobs(child: ChildState) -> bool:
     return any(not job.confirming for job in child.in_flight.values())
 
 
+def _must_conclude_here(state: EngineState, job: InFlightJob) -> bool:
+    """Return whether a job is a failure path that must not return to the broker.
+
+    A single process shuts down whenever it loses its child, so the task's next run would end in the same way.
+    """
+    return job.is_local_failure_path or (state.policy.single_process and job.is_failure_path)
+
+
 def _spawn_for_failure_paths(state: EngineState, pool: PoolState, out: StepOutput) -> None:
     """Start a child during the shutdown if none is left for the failure paths that only this node can run."""
     if state.is_overdue or any(not child.leaving for child in pool.hosts):
         return
-    jobs = [job for job in pool.backlog if job.is_local_failure_path and job.tries < FAILURE_PATH_TRIES_MAX]
+    jobs = [job for job in pool.backlog if _must_conclude_here(state, job) and job.tries < FAILURE_PATH_TRIES_MAX]
     for job in jobs:
         job.tries += 1
     if jobs:
@@ -128,7 +137,7 @@ def _empty_backlogs(state: EngineState, out: StepOutput) -> None:
             for _ in range(len(queue)):
                 job = queue.popleft()
                 if (can_run and (job.is_failure_path or job.acked)) or (
-                    can_run_failure_path and job.is_local_failure_path
+                    can_run_failure_path and _must_conclude_here(state, job)
                 ):
                     queue.append(job)
                 elif job.is_failure_path:

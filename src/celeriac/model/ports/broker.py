@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import ClassVar, NamedTuple
 
-from celeriac.model.errors import BrokerRejected
+from celeriac.model.errors import BrokerRejected, CeleriacError
 from celeriac.model.facts import BrokerFacts
 from celeriac.model.message import (
     Claim,
@@ -245,11 +246,14 @@ class Broker(StoreAdapter):
         Never raises. If the server cannot record a delivery now, the task runs without this protection.
 
         Args:
-            receipts: The deliveries that have `needs_start_record`.
+            receipts: The deliveries that have `needs_start_record`, or the repeated one that a worker with a single
+                process runs next.
 
         Returns:
             The receipts that are no longer held. Their tasks must not run.
         """
+        with suppress(CeleriacError):  # see above
+            self.report_running([receipt.key for receipt in receipts if isinstance(receipt.key, int)])
         return ()
 
     def flush_acks(self) -> None:

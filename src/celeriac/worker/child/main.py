@@ -143,10 +143,11 @@ def serve_in_main(
     tasks: Mapping[str, Runnable],
     config: WorkerConfig,
     on_start: Callable[[], None],
+    wait_for_jobs: Callable[[int | None], object] | None = None,
 ) -> bool:
     """Run the default pool in the main process until the node retires it, and return whether the process is still usable.
 
-    `on_start` is called before the first job.
+    `on_start` is called before the first job. `wait_for_jobs` replaces a solo pool's wait for its socket.
     """
     env = make_env(config, tasks, slot_ref.slot_table.is_stopping)
     policy = config.policy.pools[0]
@@ -167,6 +168,7 @@ def serve_in_main(
             slot.break_in(error_of_signal(signum))
 
     set_handler(SOFT_SIGNAL, on_signal)
+    host.wait_for_jobs = wait_for_jobs or host.wait_for_jobs
     with process_signals(config.hostname, env.preload):
         on_start()
         capture_logs(lambda: slot.run)

@@ -12,7 +12,7 @@ import logging
 import selectors
 import time
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from math import inf
 
@@ -104,7 +104,8 @@ class Node:
         self._pool = context.pool
         self._held = context.held
         self._consumer = services.consumer
-        self._gathering = Gathering(tuple(context.state.pools.values()))
+        runs_during_pause = not context.config.policy.single_process
+        self._gathering = Gathering(tuple(context.state.pools.values()) if runs_during_pause else ())
         self._gathered = 0
         """The number of events that the last wait has brought."""
         self._busy_s = 0.0
@@ -125,8 +126,8 @@ class Node:
         overdue_s = self._clock.monotonic() - self._context.turn_started_at - _WAIT_MAX_S
         return NodeStatus(self._state, self._consumer.status(), overdue_s) if self._context.is_running else None
 
-    def run(self) -> int:
-        """Run until told to stop, and return the exit code."""
+    def run(self, drive: Callable[[Iterator[bool]], object] = all) -> int:
+        """Run until told to stop, and return the exit code. `drive` exhausts the turns, on one thread at a time."""
         context = self._context
         services = self._services
         selector = self._pool.selector
@@ -140,7 +141,7 @@ class Node:
             services.control.start()
         try:
             self._apply(start(self._state, context.now()))
-            self._work()
+            drive(self._turns())
             self._consumer.commit_last()
         finally:
             context.is_running = False
@@ -168,8 +169,8 @@ class Node:
         self._pool.selector.unregister(self._pool.spawner.fileno())
         mailbox.close()
 
-    def _work(self) -> None:
-        """Run the event loop until the engine requests an exit."""
+    def _turns(self) -> Iterator[bool]:
+        """Run the event loop until the engine requests an exit, and yield True after each turn."""
         events: list[ev.Event] = []
         while True:
             ready = self._wait(has_events=bool(events))
@@ -187,6 +188,7 @@ class Node:
                 self._answer_control_requests()
             if self._observers.watching:
                 self._observers.tell(self._observers.watching, "flush")
+            yield True
 
     def _wait(self, *, has_events: bool) -> list[tuple[selectors.SelectorKey, int]]:
         """Wait for a child, a wakeup, the mailbox or the next due time, and return the descriptors that are ready."""

@@ -17,6 +17,7 @@ from celeriac.model.ports import Broker
 from celeriac.model.run import Runnable
 from celeriac.pools.pool import HostedPool, records_needed
 from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
+from celeriac.pools.spawner import Spawner
 from celeriac.system.files import anonymous_file
 from celeriac.system.processes import EXIT_UNAVAILABLE, die_with_parent, name_process, raise_descriptor_limit
 from celeriac.system.signals import Signals, set_handler
@@ -55,7 +56,7 @@ def node_main(worker: WorkController, tasks: Mapping[str, Runnable], fd: int, pa
     gc.set_threshold(_GC_THRESHOLD)
     spawner = SupervisorSpawner(fd, parent_pid, lambda call_fd: worker.hub.call_soon(answer_call, worker.node, call_fd))
     host = NodeHost(
-        partial(_make_pool, config, spawner),
+        partial(make_pool, config, spawner, selectors.DefaultSelector()),
         {name: task.policy for name, task in tasks.items()},
         partial(_end_worker, parent_pid),
         partial(os._exit, EXIT_GIVEN_UP),
@@ -80,9 +81,10 @@ def node_main(worker: WorkController, tasks: Mapping[str, Runnable], fd: int, pa
     return worker.hub.exit_code
 
 
-def _make_pool(config: WorkerConfig, spawner: SupervisorSpawner, broker: Broker) -> HostedPool:
+def make_pool(config: WorkerConfig, spawner: Spawner, selector: selectors.BaseSelector, broker: Broker) -> HostedPool:
+    """Return the node's side of its children, with the broker's slot table if it offers one."""
     slot_table = _share_slot_table(broker, spawner, records_needed(config.policy.pools))
-    return HostedPool(spawner, slot_table, selectors.DefaultSelector(), config.policy.pools)
+    return HostedPool(spawner, slot_table, selector, config.policy.pools)
 
 
 def _end_worker(supervisor_pid: int) -> None:
@@ -91,7 +93,7 @@ def _end_worker(supervisor_pid: int) -> None:
         request_warm_stop(supervisor_pid)
 
 
-def _share_slot_table(broker: Broker, spawner: SupervisorSpawner, records: int) -> SlotTable:
+def _share_slot_table(broker: Broker, spawner: Spawner, records: int) -> SlotTable:
     size = _TABLE_UNIT_BYTES * math.ceil(records * RECORD_BYTES / _TABLE_UNIT_BYTES)
     shared = broker.register_owner(size)
     if shared is None:

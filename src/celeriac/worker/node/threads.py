@@ -58,6 +58,8 @@ class EventQueue:
     def __init__(self) -> None:
         self._wakeup = Wakeup()
         self._events: deque[Any] = deque()
+        self.wake = self._wakeup.notify
+        """Makes the descriptor readable without an event."""
 
     def fileno(self) -> int:
         """Return the descriptor to poll."""

@@ -8,7 +8,6 @@ import socket
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from types import FrameType
@@ -18,6 +17,7 @@ import click
 from msgspec import structs
 
 from celeriac import __version__
+from celeriac.app.worker_options import queues_of
 from celeriac.cli import params as cli_params
 from celeriac.cli.command import CliCommand, DeferredRun, ignored_option, without_none
 from celeriac.cli.commands.worker.autoreload import surviving_bad_code
@@ -31,7 +31,6 @@ from celeriac.cli.node_name import node_name
 from celeriac.cli.output.banner import BannerFacts, format_banner
 from celeriac.cli.pidfile import remove_pidfiles
 from celeriac.cli.user_options import user_values
-from celeriac.model.errors import CeleriacError
 from celeriac.model.policy import GREEN_POOLS, MAIN_POOLS
 from celeriac.runtime.patching import maybe_patch_concurrency, patch_suspended
 from celeriac.runtime.restart import remember_launch, was_restarted
@@ -87,6 +86,12 @@ _SECONDS = cli_params.OrEmpty(click.FloatRange(min=0))
     type=cli_params.POOL_NAMES,
     metavar="A,B",
     help="prefork, threads, asyncio, gevent, eventlet, solo or module:Class. With several, the first is the default. [default: prefork, plus any that tasks need]",
+)
+@click.option(
+    "--single-process",
+    is_flag=True,
+    default=None,
+    help="Run the solo pool in one process: less memory and latency, but a task's crash ends the worker.",
 )
 @click.option("--autoscale", metavar="MAX,MIN", help="Resize the pool between these bounds as tasks come and go.")
 @click.option("--autoreload", is_flag=True, help="Restart gracefully when a source file changes; for development.")
@@ -167,7 +172,7 @@ def worker(invocation: Invocation, /, **params: Any) -> DeferredRun:
     if params["autoreload"]:
         importlib.import_module("celeriac.worker.autoreload").require_watchfiles()
     with surviving_bad_code(invocation, params):
-        pool = params["pool"] or extra.get("worker_pool")
+        pool = None if params["single_process"] else params["pool"] or extra.get("worker_pool")
         app = daemonize("worker", invocation, params, load=partial(_load_app, pool), keeps_terminal=True)
     app.conf.update(extra)
     if params["include"]:
@@ -276,7 +281,7 @@ def _banner(
         database_is_new=is_new,
         purged=answer.purged,
         lacks_scheduler=answer.lacks_scheduler and not has_beat,
-        task_queues=_queues_of(app, tasks),
+        task_queues=queues_of(app.router(), [app.tasks[name] for name in tasks]),
     )
     color = invocation.color is not False and sys.stderr.isatty()
 
@@ -285,20 +290,6 @@ def _banner(
         return format_banner(with_preloads(with_pools, app.tasks), facts, color=color)
 
     return format_for
-
-
-def _queues_of(app: Celeriac, names: Sequence[str]) -> list[str]:
-    """Return the queues that the tasks' options and the routing tables name. Router functions need a call to decide."""
-    router = app.router()
-    queues: set[str] = set()
-    for name in names:  # not from `Task.resolved`, which would load the result store's driver into the main process
-        own = {
-            key: value for key in ("queue", "exchange", "routing_key") if (value := getattr(app.tasks[name], key, None))
-        }
-        with suppress(CeleriacError, NotImplementedError, TypeError, ValueError):  # a call reports a wrong route
-            if own or router.is_static:
-                queues.add(router.queue_of(own or router.route(name)))
-    return sorted(queues)
 
 
 def _make_worker(invocation: Invocation, app: Celeriac, params: dict[str, Any]) -> AppWorker:
@@ -330,6 +321,7 @@ def _make_worker(invocation: Invocation, app: Celeriac, params: dict[str, Any]) 
 _FORWARDED_OPTIONS = (
     "concurrency",
     "pool",
+    "single_process",
     "async_slots",
     "autoscale",
     "queues",

@@ -1,0 +1,183 @@
+"""A solo worker in one process. The main thread is the ordinary child of the ordinary node.
+
+That child cannot be replaced. If it ends or is abandoned, the node shuts down, with threads as children for the failure
+hooks that remain, and the process runs its command line again.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+from collections.abc import Callable, Mapping
+from concurrent.futures import Future
+from contextlib import ExitStack
+from functools import partial
+
+from celeriac.model.run import Runnable
+from celeriac.pools.hosts import SOFT_SIGNAL, Sockets
+from celeriac.pools.inline import InlineSelector
+from celeriac.pools.prefork import SlotRef
+from celeriac.pools.spawner import ABANDON, Exited, Spawned
+from celeriac.runtime.signals import worker_shutdown, worker_shutting_down
+from celeriac.system.channels import socket_pair
+from celeriac.system.processes import exit_now, log_fatal_error, raise_descriptor_limit
+from celeriac.system.signals import Signals, set_handler, signal_main_thread
+from celeriac.worker.bootsteps.controller import WorkController
+from celeriac.worker.child.main import map_slot_table, serve_in_main
+from celeriac.worker.embedded import ThreadSpawner
+from celeriac.worker.log import announce_ready, announce_start
+from celeriac.worker.main_process import exit_with_handlers, send_ready
+from celeriac.worker.main_signals import MainSignals, warm_stop_signal
+from celeriac.worker.node.build import NodeHost, build_node
+from celeriac.worker.node.loop import Node
+from celeriac.worker.node.main import EXIT_GIVEN_UP, make_pool
+from celeriac.worker.process import reset_signals_in_forks
+from celeriac.worker.stacks import log_stacks
+
+log = logging.getLogger("celeriac.worker")
+
+
+class SingleProcessWorker(ThreadSpawner):
+    """The worker, which is also its node's spawner. Create and run it on the main thread.
+
+    Args:
+        restart_if_asked: Replaces the process if `signals` says so. It is called if `run` cannot return.
+    """
+
+    def __init__(
+        self,
+        worker: WorkController,
+        tasks: Mapping[str, Runnable],
+        signals: MainSignals,
+        restart_if_asked: Callable[[], None],
+    ) -> None:
+        super().__init__(worker.config, tasks, worker.hub)
+        self._worker = worker
+        self._signals = signals
+        self._restart_if_asked = restart_if_asked
+        self._selector = InlineSelector(self._mail.wake)
+        self._main_thread = threading.get_ident()
+        self._main_child: int | None = None
+        """The child that the main thread is, until its exit has been reported."""
+        self._main_record: Future[int] = Future()
+        self._node_control, self._main_control = socket_pair()
+        self._exit_lock = threading.Lock()
+        self._is_connected = False
+        self._is_ready = False
+        self._has_ended_cleanly = False
+        self._exit_code = EXIT_GIVEN_UP
+
+    def run(self) -> int:
+        """Run tasks until the worker is stopped, and return its exit code."""
+        raise_descriptor_limit()
+        for signum in self._signals.handled:
+            set_handler(signum, self._on_signal)
+        set_handler(Signals.SIGUSR1, log_stacks)
+        reset_signals_in_forks()
+        host = NodeHost(
+            make_pool=partial(make_pool, self._config, self, self._selector),
+            policies={name: task.policy for name, task in self._tasks.items()},
+            end_worker=partial(self._on_signal, warm_stop_signal(), None),
+            give_up=partial(exit_now, EXIT_GIVEN_UP),
+            on_pools_ready=partial(announce_ready, self._config),
+            notify_main=self._on_shutting_down,
+        )
+        resources = ExitStack()
+        node = resources.enter_context(build_node(self._worker, self._tasks, host))
+        self._is_connected = True
+        self._signals.unblock()
+        announce_start(self._config)
+        node_thread = threading.Thread(target=self._run_node, args=(node, resources), name="node", daemon=True)
+        node_thread.start()
+        self._serve()
+        node_thread.join()
+        self._signals.release()
+        return self._finish()
+
+    def share_slot_table(self, fd: int, offset: int, size: int) -> None:
+        """Map the table, in which another worker may find the task that has crashed this one."""
+        self.slot_table = map_slot_table(fd, offset, size)
+
+    def spawn(self, child: int, pool: str, record: int) -> None:
+        """Make the main thread the first child, and start a thread for any later one."""
+        if self._main_record.done():
+            super().spawn(child, pool, record)
+            return
+        self._main_child = child
+        self._mail.post(Spawned(child, os.getpid(), self._selector.node_end, self._node_control))
+        self._main_record.set_result(record)
+
+    def kill(self, child: int, signum: int) -> None:
+        """Interrupt the child's running task, or abandon the child."""
+        if child != self._main_child:
+            super().kill(child, signum)
+        elif signum == ABANDON:
+            self._report_exit("left behind")
+        else:
+            self.slot_table.name_signal(self._main_record.result(), signum)
+            signal_main_thread(self._main_thread, SOFT_SIGNAL)
+
+    def _serve(self) -> None:
+        sockets = Sockets(self._selector.child_end, self._main_control)
+        self._main_control.setblocking(True)  # the app may have set a default timeout
+        slot_ref = SlotRef(self.slot_table, self._main_record.result())
+        status = "exit code 0"
+        try:
+            self._has_ended_cleanly = serve_in_main(
+                sockets, slot_ref, self._tasks, self._config, self._on_serving, self._selector.wait_for_jobs
+            )
+        except BaseException as exc:  # noqa: BLE001 - this would end a child process
+            status = f"{type(exc).__name__}: {exc}"
+            if isinstance(exc, SystemExit) and not self._is_ready:
+                self._hub.on_exit(exc)
+            elif self._main_child is not None:
+                log_fatal_error(exc)
+        self._report_exit(status)
+
+    def _on_serving(self) -> None:
+        send_ready(self._worker)
+        self._is_ready = True
+
+    def _report_exit(self, status: str) -> None:
+        """Tell the node that the main thread is no longer its child, and begin a shutdown if none is under way."""
+        with self._exit_lock:
+            child = self._main_child
+            self._main_child = None
+        if child is None:
+            return
+        if not self.slot_table.is_stopping() and self._hub.exit_code is None:
+            log.error("the main thread cannot take further tasks (%s)", status, extra={"action": "main_thread_lost"})
+            self._on_signal(Signals.SIGHUP if self._is_ready else Signals.SIGQUIT, None)
+        self._mail.post(Exited(child, os.getpid(), status))
+
+    def _on_signal(self, signum: int, _frame: object) -> None:
+        if name := self._signals.translate(signum):
+            self.signalled(name)
+        if not self._is_connected and threading.get_ident() == self._main_thread:
+            raise SystemExit(0 if name == "SIGTERM" else 1)  # it may be waiting for the broker
+
+    def _on_shutting_down(self, sig: str, how: str, exitcode: int) -> None:
+        self._hub.call_soon(
+            partial(worker_shutting_down.send, self._worker.hostname, sig=sig, how=how, exitcode=exitcode)
+        )
+
+    def _run_node(self, node: Node, resources: ExitStack) -> None:
+        try:
+            with resources:
+                self._exit_code = node.run(self._selector.drive)
+        except BaseException as exc:  # noqa: BLE001 - logged, and the process ends
+            log_fatal_error(exc)
+        if (
+            not self._has_ended_cleanly
+        ):  # a task may still block the main thread, or a thread that a normal exit waits for
+            code = self._finish()
+            self._restart_if_asked()
+            exit_with_handlers(code)
+
+    def _finish(self) -> int:
+        try:
+            worker_shutdown.send(self._worker)
+        except SystemExit as request:
+            self._hub.on_exit(request)
+        return self._exit_code if self._hub.exit_code is None else self._hub.exit_code
