@@ -1,133 +1,180 @@
-"""What the fastest settings gain over the defaults, for an empty task and a worker with one slot.
+"""An empty task on one slot with the fastest settings, beside the defaults, Celery, a bare loop and an earlier commit.
 
-Usage: python -m bench.best_settings redis|rabbitmq
-
-The variants take turns. Sending and running are in CPU time of the sender and of the worker, without the server's, and the
-round trip is the fastest tenth by the clock. On Redis it also shows the size of a waiting task. Linux only.
+The systems take turns, and each figure is the median of the rounds. CPU time is that of the sender or of the worker,
+without the server's. Memory is the worker's proportional share after its first tasks. Linux only.
 """
 
 from __future__ import annotations
 
-import contextlib
-import os
-import signal
+import argparse
+import compileall
 import statistics
-import subprocess
 import sys
 import tempfile
 import time
+from contextlib import ExitStack
 from pathlib import Path
+from typing import NamedTuple
 
 from bench import ROOT
-from bench.processes import tree, tree_cpu_s
+from bench.ordinary.measure import System, extract
+from bench.peers import peers_python
+from bench.processes import cpu_s, pss_mb
 from bench.rabbit_server import rabbit_server
 from bench.redis_server import redis_server
 from celeriac import Celeriac
 
-ROUNDS, TASKS, BATCH, TRIPS = 5, 2000, 500, 100
-POOLS = {"default": "prefork", "best": "solo"}
+BATCH = 500
+TRIPS = 300
+_CELERY_SHARE = 0.1
+_APP = "-A bench.ordinary.on_best worker -c 1 --without-gossip --without-mingle"
+_QUIET_S = 0.1
+_QUIET_SHARE = 0.2
+"""A server that uses less than this share of a core has stored what was sent."""
+_QUIET_WAITS_MAX = 100
+_BASELINES = {"solo": "baseline solo", "prefork": "baseline prefork", "single process": "baseline solo"}
 
 
-def make_app(variant, broker, results):
-    made = Celeriac(broker=broker, backend=results, set_as_current=False)
-    made.conf.update(task_default_queue=variant, worker_lease_s=60, broker_heartbeat=120)  # workers are paused
-    if variant == "best":
-        made.conf.task_ignore_result = True
-    if variant == "best" and broker.startswith("amqp"):
-        made.conf.update(
-            task_default_delivery_mode=1, broker_transport_options={"confirm_publish": False}, result_backend="rpc://"
-        )
-    made.task(name="empty", shared=False)(lambda: None)
-    made.task(name="ping", shared=False, ignore_result=False)(lambda: None)
-    return made
+class Setup(NamedTuple):
+    """How a system is started."""
+
+    worker: str
+    source: Path | None = ROOT
+    variant: str = "best"
+    library: str = "best"
 
 
-if "BENCH_APP" in os.environ:
-    app = make_app(*os.environ["BENCH_APP"].split())
+class Costs(NamedTuple):
+    """The microseconds for one task."""
+
+    send_cpu: float
+    batch_cpu: float
+    run_cpu: float
+    run_clock: float
+    trip_clock: float
 
 
-@contextlib.contextmanager
-def worker(variant, *urls):
-    process = subprocess.Popen(
-        [sys.executable, "-m", "celeriac", "-A", "bench.best_settings", "worker", "-c", "1", "-P", POOLS[variant]],
-        env={**os.environ, "BENCH_APP": " ".join((variant, *urls)), "PYTHONPATH": str(ROOT)},
-        stdout=subprocess.DEVNULL,
-        stderr=subprocess.DEVNULL,
-    )
-    try:
-        yield process.pid
-    finally:
-        signal_all(process.pid, signal.SIGKILL)
-        process.wait()
+def parse() -> argparse.Namespace:
+    """Return the command line's options."""
+    parser = argparse.ArgumentParser(prog="python -m bench.best_settings", description=__doc__)
+    parser.add_argument("broker", choices=("redis", "rabbitmq"))
+    parser.add_argument("--baseline", help="a commit to compare with")
+    parser.add_argument("--celery", metavar="PYTHON", help="an interpreter with Celery; default: install the peers")
+    parser.add_argument("--only", action="append", metavar="WORD", help="the systems with this word in their name")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--tasks", type=int, default=20_000, help="the length of a backlog")
+    return parser.parse_args()
 
 
-def signal_all(pid, signum):
-    for each in tree(pid):
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(each, signum)
-
-
-def seconds(call, clock):
-    began = clock()
-    call()
-    return clock() - began
-
-
-def send(made, count):
-    for _ in range(count):
-        made.tasks["empty"].delay()
-
-
-def send_in_batches(made, count):
-    for _ in range(count // BATCH):
-        with made.batch():
-            send(made, BATCH)
-
-
-def measure(made, pid):
-    """Return the seconds for one task in each row."""
-
-    def round_trip():
-        made.tasks["ping"].delay().get(timeout=120)
-
-    round_trip()
-    signal_all(pid, signal.SIGSTOP)
-    rows = {
-        "send": seconds(lambda: send(made, TASKS), time.process_time) / TASKS,
-        "send in batches": seconds(lambda: send_in_batches(made, TASKS), time.process_time) / TASKS,
+def start_systems(options: argparse.Namespace, stack: ExitStack, folder: Path) -> dict[str, System]:
+    """Start the chosen systems, and wait until they run tasks."""
+    setups = {
+        "defaults": Setup(f"-m celeriac {_APP}", variant="defaults"),
+        "prefork": Setup(f"-m celeriac {_APP} -P prefork"),
+        "solo": Setup(f"-m celeriac {_APP} -P solo"),
+        "single process": Setup(f"-m celeriac {_APP} --single-process"),
+        "Celery": Setup(f"-m celery {_APP} -P solo", source=None, variant="celery"),
+        "bare loop": Setup("-m bench.ordinary.on_bare", library="bare"),
     }
-    before_s = tree_cpu_s(pid)
-    signal_all(pid, signal.SIGCONT)
-    round_trip()  # it waits behind the backlog
-    rows["run"] = (tree_cpu_s(pid) - before_s) / (2 * TASKS)
-    rows["round trip"] = sorted(seconds(round_trip, time.monotonic) for _ in range(TRIPS))[TRIPS // 10]
-    return rows
+    if options.baseline:
+        source = extract(options.baseline, folder)
+        compileall.compile_dir(source / "src", quiet=1)  # compiling would add to a worker's memory
+        setups |= {_BASELINES[pool]: setups[pool]._replace(source=source) for pool in ("prefork", "solo")}
+    compileall.compile_dir(ROOT / "src", quiet=1)
+    store = stack.enter_context(rabbit_server(folder)) if options.broker == "rabbitmq" else "redis"
+    systems = {}
+    for name, setup in setups.items():
+        if options.only and set(options.only).isdisjoint(name.split()):
+            continue
+        python = sys.executable if setup.source else str(Path(options.celery or peers_python()).absolute())
+        home = folder / name.replace(" ", "-")
+        variables = {"BENCH_VARIANT": setup.variant}
+        systems[name] = System(stack, home, setup.library, python, setup.source, store, [setup.worker], variables)
+        systems[name].warm_up(["empty"])
+    return systems
 
 
-def waiting_task_bytes(server, compress_depth):
-    server.flush()
-    server.call(b"CONFIG SET list-compress-depth %d\r\n" % compress_depth)
-    with make_app("default", server.url, server.url) as made:
-        send_in_batches(made, 10 * TASKS)
-    return int(server.call(b"MEMORY USAGE default SAMPLES 0\r\n")[1:]) / (10 * TASKS)
+def wait_for_servers(system: System) -> None:
+    """Wait until the servers have caught up with a sender that does not wait for confirms."""
+    for _ in range(_QUIET_WAITS_MAX):
+        before_s = sum(map(cpu_s, system.servers))
+        time.sleep(_QUIET_S)
+        if sum(map(cpu_s, system.servers)) - before_s < _QUIET_SHARE * _QUIET_S:
+            return
 
 
-def main(kind):
-    with tempfile.TemporaryDirectory() as name, contextlib.ExitStack() as stack:
-        redis = stack.enter_context(redis_server(Path(name)))
-        broker = stack.enter_context(rabbit_server(Path(name))).url if kind == "rabbitmq" else redis.url
-        with contextlib.ExitStack() as running:
-            pids = {variant: running.enter_context(worker(variant, broker, redis.url)) for variant in POOLS}
-            apps = {variant: running.enter_context(make_app(variant, broker, redis.url)) for variant in POOLS}
-            rounds = [[measure(apps[variant], pids[variant]) for variant in POOLS] for _ in range(ROUNDS)]
-        for row in rounds[0][0]:
-            default, best = (statistics.median(one[row] for one in side) * 1e6 for side in zip(*rounds, strict=True))
-            print(f"{kind}: {row}: {default:,.0f} us by default, {best:,.0f} us at best; {default / best:.1f} times")
-        for depth in (0, 1) if kind == "redis" else ():
+def sender_cpu_s(system: System, call: str, times: int, *arguments: int) -> float:
+    """Return the client's CPU time for one call."""
+    before_s = cpu_s(system.client.pid)
+    system.call(call, times, *arguments)
+    return (cpu_s(system.client.pid) - before_s) / times
+
+
+def measure(system: System, tasks: int) -> Costs:
+    """Send a backlog of about this many tasks, run it, and make round trips."""
+    batches = max(1, int(tasks if system.source else tasks * _CELERY_SHARE) // BATCH - 1)
+    count = (batches + 1) * BATCH
+    goal = system.counter.total() + count
+    pids = system.worker_pids()
+    with system.paused():
+        send_s = sender_cpu_s(system, "empty", BATCH)
+        batch_s = sender_cpu_s(system, "batch", batches, BATCH) / BATCH
+        wait_for_servers(system)
+        before_s = sum(map(cpu_s, pids))
+        began_at = time.perf_counter()
+    system.wait_for(goal)
+    run_s = (time.perf_counter() - began_at) / count
+    wait_for_servers(system)
+    run_cpu_s = (sum(map(cpu_s, pids)) - before_s) / count
+    trip_s = statistics.median(system.call("trip", TRIPS))
+    return Costs(*(seconds * 1e6 for seconds in (send_s, batch_s, run_cpu_s, run_s, trip_s)))
+
+
+def report(costs: dict[str, Costs], memory_mb: dict[str, float]) -> None:
+    """Print the figures, and the gains over the baseline."""
+    print("| | Send, CPU µs | In batches | Run, CPU µs | Run, µs | Round trip, µs | MB | Million runs a minute |")
+    print("|---" + "|---:" * 7 + "|")
+    for name, cost in costs.items():
+        cells = " | ".join(f"{value:,.1f}" for value in (*cost, memory_mb[name]))
+        print(f"| {name} | {cells} | {60 / cost.run_clock:.2f} |")
+    for name, baseline in _BASELINES.items():
+        if name in costs and baseline in costs:
+            gain = Costs(*(old / new for old, new in zip(costs[baseline], costs[name], strict=True)))
             print(
-                f"redis: list-compress-depth {depth}: {waiting_task_bytes(redis, depth):,.0f} bytes for a waiting task"
+                f"{name} beside {baseline}: runs {gain.run_clock:.2f} times as fast ({gain.run_cpu:.2f} by CPU time), "
+                f"round trips {gain.trip_clock:.2f} times; {memory_mb[name] / memory_mb[baseline]:.2f} of the memory"
             )
 
 
+def report_waiting_bytes(folder: Path, tasks: int) -> None:
+    """Print the size of a waiting task on Redis."""
+    with redis_server(folder) as server:
+        for depth in (0, 1):
+            server.flush()
+            server.call(b"CONFIG SET list-compress-depth %d\r\n" % depth)
+            with Celeriac(broker=server.url, backend=server.url) as app, app.batch():
+                for _ in range(tasks):
+                    app.send_task("empty")
+            task_bytes = int(server.call(b"MEMORY USAGE celery SAMPLES 0\r\n")[1:]) / tasks
+            print(f"list-compress-depth {depth}: {task_bytes:,.0f} bytes for a waiting task")
+
+
+def main() -> None:
+    """Run the benchmark."""
+    options = parse()
+    with ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="celeriac-bench-")))
+        systems = start_systems(options, stack, folder)
+        memory_mb = {name: sum(map(pss_mb, system.worker_pids())) for name, system in systems.items()}
+        rounds: dict[str, list[Costs]] = {name: [] for name in systems}
+        for _ in range(options.rounds):
+            for name, system in systems.items():
+                rounds[name].append(measure(system, options.tasks))
+        medians = {name: Costs(*map(statistics.median, zip(*costs, strict=True))) for name, costs in rounds.items()}
+        report(medians, memory_mb)
+        if options.broker == "redis":
+            report_waiting_bytes(folder, options.tasks)
+
+
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    main()

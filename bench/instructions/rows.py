@@ -11,6 +11,7 @@ from bench.instructions.system import CountedSystem
 
 ROWS_BY_WORKER = {
     "-P solo": ("trip", "send", "run", "stored", "traced"),
+    "-P prefork": ("prefork",),
     "-P prefork -l info -E": ("usual",),
 }
 """The options of each worker, with the rows that are measured on it."""
@@ -87,7 +88,7 @@ def _backlog_cost(system: CountedSystem, row: str, count: int) -> Cost:
             system.call(client, "check_log", str(system.log))
 
     system.pause_worker()
-    system.call(client, "send_backlog", row, count)
+    system.call(client, "send_backlog", "run" if row == "prefork" else row, count)
     system.call(client, "end_backlog", count)
     cost = _cost_of(run, system, system.worker_pids)
     if row in {"stored", "usual"}:

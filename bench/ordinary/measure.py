@@ -12,7 +12,7 @@ import statistics
 import subprocess
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import NamedTuple
@@ -66,22 +66,33 @@ class System:
     """A system whose processes run until `stack` is closed.
 
     Args:
-        library: A key of `WORKERS`.
+        library: The NAME of a module `on_NAME`.
         source: For Celeriac, the tree to run.
         store: "redis", "sqlite", "postgres", or a RabbitMQ server. With RabbitMQ, results are in Redis.
+        workers: The worker commands, if they are not those in `WORKERS`.
+        variables: Further environment variables.
     """
 
     def __init__(
-        self, stack: ExitStack, folder: Path, library: str, python: str, source: Path | None, store: str | RabbitServer
+        self,
+        stack: ExitStack,
+        folder: Path,
+        library: str,
+        python: str,
+        source: Path | None,
+        store: str | RabbitServer,
+        workers: Sequence[str] = (),
+        variables: Mapping[str, str] | None = None,
     ) -> None:
         folder.mkdir()
         self.source, self._folder, self._stack, self._python = source, folder, stack, python
-        self._counter = Counter(str(folder / "counter"))
+        self.counter = Counter(str(folder / "counter"))
         self._database = folder / "bench.db" if store == "sqlite" else None
         path = [ROOT] if source is None else [source / "src", source / "shim/src", ROOT]
         self._env = {**os.environ, "PYTHONPATH": os.pathsep.join(map(str, path)), "BENCH_COUNTER": "counter"}
+        self._env.update(variables or {})
         self._env.pop("PYTHONDONTWRITEBYTECODE", None)
-        self._servers: list[int] = []
+        self.servers: list[int] = []
         if self._database:
             self._env["BENCH_STORE"] = f"sqlite:///{self._database}"
         elif store == "postgres":
@@ -89,18 +100,18 @@ class System:
 
             postgres = stack.enter_context(PostgresServer(durable=True))
             self._env["BENCH_STORE"] = postgres.new_database()
-            self._servers.append(postgres.pid)
+            self.servers.append(postgres.pid)
         else:
             redis = stack.enter_context(redis_server(folder))
             self._env["BENCH_STORE"] = self._env["BENCH_RESULTS"] = redis.url
-            self._servers.append(redis.pid)
+            self.servers.append(redis.pid)
         if isinstance(store, RabbitServer):
             store.use_host(folder.name)
             self._env["BENCH_STORE"] = store.url
-            self._servers.append(store.pid)
-        self._client = self._start(f"-m bench.ordinary.client bench.ordinary.on_{library}", subprocess.PIPE)
+            self.servers.append(store.pid)
+        self.client = self._start(f"-m bench.ordinary.client bench.ordinary.on_{library}", subprocess.PIPE)
         self.calls: Sequence[str] = self._answer()
-        self._workers = [self._start(words) for words in WORKERS[library]]
+        self._workers = [self._start(words) for words in workers or WORKERS[library]]
         self._pids: list[int] = []
 
     def _start(self, words: str, pipe: int | None = None) -> subprocess.Popen[bytes]:
@@ -116,29 +127,30 @@ class System:
         return BenchError(f"{self._folder.name}: {what}\n{(self._folder / 'log').read_text(errors='replace')[-2000:]}")
 
     def _answer(self) -> list:  # type: ignore[type-arg]
-        assert self._client.stdout is not None
-        if not (line := self._client.stdout.readline()):
+        assert self.client.stdout is not None
+        if not (line := self.client.stdout.readline()):
             raise self._failure("the client ended")
         return list(json.loads(line))
 
     def call(self, name: str, times: int, *arguments: int) -> list[float]:
         """Make one of `calls` several times in the client, and return the seconds of each."""
-        assert self._client.stdin is not None
-        self._client.stdin.write(json.dumps([name, times, arguments]).encode() + b"\n")
-        self._client.stdin.flush()
+        assert self.client.stdin is not None
+        self.client.stdin.write(json.dumps([name, times, arguments]).encode() + b"\n")
+        self.client.stdin.flush()
         return self._answer()
 
-    def _wait_for(self, count: int) -> None:
+    def wait_for(self, count: int) -> None:
+        """Wait until `counter` has reached `count`."""
         deadline, seen = 0.0, -1
-        while (total := self._counter.total()) < count:
+        while (total := self.counter.total()) < count:
             if total > seen:  # a slow system is not a failed one
                 deadline, seen = time.monotonic() + _WAIT_S, total
             elif time.monotonic() > deadline:
-                raise self._failure(f"{self._counter.total()} of {count} tasks ran")
+                raise self._failure(f"{self.counter.total()} of {count} tasks ran")
             time.sleep(0.002)
 
     def _cpu_s(self) -> float:
-        return sum(map(cpu_s, (*self._pids, self._client.pid))) + sum(map(tree_cpu_s, self._servers))
+        return sum(map(cpu_s, (*self._pids, self.client.pid))) + sum(map(tree_cpu_s, self.servers))
 
     def worker_pids(self) -> list[int]:
         """Return the processes of all workers."""
@@ -148,11 +160,12 @@ class System:
         """Wait until the workers run these workloads, each of which counts once."""
         for name in names:
             self.call(name, _WARM_UP)
-        self._wait_for(_WARM_UP * len(names))
+        self.wait_for(_WARM_UP * len(names))
         self.call("trip", 5)
+        self._pids = self.worker_pids()
 
     @contextmanager
-    def _paused(self) -> Iterator[None]:
+    def paused(self) -> Iterator[None]:
         """Stop the workers' processes for the block, so that a backlog builds up without a new worker start."""
         with ExitStack() as stack:
             if self._database:  # no worker may be stopped while it holds a lock for writing
@@ -175,12 +188,12 @@ class System:
                 self.call(name, 1, count)[0] / count if name == "chord" else statistics.median(self.call(name, count))
             )
             return {name: Cost(wall * 1e6, (self._cpu_s() - before) * scale)}
-        goal = self._counter.total() + count * (3 if name == "chain" else 1)
-        with self._paused():
+        goal = self.counter.total() + count * (3 if name == "chain" else 1)
+        with self.paused():
             before = self._cpu_s()
             send_s = sum(self.call(name, count))
             sent, began = self._cpu_s(), time.perf_counter()
-        self._wait_for(goal)
+        self.wait_for(goal)
         run_s = time.perf_counter() - began
         time.sleep(_COMMIT_S)
         return {
