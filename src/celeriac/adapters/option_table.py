@@ -98,7 +98,7 @@ _AMQP_BROKER = _AMQP_CONNECTION | _names("""
     amqp_dead_letter_routing_key amqp_keep_queues confirm_publish
 """)
 _AMQP_ADVICE = _advice(
-    ("confirm_publish", "replies are always confirmed; for tasks, set it in broker_transport_options"),
+    ("confirm_publish", "set it in broker_transport_options, which rpc:// follows"),
     ("read_timeout write_timeout", "use timeout_s, which limits each operation"),
     ("socket_settings", "a dead connection is detected by heartbeats; see broker_heartbeat"),
     ("channel_max frame_max locale", "it is negotiated with the server"),

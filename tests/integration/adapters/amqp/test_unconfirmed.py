@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 
 import pytest
 
@@ -13,6 +13,7 @@ from celeriac import Celeriac
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher
 from celeriac.exceptions import BrokerMisconfigured, BrokerUnavailable
 from celeriac.model.errors import NoEffectWarning
+from celeriac.model.message import Record
 from support.servers.rabbit import PATIENT
 from support.waiting import eventually, limit_s
 from support.workers import Worker, folder, jobs
@@ -142,6 +143,29 @@ def test_a_worker_runs_unconfirmed_transient_tasks(jobs, folder, rabbit_url):
         assert (jobs.add.s(1, 2) | jobs.add.s(3)).delay().get(timeout=limit_s(20.0)) == 6
     finally:
         worker.kill_all()
+
+
+@pytest.mark.parametrize(
+    ("confirms", "is_persistent", "state", "expected"),
+    [
+        ("false", False, "SUCCESS", []),
+        ("false", False, "PROGRESS", [2]),
+        ("false", True, "SUCCESS", [2]),
+        ("true", False, "SUCCESS", [2]),
+    ],
+)
+def test_final_replies_follow_the_brokers_option(
+    make_app, confirmed, rabbit_vhost, caplog, confirms, is_persistent, state, expected
+):
+    app = make_app(f"?confirm_publish={confirms}", result_backend="rpc://", result_persistent=is_persistent)
+    app.send_task("t", confirm_publish=False)  # opens the broker, and declares the queue
+    with closing(app.make_backend()) as backend:
+        backend.open()
+        backend.write([Record("id", state, b"{}", reply_to=queue) for queue in ("of a caller that is gone", "celery")])
+    app.close()
+    assert confirmed == expected
+    assert len(rabbit_vhost.take("celery")) == 2
+    assert "may be lost" not in caplog.text
 
 
 def test_the_option_is_checked_and_reported_where_it_has_no_effect(make_app):

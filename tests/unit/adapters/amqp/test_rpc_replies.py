@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import struct
 
@@ -9,10 +10,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from celeriac.adapters.amqp.codec.fields import encode_table
 from celeriac.adapters.amqp.codec.properties import Properties, decode_properties, encode_properties
 from celeriac.adapters.amqp.rpc import listener
 from celeriac.adapters.amqp.rpc.listener import ReplyCache
-from celeriac.adapters.amqp.rpc.replies import decode_reply, encode_reply, fence
+from celeriac.adapters.amqp.rpc.replies import ReplyDecoder, encode_reply, fence
 from celeriac.model.errors import BackendRejected
 from celeriac.model.message import Record
 from celeriac.wire.records import RecordHead, decode_record, encode_failure, encode_state, encode_success
@@ -42,7 +44,7 @@ def sent(case: str, number: int) -> tuple[bytes, bytes, dict[str, object]]:
 @pytest.mark.parametrize(("case", "number"), CASES)
 def test_a_captured_celery_reply_is_decoded_as_the_tasks_record(case: str, number: int) -> None:
     header, body, decoded = sent(case, number)
-    record = decode_reply(header, body)
+    record = ReplyDecoder().decode(header, body)
     assert isinstance(record, Record)
     assert record.id == decoded["properties"]["correlation_id"]  # type: ignore[index]
     if isinstance(decoded["body"], dict) and "status" in decoded["body"]:
@@ -54,7 +56,7 @@ def test_a_captured_celery_reply_is_decoded_as_the_tasks_record(case: str, numbe
 @pytest.mark.parametrize(("case", "number"), CASES)
 def test_a_record_is_encoded_like_the_captured_celery_reply(case: str, number: int) -> None:
     header, body, _ = sent(case, number)
-    record = decode_reply(header, body)
+    record = ReplyDecoder().decode(header, body)
     assert isinstance(record, Record)
     properties, written = encode_reply(record, persistent=False)
     assert written == body
@@ -79,7 +81,7 @@ def test_any_record_survives_a_round_trip(
         return
     record = Record(task_id, state, payload, content_type=content_type)
     properties, body = encode_reply(record, persistent)
-    assert decode_reply(header_of(properties, body), body) == record
+    assert ReplyDecoder().decode(header_of(properties, body), body) == record
 
 
 @pytest.mark.parametrize("serializer", ["json", "pickle", "yaml", "msgpack"])
@@ -90,13 +92,13 @@ def test_a_compressed_result_has_celerys_compression_header(serializer: str) -> 
     header = header_of(properties, body)
     assert decode_properties(header)[1].table() == {"compression": "application/x-gzip"}
     assert decode_properties(header)[1].delivery_mode == 2
-    back = decode_reply(header, body)
+    back = ReplyDecoder().decode(header, body)
     assert isinstance(back, Record)
     assert decode_record(back, frozenset({serializer})).result == "x" * 1000
 
 
 def test_a_fence_is_distinguished_from_a_result() -> None:
-    assert decode_reply(header_of(fence(17), b""), b"") == 17
+    assert ReplyDecoder().decode(header_of(fence(17), b""), b"") == 17
 
 
 @pytest.mark.parametrize(
@@ -108,12 +110,12 @@ def test_a_fence_is_distinguished_from_a_result() -> None:
     ],
 )
 def test_a_message_that_is_not_a_result_decodes_to_none(header: bytes, body: bytes) -> None:
-    assert decode_reply(header, body) is None
+    assert ReplyDecoder().decode(header, body) is None
 
 
 def test_an_unreadable_result_becomes_a_failure() -> None:
     properties = Properties(content_type="application/json", correlation_id="a")
-    record = decode_reply(header_of(encode_properties(properties), b"nonsense"), b"nonsense")
+    record = ReplyDecoder().decode(header_of(encode_properties(properties), b"nonsense"), b"nonsense")
     assert isinstance(record, Record)
     assert (record.id, record.state) == ("a", "FAILURE")
 
@@ -182,3 +184,26 @@ def test_a_cached_record_expires_with_result_expires() -> None:
     kept.put(encode_success(RecordHead("a"), 1, 1.0))
     kept.put(encode_failure(RecordHead("b"), ValueError(), None, 1.0))
     assert kept.get("a") is None
+
+
+def test_a_reply_is_decoded_alike_whichever_came_before() -> None:
+    body = b'{"status": "SUCCESS"}'
+    others = [
+        {},
+        {"content_type": "text/a"},
+        {"content_type": "text/b"},
+        {"headers": encode_table({"compression": "zlib"})},
+        {"message_id": "12"},
+        {"message_id": "34"},
+        {"message_id": "12", "type": "celeriac.fence"},
+    ]
+    headers = [
+        header_of(encode_properties(Properties(correlation_id=task_id, **other)), body)
+        for task_id in ("", "12", "34", "é", "\x01a", "345")
+        for other in others
+    ]
+    headers += [changed for header in headers[7:11] for changed in (header[:-1], header + b"5", header[:-1] + b"\xff")]
+    for earlier, header in itertools.product(headers, repeat=2):
+        decoder = ReplyDecoder()
+        decoder.decode(earlier, body)
+        assert decoder.decode(header, body) == ReplyDecoder().decode(header, body)

@@ -108,6 +108,8 @@ class AmqpPublisher:
 
     def __init__(self, connection: SharedAmqpConnection) -> None:
         self.connection = connection
+        self.publish_unconfirmed: Callable[[Sequence[Outgoing]], None] | None = None
+        """Set if the connection has an `UnconfirmedPublisher`, which its owner flushes before it closes."""
         self._reset_state()
         _publishers.add(self)
 

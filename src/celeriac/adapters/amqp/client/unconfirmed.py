@@ -14,13 +14,14 @@ from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Outgoing, des
 from celeriac.adapters.amqp.codec.frames import BasicReturn
 from celeriac.adapters.amqp.codec.publishing import publish_frames
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
+from celeriac.model.shield import shielded
 from celeriac.system.fork import after_fork_each
 
 log = logging.getLogger("celeriac.amqp")
 
 _POLL_S = 0.02
 """How often a busy sender looks for an alarm, a returned message or the end of the connection."""
-_LOST = "tasks that were sent with confirm_publish=False may be lost: %s"
+_LOST = "tasks or results that were sent with confirm_publish=False may be lost: %s"
 
 
 class UnconfirmedPublisher:
@@ -28,6 +29,7 @@ class UnconfirmedPublisher:
 
     def __init__(self, publisher: AmqpPublisher) -> None:
         self._publisher = publisher
+        publisher.publish_unconfirmed = self._publish
         self._connection = publisher.connection
         self.was_refused = False
         """Whether the server has missed a queue or an exchange. The caller resets this when it declares them again."""
@@ -63,7 +65,9 @@ class UnconfirmedPublisher:
         """Write messages to the socket. Raises StoreUnavailable, with `maybe_sent` set if some may have left."""
         frame_max = self._connection.frame_max
         frames = [
-            publish_frames(channel.number, one.exchange, one.routing_key, one.properties, one.body, frame_max)
+            publish_frames(
+                channel.number, one.exchange, one.routing_key, one.properties, one.body, frame_max, one.mandatory
+            )
             for one in items
         ]
         try:
@@ -73,6 +77,10 @@ class UnconfirmedPublisher:
                 raise StoreUnavailable(f"another message closed the channel: {exc}") from exc
             exc.maybe_sent = exc.maybe_done
             raise
+
+    @shielded
+    def _publish(self, items: Sequence[Outgoing]) -> None:
+        self.write(self.ready_channel(), items)
 
     def flush(self) -> None:
         """Wait until the server has read all messages, which it may drop if the socket closes first. Never raises."""

@@ -131,6 +131,12 @@ def decode_properties(header: bytes) -> tuple[int, Properties]:
     return size, Properties(**found)
 
 
+def ends_with_correlation_id(header: bytes) -> bool:
+    """Return whether the correlation id is the last property of a valid content header."""
+    flags: int = _HEAD.unpack_from(header)[-1]
+    return flags % (2 * _CORRELATION_ID) == _CORRELATION_ID  # later properties have the lower bits
+
+
 def _decode_values(header: bytes, flags: int) -> tuple[Mapping[str, Any], int]:
     """Decode the properties selected by `flags` and return them with their end offset."""
     at = _HEAD.size

@@ -23,6 +23,7 @@ from celeriac.adapters.amqp.rpc.listener import RpcResultListener
 from celeriac.adapters.amqp.rpc.replies import encode_reply
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreUnavailable
 from celeriac.adapters.base.listener import MailboxWatch, ResultMailbox
+from celeriac.adapters.base.options import parse_flag
 from celeriac.adapters.base.tls import parse_tls_options
 from celeriac.model.entities import NAME_BYTES_MAX
 from celeriac.model.errors import BackendUnavailable
@@ -56,6 +57,8 @@ class ReplyLayout(Struct, frozen=True):
     """Whether the queue is a quorum queue. A classic queue lives on one server of a cluster, and while that server is
     down the queue can be neither used nor redeclared."""
     formats: ResultFormats = JSON_ONLY
+    confirms: bool = True
+    """False if replies use the broker's server, are transient, and the broker has ``confirm_publish=False``."""
 
     @staticmethod
     def of(url: str, options: Mapping[str, Any]) -> ReplyLayout:
@@ -66,6 +69,7 @@ class ReplyLayout(Struct, frozen=True):
         """
         address_options = {name: value for name, value in options.items() if name not in _NOT_OF_ADDRESS}
         broker = options.get("broker")
+        confirm_option = None
         if parse_url(url).host or broker is None:
             address = AmqpAddress.parse(url, address_options)
         else:
@@ -77,6 +81,7 @@ class ReplyLayout(Struct, frozen=True):
                     "carry them; set result_backend to the URL of a result store"
                 )
             address = AmqpAddress.parse(broker_url, broker["options"])
+            confirm_option = AmqpAddress.merged_options(broker_url, broker["options"]).get("confirm_publish")
             if parse_tls_options(url, options, wanted=url.lower().startswith("amqps:")) not in (None, address.tls):
                 raise StoreMisconfigured(
                     f"result_backend {mask_url(url)} connects as the broker does, so it cannot have other TLS options "
@@ -88,7 +93,9 @@ class ReplyLayout(Struct, frozen=True):
             raise StoreMisconfigured(f"reply_queue_type is {kind!r}; choose 'classic' or 'quorum'")
         is_persistent = bool(options.get("result_persistent"))
         formats = options.get("result_formats", JSON_ONLY)
-        return ReplyLayout(address, float(expires_s) if expires_s else None, is_persistent, kind == "quorum", formats)
+        confirms = is_persistent or confirm_option is None or parse_flag("confirm_publish", confirm_option)
+        expires_s = float(expires_s) if expires_s else None
+        return ReplyLayout(address, expires_s, is_persistent, kind == "quorum", formats, confirms)
 
 
 class _Refusals(NamedTuple):
@@ -134,10 +141,14 @@ class ReplyStore:
         if user not in self._users:
             raise BackendUnavailable("the rpc backend is closed; call open() first")
 
-    def publish(self, items: Sequence[Outgoing]) -> None:
+    def publish(self, items: Sequence[Outgoing], *, confirms: bool) -> None:
         """Publish replies. Those for a queue that keeps refusing them are dropped, so that the others are not held up."""
+        shared = publisher.publisher_for(self.layout.address, self._own_publisher)
+        if not confirms and shared.publish_unconfirmed is not None:
+            shared.publish_unconfirmed(items)
+            return
         try:
-            publisher.publisher_for(self.layout.address, self._own_publisher).publish(items)
+            shared.publish(items)
         except Nacked as exc:
             refusing = {items[at].routing_key for at in exc.nacked}
             if self._note_refusals(items, refusing) < _REFUSED_S:
@@ -268,16 +279,19 @@ class RpcBackend(Backend):
         layout = self._store.layout
         listener = self._store.mailbox.listener
         items: list[Outgoing] = []
+        confirms = layout.confirms
         for record in records:
             reply_to = record.reply_to
             if not reply_to or len(reply_to.encode("utf-8", "replace")) > NAME_BYTES_MAX:
                 continue
             if reply_to == listener.queue:
                 listener.declare_reply_queue()
+            # Without a confirm, a later state from another connection, or this process's own read, could overtake it.
+            confirms |= record.state not in READY_STATES or reply_to == listener.queue
             properties, body = encode_reply(record, layout.is_persistent, layout.formats)
             items.append(Outgoing("", reply_to, properties, body, mandatory=False))
         if items:
-            self._store.publish(items)
+            self._store.publish(items, confirms=confirms)
 
     def read(self, ids: Sequence[str]) -> Sequence[Record | None]:
         """Return the record that this process has received for each of `ids`, or None."""

@@ -25,7 +25,7 @@ from celeriac.adapters.amqp.client.url import AmqpAddress
 from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.codec.frames import Deliver
 from celeriac.adapters.amqp.declare import Declarer
-from celeriac.adapters.amqp.rpc.replies import decode_reply, fence
+from celeriac.adapters.amqp.rpc.replies import ReplyDecoder, fence
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreRejected, StoreUnavailable
 from celeriac.model.errors import BackendRejected
 from celeriac.model.ids import random_id
@@ -167,6 +167,8 @@ _UNACKED_MAX = 256
 """The most messages that may be redelivered after a connection loss."""
 _PREFETCH = 4 * _UNACKED_MAX
 """The most messages that pile up outside the cache while no caller waits. The others stay on the server."""
+_ACK_INTERVAL_S = 0.1
+"""Results that arrive within this time share an acknowledgement."""
 _WRITE_S = 1.0
 _CLOSE_S = 1.0
 
@@ -211,7 +213,7 @@ class RpcResultListener:
         self._declarer = Declarer(self.connection)
         self._on_record = on_record
         self._is_replicated = is_replicated
-        self._formats = formats
+        self._decoder = ReplyDecoder(formats)
         self._expires_s = max(_EXPIRES_S_MIN, expires_s or _EXPIRES_S)
         self._is_expiring = bool(expires_s)
         self._reached_until = 0.0
@@ -232,6 +234,7 @@ class RpcResultListener:
         self._tag = 0
         """The last delivery tag on this channel."""
         self._unacked = 0
+        self._ack_at = 0.0
         self._fences: deque[_Fence] = deque()
         """The fences in flight, as (number, monotonic deadline)."""
         self._received_at = 0.0
@@ -334,8 +337,9 @@ class RpcResultListener:
         now = time.monotonic()
         if not self._consumes:
             return self._reconnect_at
-        if self._unacked and not self._has_more():
+        if self._unacked and now >= self._ack_at and not self._has_more():
             # Acknowledge only when idle, so that it delays no waiter.
+            self._ack_at = now + _ACK_INTERVAL_S
             self.acknowledge()
         if self.connection.is_blocked:
             self._fences.clear()
@@ -358,7 +362,8 @@ class RpcResultListener:
     def _due_at(self) -> float:
         if not self._consumes:
             return self._reconnect_at
-        return self._fences[0].deadline if self._fences else self._received_at + _SILENCE_S
+        check_at = self._fences[0].deadline if self._fences else self._received_at + _SILENCE_S
+        return min(check_at, self._ack_at) if self._unacked else check_at
 
     # ---------------------------------------------------------------- receiving
 
@@ -389,7 +394,7 @@ class RpcResultListener:
             if type(event) is Deliver:
                 if number == self._subscription:
                     tag = event.delivery_tag
-                reply = decode_reply(event.header, event.body, self._formats)
+                reply = self._decoder.decode(event.header, event.body)
                 if type(reply) is Record:
                     if self.cache.put(reply):
                         self._on_record(reply)

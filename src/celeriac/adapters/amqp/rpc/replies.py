@@ -2,9 +2,16 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
+
 from celeriac.adapters.amqp.codec.errors import ProtocolError
-from celeriac.adapters.amqp.codec.fields import encode_table
-from celeriac.adapters.amqp.codec.properties import Properties, decode_properties, encode_properties
+from celeriac.adapters.amqp.codec.fields import encode_short_string, encode_table
+from celeriac.adapters.amqp.codec.properties import (
+    Properties,
+    decode_properties,
+    encode_properties,
+    ends_with_correlation_id,
+)
 from celeriac.adapters.base.errors import StoreRejected
 from celeriac.adapters.base.records import record_of, value_of
 from celeriac.model.errors import EncodeError
@@ -18,6 +25,8 @@ _PERSISTENT = 2
 _FENCE = "celeriac.fence"
 _OWN_MARK = b"\0celeriac\0"
 _EMPTY_TABLE_BYTES = 4
+_FLAGS_AT = 12
+"""The offset of the properties in a content header."""
 
 
 def encode_reply(record: Record, persistent: bool, formats: ResultFormats = JSON_ONLY) -> tuple[bytes, bytes]:
@@ -29,18 +38,25 @@ def encode_reply(record: Record, persistent: bool, formats: ResultFormats = JSON
         method, _, body = body[len(COMPRESSED_MARK) :].partition(b"\0")
         compression = method.decode("ascii", "replace")
     known = BY_CONTENT_TYPE.get(record.content_type)
+    encoding = "binary" if known is None else known.content_encoding
     try:
-        properties = Properties(
-            content_type=record.content_type,
-            content_encoding="binary" if known is None else known.content_encoding,
-            headers=encode_table({"compression": compression} if compression else {}),
-            delivery_mode=_PERSISTENT if persistent else _TRANSIENT,
-            priority=0,
-            correlation_id=record.id,
-        )
-        return encode_properties(properties), body
+        start = _properties_before_id(record.content_type, encoding, compression, persistent)
+        return start + encode_short_string("correlation_id", record.id), body
     except EncodeError as exc:
         raise StoreRejected(f"the result of task {record.id[:40]!r}... cannot be sent: {exc}") from exc
+
+
+@lru_cache
+def _properties_before_id(content_type: str, encoding: str, compression: str, persistent: bool) -> bytes:
+    properties = Properties(
+        content_type=content_type,
+        content_encoding=encoding,
+        headers=encode_table({"compression": compression} if compression else {}),
+        delivery_mode=_PERSISTENT if persistent else _TRANSIENT,
+        priority=0,
+        correlation_id="-",
+    )
+    return encode_properties(properties).removesuffix(encode_short_string("correlation_id", "-"))
 
 
 def fence(number: int) -> bytes:
@@ -48,25 +64,44 @@ def fence(number: int) -> bytes:
     return encode_properties(Properties(delivery_mode=_TRANSIENT, message_id=str(number), type=_FENCE))
 
 
-def decode_reply(header: bytes, body: bytes, formats: ResultFormats = JSON_ONLY) -> Record | int | None:
-    """Return the record in a reply, the number of a fence, or None for any other message.
+class ReplyDecoder:
+    """A decoder that reads the properties again only if they differ from the last ones in more than the task's id."""
 
-    An unreadable reply becomes a FAILURE record that reports the problem when decoded, so that callers stop waiting.
-    """
-    try:
+    def __init__(self, formats: ResultFormats = JSON_ONLY) -> None:
+        self._formats = formats
+        self._properties = Properties()
+        self._id_bytes = 0
+        self._before_id: bytes | None = None
+        """The bytes of `_properties` that precede the id. They end with its length."""
+
+    def decode(self, header: bytes, body: bytes) -> Record | int | None:
+        """Return the record in a reply, the number of a fence, or None for any other message.
+
+        An unreadable reply becomes a FAILURE record that reports the problem when decoded, so that callers stop waiting.
+        """
+        try:
+            task_id, properties = self._read_header(header)
+            if properties.type == _FENCE and properties.message_id.isdecimal():
+                return int(properties.message_id)
+            if len(properties.headers) > _EMPTY_TABLE_BYTES:
+                compression = properties.table().get("compression")
+                if isinstance(compression, str):
+                    body = COMPRESSED_MARK + compression.encode("ascii", "replace") + b"\0" + body
+        except ProtocolError:
+            return None
+        if not task_id:
+            return None
+        record = record_of(task_id, body, self._formats)
+        if body.startswith(_OWN_MARK) or properties.content_type in {"", record.content_type}:
+            return record
+        return Record(task_id, record.state, record.payload, content_type=properties.content_type)
+
+    def _read_header(self, header: bytes) -> tuple[str, Properties]:
+        if header[_FLAGS_AT : -self._id_bytes] == self._before_id:
+            return header[-self._id_bytes :].decode("utf-8", "ignore"), self._properties
         _, properties = decode_properties(header)
-        if properties.type == _FENCE and properties.message_id.isdecimal():
-            return int(properties.message_id)
-        if len(properties.headers) > _EMPTY_TABLE_BYTES:
-            compression = properties.table().get("compression")
-            if isinstance(compression, str):
-                body = COMPRESSED_MARK + compression.encode("ascii", "replace") + b"\0" + body
-    except ProtocolError:
-        return None
-    task_id = properties.correlation_id
-    if not task_id:
-        return None
-    record = record_of(task_id, body, formats)
-    if body.startswith(_OWN_MARK) or properties.content_type in {"", record.content_type}:
-        return record
-    return Record(task_id, record.state, record.payload, content_type=properties.content_type)
+        if ends_with_correlation_id(header) and encode_properties(properties) == header[_FLAGS_AT:]:
+            self._properties = properties
+            self._id_bytes = len(properties.correlation_id.encode())
+            self._before_id = header[_FLAGS_AT : -self._id_bytes]
+        return properties.correlation_id, properties
