@@ -21,7 +21,7 @@ from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.codec.frames import Deliver
 from celeriac.adapters.amqp.consumer.dispatch import front_queue_name
 from celeriac.adapters.amqp.dead_letters import dead_queue
-from celeriac.adapters.amqp.rpc.replies import decode_reply
+from celeriac.adapters.amqp.rpc.replies import ReplyDecoder
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreRejected
 from celeriac.model.message import Record
 from celeriac.model.states import READY_STATES
@@ -77,7 +77,7 @@ class AmqpAuditLog:
                 self._damage = f"the audit log's queue can no longer be read: {event.error}"
                 self._stopping.set()
         elif isinstance(event, Deliver):
-            record = decode_reply(event.header, event.body)
+            record = ReplyDecoder().decode(event.header, event.body)
             if isinstance(record, Record) and record.id.startswith(self._mark):
                 self._add_record(record)
 
