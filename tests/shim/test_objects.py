@@ -32,13 +32,17 @@ def test_each_expression_has_the_value_that_it_has_in_celery(tmp_path, redis_url
 
 
 @pytest.mark.parametrize(
-    "pool", ["prefork", *(pytest.param(pool, marks=pytest.mark.proof) for pool in ("threads", "solo"))]
+    "pool",
+    [
+        "prefork",
+        *(pytest.param(pool, marks=pytest.mark.proof) for pool in ("threads", "solo", "solo --single-process")),
+    ],
 )
 def test_a_worker_applies_restored_revocations_and_feeds_celerys_loggers(project, pool):
     """As observed in Celery 5.7, except that a prefork child of Celery changes only its own copy of the state."""
     copy = project("started")
     copy.run("python", "client.py", "send")
-    assert copy.run_with_worker("jobs", "python", "client.py", options=("-P", pool)).splitlines() == [
+    assert copy.run_with_worker("jobs", "python", "client.py", options=("-P", *pool.split())).splitlines() == [
         "REVOKED REVOKED REVOKED SUCCESS",
         "[True, False]",
         "REVOKED REVOKED",

@@ -136,7 +136,9 @@ def test_what_needs_more_processes_is_refused_with_a_fix(settings: Any, options:
         assert app.worker_config(single_process=True, **fix).is_solo
 
 
-@pytest.mark.parametrize("decorator", ["task(queue='other', pool='prefork')", "batch_task(queue='other', size=5)"])
+@pytest.mark.parametrize(
+    "decorator", ["task(queue='other', pool='prefork')", "batch_task(queue='other', size=5, wait=1)"]
+)
 def test_a_task_that_asks_for_a_pool_is_refused_only_on_its_queue(site: Site, decorator: str) -> None:
     source = f"from main_jobs import app\n@app.{decorator}\ndef apart(items): pass\n"
     (site.folder / "more.py").write_text(source)

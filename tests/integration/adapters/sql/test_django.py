@@ -135,8 +135,8 @@ def test_clients_and_workers_reconnect_with_the_credentials_that_djangos_engine_
 
 @pytest.mark.proof
 @pytest.mark.parametrize("environment", ["sqlite"], indirect=True)
-@pytest.mark.parametrize("pool", ["prefork", "threads", "solo"])
+@pytest.mark.parametrize("pool", ["prefork", "threads", "solo", "solo --single-process"])
 def test_a_worker_honours_reuse_max_and_the_context_and_priority_of_django_tasks(tmp_path, environment, pool):
     database = json.loads(environment["SITE_DATABASE"]) | {"CONN_MAX_AGE": 0}
     environment |= {"SITE_DATABASE": json.dumps(database), "SITE_REUSE_MAX": "2"}
-    run_with_worker(tmp_path, environment, "reuse_and_task_api", "-P", pool, "-I", "django_api_jobs")
+    run_with_worker(tmp_path, environment, "reuse_and_task_api", "-P", *pool.split(), "-I", "django_api_jobs")
