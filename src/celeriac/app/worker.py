@@ -81,6 +81,8 @@ class AppWorker(WorkController):
             warn_no_effect("--schedule and --scheduler have no effect without -B; add it to send periodic tasks")
         own = {option.name for command in ("worker", "preload") for option in app.user_options[command]}
         self.config = app.worker_config(**{name: value for name, value in options.items() if name not in own})
+        if self.config.policy.single_process:
+            check_single_process_tasks(app.router(), app.tasks.values(), app.queue_selection.apply(self.config.queues))
         worker_init.send(self)
         self.on_after_init(**options)
 
@@ -158,8 +160,6 @@ class AppWorker(WorkController):
         queues = self.app.queue_selection.apply(self.config.queues)
         if not queues:
             raise ImproperlyConfigured("app.queue_selection leaves the worker no queue to consume from")
-        if self.config.policy.single_process:
-            check_single_process_tasks(self.app.router(), self.app.tasks.values(), queues)
         self.config = replace(self.config, queues=queues)
         if banner is not None:
             self.config = replace(self.config, banner=banner(self.config))

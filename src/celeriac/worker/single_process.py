@@ -14,6 +14,7 @@ from concurrent.futures import Future
 from contextlib import ExitStack
 from functools import partial
 
+from celeriac.model.errors import ImproperlyConfigured, OperationalError
 from celeriac.model.run import Runnable
 from celeriac.pools.hosts import SOFT_SIGNAL, Sockets
 from celeriac.pools.inline import InlineSelector
@@ -31,7 +32,7 @@ from celeriac.worker.main_process import exit_with_handlers, send_ready
 from celeriac.worker.main_signals import MainSignals, warm_stop_signal
 from celeriac.worker.node.build import NodeHost, build_node
 from celeriac.worker.node.loop import Node
-from celeriac.worker.node.main import EXIT_GIVEN_UP, make_pool
+from celeriac.worker.node.main import EXIT_GIVEN_UP, log_failed_start, make_pool
 from celeriac.worker.process import reset_signals_in_forks
 from celeriac.worker.stacks import log_stacks
 
@@ -84,7 +85,10 @@ class SingleProcessWorker(ThreadSpawner):
             notify_main=self._on_shutting_down,
         )
         resources = ExitStack()
-        node = resources.enter_context(build_node(self._worker, self._tasks, host))
+        try:
+            node = resources.enter_context(build_node(self._worker, self._tasks, host))
+        except (ImproperlyConfigured, OperationalError) as exc:
+            return log_failed_start(exc)
         self._is_connected = True
         self._signals.unblock()
         announce_start(self._config)

@@ -66,19 +66,24 @@ def node_main(worker: WorkController, tasks: Mapping[str, Runnable], fd: int, pa
     with ExitStack() as stack:
         try:
             node = stack.enter_context(build_node(worker, tasks, host))
-        except ImproperlyConfigured as exc:
-            log.critical("%s", exc, extra={"action": "misconfigured"})
-            return EXIT_UNAVAILABLE if isinstance(exc, SchemaTooNew) else EXIT_FATAL
-        except OperationalError as exc:
-            text = "%s; giving up (see broker_connection_retry_on_startup and broker_connection_max_retries)"
-            log.critical(text, exc, extra={"action": "broker_unavailable"})
-            return EXIT_UNAVAILABLE
+        except (ImproperlyConfigured, OperationalError) as exc:
+            return log_failed_start(exc)
         spawner.ready()
         code = node.run()
     if worker.hub.exit_code is None:
         return code
     spawner.exit_chosen()
     return worker.hub.exit_code
+
+
+def log_failed_start(error: ImproperlyConfigured | OperationalError) -> int:
+    """Log an error from `build_node`, and return the exit code."""
+    if isinstance(error, ImproperlyConfigured):
+        log.critical("%s", error, extra={"action": "misconfigured"})
+        return EXIT_UNAVAILABLE if isinstance(error, SchemaTooNew) else EXIT_FATAL
+    text = "%s; giving up (see broker_connection_retry_on_startup and broker_connection_max_retries)"
+    log.critical(text, error, extra={"action": "broker_unavailable"})
+    return EXIT_UNAVAILABLE
 
 
 def make_pool(config: WorkerConfig, spawner: Spawner, selector: selectors.BaseSelector, broker: Broker) -> HostedPool:

@@ -139,4 +139,6 @@ def test_clients_and_workers_reconnect_with_the_credentials_that_djangos_engine_
 def test_a_worker_honours_reuse_max_and_the_context_and_priority_of_django_tasks(tmp_path, environment, pool):
     database = json.loads(environment["SITE_DATABASE"]) | {"CONN_MAX_AGE": 0}
     environment |= {"SITE_DATABASE": json.dumps(database), "SITE_REUSE_MAX": "2"}
-    run_with_worker(tmp_path, environment, "reuse_and_task_api", "-P", *pool.split(), "-I", "django_api_jobs")
+    routes = 'task_routes={"*batch*": {"queue": "unused"}}'  # a single process refuses batch tasks
+    options = ("-P", *pool.split(), "-I", "django_api_jobs", "--", routes)
+    run_with_worker(tmp_path, environment, "reuse_and_task_api", *options)
