@@ -14,6 +14,7 @@ from msgspec import Struct
 
 from celeriac.core.engine.events import Arrival
 from celeriac.core.engine.state import EngineState, InFlightJob
+from celeriac.model.hidden import ENCRYPTED_TEXT
 from celeriac.model.message import OWN_NAME_START
 from celeriac.model.policy import TaskPolicy
 
@@ -80,10 +81,14 @@ def _names_if_plain(arrivals: Sequence[Arrival]) -> list[str]:
     for arrival in arrivals:
         delivery = arrival.delivery
         head = arrival.head
-        properties = delivery.message.properties
+        message = delivery.message
+        properties = message.properties
         if (
             head is None
             or head.linked
+            or head.id != message.id  # the child reads no header before the run
+            or head.task != message.task
+            or head.argsrepr == ENCRYPTED_TEXT
             or head.has_own_headers
             or head.expires_at is not None
             or delivery.history
