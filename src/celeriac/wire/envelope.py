@@ -32,6 +32,7 @@ from celeriac.wire.envelope_parts import (
     COUNT_MAX,
     RESERVED,
     EnvelopeFields,
+    custom_properties,
     decode_names,
     identity_from_body,
     identity_from_headers,
@@ -47,6 +48,7 @@ except ImportError:
 
 to_base64 = b64encode
 """The fastest available base64 encoder."""
+from_base64 = b64decode
 
 MARK = b'{"celeriac": [1, '
 """The prefix of every envelope that Celeriac writes."""
@@ -285,18 +287,22 @@ class _Info(Struct, frozen=True, gc=False):
 
 
 class _Properties(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
-    """The standard Celery and Celeriac properties. A message with any others needs the lenient decoder."""
+    """The standard Celery and Celeriac properties."""
 
     body_encoding: Literal["base64"]
     correlation_id: _NotEmpty
     delivery_tag: Raw
     delivery_info: _Info
-    delivery_mode: Literal[2]
-    priority: int = 0
+    delivery_mode: int
+    priority: int
     reply_to: str = ""
     celeriac_task: Union[str, None] = None
     celeriac_id: Union[str, None] = None
     celeriac_priority: Union[int, str, None] = None
+
+
+class _OpenProperties(_Properties, frozen=True, gc=False, forbid_unknown_fields=False):
+    """The standard properties of a message that may have custom ones too."""
 
 
 class _StrictEnvelope(Struct, frozen=True, gc=False, rename="kebab"):
@@ -304,12 +310,16 @@ class _StrictEnvelope(Struct, frozen=True, gc=False, rename="kebab"):
     content_encoding: _NotEmpty
     content_type: _NotEmpty
     headers: Raw
-    properties: _Properties
+    properties: Raw
     celeriac: Union[tuple[Literal[1], Union[float, None], _Count, _Count, _Count], None] = None
     lane: Union[str, None] = msgspec.field(default=None, name="celeriac_lane")
 
 
 _decode_strict = msgspec.json.Decoder(_StrictEnvelope).decode
+_decode_properties = msgspec.json.Decoder(_Properties).decode
+_decode_open_properties = msgspec.json.Decoder(_OpenProperties).decode
+_PERSISTENT = 2
+_NEW_MARK = (1, None, 0, 0, 0)
 _LARGE_BYTES = 4096
 _up_to_body = re.compile(rb'\{(?:"celeriac": \[[^]"]*\], (?:"celeriac_lane": "[^"]*", )?)?"body": "').match
 
@@ -327,42 +337,47 @@ def decode_envelope(raw: bytes, queue: str) -> Envelope:
         headers = bytes(strict.headers)
         names = decode_names(headers)
         body = b64decode(text, None, True)
-    except (msgspec.DecodeError, ValueError, RecursionError):
+        sent, custom = _split_properties(strict, names.id)
+    except (msgspec.DecodeError, DecodeError, ValueError, RecursionError):
         return _decode_lenient(raw, queue)
-    mark = strict.celeriac
-    sent = strict.properties
-    if (sent.celeriac_id or names.id or sent.correlation_id) != sent.correlation_id:
-        return _decode_lenient(raw, queue)  # the caller set a custom correlation id
-    info = sent.delivery_info
-    number = sent.priority
-    task = names.task
-    if mark is None or task is None or sent.celeriac_id is not None or sent.celeriac_priority is not None:
-        return _envelope(_parts(strict, headers, body), raw, queue)
+    mark = strict.celeriac or (_NEW_MARK if names.eta is None and strict.lane is None else None)
+    if mark is None or names.task is None or sent.celeriac_id is not None or sent.celeriac_priority is not None:
+        return _envelope(_parts(strict, sent, headers, body, custom), raw, queue)
     _, eta_at, attempts, crashes, history = mark
+    info = sent.delivery_info
     message = Message(
-        id=names.id or sent.correlation_id,
-        task=sent.celeriac_task or task,
-        queue=queue,
-        headers=headers,
-        body=body,
-        content_type=strict.content_type,
-        content_encoding=strict.content_encoding,
-        priority=number if 0 < number <= PRIORITY_MAX else None,
-        eta_at=eta_at,
-        reply_to=sent.reply_to,
+        names.id or sent.correlation_id,
+        sent.celeriac_task or names.task,
+        queue,
+        headers,
+        body,
+        strict.content_type,
+        strict.content_encoding,
+        min(sent.priority, PRIORITY_MAX) if sent.priority > 0 else None,
+        eta_at,
+        sent.reply_to,
+        custom,
         routing=Routing(info.exchange, info.routing_key) if info.exchange else None,
     )
     if strict.lane is not None:
         message = _in_lane(message, raw)
-    history = history or info.redelivered * _RESTORED
-    return Envelope(
-        message,
-        attempts=attempts or int(info.redelivered),
-        crashes=crashes,
-        history=history,
-        exchange=info.exchange,
-        routing_key=info.routing_key,
-    )
+    if info.redelivered:
+        attempts = attempts or 1
+        history = history or _RESTORED
+    return Envelope(message, attempts, crashes, history, info.exchange, info.routing_key or queue)
+
+
+def _split_properties(strict: _StrictEnvelope, task_id: str | None) -> tuple[_Properties, bytes]:
+    """Return the standard properties and the custom ones, which include another delivery mode or correlation id."""
+    try:
+        sent = _decode_properties(strict.properties)
+        known_as = sent.celeriac_id or task_id or sent.correlation_id
+        if sent.delivery_mode == _PERSISTENT and known_as == sent.correlation_id:
+            return sent, b""
+    except msgspec.DecodeError:
+        sent = _decode_open_properties(strict.properties)
+    text = bytes(strict.properties)
+    return sent, custom_properties(text, split_json_object(text, "properties"), ours=strict.celeriac is not None)
 
 
 def _split_body(raw: bytes) -> tuple[_StrictEnvelope, memoryview | None]:
@@ -398,8 +413,7 @@ def _decode_lenient(raw: bytes, queue: str) -> Envelope:
     return _unreadable(raw, queue, parts) if isinstance(parts, str) else _envelope(parts, raw, queue)
 
 
-def _parts(strict: _StrictEnvelope, headers: bytes, body: bytes) -> EnvelopeFields:
-    sent = strict.properties
+def _parts(strict: _StrictEnvelope, sent: _Properties, headers: bytes, body: bytes, custom: bytes) -> EnvelopeFields:
     info = sent.delivery_info
     return EnvelopeFields(
         body=body,
@@ -416,6 +430,7 @@ def _parts(strict: _StrictEnvelope, headers: bytes, body: bytes) -> EnvelopeFiel
         task=sent.celeriac_task,
         id=sent.celeriac_id,
         given=sent.celeriac_priority,
+        properties=custom,
     )
 
 

@@ -6,7 +6,7 @@ import json
 import re
 from base64 import b64decode
 from collections.abc import Mapping
-from typing import NamedTuple, Union
+from typing import Union
 
 import msgspec
 from msgspec import Raw, Struct
@@ -48,7 +48,7 @@ _YAML_MAX = 256 * 1024
 _encode = msgspec.json.Encoder().encode
 
 
-class EnvelopeFields(NamedTuple):
+class EnvelopeFields(Struct, frozen=True, gc=False):
     """The raw fields of an envelope."""
 
     body: bytes
@@ -194,7 +194,7 @@ def _parts(pieces: Mapping[str, bytes]) -> EnvelopeFields:
         task=_text(sent.get("celeriac_task")),
         id=_text(sent.get("celeriac_id")),
         given=sent.get("celeriac_priority"),
-        properties=_custom_properties(text, properties, "celeriac" in pieces),
+        properties=custom_properties(text, properties, "celeriac" in pieces),
     )
 
 
@@ -240,7 +240,7 @@ def _body(value: object, encoding: object) -> bytes:
     raise DecodeError(f"the body in the envelope is encoded as {str(encoding)[:_SHOWN_MAX]!r}, which is unknown")
 
 
-def _custom_properties(text: bytes, properties: Mapping[str, bytes], ours: bool) -> bytes:
+def custom_properties(text: bytes, properties: Mapping[str, bytes], ours: bool) -> bytes:
     """Return the custom properties: those after the delivery tag in Celeriac's envelopes, else all non-Celery ones."""
     names = list(properties)
     if ours and "delivery_tag" in names:

@@ -56,6 +56,8 @@ HEADERS_BYTES_MAX = 1024 * 1024
 """Maximum header size. Every process reads the headers, and logs and events repeat them."""
 _NO_STAMPS = b"{}}"
 """The end of the standard headers of a call without stamps."""
+_NO_LINKS_SLICE = slice(-len(NO_LINKS), None)  # comparing a slice is faster than `endswith`
+_NO_STAMPS_SLICE = slice(-len(_NO_STAMPS), None)
 _ONLY_DICTS = frozenset({dict})
 _PLAIN_PARTS = [list, dict, dict]
 _RESERVED_HEADERS = frozenset({"task", "id", "compression"})
@@ -294,34 +296,51 @@ def decode_head(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -> H
     """
     if len(message.headers) > HEADERS_BYTES_MAX:
         raise DecodeError(f"its headers have {len(message.headers)} bytes; at most {HEADERS_BYTES_MAX} are read")
-    try:
-        fields: HeaderFields = _decode_open_fields(message.headers)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        fields = _standard_headers(message.headers)
+    fields, has_own_headers = decode_head_fields(message.headers)
+    fields = fields or _standard_headers(message.headers)
     if fields.task is None:
         return protocol1.decode_head(message, accept)
     if fields.id is not None and not fields.id.isascii():
         _require_text(fields.id)
+    return head_of(fields.id or _id_of(message), fields.task, fields, message.body, has_own_headers)
+
+
+def decode_head_fields(headers: bytes) -> tuple[HeaderFields | None, bool]:
+    """Return the standard headers, or None if they need the lenient decoder, and `Head.has_own_headers`."""
+    if headers[_NO_STAMPS_SLICE] == _NO_STAMPS:
+        try:
+            return _decode_fields(headers), False
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+            pass  # there may be custom headers after all
+    has_own_headers = headers.find(OWN_NAME_START) >= 0
+    try:
+        return _decode_open_fields(headers), has_own_headers
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return None, has_own_headers
+
+
+def head_of(task_id: str, task: str, fields: HeaderFields, body: bytes, has_own_headers: bool) -> Head:
+    """Return the head of a message in protocol 2. May raise `DecodeError`."""
     time_limit_s, soft_time_limit_s = fields.timelimit or _NO_LIMITS
-    expires = fields.expires
     # A cheap, conservative test: a differently formatted or compressed body counts as linked.
-    linked = not message.body.endswith(NO_LINKS) or bool(fields.compression)
+    linked = True if fields.compression else body[_NO_LINKS_SLICE] != NO_LINKS
+    # In the order of the fields, because keywords make this call twice as slow.
     return Head(
-        id=fields.id or _id_of(message),
-        task=fields.task,
-        shadow=fields.shadow,
-        expires_at=None if expires is None else parse_header_timestamp(expires, "expires"),
-        retries=fields.retries or 0,
-        time_limit_s=time_limit_s,
-        soft_time_limit_s=soft_time_limit_s,
-        ignore_result=fields.ignore_result,
-        root_id=fields.root_id,
-        parent_id=fields.parent_id,
-        group=fields.group,
-        argsrepr=fields.argsrepr or "",
-        kwargsrepr=fields.kwargsrepr or "",
-        linked=linked,
-        has_own_headers=message.headers.find(OWN_NAME_START) >= 0,
+        task_id,
+        task,
+        fields.shadow,
+        None if fields.expires is None else parse_header_timestamp(fields.expires, "expires"),
+        fields.retries or 0,
+        time_limit_s,
+        soft_time_limit_s,
+        fields.ignore_result,
+        fields.root_id,
+        fields.parent_id,
+        fields.group,
+        fields.argsrepr or "",
+        fields.kwargsrepr or "",
+        linked,
+        has_own_headers,
     )
 
 

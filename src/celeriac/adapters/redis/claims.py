@@ -11,6 +11,7 @@ from operator import itemgetter
 from typing import Any, NamedTuple
 
 from msgspec import Raw
+from msgspec.structs import replace
 
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.lanes import is_retry_in_lane
@@ -18,7 +19,8 @@ from celeriac.adapters.redis.client.errors import ServerError, check_replies, co
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import Command
 from celeriac.adapters.redis.dead_letters import index_arguments
-from celeriac.adapters.redis.keys import RedisKeys, claim_tag, key_in_tag, sent_at_of
+from celeriac.adapters.redis.deliveries import decode_by_shape, decode_delivery
+from celeriac.adapters.redis.keys import RedisKeys, claim_tag, key_in_tag
 from celeriac.adapters.redis.lanes import RedisLanes, has_entry, stored_names
 from celeriac.adapters.redis.lease_scripts import (
     LOST,
@@ -48,8 +50,19 @@ from celeriac.adapters.redis.publish import RedisPublisher
 from celeriac.adapters.redis.replicas import await_replicas
 from celeriac.adapters.redis.results import RecordLayout
 from celeriac.model.attempts import after
-from celeriac.model.message import Ack, Bury, Delivery, Message, Receipt, Record, Release, Settlement, SettleResult
-from celeriac.wire.envelope import decode_envelope, priority_step
+from celeriac.model.message import (
+    Ack,
+    Bury,
+    Delivery,
+    Message,
+    Receipt,
+    Record,
+    Release,
+    Settlement,
+    SettleResult,
+    history_of,
+)
+from celeriac.wire.envelope import priority_step
 
 STEP_S = 2.0
 """Timeout of one step. Steps are short, so a longer silence is a server problem that the node must notice."""
@@ -364,20 +377,21 @@ class RedisClaims:
             if receipt is None:
                 self._add_without_receipt(batch, settlement)
                 continue
-            claim = held.get(receipt.key)
-            if claim is None or claim.attempt != receipt.attempt or receipt.key in seen:
+            key = receipt.key
+            claim = held.get(key)
+            if claim is None or claim.delivery.receipt != receipt or key in seen:
                 if self._done.get(receipt, True):
                     stale.append(receipt)
                 continue
-            seen.add(receipt.key)
+            seen.add(key)
             receipts.append(receipt)
             batch.tags.append(claim.tag)
             position = len(receipts)
             ordered = None
-            if type(settlement.verdict) is Ack:
-                ordered = claim.ordered
-            else:
+            if type(settlement.verdict) is not Ack:
                 unacknowledged.append((claim.place, self._verdict(position, settlement, claim)))
+            elif claim.delivery.message.ordered:
+                ordered = claim.delivery.message
             if settlement.records:
                 self._add_records(batch, position, settlement.records)
             if settlement.follow_ups or ordered is not None:
@@ -407,14 +421,15 @@ class RedisClaims:
         batch.unprocessed = tuple(self._unprocessed)
         for claim in self._unprocessed.values():
             batch.tags.append(claim.tag)
+            delivery = claim.delivery
             release = ReleaseVerdict(
                 position=len(batch.tags),
-                queue=claim.queue,
+                queue=delivery.message.queue,
                 step=claim.step,
                 after_s=0,
-                deliveries=claim.attempt - 1,
-                crashes=claim.crashes,
-                history=claim.history,
+                deliveries=delivery.receipt.attempt - 1,
+                crashes=delivery.crashes,
+                history=history_of(delivery),
                 place=claim.place,
                 keeps_turn=True,
             )
@@ -424,37 +439,40 @@ class RedisClaims:
         for claim, due_at in not_due.values():
             batch.tags.append(claim.tag)
             batch.verdicts.append(
-                DelayVerdict(position=len(batch.tags), queue=claim.queue, step=claim.step, due_at=due_at)
+                DelayVerdict(
+                    position=len(batch.tags), queue=claim.delivery.message.queue, step=claim.step, due_at=due_at
+                )
             )
 
     def _verdict(self, position: int, settlement: Settlement, claim: HeldClaim) -> StepVerdict:
         """Translate a `Release` or `Bury` for the script."""
         verdict = settlement.verdict
+        delivery = claim.delivery
         if isinstance(verdict, Release):
             if verdict.after_s > 0:
-                self._publisher.note_due(claim.queue, time.time() + verdict.after_s)
+                self._publisher.note_due(delivery.message.queue, time.time() + verdict.after_s)
             return ReleaseVerdict(
                 position=position,
-                queue=claim.queue,
+                queue=delivery.message.queue,
                 step=claim.step,
                 after_s=verdict.after_s,
-                deliveries=claim.attempt,
-                crashes=claim.crashes + verdict.crashed,
-                history=after(claim.history, verdict.interruption),
+                deliveries=delivery.receipt.attempt,
+                crashes=delivery.crashes + verdict.crashed,
+                history=after(history_of(delivery), verdict.interruption),
                 place=claim.place,
                 keeps_turn=verdict.keeps_turn,
             )
         assert isinstance(verdict, Bury)
         return BuryVerdict(
             position=position,
-            queue=claim.queue,
+            queue=delivery.message.queue,
             step=claim.step,
-            task_id=claim.id,
-            task=claim.task,
+            task_id=delivery.message.id,
+            task=delivery.message.task,
             reason=verdict.reason,
-            index=index_arguments(claim.task, verdict),
-            deliveries=claim.attempt,
-            crashes=claim.crashes + verdict.crashed,
+            index=index_arguments(delivery.message.task, verdict),
+            deliveries=delivery.receipt.attempt,
+            crashes=delivery.crashes + verdict.crashed,
         )
 
     def _bury_acknowledged(self, message: Message, verdict: Bury) -> BuryVerdict:
@@ -507,46 +525,29 @@ class RedisClaims:
         if owner is not self.owner:
             return []
         scored_at = time.monotonic()
-        now_us = round(answer.now * 1e6)
-        position = 0
+        place = round(answer.now * 1e6)
+        key = answer.key_before
+        cancelled = {key + position for position in answer.cancelled} if answer.cancelled else ()
         deliveries: list[Delivery] = []
         for at in range(0, len(answer.runs), 3):
             step, queue_position, count = answer.runs[at : at + 3]
             queue = queues[queue_position - 1]
-            for raw in answer.envelopes[position : position + count]:
-                position += 1
-                key = answer.key_before + position
-                message, attempts, crashes, history, _, _ = decode_envelope(raw, queue)
-                claim = HeldClaim(
-                    tag=claim_tag(owner.name, key, step, queue),
-                    attempt=attempts + 1,
-                    step=step,
-                    queue=queue,
-                    id=message.id,
-                    task=message.task,
-                    crashes=crashes,
-                    history=history,
-                    place=now_us + position,
-                    scored_at=scored_at,
-                    ordered=message if message.ordered else None,
-                )
-                if message.eta_at is not None and message.eta_at > answer.now:
+            tag_start, tag_end = claim_tag(owner.name, "KEY", step, queue).split("KEY", 1)
+            first = key - answer.key_before
+            for raw in answer.envelopes[first : first + count]:
+                key += 1
+                place += 1
+                delivery = decode_by_shape(raw, queue, key) or decode_delivery(raw, queue, key)
+                claim = HeldClaim(f"{tag_start}{key}{tag_end}", delivery, step, place, scored_at)
+                eta_at = delivery.message.eta_at
+                if eta_at is not None and eta_at > answer.now:
                     # The ETA is only in the message body, which the scripts do not read.
-                    self._not_due[claim.tag] = claim, message.eta_at
-                    self._publisher.note_due(queue, message.eta_at)
+                    self._not_due[claim.tag] = claim, eta_at
+                    self._publisher.note_due(queue, eta_at)
                     continue
                 owner.held[key] = claim
-                delivery = Delivery(
-                    message,
-                    Receipt(key, claim.attempt),
-                    crashes=crashes,
-                    redelivered=attempts > 0,
-                    cancelled=position in answer.cancelled,
-                    history=history,
-                    stored_at=sent_at_of(raw),
-                )
-                deliveries.append(delivery)
-        owner.last_key = max(owner.last_key, answer.key_before + position)
+                deliveries.append(replace(delivery, cancelled=True) if key in cancelled else delivery)
+        owner.last_key = max(owner.last_key, key)
         return deliveries
 
     def note_due(self, queues: Sequence[str], answer: StepReply) -> None:
@@ -565,7 +566,7 @@ class RedisClaims:
             held = self.owner.held
             for one in deliveries:
                 claim = held.get(one.receipt.key)
-                if claim is not None and claim.attempt == one.receipt.attempt:
+                if claim is not None and claim.delivery.receipt == one.receipt:
                     self._unprocessed[one.receipt.key] = claim
             with suppress(*STORE_ERRORS):
                 self.step((), NO_DEMAND)

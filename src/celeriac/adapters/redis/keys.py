@@ -196,7 +196,7 @@ class RedisKeys:
         return f"{self.own_prefix}sent:{client}"
 
 
-def claim_tag(owner: str, key: int, step: int, queue: str) -> str:
+def claim_tag(owner: str, key: int | str, step: int, queue: str) -> str:
     """Return the tag under which a claim is stored in Celery's registry."""
     return f"celeriac:{owner}:{key}:{step}:{queue}"
 

@@ -20,7 +20,7 @@ from celeriac.adapters.redis.dead_letters import IndexArguments
 from celeriac.adapters.redis.diagnostics import log_bad_keys
 from celeriac.adapters.redis.keys import RedisKeys
 from celeriac.adapters.redis.lanes import lane_step
-from celeriac.model.message import Message, Priority
+from celeriac.model.message import Delivery, Priority
 from celeriac.model.states import SUCCESS
 from celeriac.wire.result_formats import ResultFormats
 
@@ -43,19 +43,12 @@ class HeldClaim(msgspec.Struct, frozen=True, gc=False):
     """The local record of a claim that this process holds."""
 
     tag: str
-    attempt: int
+    delivery: Delivery
     step: int
-    queue: str
-    id: str
-    task: str
-    crashes: int
-    history: int
     place: int
     """The server's time of the claim in microseconds, plus the message's position in it. Orders released messages."""
     scored_at: float
     """The monotonic time at which the claim's score in Celery's index was last set."""
-    ordered: Message | None
-    """The message, if it holds up an ordered lane."""
 
 
 class Inbox(NamedTuple):

@@ -45,7 +45,7 @@ class RedisLeases:
         lost: list[Receipt] = []
         for receipt in receipts:
             claim = owner.held.get(receipt.key)
-            if claim is None or claim.attempt != receipt.attempt:
+            if claim is None or claim.delivery.receipt != receipt:
                 lost.append(receipt)
             else:
                 asked.append((receipt, claim))

@@ -1,0 +1,110 @@
+"""Decoding of claimed envelopes.
+
+The shape of an envelope is what remains without its body, headers, correlation id and delivery tag. A sender's messages
+to one queue usually have one shape, which `decode_envelope` judges once.
+"""
+
+from __future__ import annotations
+
+import secrets
+from functools import lru_cache
+
+import msgspec
+
+from celeriac.adapters.redis.keys import sent_at_of
+from celeriac.model.errors import DecodeError
+from celeriac.model.message import Delivery, Message, Receipt
+from celeriac.wire.envelope import MARK, decode_envelope, from_base64
+from celeriac.wire.protocol2 import decode_head_fields, head_of
+
+_SHAPES_MAX = 1000
+_CUT_BYTES_MAX = 8192
+"""Larger envelopes are not cut. That bounds the copying, and the size of a cached shape."""
+_NEW_STARTS = (MARK + b"null, 0, 0, 0], ", b"{")
+"""What precedes the body of a new message without a delay or a lane, from Celeriac and from Celery."""
+_BODY = b'"body": "'
+_HEADERS = b'"headers": '
+_PROPERTIES = b', "properties": {"correlation_id": '
+_TAG = b'"delivery_tag": "'
+_TAG_CHARS = b"0123456789abcdef-"
+_EMPTY_BYTES = len(b"{}")
+_HYPHEN = ord("-")
+_BRACE = ord("}")
+_SENDER_CHARS = 16
+_TIME = slice(_SENDER_CHARS + 1, _SENDER_CHARS + 14)
+"""Where `RedisPublisher` puts the time in a delivery tag."""
+_PROBE = secrets.token_hex(8).encode()
+"""Stands for the parts that were cut out. It is random, so that no shape contains it."""
+_PROBE_HEADERS = b'{"task":"%b","id":"%b"}' % (_PROBE, _PROBE)
+_PROBE_PARTS = (_PROBE.decode(), _PROBE.decode(), _PROBE_HEADERS, from_base64(_PROBE))
+
+_encode = msgspec.json.Encoder().encode
+_new_tuple = tuple.__new__  # twice as fast as the constructor of a NamedTuple
+
+
+def decode_delivery(raw: bytes, queue: str, key: int) -> Delivery:
+    """Return the delivery of any envelope that was claimed under `key`. Never raises."""
+    message, attempts, crashes, history, _, _ = decode_envelope(raw, queue)
+    receipt = _new_tuple(Receipt, (key, attempts + 1))
+    return Delivery(message, receipt, crashes, redelivered=attempts > 0, history=history, stored_at=sent_at_of(raw))
+
+
+def decode_by_shape(raw: bytes, queue: str, key: int) -> Delivery | None:
+    """Return what `decode_delivery` would, with the head, or None unless this is a new task in the usual layout.
+
+    A cut in a wrong place does no harm, because each part is then validated.
+    """
+    if len(raw) > _CUT_BYTES_MAX:
+        return None
+    start, _, rest = raw.partition(_BODY)
+    if start not in _NEW_STARTS or not rest or raw[-2] != _BRACE:  # a requeued message ends with its place
+        return None
+    body_text, _, rest = rest.partition(b'"')
+    content, _, rest = rest.partition(_HEADERS)
+    rest, _, tag = rest.rpartition(_TAG)
+    headers, _, rest = rest.rpartition(_PROPERTIES)
+    if len(headers) <= _EMPTY_BYTES:  # protocol 1, or another layout
+        return None
+    correlation_id, _, properties = rest.partition(b",")
+    shape = _judge_shape(start, content, properties, tag.lstrip(_TAG_CHARS))
+    if shape is None:
+        return None
+    fields, has_own_headers = decode_head_fields(headers)
+    if fields is None or not fields.task or not fields.id or _encode(fields.id) != correlation_id:
+        return None
+    try:
+        body = from_base64(body_text, None, True)
+        head = head_of(fields.id, fields.task, fields, body, has_own_headers)
+        stored_at = int(tag[_TIME], 16) / 1e6 if tag[_SENDER_CHARS] == _HYPHEN else None
+    except (DecodeError, ValueError, IndexError):
+        return None
+    if fields.eta is not None:
+        return msgspec.structs.replace(decode_delivery(raw, queue, key), head=head)
+    message = Message(
+        head.id,
+        head.task,
+        queue,
+        headers.strip(),
+        body,
+        shape.content_type,
+        shape.content_encoding,
+        shape.priority,
+        shape.eta_at,
+        shape.reply_to,
+        shape.properties,
+        routing=shape.routing,
+    )
+    return Delivery(message, _new_tuple(Receipt, (key, 1)), history=0, stored_at=stored_at, head=head)
+
+
+@lru_cache(maxsize=_SHAPES_MAX)
+def _judge_shape(start: bytes, content: bytes, properties: bytes, end: bytes) -> Message | None:
+    """Return a message of this shape, or None if it is not new or the cut parts do not mean what they seem to."""
+    front = (start, _BODY, _PROBE, b'"', content, _HEADERS, _PROBE_HEADERS)
+    back = (_PROPERTIES, b'"', _PROBE, b'",', properties, _TAG, _PROBE, end)
+    message, attempts, crashes, history, _, _ = decode_envelope(b"".join(front + back), "")
+    if attempts or crashes or history or (message.id, message.task, message.headers, message.body) != _PROBE_PARTS:
+        return None
+    if message.properties and (_PROBE in message.properties or b'"correlation_id"' in message.properties):
+        return None
+    return message
