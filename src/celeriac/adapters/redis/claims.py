@@ -494,7 +494,8 @@ class RedisClaims:
         if self._layout is None:
             raise StoreRejected("results are stored on another server; write the records to the result backend")
         for record in records:
-            batch.add_record(position, *self._layout.args(record))
+            key, value, expires_ms = self._layout.args(record)
+            batch.add_record(position, key, value, expires_ms)
 
     def _add_follow_ups(
         self, batch: StepBatch, position: int, messages: Sequence[Message], ordered: Message | None

@@ -126,6 +126,7 @@ class StepBatch:
         "follow_ups",
         "inspected",
         "queues",
+        "record_terms",
         "records",
         "replaceable",
         "tags",
@@ -138,7 +139,10 @@ class StepBatch:
         """By key, the SHA-1 of each value there that may be replaced; empty if the key holds a SUCCESS."""
         self.tags: list[str] = []
         self.verdicts: list[StepVerdict] = []
-        self.records: list[Any] = []
+        self.records: list[bytes] = []
+        """Flat pairs of key and value."""
+        self.record_terms: list[int] = []
+        """For each record, its position and its lifetime in milliseconds."""
         self.follow_ups: list[Any] = []
         self.queues: set[str] = set()
         """The queues of the follow-ups."""
@@ -158,12 +162,13 @@ class StepBatch:
             if not digests:
                 return
             self.replaceable.update(dict.fromkeys(digests, 1))
-        self.records += (position, key, value, expires_ms)
+        self.records += (key, value)
+        self.record_terms += (position, expires_ms)
 
     def inspect_compressed(self, unsure: Sequence[Any], formats: ResultFormats) -> None:
         """Decode the stored records whose state the script could not read, and note which may be replaced."""
-        keys = self.records[1::4]
-        values = self.records[2::4]
+        keys = self.records[::2]
+        values = self.records[1::2]
         stored = {keys[at]: old for at, old in zip(unsure[::2], unsure[1::2], strict=True)}
         # The script also meets this batch's own records, when several of them go to one key.
         own = [(key, value) for key, value in zip(keys, values, strict=True) if key in stored]
@@ -271,7 +276,7 @@ class LeaseScripts:
                 number,
                 batch.tags,
                 batch.verdicts,
-                len(batch.records),
+                batch.record_terms,
                 batch.replaceable or None,
                 demand.queues,
                 demand.limit,

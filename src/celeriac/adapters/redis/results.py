@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
-from functools import cache
+from functools import cache, lru_cache
 from itertools import chain
 from typing import Any
 
@@ -120,6 +120,7 @@ def _record_script(name: str, *, is_cluster: bool) -> Script:
     return register_script(name, f"local IS_CLUSTER = {str(is_cluster).lower()}\n{script(name).text}")
 
 
+@lru_cache(maxsize=64)
 def milliseconds(seconds: float | None) -> int:
     """Convert a lifetime to milliseconds for the server. None (no expiry) becomes 0."""
     return 0 if seconds is None else max(1, int(min(seconds * 1000 + 0.999, _MS_MAX)))

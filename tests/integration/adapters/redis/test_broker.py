@@ -22,8 +22,10 @@ from celeriac.adapters.redis.backend import RedisBackend
 from celeriac.adapters.redis.broker import RedisBroker
 from celeriac.adapters.redis.lease_scripts import StepBatch
 from celeriac.model import attempts
+from celeriac.model.call import Call
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.message import Ack, Claim, Delivery, Message, Record, Release, Settlement
+from celeriac.wire.protocol2 import decode_head, encode_call
 from celeriac.wire.records import RecordHead, encode_state, encode_success
 from celeriac_conformance.clients import growing_durations, scale, wait_until
 from celeriac_conformance.proxy import FaultyProxy
@@ -220,6 +222,32 @@ class TestClaims:
         owner.publish([message("b")])
         assert not owner.settle([Settlement(take(owner, 1)[0].receipt, Ack())]).stale
         assert not outside.exists("unacked")
+
+    def test_each_message_of_a_large_mixed_claim_has_its_own_head_fence_and_lifetime(self, broker, outside):
+        calls = [Call(id=f"m{n}", task=f"t{n % 3}", queue="qr"[n % 2], priority=9 * (n < 9)) for n in range(200)]
+        sent = {call.id: encode_call(call) for call in calls} | {"m50": message("m50")}
+        broker.publish(list(sent.values()))
+        got = broker.take(["q", "r"], 200, 0.0)
+        assert {each.message.id: replace(each.message, reply_to="") for each in got} == sent
+        assert ids(each for each in got if each.head is None) == ["m50"]
+        assert all(each.head == decode_head(each.message) for each in got if each.head)
+        assert set(outside.zrange("unacked_index", 0, -1)) == set(outside.hkeys("unacked"))
+
+        lost = got[100]
+        tag = broker._claims.owner.held[lost.receipt.key].tag
+        outside.zrem("unacked_index", tag)
+        outside.hdel("unacked", tag)
+        hours = {each: (0, 1, 1, 2)[at % 4] for at, each in enumerate(got)}
+        settlements = [
+            Settlement(each.receipt, Ack(), (Record(each.message.id, "SUCCESS", b"{}", hours[each] * 3600 or None),))
+            for each in got
+        ]
+        assert broker.settle(settlements).stale == (lost.receipt,)
+        assert not outside.exists("unacked", "unacked_index")
+        for each in got:
+            key = f"celery-task-meta-{each.message.id}"
+            assert outside.exists(key) == (each is not lost)
+            assert round(outside.ttl(key) / 3600) == hours[each]
 
     @pytest.mark.parametrize("verdict", [Ack(), Release()], ids=["ack", "release"])
     def test_a_settlement_that_only_the_server_knows_to_be_stale_writes_nothing(self, broker, outside, verdict):

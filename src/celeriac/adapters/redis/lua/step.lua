@@ -2,8 +2,8 @@
 --
 -- celeriac.adapters.redis.lease_scripts prepends PREFIX, SEP, STEPS, UNACKED, INDEX, RESULT_DB, BROKER_DB, IS_CLUSTER and
 -- ORDERED_STEP: the step of the turns, as text, in which this owner serves ordered lanes.
--- ARGV[1] is the request, a msgpack array whose fields are named below. The records follow it, each as four arguments:
--- position, key, value, lifetime in milliseconds. Then come the follow-ups without a lane, each as three: position, list,
+-- ARGV[1] is the request, a msgpack array whose fields are named below. The records follow it, each as two arguments:
+-- key and value. Then come the follow-ups without a lane, each as three: position, list,
 -- envelope. A position is an index into `tags`, or 0 for a settlement without a receipt.
 -- Returns 'lost' if the owner's claims were reclaimed, 'skipped' if the owner must send all the lanes that it skips, or
 -- the array that `step_reply` builds.
@@ -27,7 +27,8 @@ local slot = request[5] -- the connection: 0 for the one that settles, higher fo
 local number = request[6] -- unique to this request
 local tags = request[7] -- the tags of all claims to settle
 local verdicts = request[8] -- for those that need more than an acknowledgement; see step_verdicts.lua
-local last_record = 1 + request[9] -- the index in ARGV at which the records end
+local record_terms = request[9] -- {position, lifetime in milliseconds, ...} flat
+local last_record = 1 + #record_terms -- the index in ARGV at which the records end
 local replaceable = request[10] -- SHA-1 -> 1, for stored records that are known not to be a SUCCESS; or nil
 local queues = request[11]
 local requested = request[12] -- the maximum number of messages to claim
@@ -173,14 +174,19 @@ if last_record > 1 then
   if RESULT_DB ~= BROKER_DB then
     redis.call('SELECT', RESULT_DB)
   end
-  for at = 2, last_record, 4 do
-    local position, key, value, lifetime_ms = unpack(ARGV, at, at + 3)
-    if not is_stale[tonumber(position)] and store_record(key, value, lifetime_ms) == UNREADABLE then
+  local lifetime_ms = nil -- as text, which is slow to make
+  for at = 2, last_record, 2 do
+    local key = ARGV[at]
+    local value = ARGV[at + 1]
+    if record_terms[at] ~= record_terms[at - 2] then
+      lifetime_ms = string.format('%d', record_terms[at])
+    end
+    if not is_stale[record_terms[at - 1]] and store_record(key, value, lifetime_ms) == UNREADABLE then
       local old = redis.call('GET', key)
       if not old or (replaceable and replaceable[redis.sha1hex(old)]) then -- on Kvrocks it may just have expired
         put_record(key, value, lifetime_ms)
       elseif old ~= value then -- otherwise the previous attempt stored it
-        unsure[#unsure + 1] = (at - 2) / 4
+        unsure[#unsure + 1] = (at - 2) / 2
         unsure[#unsure + 1] = old
       end
     end

@@ -2,6 +2,7 @@
 -- and the statements that call them are at the end.
 
 local FRESH_PLAIN = '{"celeriac": [1, null, 0, 0, 0], "b' -- the beginning of a new message without a lane
+local MANY_CLAIMS = 48
 local KEEP_CANCELLED_S = 86400
 -- The maximum number of messages examined per step, even if none is due, because a script blocks the server. A
 -- connection that blocks on a list with messages left wakes immediately.
@@ -138,11 +139,19 @@ local function claim(position, step, raws, entries)
   if claimed > 0 then
     -- Insert in reverse, so that each member sorts before the existing ones and a small set need not be traversed.
     local scores = {}
-    for index = claimed, 1, -1 do
-      scores[#scores + 1] = claim_score
-      scores[#scores + 1] = values[2 * index - 1]
+    for at = 1, 2 * claimed, 2 do
+      scores[at] = claim_score
+      scores[at + 1] = values[2 * claimed - at]
+    end
+    -- A small set is scanned for each new member. A member of over 64 bytes makes the server index it instead.
+    local long_member = claimed >= MANY_CLAIMS and string.rep('-', 65)
+    if long_member then
+      redis.call('ZADD', INDEX, claim_score, long_member)
     end
     redis.call('ZADD', INDEX, unpack(scores))
+    if long_member then
+      redis.call('ZREM', INDEX, long_member)
+    end
     redis.call('HSET', UNACKED, unpack(values))
     runs[#runs + 1] = step
     runs[#runs + 1] = position
