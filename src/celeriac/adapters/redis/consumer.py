@@ -201,6 +201,13 @@ class RedisQueueListener:
                 return False
         return self._seen_error_epoch == self._claims.error_epoch
 
+    @property
+    def blocks_on_all(self) -> bool:
+        """Whether every list has a blocked connection, and no wakeup for a lane is unanswered."""
+        if not self.is_armed or self._wakeup.needs_polls or self._wakeup.is_lane_ready:
+            return False
+        return all(waiter.is_armed for waiter in self._waiters.values())
+
     def arm(self, limit: int) -> None:
         """Block on every list, each claiming at most `limit` messages. Raises a store error."""
         self.is_listening = True

@@ -140,6 +140,13 @@ class RedisWakeups(Wakeups):
         woken = self.listener.woken if self.listener else ()
         return {*woken, *(one.message.queue for one in self._buffered)}
 
+    def is_claiming(self) -> bool:
+        """Return whether connections block on all lists, and only one message is held, which frees no lane."""
+        held = self._claims.owner.held
+        if len(held) != 1 or self.listener is None or not self.listener.blocks_on_all:
+            return False
+        return not any(claim.delivery.message.lane for claim in list(held.values()))
+
     def idle_s(self) -> float:
         """Return for how many seconds nothing can change without a wakeup."""
         return 0.0 if self.listener is None else self.listener.idle_s()

@@ -55,6 +55,10 @@ class Wakeups(ABC):
         """
         return None
 
+    def is_claiming(self) -> bool:
+        """Return whether the listener itself claims whatever becomes ready, so that a commit need not. Never raises."""
+        return False
+
     def idle_s(self) -> float:
         """Return for how many seconds after `has_changed` has returned False the caller need not ask again. Never raises.
 

@@ -5,6 +5,7 @@ The node calls `BrokerConsumer.step` once `BrokerConsumer.due_at` has come. The 
 1. It commits all pending settlements, as one batch. It never waits for more of them.
 2. It claims if the node wants messages, unless the queues are known to be empty (see `QueueState`).
 3. If the broker can claim inside a commit, both are one request, and that also claims from queues that were empty.
+   A lone acknowledgement leaves that to a listener that claims by itself.
 
 While the broker is unavailable, settlements are kept, and steps are retried with backoff. Stale settlements are dropped
 and logged.
@@ -33,6 +34,7 @@ from celeriac.model.errors import (
     SchemaTooNew,
 )
 from celeriac.model.message import (
+    Ack,
     Claim,
     Delivery,
     Receipt,
@@ -402,7 +404,7 @@ class BrokerConsumer:
         limit = min(self._open_request, self._take_max)
         if self._state is QueueState.BUSY:
             return Claim(self._queues, limit)
-        if self._state is QueueState.WOKEN or (self._pending and self._can_claim_in_commit()):
+        if self._state is QueueState.WOKEN or (self._pending and self._should_claim_in_commit()):
             woken = self._woken_queues()
             if woken is None:
                 return Claim(self._queues, limit)
@@ -411,6 +413,14 @@ class BrokerConsumer:
 
     def _can_claim_in_commit(self) -> bool:
         return self._broker.facts.claims_in_settle
+
+    def _should_claim_in_commit(self) -> bool:
+        """Return whether a commit claims from drained queues. That delays its results, but may spare a wakeup."""
+        if not self._can_claim_in_commit():
+            return False
+        first = self._pending[0]
+        is_lone_ack = len(self._pending) == 1 and type(first.verdict) is Ack and not first.follow_ups
+        return not (is_lone_ack and self.wakeups.is_claiming())
 
     def _may_claim_selectively(self) -> bool:
         """Return whether a wakeup justifies a claim from only the queues that it names."""

@@ -6,6 +6,7 @@ import base64
 import json
 import multiprocessing
 import select
+import selectors
 import threading
 import time
 from collections.abc import Callable
@@ -23,10 +24,13 @@ from celeriac.adapters.redis.broker import RedisBroker
 from celeriac.adapters.redis.lease_scripts import StepBatch
 from celeriac.model import attempts
 from celeriac.model.call import Call
+from celeriac.model.clock import SystemClock
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.message import Ack, Claim, Delivery, Message, Record, Release, Settlement
 from celeriac.wire.protocol2 import decode_head, encode_call
 from celeriac.wire.records import RecordHead, encode_state, encode_success
+from celeriac.worker.node.committer import Committer
+from celeriac.worker.node.consumer import BrokerConsumer
 from celeriac_conformance.clients import growing_durations, scale, wait_until
 from celeriac_conformance.proxy import FaultyProxy
 from support.waiting import eventually, limit_s
@@ -765,3 +769,32 @@ class TestProcesses:
         broker.close()
         kept = {key for key in outside.keys("*") if not key.startswith((b"_kombu", b"celeriac:1:sent:"))}
         assert kept == {b"celeriac:1:queues", b"celeriac:1:swept"}
+
+
+@pytest.mark.parametrize(
+    ("queues", "lane", "follow_ups", "claims"),
+    [(("q",), "", (), False), (("q", "r"), "", (), True), (("q",), "a", (), True), (("q",), "", (message("f"),), True)],
+    ids=["lone", "polled lists", "lane", "follow-up"],
+)
+def test_only_a_lone_acknowledgement_leaves_the_claim_to_blocked_connections(broker, queues, lane, follow_ups, claims):
+    with selectors.DefaultSelector() as selector:
+        consumer = BrokerConsumer(broker, Committer(broker, None, print), queues, selector, SystemClock(), print)
+        got = []
+
+        def step() -> bool:
+            consumer.want(4)
+            broker.wakeups.rearm()
+            if selector.select(0):
+                consumer.on_wakeup()
+            got.extend(each for event in consumer.step() for each in event.deliveries)
+            consumer.want(4)
+            return consumer._next_claim() is None and broker.wakeups.listener.is_armed
+
+        broker.publish([message("first", lane=lane, ordered=bool(lane))])
+        eventually(lambda: step() and got)
+        consumer.settle([Settlement(got[0].receipt, Ack(), follow_ups=follow_ups)], ())
+        assert (consumer._next_claim() is not None) == claims
+        step()
+        broker.publish([message("second")])
+        eventually(lambda: step() and "second" in ids(got))
+        consumer.close()
