@@ -11,7 +11,7 @@ from functools import lru_cache
 
 import msgspec
 
-from celeriac.adapters.redis.keys import sent_at_of
+from celeriac.adapters.redis.keys import TAG_SENDER_CHARS, TAG_TIME, sent_at_of
 from celeriac.model.errors import DecodeError
 from celeriac.model.message import Delivery, Message, Receipt
 from celeriac.wire.envelope import MARK, decode_envelope, from_base64
@@ -30,9 +30,8 @@ _TAG_CHARS = b"0123456789abcdef-"
 _EMPTY_BYTES = len(b"{}")
 _HYPHEN = ord("-")
 _BRACE = ord("}")
-_SENDER_CHARS = 16
-_TIME = slice(_SENDER_CHARS + 1, _SENDER_CHARS + 14)
-"""Where `RedisPublisher` puts the time in a delivery tag."""
+_PROPERTIES_END = -2
+"""Where the properties end with a brace, unless a script has requeued the message and appended its place."""
 _PROBE = secrets.token_hex(8).encode()
 """Stands for the parts that were cut out. It is random, so that no shape contains it."""
 _PROBE_HEADERS = b'{"task":"%b","id":"%b"}' % (_PROBE, _PROBE)
@@ -57,7 +56,7 @@ def decode_by_shape(raw: bytes, queue: str, key: int) -> Delivery | None:
     if len(raw) > _CUT_BYTES_MAX:
         return None
     start, _, rest = raw.partition(_BODY)
-    if start not in _NEW_STARTS or not rest or raw[-2] != _BRACE:  # a requeued message ends with its place
+    if start not in _NEW_STARTS or not rest or raw[_PROPERTIES_END] != _BRACE:
         return None
     body_text, _, rest = rest.partition(b'"')
     content, _, rest = rest.partition(_HEADERS)
@@ -75,7 +74,7 @@ def decode_by_shape(raw: bytes, queue: str, key: int) -> Delivery | None:
     try:
         body = from_base64(body_text, None, True)
         head = head_of(fields.id, fields.task, fields, body, has_own_headers)
-        stored_at = int(tag[_TIME], 16) / 1e6 if tag[_SENDER_CHARS] == _HYPHEN else None
+        stored_at = int(tag[TAG_TIME], 16) / 1e6 if tag[TAG_SENDER_CHARS] == _HYPHEN else None
     except (DecodeError, ValueError, IndexError):
         return None
     if fields.eta is not None:

@@ -58,6 +58,9 @@ BINDINGS_TTL_MS = 3_600_000
 _OURS = "celeriac:1:"
 _UNACKED = ("unacked", "unacked_index", "unacked_mutex")
 _REPLIES = ".pidbox"
+TAG_SENDER_CHARS = 16
+TAG_TIME = slice(TAG_SENDER_CHARS + 1, TAG_SENDER_CHARS + 14)
+"""A delivery tag begins with its sender, a hyphen and 13 digits of POSIX microseconds, all hexadecimal."""
 _TIME_IN_TAG = re.compile(rb'"delivery_tag": "[0-9a-f]+-([0-9a-f]{13})["-]')
 _UNSUPPORTED = ("nodes", "gone", "count", "letters:last", "laned:last")
 """One of these exists wherever a version before 0.1.0 has stored a claim, a delayed message, a dead letter or a lane."""

@@ -11,7 +11,7 @@ from collections.abc import Collection, Sequence
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import Command
 from celeriac.adapters.redis.exchanges import RedisExchanges
-from celeriac.adapters.redis.keys import RedisKeys
+from celeriac.adapters.redis.keys import TAG_SENDER_CHARS, RedisKeys
 from celeriac.adapters.redis.lanes import has_entry, with_entry
 from celeriac.adapters.redis.sends import REQUEST_BYTES_MAX, PendingSend
 from celeriac.adapters.redis.writer import MessageWriter
@@ -100,7 +100,7 @@ class RedisPublisher:
 
     def _begin(self) -> None:
         """Create a publisher identity for this process. A forked child needs its own."""
-        self._client = secrets.token_hex(8)
+        self._client = secrets.token_hex(TAG_SENDER_CHARS // 2)
         self._reply_to = str(uuid.uuid4())
         self._numbering = threading.RLock()
 

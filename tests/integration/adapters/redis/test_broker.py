@@ -235,6 +235,7 @@ class TestClaims:
         assert {each.message.id: replace(each.message, reply_to="") for each in got} == sent
         assert ids(each for each in got if each.head is None) == ["m50"]
         assert all(each.head == decode_head(each.message) for each in got if each.head)
+        assert len({each.stored_at for each in got}) == 1
         assert set(outside.zrange("unacked_index", 0, -1)) == set(outside.hkeys("unacked"))
 
         lost = got[100]
