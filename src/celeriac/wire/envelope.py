@@ -47,6 +47,7 @@ except ImportError:
 
 to_base64 = b64encode
 """The fastest available base64 encoder."""
+from_base64 = b64decode
 
 MARK = b'{"celeriac": [1, '
 """The prefix of every envelope that Celeriac writes."""

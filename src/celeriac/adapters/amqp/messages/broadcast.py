@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from base64 import b64encode
+from contextlib import suppress
 from typing import Any
 from uuid import uuid4
 
@@ -13,6 +13,7 @@ from celeriac.adapters.amqp.codec.frames import Deliver
 from celeriac.adapters.amqp.codec.properties import Properties, decode_properties
 from celeriac.adapters.amqp.messages.headers import json_to_table_entries, table_to_json
 from celeriac.model.errors import DecodeError, EncodeError
+from celeriac.wire.envelope import from_base64, to_base64
 from celeriac.wire.envelope_parts import EnvelopeFields, parse_envelope_lenient
 from celeriac.wire.headers import decode_mapping
 
@@ -20,6 +21,7 @@ RAW_CONTENT_TYPE = "application/x-celeriac"
 """Content type of bus data that is not a broadcast envelope and is sent unchanged."""
 _ENVELOPE_PREFIX = b'{"body": "'
 """The first bytes of a broadcast envelope."""
+_SHORT_BODY = b"\x00"
 _PERSISTENT = 2
 _LENGTH_BYTES = 4
 
@@ -32,13 +34,24 @@ def encode_broadcast(data: bytes) -> tuple[Properties, bytes]:
     A broadcast envelope is written as Celery writes it, with its headers in the header table. Other data, and envelopes
     whose headers no table can represent, are sent as raw bytes.
     """
-    parts = parse_envelope_lenient(data) if data.startswith(_ENVELOPE_PREFIX) else ""
+    parts = _parse_envelope(data) if data.startswith(_ENVELOPE_PREFIX) else ""
     if isinstance(parts, EnvelopeFields):
         try:
             return _properties(parts), parts.body
         except (EncodeError, DecodeError):
             pass  # fall back to raw bytes, which Celeriac's subscribers can read
     return Properties(content_type=RAW_CONTENT_TYPE, headers=bytes(_LENGTH_BYTES), delivery_mode=1, priority=0), data
+
+
+def _parse_envelope(data: bytes) -> EnvelopeFields | str:
+    """Parse an envelope with a short body in place of its own, which is long for a batch of events."""
+    body_at = len(_ENVELOPE_PREFIX)
+    body_end = data.find(b'"', body_at)
+    parts = parse_envelope_lenient(_ENVELOPE_PREFIX + to_base64(_SHORT_BODY) + data[body_end:])
+    if isinstance(parts, EnvelopeFields) and parts.body == _SHORT_BODY:
+        with suppress(ValueError):  # it has escapes, or is invalid
+            return parts._replace(body=from_base64(data[body_at:body_end], validate=True))
+    return parse_envelope_lenient(data)
 
 
 def _properties(parts: EnvelopeFields) -> Properties:
@@ -78,7 +91,7 @@ def decode_broadcast(deliver: Deliver) -> bytes:
     return b"".join(
         (
             _ENVELOPE_PREFIX,
-            b64encode(deliver.body),
+            to_base64(deliver.body),
             b'", "content-encoding": ',
             _encode(sent.content_encoding or "utf-8"),
             b', "content-type": ',
