@@ -15,7 +15,7 @@ from celeriac.adapters.amqp.codec.properties import decode_properties, encode_pr
 from celeriac.adapters.amqp.codec.publishing import publish_frames
 from celeriac.adapters.amqp.codec.replies import read_method
 from celeriac.adapters.amqp.messages.broadcast import decode_broadcast, encode_broadcast
-from celeriac.adapters.amqp.messages.fast_decode import decode_message_fast
+from celeriac.adapters.amqp.messages.fast_decode import FastDecoder
 from celeriac.adapters.amqp.messages.fast_encode import encode_properties_fast
 from celeriac.adapters.amqp.messages.marks import EXTRA_HEADER, NO_MARKS, DeliveryMarks
 from celeriac.adapters.amqp.messages.tasks import copy_properties, decode_message, encode_message
@@ -164,7 +164,7 @@ def test_most_captured_messages_use_the_fast_decoder_and_encoder():
     quick = []
     for case in CELERYS:
         header, body = bytes_of(case.values[1])
-        found = decode_message_fast(header, body, "q")
+        found = FastDecoder().decode(header, body, "q")
         if found is not None:
             written = encode_properties_fast(found[0], None, 1 if found[0].properties else 2, found[0].priority or 0)
             quick.append(written is not None and content_of(written) == content_of(header[12:]))

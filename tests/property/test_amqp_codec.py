@@ -9,6 +9,7 @@ from itertools import pairwise
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
+from msgspec.structs import astuple, replace
 
 from celeriac.adapters.amqp.codec.errors import ProtocolError
 from celeriac.adapters.amqp.codec.fields import decode_table, encode_table
@@ -167,7 +168,7 @@ def content(begin, event, cuts):
     places = sorted({0, len(body), *(cut for cut in cuts if cut < len(body)), *range(0, len(body), FRAME_MAX - 8)})
     pieces = [body[start:end] for start, end in pairwise(places)]
     frames = [frame(1, channel, begin), frame(2, channel, header), *(frame(3, channel, piece) for piece in pieces)]
-    return frames, event._replace(header=header)
+    return frames, replace(event, header=header) if isinstance(event, Deliver) else event._replace(header=header)
 
 
 headers = st.binary(max_size=40).map(lambda end: bytes.fromhex("003c0000") + bytes(8) + end + bytes(2))
@@ -188,7 +189,7 @@ def delivers(draw):
         draw(headers),
         draw(bodies),
     )
-    _, tag, number, again, exchange, key, _, _ = event
+    _, tag, number, again, exchange, key, _, _ = astuple(event)
     begin = (
         bytes.fromhex("003c003c") + text(tag) + number.to_bytes(8, "big") + bytes((again,)) + text(exchange) + text(key)
     )

@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import json
+import tracemalloc
+from datetime import datetime, timezone
+from itertools import product
 
+import pytest
 from hypothesis import assume, example, given
 from hypothesis import strategies as st
 from msgspec.structs import replace
@@ -12,12 +16,11 @@ from celeriac.adapters.amqp.codec.fields import decode_table, encode_table
 from celeriac.adapters.amqp.codec.frames import Deliver
 from celeriac.adapters.amqp.codec.properties import Properties, decode_properties, encode_properties
 from celeriac.adapters.amqp.messages.broadcast import decode_broadcast, encode_broadcast
-from celeriac.adapters.amqp.messages.fast_decode import decode_message_fast
+from celeriac.adapters.amqp.messages.fast_decode import FastDecoder
 from celeriac.adapters.amqp.messages.fast_encode import encode_properties_fast
 from celeriac.adapters.amqp.messages.headers import DELIVERY_COUNT
 from celeriac.adapters.amqp.messages.marks import NO_MARKS, DeliveryMarks, format_app_id, parse_app_id
 from celeriac.adapters.amqp.messages.tasks import (
-    _decode_message_slow,
     _encode_properties_slow,
     copy_properties,
     decode_message,
@@ -27,7 +30,7 @@ from celeriac.model.call import Call
 from celeriac.model.errors import BrokerRejected
 from celeriac.wire import protocol1, protocol2
 from celeriac.wire.broadcast import decode_broadcast_envelope, encode_broadcast_envelope
-from celeriac.wire.headers import UNREADABLE
+from celeriac.wire.headers import STANDARD_HEADERS, UNREADABLE
 from property.test_amqp_codec import outcome_of as read_properties
 from property.test_envelope import messages
 from property.test_wire import SAFE, any_texts, calls, outcome_of, plain, texts
@@ -159,15 +162,14 @@ def test_of_the_headers_added_by_the_broker_only_deaths_are_part_of_the_message(
 # -------------------------------------------------------------------------------------------- the quick way and the other
 
 
-def both_ways(header, body):
-    """What is read quickly must be what is read with patience. Returns whether it was read quickly."""
-    quick = decode_message_fast(header, body, "q")
-    if quick is None:
-        return False
-    patient = _decode_message_slow(header, body, "q")
-    assert_same(quick[0], patient.message)
-    assert (quick[1], (), quick[2]) == patient[1:]
-    return True
+def both_ways(header, body, decoder=None):
+    """Compare the fast decoder with the general ones, and return whether it has accepted the message."""
+    decoder = decoder or FastDecoder()
+    results = [decoder.decode(header, body, "q") for _ in ("by its shape", "by its layout")]
+    for message, mark, delivery_count, head in filter(None, results):
+        assert (message, mark, (), delivery_count) == decode_message(header, body, "q")
+        assert head == protocol2.decode_head(message)
+    return all(results)
 
 
 @given(calls, st.none() | marks, st.integers(1, 2), texts, st.integers(0, 255))
@@ -313,16 +315,100 @@ def test_usual_messages_are_read_quickly_in_both_orders():
 )
 def test_a_usual_message_with_wrong_bytes_is_read_the_same_both_ways(is_sorted, wrong, chance):
     header, body = usual_header(is_sorted)
-    assert both_ways(header, body)
-    assert both_ways(header, body)  # now its form is known
+    decoder = FastDecoder()
+    assert both_ways(header, body, decoder)
     data = bytearray(header)
     for place, value in wrong:
         data[place % len(data)] = value
     check(bytes(data), body)
-    both_ways(bytes(data), body)
+    both_ways(bytes(data), body, decoder)
     short = bytes(data[: chance.draw(st.integers(0, len(data)))])
     check(short, body)
-    both_ways(short, body)
+    both_ways(short, body, decoder)
+
+
+def header_with(changes, is_sorted=False, repeated=None, **properties):
+    """Return the content header of `USUAL` with other headers and properties. `repeated` is appended to its table."""
+    _, sent = decode_properties(usual_header(is_sorted)[0])
+    entries = tables_of(sent.table() | changes, is_sorted)[4:] + encode_table(repeated or {})[4:]
+    table = len(entries).to_bytes(4, "big") + entries
+    return header_of(encode_properties(replace(sent, headers=table, **properties)), USUAL.body)
+
+
+def test_every_changed_byte_of_a_known_layout_is_noticed():
+    changes = {"group_index": 1, "trace": {"id": "a"}, "at": 1.5}
+    header = header_with(changes, reply_to="r", app_id="celeriac/1 0 0 - a:0::")
+    for place, flipped_bits in product(range(len(header)), (0x01, 0x80)):
+        decoder = FastDecoder()
+        assert decoder.decode(header, USUAL.body, "q")
+        changed = bytearray(header)
+        changed[place] ^= flipped_bits
+        both_ways(bytes(changed), USUAL.body, decoder)
+
+
+MOMENT = datetime(2030, 1, 1, tzinfo=timezone.utc)
+NAMES = [*sorted(STANDARD_HEADERS), "custom", "celeriac_a", "%b", "\x00", "__type__", "x-death", DELIVERY_COUNT]
+VALUES = [
+    *(None, True, -1, 2, 1 << 40, 1e16, float("nan"), MOMENT, MOMENT.isoformat()),
+    *("", "2", "%b", "\x00", "celeriac_a", '"celeriac_', "é", b"\xff"),
+    *([], [1, 2], ["\x00"], {}, {"celeriac_a": 1}, {"__type__": "datetime", "__value__": "soon"}),
+]
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_a_header_of_any_type_is_read_the_same_both_ways(name):
+    decoder = FastDecoder()
+    for value in VALUES:
+        both_ways(header_with({name: value}), USUAL.body, decoder)
+        both_ways(header_with({"retries": "1", name: value}), USUAL.body, decoder)  # needs the lenient head
+        both_ways(header_with({}, repeated={name: value}), USUAL.body, decoder)
+
+
+@given(st.lists(st.sampled_from(NAMES), max_size=3), st.booleans(), st.data())
+def test_earlier_messages_do_not_change_how_a_message_is_read(names, is_sorted, chance):
+    decoder = FastDecoder()
+    changes = st.fixed_dictionaries(dict.fromkeys(names, st.sampled_from(VALUES) | hostile))
+    bodies = st.sampled_from([USUAL.body, b"[[], {}, {}]"])
+    for change, body in chance.draw(st.lists(st.tuples(changes, bodies), min_size=2, max_size=4)):
+        both_ways(header_with(change, is_sorted), body, decoder)
+
+
+@pytest.mark.parametrize("is_sorted", [False, True])
+def test_varied_messages_of_many_senders_stay_on_the_fast_path_among_unusual_ones(is_sorted):
+    decoder = FastDecoder()
+    for number in range(200):  # more than it would learn, if each had a shape of its own
+        changes = {
+            "task": f"shop.task{number}",
+            "origin": f"gen{number}@web",
+            "argsrepr": repr(("'" * number,)),
+            "group": f"g{number}",
+            "group_index": number,
+            "expires": MOMENT.replace(microsecond=number).isoformat(),
+            "traceparent": f"00-{number:032x}",
+            "sent_at": number / 7,
+            "stamps": {"order": number} if number % 2 else {},
+            "x-acquired-count": 1,
+        }
+        app_id = format_app_id(DeliveryMarks(copy=f"{number}:0::"), extra=False)
+        header = header_with(changes, is_sorted, reply_to=f"r{number}", priority=number, app_id=app_id)
+        assert both_ways(header, USUAL.body, decoder)
+        assert not both_ways(header_with({"x-death": [{"queue": "q"}]}, is_sorted), USUAL.body, decoder)
+
+
+@pytest.mark.proof
+def test_the_memory_of_the_fast_decoder_is_bounded_if_every_message_has_a_new_shape():
+    decoder = FastDecoder()
+    header = header_with({"a00000": "a"}, is_sorted=True)
+    peaks = []
+    tracemalloc.start()
+    try:
+        for first in (0, 20_000):
+            for number in range(first, first + 20_000):
+                decoder.decode(header.replace(b"a00000", b"a%05d" % number), USUAL.body, "q")
+            peaks.append(tracemalloc.get_traced_memory()[1])
+    finally:
+        tracemalloc.stop()
+    assert peaks[1] < 1.2 * peaks[0]
 
 
 # ------------------------------------------------------------------------------------------------- what anybody may send
@@ -412,6 +498,15 @@ def test_a_broadcast_envelope_survives_a_round_trip(body, headers, persistent):
     assume(data is not None)
     said, found = decode_broadcast_envelope(data), decode_broadcast_envelope(heard(data))
     assert found == said
+
+
+@pytest.mark.parametrize(
+    ("text", "encoding", "body"),
+    [(b"Pz8/", b"base64", b"???"), (b"Pz8\\/", b"base64", b"???"), (b"Pz8/", b"utf-8", b"Pz8/"), (b'\\"', b"", b'"')],
+)
+def test_the_body_of_a_broadcast_is_decoded_as_its_envelope_says(text, encoding, body):
+    envelope = b'{"body": "%b", "properties": {"body_encoding": "%b"}}' % (text, encoding)
+    assert encode_broadcast(envelope)[1] == body
 
 
 def test_the_table_helper_builds_a_decodable_table():

@@ -353,15 +353,20 @@ class AmqpBroker(Broker):
                         one.is_handed_out = False
                         one.consumer.feed.ready.appendleft(one)
                 raise
+        # Keywords, and the constructor of a named tuple, take several times as long.
+        new_tuple = tuple.__new__
+        stored_at = None
         return [
             Delivery(
-                message=one.message,
-                receipt=Receipt(one.key, one.attempt),
-                crashes=one.crashes,
-                redelivered=one.redelivered,
-                cancelled=one.message.id in cancelled,
-                needs_start_record=one.is_suspect,
-                history=one.history,
+                one.message,
+                new_tuple(Receipt, (one.key, one.attempt)),
+                one.crashes,
+                one.redelivered,
+                one.message.id in cancelled if cancelled else False,
+                one.is_suspect,
+                one.history,
+                stored_at,
+                one.head,
             )
             for one in held
         ]

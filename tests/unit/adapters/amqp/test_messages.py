@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from celeriac.adapters.amqp.codec.fields import decode_table, encode_table
 from celeriac.adapters.amqp.codec.properties import Properties, decode_properties, encode_properties
-from celeriac.adapters.amqp.messages.fast_decode import decode_message_fast
+from celeriac.adapters.amqp.messages.fast_decode import FastDecoder
 from celeriac.adapters.amqp.messages.fast_encode import encode_properties_fast
 from celeriac.adapters.amqp.messages.marks import EXTRA_HEADER, NO_MARKS, DeliveryMarks, format_app_id, parse_app_id
 from celeriac.adapters.amqp.messages.tasks import (
@@ -328,7 +328,7 @@ def test_usual_messages_use_the_fast_codec_on_classic_and_quorum_queues(call):
     message = protocol2.encode_call(call)
     properties = encode_properties_fast(message, None, 2, 0)
     assert properties is not None
-    decoded = decode_message_fast(header_of(properties), message.body, "q")
+    decoded = FastDecoder().decode(header_of(properties), message.body, "q")
     assert decoded is not None
     assert json.loads(decoded[0].headers) == json.loads(message.headers)
     assert replace(decoded[0], headers=b"") == replace(message, headers=b"")
@@ -337,7 +337,7 @@ def test_usual_messages_use_the_fast_codec_on_classic_and_quorum_queues(call):
     ends = encode_properties(
         replace(read, headers=encode_table(dict(sorted(table.items()))), app_id=format_app_id(DeliveryMarks(1), False))
     )
-    quorum = decode_message_fast(header_of(ends), message.body, "q")
+    quorum = FastDecoder().decode(header_of(ends), message.body, "q")
     assert quorum is not None
     assert json.loads(quorum[0].headers) == json.loads(message.headers)
-    assert quorum[1:] == (DeliveryMarks(1), 2)
+    assert quorum[1:] == (DeliveryMarks(1), 2, protocol2.decode_head(message))

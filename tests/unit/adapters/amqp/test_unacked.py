@@ -5,17 +5,34 @@ from __future__ import annotations
 from collections import deque
 from typing import Any
 
-from celeriac.adapters.amqp.consumer.unacked import AmqpConsumer, Fingerprint, QueueFeed, UnackedDelivery
+import pytest
+
+from celeriac.adapters.amqp.consumer.unacked import AmqpConsumer, Fingerprint, QueueFeed, UnackedDelivery, UnackedTable
 from celeriac.adapters.amqp.messages.marks import NO_MARKS
 from celeriac.model.message import Message
 
 
+def delivery_of(headers: bytes) -> UnackedDelivery:
+    consumer = AmqpConsumer(QueueFeed("q", deque()), "c1", 1, 0.0)
+    inbound: Any = None
+    message = Message("a", "t", "q", headers, b"[]")
+    return UnackedDelivery(1, message, None, NO_MARKS, b"", inbound, 1, consumer, False, 0.0)
+
+
 def fingerprint_of(headers: bytes) -> Fingerprint:
-    sub = AmqpConsumer(QueueFeed("q", deque()), "c1", 1, 0.0)
-    lane: Any = None
-    return UnackedDelivery(
-        1, 1, Message("a", "t", "q", headers, b"[]"), NO_MARKS, b"", lane, 1, sub, False, 0, 0.0
-    ).fingerprint
+    return delivery_of(headers).fingerprint
+
+
+@pytest.mark.parametrize("note_bytes", [1, 5000])
+def test_a_settled_message_is_recognized_after_the_loss_of_a_channel(note_bytes: int) -> None:
+    note = b"n" * note_bytes
+    table = UnackedTable()
+    table.note_done([delivery_of(b'{"retries":0,"note":"%b"}' % note)])
+    redelivery = fingerprint_of(b'{"note":"%b","retries":0}' % note)
+    assert not table.was_done(redelivery)
+    table._expect_redeliveries([])
+    assert table.was_done(redelivery)
+    assert not table.was_done(fingerprint_of(b'{"note":"%b","retries":1}' % note))
 
 
 def test_a_message_is_recognized_after_the_server_sorts_its_headers() -> None:

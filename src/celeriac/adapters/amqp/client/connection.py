@@ -21,7 +21,7 @@ from celeriac.adapters.amqp.client.transport import AmqpSocket
 from celeriac.adapters.amqp.client.url import AmqpAddress, Endpoint
 from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.codec.errors import ProtocolError
-from celeriac.adapters.amqp.codec.frames import FRAME_MAX_DEFAULT, Event, FrameParser, Method
+from celeriac.adapters.amqp.codec.frames import FRAME_MAX_DEFAULT, Deliver, Event, FrameParser, Method
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
 from celeriac.adapters.base.locks import NO_TIMEOUT, ConnectionLock
 from celeriac.system.sockets import READABLE, Wakeup, new_poller
@@ -216,7 +216,10 @@ class AmqpConnection:
             channel = channels.get(number)
             if channel is None:
                 continue
-            if type(event) is Method and event.class_id == _CLASS_CHANNEL and self._channel_event(channel, event):
+            if type(event) is Deliver:
+                channel.on_event(event)
+                dispatched = True
+            elif type(event) is Method and event.class_id == _CLASS_CHANNEL and self._channel_event(channel, event):
                 dispatched = dispatched or not channel.is_open
             elif channel.receive(event):
                 dispatched = True

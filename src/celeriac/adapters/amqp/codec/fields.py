@@ -255,3 +255,5 @@ _FIXED: Mapping[int, Struct] = {
     ord("d"): _F64,
 }
 _TEXT, _VOID, _BYTES, _TABLE, _ARRAY, _TIMESTAMP, _DECIMAL_TAG = map(ord, "SVxFATD")
+VALUE_BYTES = {_VOID: 0, _TIMESTAMP: 8, _DECIMAL_TAG: _DECIMAL.size} | {tag: each.size for tag, each in _FIXED.items()}
+"""The size of the values that have no length prefix, by their type tag."""

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from struct import Struct
-from typing import Any, Literal, NamedTuple, Union, cast
+from typing import Any, Literal, NamedTuple, Union
+
+import msgspec
 
 from celeriac.adapters.amqp.codec.contents import (
     TAG_BYTES,
@@ -65,7 +67,7 @@ class Method(NamedTuple):
     args: bytes
 
 
-class Deliver(NamedTuple):
+class Deliver(msgspec.Struct, frozen=True, gc=False):
     """A message delivered to a consumer (basic.deliver)."""
 
     channel: int
@@ -126,8 +128,6 @@ class HeartbeatFrame(NamedTuple):
 Event = Union[Method, Deliver, GetOk, BasicReturn, PublisherConfirm, HeartbeatFrame]
 
 _HEARTBEAT_EVENT = HeartbeatFrame()
-_new = cast("Callable[[type, tuple[Any, ...]], Event]", tuple.__new__)
-"""Builds a named tuple in half the time of its own constructor."""
 
 
 class _PartialMessage:
@@ -169,7 +169,7 @@ def _build_source(channel: int, consumer_tag: bytes, destination: bytes) -> _Sou
     method = b"".join((_DELIVERY, bytes((len(consumer_tag),)), consumer_tag))
     begin = _frame(_METHOD, channel, len(method) + TAG_BYTES + len(destination)) + method
     middle = destination + _between(FRAME_END, _HEADER, channel)
-    layout = Struct(f">{len(begin)}sQB{len(middle)}sIHxxQ")
+    layout = Struct(f">{len(begin)}sQ?{len(middle)}sIHxxQ")
     return _Source(
         layout=layout.unpack_from,
         size_bytes=layout.size,
@@ -313,19 +313,21 @@ class FrameParser:
         is then parsed frame by frame.
         """
         layout, size_bytes, begin, middle, channel, consumer_tag, exchange, routing_key = source
-        last = len(data) - size_bytes
+        data_bytes = len(data)
+        last = data_bytes - size_bytes
+        to_header = size_bytes - _HEAD_SEEN_BYTES
         size_max = self.frame_max - OVERHEAD
         body_max = min(size_max, self.body_bytes_max - self._buffered_bytes)
         while at <= last:
             head, number, redelivered, between, size, class_id, body_bytes = layout(data, at)
             if head != begin or between != middle:
                 break
-            start = at + size_bytes - _HEAD_SEEN_BYTES
+            start = at + to_header
             stop = start + size
             body_at = stop + OVERHEAD
             end: int = body_at + body_bytes
             if (
-                end >= len(data)
+                end >= data_bytes
                 or data[end] != FRAME_END
                 or _between_at(data, stop) != (FRAME_END, _BODY, channel, body_bytes)
                 or class_id != _CLASS_ID
@@ -333,8 +335,9 @@ class FrameParser:
                 or not 0 < body_bytes <= body_max
             ):
                 break
-            fields = (channel, consumer_tag, number, redelivered != 0, exchange, routing_key)
-            events.append(_new(Deliver, (*fields, data[start:stop], data[body_at:end])))
+            header = data[start:stop]
+            body = data[body_at:end]
+            events.append(Deliver(channel, consumer_tag, number, redelivered, exchange, routing_key, header, body))
             at = end + 1
         return at
 
@@ -385,7 +388,7 @@ class FrameParser:
     def _complete(self, content: _PartialMessage, header: bytes, channel: int, events: list[Event]) -> None:
         del self._partial[channel]
         self._buffered_bytes -= content.received_bytes
-        events.append(_new(content.kind, (channel, *content.fields, header, b"".join(content.chunks))))
+        events.append(content.kind(channel, *content.fields, header, b"".join(content.chunks)))
 
 
 def _invalid_frame_error(data: bytes, at: int, frame_max: int) -> ProtocolError:

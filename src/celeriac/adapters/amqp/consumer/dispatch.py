@@ -75,8 +75,9 @@ from celeriac.adapters.amqp.consumer.unacked import (
 )
 from celeriac.adapters.amqp.dedupe import is_original_copy
 from celeriac.adapters.amqp.delays import PREFIX, key_before_delay
+from celeriac.adapters.amqp.messages.fast_decode import FastDecoder
 from celeriac.adapters.amqp.messages.marks import NO_MARKS, DeliveryMarks
-from celeriac.adapters.amqp.messages.tasks import DecodedDelivery, decode_message
+from celeriac.adapters.amqp.messages.tasks import DeathRecord, decode_message
 from celeriac.model.attempts import CAUSES, Cause, after
 from celeriac.model.entities import NAME_BYTES_MAX
 from celeriac.model.message import Message, Routing
@@ -222,6 +223,7 @@ class DeliveryDispatcher:
         """Deliveries with a crash that wait to run one at a time."""
         self.error: AmqpError | None = None
         """The error that last closed a channel."""
+        self._decoder = FastDecoder()
         self._active_isolated: UnackedDelivery | None = None
         self._kept_deliveries: list[_KeptDelivery] = []
         """A heap of the deliveries that wait in the process."""
@@ -242,69 +244,60 @@ class DeliveryDispatcher:
                 self._handle_event(inbound, event)
                 continue
             consumer = inbound.consumers.get(event.consumer_tag)
-            if consumer is None:
-                # The consumer is unknown. The delivery is requeued when the channel closes.
-                continue
-            feed = consumer.feed
-            arrival = decode_message(event.header, event.body, feed.queue)
-            # A copy that expired in the hold queue, because this node was slow, arrives through the task queue.
-            may_be_relayed = feed.is_hold or arrival.marks.copy
-            if may_be_relayed and self._adopt_relayed_copy(arrival.marks, inbound, consumer, event):
-                continue
-            delivery = self._add(arrival, inbound, consumer, event, now)
-            if (
-                (arrival.marks is NO_MARKS or is_original_copy(arrival.marks.copy))
-                and not event.redelivered
-                and arrival.message.eta_at is None
-                and not arrival.deaths
-                and not arrival.delivery_count
-            ):
-                feed.ready.append(delivery)
-            else:
-                self._classify(delivery, arrival, event.exchange)
+            # The delivery of an unknown consumer is requeued when the channel closes.
+            if consumer is not None:
+                self.admit(inbound, consumer, event, now)
 
-    def admit(self, inbound: InboundChannel, consumer: AmqpConsumer, frame: GetOk, is_fetched: bool = False) -> None:
-        """Process a message fetched with basic.get."""
-        arrival = decode_message(frame.header, frame.body, consumer.feed.queue)
-        if self._adopt_relayed_copy(arrival.marks, inbound, consumer, frame):
-            return
-        delivery = self._add(arrival, inbound, consumer, frame, time.monotonic())
-        delivery.is_fetched = is_fetched
-        self._classify(delivery, arrival, frame.exchange)
-
-    def _add(
+    def admit(
         self,
-        arrival: DecodedDelivery,
         inbound: InboundChannel,
         consumer: AmqpConsumer,
         frame: Deliver | GetOk,
         now: float,
-    ) -> UnackedDelivery:
-        """Add a delivery to the table, as a first attempt."""
-        consumer.unacked += 1
-        consumer.feed.unacked += 1
+        is_fetched: bool = False,
+    ) -> None:
+        """Decode a message that has arrived at the monotonic time `now`, and add it to the table."""
+        feed = consumer.feed
+        deaths: Sequence[DeathRecord] = ()
+        head = None
+        if decoded := self._decoder.decode(frame.header, frame.body, feed.queue):
+            message, marks, delivery_count, head = decoded
+        else:
+            message, marks, deaths, delivery_count = decode_message(frame.header, frame.body, feed.queue)
+        # A copy that expired in the hold queue, because this node was slow, arrives through the task queue.
+        if marks.copy and self._adopt_relayed_copy(marks, inbound, consumer, frame):
+            return
+        if frame.exchange:
+            message = _with_routing(message, frame, feed)
+        key = next(self.table.keys)
+        # In the order of the fields, because keywords take several times as long.
         delivery = UnackedDelivery(
-            key=self.table.new_key(),
-            attempt=1,
-            message=_with_routing(arrival.message, frame, consumer.feed) if frame.exchange else arrival.message,
-            marks=arrival.marks,
-            header=frame.header,
-            inbound=inbound,
-            tag=frame.delivery_tag,
-            consumer=consumer,
-            redelivered=frame.redelivered,
-            crashes=0,
-            received_at=now,
+            key, message, head, marks, frame.header, inbound, frame.delivery_tag, consumer, frame.redelivered, now
         )
-        self.table.held[delivery.key] = delivery
-        return delivery
+        self.table.held[key] = delivery
+        consumer.unacked += 1
+        feed.unacked += 1
+        if (
+            type(frame) is Deliver
+            and (marks is NO_MARKS or is_original_copy(marks.copy))
+            and not frame.redelivered
+            and message.eta_at is None
+            and not deaths
+            and not delivery_count
+        ):
+            feed.ready.append(delivery)
+        else:
+            delivery.is_fetched = is_fetched
+            self._classify(delivery, deaths, delivery_count, frame.exchange)
 
-    def _classify(self, delivery: UnackedDelivery, arrival: DecodedDelivery, exchange: str) -> None:
+    def _classify(
+        self, delivery: UnackedDelivery, deaths: Sequence[DeathRecord], delivery_count: int, exchange: str
+    ) -> None:
         """Classify a delivery that needs more than the fast path: a copy, a redelivery, or one with an ETA."""
         # A classic queue only sets the flag; a quorum queue also counts.
-        requeues = max(int(delivery.redelivered), arrival.delivery_count)
-        was_dead_lettered = bool(arrival.deaths)
-        owner = self._previous_owner(delivery, arrival)
+        requeues = max(int(delivery.redelivered), delivery_count)
+        was_dead_lettered = bool(deaths)
+        owner = self._previous_owner(delivery, deaths)
         is_suspect = self._count_earlier_deliveries(delivery, requeues, owner)
         came_back = requeues > 0 or was_dead_lettered
         eta_at = delivery.message.eta_at
@@ -320,16 +313,16 @@ class DeliveryDispatcher:
             delivery.is_suspect = is_suspect or delivery.crashes > 0
             if owner is not None and delivery.crashes > delivery.marks.crashes:
                 delivery.owner = owner
-            is_urgent = delivery.is_fetched or arrival.delivery_count >= DELIVERY_COUNT_LIMIT
+            is_urgent = delivery.is_fetched or delivery_count >= DELIVERY_COUNT_LIMIT
             if is_urgent and not delivery.consumer.feed.is_hold:
                 self.urgent.append((delivery, delivery.inbound))
         self._dispatch(disposition, delivery)
 
-    def _previous_owner(self, delivery: UnackedDelivery, arrival: DecodedDelivery) -> str | None:
+    def _previous_owner(self, delivery: UnackedDelivery, deaths: Sequence[DeathRecord]) -> str | None:
         """Return the owner of the hold queue that a delivery was in, or None. Former ids map to `instance`."""
         if delivery.consumer.feed.is_hold:
             return self.instance
-        owner = hold_queue_owner(arrival.deaths)
+        owner = hold_queue_owner(deaths)
         return self.instance if owner in self._former_ids else owner
 
     def _count_earlier_deliveries(self, delivery: UnackedDelivery, requeues: int, owner: str | None) -> bool:

@@ -166,4 +166,4 @@ class FrontQueues:
         with table.lock:
             for answer in answers:
                 if isinstance(answer, GetOk) and not inbound.is_closed:
-                    self._dispatcher.admit(inbound, consumer, answer, is_fetched=True)
+                    self._dispatcher.admit(inbound, consumer, answer, time.monotonic(), is_fetched=True)

@@ -116,7 +116,7 @@ class PullConsumer:
         with self._table.lock:
             for feed, answer in zip(order, answers, strict=True):
                 if isinstance(answer, GetOk):
-                    self._dispatcher.admit(inbound, _consumer_for_gets(inbound, feed), answer)
+                    self._dispatcher.admit(inbound, _consumer_for_gets(inbound, feed), answer, time.monotonic())
                     more[feed.queue] = feed
                 else:
                     more.pop(feed.queue, None)

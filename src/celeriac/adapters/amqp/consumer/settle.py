@@ -64,7 +64,7 @@ class AmqpSettler:
         others: list[tuple[UnackedDelivery, Verdict]] = []
         back: list[UnackedDelivery] = []
         is_node = self._dispatcher.is_node
-        if any(one.follow_ups or one.records for one in settlements):
+        if any(one for one in settlements if one.follow_ups or one.records):
             raise StoreRejected(
                 "RabbitMQ cannot commit records or follow-ups with a settlement: publish, write and settle in that order"
             )
@@ -78,16 +78,16 @@ class AmqpSettler:
                     stale.append(receipt)
                     continue
                 verdict = settlement.verdict
-                if is_node and _is_plain_release(verdict):
+                if type(verdict) is Ack:
+                    table.remove(held)
+                    acked.append(held)
+                elif is_node and _is_plain_release(verdict):
                     held.is_handed_out = False
                     held.is_start_recorded = False
                     _count_start(held, verdict)
                     back.append(held)
-                    continue
-                table.remove(held)
-                if type(verdict) is Ack:
-                    acked.append(held)
                 else:
+                    table.remove(held)
                     others.append((held, verdict))
             if back:
                 _requeue_locally(back)
@@ -240,7 +240,7 @@ class AmqpSettler:
 
     def _acknowledge(self, done: Sequence[UnackedDelivery]) -> None:
         with self._table.lock:
-            self._table.note_done([held.fingerprint for held in done])
+            self._table.note_done(done)
         acknowledge([(held.inbound, held.tag) for held in done])
 
 

@@ -10,9 +10,9 @@ from __future__ import annotations
 import secrets
 import threading
 import time
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Iterable, Mapping, Sequence
-from itertools import islice
+from itertools import count, islice
 from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
@@ -24,7 +24,7 @@ from celeriac.adapters.amqp.declare import DeadLetterExchange, KnownQueue
 from celeriac.adapters.amqp.messages.headers import normalize_header_order
 from celeriac.adapters.amqp.messages.marks import DeliveryMarks
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
-from celeriac.model.message import Message, Receipt
+from celeriac.model.message import Head, Message, Receipt
 
 if TYPE_CHECKING:
     from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
@@ -51,6 +51,9 @@ class DeliveryTags:
         tags.sort()
         low = self._low
         done = self._done
+        if tags and not done and tags == [*range(low, low + len(tags))]:
+            self._low += len(tags)
+            return tags[-1], []
         top = 0
         alone: list[int] = []
         for tag in tags:
@@ -69,6 +72,8 @@ class DeliveryTags:
 
 _DONE_MAX = 10_000
 """How many settlements are remembered in case their acknowledgements are lost with the connection."""
+_KEPT_HEADER_BYTES_MAX = 1024
+"""Of larger headers only the hash is remembered, which bounds the memory."""
 _ACK_TRANSIT_S = 60.0
 """An acknowledgement sent this long before a connection loss has arrived: a silent connection fails much sooner."""
 _REDELIVERY_S = 300.0
@@ -81,6 +86,17 @@ _KEY_BITS = 62
 
 Fingerprint = tuple[str, str, int, str, int]
 """The identity of a delivery: queue, task id, hash of the headers, copy id and attempt count."""
+_Settled = tuple[str, str, "bytes | int", DeliveryMarks]
+"""The arguments of `_fingerprint`, which is needed only after the loss of a channel."""
+
+
+def _fingerprint(queue: str, task_id: str, headers: bytes | int, marks: DeliveryMarks) -> Fingerprint:
+    digest = _hash_headers(headers) if isinstance(headers, bytes) else headers
+    return queue, task_id, digest, marks.copy, marks.attempts
+
+
+def _hash_headers(headers: bytes) -> int:
+    return hash(normalize_header_order(headers))
 
 
 class QueueFeed:
@@ -255,9 +271,9 @@ class InboundChannel:
 
 def tags_by_channel(pairs: Iterable[tuple[InboundChannel, int]]) -> dict[InboundChannel, list[int]]:
     """Group (channel, delivery tag) pairs by their channel."""
-    tags: dict[InboundChannel, list[int]] = {}
+    tags: dict[InboundChannel, list[int]] = defaultdict(list)
     for inbound, tag in pairs:
-        tags.setdefault(inbound, []).append(tag)
+        tags[inbound].append(tag)
     return tags
 
 
@@ -282,8 +298,8 @@ class UnackedDelivery(Struct, gc=False, eq=False):
     """One delivery that has not been settled."""
 
     key: int
-    attempt: int
     message: Message
+    head: Head | None
     marks: DeliveryMarks
     header: bytes
     """The raw content header."""
@@ -291,9 +307,10 @@ class UnackedDelivery(Struct, gc=False, eq=False):
     tag: int
     consumer: AmqpConsumer
     redelivered: bool
-    crashes: int
     received_at: float
     """The monotonic arrival time of the copy that is currently held."""
+    attempt: int = 1
+    crashes: int = 0
     is_handed_out: bool = False
     """Whether `take` has returned it, so that a caller has its receipt."""
     is_running: bool = False
@@ -340,15 +357,7 @@ class UnackedDelivery(Struct, gc=False, eq=False):
     @property
     def fingerprint(self) -> Fingerprint:
         """The value by which a redelivery of this message is recognized."""
-        message = self.message
-        marks = self.marks
-        return (
-            self.consumer.feed.task_queue,
-            message.id,
-            hash(normalize_header_order(message.headers)),
-            marks.copy,
-            marks.attempts,
-        )
+        return _fingerprint(self.consumer.feed.task_queue, self.message.id, self.message.headers, self.marks)
 
 
 class UnackedTable:
@@ -371,18 +380,14 @@ class UnackedTable:
         """Task queues that have a backlog and a front queue."""
         self.settled = 0
         """The number of deliveries acknowledged so far."""
-        self._next_key = secrets.randbits(_KEY_BITS)
-        self._done: deque[tuple[float, Sequence[Fingerprint]]] = deque()
+        self.keys = count(secrets.randbits(_KEY_BITS))
+        """The unused delivery keys."""
+        self._done: deque[tuple[float, Sequence[_Settled]]] = deque()
         """Recent settlements with their monotonic times."""
         self._done_count = 0
         self._doubtful: dict[Fingerprint, float] = {}
         """Settled messages that may be redelivered, with the monotonic time until which that is expected."""
         self._returned: dict[tuple[str, str], int] = {}
-
-    def new_key(self) -> int:
-        """Return an unused delivery key."""
-        self._next_key += 1
-        return self._next_key
 
     def find(self, receipt: Receipt) -> UnackedDelivery | None:
         """Return the delivery for a receipt, or None if the receipt is stale."""
@@ -436,7 +441,7 @@ class UnackedTable:
         now = time.monotonic()
         for at, done in self._done:
             if now - at < _ACK_TRANSIT_S:
-                self._doubtful.update(dict.fromkeys(done, now + _REDELIVERY_S))
+                self._doubtful.update({_fingerprint(*each): now + _REDELIVERY_S for each in done})
         self._done.clear()
         self._done_count = 0
         for held in gone:
@@ -447,8 +452,13 @@ class UnackedTable:
 
     # ---------------------------------------------------------------- recently settled and requeued messages
 
-    def note_done(self, done: Sequence[Fingerprint]) -> None:
+    def note_done(self, deliveries: Sequence[UnackedDelivery]) -> None:
         """Remember settled messages, in case the connection is lost before the server processes them."""
+        done: list[_Settled] = []
+        for held in deliveries:
+            headers = held.message.headers
+            kept = headers if len(headers) <= _KEPT_HEADER_BYTES_MAX else _hash_headers(headers)
+            done.append((held.consumer.feed.task_queue, held.message.id, kept, held.marks))
         self._done.append((time.monotonic(), done))
         self._done_count += len(done)
         self.settled += len(done)

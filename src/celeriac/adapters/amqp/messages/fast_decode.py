@@ -1,212 +1,376 @@
-"""The fast path for decoding AMQP task messages with the usual header order (see `celeriac.adapters.amqp.messages.segments`).
+"""The fast path for decoding AMQP task messages, which reads in full only the first message of each shape.
+
+A content header consists of *values*, which vary between messages, and the constant bytes between them. The values are
+the ids, the task's name, the arguments, the sender, the custom headers and the like. Messages with the same constants
+have one *shape*. If their values also have the same lengths, they have one *layout*, and one call cuts all values out.
 
 Any other message yields None and is left to the general decoder in `celeriac.adapters.amqp.messages.tasks`.
 """
 
 from __future__ import annotations
 
-import re
 import struct
-from typing import NamedTuple
+from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import chain, count, pairwise
+from operator import itemgetter
+from typing import Any
 
 import msgspec
+from msgspec import Struct, field
 
+from celeriac.adapters.amqp.codec.errors import ProtocolError
+from celeriac.adapters.amqp.codec.fields import VALUE_BYTES, decode_table
+from celeriac.adapters.amqp.codec.properties import decode_properties
+from celeriac.adapters.amqp.messages.headers import DELIVERY_COUNT, is_plain_json, parse_count, table_to_json
 from celeriac.adapters.amqp.messages.marks import NO_MARKS, DeliveryMarks, parse_app_id
-from celeriac.adapters.amqp.messages.segments import (
-    CELERY_ORDER,
-    SORTED_ORDER,
-    HeaderOrder,
-    Segment,
-    SegmentCache,
-    json_segment_caches,
-)
-from celeriac.model.message import Message
-from celeriac.wire.headers import UNREADABLE
+from celeriac.model.errors import DecodeError
+from celeriac.model.message import OWN_NAME_START, Head, Message, strip_broker_headers
+from celeriac.wire.headers import STANDARD_HEADERS, UNREADABLE, parse_header_timestamp
+from celeriac.wire.protocol2 import NO_LINKS, decode_head
 
-_TEXTS_MAX = 1000
-_REPLY_TO = 0x02
-_APP_ID = 0x08
-_CLASS = b"\x00\x3c"
+_CACHED_MAX = 512
+"""The most shapes, and the most header sizes with layouts. Beyond that all are forgotten."""
+_LAYOUTS_PER_SIZE = 2
+_LEARN_STRIDE = 31
+"""After `_LEARN_FIRST` misses only one in this many is learned from, since that does not pay if all messages differ."""
+_LEARN_FIRST = 128
+_CONSTANT_BYTES_MAX = 2048
+_HEADER_BYTES_MAX = 128 * 1024
+"""Even if all of these bytes are escaped, the JSON stays below the size that `decode_head` refuses."""
+
+_CLASS_BYTES = 2
 _FLAGS_AT = 12
 _CONTENT_TYPE_AT = 14
 _LENGTH_BYTES = 4
-_MODES = {2: b"", 1: b'{"delivery_mode":1}'}
+_TEXT = ord("S")
+_TYPE_NAME = b"__type__"
+"""Marks a typed value of extended JSON, which can make `decode_head` fail."""
+_BACKSLASH = ord("\\")
+_SIGNED_INTEGERS = b"bsIlL"
+_LAST_PROPERTIES = {
+    b"\xfe\x00": (True, True, False),
+    b"\xfe\x08": (True, True, True),
+    b"\xfc\x00": (True, False, False),
+    b"\xfc\x08": (True, False, True),
+}
+"""For the usual property flags, whether there is a correlation id, a reply address and an app id."""
+_IN_TABLE = slice(-4)
+_AFTER_TABLE = slice(-4, None)
+"""The last values of every message are its priority and those three, which are empty if absent."""
+_MODES: dict[int | None, bytes] = {2: b"", 1: b'{"delivery_mode":1}'}
 """Maps a delivery mode to the corresponding `Message.properties`."""
 
+_FIELDS = ("id", "task", "shadow", "eta", "expires", "root_id", "parent_id", "group", "argsrepr", "kwargsrepr")
+"""The text headers that a `Message` or a `Head` has as fields."""
+_COUNTS = {DELIVERY_COUNT, "x-acquired-count"}
+_VALUE_TAGS = {
+    **dict.fromkeys(STANDARD_HEADERS | _COUNTS, b""),
+    **dict.fromkeys((*_FIELDS, "origin"), b"S"),
+    "group_index": _SIGNED_INTEGERS,
+    "stamps": b"F",
+}
+"""The types with which a standard header is a value. A custom header is a value with any type."""
+_PLACEHOLDER = "\x00"
+
+_length = struct.Struct(">I").pack
 _length_at = struct.Struct(">I").unpack_from
-_needs_escaping = re.compile(rb'[\x00-\x1f"\\]').search
 _encode = msgspec.json.Encoder().encode
+_read_text = bytes.decode
 
 
-class _ContentTypeCache(dict[bytes, tuple[str, str]]):
-    """A cache from two consecutive encoded short strings to (content type, content encoding)."""
+class _Shape(Struct, frozen=True, gc=False):
+    """What the general decoders have found in the constants of a message."""
 
-    def __missing__(self, raw: bytes) -> tuple[str, str]:
-        size = raw[0]
-        made = raw[1 : size + 1].decode(), raw[size + 2 :].decode()
-        if len(self) >= _TEXTS_MAX:
-            self.clear()
-        self[raw] = made
-        return made
+    template: bytes
+    """The headers as JSON, with ``%b`` for each value."""
+    text_template: bytes
+    """The same with quotes, for text that needs no escapes."""
+    readers: Sequence[Callable[[bytes], Any]] | None
+    """The function that decodes each value of the table, or None if all are text."""
+    pick_fields: Callable[[list[Any]], tuple[Any, ...]]
+    """Selects `_FIELDS` from the values. The last item of its list stands for an absent header."""
+    content_type: str
+    content_encoding: str
+    properties: bytes
+    delivery_count: int
+    head: Head
+    """The head of a message with empty values and no links."""
 
 
-class _TrailerCache(dict[bytes, "tuple[str, DeliveryMarks] | None"]):
-    """A cache from the bytes after the correlation id to (reply_to, marks), for one set of property flags.
+class _Layout(Struct, frozen=True, gc=False):
+    """The positions of the values in a content header."""
 
-    None means that the general decoder is needed.
-    """
+    shape: _Shape
+    constants: tuple[bytes, ...]
+    """The bytes between the values, including all length prefixes."""
+    cut_constants: Callable[[bytes], tuple[bytes, ...]]
+    cut_values: Callable[[bytes], tuple[bytes, ...]]
 
-    def __init__(self, flags: bytes) -> None:
-        super().__init__()
-        self._has_reply_to = flags[0] & _REPLY_TO != 0
-        self._has_app_id = flags[1] & _APP_ID != 0
 
-    def __missing__(self, raw: bytes) -> tuple[str, DeliveryMarks] | None:
-        made = self._parse(raw)
-        if len(self) >= _TEXTS_MAX:
-            self.clear()
-        self[raw] = made
-        return made
+class _Node(Struct):
+    """A value in the tree of known shapes, whose edges are the constants."""
 
-    def _parse(self, raw: bytes) -> tuple[str, DeliveryMarks] | None:
-        at = 0
-        reply_to = ""
-        marks = NO_MARKS
-        if self._has_reply_to:
-            at = 1 + raw[0]
-            reply_to = raw[1:at].decode()
-        if self._has_app_id:
-            begin = at + 1
-            at = begin + raw[at]
-            found = parse_app_id(raw[begin:at].decode())
+    value_bytes: int | None = None
+    """None for a value with a length prefix."""
+    children: dict[bytes, _Node] = field(default_factory=dict)
+    constant_sizes: Sequence[int] = ()
+    """The distinct lengths of the keys of `children`, longest first."""
+    shape: _Shape | None = None
+    """Set in a leaf, whose value is the priority."""
+
+    def add(self, constant: bytes, value_bytes: int | None) -> _Node:
+        """Return the child behind a constant, which is created if necessary."""
+        self.constant_sizes = sorted({*self.constant_sizes, len(constant)}, reverse=True)
+        return self.children.setdefault(constant, _Node(value_bytes))
+
+
+class FastDecoder:
+    """A decoder that remembers a bounded number of shapes and layouts. Not thread-safe."""
+
+    def __init__(self) -> None:
+        self._roots: dict[bytes, _Node] = {}
+        """A tree for each combination of the constants before the header table."""
+        self._layouts: dict[int, tuple[_Layout, ...]] = {}
+        self._shape_count = 0
+        self._shape_misses = count()
+        self._layout_misses = count()
+
+    def decode(self, header: bytes, body: bytes, queue: str) -> tuple[Message, DeliveryMarks, int, Head] | None:
+        """Return a delivery's (message, marks, delivery count, head), or None if it needs the general decoder."""
+        try:
+            for layout in self._layouts.get(len(header), ()):
+                if layout.cut_constants(header) == layout.constants:
+                    return _assemble(layout.shape, layout.cut_values(header), body, queue)
+            found = self._match(header)
             if found is None:
                 return None
-            marks, has_extra = found
-            if has_extra:
-                return None
-        return (reply_to, marks) if at == len(raw) else None
+            shape, spans = found
+            if _should_learn(next(self._layout_misses)):
+                self._learn_layout(header, shape, spans)
+            return _assemble(shape, tuple([header[start:end] for start, end in spans]), body, queue)
+        except (IndexError, struct.error, UnicodeDecodeError, ProtocolError, DecodeError):
+            return None
+
+    def _match(self, header: bytes) -> tuple[_Shape, list[tuple[int, int]]] | None:
+        """Return the shape of a content header, and the start and end of each value."""
+        # The properties, in order: content type, content encoding, header table, delivery mode, priority and
+        # `_LAST_PROPERTIES`. A short string starts with its length in one byte.
+        last_properties = _LAST_PROPERTIES.get(header[_FLAGS_AT:_CONTENT_TYPE_AT])
+        if last_properties is None or len(header) > _HEADER_BYTES_MAX:
+            return None
+        encoding_at = _CONTENT_TYPE_AT + 1 + header[_CONTENT_TYPE_AT]
+        table_at = encoding_at + 1 + header[encoding_at]
+        entries_at = table_at + _LENGTH_BYTES
+        priority_at = entries_at + _length_at(header, table_at)[0] + 1
+        root_key = header[:_CLASS_BYTES] + header[_FLAGS_AT:table_at]
+        found = _follow(self._roots.get(root_key), header, entries_at, priority_at)
+        if found is None and _should_learn(next(self._shape_misses)):
+            self._learn_shape(root_key, header, entries_at, priority_at)
+            found = _follow(self._roots.get(root_key), header, entries_at, priority_at)
+        if found is None:
+            return None
+        _, spans = found
+        at = priority_at + 1
+        for is_present in last_properties:
+            start = at + is_present
+            at = start + header[at] if is_present else start
+            spans.append((start, at))
+        return found if at == len(header) else None
+
+    def _learn_shape(self, root_key: bytes, header: bytes, entries_at: int, priority_at: int) -> None:
+        constants, tags = _split_table(header[entries_at:priority_at])
+        shape = _build_shape(header, tags)
+        if shape is None or sum(map(len, constants)) > _CONSTANT_BYTES_MAX:
+            return
+        self._shape_count += 1
+        if self._shape_count % _CACHED_MAX == 0:
+            self._roots.clear()
+        node = self._roots.setdefault(root_key, _Node())
+        for constant, tag in zip(constants[:-1], tags.values(), strict=True):
+            node = node.add(constant, VALUE_BYTES.get(tag))
+        node.add(constants[-1], value_bytes=1).shape = shape
+
+    def _learn_layout(self, header: bytes, shape: _Shape, spans: list[tuple[int, int]]) -> None:
+        sizes = tuple(end - start for start, end in pairwise(chain([_FLAGS_AT], *spans)))
+        # The size of the body, before the flags, is neither a constant nor a value.
+        cut_constants = struct.Struct((b"2s10x" + b"%ds%dx" * len(spans)) % sizes).unpack
+        cut_values = struct.Struct((b"12x" + b"%dx%ds" * len(spans)) % sizes).unpack
+        layout = _Layout(shape, cut_constants(header), cut_constants, cut_values)
+        if len(self._layouts) >= _CACHED_MAX:
+            self._layouts.clear()
+        self._layouts[len(header)] = (layout, *self._layouts.get(len(header), ()))[:_LAYOUTS_PER_SIZE]
 
 
-_types = _ContentTypeCache()
-_trailers = {flags: _TrailerCache(flags) for flags in (b"\xfe\x00", b"\xfe\x08", b"\xfc\x00", b"\xfc\x08")}
-"""One cache for each usual combination of property flags."""
+def _should_learn(misses: int) -> bool:
+    return misses < _LEARN_FIRST or misses % _LEARN_STRIDE == 0
 
 
-class _SplitStep(NamedTuple):
-    """How to find one variable header, and to convert the segment before it."""
-
-    marker: bytes
-    """The header's name and type, as a table encodes them."""
-    to_value: int
-    """The distance in bytes from the start of the marker to the value."""
-    segments: SegmentCache
-
-
-class _SplitPlan:
-    """The steps for splitting a table whose headers are in a given order."""
-
-    __slots__ = ("eta_position", "id_position", "last_segments", "steps", "task_position")
-
-    def __init__(self, order: HeaderOrder) -> None:
-        *caches, self.last_segments = json_segment_caches(order)
-        self.steps: list[_SplitStep] = []
-        for name, cache in zip(order.varied, caches, strict=True):
-            marker = bytes((len(name),)) + name.encode() + b"S"
-            self.steps.append(_SplitStep(marker, len(marker) + _LENGTH_BYTES, cache))
-        self.id_position = order.varied.index("id")
-        """The position of the task id among the variable values."""
-        self.task_position = order.position_of("task")
-        self.eta_position = order.position_of("eta")
-        """The positions of the segments that contain these two headers."""
+def _follow(
+    node: _Node | None, header: bytes, at: int, priority_at: int
+) -> tuple[_Shape, list[tuple[int, int]]] | None:
+    """Follow a tree through a header table. Return the shape, and the start and end of each value up to the priority."""
+    spans = []
+    while node is not None:
+        children = node.children
+        for constant_bytes in node.constant_sizes:
+            start = at + constant_bytes
+            if node := children.get(header[at:start]):
+                break
+        else:
+            return None
+        size = node.value_bytes
+        if size is None:
+            (size,) = _length_at(header, start)
+            if not size and header[start - 1] != _TEXT:
+                return None  # an empty table is a constant, of a shape that is quicker to read
+            start += _LENGTH_BYTES
+        at = start + size
+        spans.append((start, at))
+        if node.shape is not None:
+            return (node.shape, spans) if start == priority_at else None
+    return None
 
 
-_celery_plan = _SplitPlan(CELERY_ORDER)
-_sorted_plan = _SplitPlan(SORTED_ORDER)
-
-
-def decode_message_fast(header: bytes, body: bytes, queue: str) -> tuple[Message, DeliveryMarks, int] | None:
-    """Return a delivery's (message, marks, delivery count), or None if it needs the general decoder."""
-    if not header.startswith(_CLASS):
+def _assemble(
+    shape: _Shape, pieces: tuple[bytes, ...], body: bytes, queue: str
+) -> tuple[Message, DeliveryMarks, int, Head] | None:
+    """Combine a shape with the encoded values of one message."""
+    encoded = pieces[_IN_TABLE]
+    priority, correlation_id, reply_to, app_id = pieces[_AFTER_TABLE]
+    values: list[Any] = [*map(_read_text, encoded)] if shape.readers is None else _read_all(shape.readers, encoded)
+    values_json = _encode(values)
+    if shape.readers is None and _BACKSLASH not in values_json:
+        headers = shape.text_template % encoded
+    else:
+        headers = shape.template % tuple(map(_encode, values))
+    values.append(None)
+    task_id, task, shadow, eta, expires, root_id, parent_id, group, argsrepr, kwargsrepr = shape.pick_fields(values)
+    marks = _read_marks(app_id) if app_id else NO_MARKS
+    if marks is None or not task or not task_id or task_id != correlation_id.decode():
         return None
-    try:
-        return _decode(header, body, queue)
-    except (IndexError, KeyError, struct.error, UnicodeDecodeError):
-        return None
-
-
-def _decode(header: bytes, body: bytes, queue: str) -> tuple[Message, DeliveryMarks, int] | None:
-    # The properties, in order: content type, content encoding, header table, delivery mode, priority, correlation id
-    # and the trailer. A short string starts with its length in one byte.
-    trailers = _trailers[header[_FLAGS_AT:_CONTENT_TYPE_AT]]
-    encoding_at = _CONTENT_TYPE_AT + 1 + header[_CONTENT_TYPE_AT]
-    table_at = encoding_at + 1 + header[encoding_at]
-    entries_at = table_at + _LENGTH_BYTES
-    mode_at = entries_at + _length_at(header, table_at)[0]
-    priority_at = mode_at + 1
-    id_at = priority_at + 1
-    trailer_at = id_at + 1 + header[id_at]
-
-    content_type, content_encoding = _types[header[_CONTENT_TYPE_AT:table_at]]
-    properties = _MODES.get(header[mode_at])
-    message_id = header[id_at + 1 : trailer_at]
-    trailer = trailers[header[trailer_at:]]
-    if trailer is None or properties is None or content_type == UNREADABLE or not message_id:
-        return None
-    reply_to, marks = trailer
-
-    plan = _celery_plan if header.startswith(b"\x04lang", entries_at) else _sorted_plan
-    split = _split_table(plan, header, entries_at, mode_at)
-    if split is None:
-        return None
-    segments, values = split
-    task = segments[plan.task_position].task
-    if not task or values[plan.id_position] != message_id:
-        return None
+    # Both are built in the order of their fields, because keywords take several times as long.
     message = Message(
-        id=message_id.decode(),
-        task=task,
-        queue=queue,
-        headers=_join_as_json(segments, values),
-        body=body,
-        content_type=content_type or "application/json",
-        content_encoding=content_encoding or "utf-8",
-        priority=header[priority_at] or None,
-        eta_at=segments[plan.eta_position].eta_at,
-        reply_to=reply_to,
-        properties=properties,
+        task_id,
+        task,
+        queue,
+        headers,
+        body,
+        shape.content_type,
+        shape.content_encoding,
+        priority[0] or None,
+        None if eta is None else parse_header_timestamp(eta, "eta"),
+        reply_to.decode(),
+        shape.properties,
     )
-    return message, marks, segments[-1].delivery_count
+    shared = shape.head
+    head = Head(
+        task_id,
+        task,
+        shadow,
+        None if expires is None else parse_header_timestamp(expires, "expires"),
+        shared.retries,
+        shared.time_limit_s,
+        shared.soft_time_limit_s,
+        shared.ignore_result,
+        root_id,
+        parent_id,
+        group,
+        argsrepr or "",
+        kwargsrepr or "",
+        shared.linked or not body.endswith(NO_LINKS),
+        shared.has_own_headers or values_json.find(OWN_NAME_START) >= 0,
+    )
+    return message, marks, shape.delivery_count, head
 
 
-def _split_table(plan: _SplitPlan, data: bytes, at: int, end: int) -> tuple[list[Segment], list[bytes]] | None:
-    """Split the table entries in ``data[at:end]`` into five segments and the four values between them."""
-    segments = []
-    values = []
-    for marker, to_value, cache in plan.steps:
-        marker_at = data.find(marker, at, end)
-        if marker_at < 0:
-            return None
-        segment = cache[data[at:marker_at]]
-        if segment is None:
-            return None
-        value_at = marker_at + to_value
-        at = value_at + _length_at(data, value_at - _LENGTH_BYTES)[0]
-        segments.append(segment)
-        values.append(data[value_at:at])
-    last = plan.last_segments[data[at:end]]
-    if last is None or at > end:
+def _read_all(readers: Sequence[Callable[[bytes], Any]], encoded: Sequence[bytes]) -> list[Any]:
+    return [readers[position](value) for position, value in enumerate(encoded)]
+
+
+def _read_marks(app_id: bytes) -> DeliveryMarks | None:
+    """Return the marks in an `app_id`, or None if it is foreign or announces more."""
+    marks, has_extra = parse_app_id(app_id.decode()) or (None, False)
+    return None if has_extra else marks
+
+
+def _read_integer(value: bytes) -> int:
+    return int.from_bytes(value, "big", signed=True)
+
+
+def _read_other(tag: int, value: bytes) -> Any:
+    """Decode a value that is neither text nor an integer, as the only entry of a table, with an empty name."""
+    prefix = b"" if tag in VALUE_BYTES else _length(len(value))
+    entry = b"\x00%c%b%b" % (tag, prefix, value)
+    table, _ = decode_table(_length(len(entry)) + entry)
+    if not is_plain_json(table[""]) or _encode(table).find(_TYPE_NAME) >= 0:
+        raise DecodeError("the value needs extended JSON")
+    return table[""]
+
+
+def _split_table(data: bytes) -> tuple[list[bytes], dict[str, int]]:
+    """Return the constants in table entries and the delivery mode after them, and each value's name and type tag."""
+    constants = []
+    tags = {}
+    names = set()
+    at = constant_at = 0
+    while at < len(data) - 1:
+        tag_at = at + 1 + data[at]
+        name = data[at + 1 : tag_at].decode()
+        if name in names:
+            raise ProtocolError("a header is repeated")
+        names.add(name)
+        tag = data[tag_at]
+        at = tag_at + 1
+        size = VALUE_BYTES.get(tag)
+        if size is None:
+            (size,) = _length_at(data, at)
+            at += _LENGTH_BYTES
+        at += size
+        if (size or tag == _TEXT) and (name not in _VALUE_TAGS or tag in _VALUE_TAGS[name]):
+            constants.append(data[constant_at : tag_at + 1])
+            tags[name] = tag
+            constant_at = at
+    return [*constants, data[constant_at:]], tags
+
+
+def _build_shape(header: bytes, tags: dict[str, int]) -> _Shape | None:
+    """Decode the constants of a content header. `tags` has the type of each header that is a value."""
+    _, sent = decode_properties(header)
+    table = sent.table()
+    task_headers = strip_broker_headers(table)
+    placeholder = _encode(_PLACEHOLDER)
+    text = table_to_json(task_headers | dict.fromkeys(tags, _PLACEHOLDER))
+    if (
+        sent.delivery_mode not in _MODES
+        or sent.content_type == UNREADABLE
+        or table.keys() - task_headers.keys() - _COUNTS
+        or "task" not in tags
+        or _TYPE_NAME in text
+        or not is_plain_json(table)
+        or any(table.get(name) is not None for name in _FIELDS if name not in tags)
+        or text.count(placeholder) != len(tags)
+    ):
         return None
-    segments.append(last)
-    return segments, values
+    escaped = text.replace(b"%", b"%%")
+    template = escaped.replace(placeholder, b"%b")
+    readers = [*map(_reader_of, tags.values())]
+    empty_values = tuple(b'""' if tag == _TEXT else b"null" for tag in tags.values())
+    positions = {name: position for position, name in enumerate(tags)}
+    return _Shape(
+        template=template,
+        text_template=escaped.replace(placeholder, b'"%b"'),
+        readers=None if set(readers) == {_read_text} else readers,
+        pick_fields=itemgetter(*[positions.get(name, -1) for name in _FIELDS]),
+        content_type=sent.content_type or "application/json",
+        content_encoding=sent.content_encoding or "utf-8",
+        properties=_MODES[sent.delivery_mode],
+        delivery_count=parse_count(table.get(DELIVERY_COUNT)),
+        head=decode_head(Message("id", "", "", template % empty_values, NO_LINKS)),
+    )
 
 
-def _join_as_json(segments: list[Segment], values: list[bytes]) -> bytes:
-    """Return the headers as JSON. Raises UnicodeDecodeError if a value is not UTF-8."""
-    if _needs_escaping(b"".join(values)):
-        values = [_encode(value.decode())[1:-1] for value in values]
-    first, second, third, fourth, last = segments
-    one, two, three, four = values
-    headers = b"".join((first.text, one, second.text, two, third.text, three, fourth.text, four, last.text))
-    if not headers.isascii():
-        headers.decode()  # validates each value too, because ASCII separates them
-    return headers
+def _reader_of(tag: int) -> Callable[[bytes], Any]:
+    if tag == _TEXT:
+        return _read_text
+    return _read_integer if tag in _SIGNED_INTEGERS else partial(_read_other, tag)

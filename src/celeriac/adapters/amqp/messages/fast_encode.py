@@ -14,7 +14,7 @@ import msgspec
 
 from celeriac.adapters.amqp.codec.fields import SHORT_BYTES_MAX
 from celeriac.adapters.amqp.messages.marks import DeliveryMarks, encode_app_id
-from celeriac.adapters.amqp.messages.segments import CELERY_ORDER, table_segment_caches
+from celeriac.adapters.amqp.messages.segments import SegmentCache
 from celeriac.model.message import Message
 from celeriac.wire.headers import UNREADABLE
 
@@ -31,7 +31,7 @@ class _Surround(NamedTuple):
     reply_to: bytes
 
 
-_to_first, _to_second, _to_third, _, _to_last = table_segment_caches(CELERY_ORDER)
+_to_first, _to_second, _to_third, _, _to_last = map(SegmentCache, range(5))
 _KWARGS = b"\x0akwargsreprS"
 _KWARGS_TEXT = b'","kwargsrepr":"'
 _TO_ARGS = b',"argsrepr":"'

@@ -26,6 +26,7 @@ DELIVERY_COUNT = "x-delivery-count"
 DEATHS = "x-death"
 _TYPED = {"__type__", "__value__"}
 _LENGTH_BYTES = 4
+_COUNT_MAX = (1 << 31) - 1
 
 _encode = msgspec.json.Encoder().encode
 _decode = msgspec.json.Decoder().decode
@@ -102,6 +103,11 @@ def _unwrap_typed(value: Mapping[str, Any]) -> Any:
     return found if again == text and whole else value
 
 
+def parse_count(value: object) -> int:
+    """Return a count that the server has put into a header, or 0 if it is invalid."""
+    return min(value, _COUNT_MAX) if type(value) is int and value > 0 else 0
+
+
 def normalize_header_order(headers: bytes) -> bytes:
     """Return the headers in a canonical order, because the server sorts the headers of a message that it moves."""
     return b",".join(sorted(headers[1:-1].split(b",")))
@@ -109,20 +115,20 @@ def normalize_header_order(headers: bytes) -> bytes:
 
 def table_to_json(table: Mapping[str, Any]) -> bytes:
     """Encode a header table as JSON."""
-    if _is_plain(table):
+    if is_plain_json(table):
         return _encode(table)
     return json.dumps(_to_json_value(table), ensure_ascii=False, separators=(",", ":")).encode()
 
 
-def _is_plain(value: Any) -> bool:
+def is_plain_json(value: Any) -> bool:
     """Return whether JSON can represent `value` without typed values."""
     kind = type(value)
     if kind is str or kind is int or value is None or kind is bool:
         return True
     if kind is dict:
-        return all(map(_is_plain, value.values()))
+        return all(map(is_plain_json, value.values()))
     if kind is list:
-        return all(map(_is_plain, value))
+        return all(map(is_plain_json, value))
     return kind is float and math.isfinite(value)
 
 

@@ -23,6 +23,8 @@ _COUNT_MAX = 10**9 - 1
 _read = re.compile(
     r"celeriac/1 (\d{1,9}) (\d{1,9})(?:/(\d{1,9}))? (-|r?f?s?x?)(?: ([A-Za-z0-9:._-]{1,120}))?"
 ).fullmatch
+_read_unmarked = re.compile(r"celeriac/1 0 0 - ([A-Za-z0-9:._-]{1,120})").fullmatch
+"""Matches the `app_id` of every new message from a sender with a state store."""
 
 
 class DeliveryMarks(Struct, frozen=True, gc=False):
@@ -58,6 +60,8 @@ def format_app_id(marks: DeliveryMarks, extra: bool) -> str:
 
 def parse_app_id(app_id: str) -> tuple[DeliveryMarks, bool] | None:
     """Return the marks in an `app_id` and whether it announces `x-celeriac`, or None for a foreign `app_id`."""
+    if found := _read_unmarked(app_id):
+        return DeliveryMarks(copy=found[1]), False
     found = _read(app_id)
     if found is None:
         return None

@@ -19,13 +19,13 @@ from celeriac.adapters.amqp.codec.errors import ProtocolError
 from celeriac.adapters.amqp.codec.fields import SHORT_BYTES_MAX, encode_table
 from celeriac.adapters.amqp.codec.properties import Properties, decode_properties, encode_properties
 from celeriac.adapters.amqp.messages.deaths import REJECTED, Death, add_deaths, deaths_in
-from celeriac.adapters.amqp.messages.fast_decode import decode_message_fast
 from celeriac.adapters.amqp.messages.fast_encode import encode_properties_fast
 from celeriac.adapters.amqp.messages.headers import (
     DEATHS,
     DELIVERY_COUNT,
     json_to_table,
     json_to_table_entries,
+    parse_count,
     table_to_json,
 )
 from celeriac.adapters.amqp.messages.marks import EXTRA_HEADER, NO_MARKS, DeliveryMarks, format_app_id, parse_app_id
@@ -39,7 +39,6 @@ _DEFAULT_MAX_PRIORITY = 10
 """The maximum used to convert named priorities if the queue has none of its own."""
 _DIGEST_CHARS = 24
 _LENGTH_BYTES = 4
-_COUNT_MAX = (1 << 31) - 1
 
 _encode = msgspec.json.Encoder().encode
 
@@ -243,14 +242,6 @@ def decode_message(header: bytes, body: bytes, queue: str) -> DecodedDelivery:
     Never raises. An undecodable delivery becomes a message with the content type `UNREADABLE` and the original body,
     for which `decode_head` reports the reason.
     """
-    quick = decode_message_fast(header, body, queue)
-    if quick is None:
-        return _decode_message_slow(header, body, queue)
-    message, marks, delivery_count = quick
-    return DecodedDelivery(message, marks, (), delivery_count)
-
-
-def _decode_message_slow(header: bytes, body: bytes, queue: str) -> DecodedDelivery:
     try:
         _, sent = decode_properties(header)
         table = sent.table()
@@ -264,7 +255,7 @@ def _decode_message_slow(header: bytes, body: bytes, queue: str) -> DecodedDeliv
     if message is None:
         reason = "message has no id: header 'id' is missing and so is the correlation id"
         message = _unreadable_message(header, body, queue, reason)
-    delivery_count = _count(table.get(DELIVERY_COUNT))
+    delivery_count = parse_count(table.get(DELIVERY_COUNT))
     if any(death.get("reason") == REJECTED for death in deaths_in(table)):
         # The marks describe the way of the message up to its rejection, which has ended that.
         return DecodedDelivery(message, NO_MARKS, (), delivery_count)
@@ -379,17 +370,13 @@ def _parse_eta(eta: str | None) -> float | None:
         return None
 
 
-def _count(value: object) -> int:
-    return min(value, _COUNT_MAX) if type(value) is int and value > 0 else 0
-
-
 def parse_deaths(table: Mapping[str, Any]) -> tuple[DeathRecord, ...]:
     """Parse the header `x-death`."""
     entries = table.get(DEATHS)
     if not isinstance(entries, list):
         return ()
     return tuple(
-        DeathRecord(str(entry.get("queue", "")), str(entry.get("reason", "")), _count(entry.get("count")))
+        DeathRecord(str(entry.get("queue", "")), str(entry.get("reason", "")), parse_count(entry.get("count")))
         for entry in entries
         if isinstance(entry, dict)
     )
