@@ -86,6 +86,8 @@ class BrokerFacts(Struct, frozen=True):
     """True if `publish` may return before the server has the messages, as `Message.confirm_publish` allows."""
     prefetch_scale: float = 1.0
     """A factor for the work that adaptive prefetch reserves. Above 1 for a broker whose requests are slow or billed."""
+    batch_scale: int = 1
+    """A factor for the most messages that adaptive prefetch requests at once, and reserves for one child."""
     lanes: Literal["none", "fair", "ordered"] = "none"
     """What the broker does with `Message.lane`.
 

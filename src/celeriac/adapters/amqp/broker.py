@@ -162,6 +162,7 @@ class AmqpBroker(Broker):
             crash_requeue_position="last",
             run_tracking="reported",
             confirms_are_optional=True,
+            batch_scale=4,
         )
 
     def _reset_consumers(self) -> None:

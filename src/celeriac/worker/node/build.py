@@ -20,7 +20,8 @@ from celeriac.core.engine.step import new_state
 from celeriac.logs.errors import log_server_error
 from celeriac.model.clock import SystemClock
 from celeriac.model.errors import AccessDenied, ImproperlyConfigured
-from celeriac.model.policy import TaskPolicy
+from celeriac.model.facts import BrokerFacts
+from celeriac.model.policy import EnginePolicy, TaskPolicy
 from celeriac.model.ports import AtomicKvStore, Backend, Broker, StateBackend
 from celeriac.model.run import Runnable
 from celeriac.pools.pool import HostedPool
@@ -136,6 +137,19 @@ def make_observers(
     yield SignalObserver(worker.notifier, worker.hub, context.state)
 
 
+def policy_for_broker(policy: EnginePolicy, facts: BrokerFacts) -> EnginePolicy:
+    """Return the policy with the prefetch that suits a broker."""
+    # A fixed prefetch is never handed back, so a larger one would keep tasks from other workers.
+    batch_scale = facts.batch_scale if policy.prefetch_multiplier is None else 1
+    return replace(
+        policy,
+        reserve_s=policy.reserve_s * facts.prefetch_scale,
+        hand_back_s=policy.hand_back_s * facts.prefetch_scale,
+        depth_max=policy.depth_max * batch_scale,
+        batch_max=policy.batch_max * batch_scale,
+    )
+
+
 def _make_context(
     config: WorkerConfig,
     tasks: Mapping[str, Runnable],
@@ -145,10 +159,7 @@ def _make_context(
     pool: HostedPool,
 ) -> NodeContext:
     facts = broker.facts
-    policy = config.policy
-    scale = facts.prefetch_scale
-    scaled = replace(policy, reserve_s=policy.reserve_s * scale, hand_back_s=policy.hand_back_s * scale)
-    state = new_state(scaled, host.policies)
+    state = new_state(policy_for_broker(config.policy, facts), host.policies)
     configure_limits(state.limits, facts, config.results.accept)
     broker.report_slots(sum(each.target * each.policy.slots for each in state.pools.values()))
     return NodeContext(config, tasks, broker, backend, pool, state, SystemClock())

@@ -10,8 +10,10 @@ import pytest
 from celeriac import Celeriac, Queue
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.exceptions import BrokerRejected
+from celeriac.model.call import Call
 from celeriac.model.entities import Entities
-from celeriac.model.message import Message
+from celeriac.model.message import Ack, Delivery, Message, Settlement
+from celeriac.wire.protocol2 import decode_head, encode_call
 from support.brokers import opened
 from support.reruns import never_rerun
 from support.servers.rabbit import PATIENT, Rabbit, Vhost
@@ -66,6 +68,38 @@ def test_a_priority_on_a_quorum_queue_takes_effect_or_warns(rabbit_vhost: Vhost)
         (True, []) if is_version_4(rabbit_vhost.server) else (False, ["quorum queues have them from RabbitMQ 4.0 on"])
     )
     assert (order.index("high") < 3, advice) == expected
+
+
+@pytest.mark.parametrize(("kind", "count"), [("classic", 10), ("quorum", 2100)])
+def test_a_node_gets_its_whole_prefetch_with_the_heads(rabbit_vhost: Vhost, kind: str, count: int) -> None:
+    """Quorum queues may sort the headers. Their limit of 2,000 applies only to a consumer without a prefetch count."""
+    calls = [
+        Call(
+            id=f"id{n}",
+            task=f"task{n % 3}",
+            queue="q",
+            args=(n,),
+            kwargs={},
+            group="g",
+            group_index=n,
+            headers={"traceparent": f"00-{n}"},
+        )
+        for n in range(count)
+    ]
+    messages = [encode_call(call) for call in calls]
+    deliveries: list[Delivery] = []
+    options = {**PATIENT, "queue_type": kind, "amqp_keep_queues": False}
+    with opened(AmqpBroker(rabbit_vhost.url(), options)) as broker:
+        broker.publish(messages)
+        broker.wakeups.listen(["q"])
+
+        def has_all() -> bool:
+            deliveries.extend(broker.take(["q"], count, 0.1))
+            return len(deliveries) >= count
+
+        eventually(has_all, 30)
+        assert {delivery.head for delivery in deliveries} == set(map(decode_head, messages))
+        assert not broker.settle([Settlement(delivery.receipt, Ack()) for delivery in deliveries]).stale
 
 
 def test_a_queue_with_a_retired_feature_stops_no_other_queue(
