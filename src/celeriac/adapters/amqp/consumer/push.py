@@ -193,8 +193,9 @@ class PushConsumer:
         """Return whether more may be prefetched, given the deliveries that cannot be taken yet."""
         wall = time.time()
         untaken = sum(
-            not held.is_handed_out and held.consumer.feed.queue == feed.queue and (held.message.eta_at or 0.0) <= wall
+            held.consumer.feed.queue == feed.queue and (held.message.eta_at or 0.0) <= wall
             for held in self._table.held.values()
+            if not held.is_handed_out
         )
         return may_subscribe(untaken, len(self._dispatcher.pending_work), is_quick)
 

@@ -241,7 +241,12 @@ class AmqpSettler:
     def _acknowledge(self, done: Sequence[UnackedDelivery]) -> None:
         with self._table.lock:
             self._table.note_done(done)
-        acknowledge([(held.inbound, held.tag) for held in done])
+        inbound = done[0].inbound
+        tags = [held.tag for held in done if held.inbound is inbound]
+        if len(tags) < len(done):
+            acknowledge([(held.inbound, held.tag) for held in done])
+        elif not inbound.is_closed:
+            inbound.acknowledge(tags)
 
 
 _NOT_COPIED = {"action": "amqp_not_copied"}

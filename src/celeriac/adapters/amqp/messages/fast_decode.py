@@ -71,6 +71,7 @@ _VALUE_TAGS = {
     "stamps": b"F",
 }
 """The types with which a standard header is a value. A custom header is a value with any type."""
+_LINKS = slice(-len(NO_LINKS), None)
 _PLACEHOLDER = "\x00"
 
 _length = struct.Struct(">I").pack
@@ -278,7 +279,7 @@ def _assemble(
         group,
         argsrepr or "",
         kwargsrepr or "",
-        shared.linked or not body.endswith(NO_LINKS),
+        shared.linked or body[_LINKS] != NO_LINKS,
         shared.has_own_headers or values_json.find(OWN_NAME_START) >= 0,
     )
     return message, marks, shape.delivery_count, head
