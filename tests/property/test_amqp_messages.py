@@ -251,9 +251,7 @@ ORDER = (
 
 def tables_of(headers, is_sorted):
     """The encoded table; bytes stand for the tag of text, as a peer that cares for nothing may send them."""
-    names = (
-        sorted(headers) if is_sorted else [*(name for name in ORDER if name in headers), *(headers.keys() - set(ORDER))]
-    )
+    names = sorted(headers) if is_sorted else dict.fromkeys([*(name for name in ORDER if name in headers), *headers])
     entries = b""
     for name in names:
         value = headers[name]

@@ -7,6 +7,7 @@ from typing import Any
 from uuid import uuid4
 
 import msgspec
+from msgspec.structs import replace
 
 from celeriac.adapters.amqp.codec.errors import ProtocolError
 from celeriac.adapters.amqp.codec.frames import Deliver
@@ -50,7 +51,7 @@ def _parse_envelope(data: bytes) -> EnvelopeFields | str:
     parts = parse_envelope_lenient(_ENVELOPE_PREFIX + to_base64(_SHORT_BODY) + data[body_end:])
     if isinstance(parts, EnvelopeFields) and parts.body == _SHORT_BODY:
         with suppress(ValueError):  # it has escapes, or is invalid
-            return parts._replace(body=from_base64(data[body_at:body_end], validate=True))
+            return replace(parts, body=from_base64(data[body_at:body_end], validate=True))
     return parse_envelope_lenient(data)
 
 

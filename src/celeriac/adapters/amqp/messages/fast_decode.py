@@ -27,7 +27,7 @@ from celeriac.adapters.amqp.messages.marks import NO_MARKS, DeliveryMarks, parse
 from celeriac.model.errors import DecodeError
 from celeriac.model.message import OWN_NAME_START, Head, Message, strip_broker_headers
 from celeriac.wire.headers import STANDARD_HEADERS, UNREADABLE, parse_header_timestamp
-from celeriac.wire.protocol2 import NO_LINKS, decode_head
+from celeriac.wire.protocol2 import NO_LINKS, decode_head, decode_head_fields
 
 _CACHED_MAX = 512
 """The most shapes, and the most header sizes with layouts. Beyond that all are forgotten."""
@@ -280,7 +280,7 @@ def _assemble(
         argsrepr or "",
         kwargsrepr or "",
         shared.linked or body[_LINKS] != NO_LINKS,
-        shared.has_own_headers or values_json.find(OWN_NAME_START) >= 0,
+        shared.has_own_headers or (values_json.find(OWN_NAME_START) >= 0 and decode_head_fields(headers)[1]),
     )
     return message, marks, shape.delivery_count, head
 
