@@ -118,6 +118,8 @@ class Schedules:
         given = {"schedule": schedule, **_with_call(task, fields)}
         self._check(name, given)
         encoded = encode_fields(name, given)
+        if replace and declared is None:
+            self._skip_if_expired(self._entry(name, None, StoredEntry(encoded, is_override=False, since=0.0)))
 
         def change(old: StoredEntry | None, _refusal: str | None) -> StoredEntry:
             is_stored = old is not None and not old.is_override
@@ -185,7 +187,7 @@ class Schedules:
         if stored is None:
             raise _not_found(name)
         self._store.entries.update([name], lambda _name, _row: None)
-        self._announce()
+        self._store.announce_change()
         keys = [key for key in self._store.runs.read([name]) if key.partition("\n")[0] == name]
         self._store.runs.update(keys, lambda _key, _row: None)
 
@@ -228,7 +230,7 @@ class Schedules:
                 signed[name] = self._store.sign(name, row)
         # A row that has changed since its approval stays as it is.
         self._store.entries.update(approved, lambda name, row: signed[name] if row == approved[name] else row)
-        self._announce()
+        self._store.announce_change()
         rows = self._store.entries.read(approved)
         return [name for name, row in signed.items() if rows.get(name) == row]
 
@@ -289,11 +291,16 @@ class Schedules:
         """Sign and store ``change(verified row, refusal)``. It never sees forged fields, so it cannot carry them over."""
         store = self._store
         store.entries.update([name], lambda _name, old: store.sign(name, change(*store.verify(name, old))))
-        self._announce()
+        self._store.announce_change()
         return self.get(name)
 
-    def _announce(self) -> None:
-        self._store.kv().set(self._store.key("version"), new_id().encode("ascii"), None)
+    def _skip_if_expired(self, entry: PeriodicEntry) -> None:
+        """Record a single time as dealt with if it is so old that its entry may have run and expired."""
+        now = self._app.times.wall()
+        kept_from = self._store.kept_from(now)
+        if entry.is_single and not coming_runs(entry, 0.0, kept_from, 1):
+            finished = RunRecord(now, fingerprint_of(entry, None), declared_by=None)
+            self._store.runs.update([run_key(entry)], lambda _key, record: record or finished)
 
     def _coming(
         self, entry: PeriodicEntry, stored: StoredEntry | None, record: RunRecord | None, count: int

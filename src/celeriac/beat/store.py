@@ -21,6 +21,7 @@ from celeriac.client.protocols import AppLike
 from celeriac.client.state import StateConnection, shared_seed
 from celeriac.core.schedule.cron import as_bits
 from celeriac.model.errors import BackendRejected, BackendUnavailable, EncodeError, ImproperlyConfigured, SignatureError
+from celeriac.model.ids import new_id
 from celeriac.model.ports import AtomicKvStore, StateBackend
 from celeriac.schedules import clocked, crontab, schedule, solar
 from celeriac.schedules.entries import InvalidEntry, PeriodicEntry
@@ -192,6 +193,15 @@ class ScheduleStore:
     def key(self, name: str) -> str:
         """Return the full key for a name."""
         return f"beat:{self.namespace}:{name}"
+
+    def announce_change(self) -> None:
+        """Make the schedulers read the entries again."""
+        self.kv().set(self.key("version"), new_id().encode("ascii"), None)
+
+    def kept_from(self, now: float) -> float:
+        """Return the POSIX time before which finished entries with a single time have expired."""
+        keep_s = self.app.conf.seconds("beat_keep_finished_s")
+        return 0.0 if keep_s is None else now - keep_s
 
     def id_seed(self) -> str:
         """Return the secret from which all schedulers derive the ids of runs. Raises the errors of the store."""

@@ -154,6 +154,8 @@ class StoreScheduler(Scheduler):
         self._changed: set[str] = set()
         """The names of the entries that must be loaded again."""
         self._has_pruned = False
+        self._expired: Sequence[_Active] = ()
+        self._expired_at = -inf
         self._active: dict[str, _Active] = {}
         self._checks: list[_Check] = []
         """A heap by time, and then by bucket, so that a batch touches few keys."""
@@ -240,6 +242,25 @@ class StoreScheduler(Scheduler):
         self.store.runs.update([key for key in ours if key.partition("\n")[0] not in known], lambda _key, _row: None)
         self._has_pruned = True
 
+    def _expire(self, now: float) -> None:
+        """Remove stored entries whose single time was dealt with `beat_keep_finished_s` ago.
+
+        Their records follow in the next call. A scheduler that is just loading such an entry would otherwise send it again.
+        """
+        self._expired_at = now
+        if removed := [each.key for each in self._expired if self._row_of(each.entry.name) is None]:
+            self.store.runs.update(removed, lambda _key, _record: None)
+        kept_from = self.store.kept_from(now)
+        stored = (each for each in self._active.values() if each.declared_by is None and each.entry.is_single)
+        old = (each for each in stored if max(each.cursor, each.since) < kept_from)
+        self._expired = [each for each in old if each.next_after(each.cursor) is None]
+        if names := [each.entry.name for each in self._expired]:
+            self.store.entries.update(names, lambda name, row: None if row == self._row_of(name) else row)
+            self.store.announce_change()
+
+    def _row_of(self, name: str) -> StoredEntry | None:
+        return self._stored[bucket_of(str(name))].get(name)
+
     def _activate(self, now: float) -> None:
         """Load the changed entries, and give those with a new schedule their starting point in the store."""
         zone = BaseSchedule(app=self.app).tz
@@ -270,7 +291,7 @@ class StoreScheduler(Scheduler):
     def _load(self, name: str, app_zone: tzinfo, tasks: Mapping[str, TaskLike]) -> _Active | None:
         """Return an enabled, valid entry, or None. An invalid entry is logged."""
         try:
-            stored, refusal = self.store.verify(name, self._stored[bucket_of(str(name))].get(name))
+            stored, refusal = self.store.verify(name, self._row_of(name))
             if refusal is not None:
                 logger.error("Ignored: %s", refusal, extra={"action": "beat.unverified"})
             fields = effective_fields(self._declared.get(name), stored)
@@ -319,6 +340,8 @@ class StoreScheduler(Scheduler):
             self._ticked_at = now
             self._announce(now)
             self._refresh(now)
+            if not 0 <= now - self._expired_at < _REREAD_S:
+                self._expire(now)
             if self._checks and self._checks[0].at <= now and not self._send_due(now):
                 return _LOCK_RETRY_S
         except _SCHEMA_ERRORS:

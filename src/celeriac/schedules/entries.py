@@ -14,7 +14,7 @@ from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.core.options import merge_options, nearest
 from celeriac.core.schedule.ticks import Missed
 from celeriac.model.errors import CeleriacError
-from celeriac.schedules import BaseSchedule, crontab, maybe_schedule, schedule
+from celeriac.schedules import BaseSchedule, clocked, crontab, maybe_schedule, schedule
 from celeriac.schedules.zones import get_zone
 
 POLICY_FIELDS = frozenset({"timezone", "missed", "deadline_s", "overlap", "jitter_s", "enabled"})
@@ -46,6 +46,11 @@ class PeriodicEntry(Struct, frozen=True):
     overlap: str = "allow"
     jitter_s: float = 0.0
     enabled: bool = True
+
+    @property
+    def is_single(self) -> bool:
+        """Whether the schedule is a single time."""
+        return isinstance(self.schedule, clocked)
 
     @property
     def is_predictable(self) -> bool:

@@ -231,3 +231,24 @@ def test_stored_changes_that_a_renaming_leaves_behind_are_logged(world, caplog):
     world.run(10, world.start(second={"schedule": 10}))
     assert world.due("second") == [10]
     assert "'first' is no longer in the code; its stored changes (schedule)" in caplog.text
+
+
+@pytest.mark.parametrize("keep_s", [100, None])
+def test_a_finished_single_time_expires_and_is_not_sent_when_the_same_entry_is_added_later(world, keep_s):
+    world.app.conf.beat_keep_finished_s = keep_s
+    schedules = world.app.schedules
+    soon = world.app.now() + timedelta(seconds=5)
+    schedules.add("finished", "note", soon, replace=True)
+    schedules.add("paused", "note", soon, enabled=False)
+    schedules.add("coming", "note", soon + timedelta(days=1))
+    schedules.add("rare", "note", 1000)
+    schedulers = world.start(declared={"schedule": soon}), world.start()
+    world.run(100, *schedulers)
+    assert schedules.get("finished").total_run_count == 1
+    world.run(70, *schedulers)
+    kept = {"paused", "coming", "rare", "declared", *(() if keep_s else ["finished"])}
+    assert {each.name for each in schedules.list()} == kept
+    assert ("finished\nnote" in schedulers[0].store.runs.read()) == (keep_s is None)
+    schedules.add("finished", "note", soon, replace=True)
+    world.run(5, *schedulers, world.start())
+    assert world.due("finished") == world.due("declared") == [5]
