@@ -7,7 +7,7 @@ from typing import Any
 
 from celeriac.beat import EntryInfo
 from celeriac.console.cluster import Cluster
-from celeriac.console.endpoint import Name, action, query
+from celeriac.console.endpoint import Limit, Name, action, query
 from celeriac.core.options import with_reprs
 from celeriac.model.errors import CeleriacError
 from celeriac.schedules.text import describe_schedule
@@ -17,11 +17,13 @@ _NEXT_RUNS = 3
 
 
 @query("schedules")
-def schedules(cluster: Cluster) -> dict[str, Any]:
-    """Return the periodic tasks with their next runs."""
+def schedules(cluster: Cluster, after: Name | None = None, limit: Limit = 50) -> dict[str, Any]:
+    """Return a page of the periodic tasks with their next runs. `after` is the ``next`` of the previous page."""
     infos = cluster.app.schedules.list()
+    rest = [info for info in infos if after is None or str(info.name) > after]
     return {
-        "schedules": [_describe_entry(cluster, info) for info in infos],
+        "schedules": [_describe_entry(cluster, info) for info in rest[:limit]],
+        "next": str(rest[limit - 1].name) if len(rest) > limit else None,
         "warnings": cluster.operations.health.of_schedules(infos),
         "scheduler": cluster.app.conf["beat_scheduler"] and str(cluster.app.conf["beat_scheduler"]),
     }

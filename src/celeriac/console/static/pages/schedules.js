@@ -39,9 +39,9 @@ function actions(page, { name, paused, task }) {
 export default {
   section: "schedules",
   title: () => "Schedules",
-  sources: () => ({ schedules: ["schedules"] }),
+  sources: ({ params: { after } }) => ({ schedules: ["schedules", { after }] }),
   render(page) {
-    const { schedules, scheduler, warnings: found } = page.data.schedules;
+    const { schedules, scheduler, next, warnings: found } = page.data.schedules;
     const lastRun = ({ last_run_at: at, last_task_id: id }) => (id ? h("a", { href: url("task", { id }) }, time(at)) : time(at));
     const columns = [
       { title: "Name", cell: entryCell },
@@ -53,10 +53,15 @@ export default {
       !page.info.read_only && { title: "", width: 176, cell: (entry) => actions(page, entry) },
     ];
     const none = empty("There are no periodic tasks", "Add them to ", h("code", "beat_schedule"), ", or with ", h("code", "celeriac schedule add"), ".");
+    const pager = [
+      page.params.after && h("a.button", { href: page.url({ after: null }) }, "First"),
+      next && h("a.button", { href: page.url({ after: next }) }, "Next"),
+    ];
     return [
       warnings(page, found),
       scheduler && h("div.notice.warn", `The scheduler is ${scheduler}. Only the default scheduler uses the entries and runs shown here.`),
-      card(null, schedules.length ? table(columns, schedules, (entry) => entry.name) : none),
+      card(null, schedules.length || page.params.after ? table(columns, schedules, (entry) => entry.name) : none),
+      h("div.actions", pager),
     ];
   },
 };
