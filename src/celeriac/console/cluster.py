@@ -57,6 +57,7 @@ class Cluster:
     def __init__(self, app: Celeriac) -> None:
         self.app = app
         self.depths = _Cached(lambda: self.operations.queues.list(configured=True))
+        self.periodic_depths = _Cached(lambda: self.operations.queues.list(configured=True, periodic=True))
         self.workers = _Cached(lambda: self.operations.workers.list())  # noqa: PLW0108 - looked up on each call
         self.running = _Cached(lambda: self.operations.workers.running(progress=True))
         self.warnings = _Cached(lambda: self.operations.health.warnings())  # noqa: PLW0108
@@ -83,7 +84,7 @@ class Cluster:
 
     def forget(self) -> None:
         """Empty the caches, so that the next request sees the effect of an action."""
-        for cached in (self.depths, self.workers, self.warnings):
+        for cached in (self.depths, self.periodic_depths, self.workers, self.warnings):
             cached.forget()
 
     def sample_depths(self) -> None:
@@ -91,4 +92,4 @@ class Cluster:
         with self._sampling, suppress(CeleriacError, NotImplementedError):  # the pages report these errors
             if time.monotonic() >= self._sample_at:
                 self._sample_at = time.monotonic() + SAMPLE_S / 2
-                self.operations.activity.record(self.depths.get())
+                self.operations.activity.record(self.periodic_depths.get())

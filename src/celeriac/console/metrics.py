@@ -13,6 +13,7 @@ from typing import get_args
 from prometheus_client.core import CounterMetricFamily, Metric
 
 from celeriac.console.cluster import Cluster
+from celeriac.control.counts import QueueCounts
 from celeriac.control.metrics import CONTENT_TYPE, gauge, queue_families, render
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.operations.health import WarningKind
@@ -21,6 +22,9 @@ from celeriac.runtime.throttle import LogThrottle
 log = logging.getLogger("celeriac.console")
 
 _ERROR_LOG_S = 60.0
+_QUEUES_MAX = 1000
+_SCHEDULES_MAX = 500
+"""The most queues and schedules that have series of their own."""
 
 
 class ClusterMetrics:
@@ -59,7 +63,14 @@ class ClusterMetrics:
 
     def _of_queues(self) -> Iterator[Metric]:
         queues = self._cluster.operations.queues
-        yield from queue_families([(counts, queues.age(counts)) for counts in self._cluster.depths.get()])
+        yield from queue_families([(counts, queues.age(counts)) for counts in self._shown_queues()])
+        yield gauge(
+            "celeriac_queues", "Queues, also those without series.", (), {(): len(self._cluster.periodic_depths.get())}
+        )
+
+    def _shown_queues(self) -> list[QueueCounts]:
+        queues = self._cluster.periodic_depths.get()
+        return sorted(queues, key=lambda each: not (each.waiting or each.running))[:_QUEUES_MAX]
 
     def _of_workers(self) -> Iterator[Metric]:
         workers = self._cluster.workers.get()
@@ -67,7 +78,7 @@ class ClusterMetrics:
         yield gauge("celeriac_workers", "Workers that answer, and those that are lost.", ("state",), states)
         consumers = Counter(queue for worker in workers for queue in worker.queues or ())
         with suppress(NotImplementedError):  # the broker cannot list its queues
-            consumers.update({counts.queue: 0 for counts in self._cluster.depths.get()})
+            consumers.update({counts.queue: 0 for counts in self._shown_queues()})
         yield gauge("celeriac_queue_workers", "Workers that consume a queue.", ("queue",), consumers)
         pools = {(worker.name, use.name): use for worker in workers for use in worker.pool_use}
         labels = ("worker", "pool")
@@ -86,6 +97,9 @@ class ClusterMetrics:
         if has_scheduler is None:  # another kind of scheduler keeps its own records
             return
         yield gauge("celeriac_scheduler_up", "1 if a scheduler is running.", (), {(): has_scheduler})
+        yield gauge("celeriac_schedules", "Schedules, also those without series.", (), {(): len(entries)})
+        shown = [each for each in entries if each.overdue_since or not (each.entry and each.entry.is_single)]
+        entries = sorted(shown, key=lambda each: (not each.overdue_since, each.source == "store"))[:_SCHEDULES_MAX]
         labels = ("schedule",)
         now = time.time()
         overdue = {str(e.name): now - e.overdue_since.timestamp() if e.overdue_since else 0.0 for e in entries}

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
+from celeriac.control.depths import periodic_reuse_s
 from celeriac.control.limit_table import LimitTable, StoredBucket, keys_of_message
 from celeriac.control.queue_age import fronts_of, view_ready_at
 from celeriac.control.worker_registry import LOST_S, WorkerRecord, WorkerRegistry
@@ -21,7 +22,7 @@ from celeriac.core.buckets import bucket_id, free_places, is_used_up
 from celeriac.core.lanes import FAIR, LIMIT
 from celeriac.core.limits import NO_KEY
 from celeriac.model.errors import BackendError, ImproperlyConfigured
-from celeriac.model.message import Depth, Message, PeekedMessage
+from celeriac.model.message import CountLimits, Depth, Message, PeekedMessage
 from celeriac.model.policy import SharedLimit, TaskLimits, TaskPolicy, key_label
 from celeriac.model.ports import AtomicKvStore, Broker
 from celeriac.model.ports.lanes import LaneCount
@@ -29,8 +30,6 @@ from celeriac.model.ports.lanes import LaneCount
 LANES_MAX = 200
 """The number of lanes of a queue that are examined. The others are taken to be like the shortest of these."""
 _SHORTEST_LANES = 20
-_REUSE_S = 10.0
-"""How long the lanes of a queue are not read again while its `Depth` is an estimate, as for a long queue it is."""
 _RATE_AHEAD_S = 1.0
 """Under a cluster-wide rate that is not used up, the starts of this much time count as ready."""
 
@@ -53,7 +52,7 @@ class QueueCounts(Struct, frozen=True):
     failed: int = 0
     """The kept failures, which `dead` does not include."""
     is_estimate: bool = False
-    """Whether the queue is so long that the counts are a few seconds old, or come from only a part of it."""
+    """Whether the queue is so long that the counts are reused, or come from only a part of it."""
 
     @property
     def waiting(self) -> int:
@@ -87,6 +86,8 @@ class _LaneSplit(NamedTuple):
     is_estimate: bool = False
     examined_at: float = 0.0
     """The POSIX time before the lanes were read."""
+    total: int = 0
+    """The number of ready and blocked tasks in lanes."""
 
     def after(self, earlier: _LaneSplit) -> _LaneSplit:
         """Return this split with what an earlier one shows about when its lanes have opened.
@@ -137,6 +138,8 @@ class QueueCounter:
         self._clock = clock
         self._splits: dict[str, tuple[float, _LaneSplit]] = {}
         """By queue, the last examination of its lanes, and its monotonic time."""
+        self._ready: dict[str, int] = {}
+        """By queue, the last `Depth.ready`. While that count is reused, so is the examination that belongs to it."""
         self._seen_at: dict[str, dict[str, float]] = {}
         """By queue and task id, when each first message that has no time was first seen."""
         self._idle_at: dict[str, float] = {}
@@ -149,12 +152,28 @@ class QueueCounter:
             workers = () if is_idle else self._live_workers()
         return [self._count(depth, workers) for depth in depths]
 
+    def count_ready(self, queues: Sequence[str], limit: int, workers: Sequence[WorkerRecord]) -> int:
+        """Return the number of ready tasks in these queues, or `limit` if there are more."""
+        admin = self._broker().admin
+        assert admin is not None
+        total = 0
+        for depth in admin.depth_up_to(queues, CountLimits(ready=limit, in_lanes=limit)):
+            if depth.is_lower_bound and not depth.paused:  # all that were counted may be blocked
+                split = self._split_of(depth.queue, workers, may_reuse=True)
+                total += split.total - split.blocked
+                total += sum(each.ready for each in admin.depth_up_to([depth.queue], CountLimits(ready=limit)))
+            else:
+                total += self._count(depth, workers).ready
+        return min(total, limit)
+
     def _count(self, depth: Depth, workers: Sequence[WorkerRecord]) -> QueueCounts:
         if depth.paused or not depth.ready:
             self._idle_at[depth.queue] = time.time()
             split = _LaneSplit(blocked=depth.ready)
         else:
-            split = self._split_of(depth.queue, lambda: workers, may_reuse=depth.is_estimate)
+            is_reused = depth.is_estimate and self._ready.get(depth.queue) == depth.ready
+            self._ready[depth.queue] = depth.ready
+            split = self._split_of(depth.queue, workers, may_reuse=is_reused)
         # The figures are from different moments, so none may take more than the broker has counted.
         blocked = min(split.blocked, depth.ready)
         holdings = [each.holdings[depth.queue] for each in workers if depth.queue in each.holdings]
@@ -187,7 +206,7 @@ class QueueCounter:
         fronts = fronts_of(self._broker(), queue)
         if fronts is None:
             return None
-        split = self._split_of(queue, self._live_workers, may_reuse=True)  # that of `counts`
+        _, split = self._splits.get(queue, (-inf, _LaneSplit()))  # that of `counts`
         firsts = [_OpenLane(1, view) for view in fronts if _is_open(view.message.lane, split)]
         firsts += split.open_lanes.values()
         idle_at = self._idle_at.get(queue, 0.0)
@@ -209,10 +228,10 @@ class QueueCounter:
             return [each for each in WorkerRegistry(self._store()).read() if each.is_alive(since_at)]
         return ()
 
-    def _split_of(self, queue: str, workers: Callable[[], Iterable[WorkerRecord]], *, may_reuse: bool) -> _LaneSplit:
+    def _split_of(self, queue: str, workers: Iterable[WorkerRecord], *, may_reuse: bool) -> _LaneSplit:
         read_at, split = self._splits.get(queue, (-inf, _LaneSplit()))
-        if not may_reuse or time.monotonic() > read_at + _REUSE_S:
-            split = self._split_lanes(queue, workers()).after(split)
+        if not may_reuse or time.monotonic() > read_at + periodic_reuse_s(split.total):
+            split = self._split_lanes(queue, workers).after(split)
             self._splits[queue] = (time.monotonic(), split)
         return split
 
@@ -242,6 +261,7 @@ class QueueCounter:
             known={*paused, *(lane.name for lane in lanes)},
             is_estimate=rest > 0,
             examined_at=examined_at,
+            total=total,
         )
 
     def _gate(self, messages: Sequence[Message], is_paced: bool) -> _LimitGate:

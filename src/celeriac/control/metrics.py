@@ -32,6 +32,8 @@ def queue_families(queues: Sequence[tuple[QueueCounts, ReadyAge | None]]) -> Ite
     yield gauge("celeriac_queue_age_seconds", "How long the oldest ready task has waited.", ("queue",), ages)
     paused = {each.queue: each.paused for each, _ in queues}
     yield gauge("celeriac_queue_paused", "1 if the queue is paused.", ("queue",), paused)
+    estimated = {each.queue: each.is_estimate for each, _ in queues}
+    yield gauge("celeriac_queue_estimated", "1 if the counts of the queue are estimates.", ("queue",), estimated)
 
 
 class _Families(NamedTuple):

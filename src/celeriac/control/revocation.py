@@ -8,13 +8,11 @@ from typing import Literal
 
 from msgspec.structs import replace
 
-from celeriac.model.message import Depth, Message, Record
+from celeriac.model.message import Message, Record
 from celeriac.model.ports import Backend, Broker, BrokerAdmin
 from celeriac.model.ports.backlog import Change, ScannedMessage
 from celeriac.model.states import READY_STATES
 
-_CLAIMED_MAX = 10_000
-"""The maximum number of claimed messages inspected per queue. Beyond it, all results are left to the nodes."""
 _STEP_SIZE = 500
 _STEPS_MAX = 10
 """A revocation looks at this many steps of the delayed messages of a queue that has lanes."""
@@ -29,17 +27,12 @@ def can_revoke_waiting(broker: Broker) -> bool:
     return broker.facts.cancels and (broker.facts.admin_sees_all or finds_delayed)
 
 
-def depths_for_revoking(admin: BrokerAdmin) -> Sequence[Depth]:
-    """Return the depths that `free_lanes` and `unclaimed_unfinished_ids` need: none if tasks are found by their ids."""
-    return () if admin.finds_delayed else admin.depth()
-
-
-def free_lanes(broker: Broker, depths: Sequence[Depth], ids: Sequence[str]) -> None:
+def free_lanes(broker: Broker, ids: Sequence[str]) -> None:
     """Make the delayed, ordered messages of the already cancelled `ids` due, so that a node discards them.
 
     Each would otherwise hold up its lane until its countdown ends.
     """
-    if broker.lanes is None or broker.backlog is None:
+    if broker.backlog is None:
         return
     wanted = set(ids)
 
@@ -47,7 +40,7 @@ def free_lanes(broker: Broker, depths: Sequence[Depth], ids: Sequence[str]) -> N
         message = view.message
         return replace(message, eta_at=time.time()) if message.ordered and message.id in wanted else "keep"
 
-    for queue in [depth.queue for depth in depths if depth.delayed and broker.lanes.largest_lanes(depth.queue, 1)]:
+    for queue in broker.backlog.queues_held_up_by(ids):
         cursor = None
         for _ in range(_STEPS_MAX):
             step = broker.backlog.change(queue, "delayed", cursor, _STEP_SIZE, Change(rewrite, makes_ready=True))
@@ -55,24 +48,14 @@ def free_lanes(broker: Broker, depths: Sequence[Depth], ids: Sequence[str]) -> N
                 break
 
 
-def unclaimed_unfinished_ids(
-    admin: BrokerAdmin, backend: Backend, depths: Sequence[Depth], ids: Sequence[str]
-) -> list[str]:
+def unclaimed_unfinished_ids(admin: BrokerAdmin, backend: Backend, ids: Sequence[str]) -> list[str]:
     """Return those of the already cancelled `ids` that no node holds and that have no final result.
 
     A claimed task is left to its node: it may be running, and if it is only reserved the node revokes it. An unclaimed
     task can no longer start because it is cancelled. A result is written before its claim is released, so the claims
-    must be read before the records, and `depths` after the cancellation.
+    must be read before the records, and after the cancellation.
     """
-    wanted = set(admin.find_delayed(ids) if admin.finds_delayed else ids)
-    for depth in depths:
-        if not depth.claimed:
-            continue
-        claimed = admin.peek(depth.queue, _CLAIMED_MAX, "claimed")
-        if len(claimed) >= _CLAIMED_MAX:
-            return []
-        wanted.difference_update(waiting.message.id for waiting in claimed)
-    left = [task_id for task_id in ids if task_id in wanted]
+    left = admin.find_unclaimed(ids)
     records: Sequence[Record | None] = backend.read(left) if left else ()
     return [
         task_id

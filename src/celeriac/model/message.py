@@ -276,7 +276,26 @@ class Depth(Struct, frozen=True, gc=False):
     failed: int = 0
     """The kept failures, which `dead` does not include."""
     is_estimate: bool = False
-    """Whether the queue is so long that the counts are a few seconds old, or come from only a part of it."""
+    """Whether the queue is so long that the counts are reused, or come from only a part of it."""
+    is_lower_bound: bool = False
+    """Whether a count has stopped at one of the `CountLimits`."""
+
+
+class CountLimits(Struct, frozen=True, gc=False):
+    """How far the messages of a queue have to be counted. Those with a limit of 0 need not be counted at all."""
+
+    ready: int = 0
+    in_lanes: int = 0
+    """For the ready messages that have a lane. They are added to `Depth.ready`."""
+    delayed: int = 0
+    claimed: int = 0
+    dead: int = 0
+    parked: int = 0
+
+    @classmethod
+    def each(cls, limit: int) -> CountLimits:
+        """Return the same limit for all states."""
+        return cls(**dict.fromkeys(cls.__struct_fields__, limit))
 
 
 class DeadLetter(Struct, frozen=True, gc=False):

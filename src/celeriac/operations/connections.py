@@ -15,6 +15,7 @@ from celeriac.client.producer import MessageProducer
 from celeriac.client.protocols import AppLike
 from celeriac.client.results import ResultConsumer
 from celeriac.control.counts import QueueCounts
+from celeriac.control.depths import DepthCache
 from celeriac.control.messages import queue_of_task
 from celeriac.control.worker_registry import Holding, WorkerRecord, WorkerRegistry
 from celeriac.core.search import Search
@@ -26,7 +27,6 @@ from celeriac.model.message import DeadLetter, Depth, Record
 from celeriac.model.ports import Backend, Backlog, Broker, BrokerAdmin
 from celeriac.model.progress import Progress, progress_of
 from celeriac.model.states import READY_STATES
-from celeriac.operations.queue_counts import DepthCache
 from celeriac.result.counters import make_counter
 from celeriac.result.diagnosis import REPLY_TIMEOUT_S, ask_workers, data_formats
 from celeriac.settings.adapters import make_backend, result_formats

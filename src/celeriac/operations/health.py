@@ -126,7 +126,7 @@ class HealthOperations:
     def _of_queues(
         self, timeout_s: float | None, running: Callable[[], Sequence[ActiveTask]]
     ) -> Sequence[HealthWarning]:
-        depths = self._queues.list()
+        depths = self._queues.list(periodic=True)
         ready = {depth.queue: depth.ready for depth in depths if depth.ready}
         parked = {depth.queue: depth.parked for depth in depths if depth.parked}
         return [*self._of_consumers(ready, timeout_s), *self._of_late_queues(running), *_of_parked(parked)]

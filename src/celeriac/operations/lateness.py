@@ -62,17 +62,17 @@ class Lateness:
     def late_queues(self, running: Callable[[], Sequence[ActiveTask]]) -> list[LateQueue]:
         """Return the late queues, the oldest first. `running` is called only for a queue that the broker cannot date."""
         now = time.time()
-        waiting = [each for each in self._queues.stats(interval_s=0) if each.depth.ready and not each.depth.paused]
-        occupied = {each.depth.queue: _Occupied(self._occupied_since(each.depth.queue, now), now) for each in waiting}
+        waiting = [each for each in self._queues.list(periodic=True) if each.ready and not each.paused]
+        occupied = {each.queue: _Occupied(self._occupied_since(each.queue, now), now) for each in waiting}
         self._occupied = occupied
         setting = self._connections.app.conf["warning_queue_age_s"]
         late = []
-        for stats in waiting:
-            name = stats.depth.queue
+        for counts in waiting:
+            name = counts.queue
             limit_s = _limit_s(setting, name, default_s=SETTINGS["warning_queue_age_s"].default)
             if limit_s is None:
                 continue
-            age_s = stats.oldest_age_s
+            age_s = self._queues.oldest_age_s(counts)
             if age_s is None:
                 age_s = _age_from_runs([task for task in running() if task.queue == name], occupied[name])
             if age_s > limit_s:

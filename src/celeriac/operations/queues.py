@@ -6,6 +6,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Literal, get_args
 
 from msgspec import Struct
@@ -16,7 +17,7 @@ from celeriac.control.counts import QueueCounts, ReadyAge
 from celeriac.control.queue_age import sent_at
 from celeriac.model.errors import BrokerRejected, CeleriacError, InvalidArgument, NotFound
 from celeriac.model.ids import one_or_many
-from celeriac.model.message import Depth, MessageState, PeekedMessage, WaitingState
+from celeriac.model.message import CountLimits, Depth, MessageState, PeekedMessage, WaitingState
 from celeriac.model.ports import Lanes
 from celeriac.model.ports.backlog import ScanStep
 from celeriac.model.states import REVOKED
@@ -25,7 +26,7 @@ from celeriac.operations.connections import Connections
 from celeriac.operations.durable_messages import may_have_waiting_tasks, without_spent_timers
 from celeriac.operations.lanes import select_lanes
 from celeriac.operations.messages import TaskMessage, describe_message, head_of, listing_limit
-from celeriac.operations.queue_counts import RateMeter, Rates
+from celeriac.operations.queue_counts import RateMeter, Rates, SampleCache
 from celeriac.operations.tasks import TaskOperations
 from celeriac.operations.waiting import DELETING_QUEUE, Delete, Flatten, Matcher, Move, Purge, RunNow, WaitingFilter
 from celeriac.runtime.batches import batched
@@ -144,9 +145,10 @@ class QueueOperations:
         self._connections = connections
         self._tasks = tasks
         self._meter = RateMeter(connections.depths)
+        self._samples = SampleCache(connections.depths)
 
     def list(
-        self, names: str | Sequence[str] = (), *, configured: bool = False, exact: bool = False
+        self, names: str | Sequence[str] = (), *, configured: bool = False, exact: bool = False, periodic: bool = False
     ) -> Sequence[QueueCounts]:
         """Count the tasks in queues.
 
@@ -154,15 +156,18 @@ class QueueOperations:
             names: The queues to count. By default, all that the broker knows.
             configured: Also count the queues that the app's settings and tasks name, even if nothing was sent to them yet.
             exact: Count a long queue again even if that was done in the last few seconds.
+            periodic: Reuse the count of a long queue for up to two minutes, as a job that runs all day should.
 
         Returns:
             One entry for each queue, sorted by name.
         """
-        return self._connections.counts(self._depths(names, configured=configured, exact=exact))
+        return self._connections.counts(self._depths(names, configured=configured, exact=exact, periodic=periodic))
 
-    def _depths(self, names: str | Sequence[str], *, configured: bool = False, exact: bool = False) -> Sequence[Depth]:
+    def _depths(
+        self, names: str | Sequence[str], *, configured: bool = False, exact: bool = False, periodic: bool = False
+    ) -> Sequence[Depth]:
         admin = self._connections.admin()
-        count = admin.depth if exact else self._connections.depths.get
+        count = admin.depth if exact else partial(self._connections.depths.get, periodic=periodic)
         found = {depth.queue: depth for depth in count(one_or_many(names))}
         if configured and (missing := sorted(self._connections.configured_queues() - found.keys())):
             found |= {depth.queue: depth for depth in admin.depth(missing)}
@@ -176,11 +181,10 @@ class QueueOperations:
         Raises:
             NotFound: Neither the broker nor the app's settings know the queue.
         """
-        for exact in (False, True):
-            for depth in self._depths((), configured=True, exact=exact):
-                if depth.queue == queue:
-                    return self._connections.counts([depth])[0]
-        raise NotFound("queue", f"there is no queue named {queue[:100]!r}")
+        known = {depth.queue for depth in self._connections.admin().depth_up_to((), CountLimits())}
+        if queue not in known and queue not in self._connections.configured_queues():
+            raise NotFound("queue", f"there is no queue named {queue[:100]!r}")
+        return self.list(queue)[0]
 
     def peek(self, queue: str, *, state: MessageState | None = None, limit: int | None = 50) -> Sequence[WaitingTask]:
         """List the next tasks of a queue without consuming them. RabbitMQ marks their messages as redelivered.
@@ -290,7 +294,7 @@ class QueueOperations:
             rates_from = "history" if runs_per_s else None
         return QueueStats(
             depth=depth,
-            oldest_age_s=self._oldest_age_s(depth),
+            oldest_age_s=self.oldest_age_s(depth),
             growth_per_s=rates.growth,
             in_per_s=rates.arriving,
             out_per_s=out_per_s,
@@ -302,7 +306,8 @@ class QueueOperations:
         """Return how long the oldest ready task of a queue from `list` has waited, or None if the broker cannot tell."""
         return self._connections.counter.age(counts)
 
-    def _oldest_age_s(self, counts: QueueCounts) -> float | None:
+    def oldest_age_s(self, counts: QueueCounts) -> float | None:
+        """Return `QueueStats.oldest_age_s` for a queue from `list`."""
         age = self.age(counts) if counts.ready else None
         return None if age is None or (age.is_lower_bound and age.seconds < _WATCHED_MIN_S) else age.seconds
 
@@ -397,7 +402,7 @@ class QueueOperations:
                 state: -(-_SAMPLE_SIZE * size // sum(sizes.values())) for state, size in sizes.items() if size
             }
             parts = (
-                (self._connections.depths.sample(backlog, queue, state, share, sizes[state]), sizes[state])
+                (self._samples.sample(backlog, queue, state, share, sizes[state]), sizes[state])
                 for state, share in shares.items()
             )
         else:

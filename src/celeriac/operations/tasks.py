@@ -21,7 +21,7 @@ from celeriac.client.journals.views import JournalView, find_journal
 from celeriac.client.producer import MessageProducer
 from celeriac.control.client import NO_REPLY_TTL_S, request_replies, send_request
 from celeriac.control.messages import Request
-from celeriac.control.revocation import can_revoke_waiting, depths_for_revoking, free_lanes, unclaimed_unfinished_ids
+from celeriac.control.revocation import can_revoke_waiting, free_lanes, unclaimed_unfinished_ids
 from celeriac.history import TaskRun
 from celeriac.history.runs import CAUSE_TEXTS
 from celeriac.model.attempts import attempt_of, cause_of
@@ -29,7 +29,7 @@ from celeriac.model.errors import CeleriacError, DecodeError, InvalidArgument, N
 from celeriac.model.hidden import HiddenArguments
 from celeriac.model.ids import created_at, is_cut_off, one_or_many
 from celeriac.model.inspection import TaskStack
-from celeriac.model.message import Depth, Message, Record
+from celeriac.model.message import Message, Record
 from celeriac.model.ports import Broker, BrokerAdmin
 from celeriac.model.progress import Progress
 from celeriac.model.states import FAILURE, PENDING, READY_STATES, REVOKED, SUCCESS, SUSPENDED
@@ -217,10 +217,7 @@ class TaskOperations:
         ids = journal.wait.task_ids if journal and journal.wait else ()
         if not ids:
             return ""
-        count = self._connections.depths.get
-        found = Explainer(
-            self._connections.app, broker, ids=(), before=ids, is_thorough=True, count=count
-        ).find_message()
+        found = Explainer(self._connections.app, broker, ids=(), before=ids, is_thorough=True).find_message()
         return f"; the first of them is {ids[0]}" if found is None else f"; {found.text}"
 
     def hidden_arguments(self, name: str) -> HiddenArguments | None:
@@ -429,9 +426,8 @@ class TaskOperations:
             for start in range(0, len(ids), _IDS_PER_REQUEST):
                 send(Request("revoke", {"task_id": ids[start : start + _IDS_PER_REQUEST], **options}))
         if can_revoke_waiting(broker):
-            depths = depths_for_revoking(broker.admin)
-            free_lanes(broker, depths, ids)
-            self._write_revoked(broker.admin, depths, [task_id for task_id in ids if task_id not in begun])
+            free_lanes(broker, ids)
+            self._write_revoked(broker.admin, [task_id for task_id in ids if task_id not in begun])
 
     def _revoke_durable(self, ids: Sequence[str], *, terminate: bool) -> set[str]:
         """Tell the durable tasks among `ids`, and return those that have begun.
@@ -445,7 +441,7 @@ class TaskOperations:
             log.warning(text, error, extra={"action": "journals_not_revoked"})
             return set()
 
-    def _write_revoked(self, admin: BrokerAdmin, depths: Sequence[Depth], ids: Sequence[str]) -> None:
+    def _write_revoked(self, admin: BrokerAdmin, ids: Sequence[str]) -> None:
         results = self._connections.results()
         if not results.keeps_results():
             return
@@ -457,7 +453,7 @@ class TaskOperations:
         backend.write(
             [
                 encode_failure(make_record_head(self._connections.app, task_id, None), error, None, now, REVOKED)
-                for task_id in unclaimed_unfinished_ids(admin, backend, depths, ids)
+                for task_id in unclaimed_unfinished_ids(admin, backend, ids)
             ]
         )
 
@@ -470,8 +466,7 @@ class TaskOperations:
         return None if found is None else found.message
 
     def _explainer(self, broker: Broker, task_id: str) -> Explainer:
-        count = self._connections.depths.get
-        return Explainer(self._connections.app, broker, ids=(task_id,), before=(), is_thorough=True, count=count)
+        return Explainer(self._connections.app, broker, ids=(task_id,), before=(), is_thorough=True)
 
     def _final_state(self, task_id: str) -> str | None:
         """Return the state in which a task has finished, without decoding its result."""

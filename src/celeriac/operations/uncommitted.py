@@ -14,7 +14,7 @@ from contextlib import suppress
 
 from celeriac.execution.chords import ChordPosition, chord_position, skipped_positions
 from celeriac.model.errors import BackendError, DecodeError, ImproperlyConfigured
-from celeriac.model.message import DeadLetter, Message
+from celeriac.model.message import CountLimits, DeadLetter, Message
 from celeriac.model.states import FAILURE, READY_STATES
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import head_of, request_of
@@ -72,7 +72,7 @@ def _claimed(connections: Connections) -> Iterator[Message]:
     broker = connections.broker()
     if broker.admin is None or not broker.facts.admin_sees_all:
         return
-    for depth in connections.depths.get():
+    for depth in broker.admin.depth_up_to((), CountLimits(claimed=1)):
         if depth.claimed or depth.is_estimate:
             for view in broker.admin.peek(depth.queue, _CLAIMED_MAX, "claimed"):
                 yield view.message

@@ -21,7 +21,7 @@ from celeriac.model.context import Context
 from celeriac.model.durable import NOTIFY_TASK
 from celeriac.model.errors import ContentDisallowed, DecodeError, InvalidArgument, SecurityError, TaskRevokedError
 from celeriac.model.ids import created_at
-from celeriac.model.message import Message, WaitingState
+from celeriac.model.message import CountLimits, Message, WaitingState
 from celeriac.model.ports.backlog import Change, ScannedMessage
 from celeriac.model.states import READY_STATES, REVOKED
 from celeriac.operations.bulk import (
@@ -315,7 +315,9 @@ class Move(_WaitingAction):
     def _can_keep_order(self) -> bool:
         """Whether ordered tasks can be moved. A worker would start the next task of a lane once the first has left."""
         is_single = self._ids is not None and len(self._ids) == 1
-        return is_single or any(depth.paused for depth in self._connections.admin().depth([self._queue]))
+        return is_single or any(
+            depth.paused for depth in self._connections.admin().depth_up_to([self._queue], CountLimits.each(1))
+        )
 
     @cached_property
     def _paused_lanes(self) -> Container[str]:

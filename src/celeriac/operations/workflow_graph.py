@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from celeriac.history import TaskRun, WorkflowStep
 from celeriac.history.workflows import FAILED_STATES, STEPS_MAX
-from celeriac.model.message import DeadLetter, Head, Message
+from celeriac.model.message import CountLimits, DeadLetter, Head, Message
 from celeriac.model.states import FAILURE, PENDING, SUCCESS
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import head_of
@@ -284,7 +284,7 @@ class _Collector:
             admin = self._connections.admin()
         except NotImplementedError:
             return
-        for depth in self._connections.depths.get():
+        for depth in admin.depth_up_to((), CountLimits.each(1)):
             if (depth.ready or depth.delayed or depth.claimed) and self._connections.broker().facts.admin_sees_all:
                 for state in ("delayed", "ready", "claimed"):
                     for view in admin.peek(depth.queue, _MESSAGES_MAX, state):

@@ -23,10 +23,8 @@ from celeriac.client.hidden import hide_in_answer
 from celeriac.client.protocols import AppLike
 from celeriac.model.durable import COPY_BYTES
 from celeriac.model.errors import CeleriacError
-from celeriac.model.message import DeadLetter, Depth, Message, MessageState, PeekedMessage
-from celeriac.model.ports import (
-    Broker,
-)
+from celeriac.model.message import CountLimits, DeadLetter, Depth, Message, MessageState, PeekedMessage, WaitingState
+from celeriac.model.ports import Backlog, Broker
 from celeriac.model.ports.lanes import Lane
 from celeriac.model.unfit import UNFIT_BYTES
 from celeriac.model.urls import mask_url
@@ -55,6 +53,7 @@ _THOROUGH_FACTOR = 25
 """How many times more a thorough search reads."""
 _FRONT_MAX = 1000
 """What is read of a queue that is too long to be read whole."""
+_COUNTED = CountLimits.each(10_000)
 _NEAR_MAX = 500
 _NAMED_MAX = 10
 _WORKFLOW_SEARCH_S = 2.0
@@ -268,10 +267,7 @@ def warn_if_stuck(app: AppLike, ids: Collection[str]) -> None:
 
 
 class Explainer:
-    """One search of a broker. The arguments are those of `Diagnosis`; `is_thorough` allows it to take longer.
-
-    `count` replaces the broker's `depth`.
-    """
+    """One search of a broker. The arguments are those of `Diagnosis`; `is_thorough` allows it to take longer."""
 
     def __init__(
         self,
@@ -280,13 +276,11 @@ class Explainer:
         ids: Collection[str],
         before: Collection[str],
         is_thorough: bool = False,
-        count: Callable[[Sequence[str]], Sequence[Depth]] | None = None,
     ) -> None:
         self._app = app
         self._broker = broker
         assert broker.admin is not None
         self._admin = broker.admin
-        self._count = count or broker.admin.depth
         self._searched_in_part: dict[str, None] = {}
         self._ids = ids
         self._wanted = {*ids, *before}
@@ -318,9 +312,13 @@ class Explainer:
         admin_sees_all = self._broker.facts.admin_sees_all
         unsearched = [depth for depth in self._depths if not admin_sees_all or depth.queue in self._searched_in_part]
         if queue:
-            sent = f"it was sent to queue {queue!r}, which has {self._counted(self._depths[0]).ready} ready messages"
+            depth = self._depths[0]
+            amount = f"at least {depth.ready}" if _is_cut(depth) else f"{self._counted(depth).ready} ready"
+            sent = f"it was sent to queue {queue!r}, which has {amount} messages"
             return self._obstacle(unsearched) or Reason("queued", sent)
-        obstacle = self._obstacle([depth for depth in unsearched if depth.ready])
+        # What holds up one of several long queues may have nothing to do with this task.
+        is_ambiguous = admin_sees_all and len(unsearched) > 1
+        obstacle = None if is_ambiguous else self._obstacle([depth for depth in unsearched if depth.ready])
         if not self._is_thorough:
             return obstacle or Reason("not_found", "")
         if self._searched_in_part:
@@ -334,28 +332,39 @@ class Explainer:
 
     def find_message(self, queue: str | None = None) -> Reason | None:
         """Describe the message of a wanted task, if one is found."""
-        self._depths = self._count([queue] if queue else ())
-        for message, describe in self._messages():
+        for message, describe in self._messages([queue] if queue else ()):
             if message.id in self._wanted and (reason := describe()).text:
                 return self._about(message, reason)
             self._others.append((message, describe))
         return None
 
-    def _messages(self) -> Iterator[tuple[Message, Callable[[], Reason]]]:
-        used = [each for each in self._depths if each.ready or each.delayed or each.claimed or each.parked or each.dead]
-        sees_all = self._broker.facts.admin_sees_all  # on RabbitMQ, looking at a message would mark it as redelivered
-        self._searched_in_part = dict.fromkeys(depth.queue for depth in used[self._queues_max :])
+    def _messages(self, queues: Sequence[str]) -> Iterator[tuple[Message, Callable[[], Reason]]]:
         if self._broker.failures is not None and self._broker.failures.is_in_broker:
             letters = self._broker.failures.find([*self._wanted][: self._messages_max])
             yield from ((each.message, partial(self._describe_letter, each)) for each in letters if not each.failed)
+        if self._is_thorough and self._broker.backlog is not None:
+            for depth in self._admin.depth_up_to(queues, CountLimits())[: self._queues_max]:
+                for view in self._seek(self._broker.backlog, depth.queue):
+                    yield view.message, partial(self._describe, depth, view)
+        self._depths = self._admin.depth_up_to(queues, _COUNTED)
+        used = [each for each in self._depths if each.ready or each.delayed or each.claimed or each.parked or each.dead]
+        self._searched_in_part = dict.fromkeys(depth.queue for depth in used[self._queues_max :])
         for depth in used[: self._queues_max]:
-            if sees_all:
+            if self._broker.facts.admin_sees_all:  # on RabbitMQ, looking at a message would mark it as redelivered
                 yield from self._queued_messages(depth)
             if depth.parked + depth.dead > self._messages_max:
                 self._searched_in_part[depth.queue] = None
             if depth.parked or depth.dead:
                 for letter in self._admin.dead(depth.queue, self._messages_max):
                     yield letter.message, partial(self._describe_letter, letter)
+
+    def _seek(self, backlog: Backlog, queue: str) -> Iterator[PeekedMessage]:
+        """Yield the wanted messages that the broker finds by their ids. A database's cursor is exact."""
+        states: tuple[WaitingState, ...] = ("delayed", "ready")
+        for cursor in filter(None, (backlog.seek(queue, state, task_id) for state in states for task_id in self._ids)):
+            for size in (1, _NEAR_MAX):
+                near = backlog.scan(queue, None, cursor, size).messages
+                yield from (view for view in near if view.message.id in self._wanted)
 
     def _queued_messages(self, depth: Depth) -> Iterator[tuple[Message, Callable[[], Reason]]]:
         # In the order in which a message passes through them, so that one that moves on meanwhile is still found.
@@ -365,19 +374,11 @@ class Explainer:
                 yield view.message, partial(self._describe, depth, view)
 
     def _views(self, depth: Depth, state: MessageState) -> Iterator[PeekedMessage]:
-        """Yield the messages in one state. Of too many, yield those at the front and where a wanted one probably is."""
+        """Yield the messages in one state. Of too many, yield those at the front."""
         is_long = getattr(depth, state) > self._messages_max or (depth.is_estimate and state != "claimed")
-        backlog = self._broker.backlog
-        if is_long and state != "claimed" and self._is_thorough and backlog is not None:
-            self._searched_in_part[depth.queue] = None
-            for cursor in filter(None, (backlog.seek(depth.queue, state, task_id) for task_id in self._ids)):
-                near = backlog.scan(depth.queue, state, cursor, _NEAR_MAX).messages
-                yield from (view for view in near if view.message.id in self._wanted)
-            if not getattr(depth, state):
-                return
         limit = min(self._messages_max, _FRONT_MAX) if is_long else self._messages_max + 1
         views = self._admin.peek(depth.queue, limit, state)
-        if len(views) == limit:
+        if is_long or len(views) == limit:
             self._searched_in_part[depth.queue] = None
         yield from views
 
@@ -466,9 +467,9 @@ class Explainer:
         return f": it waits for its debounce time ({task.policy.debounce.wait_s:g} s), and a later call supersedes it"
 
     def _describe_ready(self, depth: Depth, message: Message, lane: Lane | None) -> Reason:
-        counts = self._counted(depth)
-        blocked = f", {counts.blocked} blocked" if counts.blocked else ""
-        waiting = f"is waiting in queue {depth.queue!r} ({counts.ready} ready{blocked})"
+        if self._broker.backlog is not None:  # `_seek` has counted nothing
+            (depth,) = self._admin.depth_up_to([depth.queue], replace(_COUNTED, delayed=0))
+        waiting = f"is waiting in queue {depth.queue!r} ({self._length_of(depth)})"
         if obstacle := self._obstacle([depth]):
             return Reason(obstacle.kind, f"{waiting}, and {obstacle.text}")
         if lane is None or message.ordered:
@@ -477,6 +478,12 @@ class Explainer:
         if limit := self._limit_of(message):
             return Reason("limited", f"is held back by {limit}; it {waiting}, {in_lane}")
         return Reason("queued", f"{waiting}, {in_lane} that takes turns with the others")
+
+    def _length_of(self, depth: Depth) -> str:
+        if _is_cut(depth):
+            return f"at least {depth.ready} waiting"
+        counts = self._counted(depth)
+        return f"{counts.ready} ready, {counts.blocked} blocked" if counts.blocked else f"{counts.ready} ready"
 
     def _counted(self, depth: Depth) -> QueueCounts:
         from celeriac.result.counters import make_counter  # few programs need it
@@ -535,6 +542,11 @@ class Explainer:
                 "no_worker", f"no worker consumes queue {queue!r} in {mask_url(self._broker.facts.queues_id)}"
             )
         return None
+
+
+def _is_cut(depth: Depth) -> bool:
+    """Return whether a queue has more ready messages than were counted."""
+    return depth.is_lower_bound and depth.ready >= _COUNTED.ready
 
 
 def _name_queues(queues: Sequence[str]) -> str:

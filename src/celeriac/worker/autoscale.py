@@ -28,6 +28,8 @@ log = logging.getLogger("celeriac.worker")
 AUTOSCALE_KEEPALIVE = float(os.environ.get("AUTOSCALE_KEEPALIVE") or 30)
 """Seconds for which an autoscaled pool keeps slots that it no longer needs."""
 _CHECK_S = 0.5
+_READY_MAX = 1000
+"""Ready tasks are counted up to this number, or up to twice the size of a large pool."""
 _START_S = 5.0
 """How long a remote command waits for the constructor of a custom autoscaler."""
 _ERROR_LOG_S = 60.0
@@ -88,8 +90,7 @@ class PoolSize:
             # More slots do not raise a worker's own rate limit, whatever other workers are doing.
             this_worker = WorkerRecord(name="", queues=tuple(queues), seen_at=0.0)
             try:
-                counts = self._counter.count(self._broker.admin.depth(queues), [this_worker])
-                return held + sum(each.ready for each in counts)
+                return held + self._counter.count_ready(queues, max(_READY_MAX, 2 * self.num_processes), [this_worker])
             except CeleriacError:
                 return held  # the node logs the outage, and more slots would get no work
         # This broker cannot count its messages, so try one more slot whenever all are busy.

@@ -1,7 +1,7 @@
 """The HTTP server of a worker (``--http-port``): ``/healthz``, ``/readyz`` and ``/metrics``.
 
 It runs on threads of the node, where no task runs. Requests read only memory: one thread samples the broker, so that an
-unresponsive broker cannot delay an answer and requests cannot load the broker.
+unresponsive broker cannot delay a probe and requests cannot load the broker. It counts the queues only for a scrape.
 """
 
 from __future__ import annotations
@@ -14,25 +14,30 @@ import threading
 import time
 from collections.abc import Callable, Collection, Sequence
 from http.server import BaseHTTPRequestHandler
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from celeriac.control.counts import QueueCounter, QueueCounts, ReadyAge
+from celeriac.control.depths import DepthCache
 from celeriac.logs.errors import log_server_error
 from celeriac.model.errors import BrokerUnavailable, ImproperlyConfigured
 from celeriac.model.extras import install_command
-from celeriac.model.message import Depth
+from celeriac.model.message import CountLimits, Depth
 from celeriac.model.ports import Broker
 from celeriac.runtime.throttle import LogOnce
 from celeriac.worker.config import ProbeOptions
-from celeriac.worker.health import NodeStatus, StallDetector, pools_without_child
+from celeriac.worker.health import ConsumerStatus, NodeStatus, StallDetector, pools_without_child
 
 if TYPE_CHECKING:
     from celeriac.worker.observers.metrics import WorkerMetrics
 
 log = logging.getLogger("celeriac.worker")
 
+T = TypeVar("T")
+
 _SAMPLE_MAX_S = 5.0
 _SAMPLES_PER_STALL = 6
+_COUNT_WAIT_S = 2.0
+"""How long a scrape waits for new counts before it gets the previous ones."""
 _CLIENT_TIMEOUT_S = 10.0
 _STOP_POLL_S = 0.2
 _TEXT = "text/plain; charset=utf-8"
@@ -52,12 +57,14 @@ class ProbeServer:
         self._detector = StallDetector(options.stall_s)
         self._status: Callable[[], NodeStatus | None] = lambda: None
         self._queues: Sequence[tuple[QueueCounts, ReadyAge | None]] = ()
-        self._claimable: Sequence[Depth] = ()
-        """The depths of the queues without lanes. A ready message in a lane may be waiting for a limit or its turn."""
         self._is_broker_down = False
         self._report = LogOnce(log_server_error)
         self._rendering = threading.Lock()
         self._stopping = threading.Event()
+        self._wakeup = threading.Event()
+        """Set to make the sampler count the queues, or stop."""
+        self._counted = threading.Event()
+        self._count_at = 0.0
         self._sampler: threading.Thread | None = None
         try:
             self._server = _Server(options, self.respond)
@@ -78,6 +85,7 @@ class ProbeServer:
     def stop_watching(self) -> None:
         """Stop using the broker. Call this before closing it."""
         self._stopping.set()
+        self._wakeup.set()
         if self._sampler is not None:
             self._sampler.join(1.0)
 
@@ -97,6 +105,11 @@ class ProbeServer:
         if self.metrics is None:
             return 501, _TEXT, f"metrics need prometheus-client; run: {install_command('web')}\n".encode()
         with self._rendering:
+            if status is not None and time.monotonic() >= self._count_at:
+                self._counted.clear()
+                self._wakeup.set()
+                self._counted.wait(_COUNT_WAIT_S)
+                self._count_at = time.monotonic() + self._interval_s
             engine = None if status is None else status.engine
             is_ready = self._unready(status) is None
             return 200, self.metrics.content_type, self.metrics.render(engine, self._queues, is_ready=is_ready)
@@ -113,33 +126,49 @@ class ProbeServer:
         return self._detector.stall(status)
 
     def _sample(self, broker: Broker, counter: QueueCounter) -> None:
-        while True:
+        admin = broker.admin
+        depths = None if admin is None else DepthCache(lambda: admin)
+        is_scraped = False
+        while not self._stopping.is_set():
             status = self._status()
             if status is not None:
-                self._read_queues(broker, counter, status.consumer.queues)
-                self._detector.observe(status, self._claimable, time.monotonic())
-            if self._stopping.wait(_STOP_POLL_S if status is None else self._interval_s):
-                return
+                claimable = self._read(_claimable, broker, status.consumer)
+                self._detector.observe(status, claimable, time.monotonic())
+                if is_scraped:
+                    self._queues = self._read(_count, depths, counter, status.consumer.queues)
+                    self._counted.set()
+            is_scraped = self._wakeup.wait(_STOP_POLL_S if status is None else self._interval_s)
+            if is_scraped:
+                self._wakeup.clear()
 
-    def _read_queues(self, broker: Broker, counter: QueueCounter, queues: Sequence[str]) -> None:
-        admin = broker.admin
-        if admin is None:
-            return
-        claimable: Sequence[Depth] = ()
-        counted: Sequence[tuple[QueueCounts, ReadyAge | None]] = ()
+    def _read(self, read: Callable[..., Sequence[T]], *args: Any) -> Sequence[T]:
+        """Return ``read(*args)``, or nothing after an error, and record whether the broker is down."""
         try:
-            depths = admin.depth(queues) if queues else ()
-            claimable = [depth for depth in depths if depth.ready and not _has_lanes(broker, depth.queue)]
-            if self.metrics is not None:
-                counted = [(counts, counter.age(counts)) for counts in counter.count(depths)]
+            found = read(*args)
         except Exception as exc:  # noqa: BLE001 - the next sample may work, whatever the error
             self._is_broker_down = isinstance(exc, BrokerUnavailable)
             self._report("queues_not_sampled", f"could not count the messages for the probes, trying again: {exc}")
-        else:
-            self._is_broker_down = False
-            self._report.clear("queues_not_sampled")
-        self._queues = counted
-        self._claimable = claimable
+            return ()
+        self._is_broker_down = False
+        self._report.clear("queues_not_sampled")
+        return found
+
+
+def _claimable(broker: Broker, consumer: ConsumerStatus) -> Sequence[Depth]:
+    """Return the queues from which a message should arrive. One in a lane may be waiting for a limit or its turn."""
+    if broker.admin is None or not consumer.queues:
+        return ()
+    depths = broker.admin.depth_up_to(consumer.queues, CountLimits(ready=1))  # it also shows a busy worker an outage
+    waiting = [each for each in depths if each.ready and not each.paused and consumer.wants_messages]
+    return [each for each in waiting if not _has_lanes(broker, each.queue)]
+
+
+def _count(
+    depths: DepthCache | None, counter: QueueCounter, queues: Sequence[str]
+) -> Sequence[tuple[QueueCounts, ReadyAge | None]]:
+    if depths is None or not queues:
+        return ()
+    return [(counts, counter.age(counts)) for counts in counter.count(depths.get(queues, periodic=True))]
 
 
 def _has_lanes(broker: Broker, queue: str) -> bool:

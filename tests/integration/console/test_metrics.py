@@ -7,6 +7,7 @@ import re
 import shutil
 import subprocess
 import sys
+from datetime import datetime, timezone
 
 import httpx
 import pytest
@@ -14,7 +15,7 @@ import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
 from celeriac.cli.commands.doctor.topology_checks import check_outside_counts
-from celeriac.console import Access, console_app
+from celeriac.console import Access, console_app, metrics
 from support.apps.counted_jobs import make_app
 from support.console import serving
 from support.counted import address_of, send, working
@@ -47,6 +48,7 @@ def test_without_any_worker_each_queue_schedule_and_kind_of_warning_has_a_series
         "celeriac_queue_messages reports ready": 0,
         "celeriac_queue_age_seconds reports": 0,
         "celeriac_queue_workers mail": 0,
+        "celeriac_queue_estimated mail": 0,
         "celeriac_workers online": 0,
         "celeriac_scheduler_up": 0,
         "celeriac_schedule_runs_total nightly": 0,
@@ -57,6 +59,25 @@ def test_without_any_worker_each_queue_schedule_and_kind_of_warning_has_a_series
     }
     assert {name: samples.get(name) for name in expected} == expected
     assert samples["celeriac_queue_age_seconds mail"] > 0
+
+
+def test_many_queues_and_schedules_have_bounded_series_and_the_schedules_have_pages(tmp_path, monkeypatch):
+    monkeypatch.setattr(metrics, "_SCHEDULES_MAX", 2)
+    monkeypatch.setattr(metrics, "_QUEUES_MAX", 1)
+    with make_app(f"sqlite:///{tmp_path}/q.db") as app:
+        app.conf.beat_schedule = {"nightly": {"task": "plain", "schedule": 86400}}
+        for name, schedule in {"a": datetime(2100, 1, 1, tzinfo=timezone.utc), "b": 3600, "c": 3600}.items():
+            app.schedules.add(name, "plain", schedule)
+        send(app, "mail", 1)
+        with serving(console_app(app)) as client:
+            samples = scrape(client)
+            first = client.get("/api/schedules?limit=2").json()
+            last = client.get(f"/api/schedules?limit=2&after={first['next']}").json()
+    assert {name.split()[1] for name in samples if name.startswith("celeriac_schedule_")} == {"nightly", "b"}
+    assert {name.split()[1] for name in samples if name.startswith("celeriac_queue_")} == {"mail"}
+    assert (samples["celeriac_schedules"], samples["celeriac_queues"]) == (4, 3)
+    assert [[each["name"] for each in page["schedules"]] for page in (first, last)] == [["a", "b"], ["c", "nightly"]]
+    assert last["next"] is None
 
 
 def test_a_broker_that_is_down_gives_no_counts_and_the_console_stays_healthy():

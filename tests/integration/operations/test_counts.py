@@ -13,6 +13,8 @@ from celeriac import Celeriac, chain
 from celeriac.console import console_app
 from celeriac.control import counts
 from celeriac.control.worker_registry import Holding, WorkerRegistry
+from celeriac.result.counters import make_counter
+from celeriac.result.diagnosis import data_formats
 from support.apps.counted_jobs import make_app
 from support.console import serving
 from support.counted import counts_of, send, working
@@ -43,6 +45,16 @@ def app(url) -> Iterator[Celeriac]:
 
 def age_s(app: Celeriac) -> float | None:
     return app.operations.queues.stats("celery", interval_s=0)[0].oldest_age_s
+
+
+def test_an_autoscaler_sees_the_ready_tasks_behind_more_blocked_ones_than_it_counts(app):
+    send(app, "ordered", 7, "a")
+    send(app, "fair", 1, "b")
+    send(app, "plain", 2)
+    counter = make_counter(app, app.producer.broker, data_formats, imports_tasks=False)
+    assert [counter.count_ready(["celery", "mail"], limit, ()) for limit in (3, 5, 100)] == [3, 4, 4]
+    app.operations.queues.pause("celery")
+    assert counter.count_ready(["celery"], 3, ()) == 0
 
 
 def test_tasks_that_wait_for_their_turn_a_limit_or_a_pause_are_blocked(app, capsys):

@@ -18,6 +18,7 @@ from celeriac import Celeriac, chord
 from celeriac.adapters.redis import backlog as redis_backlog
 from celeriac.cli import main
 from celeriac.console import console_app
+from celeriac.control import depths
 from celeriac.exceptions import TaskRevokedError
 from celeriac.model.message import Ack, Bury, Release, Settlement
 from celeriac.operations import InvalidArgument, WaitingFilter, queue_counts, queues
@@ -288,7 +289,7 @@ def test_other_brokers_give_what_they_can_and_name_what_they_cannot(tmp_path, ca
 
 def test_rates_come_from_two_samples_and_are_unknown_if_tasks_may_have_passed_unseen(app, drain, monkeypatch):
     monkeypatch.setattr(queue_counts, "_INTERVAL_MIN_S", 0)
-    monkeypatch.setattr(queue_counts, "_REUSE_FACTOR", 0)
+    monkeypatch.setattr(depths, "_REUSE_FACTOR", 0)
     monkeypatch.setattr(queue_counts, "_WINDOW_S", 0)
     began_at, operations = time.time(), app.operations.queues
     flood(app, ["acme"] * 10)
@@ -382,16 +383,26 @@ def test_the_command_takes_two_samples_and_each_queue_has_its_own_chart(app, cap
     assert [max(point.waiting or 0 for point in report.points) for report in reports] == [3, 1, 4]
 
 
-@on_sqlite
-def test_the_count_of_a_long_queue_is_reused_and_marked(app, monkeypatch):
-    for name, value in {"LONG_FROM": 3, "_REUSE_FACTOR": 1e12, "_REUSE_MAX_S": 3600}.items():
-        monkeypatch.setattr(queue_counts, name, value)
-    counts = []
-    for exact in (False, False, True):
-        flood(app, ["acme"] * 3)
-        flood(app, ["acme"], queue="short")
-        counts.append([(depth.ready, depth.is_estimate) for depth in app.operations.queues.list(exact=exact)])
-    assert counts == [[(3, False), (1, False)], [(3, True), (2, False)], [(9, False), (3, False)]]
+def test_the_count_of_a_long_queue_is_reused_and_marked_but_hides_no_other_change(app, monkeypatch):
+    for name, value in {"LONG_FROM": 5, "_CHECKED_MAX": 2, "_REUSE_MAX_S": 0, "_PERIODIC_ROWS_PER_S": 1e-3}.items():
+        monkeypatch.setattr(depths, name, value)
+
+    def counts(periodic=True):
+        return [(each.ready, each.delayed, each.is_estimate) for each in app.operations.queues.list(periodic=periodic)]
+
+    is_reused = app.operations.servers.broker_facts().name != "redis"
+    flood(app, ["acme"] * 5, countdown=3600)
+    assert counts() == [(0, 5, False)]
+    flood(app, ["acme"], countdown=3600)
+    flood(app, ["acme"] * 3)
+    flood(app, ["acme"], queue="new")
+    assert counts() == [(3, 5 if is_reused else 6, is_reused), (1, 0, False)]
+    assert counts(periodic=False)[0] == (3, 6, False)
+    flood(app, ["acme"] * 4)
+    assert counts()[0] == (7, 6, False)
+    app.producer.broker().admin.purge("celery")
+    flood(app, ["acme"])
+    assert counts()[0] == (1, 0, False)
 
 
 def test_why_finds_a_task_behind_a_long_queue_or_names_the_queue(app, monkeypatch):
@@ -402,7 +413,7 @@ def test_why_finds_a_task_behind_a_long_queue_or_names_the_queue(app, monkeypatc
     assert app.operations.tasks.why(ids[-1]).message.id == ids[-1]
     reason = app.operations.tasks.why("unseen")
     assert "queues 'exports', 'later', which could be searched only in part" in reason.text
-    assert reason.kind != "not_found"
+    assert (reason.kind, "no worker" in reason.text) == ("not_searched", False)
     for queue in ("exports", "later"):
         app.operations.queues.purge(queue)
     assert "the id is wrong" in app.operations.tasks.why("unseen").text

@@ -9,7 +9,7 @@ import pytest
 
 from celeriac.model.attempts import attempt_of
 from celeriac.model.errors import BrokerRejected
-from celeriac.model.message import Bury, Depth, MessageState, Release, Settlement, Verdict
+from celeriac.model.message import Bury, CountLimits, Depth, MessageState, Release, Settlement, Verdict
 from celeriac_conformance.broker.base import NEVER_S, PROMPT_S, BrokerTestBase, ids_of, record
 from celeriac_conformance.clients import scale, sleep_for
 
@@ -49,6 +49,11 @@ class BrokerAdminTests(BrokerTestBase):
         self.publish(*delayed, eta_at=time.time() + NEVER_S)
         seen = len(delayed) if self._counts_all else 0
         assert self.depth_of("q") == Depth("q", ready=3, delayed=seen, claimed=1, dead=2, parked=1)
+        assert list(self.admin.depth_up_to(["q"], CountLimits.each(10))) == [self.depth_of("q")]
+        (bounded,) = self.admin.depth_up_to(["q"], CountLimits(ready=2))
+        assert (bounded.ready, bounded.is_lower_bound) in {(2, True), (3, False)}
+        if self.facts.admin_sees_all:
+            assert list(self.admin.find_unclaimed(["r1", "held", "unknown"])) == ["r1", "unknown"]
 
     def test_claims_of_other_owners_are_counted_if_the_broker_exposes_them(self) -> None:
         self.needs(self.broker.admin is not None, "has no admin")

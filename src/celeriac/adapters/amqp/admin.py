@@ -184,7 +184,7 @@ class AmqpAdmin(BrokerAdmin):
                 self._browser.visit(dead_queue_name, collect)
         return [letter for _, _, letter in sorted(newest, reverse=True)]
 
-    def find_delayed(self, ids: Sequence[str]) -> Sequence[str]:
+    def find_unclaimed(self, ids: Sequence[str]) -> Sequence[str]:
         """Return those of `ids` that the state store knows not to be due."""
         return self._broker.delayed_ids.find(ids)
 

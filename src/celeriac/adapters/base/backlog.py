@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import random
+from collections import Counter
 from typing import Annotated, NamedTuple, TypeVar
 
 import msgspec
+from msgspec.structs import asdict
 
 from celeriac.model.errors import InvalidArgument
+from celeriac.model.message import CountLimits, Depth
 
 T = TypeVar("T")
 
@@ -41,6 +44,21 @@ def decode_cursor(cursor: str, kind: type[T]) -> T:
 def decode_position(cursor: str) -> Position:
     """Return the position in a cursor. Raises InvalidArgument."""
     return decode_cursor(cursor, _CheckedPosition)
+
+
+def make_depth(queue: str, counts: Counter[str], limits: CountLimits | None) -> Depth:
+    """Return a `Depth` from the counts of ``paused``, ``failed`` and the fields of `CountLimits`."""
+    return Depth(
+        queue,
+        ready=counts["ready"] + counts["in_lanes"],
+        delayed=counts["delayed"],
+        claimed=counts["claimed"],
+        dead=counts["dead"],
+        parked=counts["parked"],
+        paused=bool(counts["paused"]),
+        failed=counts["failed"],
+        is_lower_bound=limits is not None and any(0 < limit <= counts[key] for key, limit in asdict(limits).items()),
+    )
 
 
 def spread(total: int, count: int) -> list[int]:

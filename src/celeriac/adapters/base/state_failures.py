@@ -25,7 +25,7 @@ from celeriac.adapters.base.failures import BaseFailureStore, position_at
 from celeriac.adapters.base.state import BrokerState, StateStore
 from celeriac.model.errors import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
 from celeriac.model.failures import ARCHIVED_TYPE, PAGE_MAX, FailureGroup, FailureLimits, FailureTotals
-from celeriac.model.message import Ack, Bury, DeadLetter, Message, Receipt, Settlement, Verdict
+from celeriac.model.message import Ack, Bury, CountLimits, DeadLetter, Message, Receipt, Settlement, Verdict
 from celeriac.model.ports import BrokerAdmin, FailureStore
 
 log = logging.getLogger("celeriac.worker")
@@ -205,7 +205,7 @@ class StateFailures(BaseFailureStore):
             return {}
         tags = self._tags()
         with self._archive() as archive:
-            own = [each for each in archive.admin.depth() if each.queue.startswith(tags)]
+            own = [each for each in archive.admin.depth_up_to((), CountLimits()) if each.queue.startswith(tags)]
         return {_untagged(each.queue): each.failed for each in own if each.failed}
 
     # ---------------------------------------------------------------- FailureStore

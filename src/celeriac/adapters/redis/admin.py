@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from itertools import count
+from math import inf
 from typing import Any, NamedTuple
 
 import msgspec
@@ -17,8 +19,9 @@ from celeriac.adapters.redis.dead_letters import FailureKeys, RedisDeadLetters
 from celeriac.adapters.redis.exchanges import RedisBindings, scan_bindings
 from celeriac.adapters.redis.keys import RedisKeys
 from celeriac.adapters.redis.lanes import RedisLanes
-from celeriac.model.message import DeadLetter, Depth, MessageState, PeekedMessage
+from celeriac.model.message import CountLimits, DeadLetter, Depth, MessageState, PeekedMessage
 from celeriac.model.ports import BrokerAdmin
+from celeriac.model.ports.admin import CLAIMED_MAX
 from celeriac.runtime.batches import batched
 from celeriac.wire.envelope import decode_envelope
 
@@ -31,6 +34,9 @@ _CLAIMS_CHUNK = 2000
 _PEEK_CHUNK_MIN = 100
 _PEEK_CHUNK_MAX = 1000
 _SCAN_FOR_S = 1.0
+_RESCAN_S = 120.0
+_MANY_KEYS = 20_000
+"""A server with this many keys is scanned for queues only once in `_RESCAN_S`."""
 _IDS_MAX = 500
 _decode_claim = msgspec.json.Decoder(tuple[msgspec.Raw, Any, Any]).decode
 
@@ -51,6 +57,8 @@ class RedisAdmin(BrokerAdmin):
         on_pause: Called after a queue was paused or resumed.
     """
 
+    bounds_counts = True
+
     def __init__(
         self,
         shared: SharedRedisConnection,
@@ -63,12 +71,37 @@ class RedisAdmin(BrokerAdmin):
         self._on_pause = on_pause
         self._dead_letters = RedisDeadLetters(shared, keys, failures)
         self._lanes = RedisLanes(shared, keys)
+        self._bound_queues: set[str] = set()
+        self._rescan_at = 0.0
 
     # ---------------------------------------------------------------- inspection
 
     def depth(self, queues: Sequence[str] = ()) -> list[Depth]:
         """Return the message counts of the given queues, or of all known queues, sorted by name."""
-        names = sorted(set(queues)) if queues else self._known_queues()
+        return self._depth(sorted(set(queues)) or self._known_queues(), None)
+
+    def depth_up_to(self, queues: Sequence[str], limits: CountLimits) -> list[Depth]:
+        """Return all counts, but search a long list for delayed messages only until enough ready ones are found."""
+        names = sorted(set(queues)) or self._known_queues()
+        if queues and limits == CountLimits(ready=limits.ready, in_lanes=limits.in_lanes):
+            names = self._maybe_ready(names)
+        return self._depth(names, limits)
+
+    def find_unclaimed(self, ids: Sequence[str]) -> list[str]:
+        """Return those of `ids` that no worker holds, or none if there are too many claims to read."""
+        kinds = list(self._claims().counts)
+        values = self._claims(kinds, CLAIMED_MAX).values if kinds else []
+        claimed = {_claimed("", value).message.id for value in values}
+        return [task_id for task_id in ids if task_id not in claimed] if len(values) < CLAIMED_MAX else []
+
+    def _maybe_ready(self, names: Sequence[str]) -> list[str]:
+        """Return the queues that may have ready messages, with two commands for each."""
+        keys = self._keys
+        stored = self._run([("EXISTS", keys.lanes(name).ready, *keys.lists_of(name)) for name in names])
+        due = self._run([("ZCOUNT", keys.due(name), "-inf", time.time()) for name in names])
+        return [name for name, *found in zip(names, stored, due, strict=True) if any(found)]
+
+    def _depth(self, names: Sequence[str], limits: CountLimits | None) -> list[Depth]:
         if not names:
             return []
         keys = self._keys
@@ -83,7 +116,10 @@ class RedisAdmin(BrokerAdmin):
         found: list[Depth] = []
         for name, response in zip(names, counted, strict=True):
             due, later, dead, parked, paused, elsewhere, failed, *lengths = response
-            late = self._count_not_due(name, lengths)
+            ready_max = inf
+            if limits is not None and (not limits.delayed or sum(lengths) > SCANNED_MAX):
+                ready_max = limits.ready
+            late, inspected = self._count_not_due(name, lengths, ready_max)
             found.append(
                 Depth(
                     name,
@@ -93,7 +129,7 @@ class RedisAdmin(BrokerAdmin):
                     dead=dead,
                     parked=parked,
                     paused=bool(paused),
-                    is_estimate=late > 0 and max(lengths) > SCANNED_MAX,
+                    is_estimate=late > 0 and inspected < sum(lengths),
                     failed=failed,
                 )
             )
@@ -162,19 +198,24 @@ class RedisAdmin(BrokerAdmin):
 
     def _known_queues(self) -> list[str]:
         """Return the queues that Celeriac has used, plus those bound by Celery that a time-limited SCAN finds."""
-        return sorted(
-            {*self._own_queues(), *(queue for queue, _, _ in scan_bindings(self._shared, self._keys, _SCAN_FOR_S))}
-        )
+        if time.monotonic() >= self._rescan_at:
+            self._bound_queues = {queue for queue, _, _ in scan_bindings(self._shared, self._keys, _SCAN_FOR_S)}
+            (size,) = self._shared.run([("DBSIZE",)])  # an error if the user may not ask
+            if isinstance(size, int) and size >= _MANY_KEYS:
+                self._rescan_at = time.monotonic() + _RESCAN_S
+        return sorted(self._bound_queues.union(self._own_queues()))
 
-    def _count_not_due(self, queue: str, lengths: Sequence[int]) -> int:
-        """Count the messages in a queue's lists that are not due yet."""
-        calls = [
-            script("find_delayed").command([key], [first, last, 0])
-            for key, length in zip(self._keys.lists_of(queue), lengths, strict=True)
-            for first, last in _index_ranges(length, SCANNED_MAX)
-        ]
-        # One at a time, so that the server can serve other clients in between.
-        return sum(self._run([call])[0][0] for call in calls)
+    def _count_not_due(self, queue: str, lengths: Sequence[int], ready_max: float) -> tuple[int, int]:
+        """Return how many messages in a queue's lists are not due yet, and how many were inspected."""
+        late = 0
+        inspected = 0
+        for key, length in zip(self._keys.lists_of(queue), lengths, strict=True):
+            # One at a time, so that the server can serve other clients in between.
+            for first, last in reversed([*_index_ranges(length, SCANNED_MAX)]):
+                if inspected - late < ready_max:
+                    late += self._shared.eval(script("find_delayed"), [key], [first, last, 0])[0]
+                    inspected += last - first + 1
+        return late, inspected
 
     def _claims(self, kinds: Sequence[bytes] = (), limit: int = 0) -> _Claims:
         """Count the claims of all workers by kind, and fetch up to `limit` values of the given kinds."""

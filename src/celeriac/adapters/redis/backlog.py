@@ -132,6 +132,12 @@ class RedisBacklog(Backlog):
         index = bisect_left(range(0, lengths[part], _SLACK), (at, task_id), key=order_at) * _SLACK
         return encode_cursor(*_Cursor(part + 1, max(0, index - 2 * _SLACK)))
 
+    def queues_held_up_by(self, ids: Sequence[str]) -> Sequence[str]:
+        """Return the queues that have lanes."""
+        names = self._shared.call("SMEMBERS", f"{self._keys.own_prefix}queues-with-lanes")
+        queues = sorted(name.decode("utf-8", "replace") for name in names)
+        return [queue for queue in queues if self._shared.call("EXISTS", self._keys.lanes(queue).entries)]
+
     def sample(self, queue: str, state: WaitingState, size: int, total: int) -> Sequence[ScannedMessage]:
         """Return the messages in this state from runs that are spread over the due set, the lists and the lanes."""
         due = self._keys.due(queue)

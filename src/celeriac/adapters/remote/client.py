@@ -23,6 +23,7 @@ from celeriac.model.facts import BackendFacts, BrokerFacts
 from celeriac.model.message import (
     Bury,
     Claim,
+    CountLimits,
     DeadLetter,
     Delivery,
     Depth,
@@ -250,9 +251,15 @@ class RemotePart:
 class RemoteAdmin(RemotePart, BrokerAdmin):
     """The administration of the served queues."""
 
+    bounds_counts = True
+
     def depth(self, queues: Sequence[str] = ()) -> Sequence[Depth]:
         """Return the message counts per queue, sorted by name."""
         return list(self._store.call("depth", list(queues)))
+
+    def depth_up_to(self, queues: Sequence[str], limits: CountLimits) -> Sequence[Depth]:
+        """Return the message counts as far as `limits`."""
+        return list(self._store.call("depth_up_to", list(queues), limits))
 
     def peek(self, queue: str, limit: int, state: MessageState | None = None) -> Sequence[PeekedMessage]:
         """Return the next messages in delivery order, optionally only those in `state`."""

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Sequence
+from operator import attrgetter
 from typing import Any
 
 import sqlalchemy as sa
 
 from celeriac.adapters.sql import failures
+from celeriac.adapters.sql.backlog import locate
+from celeriac.adapters.sql.counts import IS_DUE, count_all, count_up_to
 from celeriac.adapters.sql.database import BATCH_ROWS, Database, put
 from celeriac.adapters.sql.deadlines import BULK, Timeout
 from celeriac.adapters.sql.dialects import NOW
@@ -29,14 +31,11 @@ from celeriac.adapters.sql.schema import (
     paused_queue,
 )
 from celeriac.adapters.sql.wakeups import SqlWakeups
-from celeriac.model.message import DeadLetter, Depth, MessageState, PeekedMessage
+from celeriac.model.message import CountLimits, DeadLetter, Depth, MessageState, PeekedMessage
 from celeriac.model.ports import BrokerAdmin
 from celeriac.runtime.batches import batched
 
 _DAY_S = 86400.0
-_SHORT_QUEUE_MAX = 5000
-_IS_DUE = in_state(DELAYED) & (m.due_at <= NOW)
-"""Such a message counts as ready, although only a consumer changes its state."""
 _IS_PARKED = in_state(PARKED) & m.due_at.is_not(None)
 _IS_BURIED = m.state.in_((DEAD, PARKED)) & m.due_at.is_not(None)
 """Such messages always have a ``due_at``. Saying so lets PostgreSQL use the index on it."""
@@ -44,9 +43,10 @@ _LISTED = sa.select(m.data, m.due_at, m.attempt, m.crashes, m.precedence, m.id)
 _VIEWS: dict[MessageState, list[Any]] = {
     # A statement for each state, because one for all would sort the whole queue.
     "ready": [
-        _LISTED.where(each).order_by(m.precedence, POSITION) for each in (in_state(READY), in_state(IN_LANE), _IS_DUE)
+        _LISTED.where(each).order_by(m.precedence, POSITION) for each in (in_state(READY), in_state(IN_LANE), IS_DUE)
     ],
-    "delayed": [_LISTED.where(in_state(DELAYED), ~_IS_DUE).order_by(m.due_at, m.id)],
+    # Ordering by the id too would read all messages that have the same due time.
+    "delayed": [_LISTED.where(in_state(DELAYED), ~IS_DUE).order_by(m.due_at)],
     "claimed": [_LISTED.where(in_state(CLAIMED)).order_by(m.id)],
 }
 
@@ -59,6 +59,8 @@ class SqlAdmin(BrokerAdmin):
         worker_timeout: For the lookup of parked messages, which workers make regularly.
     """
 
+    bounds_counts = True
+
     def __init__(self, db: Database, results: Results | None, wakeups: SqlWakeups, worker_timeout: Timeout) -> None:
         self._db = db
         self._results = results
@@ -67,7 +69,16 @@ class SqlAdmin(BrokerAdmin):
 
     def depth(self, queues: Sequence[str] = ()) -> Sequence[Depth]:
         """Return the message counts of the named queues, or of all that have messages or are paused."""
-        return self._db.read(_depth, queues, timeout=BULK)
+        return self._db.read(count_all, queues, timeout=BULK)
+
+    def depth_up_to(self, queues: Sequence[str], limits: CountLimits) -> Sequence[Depth]:
+        """Return the message counts as far as `limits`."""
+        return self._db.read(count_up_to, queues, limits, timeout=BULK)
+
+    def find_unclaimed(self, ids: Sequence[str]) -> Sequence[str]:
+        """Return those of `ids` that no worker holds."""
+        claimed = {row.task_id for row in self._db.read(locate, ids) if row.state == CLAIMED}
+        return [task_id for task_id in ids if task_id not in claimed]
 
     def peek(self, queue: str, limit: int, state: MessageState | None = None) -> Sequence[PeekedMessage]:
         """Return the next messages in delivery order, optionally only those in `state`."""
@@ -116,58 +127,16 @@ class SqlAdmin(BrokerAdmin):
         self._db.write(_cancel, ids, keep_s)
 
 
-def _count(conn: sa.Connection, queues: Sequence[str]) -> Sequence[Any]:
-    """Return ``queue``, ``state``, ``total`` and ``due`` for each state that a queue has messages in."""
-    messages = sa.select(m.queue, m.state, sa.case((_IS_DUE, 1)).label("due"))
-    messages = messages.where(
-        m.state.in_(range(IN_LANE, PARKED + 1)), m.queue.in_(queues) if queues else m.queue.is_not(None)
-    )
-
-    def grouped(rows: Any) -> Sequence[Any]:
-        each = rows.subquery().c
-        query = sa.select(each.queue, each.state, sa.func.count().label("total"), sa.func.count(each.due).label("due"))
-        return conn.execute(query.group_by(each.state, each.queue)).all()
-
-    if queues:
-        # PostgreSQL takes a queue with many failures for a long one, and would read the whole table to count it.
-        # The order and the limit make it use the index.
-        counts = grouped(messages.order_by(m.state, m.queue, m.precedence, POSITION).limit(_SHORT_QUEUE_MAX))
-        if sum(row.total for row in counts) < _SHORT_QUEUE_MAX:
-            return counts
-    return grouped(messages)
-
-
-def _depth(conn: sa.Connection, queues: Sequence[str]) -> list[Depth]:
-    failed = failures.failed_by_queue(conn)
-    counts = Counter[tuple[str, int]]()
-    for queue, state, total, due in _count(conn, queues):
-        counts[queue, READY if state == IN_LANE else state] += total - due
-        counts[queue, READY] += due
-    paused = set(conn.scalars(sa.select(paused_queue.c.queue)))
-    names = set(queues) or paused.union(failed, (queue for queue, _ in counts))
-    return [
-        Depth(
-            queue,
-            ready=counts[queue, READY],
-            delayed=counts[queue, DELAYED],
-            claimed=counts[queue, CLAIMED],
-            dead=counts[queue, DEAD],
-            parked=counts[queue, PARKED],
-            paused=queue in paused,
-            failed=failed.get(queue, 0),
-        )
-        for queue in sorted(names)
-    ]
-
-
 def _peek(conn: sa.Connection, queue: str, limit: int, state: MessageState | None) -> list[PeekedMessage]:
     found: list[PeekedMessage] = []
     for name, views in _VIEWS.items():
         if state in {None, name} and len(found) < limit:
+            if name == "delayed" and not count_up_to(conn, [queue], CountLimits(delayed=1))[0].delayed:
+                continue  # the view would read past the delayed messages of all other queues
             left = limit - len(found)
             rows: list[Any] = [row for view in views for row in conn.execute(view.where(m.queue == queue).limit(left))]
-            if name == "ready":
-                rows.sort(key=lambda row: (row.precedence, row.id))
+            if name != "claimed":
+                rows.sort(key=attrgetter("precedence" if name == "ready" else "due_at", "id"))
             found += [_peeked(row, name) for row in rows[:left]]
     return found
 

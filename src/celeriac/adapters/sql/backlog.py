@@ -65,6 +65,11 @@ class SqlBacklog(Backlog):
         """Return a cursor shortly before a task, if one is found."""
         return self._db.read(_seek, queue, state, task_id, timeout=BULK)
 
+    def queues_held_up_by(self, ids: Sequence[str]) -> Sequence[str]:
+        """Return the queues in which one of these tasks is a delayed message of an ordered lane."""
+        rows = self._db.read(locate, ids)
+        return sorted({row.queue for row in rows if row.state == DELAYED and row.precedence == ORDERED_PRECEDENCE})
+
     def sample(self, queue: str, state: WaitingState, size: int, total: int) -> Sequence[ScannedMessage]:
         """Return about `size` messages from all parts of a queue."""
         return self._db.read(_sample, queue, state, size, total, timeout=BULK)
@@ -147,6 +152,12 @@ def _replace(conn: sa.Connection, queue: str, rows: Sequence[Row], state: int) -
         update = update.values(state=READY_AGAIN, due_at=NOW)
     conn.execute(update, rows)
     notify(conn, notifications_of(row | {"state": state} for row in rows))
+
+
+def locate(conn: sa.Connection, ids: Sequence[str]) -> list[Any]:
+    """Return where the messages of these tasks are. No other column is named, so that only the index of ids is read."""
+    query = sa.select(m.task_id, m.queue, m.state, m.precedence)
+    return [row for some in batched(ids, BATCH_ROWS) for row in conn.execute(query.where(m.task_id.in_(some)))]
 
 
 def _seek(conn: sa.Connection, queue: str, state: WaitingState, task_id: str) -> str | None:

@@ -165,9 +165,8 @@ def _delete(conn: sa.Connection, keys: Sequence[int]) -> None:
         conn.execute(message.delete().where(m.id.in_(some), IS_BURIED))
 
 
-def failed_by_queue(conn: sa.Connection) -> dict[str, int]:
-    """Return the number of failures of each queue that has any."""
-    return {row.name: row.total for row in conn.execute(dead_letter_count.select().where(counts.kind == _QUEUE))}
+FAILED_BY_QUEUE = sa.select(counts.name, FAILED, counts.total).where(counts.kind == _QUEUE)
+"""Each queue that has failures, their state and their number."""
 
 
 class SqlFailures(base.BaseFailureStore):

@@ -5,29 +5,36 @@ Each function that takes `conn` is the body of a transaction.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
+from msgspec.structs import asdict
+
+from celeriac.adapters.base.backlog import make_depth
 from celeriac.adapters.base.failures import decode_error
 from celeriac.adapters.sqlite import lanes
 from celeriac.adapters.sqlite import messages as messages_sql
 from celeriac.adapters.sqlite.driver import ClockedConnection
 from celeriac.adapters.sqlite.schema import StateRow
 from celeriac.adapters.sqlite.store import StoreHandle
-from celeriac.model.message import DeadLetter, Depth, Message, MessageState, PeekedMessage
+from celeriac.model.message import CountLimits, DeadLetter, Depth, Message, MessageState, PeekedMessage
 from celeriac.model.ports import BrokerAdmin
 
-_DEPTH = """
-select q.name, q.paused,
-  (select count(*) from ready where queue=q.id) + (select count(*) from due where queue=q.id and due_at<=:now)
-    + (select count(*) from ordered where queue=q.id and is_blocked=1),
-  (select count(*) from due where queue=q.id and due_at>:now),
-  (select count(*) from claimed where queue=q.id),
-  (select count(*) from dead where queue=q.id and not failed and not parked),
-  (select count(*) from dead where queue=q.id and not failed and parked),
-  ifnull((select count from failed_queue where queue=q.id), 0)
-from queue q
-"""
+_COUNTED = (
+    ("ready", f"ready where queue=q.id and rank in {tuple(lanes.WHOLE_RANKS)}"),
+    ("ready", "due where queue=q.id and due_at<=:now"),
+    ("in_lanes", f"ready indexed by ready_in_lane where queue=q.id and {lanes.HAS_LANE}"),
+    ("in_lanes", "ordered where queue=q.id and is_blocked=1"),
+    ("delayed", "due where queue=q.id and due_at>:now"),
+    ("claimed", "claimed where queue=q.id"),
+    ("dead", "dead where queue=q.id and not failed and parked=0"),
+    ("parked", "dead where queue=q.id and not failed and parked=1"),
+)
+"""The rows of a queue, each with its field of `CountLimits`."""
+_COUNTS = ", ".join(f"(select count(*) from {rows})" for _, rows in _COUNTED)  # noqa: S608 - our own text
+_COUNTS_UP_TO = ", ".join(f"(select count(*) from (select 1 from {rows} limit :{state}))" for state, rows in _COUNTED)  # noqa: S608
+_DEPTH = "select q.name, q.paused, ifnull((select count from failed_queue where queue=q.id), 0), {} from queue q"
 _NAMED = "task_id=? and ifnull(position<=round(?*1e6), 1)"
 # Maximum number of rows that one `purge` call deletes from each table.
 _PURGE_MAX = 1000
@@ -45,12 +52,18 @@ class _DeadRow(NamedTuple):
 class SqliteAdmin(BrokerAdmin):
     """The administration of a SQLite store's queues."""
 
+    bounds_counts = True
+
     def __init__(self, handle: StoreHandle) -> None:
         self._handle = handle
 
     def depth(self, queues: Sequence[str] = ()) -> Sequence[Depth]:
         """Return the message counts per queue, sorted by name."""
-        return self._handle.connection().read(_depth, queues)
+        return self._handle.connection().read(_depth, queues, None)
+
+    def depth_up_to(self, queues: Sequence[str], limits: CountLimits) -> Sequence[Depth]:
+        """Return the message counts as far as `limits`."""
+        return self._handle.connection().read(_depth, queues, limits)
 
     def peek(self, queue: str, limit: int, state: MessageState | None = None) -> Sequence[PeekedMessage]:
         """Return the next messages in delivery order, optionally only those in `state`."""
@@ -104,30 +117,21 @@ class SqliteAdmin(BrokerAdmin):
             self._handle.store.notify_queue(queue)
 
 
-def _depth(conn: ClockedConnection, queues: Sequence[str]) -> list[Depth]:
+def _depth(conn: ClockedConnection, queues: Sequence[str], limits: CountLimits | None) -> list[Depth]:
     """Return the message counts of the named queues (default: all), sorted by name."""
-    now = conn.clock.wall()
+    query = _DEPTH.format(_COUNTS if limits is None else _COUNTS_UP_TO)
+    values = {"now": conn.clock.wall(), **asdict(limits or CountLimits())}
     if queues:
-        rows = [
-            conn.execute(f"{_DEPTH} where q.name=:name", {"now": now, "name": name}).fetchone()
-            or (name, 0, 0, 0, 0, 0, 0, 0)
-            for name in sorted(set(queues))
-        ]
+        rows = [row for name in queues for row in conn.execute(f"{query} where q.name=:name", {**values, "name": name})]
     else:
-        rows = conn.execute(f"{_DEPTH} order by q.name", {"now": now}).fetchall()
-    return [
-        Depth(
-            name,
-            ready=ready,
-            delayed=delayed,
-            claimed=claimed,
-            dead=dead,
-            parked=parked,
-            paused=bool(paused),
-            failed=failed,
-        )
-        for name, paused, ready, delayed, claimed, dead, parked, failed in rows
-    ]
+        rows = conn.execute(query, values).fetchall()
+    found = {name: Depth(name) for name in queues}
+    for name, paused, failed, *totals in rows:
+        counts = Counter(paused=paused, failed=failed)
+        for (state, _), total in zip(_COUNTED, totals, strict=True):
+            counts[state] += total
+        found[name] = make_depth(name, counts, limits)
+    return [found[name] for name in sorted(found)]
 
 
 def decode_or_placeholder(key: int, data: bytes) -> Message:

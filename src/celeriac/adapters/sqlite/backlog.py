@@ -26,6 +26,10 @@ _QUEUE = "queue=(select id from queue where name=:queue)"
 _DUE = f"due where {_QUEUE}"
 _READY = f"ready where {_QUEUE}"
 _BLOCKED = f"ordered where {_QUEUE} and is_blocked=1"
+_HELD_UP = f"""
+select name from queue q where exists(select 1 from ordered where queue=q.id)
+  and exists(select 1 from due indexed by due_in_lane where queue=q.id and {HAS_LANE})
+"""  # noqa: S608 - our own constant
 _DUE_PART = 0
 _READY_PART = 1
 # The sort column and the tables of each part. A message keeps its position when its lane is freed, so a scan cannot miss it.
@@ -74,6 +78,10 @@ class SqliteBacklog(Backlog):
     def seek(self, queue: str, state: WaitingState, task_id: str) -> str | None:
         """Return a cursor shortly before a task, if one is found."""
         return self._handle.connection().read(_seek, queue, state, task_id)
+
+    def queues_held_up_by(self, ids: Sequence[str]) -> Sequence[str]:
+        """Return the queues that have both ordered messages and delayed ones in lanes."""
+        return self._handle.connection().read(lambda conn: [name for (name,) in conn.execute(_HELD_UP)])
 
     def sample(self, queue: str, state: WaitingState, size: int, total: int) -> Sequence[ScannedMessage]:
         """Return about `size` messages from all parts of a queue."""
@@ -217,7 +225,7 @@ def _seek(conn: ClockedConnection, queue: str, state: WaitingState, task_id: str
         "select key, data from (select key, data from message where key>=? order by key limit ?) where instr(data, ?)",
         (int(at * 1e6), _NEAR_MAX, task_id.encode(errors="replace")),
     )
-    for key, data in near.fetchall():
+    for key, data in near:
         message = decode_or_placeholder(key, data)
         if (message.id, message.queue) == (task_id, queue):
             if state == "delayed":

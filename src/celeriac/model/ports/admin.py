@@ -6,7 +6,10 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from typing import ClassVar
 
-from celeriac.model.message import DeadLetter, Depth, MessageState, PeekedMessage
+from celeriac.model.message import CountLimits, DeadLetter, Depth, MessageState, PeekedMessage
+
+CLAIMED_MAX = 10_000
+"""The most claimed messages that are read in search of a task."""
 
 
 class BrokerAdmin(ABC):
@@ -14,6 +17,8 @@ class BrokerAdmin(ABC):
 
     finds_delayed: ClassVar[bool] = False
     """Whether a broker without ``facts.admin_sees_all`` can tell by their ids which tasks are delayed."""
+    bounds_counts: ClassVar[bool] = False
+    """Whether `depth_up_to` costs less than `depth`."""
 
     def expect_queues(self, names: Callable[[], Iterable[str]]) -> None:
         """Tell a broker that cannot list its queues' names which may exist. It calls `names` when it needs them all."""
@@ -28,6 +33,13 @@ class BrokerAdmin(ABC):
         Returns:
             One entry per queue, sorted by name.
         """
+
+    def depth_up_to(self, queues: Sequence[str], limits: CountLimits) -> Sequence[Depth]:
+        """Count as `depth` does, at a cost that `limits` bound. A store that counts cheaply may go beyond them.
+
+        If `limits` ask only for ready messages, one of `queues` that has none may be left out.
+        """
+        return self.depth(queues)
 
     @abstractmethod
     def peek(self, queue: str, limit: int, state: MessageState | None = None) -> Sequence[PeekedMessage]:
@@ -112,9 +124,15 @@ class BrokerAdmin(ABC):
             keep_s: Seconds to keep the mark after the message has left the store, or from now if there is no message.
         """
 
-    def find_delayed(self, ids: Sequence[str]) -> Sequence[str]:
-        """Return those of `ids` whose messages are certainly not due yet. Empty without `finds_delayed`."""
-        return ()
+    def find_unclaimed(self, ids: Sequence[str]) -> Sequence[str]:
+        """Return those of `ids` that certainly no worker holds. It needs ``facts.admin_sees_all`` or `finds_delayed`."""
+        claimed: set[str] = set()
+        for depth in self.depth_up_to((), CountLimits(claimed=1)):
+            views = self.peek(depth.queue, CLAIMED_MAX, "claimed") if depth.claimed else ()
+            if len(views) >= CLAIMED_MAX:
+                return []
+            claimed.update(view.message.id for view in views)
+        return [task_id for task_id in ids if task_id not in claimed]
 
     def count_consumers(self, queue: str) -> int | None:
         """Return the number of consumers, 0 for a queue that does not exist, or None if the server cannot count them."""

@@ -83,6 +83,10 @@ class Backlog(ABC):
         """Return a cursor from which the task is probably among the next 500 messages, or None."""
 
     @abstractmethod
+    def queues_held_up_by(self, ids: Sequence[str]) -> Sequence[str]:
+        """Return the queues in which one of these tasks may be a delayed message of an ordered lane."""
+
+    @abstractmethod
     def sample(self, queue: str, state: WaitingState, size: int, total: int) -> Sequence[ScannedMessage]:
         """Return about `size` messages from all parts of a queue that has about `total` in this state."""
 

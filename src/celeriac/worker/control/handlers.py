@@ -14,7 +14,7 @@ from msgspec import Struct, to_builtins
 from msgspec.structs import replace
 
 from celeriac.control.commands import BadArguments
-from celeriac.control.revocation import can_revoke_waiting, depths_for_revoking, free_lanes, unclaimed_unfinished_ids
+from celeriac.control.revocation import can_revoke_waiting, free_lanes, unclaimed_unfinished_ids
 from celeriac.core.engine.effects import FinalState
 from celeriac.core.engine.events import RateLimitChanged, TasksCancelled, TasksTerminatedToKeep, TimeLimitsChanged
 from celeriac.core.limits import rate_interval_s
@@ -479,8 +479,7 @@ class CommandHandlers:
         if not can_revoke_waiting(self._broker):
             return
         backend = self._backend
-        depths = depths_for_revoking(admin)
-        free_lanes(self._broker, depths, ids)
+        free_lanes(self._broker, ids)
         if backend is None:
             return
         here = {held.head.id for held in (*snapshot.running, *snapshot.waiting)}
@@ -490,7 +489,7 @@ class CommandHandlers:
             [
                 final_record(final, Head(task_id, ""), "", self._config.results, wall)
                 for task_id in unclaimed_unfinished_ids(
-                    admin, backend, depths, [task_id for task_id in ids if task_id not in here and task_id not in begun]
+                    admin, backend, [task_id for task_id in ids if task_id not in here and task_id not in begun]
                 )
             ]
         )

@@ -135,7 +135,7 @@ def test_a_crashed_task_of_a_full_queue_runs_again_with_its_crash_counted(rabbit
 def test_only_tasks_that_are_not_due_are_found_as_delayed(rabbit_vhost, open_broker, tmp_path):
     broker = open_broker(rabbit_vhost.url(), state=SqliteBackend(f"sqlite:///{tmp_path}/state.db", {}))
     broker.publish([message("now"), message("due", eta_at=time.time()), message("later", eta_at=time.time() + 3600)])
-    assert broker.admin.find_delayed(["now", "due", "later", "unknown"]) == ["later"]
+    assert broker.admin.find_unclaimed(["now", "due", "later", "unknown"]) == ["later"]
 
 
 def test_a_delayed_task_is_sent_while_the_state_store_is_unavailable(rabbit_vhost, open_broker, caplog):

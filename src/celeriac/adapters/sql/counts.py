@@ -1,0 +1,95 @@
+"""The counts of queues. Those of one queue come from one statement, so that a message that moves on is counted once."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from functools import lru_cache
+from typing import Any
+
+import sqlalchemy as sa
+
+from celeriac.adapters.base.backlog import make_depth
+from celeriac.adapters.sql.dialects import NOW
+from celeriac.adapters.sql.failures import FAILED_BY_QUEUE
+from celeriac.adapters.sql.messages import in_state, m
+from celeriac.adapters.sql.schema import CLAIMED, DEAD, DELAYED, FAILED, IN_LANE, PARKED, READY, paused_queue
+from celeriac.model.message import CountLimits, Depth
+from celeriac.runtime.batches import batched
+
+IS_DUE = in_state(DELAYED) & (m.due_at <= NOW)
+"""Such a message counts as ready, although only a consumer changes its state."""
+_STATES = {
+    IN_LANE: "in_lanes",
+    READY: "ready",
+    DELAYED: "delayed",
+    CLAIMED: "claimed",
+    DEAD: "dead",
+    PARKED: "parked",
+}
+_PAUSED = FAILED + 1
+_DUE = FAILED + 2
+_KINDS = {**_STATES, FAILED: "failed", _PAUSED: "paused", _DUE: "due"}
+"""Each statement returns rows of a queue, one of these kinds and a count."""
+_ALWAYS = (FAILED_BY_QUEUE, sa.select(paused_queue.c.queue, _PAUSED, 1))
+_QUEUES_PER_STATEMENT = 20
+_SHORT_QUEUE = CountLimits.each(1000)
+_LISTED_ROWS = 200
+
+
+def count_all(conn: sa.Connection, queues: Sequence[str]) -> list[Depth]:
+    """Count all messages of these queues, or of all. Only those that are due need more than an index."""
+    if 0 < len(queues) <= _QUEUES_PER_STATEMENT:
+        # PostgreSQL takes a queue with many failures for a long one, and would read the whole table to count it.
+        depths = count_up_to(conn, queues, _SHORT_QUEUE)
+        if not any(each.is_lower_bound for each in depths):
+            return depths
+    is_wanted = m.queue.in_(queues) if queues else m.queue.is_not(None)
+    stored = sa.select(m.queue, m.state, sa.func.count()).where(m.state.in_(_STATES), is_wanted)
+    due = sa.select(m.queue, _DUE, sa.func.count()).where(IS_DUE, is_wanted)
+    counts = _tally(conn.execute(sa.union_all(stored.group_by(m.state, m.queue), due.group_by(m.queue), *_ALWAYS)))
+    for each in counts.values():
+        each.update(ready=each["due"], delayed=-each["due"])
+    return [make_depth(queue, counts[queue], None) for queue in sorted(set(queues or counts))]
+
+
+def count_up_to(conn: sa.Connection, queues: Sequence[str], limits: CountLimits) -> list[Depth]:
+    """Count the messages of these queues, or of all, as far as `limits`."""
+    depths: list[Depth] = []
+    for some in batched(sorted(set(queues or _names(conn))), _QUEUES_PER_STATEMENT):
+        counts = _tally(conn.execute(_bounded_query(tuple(some), limits)))
+        depths += [make_depth(queue, counts[queue], limits) for queue in some]
+    return depths
+
+
+@lru_cache(maxsize=64)
+def _bounded_query(queues: Sequence[str], limits: CountLimits) -> Any:
+    """Return a statement that reads one range of an index for each queue and state. The order selects that index."""
+    conditions = {state: in_state(state) for state in _STATES}
+    conditions[DELAYED] &= m.due_at - NOW > 0  # in this form, the index of all queues' due times cannot serve it
+    ranges = [(READY, IS_DUE, m.due_at), *((state, where, m.precedence) for state, where in conditions.items())]
+    parts: list[Any] = []
+    for queue in queues:
+        for state, where, order in ranges:
+            if limit := getattr(limits, _STATES[state]):
+                rows = sa.select(m.queue).where(where, m.queue == queue).order_by(order).limit(limit).subquery()
+                parts.append(sa.select(rows.c.queue, state, sa.func.count()).group_by(rows.c.queue))
+    return sa.union_all(*parts, *_ALWAYS)
+
+
+def _names(conn: sa.Connection) -> Iterator[str]:
+    """Yield the queues that are paused or have messages. Each statement skips the rest of the last one's last queue."""
+    yield from conn.scalars(sa.union_all(*_ALWAYS))
+    for state in _STATES:
+        query = sa.select(m.queue).where(in_state(state)).order_by(m.queue).limit(_LISTED_ROWS)
+        last = ""
+        while names := conn.scalars(query.where(m.queue > last)).all():
+            yield from names
+            last = names[-1]
+
+
+def _tally(rows: Iterable[Any]) -> defaultdict[str, Counter[str]]:
+    counts = defaultdict[str, Counter[str]](Counter)
+    for queue, kind, total in rows:
+        counts[queue][_KINDS[kind]] += total
+    return counts
