@@ -107,15 +107,22 @@ class PostgresServer(SqlServer):
         durable: Whether commits wait for the disk.
         tls: Offer TLS, with a certificate of this authority. The user ``certified`` then needs one too.
         parent: Where to make its folder, in place of the system's temporary directory.
+        options: Further settings, as ``name=value``.
     """
 
-    def __init__(self, durable: bool = False, tls: Authority | None = None, parent: Path | None = None) -> None:
+    def __init__(
+        self,
+        durable: bool = False,
+        tls: Authority | None = None,
+        parent: Path | None = None,
+        options: Sequence[str] = (),
+    ) -> None:
         server, initdb = _program("postgres"), _program("initdb")
         folder, self.port = _folder(parent), free_port()
         self.root = f"postgresql://test@127.0.0.1:{self.port}/postgres"
         (folder / "hba.conf").write_text("host all guarded,rotated all scram-sha-256\nhost all all all trust\n")
         settings = [f"fsync={'on' if durable else 'off'}", f"hba_file={folder}/hba.conf", "unix_socket_directories="]
-        settings.append("max_prepared_transactions=2")
+        settings += ["max_prepared_transactions=2", *options]
         if tls is not None:
             cert, key, ca = _certificates(folder, tls)
             settings += ["ssl=on", f"ssl_cert_file={cert}", f"ssl_key_file={key}", f"ssl_ca_file={ca}"]
