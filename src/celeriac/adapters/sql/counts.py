@@ -31,7 +31,7 @@ _PAUSED = FAILED + 1
 _DUE = FAILED + 2
 _KINDS = {**_STATES, FAILED: "failed", _PAUSED: "paused", _DUE: "due"}
 """Each statement returns rows of a queue, one of these kinds and a count."""
-_ALWAYS = (FAILED_BY_QUEUE, sa.select(paused_queue.c.queue, _PAUSED, 1))
+_ALWAYS = (FAILED_BY_QUEUE, sa.select(paused_queue.c.queue, sa.literal(_PAUSED), 1))
 _QUEUES_PER_STATEMENT = 20
 _SHORT_QUEUE = CountLimits.each(1000)
 _LISTED_ROWS = 200
@@ -46,7 +46,7 @@ def count_all(conn: sa.Connection, queues: Sequence[str]) -> list[Depth]:
             return depths
     is_wanted = m.queue.in_(queues) if queues else m.queue.is_not(None)
     stored = sa.select(m.queue, m.state, sa.func.count()).where(m.state.in_(_STATES), is_wanted)
-    due = sa.select(m.queue, _DUE, sa.func.count()).where(IS_DUE, is_wanted)
+    due = sa.select(m.queue, sa.literal(_DUE), sa.func.count()).where(IS_DUE, is_wanted)
     counts = _tally(conn.execute(sa.union_all(stored.group_by(m.state, m.queue), due.group_by(m.queue), *_ALWAYS)))
     for each in counts.values():
         each.update(ready=each["due"], delayed=-each["due"])
@@ -73,7 +73,7 @@ def _bounded_query(queues: Sequence[str], limits: CountLimits) -> Any:
         for state, where, order in ranges:
             if limit := getattr(limits, _STATES[state]):
                 rows = sa.select(m.queue).where(where, m.queue == queue).order_by(order).limit(limit).subquery()
-                parts.append(sa.select(rows.c.queue, state, sa.func.count()).group_by(rows.c.queue))
+                parts.append(sa.select(rows.c.queue, sa.literal(state), sa.func.count()).group_by(rows.c.queue))
     return sa.union_all(*parts, *_ALWAYS)
 
 

@@ -165,7 +165,7 @@ def _delete(conn: sa.Connection, keys: Sequence[int]) -> None:
         conn.execute(message.delete().where(m.id.in_(some), IS_BURIED))
 
 
-FAILED_BY_QUEUE = sa.select(counts.name, FAILED, counts.total).where(counts.kind == _QUEUE)
+FAILED_BY_QUEUE = sa.select(counts.name, sa.literal(FAILED), counts.total).where(counts.kind == _QUEUE)
 """Each queue that has failures, their state and their number."""
 
 
