@@ -24,6 +24,7 @@ def costs_of(store, app):
         "autoscale": lambda: counter.count_ready(["celery"], 1000, ()),
         "revoke": revoked.revoke,
         "why": lambda: app.operations.tasks.why(delayed.id),
+        "peek": lambda: app.operations.queues.peek("celery"),
         "metrics": lambda: ClusterMetrics(Cluster(app)).render(),
     }
     assert questions["why"]().kind == "not_due"

@@ -46,7 +46,7 @@ _VIEWS: dict[MessageState, list[Any]] = {
         _LISTED.where(each).order_by(m.precedence, POSITION) for each in (in_state(READY), in_state(IN_LANE), IS_DUE)
     ],
     # Ordering by the id too would read all messages that have the same due time.
-    "delayed": [_LISTED.where(in_state(DELAYED), ~IS_DUE).order_by(m.due_at)],
+    "delayed": [_LISTED.where(in_state(DELAYED), m.due_at > NOW).order_by(m.due_at)],
     "claimed": [_LISTED.where(in_state(CLAIMED)).order_by(m.id)],
 }
 

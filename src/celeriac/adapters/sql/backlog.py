@@ -211,9 +211,14 @@ def _fronts(conn: sa.Connection, queue: str) -> list[ScannedMessage]:
 
 def _measure(conn: sa.Connection, queue: str, mark: object) -> QueueMeasure:
     """Count the waiting messages, and those whose ids are larger than `mark`."""
-    is_new = m.id > (mark or 0)
-    counts = (sa.func.count(sa.case((where, 1))) for where in (is_new, _IS_READY & ~is_new))
-    query = sa.select(sa.func.count(), *counts, sa.func.max(m.id))
-    row: Any = conn.execute(query.where(m.state.in_(_WAITING), m.queue == queue)).one()
-    waiting, new, old, last = row
-    return QueueMeasure(waiting, new if old else None, last)
+    # Without the id, the index alone gives a count. Only the new rows are read from the table.
+    count = sa.select(sa.func.count()).where(m.queue == queue)
+    is_new = m.id > mark if mark else sa.false()
+    counts = [count.where(state, age) for age in (sa.true(), is_new) for state in (_IS_READY, in_state(DELAYED))]
+    query = sa.select(
+        *(each.select_from(message).scalar_subquery() for each in (*counts, sa.select(sa.func.max(m.id))))
+    )
+    row: Any = conn.execute(query).one()
+    ready, delayed, new_ready, new_delayed, last_id = row
+    has_earlier_ready = bool(mark) and ready > new_ready
+    return QueueMeasure(ready + delayed, new_ready + new_delayed if has_earlier_ready else None, last_id)

@@ -49,7 +49,7 @@ def count_all(conn: sa.Connection, queues: Sequence[str]) -> list[Depth]:
     due = sa.select(m.queue, sa.literal(_DUE), sa.func.count()).where(IS_DUE, is_wanted)
     counts = _tally(conn.execute(sa.union_all(stored.group_by(m.state, m.queue), due.group_by(m.queue), *_ALWAYS)))
     for each in counts.values():
-        each.update(ready=each["due"], delayed=-each["due"])
+        each["delayed"] -= each["due"]
     return [make_depth(queue, counts[queue], None) for queue in sorted(set(queues or counts))]
 
 
@@ -57,23 +57,30 @@ def count_up_to(conn: sa.Connection, queues: Sequence[str], limits: CountLimits)
     """Count the messages of these queues, or of all, as far as `limits`."""
     depths: list[Depth] = []
     for some in batched(sorted(set(queues or _names(conn))), _QUEUES_PER_STATEMENT):
-        counts = _tally(conn.execute(_bounded_query(tuple(some), limits)))
+        counts = _tally(conn.execute(_bounded_query(tuple(some), limits, has_due=False)))
+        if limits.delayed and any(each["due"] for each in counts.values()):
+            counts = _tally(conn.execute(_bounded_query(tuple(some), limits, has_due=True)))
         depths += [make_depth(queue, counts[queue], limits) for queue in some]
     return depths
 
 
 @lru_cache(maxsize=64)
-def _bounded_query(queues: Sequence[str], limits: CountLimits) -> Any:
-    """Return a statement that reads one range of an index for each queue and state. The order selects that index."""
+def _bounded_query(queues: Sequence[str], limits: CountLimits, *, has_due: bool) -> Any:
+    """Return a statement that reads one range of an index for each queue and state. The order selects that index.
+
+    Only with `has_due` does it read the table too, to leave the due messages out of the delayed ones.
+    """
     conditions = {state: in_state(state) for state in _STATES}
-    conditions[DELAYED] &= m.due_at - NOW > 0  # in this form, the index of all queues' due times cannot serve it
-    ranges = [(READY, IS_DUE, m.due_at), *((state, where, m.precedence) for state, where in conditions.items())]
+    if has_due:
+        conditions[DELAYED] &= m.due_at - NOW > 0  # in this form, the index of all queues' due times cannot serve it
+    ranges = [(state, where, m.precedence, getattr(limits, _STATES[state])) for state, where in conditions.items()]
+    ranges.append((_DUE, IS_DUE, m.due_at, limits.ready or limits.delayed))
     parts: list[Any] = []
     for queue in queues:
-        for state, where, order in ranges:
-            if limit := getattr(limits, _STATES[state]):
+        for kind, where, order, limit in ranges:
+            if limit:
                 rows = sa.select(m.queue).where(where, m.queue == queue).order_by(order).limit(limit).subquery()
-                parts.append(sa.select(rows.c.queue, sa.literal(state), sa.func.count()).group_by(rows.c.queue))
+                parts.append(sa.select(rows.c.queue, sa.literal(kind), sa.func.count()).group_by(rows.c.queue))
     return sa.union_all(*parts, *_ALWAYS)
 
 
@@ -92,4 +99,6 @@ def _tally(rows: Iterable[Any]) -> defaultdict[str, Counter[str]]:
     counts = defaultdict[str, Counter[str]](Counter)
     for queue, kind, total in rows:
         counts[queue][_KINDS[kind]] += total
+        if kind == _DUE:
+            counts[queue]["ready"] += total
     return counts
