@@ -181,7 +181,7 @@ class QueueOperations:
         Raises:
             NotFound: Neither the broker nor the app's settings know the queue.
         """
-        known = {depth.queue for depth in self._connections.admin().depth_up_to((), CountLimits())}
+        known = {depth.queue for depth in self._connections.admin().depth_up_to((), CountLimits(ready=1))}
         if queue not in known and queue not in self._connections.configured_queues():
             raise NotFound("queue", f"there is no queue named {queue[:100]!r}")
         return self.list(queue)[0]

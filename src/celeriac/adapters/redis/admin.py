@@ -82,7 +82,8 @@ class RedisAdmin(BrokerAdmin):
 
     def depth_up_to(self, queues: Sequence[str], limits: CountLimits) -> list[Depth]:
         """Return all counts, but search a long list for delayed messages only until enough ready ones are found."""
-        names = sorted(set(queues)) or self._known_queues()
+        list_queues = self._own_queues if limits == CountLimits() else self._known_queues
+        names = sorted(set(queues)) or list_queues()
         if queues and limits == CountLimits(ready=limits.ready, in_lanes=limits.in_lanes):
             names = self._maybe_ready(names)
         return self._depth(names, limits)

@@ -37,7 +37,8 @@ class BrokerAdmin(ABC):
     def depth_up_to(self, queues: Sequence[str], limits: CountLimits) -> Sequence[Depth]:
         """Count as `depth` does, at a cost that `limits` bound. A store that counts cheaply may go beyond them.
 
-        If `limits` ask only for ready messages, one of `queues` that has none may be left out.
+        If `limits` ask only for ready messages, one of `queues` that has none may be left out. If they ask for nothing,
+        so may a queue that only other programs have used.
         """
         return self.depth(queues)
 
