@@ -65,6 +65,11 @@ class SqlBacklog(Backlog):
         """Return a cursor shortly before a task, if one is found."""
         return self._db.read(_seek, queue, state, task_id, timeout=BULK)
 
+    def queues_held_up_by(self, ids: Sequence[str]) -> Sequence[str]:
+        """Return the queues in which one of these tasks is a delayed message of an ordered lane."""
+        rows = self._db.read(locate, ids)
+        return sorted({row.queue for row in rows if row.state == DELAYED and row.precedence == ORDERED_PRECEDENCE})
+
     def sample(self, queue: str, state: WaitingState, size: int, total: int) -> Sequence[ScannedMessage]:
         """Return about `size` messages from all parts of a queue."""
         return self._db.read(_sample, queue, state, size, total, timeout=BULK)
@@ -149,6 +154,12 @@ def _replace(conn: sa.Connection, queue: str, rows: Sequence[Row], state: int) -
     notify(conn, notifications_of(row | {"state": state} for row in rows))
 
 
+def locate(conn: sa.Connection, ids: Sequence[str]) -> list[Any]:
+    """Return where the messages of these tasks are. No other column is named, so that only the index of ids is read."""
+    query = sa.select(m.task_id, m.queue, m.state, m.precedence)
+    return [row for some in batched(ids, BATCH_ROWS) for row in conn.execute(query.where(m.task_id.in_(some)))]
+
+
 def _seek(conn: sa.Connection, queue: str, state: WaitingState, task_id: str) -> str | None:
     """Return the cursor before a task's row."""
     for row in conn.execute(_ROWS.where(m.task_id == task_id.replace("\0", ""))):
@@ -200,9 +211,14 @@ def _fronts(conn: sa.Connection, queue: str) -> list[ScannedMessage]:
 
 def _measure(conn: sa.Connection, queue: str, mark: object) -> QueueMeasure:
     """Count the waiting messages, and those whose ids are larger than `mark`."""
-    is_new = m.id > (mark or 0)
-    counts = (sa.func.count(sa.case((where, 1))) for where in (is_new, _IS_READY & ~is_new))
-    query = sa.select(sa.func.count(), *counts, sa.func.max(m.id))
-    row: Any = conn.execute(query.where(m.state.in_(_WAITING), m.queue == queue)).one()
-    waiting, new, old, last = row
-    return QueueMeasure(waiting, new if old else None, last)
+    # Without the id, the index alone gives a count. Only the new rows are read from the table.
+    count = sa.select(sa.func.count()).where(m.queue == queue)
+    is_new = m.id > mark if mark else sa.false()
+    counts = [count.where(state, age) for age in (sa.true(), is_new) for state in (_IS_READY, in_state(DELAYED))]
+    query = sa.select(
+        *(each.select_from(message).scalar_subquery() for each in (*counts, sa.select(sa.func.max(m.id))))
+    )
+    row: Any = conn.execute(query).one()
+    ready, delayed, new_ready, new_delayed, last_id = row
+    has_earlier_ready = bool(mark) and ready > new_ready
+    return QueueMeasure(ready + delayed, new_ready + new_delayed if has_earlier_ready else None, last_id)
