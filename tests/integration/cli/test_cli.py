@@ -327,6 +327,11 @@ def test_a_terminal_gets_colours_unless_disabled_and_is_asked_before_a_purge(cel
     code, text = on_a_terminal(folder, "-A", "proj", "purge", answer="y\n")
     assert code == 0
     assert "Deleted 1 message" in text
+    code, text = on_a_terminal(folder, "-A", "proj", "purge", "--everything", answer="y\n")
+    assert code != 0
+    assert "Nothing was deleted" in text
+    store = text.partition("To go on, type ")[2].partition(": ")[0]
+    assert f"Emptied {store}" in on_a_terminal(folder, "-A", "proj", "purge", "--everything", answer=f"{store}\n")[1]
 
 
 def test_read_only_commands_create_no_database_file(celeriac: Program, folder: Path):

@@ -1,10 +1,11 @@
-"""Listing and filling all of Celeriac's and Celery's keys on Redis."""
+"""Listing, filling and emptying all of Celeriac's and Celery's keys on Redis."""
 
 from __future__ import annotations
 
 import hashlib
 import math
 import re
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain, count
 from typing import Any
@@ -12,7 +13,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from celeriac.adapters.base.records import record_of
+from celeriac.adapters.base.records import TASK_KEY, key_prefix, record_of
 from celeriac.adapters.redis.chords import CHORD_KEY, RedisChordStore
 from celeriac.adapters.redis.client.errors import check_replies
 from celeriac.adapters.redis.client.scripts import script
@@ -30,6 +31,8 @@ from celeriac.model.ports import Backend
 from celeriac.model.ports.transfer import (
     BackendTransfer,
     BrokerTransfer,
+    Inventory,
+    Role,
     StoredChord,
     StoredKey,
     StoredMessage,
@@ -39,6 +42,7 @@ from celeriac.wire.envelope import decode_envelope, priority_step, with_counters
 from celeriac.wire.records import SAVED_GROUP
 
 _PAGE = 200
+_LISTED_MAX = 1000
 _TAG = re.compile(rb'"delivery_tag": ?"([^"]*)"')
 _LEVELS = (5, 5, 5, 4, 4, 4, 3, 3, 3, 2)
 """By priority number. No number goes before None, which is 0."""
@@ -50,6 +54,7 @@ _PRIORITIES: tuple[Priority, ...] = ("low", "low", "low", 6, 3, None, "high", "h
 class _RedisTransfer(Transfer):
     def __init__(self, shared: SharedRedisConnection, prefix: str) -> None:
         self._shared = shared
+        self._prefix = prefix
         self._kv_prefix = prefix + KV_PREFIX
 
     def _run(self, commands: Sequence[Command]) -> list[Any]:
@@ -69,6 +74,39 @@ class _RedisTransfer(Transfer):
     def write_keys(self, entries: Sequence[StoredKey]) -> None:
         self._run([("SET", self._key(key), value, *expiry_arguments(ttl_s)) for key, value, ttl_s in entries])
 
+    def _own_prefixes(self, role: Role) -> list[str]:
+        """Return the beginnings of the keys to clear. Our prefix alone may also begin the keys of other programs."""
+        names = [KV_PREFIX, "celeriac:1:history:", "celeriac:1:failed-chord"]
+        if role != "state store":
+            names += (TASK_KEY, SAVED_GROUP)
+        return [key_prefix(self._prefix) + name for name in names]
+
+    def _message_keys(self) -> set[bytes]:
+        """Return the keys to clear that no prefix identifies."""
+        return set()
+
+    def inventory(self, role: Role) -> Inventory:
+        prefixes = self._own_prefixes(role)
+        message_keys = self._message_keys()
+        own = Counter[str]()
+        uncertain: set[str] = set()
+        for key in chain.from_iterable(self._shared.scan(f"{escape_glob(self._prefix)}*", _PAGE)):
+            name = key.decode("utf-8", "backslashreplace")
+            if key in message_keys:
+                own[name] = 1
+            elif prefix := next(filter(name.startswith, prefixes), None):
+                own[f"{prefix}*"] += 1
+            elif len(uncertain) < _LISTED_MAX:
+                uncertain.add(name)
+        return Inventory(own, sorted(uncertain))
+
+    def clear(self, role: Role) -> None:
+        # These are first, because only the other keys tell which lists are queues.
+        self._run([("UNLINK", key) for key in self._message_keys()])
+        for prefix in self._own_prefixes(role):
+            for keys in filter(None, self._shared.scan(f"{escape_glob(prefix)}*", _PAGE)):
+                self._shared.call("UNLINK", *keys)
+
 
 class RedisBrokerTransfer(_RedisTransfer, BrokerTransfer):
     """The queues of one store."""
@@ -77,6 +115,22 @@ class RedisBrokerTransfer(_RedisTransfer, BrokerTransfer):
         super().__init__(shared, keys.prefix)
         self._keys = keys
         self._publisher = publisher
+
+    def _own_prefixes(self, role: Role) -> list[str]:
+        archive = f"{key_prefix(self._prefix)}celeriac:failures:"
+        return [*super()._own_prefixes(role), archive, self._keys.own_prefix, f"{self._prefix}_kombu.binding"]
+
+    def _message_keys(self) -> set[bytes]:
+        """Return Celery's registry, and the lists of known queues that have a message at either end."""
+        keys = self._keys
+        # Another app may have other priority steps. A key of another type replies with an error.
+        lists = [keys.list_of(queue, step) for queue in self.queues() for step in range(len(_LEVELS))]
+        commands: list[Command] = [("LINDEX", key, end) for key in lists for end in (0, -1)]
+        *ends, claims, scores = self._shared.run([*commands, ("HLEN", keys.unacked), ("ZCARD", keys.unacked_index)])
+        found = {lists[at // 2] for at, raw in enumerate(ends) if isinstance(raw, bytes) and _is_message(raw)}
+        sizes = {keys.unacked: claims, keys.unacked_index: scores}
+        found.update(key for key, size in sizes.items() if isinstance(size, int))
+        return {key.encode() for key in found}
 
     def queues(self) -> Sequence[str]:
         """Return the queues that Celeriac has used or Celery has declared."""
@@ -185,6 +239,10 @@ class RedisBrokerTransfer(_RedisTransfer, BrokerTransfer):
     def priority_at(self, level: int) -> Priority:
         """Return the priority for a level."""
         return _PRIORITIES[level]
+
+
+def _is_message(raw: bytes) -> bool:
+    return b'"body"' in raw and b'"properties"' in raw
 
 
 def _stored(queue: str, raw: bytes) -> StoredMessage:

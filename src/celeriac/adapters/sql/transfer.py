@@ -1,7 +1,8 @@
-"""Listing and filling all of Celeriac's tables in a database."""
+"""Listing, filling and emptying all of Celeriac's tables in a database."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
@@ -21,6 +22,8 @@ from celeriac.model.message import Bury, Priority, Record
 from celeriac.model.ports.transfer import (
     BackendTransfer,
     BrokerTransfer,
+    Inventory,
+    Role,
     StoredChord,
     StoredCompletion,
     StoredKey,
@@ -33,6 +36,9 @@ _WAITING = schema.message.select().where((m.state + 0).in_((IN_LANE, READY, DELA
 """``state + 0`` makes each page a range of the primary key."""
 _TURN = sa.case((m.held_lane.is_not(None), -2), (m.lane_rank == RETRY, -1), else_=m.precedence)
 """Messages are delivered by this, and then by id."""
+_RELATED_NAME = re.compile("celery|celeriac|kombu")
+_KEPT_TABLES = (schema.versions.name, schema.subscription.name)
+"""They hold no data of tasks, and the senders and listeners that are connected rely on their rows."""
 
 
 def _left_s(table: sa.Table) -> Any:
@@ -40,8 +46,9 @@ def _left_s(table: sa.Table) -> Any:
 
 
 class _SqlTransfer(Transfer):
-    def __init__(self, db: Database) -> None:
+    def __init__(self, db: Database, result_tables: Sequence[sa.Table] = ()) -> None:
         self._db = db
+        self._result_tables = result_tables
         self._insert_keys = BulkInsert(db.family, schema.kv, ("name", "data", "expires_at"))
 
     def _read(self, query: Any) -> Sequence[Any]:
@@ -63,6 +70,33 @@ class _SqlTransfer(Transfer):
             self._add_keys(conn, entries)
 
         self._db.write(write, timeout=BULK)
+
+    def _cleared_tables(self, conn: sa.Connection, role: Role) -> list[sa.Table]:
+        tables = [*schema.RESULTS.tables, *schema.HISTORY.tables]
+        if role == "broker":
+            tables += schema.BROKER.tables
+        elif role == "result store":  # a table in another schema may be shared with the original of a copy
+            tables += [table for table in self._result_tables if table.schema in {None, self._db.schema}]
+        return [table for table in tables if table.name not in _KEPT_TABLES and schema.has_table(conn, table)]
+
+    def inventory(self, role: Role) -> Inventory:
+        def read(conn: sa.Connection) -> Inventory:
+            count = sa.select(sa.func.count())
+            tables = self._cleared_tables(conn, role)
+            own = {table.name: conn.execute(count.select_from(table)).scalar_one() for table in tables}
+            others = {table.fullname for table in self._result_tables if table.schema and table not in tables}
+            for name in {self._db.schema, self._db.named_schema}:
+                others.update(filter(_RELATED_NAME.search, sa.inspect(conn).get_table_names(name)))
+            return Inventory(own, sorted(others.difference(own, _KEPT_TABLES)))
+
+        return self._db.read(read, timeout=BULK)
+
+    def clear(self, role: Role) -> None:
+        def delete(conn: sa.Connection) -> None:
+            for table in self._cleared_tables(conn, role):
+                conn.execute(table.delete())
+
+        self._db.write(delete, timeout=BULK)
 
     def _add_keys(self, conn: sa.Connection, entries: Sequence[StoredKey]) -> None:
         """Insert keys. If another transaction was first, this one fails and is repeated."""
@@ -164,7 +198,7 @@ class SqlBackendTransfer(_SqlTransfer, BackendTransfer):
     """The contents of the tables of results, keys and chords."""
 
     def __init__(self, db: Database, results: Results) -> None:
-        super().__init__(db)
+        super().__init__(db, results.tables)
         self._results = results
 
     def entries(self) -> Iterator[StoredKey]:

@@ -1,4 +1,4 @@
-"""Listing and filling a whole SQLite store."""
+"""Listing, filling and emptying a whole SQLite store."""
 
 from __future__ import annotations
 
@@ -13,11 +13,14 @@ from celeriac.adapters.sqlite.admin import decode_or_placeholder
 from celeriac.adapters.sqlite.driver import ClockedConnection
 from celeriac.adapters.sqlite.messages import insert_stored
 from celeriac.adapters.sqlite.results import write_records
+from celeriac.adapters.sqlite.schema import table_names
 from celeriac.adapters.sqlite.store import StoreHandle
 from celeriac.model.message import Bury, Priority, Record
 from celeriac.model.ports.transfer import (
     BackendTransfer,
     BrokerTransfer,
+    Inventory,
+    Role,
     StoredChord,
     StoredKey,
     StoredMessage,
@@ -32,6 +35,13 @@ _STATES = (
     ("ordered", "is_blocked", ("key",), "due_at, null, 0"),  # last, because the others have the first of each lane
 )
 """Each table of waiting messages with its condition, its primary key, and the due time, reason and time of burial."""
+_BACKEND_TABLES = frozenset(("result", "kv", "chord", "chord_header", "chord_part", "task_history"))
+_KEPT_TABLES = frozenset(("meta", "queue", "subscription"))
+"""They hold no data of tasks, and the senders and listeners that have the file open rely on their rows."""
+
+
+def _cleared_tables(role: Role) -> frozenset[str]:
+    return table_names() - _KEPT_TABLES if role == "broker" else _BACKEND_TABLES
 
 
 class SqliteTransfer(BrokerTransfer, BackendTransfer):
@@ -66,6 +76,34 @@ class SqliteTransfer(BrokerTransfer, BackendTransfer):
                 kv.put(conn, *entry)
 
         self._handle.connection().write(write)
+
+    def inventory(self, role: Role) -> Inventory:
+        """Count the rows of our tables, and name the other tables that have rows."""
+
+        def count(conn: ClockedConnection) -> dict[str, int]:
+            tables = (
+                "select name, printf('\"%w\"', name) from sqlite_master where type='table' and name not glob 'sqlite_*'"
+            )
+            return {
+                name: conn.execute(f"select count(*) from {quoted}").fetchone()[0]  # noqa: S608 - quoted
+                for name, quoted in conn.execute(tables).fetchall()
+            }
+
+        counts = self._handle.connection().read(count)
+        own = {name: counts.pop(name) for name in _cleared_tables(role)}
+        return Inventory(own, [name for name in counts if counts[name] and name not in _KEPT_TABLES])
+
+    def clear(self, role: Role) -> None:
+        """Empty our tables in one transaction."""
+
+        def delete(conn: ClockedConnection) -> None:
+            if role == "broker":
+                conn.execute("update queue set paused=0")
+                conn.execute("delete from ordered where is_blocked")  # a trigger would make them ready
+            for name in sorted(_cleared_tables(role)):
+                conn.execute(f"delete from {name}")  # noqa: S608 - our own text
+
+        self._handle.connection().write(delete)
 
     def queues(self) -> Sequence[str]:
         """Return all queues that were ever used."""

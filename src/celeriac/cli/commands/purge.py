@@ -2,26 +2,38 @@
 
 from __future__ import annotations
 
+import shlex
+import sys
+from collections.abc import Collection, Sequence
+from contextlib import ExitStack, closing, suppress
 from typing import Any
 
 import click
 
+from celeriac.app.base import Celeriac
+from celeriac.beat.store import ScheduleStore
 from celeriac.cli import params as cli_params
 from celeriac.cli.admin import open_operations
 from celeriac.cli.command import CliCommand
 from celeriac.cli.confirm import confirm
+from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.invocation import Invocation, load_app
-from celeriac.cli.output.text import counted
+from celeriac.cli.output.text import counted, one_line
+from celeriac.model.errors import CeleriacError
+from celeriac.model.ports.transfer import Inventory
+from celeriac.operations.clearing import StoreClearing
 
+_LISTED_MAX = 20
 _EPILOG = """
 \b
 Examples:
   celeriac -A proj purge            ask for confirmation
   celeriac -A proj purge -f         skip the confirmation
   celeriac -A proj purge -Q mail
+  celeriac -A proj purge --everything   empty a copy of a store
 
-Running tasks and dead letters are not deleted (see `celeriac failures delete`). A durable task that waits ends without
-its clean-up.
+Without --everything, claimed tasks, dead letters and schedules are not deleted (see `celeriac failures delete`). A
+durable task that waits ends without its clean-up.
 """
 
 
@@ -31,10 +43,21 @@ its clean-up.
     "-Q", "--queues", type=cli_params.NAMES, metavar="A,B", help="Queues to purge. [default: all configured queues]"
 )
 @click.option("-X", "--exclude-queues", type=cli_params.NAMES, metavar="A,B", help="Queues to skip.")
+@click.option("--everything", is_flag=True, help="Empty the app's stores, for all apps that share them.")
+@click.option("--dry-run", is_flag=True, help="With --everything: only show what would be deleted.")
+@click.option(
+    "--confirm", multiple=True, metavar="STORE", help="With --everything: a store's name, instead of typing it."
+)
 @click.pass_obj
 def purge(invocation: Invocation, /, **params: Any) -> int:
     """Delete all ready and delayed messages from the queues. This cannot be undone."""
     app = load_app(invocation)
+    if params["everything"]:
+        if params["force"] or params["queues"] is not None or params["exclude_queues"] is not None:
+            raise click.UsageError("--everything takes no -f, -Q or -X. Confirm it with --confirm STORE.")
+        return _purge_everything(app, params["confirm"], is_dry_run=params["dry_run"])
+    if params["dry_run"] or params["confirm"]:
+        raise click.UsageError("--dry-run and --confirm need --everything. To count messages, use `celeriac queues`.")
     chosen = {name: params[name] for name in ("queues", "exclude_queues") if params[name]}
     names = app.worker_config(**chosen).queues  # those that a worker with these options would consume from
     queues = open_operations(app).queues
@@ -45,7 +68,78 @@ def purge(invocation: Invocation, /, **params: Any) -> int:
     count = sum(queues.purge(name) for name in names)
     click.echo(f"Deleted {counted(count, 'message')} from {', '.join(names)}.")
     _report_skipped({name: number for name, number in waiting.items() if number and name not in names}, params)
+    if remains := _contents(app, names):
+        click.echo(f"These remain: {remains}.", err=True)
+        if app.operations.servers.broker_facts().is_movable:
+            click.echo("To empty a copy of a store, use --everything.", err=True)
     return 0
+
+
+def _contents(app: Celeriac, names: Sequence[str] = ()) -> str:
+    """Describe what can still run in these queues, or in all. Empty if there is nothing."""
+    queues = app.operations.queues.list(names, exact=True)
+    counts = {
+        "waiting task": sum(each.waiting for each in queues),
+        "claimed task": sum(each.running for each in queues),
+        "parked task": sum(each.parked for each in queues),
+        "dead letter": sum(each.dead for each in queues),
+        "failure": sum(each.failed for each in queues),
+    }
+    with suppress(CeleriacError), closing(ScheduleStore(app)) as store:  # a purge does not need the state store
+        if store.local_file is None:
+            counts["stored schedule"] = len(store.entries.read())
+    parts = [counted(count, noun) for noun, count in counts.items() if count]
+    if not app.operations.servers.broker_facts().admin_sees_all:
+        parts.append("any claimed or delayed tasks that this broker does not show")
+    return ", ".join(parts)
+
+
+def _purge_everything(app: Celeriac, confirmed: Collection[str], *, is_dry_run: bool) -> int:
+    facts = open_operations(app).servers.broker_facts()
+    if not facts.is_movable:
+        raise CommandError(
+            f"--everything needs SQLite, Redis, PostgreSQL or MySQL as the broker, not {facts.name}.",
+            "Delete its queues with its own tools. To empty the state store, pass that store's URL with -b.",
+            EXIT_USAGE,
+        )
+    with ExitStack() as stack:
+        clearing = StoreClearing(app, stack)
+        inventories = clearing.inventories()
+        for name, inventory in inventories.items():
+            _show(name, inventory)
+        click.echo(f"The data to delete includes {_contents(app) or 'no tasks'}.")
+        for store in clearing.unsupported:
+            click.echo(f"The {store} cannot be emptied, and stays as it is.")
+        if is_dry_run:
+            return 0
+        _confirm_stores(inventories, confirmed)
+        if users := ", ".join(sorted(clearing.users())):
+            hint = "Check that this is the right store, and stop its workers and schedulers."
+            raise CommandError(f"Nothing was deleted: the store is in use by {users}.", hint)
+        clearing.clear()
+    click.echo(f"Emptied {', '.join(inventories)}.")
+    return 0
+
+
+def _show(store: str, inventory: Inventory) -> None:
+    click.echo(f"Rows or keys to delete in {store}, for every app that uses it:")
+    for name, count in sorted(inventory.own.items()):
+        if count:
+            click.echo(f"{count:>12,}  {one_line(name)}")
+    if inventory.uncertain:
+        names = ", ".join(map(one_line, inventory.uncertain[:_LISTED_MAX]))
+        more = " and more" if len(inventory.uncertain) > _LISTED_MAX else ""
+        click.echo(f"To leave, because the owner is uncertain: {names}{more}")
+
+
+def _confirm_stores(names: Collection[str], confirmed: Collection[str]) -> None:
+    """Require the name of each store, because a copy's settings may still name one of the original's."""
+    if not confirmed and sys.stdin.isatty():
+        confirmed = [click.prompt(f"This cannot be undone. To go on, type {name}").strip() for name in names]
+    if set(confirmed) != set(names):
+        options = " ".join(f"--confirm {shlex.quote(name)}" for name in names)
+        hint = f"If these are the right stores, pass {options}"
+        raise CommandError("Nothing was deleted: the name of each store is needed.", hint, EXIT_USAGE)
 
 
 def _report_skipped(others: dict[str, int], params: dict[str, Any]) -> None:

@@ -1,4 +1,4 @@
-"""The ports with which ``celeriac migrate`` lists and fills a whole store. It uses the other ports where they suffice.
+"""The ports with which ``celeriac migrate`` and ``purge --everything`` list, fill and empty a whole store.
 
 Each iterator reads in batches. It returns everything that nobody changes meanwhile, and may return an item twice.
 """
@@ -7,10 +7,22 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from celeriac.model.chords import ChordHeader, HeaderResult
 from celeriac.model.message import Bury, Message, Priority, Record
+
+Role = Literal["broker", "result store", "state store"]
+"""What an app uses a store for."""
+
+
+class Inventory(NamedTuple):
+    """What `Transfer.clear` would delete and leave."""
+
+    own: Mapping[str, int]
+    """The number of rows by table, or of keys by a name that may end in ``*``."""
+    uncertain: Sequence[str]
+    """The tables, or some of the keys, that may belong to another program."""
 
 
 class StoredKey(NamedTuple):
@@ -65,6 +77,17 @@ class Transfer(ABC):
     @abstractmethod
     def write_keys(self, entries: Sequence[StoredKey]) -> None:
         """Add or replace a batch of distinct keys."""
+
+    @abstractmethod
+    def inventory(self, role: Role) -> Inventory:
+        """Return what `clear` would delete and leave."""
+
+    @abstractmethod
+    def clear(self, role: Role) -> None:
+        """Delete the data of all apps in this prefix, schema or file. If it is interrupted, it can be repeated.
+
+        Queues are deleted only from a broker, and a state store keeps the results that Celery may have written.
+        """
 
 
 class BrokerTransfer(Transfer):

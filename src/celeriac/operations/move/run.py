@@ -12,25 +12,21 @@ from itertools import islice
 from msgspec.structs import replace
 
 from celeriac.beat.store import BeatApp
-from celeriac.client.control import make_control_channel
-from celeriac.control.client import request_replies
-from celeriac.control.messages import Request
 from celeriac.control.move_marks import MOVE_PREFIX, MoveMark, read_mark, write_mark
 from celeriac.control.worker_registry import LOST_S, WorkerRegistry
-from celeriac.model.errors import CeleriacError, ImproperlyConfigured
+from celeriac.model.errors import CeleriacError
 from celeriac.model.ids import new_id
 from celeriac.model.ports import Backend, Broker, StateBackend
-from celeriac.model.ports.transfer import StoredKey
+from celeriac.model.ports.transfer import Role, StoredKey
 from celeriac.operations.move import contents
 from celeriac.operations.move.copying import Tally, copy_missing, differences
-from celeriac.operations.move.stores import Stores, name_of
-from celeriac.settings.adapters import make_backend, make_broker, worker_lease_s
+from celeriac.operations.move.stores import Stores, answering_workers, app_stores, has_scheduler, name_of
+from celeriac.settings.adapters import worker_lease_s
 
 _REPEAT_DAYS = 7
 """How long a move can be repeated. Its receipts last a day longer."""
 _COMPARED_CALLS_MAX = 100_000
 _PROBE_KEEP_S = 600.0
-_PING_S = 1.0
 _SWEEP_EACH_S = 0.2
 _LEASES_AWAITED = 3
 
@@ -108,19 +104,10 @@ class StoreMove:
         if source.broker is not None and destination.broker is not None:
             yield from contents.broker_kinds(source.broker, destination.broker, is_in_use=self.is_complete)
 
-    def _app_stores(self) -> dict[str, Broker | Backend]:
-        """Return the unopened stores that the app is configured with, by role."""
-        stores: dict[str, Broker | Backend] = {"broker": make_broker(self._app.conf)}
-        if (backend := make_backend(self._app.conf)) is not None:
-            stores["result store"] = backend
-        with suppress(ImproperlyConfigured):  # an app need not have one
-            stores["state store"] = self._app.make_state_store("migrate")
-        return stores
-
-    def stores_elsewhere(self) -> dict[str, Broker | Backend]:
+    def stores_elsewhere(self) -> dict[Role, Broker | Backend]:
         """Return the app's stores that this move does not involve, by role. Empty if it involves none of them."""
         involved = self.source.names | self.destination.names
-        stores = self._app_stores()
+        stores = app_stores(self._app)
         others = {role: store for role, store in stores.items() if name_of(store) not in involved}
         return others if len(others) < len(stores) else {}
 
@@ -129,10 +116,8 @@ class StoreMove:
         users: set[str] = set()
         for stores in [self.source] if self.is_complete else [self.source, self.destination]:
             users.update(*map(_users_of, stores.backends))
-            if stores.broker is not None and stores.broker.bus is not None and not users:
-                # Celery's workers keep no record.
-                channel = make_control_channel(self._app, stores.broker.bus)
-                users.update(reply.node for reply in request_replies(channel, Request("ping", {}), _PING_S).replies)
+            if stores.broker is not None and not users:
+                users.update(answering_workers(self._app, stores.broker))  # Celery's workers keep no record
         state = self.stores_elsewhere().get("state store")
         if isinstance(state, StateBackend) and not self.is_complete:
             with closing(state):
@@ -233,7 +218,7 @@ def _users_of(store: StateBackend) -> set[str]:
     since_at = time.time() - LOST_S
     users = {record.name for record in WorkerRegistry(store.kv).read() if record.is_alive(since_at)}
     with suppress(NotImplementedError):  # such a store is not being moved, and what its scheduler sends is listed
-        if any(":schedulers:" in key for key in store.kv.scan("beat:")):
+        if has_scheduler(store):
             users.add("a scheduler")
     return users
 

@@ -1,22 +1,27 @@
-"""The broker and the stores that an app would have at a URL."""
+"""The broker and the stores that an app would have at a URL, and who uses them."""
 
 from __future__ import annotations
 
 import re
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from celeriac.adapters.registry import find_kombu_tables
 from celeriac.adapters.table import backend_row, broker_row
+from celeriac.beat.store import BeatApp
+from celeriac.client.control import make_control_channel
+from celeriac.control.client import request_replies
+from celeriac.control.messages import Request
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.ports import Backend, Broker, StateBackend
-from celeriac.model.ports.transfer import Transfer
+from celeriac.model.ports.transfer import Role, Transfer
 from celeriac.model.urls import mask_url
 from celeriac.settings import Settings
-from celeriac.settings.adapters import database_file, make_broker, make_stores_at
+from celeriac.settings.adapters import database_file, make_backend, make_broker, make_stores_at
 
 _RESULTS_SCHEME = re.compile(r"^(?:db|database)\+(?=postgres|mysql|mariadb)")
 _MOVABLE = ("sqlite", "redis", "sql", "django")
+_PING_S = 1.0
 
 
 def can_move(conf: Settings, source: str, destination: str) -> bool:
@@ -31,6 +36,29 @@ def name_of(store: Broker | Backend) -> str:
     store_id = store.facts.queues_id if isinstance(store, Broker) else store.facts.store_id
     name = mask_url(store_id.removeprefix("django+")).rstrip("#")
     return re.sub(r"^sqlite:///(?!/)", "sqlite:////", name)  # users may copy it, and three slashes mean a relative path
+
+
+def app_stores(app: BeatApp) -> dict[Role, Broker | Backend]:
+    """Return the unopened stores that the app is configured with, by role."""
+    stores: dict[Role, Broker | Backend] = {"broker": make_broker(app.conf)}
+    if (backend := make_backend(app.conf)) is not None:
+        stores["result store"] = backend
+    with suppress(ImproperlyConfigured):  # an app need not have one
+        stores["state store"] = app.make_state_store("this command")
+    return stores
+
+
+def answering_workers(app: BeatApp, broker: Broker) -> set[str]:
+    """Return the names of the workers that answer a ping on an open broker."""
+    if broker.bus is None:
+        return set()
+    channel = make_control_channel(app, broker.bus)
+    return {reply.node for reply in request_replies(channel, Request("ping", {}), _PING_S).replies}
+
+
+def has_scheduler(store: StateBackend) -> bool:
+    """Return whether a scheduler of any app has a lease in an open store."""
+    return any(":schedulers:" in key for key in store.kv.scan("beat:"))
 
 
 class Stores:

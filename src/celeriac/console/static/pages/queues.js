@@ -28,7 +28,7 @@ function actions(page, { queue, paused, ready, blocked, delayed }) {
       path: "queues/purge",
       body: { queue },
       disabled: !waiting,
-      confirm: [`Purge queue ${queue}?`, `Its waiting messages, now ${number(waiting)}, are deleted for good.`],
+      confirm: [`Purge queue ${queue}?`, `Its waiting messages, now ${number(waiting)}, are deleted for good. Claimed tasks stay.`],
       done: (answer) => `Deleted ${count(answer.count, "message")}.`,
     }),
   );
