@@ -32,6 +32,7 @@ broker.
 - ``skip:<owner>`` (hash, expiring): the lanes that an owner skips, described in ``skipped_lanes.lua``.
 - ``history:keys`` (zset) and ``history:values`` (hash): the task history, described in ``sorted_keys.py``.
 - ``swept``, ``grace`` (strings, expiring): exist after each sweep, and for one lease after an outage.
+- ``resting`` (string, expiring): stands for ``swept`` while the only worker is idle and sweeps rarely.
 - ``janitor`` (string, expiring): the id of the process that currently does the maintenance.
 - ``replies`` (zset): reply list or per-worker queue -> server time at which it counts as abandoned.
 

@@ -187,6 +187,13 @@ _LANES_MAX = 100
 _SWEEP_IN_TAKE_EACH_S = 0.5
 # Half a lease without any sweep counts as an outage, but never less than this. Workers sweep twice a second.
 _OUTAGE_MIN_S = 1.0
+# The longest pause between the sweeps of the only worker while it is idle.
+_REST_S = 4.2
+# The same where another server can take over, which must be noticed quickly.
+_FAILOVER_REST_S = 0.7
+# A rest ends this long before the lease of a worker that has started meanwhile can end.
+_REST_MARGIN_S = 1.8
+_MAY_REST = 2
 
 
 class _Work(NamedTuple):
@@ -241,7 +248,9 @@ class RedisJanitor:
         self._dead_letters_at = 0.0
         self._batches = _BATCHES_MAX
         self._ends_at = 0.0
-        self._may_skip = False
+        rest_max_s = _FAILOVER_REST_S if shared.address.can_fail_over else _REST_S
+        self._rest_s = min(rest_max_s, lease_s - _REST_MARGIN_S)
+        self._rest_until = 0.0
         self.is_janitor = False
         """Whether this process was the janitor at the last sweep."""
         self.saw_parked = True
@@ -257,15 +266,15 @@ class RedisJanitor:
         """Run maintenance unless another process is the janitor. Return the number of messages requeued.
 
         `is_idle` means that the caller has a lease, holds nothing and waits for messages. If it is the only consumer,
-        it has no other lease or due time to watch, and every second call does nothing.
+        it has no other lease to watch, and calls do nothing for less than a lease, unless a message is due in that time.
         """
-        is_skipped = is_idle and self._may_skip
-        self._may_skip = False
-        if is_skipped or time.monotonic() < self._takeover_at or not self._busy.acquire(blocking=False):
+        is_resting = is_idle and time.monotonic() < self._rest_until
+        if is_resting or time.monotonic() < self._takeover_at or not self._busy.acquire(blocking=False):
             return 0
         try:
             self._swept_at = time.monotonic()
-            work = self._fetch_work()
+            self._rest_until = 0.0
+            work = self._fetch_work(self._rest_s if is_idle else 0.0)
             return 0 if work is None else self._run_work(work)
         finally:
             self._busy.release()
@@ -282,7 +291,7 @@ class RedisJanitor:
 
     # ---------------------------------------------------------------- internals
 
-    def _fetch_work(self) -> _Work | None:
+    def _fetch_work(self, rest_s: float) -> _Work | None:
         """Run the janitor script. Return the pending work, or None if another process is the janitor."""
         keys = self._keys
         grace_s = self._lease_s if time.monotonic() > self._new_until else 0
@@ -294,20 +303,22 @@ class RedisJanitor:
             _PROMOTE_MAX,
             int(self._outage_s * 1000),
             int(grace_s * 1000),
+            rest_s,
             *keys.steps,
         ]
         names = [keys.own_prefix, keys.prefix, keys.unacked_index]
-        is_janitor, owners, has_parked, *pending = self._shared.eval(script("janitor"), names, arguments)
+        role, owners, has_parked, *pending = self._shared.eval(script("janitor"), names, arguments)
         self._new_until = 0.0
-        self.is_janitor = bool(is_janitor)
+        self.is_janitor = bool(role)
         self.saw_parked = bool(has_parked)
-        if not is_janitor:
+        if not self.is_janitor:
             self._cancellations.forget()
             pause_s = min(max(_TAKEOVER_PAUSE_MIN_S, owners / _TAKEOVERS_PER_S), _TAKEOVER_PAUSE_MAX_S)
             self._takeover_at = time.monotonic() + pause_s
             return None
         work = _Work(*pending)
-        self._may_skip = owners == 1 and not any(work) and self._outage_s > _TERM_S
+        if role == _MAY_REST and not any(work):
+            self._rest_until = self._swept_at + rest_s
         log_bad_keys(work.bad_keys)
         return work
 

@@ -139,6 +139,31 @@ def test_every_sweeper_learns_whether_tasks_are_parked(store):
         first.leave()
 
 
+@pytest.mark.parametrize("reason", [None, "busy", "another worker", "due soon", "short lease"])
+def test_only_a_single_idle_worker_with_nothing_due_rests_between_sweeps(store, monkeypatch, reason):
+    monkeypatch.setattr(sweep, "_REST_S", 600)
+    janitor = store.janitor(lease_s=1 if reason == "short lease" else 1000)
+    store.owner("me", ended_s=-1000)
+    store.set_aside("later", time.time() + (500 if reason == "due soon" else 5000))
+    if reason == "another worker":
+        store.owner("other", ended_s=-1000)
+    janitor.sweep(is_idle=True)
+    store.client.delete(store.keys.janitor)
+    janitor.sweep(is_idle=reason != "busy")
+    assert store.client.exists(store.keys.janitor) == (reason is not None)
+
+
+def test_a_rest_is_shorter_than_a_lease_and_does_not_count_as_an_outage(store, monkeypatch):
+    monkeypatch.setattr(sweep, "_REST_S", 600)
+    janitor = store.janitor(lease_s=100)
+    store.owner("me", ended_s=-1000)
+    janitor.sweep(is_idle=True)
+    assert 0 < store.client.pttl("celeriac:1:resting") < 100_000
+    store.client.delete("celeriac:1:swept")  # it expires during the rest
+    store.owner("started and killed meanwhile", ["a"])
+    assert janitor.sweep() == 1
+
+
 def test_leave_ends_the_term_only_when_the_janitor_calls_it(store):
     first, second = store.janitor("first"), store.janitor("second")
     first.sweep()

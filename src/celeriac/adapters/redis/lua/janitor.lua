@@ -2,9 +2,11 @@
 -- KEYS: the prefix of Celeriac's own keys; the global prefix; Celery's claim index.
 -- ARGV: the janitor id; its term in milliseconds; the priority separator; the visibility timeout in seconds; the maximum
 -- number of messages to promote; the milliseconds without a sweep that mean an outage; the milliseconds that owners then
--- have to renew their leases, or 0 if the caller is too new to know of an outage; the steps.
+-- have to renew their leases, or 0 if the caller is too new to know of an outage; the seconds for which the caller
+-- would like to rest, or 0; the steps.
 -- If another process is the janitor, returns 0, the number of lease owners, and 1 if tasks are parked. Otherwise returns
--- 1; the same two values; some queues whose lanes to check; the numbers of overdue Celery claims, expired cancellations
+-- 1, or 2 if the caller may rest; the same two values;
+-- some queues whose lanes to check; the numbers of overdue Celery claims, expired cancellations
 -- and expired reply lists; and three lists: owners with an expired lease, dead owners whose inboxes are still checked,
 -- and unusable keys.
 --@include clock
@@ -21,12 +23,14 @@ local visibility_s = tonumber(ARGV[4])
 local promote_max = tonumber(ARGV[5])
 local outage_ms = ARGV[6]
 local grace_ms = ARGV[7]
+local rest_s = tonumber(ARGV[8])
+local REST_LATE_S = 1
 local owners = redis.call('ZCARD', own .. 'leases')
 local parked = redis.call('EXISTS', own .. 'parked-tasks')
 allow_at_maxmemory(own)
 -- If a live process could not sweep, no owner could renew its lease. The sweep after that never counts as late, or a
 -- program that sweeps rarely would never find a dead owner.
-local had_outage = grace_ms ~= '0' and redis.call('EXISTS', own .. 'swept') == 0
+local had_outage = grace_ms ~= '0' and redis.call('EXISTS', own .. 'swept', own .. 'resting') == 0
 redis.call('SET', own .. 'swept', 1, 'PX', had_outage and 3600000 or outage_ms)
 if had_outage then
   redis.call('SET', own .. 'grace', 1, 'PX', grace_ms)
@@ -43,7 +47,7 @@ redis.call('SET', own .. 'janitor', janitor_id, 'PX', term_ms)
 local now = server_time()
 local at = string.format('%.6f', now)
 local left = promote_max
-local steps = {unpack(ARGV, 8)}
+local steps = {unpack(ARGV, 9)}
 
 -- Return a command's reply, or `fallback` on error, so that one bad key does not stop the other checks.
 local function call_or(fallback, command, key, ...)
@@ -73,8 +77,13 @@ if redis.call('EXISTS', own .. 'grace') == 0 then
 end
 local dead_owners = call_or({}, 'ZRANGE', own .. 'dead-owners', 0, 255)
 local lane_queues = redis.pcall('SRANDMEMBER', own .. 'queues-with-lanes', 8)
+local rest_end = string.format('%.6f', now + rest_s + REST_LATE_S)
+local may_rest = rest_s > 0 and owners == 1 and call_or(0, 'ZCOUNT', own .. 'next-due', '-inf', rest_end) == 0
+if may_rest then -- the pause must not look like an outage, which would delay the next recovery
+  redis.call('SET', own .. 'resting', 1, 'PX', math.floor((rest_s + REST_LATE_S) * 1000))
+end
 return {
-  1,
+  may_rest and 2 or 1,
   owners,
   parked,
   lane_queues[1] and lane_queues or {}, -- a key of another type is renamed by the next publisher

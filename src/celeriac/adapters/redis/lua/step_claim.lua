@@ -306,9 +306,9 @@ else
         due[#due + 1] = next_at
       end
     end
-  elseif #due > 0 and not is_due_in_lane and redis.pcall('GET', OWN .. 'janitor') ~= janitor_id then
+  elseif #due > 0 and not is_due_in_lane and (redis.pcall('GET', OWN .. 'janitor') or janitor_id) ~= janitor_id then
     -- Only the process that moved a message to the due set and the janitor wake up at its due time. Otherwise all
-    -- workers would. The message of a lane is put there by its publisher.
+    -- workers would. The message of a lane is put there by its publisher. A janitor that rests lets its term end.
     due = {}
   end
 end
