@@ -278,6 +278,19 @@ def test_a_quiet_consumer_sends_no_statements(store, quiet):
 
 
 @on_postgres
+def test_a_probe_spares_the_other_stores_of_its_process_the_check_for_an_upgrade(store, quiet, monkeypatch):
+    monkeypatch.setattr(schema, "RECHECK_S", 600)
+    tables = store.sender._tables
+    tables._usable_until["broker"] = 0
+    with tables.database.pool.engine.begin() as conn:
+        conn.execute(schema.versions.update().values(version=1000, oldest_version=1000))
+    tables.require(schema.BROKER)
+    quiet.broker.wakeups.probe()
+    with pytest.raises(SchemaTooNew):
+        tables.require(schema.BROKER)
+
+
+@on_postgres
 @pytest.mark.parametrize("kind", ["delayed", "in a transaction", "resumed"])
 def test_a_quiet_consumer_needs_no_probe_for_a_message(store, quiet, kind):
     sent = message("q4", eta_at=time.time() + 0.2 if kind == "delayed" else None)

@@ -28,7 +28,7 @@ from celeriac.adapters.sql.atomic import end_sessions
 from celeriac.adapters.sql.backend import backend_database
 from celeriac.adapters.sql.backlog import SqlBacklog
 from celeriac.adapters.sql.bus import SqlBus
-from celeriac.adapters.sql.database import BATCH_ROWS, ENGINE_OPTIONS, Database, Row
+from celeriac.adapters.sql.database import ENGINE_OPTIONS, Database, Row, cleanup_pause_s
 from celeriac.adapters.sql.deadlines import Timeout
 from celeriac.adapters.sql.delays import LOOKUP_EACH_S
 from celeriac.adapters.sql.dialects import MYSQL, NOW, ORACLE, POSTGRESQL, STALL_S
@@ -57,7 +57,6 @@ from celeriac.model.ports.transfer import BrokerTransfer
 from celeriac.model.server_clock import ServerClock
 from celeriac.system.fork import after_fork_each
 
-_CLEAN_EACH_S = 60.0
 _RENEWAL_TIMEOUT_MIN_S = 2.0
 _SLOWEST_ROWS_PER_S = 2000
 _OPTIONS = ("schema", "create_tables", "engine_options", "credential_provider", "listen_url", "polling_interval")
@@ -508,8 +507,8 @@ class SqlBroker(Broker):
         if needs.has_ended_cancellations:
             db.write(leases.expire_cancellations, timeout=timeout)
         if now >= self._clean_at:
-            is_done = db.write(leases.delete_expired, self._dead_expires_s, timeout=timeout) < BATCH_ROWS
-            self._clean_at = now + _CLEAN_EACH_S if is_done else now
+            deleted = db.write(leases.delete_expired, self._dead_expires_s, timeout=timeout)
+            self._clean_at = now + cleanup_pause_s(deleted)
         if self._results is not None:
             self._results.clean_if_due()
         return requeued

@@ -26,6 +26,7 @@ from celeriac.model.ports import Bus, Subscription
 
 _KEEP_S = 60.0
 """The lifetime of a subscription that is not read, and of an unread broadcast."""
+_RENEW_EACH_S = _KEEP_S / 3
 _PAYLOAD = "topic "
 
 _TOPIC = sa.bindparam("name", type_=sa.String)
@@ -105,7 +106,7 @@ class SqlSubscription:
         is_new = self._renew_at == -math.inf
         if is_new or self._db.execute(lambda conn: conn.execute(mine).rowcount) < len(self._topics):
             self._db.write(self._register)
-        self._renew_at = time.monotonic() + _KEEP_S / 3
+        self._renew_at = time.monotonic() + _RENEW_EACH_S
 
     def _register(self, conn: sa.Connection) -> None:
         conn.execute(subscription.delete().where(subscription.c.subscriber == self._id))
@@ -132,7 +133,8 @@ class SqlSubscription:
 
     def _poll(self) -> list[tuple[str, bytes]]:
         self._poll_at = -math.inf  # after an error or a full batch, no notification announces the rest
-        pause_s = self._listener.poll_s
+        listener = self._listener
+        pause_s = max(listener.poll_s, _RENEW_EACH_S) if listener.is_listening else listener.poll_s
         found = self._db.read(self._take)
         if len(found) < BATCH_ROWS:
             self._poll_at = time.monotonic() + pause_s

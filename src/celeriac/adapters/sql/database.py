@@ -38,6 +38,8 @@ DEFAULT_SCHEMA = "celeriac"
 """Where our tables are on PostgreSQL. Migration tools drop unknown tables from the application's schema."""
 BATCH_ROWS = 1000
 """The most rows that one statement looks up or cleans up. Oracle accepts no longer list."""
+CLEAN_EACH_S = 60.0
+_IDLE_CLEAN_EACH_S = 600.0
 ENGINE_OPTIONS = ("connect_args", "echo", "max_overflow", "pool_recycle", "pool_size", "pool_timeout", "poolclass")
 """Arguments of `sqlalchemy.create_engine` that are also accepted outside ``engine_options``, as in Celery."""
 _CONNECTION_OPTIONS = ("database_engine_callback", "engine_setup", "credential_provider", "ssl")
@@ -344,6 +346,13 @@ def delete_some(conn: sa.Connection, key: sa.Column[Any], *conditions: sa.Column
     """Delete up to `BATCH_ROWS` rows of the table of `key` that meet the conditions, and return their number."""
     keys = conn.scalars(sa.select(key).where(*conditions).limit(BATCH_ROWS)).all()
     return conn.execute(sa.delete(key.table).where(key.in_(keys), *conditions)).rowcount if keys else 0
+
+
+def cleanup_pause_s(deleted: int) -> float:
+    """Return the seconds until the next removal of expired rows, given the largest batch of the last one."""
+    if deleted >= BATCH_ROWS:
+        return 0.0
+    return CLEAN_EACH_S if deleted else _IDLE_CLEAN_EACH_S
 
 
 def put(conn: sa.Connection, key: sa.Column[Any], value: Any, **values: Any) -> None:

@@ -12,15 +12,13 @@ import sqlalchemy as sa
 
 from celeriac.adapters.base.errors import STORE_ERRORS
 from celeriac.adapters.sql import schema
-from celeriac.adapters.sql.database import BATCH_ROWS, Database
+from celeriac.adapters.sql.database import CLEAN_EACH_S, Database, cleanup_pause_s
 
 T = TypeVar("T")
 
-_CLEAN_EACH_S = 60.0
-
 
 class ExpiringTables:
-    """Makes sure that the tables exist before each use. Once a minute, a write also deletes expired rows.
+    """Makes sure that the tables exist before each use. Now and then, a write also deletes expired rows.
 
     Args:
         cleanups: Each deletes one batch of expired rows and returns their number.
@@ -49,7 +47,7 @@ class ExpiringTables:
         now = time.monotonic()
         if now < self._clean_at:
             return
-        self._clean_at = now + _CLEAN_EACH_S
+        self._clean_at = now + CLEAN_EACH_S
         with suppress(*STORE_ERRORS):  # the caller's own work has succeeded, and the rows can wait
-            if any(db.write(cleanup) == BATCH_ROWS for cleanup in self._cleanups):
-                self._clean_at = now
+            deleted = max(db.write(cleanup) for cleanup in self._cleanups)
+            self._clean_at = now + cleanup_pause_s(deleted)

@@ -21,7 +21,7 @@ from sqlalchemy.dialects import postgresql
 
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured
 from celeriac.adapters.sql import chords, schema
-from celeriac.adapters.sql.database import BATCH_ROWS, Database, Row, delete_some
+from celeriac.adapters.sql.database import BATCH_ROWS, CLEAN_EACH_S, Database, Row, cleanup_pause_s, delete_some
 from celeriac.adapters.sql.dialects import BYTES, MOMENT, MYSQL, NEVER, POSTGRESQL, SECONDS, SERIAL, TEXT, name_type
 from celeriac.adapters.sql.rows import columns_of, done_at, record_of
 from celeriac.adapters.sql.statements import BulkInsert, fetch, notify
@@ -33,7 +33,6 @@ from celeriac.wire.records import SAVED_GROUP, RecordHead, encode_failure
 from celeriac.wire.result_formats import JSON_ONLY
 from celeriac.wire.serialization.serializers import serializer_named
 
-_CLEAN_EACH_S = 60.0
 _GROUP_STATE = "GROUP"
 _ADDRESS = re.compile(r"[0-9a-f-]{32,36}")
 
@@ -276,17 +275,15 @@ class Results:
         self.groups.delete(conn, group_ids)
 
     def clean_if_due(self) -> None:
-        """Delete a batch of expired results once a minute, or at every call while more are waiting."""
+        """Delete a batch of expired results now and then, or at every call while more are waiting."""
         now = time.monotonic()
         if not self._expires_s or now < self._clean_at:
             return
-        self._clean_at = now + _CLEAN_EACH_S
+        self._clean_at = now + CLEAN_EACH_S
         with suppress(*STORE_ERRORS):  # the caller's own work has succeeded, and the rows can wait
-            for table in (self.tasks, self.groups):
-                if self._db.write(table.delete_expired, self._expires_s) == BATCH_ROWS:
-                    self._clean_at = now
-            if self._db.write(chords.delete_expired) == BATCH_ROWS:  # they hold copies of results
-                self._clean_at = now
+            deleted = [self._db.write(table.delete_expired, self._expires_s) for table in (self.tasks, self.groups)]
+            deleted.append(self._db.write(chords.delete_expired))  # they hold copies of results
+            self._clean_at = now + cleanup_pause_s(max(deleted))
 
 
 def _has_record(row: Row) -> bool:

@@ -9,6 +9,7 @@ import logging
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing
+from math import inf
 from typing import Any, NamedTuple, TypeVar
 
 import msgspec
@@ -39,6 +40,9 @@ _SEARCH_PATH = sa.text(
 )
 """The schemas in PostgreSQL's search path in which the role may create tables."""
 _ROLE = sa.text("SELECT quote_ident(current_user), has_database_privilege(current_database(), 'CREATE')")
+
+_confirmed_at: dict[str, float] = {}
+"""By store, the monotonic time at which a probe of this process last found no newer version of any component."""
 
 METADATA = sa.MetaData()
 
@@ -327,6 +331,8 @@ class Tables:
         now = time.monotonic()
         if now < self._usable_until.get(component.name, now):
             return
+        if component.name in self._usable_until and now < _confirmed_at.get(self.database.store_id, -inf) + RECHECK_S:
+            return
         if self._read_versions(timeout).get(component.name, 0) < component.version:
             problem = f"the {component.name} tables are missing or outdated"
             fix = "run `celeriac schema upgrade` as a user who may create tables"
@@ -338,6 +344,10 @@ class Tables:
             except StoreMisconfigured as exc:
                 raise StoreMisconfigured(f"{problem} and cannot be created ({exc}); {fix}") from exc
         self._usable_until[component.name] = now + RECHECK_S
+
+    def note_probe(self, *, is_current: bool) -> None:
+        """Record whether a probe has ruled out an upgrade. This process's other stores then need not look for one."""
+        _confirmed_at[self.database.store_id] = time.monotonic() if is_current else -inf
 
     def notice_upgrade(self) -> None:
         """Raise StoreTooNew now and then if `require` would. This is for calls that work without these tables."""

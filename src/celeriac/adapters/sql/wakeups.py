@@ -339,6 +339,7 @@ class SqlWakeups(Wakeups):
             lambda conn: conn.execute(_PROBE, values).one(), timeout=self._timeout
         )
         self._tables.note_creation(created_at)
+        self._tables.note_probe(is_current=not needs_polls)
         self._quiet_until = -math.inf if needs_polls else self._probe_at + _PROBE_LATE_S
         if is_ready and now - self._notified_at > _ANSWER_S and self.is_quiet:
             if now - self._notified_at > self._probe_each_s + _PROBE_LATE_S:
