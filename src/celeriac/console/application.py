@@ -31,7 +31,7 @@ from celeriac.app.base import Celeriac
 from celeriac.beat import EntryNotFound, InvalidEntry
 from celeriac.console import endpoints
 from celeriac.console.access import Authorize, Grant, GrantMiddleware, validate_authorize
-from celeriac.console.cluster import SAMPLE_S, Cluster
+from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import ApiEndpoint
 from celeriac.control.warning_channels import warning_channels
 from celeriac.model.errors import CeleriacError, ImproperlyConfigured, OperationalError
@@ -104,8 +104,8 @@ def console_app(app: Celeriac, *, access: Access | None = None, authorize: Autho
 
     async def keep_sampling() -> None:
         while True:
-            await run_in_threadpool(cluster.sample_depths)
-            await asyncio.sleep(SAMPLE_S)
+            pause_s = await run_in_threadpool(cluster.sample_depths, is_watched=False)
+            await asyncio.sleep(pause_s)
 
     @asynccontextmanager
     async def lifespan(_console: Starlette) -> AsyncGenerator[None]:

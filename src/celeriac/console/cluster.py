@@ -20,6 +20,10 @@ T = TypeVar("T")
 
 SAMPLE_S = 2.0
 """The interval at which the depth of the queues is recorded for the chart."""
+_IDLE_SAMPLE_S = 4.5
+"""The same while no task is ready. Each point of the chart, which covers 5 seconds, still gets a sample."""
+_DISCOVER_S = 30.0
+"""The interval at which to look for new queues while no task is ready and no page is open."""
 CACHE_S = 1.0
 _STATS_CACHE_S = 5.0
 """Workers write their statistics no more often."""
@@ -69,6 +73,9 @@ class Cluster:
         }
         self._sampling = threading.Lock()
         self._sample_at = 0.0
+        self._discover_at = 0.0
+        self._empty_queues: list[str] = []
+        """All queues, if none had a ready or blocked task at the last sample."""
 
     @property
     def operations(self) -> Operations:
@@ -86,9 +93,19 @@ class Cluster:
         for cached in (self.depths, self.workers, self.warnings):
             cached.forget()
 
-    def sample_depths(self) -> None:
-        """Record the depth of the queues for the chart, if that is due and possible. Never raises the servers' errors."""
+    def sample_depths(self, *, is_watched: bool = True) -> float:
+        """Record the depth of the queues for the chart, if due and possible. Return the seconds until the next call."""
         with self._sampling, suppress(CeleriacError, NotImplementedError):  # the pages report these errors
-            if time.monotonic() >= self._sample_at:
-                self._sample_at = time.monotonic() + SAMPLE_S / 2
-                self.operations.activity.record(self.depths.get())
+            now = time.monotonic()
+            if now < self._sample_at:
+                return SAMPLE_S
+            self._sample_at = now + SAMPLE_S / 2
+            if is_watched or not self._empty_queues or now >= self._discover_at:
+                self._discover_at = now + _DISCOVER_S
+                depths = self.depths.get()
+            else:
+                depths = self.operations.queues.list(self._empty_queues)
+            is_idle = not any(each.ready + each.blocked for each in depths)
+            self._empty_queues = [each.queue for each in depths] if is_idle else []
+            self.operations.activity.record(depths)
+        return _IDLE_SAMPLE_S if self._empty_queues else SAMPLE_S

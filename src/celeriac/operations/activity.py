@@ -6,6 +6,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import Literal
 
 from msgspec import Struct
@@ -13,14 +14,15 @@ from msgspec import Struct
 from celeriac.control.counts import QueueCounts
 from celeriac.history import Activity
 from celeriac.history.writer import HistoryWriter
-from celeriac.model.errors import InvalidArgument
+from celeriac.model.errors import CeleriacError, InvalidArgument
 from celeriac.operations.connections import Connections
 
 Period = Literal["5m", "1h", "24h", "7d"]
 
 _PERIODS: dict[Period, tuple[int, int]] = {"5m": (5, 60), "1h": (60, 60), "24h": (3600, 24), "7d": (3600, 168)}
 """The seconds of one point, and the number of points."""
-_TRIM_S = 60.0
+_TRIM_S = 300.0
+_IDLE_FLUSH_S = 30.0
 
 
 class ActivityPoint(Struct, frozen=True):
@@ -66,6 +68,8 @@ class ActivityOperations:
         self._lock = threading.Lock()
         self._writer: HistoryWriter | None = None
         self._trim_at = 0.0
+        self._flush_at = 0.0
+        self._has_unwritten = False
 
     def report(self, period: Period = "5m", *, queue: str | None = None) -> ActivityReport:
         """Return what happened in the last 5 minutes, hour, 24 hours or 7 days.
@@ -78,6 +82,10 @@ class ActivityOperations:
         if period not in _PERIODS:
             raise InvalidArgument("period", f"expected one of {', '.join(_PERIODS)}, not {period!r}")
         step_s, count = _PERIODS[period]
+        with self._lock, suppress(CeleriacError):  # a store that takes no writes can still be read
+            if self._writer is not None and self._has_unwritten:
+                self._writer.flush()
+                self._has_unwritten = False
         history = self._connections.history()
         now = time.time()
         first_at = int(now // step_s - count + 1) * step_s
@@ -95,14 +103,19 @@ class ActivityOperations:
         return ActivityReport(now, step_s, points, tasks, bool(names) or history.has_runs())
 
     def record(self, depths: Iterable[QueueCounts]) -> None:
-        """Record the number of ready and blocked tasks in these queues for `report`. The console does so every two seconds."""
+        """Record the number of ready and blocked tasks in these queues for `report`. The console does so every few seconds.
+
+        While the queues are empty, the samples of 30 seconds are written together.
+        """
+        waiting = {depth.queue: depth.ready + depth.blocked for depth in depths}
         with self._lock:
             writer = self._writer or HistoryWriter(self._connections.app.state_store.backend("the task history"))
             self._writer = writer
-            writer.add_activity(
-                time.time(), Activity(waiting={depth.queue: depth.ready + depth.blocked for depth in depths})
-            )
-            writer.flush()
+            writer.add_activity(time.time(), Activity(waiting=waiting))
+            self._has_unwritten = not any(waiting.values()) and time.monotonic() < self._flush_at
+            if not self._has_unwritten:
+                self._flush_at = time.monotonic() + _IDLE_FLUSH_S
+                writer.flush()
             if time.monotonic() >= self._trim_at:
                 self._trim_at = time.monotonic() + _TRIM_S
                 writer.trim(time.time(), None, None)  # only old activity; the limits of runs are the workers'
