@@ -61,6 +61,7 @@ class Cluster:
     def __init__(self, app: Celeriac) -> None:
         self.app = app
         self.depths = _Cached(lambda: self.operations.queues.list(configured=True))
+        self.periodic_depths = _Cached(lambda: self.operations.queues.list(configured=True, periodic=True))
         self.workers = _Cached(lambda: self.operations.workers.list())  # noqa: PLW0108 - looked up on each call
         self.running = _Cached(lambda: self.operations.workers.running(progress=True))
         self.warnings = _Cached(lambda: self.operations.health.warnings())  # noqa: PLW0108
@@ -90,7 +91,7 @@ class Cluster:
 
     def forget(self) -> None:
         """Empty the caches, so that the next request sees the effect of an action."""
-        for cached in (self.depths, self.workers, self.warnings):
+        for cached in (self.depths, self.periodic_depths, self.workers, self.warnings):
             cached.forget()
 
     def sample_depths(self, *, is_watched: bool = True) -> float:
@@ -102,9 +103,9 @@ class Cluster:
             self._sample_at = now + SAMPLE_S / 2
             if is_watched or not self._empty_queues or now >= self._discover_at:
                 self._discover_at = now + _DISCOVER_S
-                depths = self.depths.get()
+                depths = self.periodic_depths.get()
             else:
-                depths = self.operations.queues.list(self._empty_queues)
+                depths = self.operations.queues.list(self._empty_queues, periodic=True)
             is_idle = not any(each.ready + each.blocked for each in depths)
             self._empty_queues = [each.queue for each in depths] if is_idle else []
             self.operations.activity.record(depths)
