@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 import sys
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
 from typing import Any
 
@@ -20,7 +20,6 @@ from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.invocation import Invocation, load_app
 from celeriac.cli.output.text import counted, one_line
 from celeriac.model.errors import CeleriacError
-from celeriac.model.ports.transfer import Inventory
 from celeriac.operations.clearing import StoreClearing
 
 _LISTED_MAX = 20
@@ -106,7 +105,7 @@ def _purge_everything(app: Celeriac, confirmed: Collection[str], *, is_dry_run: 
         clearing = StoreClearing(app, stack)
         inventories = clearing.inventories()
         for name, inventory in inventories.items():
-            _show(name, inventory)
+            _show(name, inventory.own, inventory.uncertain)
         click.echo(f"The data to delete includes {_contents(app) or 'no tasks'}.")
         for store in clearing.unsupported:
             click.echo(f"The {store} cannot be emptied, and stays as it is.")
@@ -121,14 +120,14 @@ def _purge_everything(app: Celeriac, confirmed: Collection[str], *, is_dry_run: 
     return 0
 
 
-def _show(store: str, inventory: Inventory) -> None:
+def _show(store: str, own: Mapping[str, int], uncertain: Sequence[str]) -> None:
     click.echo(f"Rows or keys to delete in {store}, for every app that uses it:")
-    for name, count in sorted(inventory.own.items()):
+    for name, count in sorted(own.items()):
         if count:
             click.echo(f"{count:>12,}  {one_line(name)}")
-    if inventory.uncertain:
-        names = ", ".join(map(one_line, inventory.uncertain[:_LISTED_MAX]))
-        more = " and more" if len(inventory.uncertain) > _LISTED_MAX else ""
+    if uncertain:
+        names = ", ".join(map(one_line, uncertain[:_LISTED_MAX]))
+        more = " and more" if len(uncertain) > _LISTED_MAX else ""
         click.echo(f"To leave, because the owner is uncertain: {names}{more}")
 
 
