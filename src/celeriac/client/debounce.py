@@ -1,7 +1,7 @@
 """Sending of debounced tasks: every call is published with a delay, and then cancels the call before it.
 
 ``debounce:<task>:<key>`` holds the burst that is in progress, and expires when its last call is due. A sender takes a
-ticket from the burst's counter, publishes, and only then enters its call. Of two calls, the one with the lower ticket is
+ticket from the key's counter, publishes, and only then enters its call. Of two calls, the one with the lower ticket is
 cancelled, in whichever order they are entered. So a call is only ever cancelled in favor of a message that was published
 after the call began, and a sender that stops at any step causes at most an extra run.
 
@@ -30,6 +30,7 @@ from celeriac.model.errors import BackendError, BackendUnavailable, ImproperlyCo
 from celeriac.model.ids import new_id
 from celeriac.model.policy import Debounce
 from celeriac.model.ports import AtomicKvStore, Broker, BrokerAdmin
+from celeriac.model.ports.stores import KvEntry
 from celeriac.model.shield import shield
 from celeriac.model.ticks import TICK_HEADER
 from celeriac.runtime.throttle import LogThrottle
@@ -37,13 +38,15 @@ from celeriac.runtime.throttle import LogThrottle
 log = logging.getLogger("celeriac.client")
 
 _KEEP_S = 3600.0
-"""How long cancellations and counters outlast their burst."""
+"""How long cancellations outlast their burst."""
 REPEAT_KEEP_S = 86400.0
 """For how long after a call a later one supersedes its retries."""
 _TRIES_MAX = 100
 """A try fails only because another sender has succeeded."""
 _MARGIN_S = 1.0
 """A burst takes no call this close to its end, which leaves a sender the time to cancel the call before."""
+_COUNTER_DIGITS = 2
+"""Keys whose digests end alike share a counter. Counters never expire, because a ticket is taken before its burst is known."""
 _CALL_KEY = "debounce-call:"
 _LAST_KEY = "debounce-last:"
 _REPEAT_KEY = "debounce-repeat:"
@@ -64,6 +67,8 @@ class _Ticket(NamedTuple):
     """The record of the burst, with the ticket of this call."""
     earlier_id: str
     """The last equal call that was sent before the ticket was taken, or empty."""
+    stored: bytes
+    """The record of the burst as this sender last saw it in the store."""
 
 
 class _LaterCall(msgspec.Struct, frozen=True):
@@ -136,20 +141,16 @@ def send_last(
         if place is None:
             publish(debounce.wait_s)
             return
-        store, broker, (own, earlier_id) = place
-        own = replace(own, task_id=publish(max(0.0, min(debounce.wait_s, own.ends_at - app.times.wall()))))
+        store, broker, ticket = place
+        ends_at = ticket.burst.ends_at
+        task_id = publish(max(0.0, min(debounce.wait_s, ends_at - app.times.wall())))
+        ttl_s = min(debounce.wait_s, ends_at - app.times.wall())
+        keep_s = debounce.wait_s + _KEEP_S
         try:
-            loser = ""
-            if pair := _enter(store, key, own, min(debounce.wait_s, own.ends_at - app.times.wall())):
+            if pair := _enter(store, key, ticket, task_id, ttl_s, keep_s):
                 loser, winner = pair
-                broker.cancel([loser], debounce.wait_s + _KEEP_S)
-                store.set(_CALL_KEY + loser, winner.encode(), debounce.wait_s + _KEEP_S)
+                broker.cancel([loser], keep_s)
                 log.debug("Task %s[%s] is superseded by %s", task.name, loser, winner, extra={"action": "superseded"})
-            if loser != own.task_id:
-                store.set(_LAST_KEY + key, own.task_id.encode(), REPEAT_KEEP_S)
-                if earlier_id not in {"", loser, own.task_id}:
-                    later = msgspec.json.encode(_LaterCall(key, own.task_id))
-                    store.set(_REPEAT_KEY + earlier_id, later, REPEAT_KEEP_S)
         except (OperationalError, BackendError) as exc:
             _warn(task, exc)
     finally:
@@ -159,32 +160,50 @@ def send_last(
 def _take_ticket(store: AtomicKvStore, key: str, debounce: Debounce, now: float) -> _Ticket | None:
     """Join or begin a burst. None leaves the call out."""
     margin_s = min(_MARGIN_S, debounce.wait_s / 4)
+    counter = f"debounce-tickets:{key[-_COUNTER_DIGITS:]}"
     for _ in range(_TRIES_MAX):
-        value, earlier_id = store.get_many([key, _LAST_KEY + key])
+        (value, earlier_id), ticket = store.get_then_incr([key, _LAST_KEY + key], counter)
         burst = _decode(value)
         # A far later end is from another debounce_max. A slightly later one is from a sender whose clock is ahead.
         if burst is None or not now + margin_s < burst.ends_at <= now + 2 * debounce.max_s:
             burst = _Burst(new_id(), now + debounce.max_s)
             if not store.compare_and_set(key, value, msgspec.json.encode(burst), debounce.wait_s):
                 continue
-        ticket = store.incr(f"debounce-tickets:{burst.name}", 1, debounce.max_s + _KEEP_S)
         if ticket <= burst.ticket:  # the store has lost the counter
             return None
-        return _Ticket(_Burst(burst.name, burst.ends_at, ticket), (earlier_id or b"").decode())
+        own = _Burst(burst.name, burst.ends_at, ticket)
+        return _Ticket(own, (earlier_id or b"").decode(), stored=msgspec.json.encode(burst))
     return None
 
 
-def _enter(store: AtomicKvStore, key: str, own: _Burst, ttl_s: float) -> tuple[str, str] | None:
+def _enter(
+    store: AtomicKvStore, key: str, ticket: _Ticket, task_id: str, ttl_s: float, keep_s: float
+) -> tuple[str, str] | None:
     """Enter a published call. Return the id that is superseded, which may be its own, and the id that supersedes it."""
+
+    def marks(loser: str) -> list[KvEntry]:
+        entries = [(_LAST_KEY + key, task_id.encode(), REPEAT_KEEP_S)]
+        if ticket.earlier_id not in {"", loser, task_id}:
+            later = msgspec.json.encode(_LaterCall(key, task_id))
+            entries.append((_REPEAT_KEY + ticket.earlier_id, later, REPEAT_KEEP_S))
+        if loser:
+            entries.append((_CALL_KEY + loser, task_id.encode(), keep_s))
+        return entries
+
+    own = replace(ticket.burst, task_id=task_id)
+    value = ticket.stored
     for _ in range(_TRIES_MAX if ttl_s > 0 else 0):
-        (value,) = store.get_many([key])
         burst = _decode(value)
         if burst is None or burst.name != own.name:
-            return None
+            break
         if burst.ticket > own.ticket:
-            return own.task_id, burst.task_id
-        if store.compare_and_set(key, value, msgspec.json.encode(own), ttl_s):
-            return (burst.task_id, own.task_id) if burst.task_id else None
+            store.set(_CALL_KEY + task_id, burst.task_id.encode(), keep_s)
+            return task_id, burst.task_id
+        if store.replace_then_set(value, (key, msgspec.json.encode(own), ttl_s), marks(burst.task_id)):
+            return (burst.task_id, task_id) if burst.task_id else None
+        value = store.get_many([key])[0] or b""
+    for mark in marks(loser=""):
+        store.set(*mark)
     return None
 
 

@@ -125,8 +125,8 @@ def _publish_claimed(
             store.compare_and_set(key, _CLAIMED + task_id.encode(), None, None)
         raise
     with suppress(BackendError):
-        store.set(_CALL_KEY + task_id, json.dumps([message.queue, purge[0]]).encode(), for_s + _CLAIM_S)
-        store.set(key, _SENT + task_id.encode(), for_s)
+        call = json.dumps([message.queue, purge[0]]).encode()
+        store.set_many([(_CALL_KEY + task_id, call), (key, _SENT + task_id.encode())], for_s)
 
 
 def _last_purge(store: AtomicKvStore, queue: str) -> list[str]:

@@ -7,11 +7,12 @@ from collections.abc import Sequence
 from typing import Any
 
 import sqlalchemy as sa
+from sqlalchemy.dialects import postgresql
 
 from celeriac.adapters.sql import failures
 from celeriac.adapters.sql.database import BATCH_ROWS, Database, put
 from celeriac.adapters.sql.deadlines import BULK, Timeout
-from celeriac.adapters.sql.dialects import NOW
+from celeriac.adapters.sql.dialects import NOW, POSTGRESQL
 from celeriac.adapters.sql.messages import HOLDS_LANE, READY_AGAIN, decode_message, in_state, m, notify_queues
 from celeriac.adapters.sql.results import Results
 from celeriac.adapters.sql.schema import (
@@ -28,6 +29,7 @@ from celeriac.adapters.sql.schema import (
     message,
     paused_queue,
 )
+from celeriac.adapters.sql.statements import array_parameter, fetch_and_commit, submit
 from celeriac.adapters.sql.wakeups import SqlWakeups
 from celeriac.model.message import DeadLetter, Depth, MessageState, PeekedMessage
 from celeriac.model.ports import BrokerAdmin
@@ -40,6 +42,15 @@ _IS_DUE = in_state(DELAYED) & (m.due_at <= NOW)
 _IS_PARKED = in_state(PARKED) & m.due_at.is_not(None)
 _IS_BURIED = m.state.in_((DEAD, PARKED)) & m.due_at.is_not(None)
 """Such messages always have a ``due_at``. Saying so lets PostgreSQL use the index on it."""
+_REQUEUE = message.update().values(state=READY_AGAIN, due_at=NOW, crashes=0, reason=None)
+_IDS = array_parameter(m.task_id, "ids")
+_UNPARK = _REQUEUE.where(_IS_PARKED, m.task_id == sa.any_(_IDS)).returning(m.queue)
+_KEEP_S = sa.bindparam("for_s", type_=cancellation.c.keep_s.type)
+_CANCEL = (
+    postgresql.insert(cancellation)
+    .from_select(["task_id", "keep_s", "expires_at"], sa.select(sa.func.unnest(_IDS), _KEEP_S, NOW + _KEEP_S))
+    .on_conflict_do_update(index_elements=["task_id"], set_={"keep_s": _KEEP_S, "expires_at": NOW + _KEEP_S})
+)
 _LISTED = sa.select(m.data, m.due_at, m.attempt, m.crashes, m.precedence, m.id)
 _VIEWS: dict[MessageState, list[Any]] = {
     # A statement for each state, because one for all would sort the whole queue.
@@ -113,7 +124,7 @@ class SqlAdmin(BrokerAdmin):
 
     def cancel(self, ids: Sequence[str], keep_s: float = _DAY_S) -> None:
         """Mark tasks as cancelled and requeue their parked messages."""
-        self._db.write(_cancel, ids, keep_s)
+        self._db.write(_cancel_on_postgresql if self._db.family == POSTGRESQL else _cancel, ids, keep_s)
 
 
 def _count(conn: sa.Connection, queues: Sequence[str]) -> Sequence[Any]:
@@ -227,13 +238,19 @@ def _cancel(conn: sa.Connection, ids: Sequence[str], keep_s: float) -> None:
         _requeue(conn, _IS_PARKED & m.task_id.in_(some))
 
 
+def _cancel_on_postgresql(conn: sa.Connection, ids: Sequence[str], keep_s: float) -> None:
+    """Do as `_cancel`, in one round trip."""
+    values = {"ids": sorted(set(ids))}
+    submit(conn, _CANCEL, values | {"for_s": float(keep_s)})
+    notify_queues(conn, [row.queue for row in fetch_and_commit(conn, _UNPARK, values)])
+
+
 def _requeue(conn: sa.Connection, condition: sa.ColumnElement[bool]) -> Sequence[Any]:
     found = sa.select(m.id, m.state, m.queue, m.task_id, m.lane_rank, m.due_at).where(condition)
     rows = conn.execute(found.with_for_update()).all()
     last = {row.id: row for row in rows if row.state != PARKED and row.lane_rank not in {None, UNORDERED}}
-    again = message.update().values(state=READY_AGAIN, due_at=NOW, crashes=0, reason=None)
     for keys in batched([row.id for row in rows if row.id not in last], BATCH_ROWS):
-        conn.execute(again.where(m.id.in_(keys)))
+        conn.execute(_REQUEUE.where(m.id.in_(keys)))
     # A dead letter goes last in an ordered lane, so it needs a new id.
     kept = [m.queue, m.precedence, m.attempt, m.history, m.task_id, m.task, m.data, m.lane]
     copies = sa.select(*kept, sa.literal(IN_LANE), sa.literal(ORDERED)).order_by(m.due_at, m.id)

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from functools import cache
 from typing import Any
 
 import sqlalchemy as sa
+from sqlalchemy.dialects import postgresql
 
 from celeriac.adapters.base.kv import add_to_counter, check_entry, check_key, check_swap, check_ttl
-from celeriac.adapters.sql.database import BATCH_ROWS, delete_some, put
+from celeriac.adapters.sql.database import BATCH_ROWS, Row, delete_some, put
 from celeriac.adapters.sql.dialects import NOW, ORACLE, POSTGRESQL, expiry
 from celeriac.adapters.sql.expiring import ExpiringTables
 from celeriac.adapters.sql.schema import kv
+from celeriac.adapters.sql.statements import array_parameter, fetch_and_commit, submit
 from celeriac.model.ports import AtomicKvStore
+from celeriac.model.ports.stores import KvEntry
 from celeriac.runtime.batches import batched
 
 _IS_ALIVE = kv.c.expires_at > NOW
@@ -21,6 +23,29 @@ _EXPIRY = NOW + sa.bindparam("ttl_s", type_=kv.c.expires_at.type)
 _MATCHES = (kv.c.name == sa.bindparam("key"), kv.c.data == sa.bindparam("old"), _IS_ALIVE)
 _REPLACE = kv.update().where(*_MATCHES).values(data=sa.bindparam("new"), expires_at=_EXPIRY)
 _REPLACE_FOR_EVER = _REPLACE.values(expires_at=expiry(None))
+
+
+def _upsert(*conditions: sa.ColumnElement[bool], overwrites: sa.ColumnElement[bool] | None = None) -> Any:
+    """Return PostgreSQL's statement that sets a key if the conditions hold."""
+    row = sa.select(sa.bindparam("key", type_=sa.LargeBinary), sa.bindparam("new", type_=sa.LargeBinary), _EXPIRY)
+    insert = postgresql.insert(kv).from_select(["name", "data", "expires_at"], row.where(*conditions))
+    changes = {"data": insert.excluded.data, "expires_at": insert.excluded.expires_at}
+    return insert.on_conflict_do_update(index_elements=[kv.c.name], set_=changes, where=overwrites)
+
+
+# These are for PostgreSQL only.
+_ADD = _upsert(overwrites=~_IS_ALIVE).returning(kv.c.expires_at)
+_SET = _upsert()
+_HAS_VALUE = sa.select(kv.c.name).where(kv.c.name == sa.bindparam("if_key"), kv.c.data == sa.bindparam("if_value"))
+_SET_IF = _upsert(_HAS_VALUE.exists())
+_GET = sa.select(kv.c.name, kv.c.data).where(kv.c.name == sa.any_(array_parameter(kv.c.name, "keys")), _IS_ALIVE)
+_NEXT_NUMBER = sa.cast(sa.cast(sa.func.encode(kv.c.data, "escape"), sa.BigInteger) + 1, sa.Text)
+_COUNT = (
+    postgresql.insert(kv)
+    .values(name=sa.bindparam("key"), data=b"1", expires_at=expiry(None))
+    .on_conflict_do_update(index_elements=[kv.c.name], set_={"data": sa.func.decode(_NEXT_NUMBER, "escape")})
+    .returning(kv.c.data)
+)
 
 
 class SqlKv(AtomicKvStore):
@@ -78,6 +103,52 @@ class SqlKv(AtomicKvStore):
             return self._tables.write(add_on_postgresql, key, new, ttl_s, is_one_statement=True)
         return self._tables.write(compare_and_set, key, old, new, ttl_s)
 
+    def set_many(self, entries: Sequence[tuple[str, bytes]], ttl_s: float) -> None:
+        """Set keys in order."""
+        if self._family != POSTGRESQL:
+            super().set_many(entries, ttl_s)
+            return
+        for some in batched(entries, BATCH_ROWS):
+            self._tables.write(_set_all, [_parameters(key, value, ttl_s) for key, value in some])
+
+    def get_then_incr(self, keys: Sequence[str], counter: str) -> tuple[Sequence[bytes | None], int]:
+        """Read keys, and then add 1 to a counter."""
+        if self._family != POSTGRESQL:
+            return super().get_then_incr(keys, counter)
+        check_key(counter)
+        return self._tables.write(_get_then_incr, [key.encode() for key in keys], counter)
+
+    def replace_then_set(self, old: bytes, entry: KvEntry, others: Sequence[KvEntry]) -> bool:
+        """Set all entries if the first one has the value `old`, and return whether it had."""
+        if self._family != POSTGRESQL:
+            return super().replace_then_set(old, entry, others)
+        return self._tables.write(_replace_then_set, old, _parameters(*entry), [_parameters(*one) for one in others])
+
+
+def _parameters(key: str, value: bytes, ttl_s: float) -> Row:
+    check_entry(key, value, ttl_s)
+    return {"key": key.encode(), "new": value, "ttl_s": float(ttl_s)}
+
+
+def _set_all(conn: sa.Connection, entries: Sequence[Row]) -> None:
+    for entry in entries:
+        submit(conn, _SET, entry)
+
+
+def _get_then_incr(conn: sa.Connection, names: list[bytes], counter: str) -> tuple[list[bytes | None], int]:
+    reply = submit(conn, _GET, {"keys": names})
+    (count,) = fetch_and_commit(conn, _COUNT, {"key": counter.encode()})
+    found = {row.name: row.data for row in reply.all()}
+    return [found.get(name) for name in names], int(count.data)
+
+
+def _replace_then_set(conn: sa.Connection, old: bytes, entry: Row, others: Sequence[Row]) -> bool:
+    submit(conn, _REPLACE, entry | {"old": old})
+    condition = {"if_key": entry["key"], "if_value": entry["new"]}
+    for other in others:
+        submit(conn, _SET_IF, other | condition)
+    return bool(fetch_and_commit(conn, _HAS_VALUE, condition))
+
 
 def get_many(conn: sa.Connection, keys: Sequence[str]) -> list[bytes | None]:
     """Return the values in the order of `keys`, with None for missing keys."""
@@ -131,18 +202,7 @@ def replace_value(conn: sa.Connection, key: str, old: bytes, new: bytes, ttl_s: 
 
 def add_on_postgresql(conn: sa.Connection, key: str, new: bytes, ttl_s: float) -> bool:
     """Do what `compare_and_set` does for a missing key, in one statement."""
-    return conn.execute(_add_statement(), {"key": key.encode(), "new": new, "ttl_s": float(ttl_s)}).first() is not None
-
-
-@cache
-def _add_statement() -> Any:
-    from sqlalchemy.dialects.postgresql import insert  # slow to import
-
-    statement = insert(kv).values(name=sa.bindparam("key"), data=sa.bindparam("new"), expires_at=_EXPIRY)
-    changes = {"data": statement.excluded.data, "expires_at": statement.excluded.expires_at}
-    return statement.on_conflict_do_update(index_elements=[kv.c.name], set_=changes, where=~_IS_ALIVE).returning(
-        kv.c.expires_at
-    )
+    return conn.execute(_ADD, _parameters(key, new, ttl_s)).first() is not None
 
 
 def incr(conn: sa.Connection, key: str, by: int, ttl_s: float | None) -> int:
