@@ -100,6 +100,7 @@ def _sweep(state: EngineState, t: float) -> None:
     state.limits.sweep_at = t + _SWEEP_S
     first_held = {job.limiter: job.ticket for job in reversed(state.limited)}
     running = {job.limiter for child in state.children.values() for job in child.in_flight.values()}
+    running.update(state.first_calls)
     for name, limiter in list(state.limits.limiters.items()):
         limiter.deferred = {key: entry for key, entry in limiter.deferred.items() if entry.due_at > t - _SWEEP_S}
         first_deferred = min((entry.ticket for entry in limiter.deferred.values()), default=limiter.tickets)

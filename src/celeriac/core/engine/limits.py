@@ -2,7 +2,7 @@
 
 A limited job waits in `EngineState.limited` and takes no part of the prefetch, so other tasks pass it. It is dispatched
 only to an idle slot, which makes the limit hold at the start of the task. `celeriac.core.engine.admission` decides which
-jobs are held.
+jobs are held. Only the first call of a key may be prefetched, and its key then waits until the start is known.
 
 A job under cluster-wide limits also needs a permit from the state store (`RequestPermits`), which covers all of them.
 """
@@ -52,9 +52,12 @@ def apply_limits(state: EngineState, now: Now, out: StepOutput) -> None:
     for pool in state.pools.values():
         pool.limited_ready = 0
         pool.is_reserved = False
+    if state.first_calls:
+        _follow_first_calls(state, now.monotonic)
     without_permit, unused_permits = _advance_line(state, now, out)
     if state.limits.permits:
-        _release_finished(state, out)
+        for seq in _not_held(state, set(state.limits.permits)):
+            _release_permit(state, seq, out)
     kept_slots: Counter[PoolState] = Counter()
     state.limits.crowds.clear()
     for limiter in sorted(without_permit, key=attrgetter("served_at")):
@@ -75,7 +78,22 @@ def apply_limits(state: EngineState, now: Now, out: StepOutput) -> None:
         pool.is_reserved = count > 0 and len(pool.backlog) > _idle_slots(pool) - count
     if state.limits.has_lanes:
         update_lanes(state, now, out)
-    state.limits.is_active = bool(state.limited or state.limits.permits or state.limits.skipped)
+    state.limits.is_active = bool(state.limited or state.limits.permits or state.limits.skipped or state.first_calls)
+
+
+def _follow_first_calls(state: EngineState, t: float) -> None:
+    """Count each prefetched call as starting now, until it has started, finished, or left without using its turn."""
+    gone = _not_held(state, {job.seq for job in state.first_calls.values()})
+    for limiter, job in list(state.first_calls.items()):
+        limiter.started_at = t if job.started_at is None else job.started_at
+        if job.seq in gone or job.started_at is not None:
+            del state.first_calls[limiter]
+        if job.seq in gone and not job.sent_at:
+            limiter.started_at = -inf
+            state.limits.changed.add(limiter)
+            for later in state.limited:
+                if later.limiter is limiter:
+                    later.release_at = t  # it would overtake the first call
 
 
 def _advance_line(
@@ -152,20 +170,29 @@ def _try_start(state: EngineState, job: InFlightJob, limiter: Limiter, now: Now,
         state.limits.wake_at = min(state.limits.wake_at, at)
         return False
     pool = state.pool_of(job.task)
+    idle = [host for host in pool.hosts if host.up and not host.leaving and len(host.in_flight) < host.slots]
     if state.is_suspect(job, pool):
         job.release_at = t + ALONE_WAIT_S
         pool.suspects.append(job)
-    else:
-        idle = [host for host in pool.hosts if host.up and not host.leaving and len(host.in_flight) < host.slots]
-        if not idle:
-            _await_slot(state, pool, count=1, now=now, out=out)
-            return False
+    elif idle:
         dispatch_to_idle(state, min(idle, key=lambda host: len(host.in_flight)), job, now, out)
+    elif state.limits.has_lanes and _may_prefetch(limiter, pool):
+        state.first_calls[limiter] = job
+        pool.backlog.append(job)
+    else:
+        _await_slot(state, pool, count=1, now=now, out=out)
+        return False
     _observe_pace(limiter, waited_s=t - max(limiter.started_at, job.held_at))
     due_at = max(at, job.held_at)
     limiter.started_at = due_at if 0 <= t - due_at <= _CATCH_UP_S else t
     limiter.front += 1
     return True
+
+
+def _may_prefetch(limiter: Limiter, pool: PoolState) -> bool:
+    """Return whether a job is the first of its key, needs no permit, and would wait only behind short tasks."""
+    is_first = bool(limiter.keys) and limiter.started_at == -inf
+    return is_first and not limiter.buckets and any(host.depth > host.slots and not host.blocked for host in pool.hosts)
 
 
 def _observe_pace(limiter: Limiter, waited_s: float) -> None:
@@ -281,15 +308,14 @@ def _note_answer(bucket: Bucket, answer: BucketAnswer, now: Now) -> None:
     bucket.is_scarce = t < bucket.used_up_at + _SCARCE_S
 
 
-def _release_finished(state: EngineState, out: StepOutput) -> None:
-    """Release the permits of the jobs that have left the node, in whatever way."""
-    gone = set(state.limits.permits)
+def _not_held(state: EngineState, seqs: set[int]) -> set[int]:
+    """Return those of the jobs that have left the node, in whatever way."""
+    gone = set(seqs)
     for child in state.children.values():
         gone = gone.difference(child.in_flight)
     if gone:
         gone.difference_update(job.seq for job in (*state.backlog, *state.confirming.values()))
-    for seq in gone:
-        _release_permit(state, seq, out)
+    return gone
 
 
 def _release_permit(state: EngineState, seq: int, out: StepOutput) -> None:
@@ -333,7 +359,7 @@ def on_rate_limit(state: EngineState, event: RateLimitChanged, now: Now, out: St
             state.limits.set_limits(limiter, limits)
             _reconsider(state, limiter)
     backlog = state.pool_of(policy).backlog
-    waiting = [job for job in backlog if job.task.name == event.task and not job.is_failure_path]
+    waiting = [job for job in backlog if job.task.name == event.task and not (job.is_failure_path or job.limiter)]
     if policy.limits is not None and waiting:
         for job in waiting:
             backlog.remove(job)

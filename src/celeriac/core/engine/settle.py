@@ -257,6 +257,7 @@ def requeue_jobs(state: EngineState, out: StepOutput, now: Now, in_flight: Seque
     policy = state.policy
     for job in reversed(in_flight):
         job.recalled = False
+        job.sent_at = 0.0
         if job.lost:
             continue
         if job.cancel is not None and not job.is_failure_path:

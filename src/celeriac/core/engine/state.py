@@ -83,6 +83,7 @@ class InFlightJob(Struct, gc=False):
     """Whether the message may have crashed a worker. Its start is recorded in the broker once it has a slot, not earlier."""
     confirming: bool = False
     sent_at: float = 0.0
+    """When it was given to a child. It is 0 again if the child has returned it."""
     started_at: float | None = None
     recalled: bool = False
     release_at: float = inf
@@ -341,6 +342,7 @@ class EngineState:
         "drain_at",
         "ends_at",
         "exited",
+        "first_calls",
         "is_grace_over",
         "is_overdue",
         "lane_search",
@@ -383,6 +385,8 @@ class EngineState:
         self.mixed = len(self.pools) > 1
         self.limited: deque[InFlightJob] = deque()
         """The jobs that wait for their rate limit or concurrency limit."""
+        self.first_calls: dict[Limiter, InFlightJob] = {}
+        """The limited jobs that are prefetched like ordinary ones, until they are known to have started or left."""
         queues = (queue for pool in self.pools.values() for queue in (pool.backlog, pool.suspects))
         self.backlogs = (*queues, self.limited)
         """The backlog and the suspect queue of every pool, and the limited jobs."""
@@ -450,7 +454,7 @@ class EngineState:
 
     def backlog_of(self, job: InFlightJob) -> deque[InFlightJob]:
         """Return the queue in which a job waits for a child."""
-        if job.limiter is not None:
+        if job.limiter is not None and self.first_calls.get(job.limiter) is not job:
             return self.limited
         pool = self.pool_of(job.task)
         return pool.suspects if job.verdict is None and self.is_suspect(job, pool) else pool.backlog

@@ -20,6 +20,8 @@ from celeriac.core.engine.events import (
     ChildDied,
     Confirmed,
     Delivered,
+    JobFinished,
+    JobsReturned,
     LeaseLost,
     PermitsAnswered,
     RateLimitChanged,
@@ -28,7 +30,7 @@ from celeriac.core.engine.events import (
 )
 from celeriac.core.keys import key_of
 from celeriac.core.limits import NO_KEY
-from celeriac.model.message import Release
+from celeriac.model.message import Ack, Release
 from celeriac.model.policy import KeyArgument, PoolPolicy, SharedLimit, TaskLimits, TaskPolicy
 
 GLOBAL = SharedLimit("global", interval_s=0.5)
@@ -307,3 +309,55 @@ def test_limiters_of_keys_that_are_no_longer_used_are_forgotten(make):
         node.finished(*node.deliver("keyed"))
         node.tick(1)
     assert len(node.state.limits.limiters) <= 3
+
+
+@pytest.fixture
+def tenants(make):
+    """A node with lanes that has run short tasks."""
+    node = make()
+    node.state.limits.has_lanes = True
+    for _ in range(20):
+        (job,) = node.deliver("late")
+        node.t += 0.001
+        node.finished(job)
+    return node
+
+
+def test_the_first_calls_of_many_keys_are_claimed_and_committed_in_batches(tenants):
+    node = tenants
+    node.state.limits.keys_of = lambda message, _limits: {"user": key_of(message.id, b"")}
+    left = 150
+    commits = 0
+    while left:
+        jobs = node.deliver(*["keyed"] * min(left, node.state.asked))
+        while jobs:
+            node.t += 0.001 * len(jobs)
+            node.step(*(JobFinished(1, job.seq, "SUCCESS", Ack(), 0.001, ()) for job in jobs))
+            left -= len(node.items())
+            commits += 1
+            jobs = node.jobs()
+    assert commits <= 15
+
+
+def test_the_interval_after_a_prefetched_call_counts_from_its_start(tenants):
+    node = tenants
+    node.state.limits.keys_of = lambda _message, _limits: {"user": key_of("ann", b"")}
+    other, first = (*node.deliver("late"), *node.deliver("keyed", "keyed"))
+    node.t += 0.75
+    node.finished(other)
+    assert not node.jobs()
+    node.started(first)
+    node.finished(first)
+    node.tick(0.49)
+    assert not node.jobs()
+    node.tick(0.01)
+    assert len(node.jobs()) == 1
+
+
+def test_a_prefetched_call_that_does_not_start_uses_no_turn(tenants):
+    node = tenants
+    node.state.limits.keys_of = lambda _message, _limits: {"user": key_of("ann", b"")}
+    other, first = (*node.deliver("late"), *node.deliver("keyed"))
+    node.step(TasksCancelled((first.arrival.head.id,)), JobsReturned(1, (first.seq,)))
+    node.finished(other)
+    assert len(node.deliver("keyed")) == 1
