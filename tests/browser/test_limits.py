@@ -43,3 +43,16 @@ def test_raising_the_rate_of_a_customer_starts_its_waiting_tasks(shop, page):
     look(page, "limits")
     row.get_by_role("button", name="Reset").click()
     expect(row).to_contain_text("1/h")
+
+
+def test_a_task_is_paused_and_resumed_by_its_name(shop, page):
+    page.goto("#/queues")
+    page.get_by_role("button", name="Pause a task").click()
+    page.get_by_label("Name of the task").fill("summarize")
+    page.locator("dialog").get_by_role("button", name="Pause a task").click()
+    row = page.get_by_role("row").filter(has_text="summarize")
+    expect(row).to_be_visible()
+    assert shop.operations.queues.paused_tasks() == ["summarize"]
+    look(page, "paused-tasks")
+    row.get_by_role("button", name="Resume").click()
+    expect(row).to_have_count(0)

@@ -62,7 +62,7 @@ def test_behind_a_bare_proxy_pass_the_page_loads_and_an_action_works_or_says_why
         made = console_app(shop, access=Access(allowed_hosts=allowed.format(port=port)))
         page = own.new_page()
         page.goto(f"http://tasks.test:{port}/#/queues")
-        page.get_by_role("button", name="Pause").click()
+        page.get_by_role("button", name="Pause", exact=True).click()
         if ":" in allowed:
             expect(page.locator("tr", has_text="celery")).to_contain_text("Paused")
         else:

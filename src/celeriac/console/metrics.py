@@ -60,6 +60,7 @@ class ClusterMetrics:
     def _of_queues(self) -> Iterator[Metric]:
         queues = self._cluster.operations.queues
         yield from queue_families([(counts, queues.age(counts)) for counts in self._cluster.depths.get()])
+        yield gauge("celeriac_task_paused", "1 for a paused task.", ("task",), dict.fromkeys(queues.paused_tasks(), 1))
 
     def _of_workers(self) -> Iterator[Metric]:
         workers = self._cluster.workers.get()

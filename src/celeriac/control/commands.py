@@ -185,6 +185,7 @@ _DECLARED = (
         "Change the rate limit of a task.",
         (_TASK_NAME, Argument("rate_limit", "text", "Such as 10/m; 0 for none.", is_required=True)),
     ),
+    Command("read_pauses", "control", "Read which tasks are paused.", is_visible=False),
     Command(
         "add_consumer",
         "control",

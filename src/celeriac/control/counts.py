@@ -14,11 +14,11 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from celeriac.control.limit_table import LimitTable, StoredBucket, keys_of_message
+from celeriac.control.limit_table import LimitTable, StoredBucket, keys_of_message, known_pauses
 from celeriac.control.queue_age import fronts_of, view_ready_at
 from celeriac.control.worker_registry import LOST_S, WorkerRecord, WorkerRegistry
 from celeriac.core.buckets import bucket_id, free_places, is_used_up
-from celeriac.core.lanes import FAIR, LIMIT
+from celeriac.core.lanes import FAIR, LIMIT, pause_lane
 from celeriac.core.limits import NO_KEY
 from celeriac.model.errors import BackendError, ImproperlyConfigured
 from celeriac.model.message import Depth, Message, PeekedMessage
@@ -249,11 +249,11 @@ class QueueCounter:
         wanted: dict[str, list[tuple[SharedLimit, str]]] = {}
         paced: set[str] = set()
         policies = self._policies() if messages else {}
+        paused = known_pauses(lambda _feature: self._store()) if messages else ()
         for message in messages:
             policy = policies.get(message.task)
             limits = (None if policy is None else policy.limits) or TaskLimits()
-            # A rate that was set by remote control is not among the task's limits, but has a lane.
-            if is_paced and (limits.interval_s or (message.lane.startswith(LIMIT) and not limits.shared)):
+            if message.task in paused or (is_paced and _has_worker_rate(message, limits)):
                 paced.add(message.lane)
             keys = (keys_of_message(message, limits, self._formats()) if limits.key_groups else None) or {}
             wanted[message.lane] = [(one, keys.get(key_label(one.by), NO_KEY).digest) for one in limits.shared]
@@ -288,6 +288,12 @@ class _LimitGate:
         # A task was blocked at least until its limit granted the last start, and for the interval that followed.
         turns_at = [each.record.last_at + each.limit.interval_s for each in buckets if each.record.last_at]
         return _OpenLane(count, first, max(turns_at, default=0.0))
+
+
+def _has_worker_rate(message: Message, limits: TaskLimits) -> bool:
+    # A rate that was set by remote control is not among the task's limits, but has a lane.
+    has_lane = message.lane.startswith(LIMIT) and not message.lane.startswith(pause_lane(message.task))
+    return bool(limits.interval_s) or (has_lane and not limits.shared)
 
 
 def _starts_allowed(bucket: StoredBucket, now: float) -> float:

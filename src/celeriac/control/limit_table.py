@@ -6,6 +6,7 @@
 | ``limit:node:ID`` | Exists while the node's lease lasts. Its places count only that long. |
 | ``limit:overrides:SHARD:NAME`` | What operators have set, by digest. The shard is the digest's first two digits. That for all keys has an empty digest. |
 | ``limit:changes`` | The latest overrides that were changed, for the nodes whose tasks wait. |
+| ``limit:paused`` | The names of the paused tasks. |
 | ``limit:keys:NAME`` | The keys that were used last. A key-value store cannot list them. |
 """
 
@@ -24,7 +25,7 @@ from celeriac.core.buckets import BucketRecord, bucket_id
 from celeriac.core.keys import Key
 from celeriac.core.limits import LIMIT_KEYS_HEADER, LimitKeys, limit_keys, rate_interval_s
 from celeriac.model.blobs import BLOB
-from celeriac.model.errors import BackendUnavailable
+from celeriac.model.errors import BackendError, BackendUnavailable, ImproperlyConfigured
 from celeriac.model.message import Message
 from celeriac.model.policy import SharedLimit, TaskLimits, key_label
 from celeriac.model.ports import AtomicKvStore
@@ -35,6 +36,7 @@ T = TypeVar("T")
 RECENT_KEYS_MAX = 100
 _RECENT_KEEP_S = 86400.0
 _CHANGES_KEY = "limit:changes"
+_PAUSED_KEY = "limit:paused"
 _CHANGES_MAX = 100
 _SHARDS = tuple(f"{number:02x}" for number in range(256))
 """A request reads only one of them, so a limit can have an override for each of many thousand customers."""
@@ -201,6 +203,16 @@ class LimitTable:
         """Return the latest changes to overrides."""
         return _decode(self._kv.get_many([_CHANGES_KEY])[0], Changes, Changes())
 
+    # Pauses
+
+    def paused_tasks(self) -> frozenset[str]:
+        """Return the names of the paused tasks."""
+        return _decode(self._kv.get_many([_PAUSED_KEY])[0], frozenset[str], frozenset())
+
+    def set_paused(self, task: str, *, is_paused: bool) -> None:
+        """Add a task to `paused_tasks`, or remove it."""
+        self._update(_PAUSED_KEY, set[str], set(), lambda known: known | {task} if is_paused else known - {task}, None)
+
     # Keys
 
     def recent_keys(self, name: str) -> dict[str, str]:
@@ -225,6 +237,13 @@ class LimitTable:
             if self._kv.compare_and_set(key, data, None if after == empty else _encode(after), keep_s):
                 return before
         raise BackendUnavailable(f"the key {key!r} of the state store changes too often to be written")
+
+
+def known_pauses(open_store: Callable[[str], AtomicKvStore]) -> frozenset[str]:
+    """Return the paused tasks for a report that is worth having without them: none if no state store answers."""
+    with suppress(ImproperlyConfigured, BackendError):
+        return LimitTable(open_store("paused tasks")).paused_tasks()
+    return frozenset()
 
 
 def _decode(data: bytes | None, kind: type[T], empty: T) -> T:

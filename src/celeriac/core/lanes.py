@@ -68,6 +68,11 @@ def limit_lane(task: str, key: str) -> str:
     return _prefix(LIMIT if key else UNKEYED_LIMIT, (task,)) + digest_of([task, key])
 
 
+def pause_lane(task: str) -> str:
+    """Return the lane in which a paused task without limits waits. Its suffix is short to fit `LANE_CHARS_MAX`."""
+    return f"{limit_lane(task, '')}:p"
+
+
 def lane_within(limit: str, source: str) -> str:
     """Return the lane in which a message from the lane `source` waits for a limit. Fair lanes go on taking turns there."""
     return f"{limit}:{digest_of(source)[:_SOURCE_CHARS]}" if source.startswith(FAIR) else limit

@@ -67,6 +67,8 @@ class TaskLimits(Struct, frozen=True):
     """Whether the task's `rate_limit` is in `shared` instead of `interval_s`."""
     read_secret: Callable[[], bytes] = bytes
     """Returns what the digests of keys are keyed with."""
+    is_paused: bool = False
+    """Whether an operator has paused the task. Only a node's engine sets it."""
 
     @property
     def key_groups(self) -> tuple[tuple[KeyArgument, ...], ...]:

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from functools import partial
 
 from celeriac.client.key_secret import has_key_secret, key_secret
-from celeriac.core.lanes import FAIR, LIMIT, ORDER, is_lane_of, keyed_lane, lane_within, limit_lane
+from celeriac.core.lanes import FAIR, LIMIT, ORDER, is_lane_of, keyed_lane, lane_within, limit_lane, pause_lane
 from celeriac.core.limits import joint_digest, limit_keys
 from celeriac.core.search import Search
 from celeriac.model.errors import InvalidArgument
@@ -49,8 +49,11 @@ class LaneSelection:
         self._endings = tuple(lane_within("", name) for name in fair_lanes)
 
     def _add_lanes_of_limits(self, policy: TaskPolicy, key: Mapping[str, str], fair_lanes: Iterable[str]) -> None:
-        """Add the lanes in which a task's calls wait for its limits. Workers move those of a fair lane there."""
+        """Add the lanes in which a task's calls wait for its limits or its pause. Workers move those of a fair lane there."""
         if policy.limits is None:
+            if policy.lane is not None:
+                own_lanes = [fair for fair in fair_lanes if is_lane_of(policy.lane, fair)]
+                self._names.update(lane_within(pause_lane(policy.name), fair) for fair in own_lanes)
             return
         parameters = {one.name for group in policy.limits.key_groups for one in group}
         known = {**dict.fromkeys(parameters, ""), **key}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import difflib
 import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
@@ -13,6 +14,7 @@ from msgspec.structs import replace
 
 from celeriac.client.unique import record_purge
 from celeriac.control.counts import QueueCounts, ReadyAge
+from celeriac.control.limit_table import LimitTable, known_pauses
 from celeriac.control.queue_age import sent_at
 from celeriac.model.errors import BrokerRejected, CeleriacError, InvalidArgument, NotFound
 from celeriac.model.ids import one_or_many
@@ -28,6 +30,7 @@ from celeriac.operations.messages import TaskMessage, describe_message, head_of,
 from celeriac.operations.queue_counts import RateMeter, Rates
 from celeriac.operations.tasks import TaskOperations
 from celeriac.operations.waiting import DELETING_QUEUE, Delete, Flatten, Matcher, Move, Purge, RunNow, WaitingFilter
+from celeriac.result.diagnosis import REPLY_TIMEOUT_S, ask_workers
 from celeriac.runtime.batches import batched
 from celeriac.settings.adapters import make_entities
 
@@ -536,6 +539,38 @@ class QueueOperations:
         paused = lanes.paused_lanes(queue)
         lanes.resume_lanes(queue, [name for name in paused if selection.has(name) or paused[name] == selection.label])
         self._connections.depths.forget()
+
+    def pause_task(self, task: str) -> None:
+        """Let no worker start the task with this name, in any queue, until `resume_task`. Running calls continue.
+
+        Raises:
+            NotFound: Neither the app nor a worker that answers has such a task.
+            ImproperlyConfigured: There is no state store.
+        """
+        self._set_task_paused(task, is_paused=True)
+
+    def resume_task(self, task: str) -> None:
+        """Undo `pause_task`, and raise as that does. A paused task can be resumed although it no longer exists."""
+        self._set_task_paused(task, is_paused=False)
+
+    def paused_tasks(self) -> Sequence[str]:
+        """List the names of the paused tasks. The list is empty while no state store answers."""
+        return sorted(known_pauses(self._connections.app.state_store.open))
+
+    def _set_task_paused(self, task: str, *, is_paused: bool) -> None:
+        app = self._connections.app
+        broker = self._connections.broker()
+        table = LimitTable(app.state_store.open("pausing a task"))
+        known = {*app.load_tasks(), *table.paused_tasks()}
+        if task not in known:
+            answers, _ = ask_workers(app, broker, "registered", {}, REPLY_TIMEOUT_S)
+            known.update(str(entry).partition(" [")[0] for answer in answers.values() for entry in answer)
+        if task not in known:
+            close = difflib.get_close_matches(str(task), known, n=1)
+            hint = f"did you mean {close[0]!r}?" if close else "give its full name, as `inspect registered` shows it"
+            raise NotFound("task", f"there is no task named {task!r}; {hint}")
+        table.set_paused(task, is_paused=is_paused)
+        ask_workers(app, broker, "read_pauses", {}, REPLY_TIMEOUT_S)
 
     def purge(self, queue: str) -> int:
         """Delete the ready and delayed tasks of a queue, and return their number. Dead letters and claimed tasks stay.

@@ -63,10 +63,10 @@ _WORKFLOW_SEARCH_S = 2.0
 Kind = Literal[
     "finished", "running", "reserved", "queued", "not_due", "paused", "limited", "no_worker", "unknown_task",
     "in_order", "earlier_step", "step_failed", "group", "dead_letter", "not_searched", "not_found", "superseded",
-    "suspended", "unfit_call",
+    "suspended", "unfit_call", "task_paused",
 ]  # fmt: skip
 
-_NEEDS_ACTION = frozenset({"no_worker", "paused", "unknown_task", "unfit_call", "dead_letter"})
+_NEEDS_ACTION = frozenset({"no_worker", "paused", "task_paused", "unknown_task", "unfit_call", "dead_letter"})
 """The reasons that last until somebody acts."""
 _UNCOMMITTED = "the caller is inside a transaction, and a task sent there starts only after the commit; wait after it"
 
@@ -311,7 +311,16 @@ class Explainer:
             node, _ = self._node_running(self._ids)
             if node:
                 return Reason("running", f"it is running on {node}")
-        return self._explain_by_queues(queue)
+        reason = self._explain_by_queues(queue)
+        if (self._searched_in_part or not self._broker.facts.admin_sees_all) and (paused := self._paused_tasks()):
+            hint = f"it may be a call of the paused task {' or '.join(map(repr, sorted(paused)))}"
+            return replace(reason, text=f"{reason.text or 'its message was not found'}; {hint}")
+        return reason
+
+    def _paused_tasks(self) -> frozenset[str]:
+        from celeriac.control.limit_table import known_pauses  # few programs need it
+
+        return known_pauses(self._app.state_store.open)
 
     def _explain_by_queues(self, queue: str | None) -> Reason:
         """Return what the queues that could not be searched suggest about a task whose message was not found."""
@@ -417,6 +426,10 @@ class Explainer:
                 return Reason("suspended", _describe_wait(journal))
         if later_id := self._superseded_by(message):
             return Reason("superseded", f"was superseded by the later call {later_id} (debounce), and will not run")
+        if message.task in self._paused_tasks():
+            return Reason(
+                "task_paused", f"is a call of the paused task {message.task!r}, and waits in queue {depth.queue!r}"
+            )
         if label := self._paused_as(depth.queue, message):
             text = f"is waiting in queue {depth.queue!r}, where the lane {label} is paused"
             return Reason("paused", text, paused_lane=label)
@@ -494,7 +507,8 @@ class Explainer:
             state = self._describe(depth, replace(first, message=replace(first.message, lane="")))
         first_id = first.message.id
         text = f"runs after the earlier tasks with its key; the first of them, {first_id}, {state.text}"
-        return Reason(state.kind if state.kind in _NEEDS_ACTION else "in_order", text, first_id=first_id)
+        is_shared = state.kind in _NEEDS_ACTION - {"task_paused"}  # the first may be a call of another task
+        return Reason(state.kind if is_shared else "in_order", text, first_id=first_id)
 
     def _describe_claimed(self, queue: str, message: Message) -> Reason:
         node, is_known = self._node_running([message.id])

@@ -18,6 +18,7 @@ from msgspec import Struct, field
 from msgspec.structs import astuple, replace
 
 from celeriac.adapters.memory.broker import MemoryBroker
+from celeriac.control.limit_table import LimitTable
 from celeriac.core.engine import effects as fx
 from celeriac.core.engine import events as ev
 from celeriac.core.engine.step import new_state, start, step
@@ -187,6 +188,8 @@ class SandboxNode:
                     return True
         events = self._events[:]
         del self._events[: len(events)]  # a coroutine on the test's loop may have added one meanwhile
+        if (paused := LimitTable(self._backend.kv).paused_tasks()) != self._state.limits.paused:
+            events.append(ev.PausesChanged(paused))
         due_at = self._state.wake_at
         if due_at is not None and due_at <= self._clock.monotonic():
             events += [*self._started_events(), ev.Tick()]

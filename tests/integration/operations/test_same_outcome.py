@@ -144,6 +144,17 @@ def test_an_action_has_the_same_outcome_whichever_way_it_is_called(app, drain, a
     assert state_of(app) == BEFORE | action.changes
 
 
+def test_the_console_pauses_lists_and_resumes_a_task(app, drain):
+    fill(app, drain)
+    with serving(console_app(app)) as client:
+        for path, paused in (("pause-task", ["reject"]), ("resume-task", [])):
+            assert client.post(f"/api/queues/{path}", json={"task": "reject"}).status_code == 200
+            assert (
+                client.get("/api/queues/paused-tasks").json()["tasks"] == app.operations.queues.paused_tasks() == paused
+            )
+            assert ('celeriac_task_paused{task="reject"} 1' in client.get("/metrics").text) == bool(paused)
+
+
 def test_ids_together_with_a_filter_are_refused_by_the_command_and_the_console(app, drain):
     fill(app, drain)
     assert main(["queues", "drop", "first", "--queue", "mail"], app=app) == 2

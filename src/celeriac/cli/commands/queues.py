@@ -43,6 +43,7 @@ Examples:
   celeriac -A proj queues pause mail           stop consuming until it is resumed
   celeriac -A proj queues resume mail
   celeriac -A proj queues pause celery --lane tenant=acme
+  celeriac -A proj queues pause --task proj.reindex
 
 \b
 ready    could start now, and waits for a worker
@@ -87,6 +88,7 @@ def queues(ctx: click.Context, /, names: Sequence[str] | None, interval_s: float
     if _report_missing_database(app, wants_json):
         return 0
     stats = open_operations(app).queues.stats(names or (), interval_s=interval_s)
+    _show_paused_tasks(app.operations)
     if wants_json:
         click.echo(as_data.dump([as_data.queue_to_dict(each) for each in stats]))
         return 0
@@ -427,12 +429,17 @@ def _filter(params: dict[str, Any]) -> DeadLetterFilter:
 
 
 @queues.command(cls=CliCommand)
-@click.argument("names", nargs=-1, required=True, metavar="QUEUE...")
+@click.argument("names", nargs=-1, metavar="[QUEUE]...")
 @LANE_OPTION
+@click.option("--task", "tasks", multiple=True, metavar="NAME", help="Only this task, in all queues. May be repeated.")
 @_AS_JSON
 @click.pass_obj
-def pause(invocation: Invocation, /, names: Sequence[str], lane: str | None, wants_json: bool) -> int:
+def pause(
+    invocation: Invocation, /, names: Sequence[str], lane: str | None, tasks: Sequence[str], wants_json: bool
+) -> int:
     """Stop all workers consuming from QUEUE, or from one of its lanes, until it is resumed. Running tasks continue."""
+    if tasks or not names:
+        return _set_tasks_paused(invocation, tasks, names, lane, is_paused=True, wants_json=wants_json)
     operations = open_operations(load_app(invocation))
     for name in names:
         _warn_if_unknown(operations, name)
@@ -445,19 +452,52 @@ def pause(invocation: Invocation, /, names: Sequence[str], lane: str | None, wan
 
 
 @queues.command(cls=CliCommand)
-@click.argument("names", nargs=-1, required=True, metavar="QUEUE...")
+@click.argument("names", nargs=-1, metavar="[QUEUE]...")
 @LANE_OPTION
+@click.option("--task", "tasks", multiple=True, metavar="NAME", help="Only this task, in all queues. May be repeated.")
 @_AS_JSON
 @click.pass_obj
-def resume(invocation: Invocation, /, names: Sequence[str], lane: str | None, wants_json: bool) -> int:
+def resume(
+    invocation: Invocation, /, names: Sequence[str], lane: str | None, tasks: Sequence[str], wants_json: bool
+) -> int:
     """Let workers consume from QUEUE, or from one of its lanes, again."""
+    if tasks or not names:
+        return _set_tasks_paused(invocation, tasks, names, lane, is_paused=False, wants_json=wants_json)
     operations = open_operations(load_app(invocation))
     for name in names:
         _warn_if_unknown(operations, name)
         operations.queues.resume(name, lane=lane)
         _show_paused_lanes(operations, name)
+    _show_paused_tasks(operations)
     _report_pause(names, lane, is_paused=False, wants_json=wants_json)
     return 0
+
+
+def _set_tasks_paused(
+    invocation: Invocation,
+    tasks: Sequence[str],
+    names: Sequence[str],
+    lane: str | None,
+    *,
+    is_paused: bool,
+    wants_json: bool,
+) -> int:
+    if not tasks or lane is not None:
+        raise click.UsageError("give QUEUE, with or without --lane, or else --task NAME")
+    operations = open_operations(load_app(invocation))
+    change = operations.queues.pause_task if is_paused else operations.queues.resume_task
+    scope = f"all queues, not only in {', '.join(names)}" if names else "all queues"
+    for task in tasks:
+        change(task)
+        click.echo(f"{'Paused' if is_paused else 'Resumed'} the task {task} in {scope}.", err=wants_json)
+    if wants_json:
+        click.echo(as_data.dump([{"task": task, "paused": is_paused} for task in tasks]))
+    return 0
+
+
+def _show_paused_tasks(operations: Operations) -> None:
+    if paused := operations.queues.paused_tasks():
+        click.echo(f"Paused tasks: {', '.join(paused)}", err=True)
 
 
 def _report_pause(names: Sequence[str], lane: str | None, *, is_paused: bool, wants_json: bool) -> None:

@@ -27,6 +27,7 @@ Exit code: 0 the task was found, 1 nothing is known about it.
 _LOG_LINES_MAX = 5
 _REMEDIES = {
     "paused": ("Resume the queue with", "queues resume {queue}"),
+    "task_paused": ("Resume it with", "queues resume --task {task}"),
     "no_worker": ("Start one with", "worker -Q {queue}"),
     "dead_letter": ("Retry it with", "retry {id}"),
     "in_order": ("Show that task with", "task {id}"),
@@ -42,7 +43,7 @@ _REMEDIES = {
 def why(invocation: Invocation, /, task_id: str, wants_json: bool) -> int:
     """Explain why the task ID has not finished.
 
-    It may be running, suspended, not due, in a paused queue, held back by a limit, without a worker, unknown to the workers, a dead
+    It may be running, suspended, not due, paused, held back by a limit, without a worker, unknown to the workers, a dead
     letter, behind earlier tasks with its key, or waiting for an earlier step of its workflow, which may have failed.
     """
     with closing(load_app(invocation)) as app, cwd_in_path():
@@ -75,6 +76,8 @@ def why(invocation: Invocation, /, task_id: str, wants_json: bool) -> int:
         elif reason.message is not None and reason.kind in _REMEDIES:
             introduction, command = _REMEDIES[reason.kind]
             named_id = reason.first_id or reason.message.id
-            command = command.format(queue=quote(reason.message.queue), id=quote(named_id))
+            command = command.format(
+                queue=quote(reason.message.queue), id=quote(named_id), task=quote(reason.message.task)
+            )
             click.echo(f"{introduction}: {suggest_command(command)}", err=True)
     return EXIT_FAILED if reason.kind in {"not_found", "not_searched"} else 0

@@ -169,6 +169,24 @@ def resume(cluster: Cluster, queue: Name, lane: Name | None = None) -> None:
     cluster.operations.queues.resume(queue, lane=lane)
 
 
+@query("queues/paused-tasks")
+def paused_tasks(cluster: Cluster) -> dict[str, Any]:
+    """Return the names of the paused tasks."""
+    return {"tasks": cluster.operations.queues.paused_tasks()}
+
+
+@action("queues/pause-task")
+def pause_task(cluster: Cluster, task: Name) -> None:
+    """Let no worker start the task with this name."""
+    cluster.operations.queues.pause_task(task)
+
+
+@action("queues/resume-task")
+def resume_task(cluster: Cluster, task: Name) -> None:
+    """Let workers start a paused task again."""
+    cluster.operations.queues.resume_task(task)
+
+
 @action("queues/purge")
 def purge(cluster: Cluster, queue: Name) -> dict[str, Any]:
     """Delete the ready and delayed messages of a queue, and return their number."""

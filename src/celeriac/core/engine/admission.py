@@ -22,8 +22,9 @@ from celeriac.core.engine.events import Delivered, Now
 from celeriac.core.engine.limiter import Bucket, Deferral, Limiter, Reopening, limiter_name
 from celeriac.core.engine.settle import hand_back, move_to_lane
 from celeriac.core.engine.state import EPSILON_S, EngineState, InFlightJob, StepOutput
-from celeriac.core.lanes import LIMIT, lane_within
+from celeriac.core.lanes import LIMIT, lane_within, pause_lane
 from celeriac.model.message import Delivery, Release
+from celeriac.model.policy import TaskLimits
 
 _HOLD_S = 2.0
 """A message is held if its turn is expected within this time."""
@@ -56,6 +57,7 @@ _RECHECKS_PER_S = 50.0
 _DEFERRED_MAX = 100_000
 """The number of tickets that are remembered per limit."""
 
+_ONLY_PAUSED = TaskLimits(is_paused=True)
 _TICKET = attrgetter("ticket")
 
 
@@ -70,6 +72,7 @@ def admit(state: EngineState, jobs: Sequence[InFlightJob], now: Now, out: StepOu
     for job in jobs:
         limiter = _limiter_of(state, job, t)
         job.limiter = limiter
+        limits.paused_arrivals += limiter.limits.is_paused
         if limits.has_lanes:
             is_held = _admit_with_lanes(state, job, limiter, counts, t, out)
         else:
@@ -85,7 +88,9 @@ def _limiter_of(state: EngineState, job: InFlightJob, t: float) -> Limiter:
     task = job.task.name
     limits = job.task.limits
     assert limits is not None, "only the job of a limited task has a limiter"
-    keys = state.limits.keys_of(job.arrival.delivery.message, limits) if limits.key_groups else {}
+    # Deferred calls of a paused task form one line, because its length is what spaces out their returns.
+    has_keys = limits.key_groups and (state.limits.has_lanes or not limits.is_paused)
+    keys = state.limits.keys_of(job.arrival.delivery.message, limits) if has_keys else {}
     limiter = state.limits.limiters.get(limiter_name(task, keys))
     if limiter is None:
         limiter = Limiter(task, keys, t)
@@ -127,7 +132,8 @@ def _admit_with_lanes(
     is_in_lane = message.ordered or message.lane.startswith(limiter.lane)
     if not is_in_lane and not _may_move(delivery):
         return _admit_or_defer(state, job, limiter, held, t, out)
-    lane = message.lane if is_in_lane else lane_within(limiter.lane, message.lane)
+    own_lane = pause_lane(limiter.task) if limiter.limits == _ONLY_PAUSED else limiter.lane
+    lane = message.lane if is_in_lane else lane_within(own_lane, message.lane)
     if is_in_lane and lane in limiter.lanes:
         limits.passed -= 1
     limits.changed.add(limiter)
@@ -344,7 +350,8 @@ def _admit_or_defer(
     wait_s = max(turn_s, line_s)
     is_rare = wait_s > _LONG_WAIT_S or not state.limits.defers_cheaply
     early_s = wait_s / 2 if is_rare else min(wait_s / 2, max(1.0, wait_s / 5))
-    recheck_s = _RECHECK_S if all(bucket.is_known for bucket in limiter.buckets) else _RECHECK_UNKNOWN_S
+    is_known = limiter.limits.is_paused or all(bucket.is_known for bucket in limiter.buckets)
+    recheck_s = _RECHECK_S if is_known else _RECHECK_UNKNOWN_S
     delay_s = max(_DEFER_MIN_S, min(early_s, max(recheck_s, position / _RECHECKS_PER_S)))
     keep_ticket(limiter, job, t + delay_s)
     out.items.append(SettleItem(job.receipt, Release(delay_s)))

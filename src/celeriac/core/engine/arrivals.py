@@ -44,6 +44,7 @@ def on_delivered(state: EngineState, event: Delivered, now: Now, out: StepOutput
         out.items.extend(SettleItem(arrival.delivery.receipt, BACK) for arrival in event.arrivals)
         return
     release_at = _release_time(state, now)
+    state.limits.paused_arrivals = 0
     first_seq = state.next_seq
     once_count = 0
     limited: list[InFlightJob] = []
@@ -76,7 +77,7 @@ def _release_time(state: EngineState, now: Now) -> float:
     """Return when a job that arrives now is handed back if it has found no slot."""
     if not state.pinned:
         return now.monotonic + state.policy.hand_back_s - state.policy.overrun_s
-    return now.monotonic + _PINNED_HOLD_S if state.mixed else inf
+    return now.monotonic + _PINNED_HOLD_S if state.mixed or state.limits.paused_arrivals else inf
 
 
 def _accept(state: EngineState, arrival: Arrival, release_at: float, now: Now, out: StepOutput) -> InFlightJob | None:

@@ -59,6 +59,8 @@ def request_messages(state: EngineState, now: Now, out: StepOutput) -> None:
         wanted = limit_request(state, now, total_capacity, least_capacity, surplus_jobs, has_demand=has_demand)
         # The budget refills continuously, so the request would otherwise be enlarged at every step.
         idle_slots //= 2
+    if wanted:
+        wanted += state.limits.paused_arrivals
     limit = min(wanted, state.limits.claim_max)
     if _needs_request(state.asked, limit, idle_slots, has_demand=has_demand):
         state.asked = limit

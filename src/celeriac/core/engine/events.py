@@ -152,6 +152,12 @@ class RateLimitChanged(Struct, frozen=True, gc=False):
     rate: str | float
 
 
+class PausesChanged(Struct, frozen=True, gc=False):
+    """These tasks are paused now, and no others."""
+
+    tasks: frozenset[str]
+
+
 class PrefetchChanged(Struct, frozen=True, gc=False):
     """User code has fixed the default pool's prefetch at `extra` messages more than its base. None undoes that."""
 
@@ -227,6 +233,7 @@ Event = Union[
     TasksTerminatedToKeep,
     TimeLimitsChanged,
     RateLimitChanged,
+    PausesChanged,
     PrefetchChanged,
     PermitsAnswered,
     OverridesChanged,

@@ -163,8 +163,8 @@ class Limiter:
 
     @property
     def next_at(self) -> float:
-        """The earliest start that the rate limit of this worker allows."""
-        return self.started_at + self.limits.interval_s
+        """The earliest start that the rate limit of this worker allows. It is infinite during a pause."""
+        return inf if self.limits.is_paused else self.started_at + self.limits.interval_s
 
     def pace_s(self, t: float) -> float:
         """Return the expected time between two starts on this node."""
@@ -209,6 +209,8 @@ class LimitState:
         "lane_of",
         "limiters",
         "passed",
+        "paused",
+        "paused_arrivals",
         "permits",
         "refilling",
         "reopenings",
@@ -230,6 +232,10 @@ class LimitState:
         """Returns the lane of a message under `ordered_by`. The node sets it, too."""
         self.permits: dict[int, tuple[Bucket, ...]] = {}
         """The buckets in which a job holds a place, by its sequence number."""
+        self.paused = frozenset[str]()
+        """The names of the paused tasks."""
+        self.paused_arrivals = 0
+        """Their messages in the last claim. The next one is larger by as many, to get past their backlog."""
         self.defers_cheaply = True
         """False if the broker must publish a copy to delay a message. Deferred messages then return less often."""
         self.is_active = False

@@ -18,15 +18,22 @@ from msgspec.structs import replace
 
 from celeriac.core.buckets import bucket_id
 from celeriac.core.engine.admission import HOLD_MAX_S, admit, keep_ticket, update_lanes
-from celeriac.core.engine.dispatch import dispatch_to_idle
-from celeriac.core.engine.effects import BucketRequest, ReleasePermits, RequestPermits
-from celeriac.core.engine.events import BucketAnswer, Now, OverridesChanged, PermitsAnswered, RateLimitChanged
+from celeriac.core.engine.dispatch import dispatch_to_idle, recall, unstarted_jobs
+from celeriac.core.engine.effects import BucketRequest, LogMessage, ReleasePermits, RequestPermits
+from celeriac.core.engine.events import (
+    BucketAnswer,
+    Now,
+    OverridesChanged,
+    PausesChanged,
+    PermitsAnswered,
+    RateLimitChanged,
+)
 from celeriac.core.engine.limiter import Bucket, Limiter
 from celeriac.core.engine.pool_size import start_dormant_pool
 from celeriac.core.engine.settle import hand_back
 from celeriac.core.engine.state import ALONE_WAIT_S, EPSILON_S, EngineState, InFlightJob, PoolState, StepOutput
 from celeriac.core.limits import NO_KEY, with_task_rate
-from celeriac.model.policy import TaskLimits
+from celeriac.model.policy import TaskLimits, TaskPolicy
 
 _REFUSED_HOLD_MAX_S = 30.0
 """How long a job is held while the state store refuses its permit. No other node could start it either."""
@@ -351,13 +358,7 @@ def on_rate_limit(state: EngineState, event: RateLimitChanged, now: Now, out: St
     known = state.tasks.get(event.task)
     if known is None:
         return
-    limits = with_task_rate(known.limits or TaskLimits(), event.task, event.rate)
-    policy = replace(known, limits=None if limits == TaskLimits() else limits)
-    state.tasks = {**state.tasks, event.task: policy}
-    for limiter in state.limits.limiters.values():
-        if limiter.task == event.task:
-            state.limits.set_limits(limiter, limits)
-            _reconsider(state, limiter)
+    policy = _change_limits(state, known, with_task_rate(known.limits or TaskLimits(), event.task, event.rate))
     backlog = state.pool_of(policy).backlog
     waiting = [job for job in backlog if job.task.name == event.task and not (job.is_failure_path or job.limiter)]
     if policy.limits is not None and waiting:
@@ -365,3 +366,37 @@ def on_rate_limit(state: EngineState, event: RateLimitChanged, now: Now, out: St
             backlog.remove(job)
             job.task = policy
         admit(state, waiting, now, out)
+
+
+def on_pauses(state: EngineState, event: PausesChanged, _now: Now, out: StepOutput) -> None:
+    """Give paused tasks a limit that allows no start, and hand back their unstarted jobs. Lift it from the others."""
+    for name in sorted(event.tasks ^ state.limits.paused):
+        if known := state.tasks.get(name):
+            is_paused = name in event.tasks
+            _change_limits(state, known, replace(known.limits or TaskLimits(), is_paused=is_paused))
+            word = "paused" if is_paused else "resumed"
+            out.effects.append(LogMessage("warning", f"task_{word}", f"Task {name} is {word}.", {"task": name}))
+    state.limits.paused = event.tasks
+    state.limits.paused_arrivals = 0
+
+    def paused_among(jobs: Sequence[InFlightJob]) -> list[InFlightJob]:
+        return [job for job in jobs if job.task.name in event.tasks and not job.is_failure_path]
+
+    for queue in state.backlogs:
+        for job in paused_among(queue):
+            queue.remove(job)
+            hand_back(out, job)
+    for child in state.children.values():
+        if unstarted := paused_among(unstarted_jobs(child)):
+            recall(child, unstarted, out)
+
+
+def _change_limits(state: EngineState, known: TaskPolicy, limits: TaskLimits) -> TaskPolicy:
+    """Give a task and its limiters other limits, and return its new policy."""
+    policy = replace(known, limits=None if limits == TaskLimits() else limits)
+    state.tasks = {**state.tasks, known.name: policy}
+    for limiter in state.limits.limiters.values():
+        if limiter.task == known.name:
+            state.limits.set_limits(limiter, limits)
+            _reconsider(state, limiter)
+    return policy

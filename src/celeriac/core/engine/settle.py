@@ -260,9 +260,10 @@ def requeue_jobs(state: EngineState, out: StepOutput, now: Now, in_flight: Seque
         job.sent_at = 0.0
         if job.lost:
             continue
+        is_too_late = state.is_grace_over if job.acked else state.stopping
         if job.cancel is not None and not job.is_failure_path:
             revoke(state, out, now, job)
-        elif (state.is_grace_over if job.acked else state.stopping) and not job.is_failure_path:
+        elif (is_too_late or job.task.name in state.limits.paused) and not job.is_failure_path:
             hand_back(out, job)
         else:
             if job.is_failure_path:

@@ -33,6 +33,7 @@ from celeriac.core.engine.events import (
     Now,
     OutcomeRefused,
     OverridesChanged,
+    PausesChanged,
     PermitsAnswered,
     PrefetchChanged,
     RateLimitChanged,
@@ -43,7 +44,7 @@ from celeriac.core.engine.events import (
     Tick,
     TimeLimitsChanged,
 )
-from celeriac.core.engine.limits import apply_limits, on_overrides, on_permits, on_rate_limit
+from celeriac.core.engine.limits import apply_limits, on_overrides, on_pauses, on_permits, on_rate_limit
 from celeriac.core.engine.pool_size import dispatch_suspects, on_resize, start_dormant_pool
 from celeriac.core.engine.prefetch import check_overruns, on_prefetch, update_prefetch
 from celeriac.core.engine.running import (
@@ -84,6 +85,7 @@ _HANDLERS: dict[type[Event], Callable[[EngineState, Any, Now, StepOutput], None]
     TasksTerminatedToKeep: on_terminated_to_keep,
     TimeLimitsChanged: on_limits,
     RateLimitChanged: on_rate_limit,
+    PausesChanged: on_pauses,
     PrefetchChanged: on_prefetch,
     PermitsAnswered: on_permits,
     OverridesChanged: on_overrides,

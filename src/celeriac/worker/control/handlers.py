@@ -93,6 +93,8 @@ class ControlTargets(Struct, frozen=True):
     """Keeps the revoked ids across restarts."""
     inspected: Callable[[int], InspectedChild | None] = lambda _child: None
     """Returns the access to the log lines and stacks of a child."""
+    read_pauses: Callable[[], bool] = bool
+    """Reads which tasks are paused, and returns whether that was possible."""
 
 
 class CommandHandlers:
@@ -150,6 +152,9 @@ class CommandHandlers:
             "revoke_by_stamped_headers": self._revoke_stamps,
             "time_limit": self._time_limit,
             "rate_limit": self._rate_limit,
+            "read_pauses": lambda _, __: (
+                {"ok": "read"} if targets.read_pauses() else {"error": "no state store answers"}
+            ),
             "add_consumer": self._add_consumer,
             "cancel_consumer": self._cancel_consumer,
             "enable_events": lambda _, __: self._events(True),

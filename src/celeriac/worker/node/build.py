@@ -41,6 +41,7 @@ from celeriac.worker.node.failures import FailureTrimmer
 from celeriac.worker.node.keys import configure_limits
 from celeriac.worker.node.loop import Node, NodeServices
 from celeriac.worker.node.overlaps import OverlapRenewer
+from celeriac.worker.node.pauses import PauseWatch
 from celeriac.worker.node.permits import PermitService
 from celeriac.worker.node.refusals import RefusedOutcomes
 from celeriac.worker.node.skew import SkewWatch
@@ -180,6 +181,9 @@ def _assemble(
     events = None if emitter is None else EventObserver(context, emitter)
     state_file = None if channel is None else open_state_file(config)
     targets = ControlTargets(post, events, scaling, worker.reloader, state_file, context.pool.inspected.get)
+    pauses = _make_pause_watch(worker, context, stores)
+    if pauses is not None:
+        targets = replace(targets, read_pauses=pauses.read)
     commands = CommandHandlers(config, app, context.tasks, broker, context.backend, targets)
     components = UserComponents(worker, context, scaling, commands, emitter, host.end_worker, host.notify_main)
     worker.node = components
@@ -197,7 +201,8 @@ def _assemble(
         observers.append(observer)
     permits = PermitService(app.make_state_store, config.lease_s, context.clock, post)
     overlaps = OverlapRenewer(context.state, app.make_state_store)
-    services = NodeServices(consumer, refusals, _make_renewer(context, host, trimmer), permits, overlaps, control)
+    renewer = _make_renewer(context, host, trimmer)
+    services = NodeServices(consumer, refusals, renewer, permits, overlaps, control, pauses)
     node = Node(context, services, observers, host.on_pools_ready)
 
     if probes is not None:
@@ -207,6 +212,10 @@ def _assemble(
         stores.callback(probes.stop_watching)
     stopping = threading.Event()
     stores.callback(stopping.set)
+    if pauses is not None:
+        pauses.read()  # after subscribing to remote commands, so that no change is missed
+        watch = partial(pauses.watch, lambda: consumer.status().delivered_at, stopping)
+        threading.Thread(target=watch, name="pauses", daemon=True).start()
     scaling.start(worker, stopping)
     if config.announces_warnings:
         stores.enter_context(app.monitor_warnings())
@@ -224,6 +233,15 @@ def _make_consumer(context: NodeContext, refusals: RefusedOutcomes, trimmer: Fai
     if broker.wakeups is not None:
         return BrokerConsumer(broker, *arguments)
     return BlockingConsumer(broker, *arguments)
+
+
+def _make_pause_watch(worker: WorkController, context: NodeContext, stores: ExitStack) -> PauseWatch | None:
+    try:
+        store = worker.app.make_state_store("paused tasks")
+    except ImproperlyConfigured:
+        return None
+    stores.callback(store.close)
+    return PauseWatch(store, context.mailbox.post)
 
 
 def _make_renewer(context: NodeContext, host: NodeHost, trimmer: FailureTrimmer | None) -> LeaseRenewer:

@@ -57,6 +57,7 @@ from celeriac.worker.node.consumer import Arrived, BrokerConsumer, Committed
 from celeriac.worker.node.context import NodeContext
 from celeriac.worker.node.gathering import Gathering
 from celeriac.worker.node.overlaps import OverlapRenewer
+from celeriac.worker.node.pauses import PauseWatch
 from celeriac.worker.node.permits import PermitService
 from celeriac.worker.node.refusals import RefusedOutcomes
 from celeriac.worker.node.skew import on_server_clock
@@ -83,6 +84,8 @@ class NodeServices(Struct, frozen=True):
     overlaps: OverlapRenewer
     control: ControlService | None
     """None if remote control is off, or the broker cannot broadcast."""
+    pauses: PauseWatch | None
+    """None without a state store."""
 
 
 class Node:
@@ -250,6 +253,8 @@ class Node:
         refusals.events.clear()
         for result in results:
             if isinstance(result, Arrived):
+                if self._services.control is None and self._services.pauses and self._services.pauses.read_if_stale():
+                    self._from_mailbox(events)
                 events.append(self._arrived(result.deliveries, result.refill_s))
             else:
                 events.append(self._confirmed(result))

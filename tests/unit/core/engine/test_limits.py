@@ -10,6 +10,7 @@ import pytest
 from celeriac.core.engine.effects import (
     BucketRequest,
     ExitNode,
+    RecallJobs,
     ReleasePermits,
     RequestPermits,
     RetireChild,
@@ -23,6 +24,7 @@ from celeriac.core.engine.events import (
     JobFinished,
     JobsReturned,
     LeaseLost,
+    PausesChanged,
     PermitsAnswered,
     RateLimitChanged,
     StopRequested,
@@ -361,3 +363,49 @@ def test_a_prefetched_call_that_does_not_start_uses_no_turn(tenants):
     node.step(TasksCancelled((first.arrival.head.id,)), JobsReturned(1, (first.seq,)))
     node.finished(other)
     assert len(node.deliver("keyed")) == 1
+
+
+def test_a_pause_hands_back_the_prefetched_and_the_held_jobs(tenants):
+    node = tenants
+    running, prefetched, _other = node.deliver("late", "late", "quiet")
+    node.started(running)
+    node.deliver("2/s")
+    node.step(PausesChanged(frozenset({"late", "2/s"})))
+    assert node.item().verdict == Release()
+    assert node.of(RecallJobs) == [RecallJobs(1, (prefetched.seq,))]
+    node.step(JobsReturned(1, (prefetched.seq,)))
+    assert (node.item().receipt, node.item().verdict) == (prefetched.arrival.delivery.receipt, Release())
+    assert not node.jobs()
+
+
+@pytest.mark.parametrize("prefetch_multiplier", [None, 1])
+def test_the_backlog_of_a_paused_task_moves_to_its_lane_in_growing_claims(make, prefetch_multiplier):
+    node = make(prefetch_multiplier=prefetch_multiplier)
+    node.state.limits.has_lanes = True
+    node.step(PausesChanged(frozenset({"late"})))
+    lanes = []
+    for _ in range(50):
+        assert not node.deliver(*["late"] * node.state.asked)
+        lanes += [item.follow_ups[0].lane for item in node.items()]
+    assert len(lanes) > 1000
+    assert node.state.limits.skipped == set(lanes)
+    assert node.state.wake_at is None
+
+
+@pytest.mark.parametrize("task", ["late", "keyed", "two"])
+def test_without_lanes_the_calls_of_a_paused_task_return_rarely(make, task):
+    node = make()
+    node.step(PausesChanged(frozenset({task})))
+    queue = Queue(node, [*[task] * 100, "quiet"])
+    queue.run(25)
+    assert queue.starts == [(0, "quiet", 101)]
+    assert queue.deliveries == 301
+
+
+def test_without_lanes_a_resumed_task_runs_within_ten_seconds(make):
+    queue = Queue(make(), ["late"] * 100)
+    queue.node.step(PausesChanged(frozenset({"late"})))
+    queue.run(1)
+    queue.node.step(PausesChanged(frozenset()))
+    queue.run(10)
+    assert len({key for _, _, key in queue.starts}) == 100

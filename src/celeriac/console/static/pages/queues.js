@@ -2,7 +2,7 @@ import { bulkAction, unreadableNotice } from "../bulk.js";
 import { chart } from "../charts.js";
 import { h } from "../dom.js";
 import { count, number, sentence, span } from "../format.js";
-import { action, amount, badge, card, empty, laneBox, meter, searchBox, stateBadge, table, tabs, taskCell, time, url } from "../widgets.js";
+import { action, amount, badge, card, empty, formAction, laneBox, meter, searchBox, stateBadge, table, tabs, taskCell, time, url } from "../widgets.js";
 
 /** The counts of a queue, each with the tab that lists its tasks. */
 const COUNTS = { ready: ["Ready", "ready"], blocked: ["Blocked", "ready"], delayed: ["Delayed", "delayed"], running: ["Running", "claimed"] };
@@ -72,10 +72,24 @@ export const runNowButton = (page, label, queue, selection) =>
     consequence: "They become ready at once, and start when a worker is free.", isHarmless: true,
   });
 
+function pausedTasks(page) {
+  const tasks = page.data.paused?.tasks ?? [];
+  const resume = (task) => action(page, "Resume", { path: "queues/resume-task", body: { task }, done: () => `${task} was resumed.` });
+  const columns = [{ title: "Task", cell: (task) => h("span.name.clip", task) }, { title: "", width: 100, cell: resume }];
+  const pause = formAction(page, "Pause a task", {
+    title: "Pause a task in all queues",
+    fields: () => [["Name of the task", h("input", { name: "task", required: true })]],
+    path: "queues/pause-task",
+    body: ({ task }) => ({ task: task.trim() }),
+    done: () => "The task was paused.",
+  });
+  return card("Paused tasks", tasks.length ? table(columns, tasks, (task) => task) : h("p.note", "None."), pause);
+}
+
 export const queues = {
   section: "queues",
   title: () => "Queues",
-  sources: () => ({ queues: ["queues"], stats: ["queues/stats"], workers: ["workers"] }),
+  sources: () => ({ queues: ["queues"], stats: ["queues/stats"], workers: ["workers"], paused: ["queues/paused-tasks"] }),
   render(page) {
     const counted = ([field, [title, state]]) => ({
       title, class: "number", width: field === "ready" ? 96 : 72,
@@ -92,6 +106,7 @@ export const queues = {
     return [
       card(null, h("div.dense", table(columns, page.depths, (depth) => depth.queue))),
       h("p.faint", "Ready tasks wait only for a worker. Blocked ones wait for a limit, their turn or the end of a pause, and delayed ones for their ETA or a retry. Running tasks include those that a worker has claimed for its next free slot."),
+      pausedTasks(page),
     ];
   },
 };

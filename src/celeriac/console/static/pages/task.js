@@ -15,6 +15,7 @@ const REASONS = {
   queued: ["Waiting in its queue", "wait"],
   not_due: ["Not due yet", "wait"],
   paused: ["Its queue is paused", "warn"],
+  task_paused: ["Its task is paused", "warn"],
   limited: ["Held back by a limit", "wait"],
   no_worker: ["No worker", "warn"],
   unknown_task: ["Unknown task name", "warn"],

@@ -1,0 +1,76 @@
+"""Pausing one task by its name, through real workers."""
+
+from __future__ import annotations
+
+import time
+from contextlib import closing
+
+import pytest
+
+from celeriac import Celeriac
+from celeriac.cli import main
+from celeriac.testing import start_worker
+from support.paths import APPS
+from support.reruns import never_rerun
+from support.waiting import WAIT_S, eventually
+from support.workers import Site
+
+
+@pytest.mark.parametrize(
+    ("server", "pool"),
+    [
+        ("redis", "prefork"),
+        pytest.param("postgres", "threads", marks=pytest.mark.proof),
+        pytest.param("amqp", "solo", marks=pytest.mark.proof),
+    ],
+)
+def test_a_pause_outlasts_a_worker_and_other_tasks_pass(server, pool, request, redis_url, tmp_path, capsys):
+    url = request.getfixturevalue(f"{server}_url")
+    urls = {"CELERY_BROKER_URL": url, "CELERY_RESULT_BACKEND": redis_url}
+    app = Celeriac(broker=url, backend=redis_url, set_as_current=False)
+    with closing(Site(tmp_path, APPS / "limit_jobs.py", client=app)) as site:
+        results = []
+        for is_first in (True, False):
+            worker = site.start_worker("-c", "1", "-P", pool, environment=urls)
+            if is_first:
+                app.task(name="limit_jobs.unique", shared=False)(lambda n: n)
+                assert main(["queues", "pause", "--task", "limit_jobs.unique"], app=app) == 0
+            eventually(lambda: "limit_jobs.unique is paused" in site.workers[-1].output())
+            results += [app.send_task("limit_jobs.unique", (len(results) + n,)) for n in range(20)]
+            assert app.send_task("limit_jobs.free").get(WAIT_S) == "free"
+            if is_first:
+                worker.stop()
+        assert not site.lines("unique")
+        assert "paused task 'limit_jobs.unique'" in app.operations.tasks.why(results[0].id).text
+        assert main(["queues", "--interval", "0"], app=app) == 0
+        assert "Paused tasks: limit_jobs.unique" in capsys.readouterr().err
+
+        assert main(["queues", "resume", "--task", "limit_jobs.unique"], app=app) == 0
+        assert [app.AsyncResult(each.id).get(WAIT_S) for each in results] == list(range(40))
+        with never_rerun():
+            assert len(site.lines("unique")) == 40
+
+
+def test_a_worker_without_remote_control_learns_of_a_pause_and_of_its_end(monkeypatch):
+    monkeypatch.setattr("celeriac.worker.node.pauses._FRESH_S", 0)
+    monkeypatch.setattr("celeriac.worker.node.pauses._CHECK_S", 0.05)
+    with Celeriac(broker="memory://paused-tasks", set_as_current=False) as app:
+        app.conf.worker_enable_remote_control = False
+        held, free = (app.task(name=name, shared=False)(lambda: 1) for name in ("held", "free"))
+        with start_worker(app, perform_ping_check=False):
+            app.operations.queues.pause_task("held")
+            result = held.delay()
+            free.delay().get(WAIT_S)
+            assert result.state == "PENDING"
+            app.operations.queues.resume_task("held")
+            assert result.get(WAIT_S) == 1
+
+
+def test_an_idle_worker_reads_the_pauses_only_at_its_start(redis_url, redis_server, monkeypatch):
+    monkeypatch.setattr("celeriac.worker.node.pauses._CHECK_S", 0.01)
+    with redis_server.client() as outside, outside.monitor() as monitor:
+        with Celeriac(broker=redis_url, set_as_current=False) as app, start_worker(app, perform_ping_check=False):
+            time.sleep(0.2)
+        outside.echo("end")
+        commands = list(iter(lambda: monitor.next_command()["command"], "ECHO end"))
+    assert sum("limit:paused" in command for command in commands) == 1

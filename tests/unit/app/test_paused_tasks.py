@@ -1,0 +1,85 @@
+"""Pausing one task by its name, with the sandbox as the worker."""
+
+from __future__ import annotations
+
+import pytest
+
+from celeriac import Celeriac
+from celeriac.operations import NotFound
+from celeriac.testing import Sandbox
+
+
+@pytest.fixture
+def app(tmp_path):
+    with Celeriac("pauses", broker=f"memory://{tmp_path.name}", set_as_current=False) as made:
+        yield made
+
+
+@pytest.fixture
+def sandbox(app):
+    with Sandbox(app) as opened:
+        yield opened
+
+
+def define(app, **options):
+    runs = []
+
+    @app.task(name="index", shared=False, **options)
+    def index(tenant, number):
+        runs.append(number)
+
+    return index, runs
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"acks_late": False},
+        {"rate_limit": "1/s"},
+        {"rate_limit": "1/m", "limit_by": "tenant"},
+        {"max_concurrency": 1},
+        {"fair_by": "tenant"},
+        {"ordered_by": "tenant"},
+        {"durable": True},
+    ],
+    ids=str,
+)
+def test_the_calls_of_a_paused_task_wait_in_order_while_others_run(app, sandbox, options):
+    index, runs = define(app, **options)
+    other = app.task(name="other", shared=False)(lambda: "ran")
+    queues = app.operations.queues
+    for _ in range(2):
+        results = [index.delay("acme", number) for number in range(5)]
+        queues.pause_task("index")
+        assert other.delay().get() == "ran"
+        sandbox.advance(600)
+        assert not runs
+        assert queues.paused_tasks() == ["index"]
+        (counts,) = queues.list("celery", exact=True)
+        assert (counts.ready, counts.blocked) == (0, 5)
+        assert app.operations.tasks.why(results[-1].id).kind == "task_paused"
+        queues.resume_task("index")
+        sandbox.advance(600)
+        assert runs == [0, 1, 2, 3, 4]
+        runs.clear()
+
+
+def test_a_key_that_is_paused_meanwhile_stays_paused_when_its_task_is_resumed(app, sandbox):
+    index, runs = define(app, fair_by="tenant")
+    queues = app.operations.queues
+    queues.pause_task("index")
+    index.delay("acme", 1)
+    index.delay("globex", 2)
+    sandbox.advance(1)
+    queues.pause("celery", lane="tenant=acme")
+    queues.resume_task("index")
+    sandbox.advance(1)
+    assert runs == [2]
+
+
+def test_a_misspelled_name_is_refused(app, sandbox):
+    define(app)
+    for change in (app.operations.queues.pause_task, app.operations.queues.resume_task):
+        with pytest.raises(NotFound, match="did you mean 'index'"):
+            change("indx")
