@@ -13,7 +13,7 @@ from celeriac.adapters.sql.database import BATCH_ROWS, Row, delete_some, put
 from celeriac.adapters.sql.dialects import NOW, ORACLE, POSTGRESQL, expiry
 from celeriac.adapters.sql.expiring import ExpiringTables
 from celeriac.adapters.sql.schema import kv
-from celeriac.adapters.sql.statements import array_parameter, fetch_and_commit, submit
+from celeriac.adapters.sql.statements import array_parameter, fetch, fetch_and_commit, submit
 from celeriac.model.ports import AtomicKvStore
 from celeriac.model.ports.stores import KvEntry
 from celeriac.runtime.batches import batched
@@ -154,8 +154,12 @@ def get_many(conn: sa.Connection, keys: Sequence[str]) -> list[bytes | None]:
     """Return the values in the order of `keys`, with None for missing keys."""
     names = [key.encode() for key in keys]
     found: dict[bytes, bytes] = {}
+    is_postgresql = conn.dialect.name == POSTGRESQL  # its pipeline prepares a statement without a round trip
     for some in batched(names, BATCH_ROWS):
-        rows = conn.execute(sa.select(kv.c.name, kv.c.data).where(kv.c.name.in_(some), _IS_ALIVE))
+        if is_postgresql:
+            rows = fetch(conn, _GET, {"keys": list(some)})
+        else:
+            rows = conn.execute(sa.select(kv.c.name, kv.c.data).where(kv.c.name.in_(some), _IS_ALIVE)).all()
         found |= {row.name: row.data or b"" for row in rows}  # Oracle stores an empty value as NULL
     return [found.get(name) for name in names]
 
