@@ -21,7 +21,7 @@ from support.workers import Site
     [
         ("redis", "prefork"),
         pytest.param("postgres", "threads", marks=pytest.mark.proof),
-        pytest.param("amqp", "solo", marks=pytest.mark.proof),
+        pytest.param("rabbit", "solo", marks=pytest.mark.proof),
     ],
 )
 def test_a_pause_outlasts_a_worker_and_other_tasks_pass(server, pool, request, redis_url, tmp_path, capsys):
