@@ -78,6 +78,15 @@ def test_a_key_that_is_paused_meanwhile_stays_paused_when_its_task_is_resumed(ap
     assert runs == [2]
 
 
+def test_a_task_that_is_registered_after_a_pause_runs(app, sandbox):
+    index, runs = define(app)
+    app.operations.queues.pause_task("index")
+    index.delay("acme", 1)
+    sandbox.advance(1)
+    assert app.task(name="later", shared=False)(lambda: "ran").delay().get() == "ran"
+    assert not runs
+
+
 def test_a_misspelled_name_is_refused(app, sandbox):
     define(app)
     for change in (app.operations.queues.pause_task, app.operations.queues.resume_task):

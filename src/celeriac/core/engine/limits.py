@@ -394,7 +394,7 @@ def on_pauses(state: EngineState, event: PausesChanged, _now: Now, out: StepOutp
 def _change_limits(state: EngineState, known: TaskPolicy, limits: TaskLimits) -> TaskPolicy:
     """Give a task and its limiters other limits, and return its new policy."""
     policy = replace(known, limits=None if limits == TaskLimits() else limits)
-    state.tasks = {**state.tasks, known.name: policy}
+    state.override_policy(known.name, policy)
     for limiter in state.limits.limiters.values():
         if limiter.task == known.name:
             state.limits.set_limits(limiter, limits)

@@ -315,7 +315,7 @@ def on_limits(state: EngineState, event: TimeLimitsChanged, now: Now, out: StepO
     if known is None:
         return
     policy = replace(known, soft_time_limit_s=event.soft_s, time_limit_s=event.hard_s)
-    state.tasks = {**state.tasks, event.task: policy}
+    state.override_policy(event.task, policy)
     for job in chain(state.backlog, *(child.in_flight.values() for child in state.children.values())):
         if job.task.name == event.task and job.started_at is None:
             job.task = policy

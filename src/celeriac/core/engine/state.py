@@ -8,11 +8,11 @@ gone) among the jobs that await the confirmation of their acknowledgement.
 from __future__ import annotations
 
 import heapq
-from collections import deque
+from collections import ChainMap, deque
 from collections.abc import Mapping
 from itertools import chain
 from math import inf
-from typing import NamedTuple
+from typing import Any, NamedTuple, cast
 
 from msgspec import Struct
 
@@ -446,6 +446,15 @@ class EngineState:
     def backlog(self) -> list[InFlightJob]:
         """All claimed jobs that are not in any child."""
         return list(chain.from_iterable(self.backlogs))
+
+    def override_policy(self, name: str, policy: TaskPolicy) -> None:
+        """Replace the policy of a task, without changing the mapping that the engine was given."""
+        if isinstance(self.tasks, dict):
+            self.tasks = {**self.tasks, name: policy}
+        elif isinstance(self.tasks, ChainMap):
+            self.tasks[name] = policy
+        else:  # a live view, which must go on showing new tasks; ChainMap writes only to its first mapping
+            self.tasks = ChainMap({name: policy}, cast("Any", self.tasks))
 
     def pool_of(self, task: TaskPolicy) -> PoolState:
         """Return the pool that a task requests, or the default pool if there is none with that name."""
