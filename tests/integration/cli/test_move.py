@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from celeriac import Celeriac
 from celeriac.beat.service import Service
 from celeriac.cli import main
+from celeriac.control.limit_table import LimitTable
 from celeriac.control.move_marks import read_mark, write_mark
 from celeriac.control.worker_registry import WorkerRecord, WorkerRegistry
 from celeriac.exceptions import ImproperlyConfigured
@@ -101,6 +102,7 @@ def fill(old):
     old.broker.admin.cancel(["revoked"])
     old.broker.admin.pause("empty", True)
     old.broker.lanes.pause_lanes("q", ["acme"], "tenant=acme")
+    LimitTable(old.backend.kv).set_paused("shop.reindex", is_paused=True)
     old.app.backend.store_result("result", 7, "SUCCESS")
     old.backend.kv.set("key", b"value", DAY_S)
     old.backend.kv.set("celeriac-blob-1", b"body", DAY_S)
@@ -116,6 +118,7 @@ def check_filled(old, new):
     new.check_start()
     assert new.broker.admin.depth(["q", "empty"]) == old.broker.admin.depth(["q", "empty"])
     assert new.broker.lanes.paused_lanes("q") == {"acme": "tenant=acme"}
+    assert new.app.operations.queues.paused_tasks() == ["shop.reindex"]
     assert (new.drain(), new.drain("ordered")) == (["twice", "twice"], ["o1", "o2"])
     assert new.drain("priorities") == old.drain("priorities")
     result = new.app.AsyncResult("result")

@@ -26,6 +26,12 @@ _WRONG_LIVES = (0.0, -1.0, float("nan"))
 class KvStorageTests(KvTestBase):
     """Tests that a read returns the last value set, until the key expires."""
 
+    def test_set_many_writes_its_entries_in_order(self) -> None:
+        self.kv.set("a", b"old", None)
+        self.kv.set_many([], 3600.0)
+        self.kv.set_many([("a", b"1"), ("b", b"2"), ("b", b"3")], 3600.0)
+        assert list(self.kv.get_many(["a", "b"])) == [b"1", b"3"]
+
     def test_a_value_is_read_as_it_was_set(self) -> None:
         large = bytes(range(256)) * min(4000, (self.facts.value_bytes_max or 1 << 30) // 256 - 1)
         for value in (b"", b"1", bytes(range(256)), large):

@@ -16,6 +16,7 @@ from celeriac.core.engine.events import (
     JobsReturned,
     JobStarted,
     LeaseLost,
+    PausesChanged,
     ResizeRequested,
     StopRequested,
     TasksCancelled,
@@ -41,6 +42,7 @@ happenings = st.one_of(
     st.builds(Confirmed, st.just(()), receipts),
     st.builds(LeaseLost, receipts),
     st.builds(TasksCancelled, names, st.booleans()),
+    st.builds(PausesChanged, st.frozensets(st.sampled_from(["late", "once", "limited", "who"]))),
     st.builds(ResizeRequested, st.integers(0, 3)),
     st.builds(StopRequested, st.sampled_from([None, 0.0, 3.0])),
 )
@@ -57,9 +59,10 @@ def places(state):
 
 
 @settings(max_examples=300, suppress_health_check=[HealthCheck.function_scoped_fixture])
-@given(st.lists(happenings, max_size=60), st.sampled_from([None, 0, 2]))
-def test_every_claim_is_in_one_place_and_settled_once(driver, history, multiplier):
+@given(st.lists(happenings, max_size=60), st.sampled_from([None, 0, 2]), st.booleans())
+def test_every_claim_is_in_one_place_and_settled_once(driver, history, multiplier, has_lanes):
     node = driver(children=2, slots=2, prefetch_multiplier=multiplier)
+    node.state.limits.has_lanes = has_lanes
     settled: Counter[Receipt] = Counter()
     lost: set[Receipt] = set()
     delivered: set[Receipt] = set()
