@@ -67,6 +67,7 @@ class ClusterMetrics:
         yield gauge(
             "celeriac_queues", "Queues, also those without series.", (), {(): len(self._cluster.periodic_depths.get())}
         )
+        yield gauge("celeriac_task_paused", "1 for a paused task.", ("task",), dict.fromkeys(queues.paused_tasks(), 1))
 
     def _shown_queues(self) -> list[QueueCounts]:
         queues = self._cluster.periodic_depths.get()
