@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from msgspec.structs import replace
 
 from celeriac.app.review import review_app
+from celeriac.app.worker_options import check_single_process_tasks
 from celeriac.client.key_secret import copy_secret_to_new_keys
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.node_names import full_node_name
@@ -80,6 +81,8 @@ class AppWorker(WorkController):
             warn_no_effect("--schedule and --scheduler have no effect without -B; add it to send periodic tasks")
         own = {option.name for command in ("worker", "preload") for option in app.user_options[command]}
         self.config = app.worker_config(**{name: value for name, value in options.items() if name not in own})
+        if self.config.policy.single_process:
+            check_single_process_tasks(app.router(), app.tasks.values(), app.queue_selection.apply(self.config.queues))
         worker_init.send(self)
         self.on_after_init(**options)
 
@@ -125,7 +128,8 @@ class AppWorker(WorkController):
 
         self.on_start()
         if threading.current_thread() is threading.main_thread():
-            beat = None if self.beat is None else self.beat.running(self.config.log_options("Beat"))
+            logs = self.config.log_options("Beat")
+            beat = None if self.beat is None else self.beat.running(logs, on_thread=self.config.policy.single_process)
             self.main_pid = os.getpid()
             self.exitcode = (
                 0 if self._stop_signal else run_worker(self, partial(self._after_logging_setup, banner), beat)

@@ -8,11 +8,11 @@ gone) among the jobs that await the confirmation of their acknowledgement.
 from __future__ import annotations
 
 import heapq
-from collections import deque
+from collections import ChainMap, deque
 from collections.abc import Mapping
 from itertools import chain
 from math import inf
-from typing import NamedTuple
+from typing import Any, NamedTuple, cast
 
 from msgspec import Struct
 
@@ -87,6 +87,7 @@ class InFlightJob(Struct, gc=False):
     """Whether the message may have crashed a worker. Its start is recorded in the broker once it has a slot, not earlier."""
     confirming: bool = False
     sent_at: float = 0.0
+    """When it was given to a child. It is 0 again if the child has returned it."""
     started_at: float | None = None
     recalled: bool = False
     lost: bool = False
@@ -348,6 +349,7 @@ class EngineState:
         "drain_at",
         "ends_at",
         "exited",
+        "first_calls",
         "is_grace_over",
         "is_overdue",
         "lane_search",
@@ -390,6 +392,8 @@ class EngineState:
         self.mixed = len(self.pools) > 1
         self.limited: deque[InFlightJob] = deque()
         """The jobs that wait for their rate limit or concurrency limit."""
+        self.first_calls: dict[Limiter, InFlightJob] = {}
+        """The limited jobs that are prefetched like ordinary ones, until they are known to have started or left."""
         queues = (queue for pool in self.pools.values() for queue in (pool.backlog, pool.suspects))
         self.backlogs = (*queues, self.limited)
         """The backlog and the suspect queue of every pool, and the limited jobs."""
@@ -443,6 +447,15 @@ class EngineState:
         """All claimed jobs that are not in any child."""
         return list(chain.from_iterable(self.backlogs))
 
+    def override_policy(self, name: str, policy: TaskPolicy) -> None:
+        """Replace the policy of a task, without changing the mapping that the engine was given."""
+        if isinstance(self.tasks, dict):
+            self.tasks = {**self.tasks, name: policy}
+        elif isinstance(self.tasks, ChainMap):
+            self.tasks[name] = policy
+        else:  # a live view, which must go on showing new tasks; ChainMap writes only to its first mapping
+            self.tasks = ChainMap({name: policy}, cast("Any", self.tasks))
+
     def pool_of(self, task: TaskPolicy) -> PoolState:
         """Return the pool that a task requests, or the default pool if there is none with that name."""
         name = task.pool
@@ -457,7 +470,7 @@ class EngineState:
 
     def backlog_of(self, job: InFlightJob) -> deque[InFlightJob]:
         """Return the queue in which a job waits for a child."""
-        if job.limiter is not None:
+        if job.limiter is not None and self.first_calls.get(job.limiter) is not job:
             return self.limited
         pool = self.pool_of(job.task)
         return pool.suspects if job.verdict is None and self.is_suspect(job, pool) else pool.backlog

@@ -57,6 +57,7 @@ from celeriac.worker.node.consumer import Arrived, BrokerConsumer, Committed
 from celeriac.worker.node.context import NodeContext
 from celeriac.worker.node.gathering import Gathering
 from celeriac.worker.node.overlaps import OverlapRenewer
+from celeriac.worker.node.pauses import PauseWatch
 from celeriac.worker.node.permits import PermitService
 from celeriac.worker.node.refusals import RefusedOutcomes
 from celeriac.worker.node.skew import on_server_clock
@@ -83,6 +84,8 @@ class NodeServices(Struct, frozen=True):
     overlaps: OverlapRenewer
     control: ControlService | None
     """None if remote control is off, or the broker cannot broadcast."""
+    pauses: PauseWatch | None
+    """None without a state store."""
 
 
 class Node:
@@ -104,7 +107,8 @@ class Node:
         self._pool = context.pool
         self._held = context.held
         self._consumer = services.consumer
-        self._gathering = Gathering(tuple(context.state.pools.values()))
+        runs_during_pause = not context.config.policy.single_process
+        self._gathering = Gathering(tuple(context.state.pools.values()) if runs_during_pause else ())
         self._gathered = 0
         """The number of frames that the last wait has brought."""
         self._busy_s = 0.0
@@ -125,8 +129,8 @@ class Node:
         overdue_s = self._clock.monotonic() - self._context.turn_started_at - _WAIT_MAX_S
         return NodeStatus(self._state, self._consumer.status(), overdue_s) if self._context.is_running else None
 
-    def run(self) -> int:
-        """Run until told to stop, and return the exit code."""
+    def run(self, drive: Callable[[Iterator[bool]], object] = all) -> int:
+        """Run until told to stop, and return the exit code. `drive` exhausts the turns, on one thread at a time."""
         context = self._context
         services = self._services
         selector = self._pool.selector
@@ -140,7 +144,7 @@ class Node:
             services.control.start()
         try:
             self._apply(start(self._state, context.now()))
-            self._work()
+            drive(self._turns())
             self._consumer.commit_last()
         finally:
             context.is_running = False
@@ -168,8 +172,8 @@ class Node:
         self._pool.selector.unregister(self._pool.spawner.fileno())
         mailbox.close()
 
-    def _work(self) -> None:
-        """Run the event loop until the engine requests an exit."""
+    def _turns(self) -> Iterator[bool]:
+        """Run the event loop until the engine requests an exit, and yield True after each turn."""
         events: list[ev.Event] = []
         while True:
             ready = self._wait(has_events=bool(events))
@@ -187,6 +191,7 @@ class Node:
                 self._answer_control_requests()
             if self._observers.watching:
                 self._observers.tell(self._observers.watching, "flush")
+            yield True
 
     def _wait(self, *, has_events: bool) -> list[tuple[selectors.SelectorKey, int]]:
         """Wait for a child, a wakeup, the mailbox or the next due time, and return the descriptors that are ready."""
@@ -249,6 +254,8 @@ class Node:
         refusals.events.clear()
         for result in results:
             if isinstance(result, Arrived):
+                if self._services.control is None and self._services.pauses and self._services.pauses.read_if_stale():
+                    self._from_mailbox(events)
                 events.append(self._arrived(result.deliveries, result.refill_s))
             else:
                 events.append(self._confirmed(result))

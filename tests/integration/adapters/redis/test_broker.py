@@ -6,6 +6,7 @@ import base64
 import json
 import multiprocessing
 import select
+import selectors
 import threading
 import time
 from collections.abc import Callable
@@ -22,9 +23,14 @@ from celeriac.adapters.redis.backend import RedisBackend
 from celeriac.adapters.redis.broker import RedisBroker
 from celeriac.adapters.redis.lease_scripts import StepBatch
 from celeriac.model import attempts
+from celeriac.model.call import Call
+from celeriac.model.clock import SystemClock
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.message import Ack, Claim, Delivery, Message, Record, Release, Settlement
+from celeriac.wire.protocol2 import decode_head, encode_call
 from celeriac.wire.records import RecordHead, encode_state, encode_success
+from celeriac.worker.node.committer import Committer
+from celeriac.worker.node.consumer import BrokerConsumer
 from celeriac_conformance.clients import growing_durations, scale, wait_until
 from celeriac_conformance.proxy import FaultyProxy
 from support.waiting import eventually, limit_s
@@ -220,6 +226,33 @@ class TestClaims:
         owner.publish([message("b")])
         assert not owner.settle([Settlement(take(owner, 1)[0].receipt, Ack())]).stale
         assert not outside.exists("unacked")
+
+    def test_each_message_of_a_large_mixed_claim_has_its_own_head_fence_and_lifetime(self, broker, outside):
+        calls = [Call(id=f"m{n}", task=f"t{n % 3}", queue="qr"[n % 2], priority=9 * (n < 9)) for n in range(200)]
+        sent = {call.id: encode_call(call) for call in calls} | {"m50": message("m50")}
+        broker.publish(list(sent.values()))
+        got = broker.take(["q", "r"], 200, 0.0)
+        assert {each.message.id: replace(each.message, reply_to="") for each in got} == sent
+        assert ids(each for each in got if each.head is None) == ["m50"]
+        assert all(each.head == decode_head(each.message) for each in got if each.head)
+        assert len({each.stored_at for each in got}) == 1
+        assert set(outside.zrange("unacked_index", 0, -1)) == set(outside.hkeys("unacked"))
+
+        lost = got[100]
+        tag = broker._claims.owner.held[lost.receipt.key].tag
+        outside.zrem("unacked_index", tag)
+        outside.hdel("unacked", tag)
+        hours = {each: (0, 1, 1, 2)[at % 4] for at, each in enumerate(got)}
+        settlements = [
+            Settlement(each.receipt, Ack(), (Record(each.message.id, "SUCCESS", b"{}", hours[each] * 3600 or None),))
+            for each in got
+        ]
+        assert broker.settle(settlements).stale == (lost.receipt,)
+        assert not outside.exists("unacked", "unacked_index")
+        for each in got:
+            key = f"celery-task-meta-{each.message.id}"
+            assert outside.exists(key) == (each is not lost)
+            assert round(outside.ttl(key) / 3600) == hours[each]
 
     @pytest.mark.parametrize("verdict", [Ack(), Release()], ids=["ack", "release"])
     def test_a_settlement_that_only_the_server_knows_to_be_stale_writes_nothing(self, broker, outside, verdict):
@@ -737,3 +770,32 @@ class TestProcesses:
         broker.close()
         kept = {key for key in outside.keys("*") if not key.startswith((b"_kombu", b"celeriac:1:sent:"))}
         assert kept == {b"celeriac:1:queues", b"celeriac:1:swept"}
+
+
+@pytest.mark.parametrize(
+    ("queues", "lane", "follow_ups", "claims"),
+    [(("q",), "", (), False), (("q", "r"), "", (), True), (("q",), "a", (), True), (("q",), "", (message("f"),), True)],
+    ids=["lone", "polled lists", "lane", "follow-up"],
+)
+def test_only_a_lone_acknowledgement_leaves_the_claim_to_blocked_connections(broker, queues, lane, follow_ups, claims):
+    with selectors.DefaultSelector() as selector:
+        consumer = BrokerConsumer(broker, Committer(broker, None, print), queues, selector, SystemClock(), print)
+        got = []
+
+        def step() -> bool:
+            consumer.want(4)
+            broker.wakeups.rearm()
+            if selector.select(0):
+                consumer.on_wakeup()
+            got.extend(each for event in consumer.step() for each in event.deliveries)
+            consumer.want(4)
+            return consumer._next_claim() is None and broker.wakeups.listener.is_armed
+
+        broker.publish([message("first", lane=lane, ordered=bool(lane))])
+        eventually(lambda: step() and got)
+        consumer.settle([Settlement(got[0].receipt, Ack(), follow_ups=follow_ups)], ())
+        assert (consumer._next_claim() is not None) == claims
+        step()
+        broker.publish([message("second")])
+        eventually(lambda: step() and "second" in ids(got))
+        consumer.close()

@@ -10,6 +10,7 @@ import pytest
 from celeriac.core.engine.effects import (
     BucketRequest,
     ExitNode,
+    RecallJobs,
     ReleasePermits,
     RequestPermits,
     RetireChild,
@@ -20,7 +21,10 @@ from celeriac.core.engine.events import (
     ChildDied,
     Confirmed,
     Delivered,
+    JobFinished,
+    JobsReturned,
     LeaseLost,
+    PausesChanged,
     PermitsAnswered,
     RateLimitChanged,
     StopRequested,
@@ -28,7 +32,7 @@ from celeriac.core.engine.events import (
 )
 from celeriac.core.keys import key_of
 from celeriac.core.limits import NO_KEY
-from celeriac.model.message import Release
+from celeriac.model.message import Ack, Release
 from celeriac.model.policy import KeyArgument, PoolPolicy, SharedLimit, TaskLimits, TaskPolicy
 
 GLOBAL = SharedLimit("global", interval_s=0.5)
@@ -307,3 +311,101 @@ def test_limiters_of_keys_that_are_no_longer_used_are_forgotten(make):
         node.finished(*node.deliver("keyed"))
         node.tick(1)
     assert len(node.state.limits.limiters) <= 3
+
+
+@pytest.fixture
+def tenants(make):
+    """A node with lanes that has run short tasks."""
+    node = make()
+    node.state.limits.has_lanes = True
+    for _ in range(20):
+        (job,) = node.deliver("late")
+        node.t += 0.001
+        node.finished(job)
+    return node
+
+
+def test_the_first_calls_of_many_keys_are_claimed_and_committed_in_batches(tenants):
+    node = tenants
+    node.state.limits.keys_of = lambda message, _limits: {"user": key_of(message.id, b"")}
+    left = 150
+    commits = 0
+    while left:
+        jobs = node.deliver(*["keyed"] * min(left, node.state.asked))
+        while jobs:
+            node.t += 0.001 * len(jobs)
+            node.step(*(JobFinished(1, job.seq, "SUCCESS", Ack(), 0.001, ()) for job in jobs))
+            left -= len(node.items())
+            commits += 1
+            jobs = node.jobs()
+    assert commits <= 15
+
+
+def test_the_interval_after_a_prefetched_call_counts_from_its_start(tenants):
+    node = tenants
+    node.state.limits.keys_of = lambda _message, _limits: {"user": key_of("ann", b"")}
+    other, first = (*node.deliver("late"), *node.deliver("keyed", "keyed"))
+    node.t += 0.75
+    node.finished(other)
+    assert not node.jobs()
+    node.started(first)
+    node.finished(first)
+    node.tick(0.49)
+    assert not node.jobs()
+    node.tick(0.01)
+    assert len(node.jobs()) == 1
+
+
+def test_a_prefetched_call_that_does_not_start_uses_no_turn(tenants):
+    node = tenants
+    node.state.limits.keys_of = lambda _message, _limits: {"user": key_of("ann", b"")}
+    other, first = (*node.deliver("late"), *node.deliver("keyed"))
+    node.step(TasksCancelled((first.arrival.head.id,)), JobsReturned(1, (first.seq,)))
+    node.finished(other)
+    assert len(node.deliver("keyed")) == 1
+
+
+def test_a_pause_hands_back_the_prefetched_and_the_held_jobs(tenants):
+    node = tenants
+    running, prefetched, _other = node.deliver("late", "late", "quiet")
+    node.started(running)
+    node.deliver("2/s")
+    node.step(PausesChanged(frozenset({"late", "2/s"})))
+    assert node.item().verdict == Release()
+    assert node.of(RecallJobs) == [RecallJobs(1, (prefetched.seq,))]
+    node.step(JobsReturned(1, (prefetched.seq,)))
+    assert (node.item().receipt, node.item().verdict) == (prefetched.arrival.delivery.receipt, Release())
+    assert not node.jobs()
+
+
+@pytest.mark.parametrize("prefetch_multiplier", [None, 1])
+def test_the_backlog_of_a_paused_task_moves_to_its_lane_in_growing_claims(make, prefetch_multiplier):
+    node = make(prefetch_multiplier=prefetch_multiplier)
+    node.state.limits.has_lanes = True
+    node.step(PausesChanged(frozenset({"late"})))
+    lanes = []
+    for _ in range(50):
+        assert not node.deliver(*["late"] * node.state.asked)
+        lanes += [item.follow_ups[0].lane for item in node.items()]
+    assert len(lanes) > 1000
+    assert node.state.limits.skipped == set(lanes)
+    assert node.state.wake_at is None
+
+
+@pytest.mark.parametrize("task", ["late", "keyed", "two"])
+def test_without_lanes_the_calls_of_a_paused_task_return_rarely(make, task):
+    node = make()
+    node.step(PausesChanged(frozenset({task})))
+    queue = Queue(node, [*[task] * 100, "quiet"])
+    queue.run(25)
+    assert queue.starts == [(0, "quiet", 101)]
+    assert queue.deliveries == 301
+
+
+def test_without_lanes_a_resumed_task_runs_within_ten_seconds(make):
+    queue = Queue(make(), ["late"] * 100)
+    queue.node.step(PausesChanged(frozenset({"late"})))
+    queue.run(1)
+    queue.node.step(PausesChanged(frozenset()))
+    queue.run(10)
+    assert len({key for _, _, key in queue.starts}) == 100
