@@ -69,12 +69,12 @@ class ServerOperations:
         return None if file is None or Path(file).exists() or not Path(file).parent.is_dir() else file
 
     def check_broker(self) -> Sequence[str]:
-        """Connect to the broker, and return the warnings that a starting worker would log about it."""
+        """Test the broker, and return its lack of room and the warnings that a starting worker would log about it."""
         refuse_marked(self._connections.broker())
-        return self._connections.broker().notices()
+        return _notices(self._connections.broker())
 
     def check_backend(self) -> Sequence[str]:
-        """Connect to the result store and read from it, and return the warnings that a starting worker would log."""
+        """Like `check_broker`, for the result store."""
         backend = self._connections.app.make_backend()
         if backend is None:
             return ()
@@ -82,7 +82,7 @@ class ServerOperations:
             backend.open()
             backend.read(["doctor"])
             refuse_marked(backend)
-            return backend.notices()
+            return _notices(backend)
 
     def requirements(self, queues: Sequence[str] = ()) -> Requirements | None:
         """Return the queues, topics, groups and rights that the app needs on its broker. Does not connect.
@@ -148,3 +148,8 @@ class ServerOperations:
             yield state
             if broker.needs_state and state.make_broker is not None:
                 yield state.make_broker()  # it keeps the failures
+
+
+def _notices(store: Broker | Backend) -> Sequence[str]:
+    shortage = store.probe()
+    return store.notices() if shortage is None else [*store.notices(), f"it {shortage.text}"]

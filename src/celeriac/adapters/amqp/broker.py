@@ -20,10 +20,11 @@ from msgspec.structs import replace
 from celeriac.adapters.amqp.admin import AmqpAdmin
 from celeriac.adapters.amqp.bus import AmqpBus
 from celeriac.adapters.amqp.client import publisher
-from celeriac.adapters.amqp.client.publisher import AmqpPublisher
+from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Outgoing
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.client.unconfirmed import UnconfirmedPublisher
 from celeriac.adapters.amqp.client.url import AmqpAddress
+from celeriac.adapters.amqp.codec.properties import Properties, encode_properties
 from celeriac.adapters.amqp.consumer.dispatch import DeliveryDispatcher
 from celeriac.adapters.amqp.consumer.front_queues import FrontQueues
 from celeriac.adapters.amqp.consumer.hold_queues import HoldQueues
@@ -43,7 +44,7 @@ from celeriac.adapters.amqp.delayed_ids import DelayedIds
 from celeriac.adapters.amqp.delays import DueTimes
 from celeriac.adapters.amqp.requirements import requirements_of
 from celeriac.adapters.amqp.topology import AmqpTopology
-from celeriac.adapters.base.errors import STORE_ERRORS
+from celeriac.adapters.base.errors import STORE_ERRORS, QueueDenied
 from celeriac.adapters.base.options import parse_flag
 from celeriac.adapters.base.state import BrokerState, StateStore
 from celeriac.adapters.base.state_failures import StateFailures
@@ -497,6 +498,13 @@ class AmqpBroker(Broker):
         self._process_closed_channels()
         with self._table.lock:
             return [receipt for receipt in receipts if self._table.find(receipt) is None]
+
+    def probe(self) -> None:
+        """Publish a message to no queue, because the server tells only publishers of a resource alarm."""
+        self._check_open()
+        message = Outgoing("", "celeriac.nowhere", encode_properties(Properties()), b"probe", mandatory=False)
+        with suppress(QueueDenied):  # a user may be limited to its own exchanges
+            self.publisher.publish([message], _POLL_S if self.publish_connection.is_blocked else None)
 
     def notices(self) -> Sequence[str]:
         """Return a notice about the features that are missing without a state store."""

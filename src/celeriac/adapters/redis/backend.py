@@ -12,7 +12,9 @@ from typing import Any
 from celeriac.adapters.base.listener import MailboxWatch
 from celeriac.adapters.redis.chords import RedisChordStore
 from celeriac.adapters.redis.diagnostics import fetch_notices
+from celeriac.adapters.redis.keys import RedisKeys
 from celeriac.adapters.redis.kv import RedisKv
+from celeriac.adapters.redis.probe import RedisProbe
 from celeriac.adapters.redis.result_connections import BackendConnection
 from celeriac.adapters.redis.results import KEYS_PER_COMMAND, RecordLayout, run_repeatable
 from celeriac.adapters.redis.sorted_keys import RedisSortedKeys
@@ -20,6 +22,7 @@ from celeriac.adapters.registry import broker_factory
 from celeriac.model.facts import BackendFacts
 from celeriac.model.message import Record
 from celeriac.model.ports import ResultWaits, ResultWatch, StateBackend
+from celeriac.model.ports.adapter import Shortage
 from celeriac.model.ports.transfer import BackendTransfer
 from celeriac.model.states import READY_STATES
 from celeriac.runtime.batches import batched
@@ -44,6 +47,7 @@ class RedisBackend(StateBackend):
         connection = BackendConnection(layout)
         self._layout = layout
         self._connection = connection
+        self._probe = RedisProbe(RedisKeys(layout.prefix))
         self.chords = RedisChordStore(connection, layout)
         self.kv = RedisKv(connection, layout.prefix)
         self.sorted = RedisSortedKeys(connection, layout.prefix)
@@ -68,6 +72,10 @@ class RedisBackend(StateBackend):
     def close(self) -> None:
         """Close the connections and make waiters raise `BackendUnavailable`. Idempotent."""
         self._connection.close()
+
+    def probe(self) -> Shortage | None:
+        """Test that the server takes writes, and return its lack of memory."""
+        return self._probe.run(self._connection.shared)
 
     def notices(self) -> Sequence[str]:
         """Return warnings about the ways in which the server can lose results."""

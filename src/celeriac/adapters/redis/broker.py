@@ -40,6 +40,7 @@ from celeriac.adapters.redis.options import (
     parse_publish_replicas,
     parse_visibility_timeout,
 )
+from celeriac.adapters.redis.probe import RedisProbe
 from celeriac.adapters.redis.publish import RedisPublisher
 from celeriac.adapters.redis.sweep import RedisJanitor
 from celeriac.model.entities import Entities
@@ -54,6 +55,7 @@ from celeriac.model.message import (
     SettleResult,
 )
 from celeriac.model.ports import Broker
+from celeriac.model.ports.adapter import Shortage
 from celeriac.model.ports.transfer import BrokerTransfer
 from celeriac.model.server_clock import ServerClock
 
@@ -99,6 +101,7 @@ class RedisBroker(Broker):
         maintenance = SharedRedisConnection(bounded, "celeriac-maintenance")
         self._bulk = SharedRedisConnection(address, f"celeriac-{secrets.token_hex(6)}")
         self._keys = keys
+        self._probe = RedisProbe(keys)
         self._shared = shared
         self._maintenance = maintenance
         self._lease_s = float(options.get("lease_s", DEFAULT_LEASE_S))
@@ -228,6 +231,10 @@ class RedisBroker(Broker):
         from celeriac.adapters.redis.transfer import RedisBrokerTransfer  # imported lazily: senders do not need it
 
         return RedisBrokerTransfer(self._shared, self._keys, self._publisher)
+
+    def probe(self) -> Shortage | None:
+        """Test that the server takes writes, and return its lack of memory."""
+        return self._probe.run(self._shared)
 
     def notices(self) -> Sequence[str]:
         """Return warnings about the server's durability and topology."""

@@ -19,6 +19,7 @@ from celeriac.adapters.sql.watch import SqlWaits
 from celeriac.model.facts import BackendFacts
 from celeriac.model.message import Record
 from celeriac.model.ports import StateBackend
+from celeriac.model.ports.backend import PROBE_KEY
 from celeriac.model.ports.transfer import BackendTransfer
 
 
@@ -105,6 +106,15 @@ class SqlBackend(StateBackend):
         """Close all connections. Idempotent."""
         self.database.close()
         self.waits.listener.close()
+
+    def probe(self) -> None:
+        """Write a key, or read a record if the table of keys is unusable: plain tasks do not need it."""
+        try:
+            super().probe()
+        except StoreMisconfigured:
+            if not self._has_results:
+                raise
+            self.read([PROBE_KEY])
 
     def migrate_schema(self, *, may_upgrade: bool, is_dry_run: bool) -> Sequence[str]:
         """Create the tables of results, keys, chords and the task history, and return the statements."""

@@ -185,6 +185,10 @@ class SqlBroker(Broker):
         self._listener.close()
         self._wakeups.close()
 
+    def probe(self) -> None:
+        """Write a lease that has already ended."""
+        self.database.execute(leases.write_probe, timeout=self.database.fixed_timeout)
+
     def migrate_schema(self, *, may_upgrade: bool, is_dry_run: bool) -> Sequence[str]:
         """Create the tables of the broker and of a backend in the same database, and return the statements."""
         return self._tables.migrate(may_upgrade=may_upgrade, is_dry_run=is_dry_run)

@@ -58,6 +58,11 @@ def report_running(conn: sa.Connection, owner: str, keys: Sequence[int]) -> None
     put(conn, lease.c.owner, owner, running=json.dumps(list(keys)).encode())
 
 
+def write_probe(conn: sa.Connection) -> None:
+    """Write a row that has no effect."""
+    put(conn, lease.c.owner, "probe", expires_at=NOW - _LEASE_KEEP_S / 2)
+
+
 class SweepNeeds(NamedTuple):
     """What a sweep has to do."""
 

@@ -9,6 +9,7 @@ from celeriac.adapters.registry import broker_factory
 from celeriac.adapters.sqlite.chords import SqliteChords
 from celeriac.adapters.sqlite.kv import SqliteKv
 from celeriac.adapters.sqlite.listener import SqliteWatch
+from celeriac.adapters.sqlite.probe import probe_file
 from celeriac.adapters.sqlite.results import forget_records, read_records, write_records
 from celeriac.adapters.sqlite.sorted_keys import SqliteSortedKeys
 from celeriac.adapters.sqlite.store import StoreHandle, get_sqlite_store
@@ -16,6 +17,7 @@ from celeriac.model.errors import BackendUnavailable
 from celeriac.model.facts import BackendFacts
 from celeriac.model.message import Record
 from celeriac.model.ports import ResultWaits, ResultWatch, StateBackend
+from celeriac.model.ports.adapter import Shortage
 from celeriac.model.ports.transfer import BackendTransfer
 
 
@@ -85,6 +87,10 @@ class SqliteBackend(StateBackend):
         """Close files and sockets. Idempotent."""
         if self._handle.is_open:
             self._handle.close()
+
+    def probe(self) -> Shortage | None:
+        """Test that the file takes writes, and return the lack of room on its disk."""
+        return probe_file(self._handle)
 
     def transfer(self) -> BackendTransfer:
         """Return the access to all of its contents."""

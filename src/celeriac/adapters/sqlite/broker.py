@@ -23,6 +23,7 @@ from celeriac.adapters.sqlite.lane_views import SqliteLanes
 from celeriac.adapters.sqlite.lanes import LaneTurns
 from celeriac.adapters.sqlite.leases import UNIT_BYTES, SqliteLeaseOwner
 from celeriac.adapters.sqlite.messages import StaleReceipt, bury_damaged, pack
+from celeriac.adapters.sqlite.probe import probe_file
 from celeriac.adapters.sqlite.settle import SettleTransaction
 from celeriac.adapters.sqlite.store import StoreHandle, get_sqlite_store
 from celeriac.adapters.sqlite.sweep import SqliteSweeper
@@ -31,6 +32,7 @@ from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.facts import BrokerFacts
 from celeriac.model.message import Claim, Delivery, Message, Receipt, Settlement, SettleResult
 from celeriac.model.ports import Broker, SlotTableFile
+from celeriac.model.ports.adapter import Shortage
 from celeriac.model.ports.transfer import BrokerTransfer
 
 _WAIT_MIN_S = 0.001
@@ -110,6 +112,10 @@ class SqliteBroker(Broker):
             self._owner.close_files()
         finally:
             self._handle.close()
+
+    def probe(self) -> Shortage | None:
+        """Test that the file takes writes, and return the lack of room on its disk."""
+        return probe_file(self._handle)
 
     def transfer(self) -> BrokerTransfer:
         """Return the access to all of its contents."""

@@ -4,7 +4,18 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import ClassVar
+from typing import ClassVar, NamedTuple
+
+NEARLY_FULL_SHARE = 0.9
+
+
+class Shortage(NamedTuple):
+    """A store's lack of memory or disk space."""
+
+    text: str
+    """The rest of a sentence about the store, such as ``has 20 MB left on its disk``."""
+    is_full: bool = False
+    """Whether it refuses new tasks, although workers and operators can still use it."""
 
 
 class StoreAdapter(ABC):
@@ -40,6 +51,17 @@ class StoreAdapter(ABC):
                 may be dropped.
         """
         return ()
+
+    def probe(self) -> Shortage | None:
+        """Test for the warnings that the open store takes writes, at a small and constant cost.
+
+        Returns:
+            Its lack of room, or None if it has enough or cannot tell.
+
+        Raises:
+            CeleriacError: It cannot be reached, or refuses writes.
+        """
+        return None
 
     def migrate_schema(self, *, may_upgrade: bool, is_dry_run: bool) -> Sequence[str] | None:
         """Create the tables that an administrator may have to create in advance. The adapter need not be open.

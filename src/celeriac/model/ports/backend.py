@@ -8,11 +8,14 @@ from typing import Protocol
 
 from celeriac.model.facts import BackendFacts
 from celeriac.model.message import Record
-from celeriac.model.ports.adapter import StoreAdapter
+from celeriac.model.ports.adapter import Shortage, StoreAdapter
 from celeriac.model.ports.broker import Broker
 from celeriac.model.ports.chords import ChordStore
 from celeriac.model.ports.stores import AtomicKvStore, KvStore, SortedStore
 from celeriac.model.ports.transfer import BackendTransfer
+
+PROBE_KEY = "warnings-probe"
+PROBE_KEEP_S = 60.0
 
 
 class Backend(StoreAdapter):
@@ -76,6 +79,12 @@ class Backend(StoreAdapter):
         """Return the instance of the backend class, written for Celery, that this adapter wraps, or None."""
         return None
 
+    def probe(self) -> Shortage | None:
+        """Read a record that does not exist, unless records go only to their senders."""
+        if not self.facts.addressed:
+            self.read([PROBE_KEY])
+        return None
+
 
 class StateBackend(Backend):
     """A backend that can be the state store, which holds what all processes share: locks, limits and schedules."""
@@ -83,6 +92,11 @@ class StateBackend(Backend):
     kv: AtomicKvStore
     make_broker: Callable[[], Broker] | None = None
     """Returns an unopened broker on this store, with `admin` and `failures`, to keep the failures of other brokers."""
+
+    def probe(self) -> Shortage | None:
+        """Write a key that soon expires."""
+        self.kv.set(PROBE_KEY, b"1", PROBE_KEEP_S)
+        return None
 
 
 class ResultWaits(ABC):

@@ -37,7 +37,7 @@ _UNAVAILABLE = {
     "BUSY": "it is busy running a script; try again, or end that script with SCRIPT KILL",
     "MISCONF": "it cannot save its data and so refuses writes; check its log and its disk",
     "NOREPLICAS": "too few replicas are connected to it (min-replicas-to-write); try again when they are back",
-    "OOM": "it has reached maxmemory and refuses writes; give it more memory, or drain the queues",
+    "OOM": "it has reached maxmemory and refuses writes; raise that, or free memory; `celeriac status` says what uses it",
     "NOSCRIPT": "a script is missing from its cache; the next attempt loads it",
     "UNBLOCKED": "a blocking read was interrupted because it became a replica or the key was moved",
     "EXECABORT": "it aborted a transaction after refusing one of its commands",

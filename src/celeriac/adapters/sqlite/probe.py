@@ -1,0 +1,24 @@
+"""A test of whether a SQLite store takes writes and has room."""
+
+from __future__ import annotations
+
+from celeriac.adapters.sqlite.kv import SqliteKv
+from celeriac.adapters.sqlite.store import StoreHandle
+from celeriac.model.ports.adapter import NEARLY_FULL_SHARE, Shortage
+from celeriac.model.ports.backend import PROBE_KEEP_S, PROBE_KEY
+
+_AMPLE_BYTES = 2**30
+
+
+def probe_file(handle: StoreHandle) -> Shortage | None:
+    """Implement `StoreAdapter.probe`."""
+    from shutil import disk_usage  # imported lazily: senders do not need it
+
+    SqliteKv(handle).set(PROBE_KEY, b"1", PROBE_KEEP_S)
+    try:
+        disk = disk_usage(handle.connection().path)
+    except OSError:  # the store is in memory
+        return None
+    if disk.free >= min(_AMPLE_BYTES, (1 - NEARLY_FULL_SHARE) * disk.total):
+        return None
+    return Shortage(f"has {disk.free / 2**20:,.0f} MB left on its disk")
