@@ -26,7 +26,7 @@ def message_to_dict(message: TaskMessage) -> dict[str, Any]:
 
 def letter_to_dict(letter: DeadTask) -> dict[str, Any]:
     """Return a failure, a dead letter or a parked message as a row of a list."""
-    same = ("reason", "buried_at", "parked", "failed")
+    same = ("reason", "buried_at", "parked", "failed", "worker")
     return message_to_dict(letter.message) | {name: getattr(letter, name) for name in same}
 
 

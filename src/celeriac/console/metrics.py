@@ -102,5 +102,5 @@ class ClusterMetrics:
         for warning in self._cluster.warnings.get():
             subjects[warning.kind] += max(1, len(warning.names))
         yield gauge(
-            "celeriac_warnings", "Queues, tasks, workers or schedules that have a warning.", ("kind",), subjects
+            "celeriac_warnings", "Stores, queues, tasks, workers or schedules with a warning.", ("kind",), subjects
         )

@@ -27,7 +27,7 @@ class Announcement(Struct, frozen=True, kw_only=True):
     status: Literal["firing", "resolved"]
     kind: str
     names: Sequence[str]
-    """The queues, tasks, workers or schedules for which the warning has begun or ended."""
+    """The stores, queues, tasks, workers or schedules for which the warning has begun or ended."""
     text: str
     """The whole message in one line. Chat services show this field."""
     app: str

@@ -11,6 +11,7 @@ from contextlib import suppress
 import msgspec
 from msgspec import Struct
 
+from celeriac.core.recent_runs import RunCounts
 from celeriac.model.ports import AtomicKvStore
 
 RENEW_S = 5.0
@@ -43,6 +44,8 @@ class WorkerRecord(Struct, frozen=True):
     """By queue. One of which the worker has no task is left out."""
     awaits_slot: bool = False
     """Whether a limit would let it start a task for which it has no free slot."""
+    runs: dict[str, RunCounts] = {}
+    """Its latest runs, by task."""
 
     def is_alive(self, since_at: float) -> bool:
         """Return whether the worker has not shut down, and was seen after this POSIX time."""

@@ -41,11 +41,13 @@ class Summary(Struct, array_like=True):
     """The number of later runs after which the process was larger."""
     split_by: str = ""
     """The parameters by whose values the task's runs are also summarized."""
+    retries: int = 0
 
     def add(self, other: Summary) -> None:
         """Add the runs of another summary, which is not changed."""
         self.runs += other.runs
         self.failures += other.failures
+        self.retries += other.retries
         self.run_total_s += other.run_total_s
         self.run_max_s = max(self.run_max_s, other.run_max_s)
         _add_bins(self.run_times, other.run_times)

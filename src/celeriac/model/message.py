@@ -190,6 +190,8 @@ class ErrorSummary(Struct, frozen=True, gc=False, array_like=True):
     """Where it was raised, as ``file:line``: the innermost frame of the application's code. Empty if unknown."""
     errbacks_ran: bool = False
     """Whether error callbacks were called or sent because of it."""
+    worker: str = ""
+    """The name of the worker on which it happened."""
 
 
 class Bury(Struct, frozen=True, gc=False, tag="bury", array_like=True):

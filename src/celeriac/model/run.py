@@ -121,7 +121,7 @@ class OutcomeSummary(Struct, frozen=True, gc=False, array_like=True):
     rejected: bool = False
     """Whether the task rejected its message without requeueing it."""
     is_expected: bool = False
-    """Whether the exception is one of those in the task's `throws`."""
+    """Whether the exception is one of those in the task's `throws`, or a retry that no exception has caused."""
     error: Record | None = None
     """The exception as a JSON record, for the hooks of `Task.Request`."""
     log: bytes = b""
@@ -150,7 +150,7 @@ class JobResult(Struct, frozen=True, gc=False):
     records: tuple[Record, ...] = ()
     follow_ups: tuple[Message, ...] = ()
     summary: OutcomeSummary | None = None
-    """The summary for task events. Set only if the job's frame requests it."""
+    """The summary for task events. Unless the job's frame requests it, it is None or has only `is_expected`."""
     retires: bool = False
     """Whether the process must be replaced, because the job has left a blocked thread in it."""
     split: str | None = None

@@ -39,6 +39,11 @@ class DeadTask(Struct, frozen=True):
     """Whether it is a failure: the task raised an exception."""
     error: ErrorSummary | None = None
 
+    @property
+    def worker(self) -> str:
+        """The name of the worker on which it has failed. Empty if that is unknown."""
+        return "" if self.error is None else self.error.worker
+
 
 class DeadLetterFilter(Struct, frozen=True, kw_only=True):
     """A selection of dead letters. Fields that are not set match all, so ``DeadLetterFilter()`` selects every one."""
@@ -47,7 +52,7 @@ class DeadLetterFilter(Struct, frozen=True, kw_only=True):
     task: str | None = None
     """The registered name of the task."""
     search: str | None = None
-    """Words that must all occur in the id, task name, arguments or error, or ``argument=value``."""
+    """Words that must all occur in the id, task name, arguments, error or worker, or ``argument=value``."""
     lane: str | None = None
     """A key of `fair_by`, `ordered_by` or `limit_by`, such as ``tenant=acme``, or the name of a lane."""
 
@@ -99,7 +104,9 @@ class LetterQuery:
         is_other_kind = letter.parked if self._has_failures else letter.failed
         if is_other_kind or not self.since_at <= letter.buried_at <= self.until_at:
             return False
-        is_match = self.calls.compare(message, letter.reason, f"{error.exception}: {error.text}", error.line)
+        is_match = self.calls.compare(
+            message, letter.reason, f"{error.exception}: {error.text}", error.line, error.worker
+        )
         self.unreadable += is_match is None
         return is_match is True
 

@@ -14,12 +14,13 @@ from celeriac.model.errors import InvalidArgument
 from celeriac.operations.activity import Period
 from celeriac.operations.connections import Connections
 
-SortOrder = Literal["time", "runs", "failures", "wait-p50", "wait-p95", "p50", "p95", "cpu", "memory"]
+SortOrder = Literal["time", "runs", "failures", "retries", "wait-p50", "wait-p95", "p50", "p95", "cpu", "memory"]
 
 _SORT_FIELDS: Mapping[SortOrder, str] = {
     "time": "run_total_s",
     "runs": "runs",
     "failures": "failures",
+    "retries": "retries",
     "wait-p50": "wait_p50_s",
     "wait-p95": "wait_p95_s",
     "p50": "run_p50_s",
@@ -51,6 +52,8 @@ class RunStats(Struct, frozen=True, kw_only=True):
     """Each attempt is a run."""
     failures: int
     """The runs that have failed without a retry, exceeded their time limit or lost their process."""
+    retries: int
+    """The runs that have ended with a retry."""
     wait_p50_s: float | None
     """The median time from when a task could run to its start."""
     wait_p95_s: float | None
@@ -183,6 +186,7 @@ def _stats_of(name: str, summary: Summary) -> RunStats:
         name=name,
         runs=summary.runs,
         failures=summary.failures,
+        retries=summary.retries,
         wait_p50_s=percentile_s(summary.waits, 0.5),
         wait_p95_s=percentile_s(summary.waits, 0.95),
         run_p50_s=summary.run_percentile_s(0.5),

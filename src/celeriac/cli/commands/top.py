@@ -24,8 +24,8 @@ if TYPE_CHECKING:
     from celeriac.operations.stats import SortOrder
 
 _PERIODS = ("5m", "1h", "24h", "7d")
-_ORDERS = ("time", "runs", "failures", "wait-p50", "wait-p95", "p50", "p95", "cpu", "memory")
-_NUMBER_COLUMNS = ("runs", "failed", "wait p50", "wait p95", "run p50", "run p95", "time", "cpu", "memory")
+_ORDERS = ("time", "runs", "failures", "retries", "wait-p50", "wait-p95", "p50", "p95", "cpu", "memory")
+_NUMBER_COLUMNS = ("runs", "failed", "retried", "wait p50", "wait p95", "run p50", "run p95", "time", "cpu", "memory")
 _NO_RUNS_HINT = (
     "Workers record statistics every five seconds, by default on SQLite, Redis and SQL databases (worker_task_stats)."
 )
@@ -99,6 +99,7 @@ def _print_table(invocation: Invocation, title: str, rows: Sequence[RunStats]) -
             Text(one_line(row.name)),
             count(row.runs),
             count(row.failures, "red"),
+            count(row.retries, "yellow"),
             *map(_duration, times_s),
             "-" if row.memory_growth_bytes is None else f"{row.memory_growth_bytes / 2**20:+,.1f} MB",
         )

@@ -71,7 +71,7 @@ def failure_group_to_dict(group: FailureGroup) -> dict[str, Any]:
         "count": group.count,
         "first": _format_time(group.first_at),
         "last": _format_time(group.last_at),
-        "example": {"id": group.example_id, "text": group.error.text},
+        "example": {"id": group.example_id, "text": group.error.text, "worker": group.error.worker},
         "failed": group.failed,
         "mixed": group.is_mixed,
     }
@@ -89,6 +89,7 @@ def dead_letter_to_dict(dead_letter: DeadTask) -> dict[str, Any]:
         "crashes": dead_letter.crashes,
         "parked": dead_letter.parked,
         "failed": dead_letter.failed,
+        "worker": dead_letter.worker,
     }
 
 

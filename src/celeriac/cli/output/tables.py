@@ -175,6 +175,8 @@ def show_dead_letters(display: Display, dead_letters: Iterable[DeadTask]) -> Non
         head.append(message.id, style="bold")
         head.append(f"  {_call(message)}")
         tail = [shorten(message.queue), f"{format_duration(display.now - dead_letter.buried_at)} ago"]
+        if dead_letter.worker:
+            tail.append(f"on {one_line(dead_letter.worker)}")
         if dead_letter.crashes:
             tail.append(counted(dead_letter.crashes, "crash", "crashes"))
         head.append(f"  {', '.join(tail)}", style="dim")
@@ -192,11 +194,12 @@ def show_failure_groups(display: Display, groups: Iterable[FailureGroup]) -> Non
         first, last = (format_duration(display.now - at) for at in (group.first_at, group.last_at))
         text = Text.assemble((f"{group.count:>7,}  {'various errors, such as ' * group.is_mixed}{group.task}", "bold"))
         text.append(f"  group {group.id}{'' if group.failed else ', dead letters'}", style="dim")
+        place = error.worker and f" on {one_line(error.worker)}"
         raised = one_line(": ".join(filter(None, (error.exception, error.text))))
         for line, style in (
             (raised, "red"),
             (error.line and f"at {error.line}", ""),
-            (f"first {first} ago, last {last} ago, e.g. {group.example_id}", "dim"),
+            (f"first {first} ago, last {last} ago{place}, e.g. {group.example_id}", "dim"),
         ):
             text.append(line and f"\n{'':9}{line}", style=style)
         display.console.print(text, soft_wrap=True, end="\n\n")

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Annotated, Any
 
 from msgspec import Meta
+from msgspec.structs import asdict
 
 from celeriac.console.as_data import progress_to_dict
 from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Name, action, query
-from celeriac.control.worker_registry import LOST_S
+from celeriac.control.worker_registry import LOST_S, WorkerRecord
+from celeriac.core.recent_runs import RunCounts
 from celeriac.model.errors import BackendError
 from celeriac.operations import ActiveTask, PoolSlots
 from celeriac.operations.workers import PROGRESS_READS_MAX
@@ -20,6 +23,10 @@ from celeriac.operations.workers import PROGRESS_READS_MAX
 @query("workers")
 def workers(cluster: Cluster) -> dict[str, Any]:
     """Return the workers that answer, Celery's too, with the first tasks that they run."""
+    records: Sequence[WorkerRecord] = ()
+    with suppress(BackendError):  # the overview reports it
+        records = cluster.operations.workers.records()
+    latest = {each.name: sum(each.runs.values(), RunCounts()) for each in records}
     found = []
     running = cluster.running.get()
     for worker in cluster.workers.get():
@@ -35,24 +42,23 @@ def workers(cluster: Cluster) -> dict[str, Any]:
                 "pools": worker.pool_use or [PoolSlots(worker.pool, worker.concurrency or 0, len(own))],
                 "reserved": worker.reserved,
                 "processed": worker.done,
+                "latest": asdict(latest.get(worker.name, RunCounts())),
                 "processes": worker.processes,
                 "queues": worker.queues,
                 "running": [_task_to_dict(task) for task in own[:PROGRESS_READS_MAX]],
             }
         )
-    silent = []
     names = {each["name"] for each in found}
-    with suppress(BackendError):  # the overview reports it
-        silent = [
-            {
-                "name": each.name,
-                "queues": each.queues,
-                "seen_at": each.seen_at,
-                "is_lost": each.seen_at < time.time() - LOST_S,
-            }
-            for each in cluster.operations.workers.records()
-            if not each.has_stopped and each.name not in names
-        ]
+    silent = [
+        {
+            "name": each.name,
+            "queues": each.queues,
+            "seen_at": each.seen_at,
+            "is_lost": each.seen_at < time.time() - LOST_S,
+        }
+        for each in records
+        if not each.has_stopped and each.name not in names
+    ]
     return {"workers": found, "silent": silent}
 
 

@@ -36,7 +36,7 @@ export function letterTable(page, letters) {
     !page.info.read_only && { title: checkbox(page, "Select all", listed), class: "check", width: 40, cell: ({ id }) => checkbox(page, "Select", [id]) },
     { title: "State", width: 124, cell: ({ parked, failed }) => stateBadge(parked ? "PARKED" : failed ? "FAILURE" : "DEAD") },
     { title: "Task", cell: taskCell },
-    { title: "Reason", cell: ({ reason }) => h("div.two-lines", { title: reason }, reason) },
+    { title: "Reason", cell: ({ reason, worker }) => [h("div.two-lines", { title: reason }, reason), worker && h("div.faint.clip", `on ${worker}`)] },
     { title: "Queue", width: 120, cell: (letter) => queueLink(letter.queue) },
     { title: "Since", class: "number", width: 124, cell: (letter) => time(letter.buried_at) },
   ];

@@ -51,6 +51,7 @@ from celeriac.model.errors import (
     ImproperlyConfigured,
     Reject,
     Replaced,
+    Retry,
     SoftTimeLimitExceeded,
     WorkerTerminate,
 )
@@ -343,6 +344,8 @@ class OutcomeBuilder(Struct, eq=False):
         else:
             verdict = self._verdict(outcome)
         summary = self._report(outcome)
+        if summary is None and outcome.raised is not None and self._is_intended(outcome):
+            summary = OutcomeSummary(is_expected=True)
         if state == states.REJECTED and self._is_final_reject(outcome):
             state = states.FAILURE
         if outcome.raised is not None and self.signals is None:
@@ -439,7 +442,6 @@ class OutcomeBuilder(Struct, eq=False):
         text = None if error is None else writable(saferepr(shown_error(self.fields, error)))
         traceback = shown_outcome(self.fields, outcome).traceback
         traceback = None if traceback is None else writable(traceback[-_TRACEBACK_CHARS_MAX:])
-        is_expected = self._is_expected(error)
         record = None
         if error is not None and (getattr(self.run.task, "Request", None) is not None or has_replaced_hooks()):
             record = failure_record(
@@ -454,11 +456,18 @@ class OutcomeBuilder(Struct, eq=False):
             text,
             traceback,
             rejected=outcome.state == states.REJECTED,
-            is_expected=is_expected,
+            is_expected=self._is_intended(outcome),
             error=record,
             log=log,
             durable_steps=steps,
         )
+
+    def _is_intended(self, outcome: Outcome) -> bool:
+        """Return whether a run has raised one of its task's `throws`, or retries without an exception, as to poll."""
+        error = outcome.raised if outcome.error is None else outcome.error
+        if isinstance(error, Retry):
+            return error.__context__ is None or self._is_expected(error.__context__)
+        return self._is_expected(error)
 
     def _is_expected(self, error: BaseException | None) -> bool:
         try:

@@ -21,6 +21,7 @@ from celeriac.worker.config import WorkerConfig
 from celeriac.worker.control.snapshot import NodeSnapshot, take_snapshot
 from celeriac.worker.ipc import SupervisorSpawner
 from celeriac.worker.log import name_in_log
+from celeriac.worker.node.run_counter import RunCounter
 from celeriac.worker.node.threads import EventQueue
 
 _SNAPSHOT_S = 5.0
@@ -61,6 +62,7 @@ class NodeContext:
         """The deliveries whose leases the node renews."""
         self.totals = dict.fromkeys(tasks, 0)
         """The number of finished jobs, by task name."""
+        self.runs = RunCounter(self.totals)
         self.turn_started_at = clock.monotonic()
         """The monotonic time at which the event loop last began a turn, which is when its wait ended."""
         self.is_running = False
@@ -80,7 +82,12 @@ class NodeContext:
         """Return what the list of workers keeps about a node that consumes `queues`. Any thread may call this."""
         awaits_slot = any(pool.awaits_slot for pool in list(self.state.pools.values()))
         return WorkerRecord(
-            self.config.hostname, queues, time.time(), holdings=self._holdings(), awaits_slot=awaits_slot
+            self.config.hostname,
+            queues,
+            time.time(),
+            holdings=self._holdings(),
+            awaits_slot=awaits_slot,
+            runs=self.runs.latest(),
         )
 
     def _holdings(self) -> dict[str, Holding]:

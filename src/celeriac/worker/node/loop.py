@@ -29,7 +29,7 @@ from celeriac.logs import tasks as log_tasks
 from celeriac.logs.errors import log_server_error
 from celeriac.model.errors import SchemaTooNew
 from celeriac.model.message import Ack, Bury, Delivery, Head, Receipt, Record, Settlement, Verdict, history_of
-from celeriac.model.states import STARTED
+from celeriac.model.states import STARTED, SUCCESS
 from celeriac.pools.spawner import Exited, Spawned
 from celeriac.runtime.throttle import LogThrottle
 from celeriac.system.processes import EXIT_UNAVAILABLE
@@ -373,6 +373,8 @@ class Node:
             self._services.refusals.uncommitted.append(job)
             if job.head.task in self._context.totals:
                 self._context.totals[job.head.task] += 1
+                if frame.state != SUCCESS:
+                    self._context.runs.add_unsuccessful(job, frame)
             if frame.header_result is not None and self._consumer.chords is not None:
                 self._consumer.chords.add(job.receipt, frame.header_result)
             if self._observers.watching:
@@ -525,17 +527,21 @@ class Node:
             if item.confirm and receipt is not None:
                 confirm.append(receipt)
             verdict = item.verdict
-            if type(verdict) is Bury and verdict.failed and self._context.broker.failures is None:
-                verdict = self._instead_of_keeping(verdict, item.head)
+            if type(verdict) is Bury:
+                verdict = self._burial(verdict, item.head)
             settlements.append(Settlement(receipt, verdict, records, item.follow_ups, item.head))
         self._consumer.settle(settlements, confirm)
 
-    def _instead_of_keeping(self, failure: Bury, head: Head | None) -> Verdict:
-        """Return the verdict for a failed task on a broker that keeps no failures."""
+    def _burial(self, verdict: Bury, head: Head | None) -> Verdict:
+        """Return a verdict with this worker's name, or what replaces it on a broker that keeps no failures."""
+        if verdict.error is not None:
+            verdict = replace(verdict, error=replace(verdict.error, worker=self._config.hostname))
+        if not verdict.failed or self._context.broker.failures is not None:
+            return verdict
         policy = None if head is None else self._state.tasks.get(head.task)
         if policy is not None and policy.is_durable:
             # A dead letter of our own, because it has to be resumed where it has failed.
-            return replace(failure, failed=False, by_task=False)
+            return replace(verdict, failed=False, by_task=False)
         return Ack()
 
     def _confirmed(self, committed: Committed) -> ev.Confirmed:

@@ -201,6 +201,7 @@ class Observers:
         jobs = [in_flight[seq] for seq in gone.running if seq in in_flight]
         for job in jobs:
             if not (job.is_failure_path or job.lost):
+                self._context.runs.add_unsuccessful(job, None)
                 at = gone.started_at.get(job.seq)
                 self.tell([*self.watching, *self.reading], "on_killed", job, gone.pid, at, gone.logs.get(job.seq, b""))
         self.tell(self.watching, "on_child_lost", gone.child, gone.status, jobs)

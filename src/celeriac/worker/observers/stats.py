@@ -23,10 +23,11 @@ from celeriac.model.errors import CeleriacError, ImproperlyConfigured
 from celeriac.model.policy import key_label
 from celeriac.model.ports import StateBackend
 from celeriac.model.run import Runnable, Usage
-from celeriac.model.states import FAILURE, SKIPPED, SUCCESS
+from celeriac.model.states import FAILURE, RETRY, SKIPPED, SUCCESS
 from celeriac.runtime.throttle import LogOnce
 from celeriac.wire.ipc import DoneFrame, FromChild
 from celeriac.worker.config import WorkerApp, WorkerConfig
+from celeriac.worker.node.run_counter import is_at_fault
 from celeriac.worker.observers.base import NodeObserver
 
 log = logging.getLogger("celeriac.worker")
@@ -122,7 +123,8 @@ class StatsRecorder(NodeObserver):
                 runs = collected[job.head.task][frame.split]
                 runs.run_times_s.append(frame.runtime_s)
                 if frame.state != SUCCESS:
-                    runs.summary.failures += frame.state == FAILURE and _is_at_fault(job)
+                    runs.summary.failures += frame.state == FAILURE and is_at_fault(job)
+                    runs.summary.retries += frame.state == RETRY
                 if frame.usage is not None:
                     runs.add_usage(frame.usage)
                 count = len(runs.run_times_s)
@@ -135,7 +137,7 @@ class StatsRecorder(NodeObserver):
         with self._lock:
             runs = self._collected[job.head.task][None]
             runs.run_times_s.append(runtime_s)
-            runs.summary.failures += _is_at_fault(job)
+            runs.summary.failures += is_at_fault(job)
             runs.add_wait(job, time.time() - runtime_s)
 
     # The thread.
@@ -176,11 +178,6 @@ class StatsRecorder(NodeObserver):
                 self._writer.add(now, values, name)
         if totals.rows:
             self._writer.add(now, totals)
-
-
-def _is_at_fault(job: InFlightJob) -> bool:
-    """Return whether a run that did not return has failed, rather than been revoked or stopped by a shutdown."""
-    return not job.interrupted or (job.final is not None and job.final.state == FAILURE)
 
 
 def make_stats_recorder(config: WorkerConfig, app: WorkerApp, tasks: Mapping[str, Runnable]) -> StatsRecorder | None:

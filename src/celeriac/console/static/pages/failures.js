@@ -44,7 +44,7 @@ function groupRow(page, group) {
       ),
       h("div.mono.toned.bad.two-lines", { title: error.text }, [error.exception, error.text].filter(Boolean).join(": ")),
       error.line && h("div.mono.faint", error.line),
-      h("div.faint", "First ", time(group.first_at), ", last ", time(group.last_at), " · ", h("a", { href: url("task", { id: group.example_id }) }, "Example")),
+      h("div.faint", "First ", time(group.first_at), ", last ", time(group.last_at), error.worker && ` on ${error.worker}`, " · ", h("a", { href: url("task", { id: group.example_id }) }, "Example")),
     ),
     h("div.actions", retryButton(page, { match: { ...matchOf(page.params), group: id } })),
   );

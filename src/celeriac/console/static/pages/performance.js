@@ -9,6 +9,7 @@ const STEPS = { 60: "minute", 3600: "hour", 21600: "6 hours" };
 const MEASURES = {
   runs: ["Runs", 76, "runs", number],
   failures: ["Failed", 76, "failures", amount],
+  retries: ["Retried", 76, "retries", amount],
   "wait-p50": ["Wait p50", 88, "wait_p50_s", duration],
   "wait-p95": ["Wait p95", 88, "wait_p95_s", duration],
   p50: ["Run p50", 84, "run_p50_s", duration],
@@ -65,7 +66,7 @@ function charts({ total, points, step_s: step }) {
     { kind: "area", format: duration },
   );
   const per = `per ${STEPS[step]}`;
-  const runs = [{ label: "Not failed", tone: "good", value: ({ stats }) => stats.runs - stats.failures }, { label: "Failed", tone: "bad", value: of("failures") }];
+  const runs = [{ label: "Completed", tone: "good", value: ({ stats }) => stats.runs - stats.failures - stats.retries }, { label: "Retried", tone: "warn", value: of("retries") }, { label: "Failed", tone: "bad", value: of("failures") }];
   const kept = { label: "Kept", tone: "wait", value: ({ stats }) => stats.memory_growth_bytes && Math.max(0, stats.memory_growth_bytes / 2 ** 20) };
   return h(
     "div.columns",

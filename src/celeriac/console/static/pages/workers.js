@@ -49,11 +49,12 @@ function silentWorker(page, { name, queues, seen_at: seenAt, is_lost: isLost }) 
 
 const memoryOf = ({ name, pid, resident_bytes: size }) => h("div", { title: `Resident memory of process ${pid}` }, h("dt", `Memory of ${name}`), h("dd", bytes(size)));
 
-function worker(page, { name, pid, uptime_s: uptime, pool, pools, busy, reserved, processed, queues, running, processes }) {
+function worker(page, { name, pid, uptime_s: uptime, pool, pools, busy, reserved, processed, latest, queues, running, processes }) {
   const facts = [
     ...pools.map((each) => [pools.length > 1 ? `Busy ${each.name} slots` : "Busy slots", busySlots(each)]),
     ["Claimed, not started", reserved === null ? "–" : number(reserved)],
     ["Processed", number(processed)],
+    ["Errors in latest runs", latest.runs ? h(latest.errors ? "span.toned.bad" : "span", `${number(latest.errors)} of ${number(latest.runs)}`) : "–"],
     ["Pool", pool],
     ["Uptime", span(uptime ?? 0)],
     ["Process", String(pid)],

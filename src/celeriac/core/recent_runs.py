@@ -1,0 +1,74 @@
+"""The latest runs of each task on each worker, and what is wrong if too many of them raise."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping
+
+from msgspec import Struct
+
+RECENT_S = 900.0
+"""Longer than the default of ``retry_backoff_max``, so that a storm does not end between two rounds of retries."""
+_ENOUGH_RUNS = 100
+"""Runs before the last so many are forgotten, so that a busy task's errors show, and end, within seconds."""
+_STORM_RETRIES_MIN = 20
+_STORM_SHARE = 0.8
+_SUSPECT_ERRORS_MIN = 10
+_SUSPECT_SHARE = 0.5
+_HEALTHY_SHARE = 0.1
+_CHANCE_MAX = 0.001
+
+
+class RunCounts(Struct, frozen=True, array_like=True):
+    """Runs of one task. Times are POSIX seconds, and exact to a few seconds."""
+
+    runs: int = 0
+    errors: int = 0
+    """The runs that have raised an unexpected exception or lost their process."""
+    retries: int = 0
+    """The errors after which the task has asked to run again."""
+    first_error_at: float = 0.0
+    last_run_at: float = 0.0
+
+    def __add__(self, other: RunCounts) -> RunCounts:
+        return RunCounts(
+            runs=self.runs + other.runs,
+            errors=self.errors + other.errors,
+            retries=self.retries + other.retries,
+            first_error_at=min((each.first_error_at for each in (self, other) if each.errors), default=0.0),
+            last_run_at=max(self.last_run_at, other.last_run_at),
+        )
+
+    @property
+    def is_storm(self) -> bool:
+        """Whether many runs are retried, and hardly any completes."""
+        return self.retries >= _STORM_RETRIES_MIN and self.errors >= _STORM_SHARE * self.runs
+
+    @property
+    def is_suspect(self) -> bool:
+        """Whether so many of a worker's runs have raised that the worker may be the cause."""
+        return self.errors >= _SUSPECT_ERRORS_MIN and self.errors >= _SUSPECT_SHARE * self.runs
+
+    def is_worse_than(self, others: RunCounts) -> bool:
+        """Return whether the other workers have meanwhile completed too many runs for that to be luck."""
+        if others.last_run_at < self.first_error_at or others.errors > _HEALTHY_SHARE * others.runs:
+            return False
+        completion_chance = (max(0, self.runs - self.errors) + 1) / (self.runs + 2)
+        return completion_chance ** (others.runs - others.errors) < _CHANCE_MAX
+
+
+class RecentRuns:
+    """The latest runs of one worker. Not thread-safe."""
+
+    def __init__(self) -> None:
+        self._periods: dict[str, deque[RunCounts]] = {}
+
+    def advance(self, new: Mapping[str, RunCounts], now: float) -> dict[str, RunCounts]:
+        """Add the runs since the last call, and return the latest runs by task."""
+        for task, counts in new.items():
+            self._periods.setdefault(task, deque()).append(counts)
+        for periods in self._periods.values():
+            runs = sum(each.runs for each in periods)
+            while periods and (periods[0].last_run_at < now - RECENT_S or runs - periods[0].runs >= _ENOUGH_RUNS):
+                runs -= periods.popleft().runs
+        return {task: sum(periods, RunCounts()) for task, periods in self._periods.items() if periods}

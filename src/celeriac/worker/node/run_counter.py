@@ -1,0 +1,66 @@
+"""The count of a node's errors for its record in the list of workers. A success costs nothing here."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import Counter
+from collections.abc import Mapping
+
+from celeriac.core.engine.state import InFlightJob
+from celeriac.core.recent_runs import RecentRuns, RunCounts
+from celeriac.model.message import Release
+from celeriac.model.states import FAILURE, REJECTED, RETRY, SKIPPED
+from celeriac.wire.ipc import DoneFrame
+
+
+def is_at_fault(job: InFlightJob) -> bool:
+    """Return whether a run that did not return has failed, rather than been revoked or stopped by a shutdown."""
+    return not job.interrupted or (job.final is not None and job.final.state == FAILURE)
+
+
+class RunCounter:
+    """The latest runs of a node. `totals` is its number of finished jobs by task, which the event loop keeps current."""
+
+    def __init__(self, totals: Mapping[str, int]) -> None:
+        self._totals = totals
+        self._corrections = Counter[str]()
+        """What to add to `totals` for the number of runs since the last `latest`."""
+        self._errors = Counter[str]()
+        self._retries = Counter[str]()
+        self._first_error_at: dict[str, float] = {}
+        self._recent = RecentRuns()
+        self._lock = threading.Lock()
+
+    def add_unsuccessful(self, job: InFlightJob, done: DoneFrame | None) -> None:
+        """Count a job that has not succeeded. `done` is None if it has ended with its process."""
+        task = job.head.task
+        state = FAILURE if done is None else done.state
+        is_expected = done is not None and done.summary is not None and done.summary.is_expected
+        is_postponed = done is not None and type(done.verdict) is Release and not done.verdict.interruption
+        with self._lock:
+            self._corrections[task] += done is None
+            if job.is_failure_path or state == SKIPPED or is_postponed or not is_at_fault(job):
+                self._corrections[task] -= 1
+            elif state in {FAILURE, RETRY, REJECTED} and not is_expected:
+                self._errors[task] += 1
+                self._retries[task] += state != FAILURE
+                self._first_error_at.setdefault(task, time.time())
+
+    def latest(self) -> dict[str, RunCounts]:
+        """Return the latest runs by task. Any thread may call this, and one must every few seconds."""
+        now = time.time()
+        new: dict[str, RunCounts] = {}
+        with self._lock:
+            for task, total in list(self._totals.items()):
+                runs = total + self._corrections[task]
+                if runs > 0 or task in self._errors:
+                    self._corrections[task] = -total
+                    new[task] = RunCounts(
+                        runs=runs,
+                        errors=self._errors.pop(task, 0),
+                        retries=self._retries.pop(task, 0),
+                        first_error_at=self._first_error_at.pop(task, 0.0),
+                        last_run_at=now,
+                    )
+            return self._recent.advance(new, now)
