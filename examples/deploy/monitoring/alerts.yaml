@@ -70,3 +70,45 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A task runs far longer than usual. The console's overview names it.
+
+      - alert: CeleriacStoreFailing
+        expr: max(celeriac_warnings{kind="store_failing"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: A store cannot be reached or refuses writes. The console's overview says why.
+
+      - alert: CeleriacStoreFull
+        expr: max(celeriac_warnings{kind="store_full"}) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: A store is nearly out of memory or disk space. The console's overview names it.
+
+      - alert: CeleriacStoreSlow
+        expr: max(celeriac_warnings{kind="slow_store"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A store takes more than a second for a small request. The console's overview names it.
+
+      - alert: CeleriacRetryStorm
+        expr: max(celeriac_warnings{kind="retry_storm"}) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: Nearly all runs of a task raise and are retried. The console's overview names it.
+
+      - alert: CeleriacWorkerFailing
+        expr: max(celeriac_warnings{kind="failing_worker"}) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: A worker fails tasks that the others complete. The console's overview names it.
+
+      - alert: CeleriacScheduleFailing
+        expr: max(celeriac_warnings{kind="failing_schedule"}) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: A schedule is invalid, or its last run has failed. The console's overview names it.

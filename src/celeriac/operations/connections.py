@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from functools import partial
+from functools import cached_property, partial
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -39,6 +40,15 @@ from celeriac.wire.serialization.serializers import RUNS_CODE
 
 _SCANNED_MAX = 200
 _BUILT_IN = ("celery.", "celeriac.")
+
+
+class NamedStore(NamedTuple):
+    """One of an app's stores, named after the first of its uses."""
+
+    name: str
+    open: Callable[[], Broker | Backend]
+    is_needed: bool
+    """False if it has only results, without which most operations work."""
 
 
 class Connections:
@@ -101,6 +111,20 @@ class Connections:
     def broker(self) -> Broker:
         """Return the open broker that workers consume from."""
         return self._broker.broker()
+
+    @cached_property
+    def stores(self) -> Sequence[NamedStore]:
+        """The broker, the result store and the state store, as far as they differ. Does not connect."""
+        found = {self.make_broker().facts.store_id: NamedStore("broker", self.broker, is_needed=True)}
+        with suppress(ImproperlyConfigured):  # an app need not have a state store
+            if (facts := self.results().facts()) is not None and not facts.addressed:
+                found.setdefault(
+                    facts.store_id, NamedStore("result store", lambda: self.results().backend(), is_needed=False)
+                )
+            store_id = self.app.make_state_store("warnings").facts.store_id
+            state = NamedStore("state store", lambda: self.app.state_store.backend("warnings"), is_needed=True)
+            found[store_id] = found.get(store_id, state)._replace(is_needed=True)
+        return list(found.values())
 
     def admin(self) -> BrokerAdmin:
         """Return the broker's `admin`. Raises NotImplementedError if it has none."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime, timezone
@@ -15,8 +15,10 @@ from msgspec import Struct
 
 from celeriac.beat import EntryInfo, Schedules
 from celeriac.beat.store import BeatApp
-from celeriac.control.worker_registry import LOST_S
-from celeriac.model.errors import ImproperlyConfigured, OperationalError
+from celeriac.control.worker_registry import LOST_S, WorkerRecord
+from celeriac.core.recent_runs import RECENT_S, RunCounts
+from celeriac.model.errors import ImproperlyConfigured
+from celeriac.model.ports.adapter import Shortage, StoreAdapter
 from celeriac.model.ports.failures import FailureStore
 from celeriac.model.states import FAILURE
 from celeriac.operations.connections import Connections
@@ -33,18 +35,25 @@ _FAILURES_MIN = 10
 _RISE_FACTOR = 3
 _SAMPLE_MAX = 100
 _NAMED_MAX = 5
+_SLOW_STORE_S = 1.0
 _LISTENS_MAX_S = 600
 """How long a broker may go on counting a dead worker among those that should answer."""
 
 
 WarningKind = Literal[
+    "store_full",
+    "store_failing",
+    "slow_store",
     "no_consumer",
     "late_queue",
     "parked_tasks",
     "long_run",
+    "retry_storm",
+    "failing_worker",
     "lost_worker",
     "no_scheduler",
     "overdue_schedule",
+    "failing_schedule",
     "failures_rising",
     "not_checked",
 ]
@@ -56,11 +65,11 @@ class HealthWarning(Struct, frozen=True):
     kind: WarningKind
     text: str
     names: Sequence[str] = ()
-    """The schedules, workers, queues or tasks that it is about. For ``not_checked``, the subject of the check."""
+    """The stores, queues, tasks, workers or schedules that it is about. For ``not_checked``, the subjects of the checks."""
 
 
 class HealthOperations:
-    """Checks of queues, runs, workers, schedulers and failures. A check that the servers do not support is left out."""
+    """Checks of stores, queues, tasks, workers and schedules. A check that the servers do not support is left out."""
 
     def __init__(self, connections: Connections, queues: QueueOperations, workers: WorkerOperations) -> None:
         self._connections = connections
@@ -73,28 +82,44 @@ class HealthOperations:
 
         Args:
             timeout_s: The longest wait for the workers' answers. One second by default.
-
-        Raises:
-            OperationalError: The broker cannot be reached.
         """
-        found: list[HealthWarning] = []
         running = cache(lambda: self._running(timeout_s))
-        checks: tuple[tuple[str, Callable[[], Sequence[HealthWarning]]], ...] = (
-            ("queues", lambda: self._of_queues(timeout_s, running)),
-            ("runs", lambda: self._of_runs(running())),
-            ("workers", lambda: self._of_workers(timeout_s)),
-            ("schedules", self.of_schedules),
-            ("failures", self._of_failures),
-        )
-        for subject, check in checks:
+        checks: dict[str, Callable[[], Sequence[HealthWarning]]] = {
+            "queues": lambda: self._of_queues(timeout_s, running),
+            "runs": lambda: self._of_runs(running()),
+            "workers": lambda: [*self._of_workers(timeout_s), *_of_errors(self._workers.records())],
+            "schedules": self.of_schedules,
+            "failures": self._of_failures,
+        }
+        found, are_usable = self._of_stores()
+        if not are_usable:  # each check would wait for the store, or take workers that cannot write for lost
+            return [*found, HealthWarning("not_checked", "Nothing else is checked while a store fails.", list(checks))]
+        for subject, check in checks.items():
             try:
                 with suppress(ImproperlyConfigured, NotImplementedError):
                     found += check()
-            except Exception as exc:  # the schedules import the app's task modules, which may raise anything
-                if subject == "queues" and isinstance(exc, OperationalError):
-                    raise
+            except Exception as exc:  # noqa: BLE001 - the schedules import the app's task modules, which may raise anything
                 found.append(HealthWarning("not_checked", f"The {subject} could not be checked: {exc}", [subject]))
         return found
+
+    def _of_stores(self) -> tuple[list[HealthWarning], bool]:
+        """Return the warnings about stores, and whether those work that the other checks need."""
+        texts: dict[WarningKind, dict[str, str]] = defaultdict(dict)
+        are_usable = True
+        for name, open_store, is_needed in self._connections.stores:
+            try:
+                shortage, took_s = _probe(open_store())
+            except Exception as exc:  # noqa: BLE001 - the class of a result backend may be anyone's
+                texts["store_failing"][name] = f"The {name} cannot be reached or refuses writes: {exc}."
+                are_usable = are_usable and not is_needed
+                continue
+            if shortage is not None:
+                texts["store_full"][name] = f"The {name} {shortage.text}."
+                if shortage.is_full:
+                    texts["store_failing"][name] = f"The {name} is full and refuses writes."
+            if took_s > _SLOW_STORE_S:
+                texts["slow_store"][name] = f"The {name} takes {_duration(took_s)} for a small request."
+        return [HealthWarning(kind, " ".join(some.values()), list(some)) for kind, some in texts.items()], are_usable
 
     def of_schedules(self, entries: Sequence[EntryInfo] | None = None) -> Sequence[HealthWarning]:
         """Return the warnings about schedules. `entries` is the result of `app.schedules.list`, if it is at hand."""
@@ -105,23 +130,35 @@ class HealthOperations:
         # The built-in entries alone do not call for a scheduler.
         own = [e for e in (schedules.list() if entries is None else entries) if not str(e.name).startswith("celery.")]
         active = [str(each.name) for each in own if each.next_run_at or each.overdue_since]
-        overdue = {str(each.name): each.overdue_since.timestamp() for each in own if each.overdue_since}
+        overdue = {
+            str(each.name): f"due at {_time(each.overdue_since.timestamp())}" for each in own if each.overdue_since
+        }
         found = []
         if active and not has_scheduler:
             text = (
                 "No scheduler is running, so no schedule is sent. Start `celeriac -A APP beat`, or a worker with `-B`."
             )
             found.append(HealthWarning("no_scheduler", text, active))
-        if overdue:
-            listed = _listed([f"{name} (due at {_time(at)})" for name, at in overdue.items()])
-            found.append(HealthWarning("overdue_schedule", f"Schedules are overdue: {listed}.", list(overdue)))
-        return found
+        found += _warning("overdue_schedule", "Schedules are overdue", overdue)
+        return [*found, *self._of_failing_schedules(own)]
+
+    def _of_failing_schedules(self, entries: Sequence[EntryInfo]) -> Sequence[HealthWarning]:
+        """Check the last run of each schedule, because a nightly task fails too rarely for `_of_failures`."""
+        names = {each.last_task_id: str(each.name) for each in entries if each.last_task_id and each.next_run_at}
+        ids = list(names)[:_SAMPLE_MAX]
+        connections = self._connections
+        if ids and connections.app.conf["task_keep_failures"] and connections.broker().failures is not None:
+            failed = list(connections.letters(ids))
+        else:
+            failed = [each.id for each in connections.records(ids) if each is not None and each.state == FAILURE]
+        reasons = {names[task_id]: f"its last run, {task_id}" for task_id in failed}
+        reasons |= {str(each.name): each.error for each in entries if each.error}
+        return _warning("failing_schedule", "Schedules fail", reasons)
 
     def _of_workers(self, timeout_s: float | None) -> Sequence[HealthWarning]:
         lost = self._workers.lost(timeout_s=timeout_s)
-        listed = _listed([f"{each.name} (last seen at {_time(each.seen_at)})" for each in lost])
-        text = f"Workers were lost without shutting down: {listed}."
-        return [HealthWarning("lost_worker", text, [each.name for each in lost])] if lost else []
+        details = {each.name: f"last seen at {_time(each.seen_at)}" for each in lost}
+        return _warning("lost_worker", "Workers were lost without shutting down", details)
 
     def _of_queues(
         self, timeout_s: float | None, running: Callable[[], Sequence[ActiveTask]]
@@ -132,6 +169,8 @@ class HealthOperations:
         return [*self._of_consumers(ready, timeout_s), *self._of_late_queues(running), *_of_parked(parked)]
 
     def _of_consumers(self, ready: Mapping[str, int], timeout_s: float | None) -> Sequence[HealthWarning]:
+        if not ready:
+            return []
         # A worker that has just shut down counts too, because in a deploy its successor is starting.
         now = time.time()
         records = self._workers.records()
@@ -145,10 +184,8 @@ class HealthOperations:
             REPLY_TIMEOUT_S if timeout_s is None else timeout_s,
             known=listening if app.conf["worker_enable_remote_control"] else (),
         )
-        if not names:
-            return []
-        listed = _listed([f"{name} ({ready[name]:,} ready)" for name in names])
-        return [HealthWarning("no_consumer", f"Tasks wait in queues that no worker consumes: {listed}.", names)]
+        details = {name: f"{ready[name]:,} ready" for name in names or ()}
+        return _warning("no_consumer", "Tasks wait in queues that no worker consumes", details)
 
     def _running(self, timeout_s: float | None) -> Sequence[ActiveTask]:
         try:
@@ -158,10 +195,8 @@ class HealthOperations:
 
     def _of_late_queues(self, running: Callable[[], Sequence[ActiveTask]]) -> Sequence[HealthWarning]:
         late = self._lateness.late_queues(running)
-        if not late:
-            return []
-        listed = _listed([f"{one.name} (for {_duration(one.age_s)}, limit {_duration(one.limit_s)})" for one in late])
-        return [HealthWarning("late_queue", f"Tasks wait too long in queues: {listed}.", [one.name for one in late])]
+        details = {one.name: f"for {_duration(one.age_s)}, limit {_duration(one.limit_s)}" for one in late}
+        return _warning("late_queue", "Tasks wait too long in queues", details)
 
     def _of_runs(self, running: Sequence[ActiveTask]) -> Sequence[HealthWarning]:
         runs = self._lateness.long_runs(running)
@@ -200,6 +235,47 @@ class HealthOperations:
         names = [name for name, _ in recent.most_common()]
         text = f"Failures are rising: {amount} in the last 5 minutes, mostly of the task {names[0]}."
         return [HealthWarning("failures_rising", text, names)]
+
+
+def _probe(store: StoreAdapter) -> tuple[Shortage | None, float]:
+    """Return a store's lack of room and the seconds of the probe. A slow one is repeated, as it may have had to connect."""
+    started_at = time.monotonic()
+    shortage = store.probe()
+    if time.monotonic() - started_at > _SLOW_STORE_S:
+        started_at = time.monotonic()
+        shortage = store.probe()
+    return shortage, time.monotonic() - started_at
+
+
+def _of_errors(records: Sequence[WorkerRecord]) -> Sequence[HealthWarning]:
+    """Return the warnings about tasks that raise on all workers, and about workers on which alone they do."""
+    by_task: dict[str, dict[str, RunCounts]] = defaultdict(dict)
+    for record in records:
+        if record.is_alive(time.time() - RECENT_S):
+            for task, counts in record.runs.items():
+                by_task[task][record.name] = counts
+    storms: dict[str, str] = {}
+    failing: dict[str, str] = {}
+    for task, by_worker in sorted(by_task.items()):
+        total = sum(by_worker.values(), RunCounts())
+        if total.is_storm:
+            storms[task] = f"{total.errors:,} of the last {total.runs:,} runs have raised"
+        others = sum((counts for counts in by_worker.values() if not counts.is_suspect), RunCounts())
+        for worker, own in by_worker.items():
+            if own.is_suspect and own.is_worse_than(others):
+                failing[worker] = (
+                    f"{own.errors:,} of {own.runs:,} runs of {task}, against {others.errors:,} of {others.runs:,}"
+                )
+    return [
+        *_warning("retry_storm", "Tasks keep being retried", storms),
+        *_warning("failing_worker", "Workers fail tasks that the others complete", failing),
+    ]
+
+
+def _warning(kind: WarningKind, statement: str, details: Mapping[str, str]) -> Sequence[HealthWarning]:
+    """Return a warning about the names in `details`, or none if it is empty."""
+    listed = _listed([f"{name} ({detail})" for name, detail in details.items()])
+    return [HealthWarning(kind, f"{statement}: {listed}.", list(details))] if details else []
 
 
 def _of_parked(parked: Mapping[str, int]) -> Sequence[HealthWarning]:

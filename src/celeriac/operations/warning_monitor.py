@@ -1,7 +1,8 @@
 """The announcement of warnings and their ends: `app.monitor_warnings`.
 
 Each destination has a lease in the state store, and a record of what it has been told. Of all processes that monitor,
-only the holder of the lease checks and announces, and its successor continues from the record.
+only the holder of the lease checks and announces, and its successor continues from the record. While the store
+fails, the last holder goes on from memory, and records afterwards what it has announced.
 """
 
 from __future__ import annotations
@@ -20,9 +21,9 @@ from msgspec import Struct
 from celeriac.client.protocols import AppLike
 from celeriac.client.state import StateConnection
 from celeriac.control.warning_channels import Announcement, WarningChannel, warning_channels
-from celeriac.model.errors import CeleriacError, OperationalError
+from celeriac.model.errors import CeleriacError
 from celeriac.model.ids import new_seed
-from celeriac.model.ports import AtomicKvStore, Broker
+from celeriac.model.ports import Broker
 from celeriac.operations import Operations
 from celeriac.operations.health import HealthWarning, WarningKind
 from celeriac.runtime.background import run_within
@@ -52,13 +53,19 @@ class _Kind(NamedTuple):
 
 
 _KINDS: dict[WarningKind, _Kind] = {
+    "store_full": _Kind("stores", "There is room again in:"),
+    "store_failing": _Kind("stores", "These work again:"),
+    "slow_store": _Kind("stores", "These are no longer slow:"),
     "no_consumer": _Kind("queues", "Tasks no longer wait without a worker in"),
     "late_queue": _Kind("queues", "Tasks no longer wait too long in"),
     "parked_tasks": _Kind("queues", "Tasks are no longer parked in"),
     "long_run": _Kind("runs", "Tasks no longer run too long:"),
+    "retry_storm": _Kind("workers", "Tasks no longer keep being retried:"),
+    "failing_worker": _Kind("workers", "Workers no longer fail more than the others:"),
     "lost_worker": _Kind("workers", "Lost workers are back, replaced or dismissed:"),
     "no_scheduler": _Kind("schedules", "Schedules no longer lack a scheduler", is_by_name=False),
     "overdue_schedule": _Kind("schedules", "Schedules are no longer overdue:"),
+    "failing_schedule": _Kind("schedules", "Schedules no longer fail:"),
     "failures_rising": _Kind("failures", "Failures are no longer rising", is_by_name=False),
     "not_checked": _Kind("", "These can be checked again:"),
 }
@@ -71,6 +78,13 @@ class _Record(Struct):
     """The id of the last announcement, from which the next one is derived."""
     firing: dict[str, set[str]] = {}
     """The names by kind of warning."""
+
+    def add(self, sent: Announcement) -> None:
+        """Note an announcement. Idempotent."""
+        names = set(sent.names) or {_WHOLE}
+        told = self.firing.get(sent.kind, set())
+        self.firing[sent.kind] = told | names if sent.status == "firing" else told - names
+        self.last_id = sent.id
 
 
 class _Change(NamedTuple):
@@ -99,7 +113,10 @@ class _Check:
 
     def has_cleared(self, kind: WarningKind, name: str) -> bool:
         """Return whether a warning was looked for and not found."""
-        return name not in self.names(kind) and _KINDS[kind].subject not in self.names("not_checked")
+        subject = _KINDS[kind].subject
+        if subject == "stores" and name in self.names("store_failing"):
+            return False
+        return name not in self.names(kind) and subject not in self.names("not_checked")
 
 
 def _changes(checks: Sequence[_Check], record: _Record) -> Iterator[_Change]:
@@ -122,10 +139,15 @@ def _digest(*parts: str) -> str:
 
 
 class _Announcer:
-    """The lease and the record of one destination. All methods raise the errors of the state store."""
+    """The lease and the record of one destination."""
 
-    def __init__(self, channel: WarningChannel, app_name: str, lease_s: float) -> None:
+    def __init__(self, channel: WarningChannel, state: StateConnection, app_name: str, lease_s: float) -> None:
         self._channel = channel
+        self._state = state
+        self._is_holder = True
+        """What the store has last said. A process that has never reached it may be the only one."""
+        self._record = _Record(new_seed())
+        self._unrecorded: list[Announcement] = []
         self._app_name = app_name
         self._lease_s = lease_s
         self._token = new_seed().encode("ascii")
@@ -133,42 +155,52 @@ class _Announcer:
         self._record_key = f"warnings:record:{_digest(channel.address)}"
         self._log_error = LogOnce(_log_error)
 
-    def hold(self, store: AtomicKvStore, extra_s: float = 0.0) -> bool:
-        """Take or renew the lease. Return False if another process has it."""
+    def hold(self, extra_s: float = 0.0) -> bool:
+        """Take or renew the lease. Return False if another process has it, or had it when the store last worked."""
         ttl_s = self._lease_s + extra_s
-        if store.compare_and_set(self._lease_key, self._token, self._token, ttl_s):
-            return True
-        return store.add_if_absent(self._lease_key, self._token, ttl_s)
-
-    def release(self, store: AtomicKvStore) -> None:
-        """Give the lease up, if this process has it."""
-        store.compare_and_set(self._lease_key, self._token, None, None)
-
-    def announce(self, store: AtomicKvStore, checks: Sequence[_Check]) -> None:
-        """Send what has changed. What cannot be delivered is tried again after the next check."""
-        while self.hold(store):
-            record = self._read(store)
-            self._write(store, record)  # renews it, and fixes the id of the first announcement
-            change = next(_changes(checks, record), None)
-            if change is None or not self.hold(store, extra_s=_SEND_S):
-                return
-            announcement = self._announcement(change, record)
-            if not self._send(announcement):
-                self.hold(store)
-                return
-            record.last_id = announcement.id
-            record.firing[change.kind] = record.firing.get(change.kind, set()) ^ change.names
-            self._write(store, record)
-
-    def _read(self, store: AtomicKvStore) -> _Record:
-        (value,) = store.get_many([self._record_key])
         try:
-            return msgspec.json.decode(value or b"", type=_Record)
-        except msgspec.MsgspecError:  # absent or overwritten
-            return _Record(new_seed())
+            store = self._state.open(_NEEDED_BY)
+            is_renewed = self._is_holder and store.compare_and_set(self._lease_key, self._token, self._token, ttl_s)
+            self._is_holder = is_renewed or store.add_if_absent(self._lease_key, self._token, ttl_s)
+        except CeleriacError as exc:
+            self._log_error(
+                "warnings_not_shared", f"Warnings may be announced twice while the state store fails: {exc}"
+            )
+        else:
+            self._log_error.clear("warnings_not_shared")
+            if self._unrecorded:
+                self._update_record()
+        return self._is_holder
 
-    def _write(self, store: AtomicKvStore, record: _Record) -> None:
-        store.set(self._record_key, msgspec.json.encode(record), _RECORD_KEEP_S)
+    def release(self) -> None:
+        """Give the lease up, if this process has it. Raises the errors of the state store."""
+        self._state.open(_NEEDED_BY).compare_and_set(self._lease_key, self._token, None, None)
+
+    def announce(self, checks: Sequence[_Check]) -> None:
+        """Send what has changed. What cannot be delivered is tried again after the next check."""
+        self._update_record()
+        while (change := next(_changes(checks, self._record), None)) and self.hold(extra_s=_SEND_S):
+            announcement = self._announcement(change, self._record)
+            is_sent = self._send(announcement)
+            if is_sent:
+                self._record.add(announcement)
+                self._unrecorded.append(announcement)
+            if not (self.hold() and is_sent):
+                return
+
+    def _update_record(self) -> None:
+        """Read the record, and add what it lacks. A new one is written too, which fixes the id of the first announcement."""
+        with suppress(CeleriacError):  # `hold` reports it
+            store = self._state.open(_NEEDED_BY)
+            (old,) = store.get_many([self._record_key])
+            with suppress(msgspec.MsgspecError):  # absent or overwritten
+                self._record = msgspec.json.decode(old or b"", type=_Record)
+            for announcement in self._unrecorded:
+                self._record.add(announcement)
+            new = msgspec.json.encode(self._record, order="deterministic")
+            # A full Redis accepts only conditional writes.
+            if new == old or store.compare_and_set(self._record_key, old, new, _RECORD_KEEP_S):
+                self._unrecorded.clear()
 
     def _announcement(self, change: _Change, record: _Record) -> Announcement:
         names = sorted(change.names - {_WHOLE})
@@ -203,10 +235,12 @@ class WarningMonitor:
     def __init__(self, app: AppLike, make_broker: Callable[[], Broker]) -> None:
         self._interval_s = app.conf.seconds("warning_check_interval_s") or 0.0
         lease_s = _LEASE_INTERVALS * self._interval_s + _LEASE_EXTRA_S
-        self._announcers = [_Announcer(channel, app.main or "app", lease_s) for channel in warning_channels(app.conf)]
+        self._state = StateConnection(app.make_state_store)
+        self._announcers = [
+            _Announcer(channel, self._state, app.main or "app", lease_s) for channel in warning_channels(app.conf)
+        ]
         if self._announcers:
             app.make_state_store(_NEEDED_BY)  # raises if there is none
-        self._state = StateConnection(app.make_state_store)
         self._operations = Operations(app, make_broker, allow_pickle=False)
         self._checks: deque[_Check] = deque(maxlen=max(_CHECKS_TO_BEGIN, _CHECKS_TO_END))
         self._log_error = LogOnce(_log_error)
@@ -226,30 +260,22 @@ class WarningMonitor:
             self._thread.join(_STOP_S)
 
     def check(self) -> None:
-        """Check once and announce what has changed, unless other processes do that. Raises the state store's errors."""
-        store = self._state.open(_NEEDED_BY)
-        held = [announcer for announcer in self._announcers if announcer.hold(store)]
+        """Check once and announce what has changed, unless other processes do that."""
+        held = [announcer for announcer in self._announcers if announcer.hold()]
         if not held:
             self._checks.clear()
             return
-        self._checks.append(_Check(self._warnings()))
+        self._checks.append(_Check(self._operations.health.warnings()))
         for announcer in held:
-            announcer.announce(store, list(self._checks))
+            announcer.announce(list(self._checks))
 
     def close(self) -> None:
         """Give up the leases and close the connections."""
         with suppress(CeleriacError):  # the leases expire
             for announcer in self._announcers:
-                announcer.release(self._state.open(_NEEDED_BY))
+                announcer.release()
         self._operations.close()
         self._state.close()
-
-    def _warnings(self) -> Sequence[HealthWarning]:
-        try:
-            return self._operations.health.warnings()
-        except OperationalError as exc:
-            subjects = sorted({kind.subject for kind in _KINDS.values() if kind.subject})
-            return [HealthWarning("not_checked", f"The broker cannot be reached: {exc}", subjects)]
 
     def _run(self) -> None:
         while not self._stopping.wait(self._interval_s):

@@ -24,6 +24,14 @@ from support.waiting import WAIT_S, eventually
 
 FILES = ROOT / "examples/deploy/monitoring"
 SCALER = yaml.safe_load((FILES / "keda.yaml").read_text())["spec"]["triggers"][0]["metadata"]["query"]
+OF_WARNINGS = {
+    "StoreFailing": "store_failing",
+    "StoreFull": "store_full",
+    "StoreSlow": "slow_store",
+    "RetryStorm": "retry_storm",
+    "WorkerFailing": "failing_worker",
+    "ScheduleFailing": "failing_schedule",
+}
 
 pytestmark = [
     pytest.mark.proof,
@@ -148,4 +156,19 @@ def test_each_alert_the_scaler_and_the_dashboard_follow_a_cluster_through_its_tr
             console.close()
             eventually(lambda: "MetricsMissing" in server.firing() and not server.values(SCALER), 2 * WAIT_S)
     rules = yaml.safe_load((FILES / "alerts.yaml").read_text())["groups"][0]["rules"]
-    assert {rule["alert"].removeprefix("Celeriac") for rule in rules} == {*fired, "MetricsMissing"}
+    assert {rule["alert"].removeprefix("Celeriac") for rule in rules} == {*fired, *OF_WARNINGS, "MetricsMissing"}
+
+
+@pytest.mark.parametrize(("alert", "kind"), OF_WARNINGS.items())
+def test_an_alert_fires_while_its_warning_lasts(alert, kind, tmp_path):
+    query = f'count(ALERTS{{alertname="Celeriac{alert}", alertstate="firing"}})'
+    case = {
+        "interval": "1m",
+        "input_series": [{"series": f'celeriac_warnings{{kind="{kind}"}}', "values": "1+0x10 0+0x10"}],
+        "promql_expr_test": [
+            {"expr": query, "eval_time": "9m", "exp_samples": [{"labels": "{}", "value": 1}]},
+            {"expr": query, "eval_time": "19m", "exp_samples": []},
+        ],
+    }
+    (tmp_path / "test.yaml").write_text(yaml.safe_dump({"rule_files": [str(FILES / "alerts.yaml")], "tests": [case]}))
+    subprocess.run(["promtool", "test", "rules", tmp_path / "test.yaml"], check=True)
