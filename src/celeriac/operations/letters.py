@@ -52,7 +52,7 @@ class DeadLetterFilter(Struct, frozen=True, kw_only=True):
     task: str | None = None
     """The registered name of the task."""
     search: str | None = None
-    """Words that must all occur in the id, task name, arguments, error or worker, or ``argument=value``."""
+    """Words that must all occur in the id, task name, arguments or error, a worker's name, or ``argument=value``."""
     lane: str | None = None
     """A key of `fair_by`, `ordered_by` or `limit_by`, such as ``tenant=acme``, or the name of a lane."""
 
@@ -104,9 +104,9 @@ class LetterQuery:
         is_other_kind = letter.parked if self._has_failures else letter.failed
         if is_other_kind or not self.since_at <= letter.buried_at <= self.until_at:
             return False
-        is_match = self.calls.compare(
-            message, letter.reason, f"{error.exception}: {error.text}", error.line, error.worker
-        )
+        # Only its whole name finds a worker: a part, such as "web" or "12", would select all of its failures by accident.
+        worker = error.worker if error.worker in (wanted.search or "").split() else ""
+        is_match = self.calls.compare(message, letter.reason, f"{error.exception}: {error.text}", error.line, worker)
         self.unreadable += is_match is None
         return is_match is True
 

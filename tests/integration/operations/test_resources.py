@@ -238,6 +238,7 @@ def test_healthy_load_gives_no_warning_and_retry_storms_and_a_broken_worker_do(w
         texts = watched.expect(failing_worker=["w@bad"], failures_rising=["render"])
         assert "w@bad (12 of 12 runs of render, against 0 of 5)" in texts["failing_worker"]
         assert len(app.operations.failures.list(FailureFilter(search="w@bad")).tasks) == 12
+        assert not app.operations.failures.list(FailureFilter(search="w@")).tasks
         assert {each["worker"] for each in watched.client.get("/api/failures").json()["tasks"]} == {"w@bad"}
         eventually(
             lambda: (
