@@ -84,6 +84,7 @@ def test_the_failures_of_a_deploy_are_grouped_and_each_runs_again_once(request, 
             ("shop.charge", "KeyError", 9),
             ("shop.charge", "PermissionError", 1),
         ]
+        assert "@" in groups[1]["example"].pop("worker")
         assert groups[1]["example"] == {"id": results[9].id, "text": "the account of order 9 is locked"}
         assert "deploy_jobs.py:" in groups[0]["line"]
         assert [each["id"] for each in client.get("/api/failures").json()["groups"]] == [g["group"] for g in groups]
