@@ -31,6 +31,9 @@ numbers go first and None equals 0; ``high`` goes before all numbers.
 LANE_CHARS_MAX = 100
 """The longest name of a lane."""
 
+OWN_NAME_START = b'"celeriac_'
+"""How the names of Celeriac's own headers and properties begin, in JSON."""
+
 _BROKER_HEADERS = frozenset({"x-death", "x-delivery-count", "x-acquired-count", "x-celeriac"})
 _BROKER_HEADER_PREFIXES = ("x-first-death-", "x-last-death-", "x-celeriac-")
 
@@ -144,6 +147,8 @@ class Delivery(Struct, frozen=True, gc=False):
     counts as a possible start."""
     stored_at: float | None = None
     """The POSIX time at which the message was stored, if the broker knows it."""
+    head: Head | None = None
+    """What `decode_head` returns for the message, if the broker has had to read the headers anyway."""
 
 
 def history_of(delivery: Delivery) -> int:
@@ -278,7 +283,26 @@ class Depth(Struct, frozen=True, gc=False):
     failed: int = 0
     """The kept failures, which `dead` does not include."""
     is_estimate: bool = False
-    """Whether the queue is so long that the counts are a few seconds old, or come from only a part of it."""
+    """Whether the queue is so long that the counts are reused, or come from only a part of it."""
+    is_lower_bound: bool = False
+    """Whether a count has stopped at one of the `CountLimits`."""
+
+
+class CountLimits(Struct, frozen=True, gc=False):
+    """How far the messages of a queue have to be counted. Those with a limit of 0 need not be counted at all."""
+
+    ready: int = 0
+    in_lanes: int = 0
+    """For the ready messages that have a lane. They are added to `Depth.ready`."""
+    delayed: int = 0
+    claimed: int = 0
+    dead: int = 0
+    parked: int = 0
+
+    @classmethod
+    def each(cls, limit: int) -> CountLimits:
+        """Return the same limit for all states."""
+        return cls(**dict.fromkeys(cls.__struct_fields__, limit))
 
 
 class DeadLetter(Struct, frozen=True, gc=False):
@@ -327,3 +351,5 @@ class Head(Struct, frozen=True, gc=False):
     kwargsrepr: str = ""
     linked: bool = False
     """Whether the message may have callbacks, errbacks, a chain or a chord, so that its outcome affects other tasks."""
+    has_own_headers: bool = False
+    """Whether the message may have a header of Celeriac's own, such as that of a periodic task."""

@@ -32,6 +32,7 @@ broker.
 - ``skip:<owner>`` (hash, expiring): the lanes that an owner skips, described in ``skipped_lanes.lua``.
 - ``history:keys`` (zset) and ``history:values`` (hash): the task history, described in ``sorted_keys.py``.
 - ``swept``, ``grace`` (strings, expiring): exist after each sweep, and for one lease after an outage.
+- ``resting`` (string, expiring): stands for ``swept`` while the only worker is idle and sweeps rarely.
 - ``janitor`` (string, expiring): the id of the process that currently does the maintenance.
 - ``replies`` (zset): reply list or per-worker queue -> server time at which it counts as abandoned.
 
@@ -58,6 +59,9 @@ BINDINGS_TTL_MS = 3_600_000
 _OURS = "celeriac:1:"
 _UNACKED = ("unacked", "unacked_index", "unacked_mutex")
 _REPLIES = ".pidbox"
+TAG_SENDER_CHARS = 16
+TAG_TIME = slice(TAG_SENDER_CHARS + 1, TAG_SENDER_CHARS + 14)
+"""A delivery tag begins with its sender, a hyphen and 13 digits of POSIX microseconds, all hexadecimal."""
 _TIME_IN_TAG = re.compile(rb'"delivery_tag": "[0-9a-f]+-([0-9a-f]{13})["-]')
 _UNSUPPORTED = ("nodes", "gone", "count", "letters:last", "laned:last")
 """One of these exists wherever a version before 0.1.0 has stored a claim, a delayed message, a dead letter or a lane."""
@@ -196,7 +200,7 @@ class RedisKeys:
         return f"{self.own_prefix}sent:{client}"
 
 
-def claim_tag(owner: str, key: int, step: int, queue: str) -> str:
+def claim_tag(owner: str, key: int | str, step: int, queue: str) -> str:
     """Return the tag under which a claim is stored in Celery's registry."""
     return f"celeriac:{owner}:{key}:{step}:{queue}"
 

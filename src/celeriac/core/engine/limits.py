@@ -2,7 +2,7 @@
 
 A limited job waits in `EngineState.limited` and takes no part of the prefetch, so other tasks pass it. It is dispatched
 only to an idle slot, which makes the limit hold at the start of the task. `celeriac.core.engine.admission` decides which
-jobs are held.
+jobs are held. Only the first call of a key may be prefetched, and its key then waits until the start is known.
 
 A job under cluster-wide limits also needs a permit from the state store (`RequestPermits`), which covers all of them.
 """
@@ -18,15 +18,22 @@ from msgspec.structs import replace
 
 from celeriac.core.buckets import bucket_id
 from celeriac.core.engine.admission import HOLD_MAX_S, admit, keep_ticket, update_lanes
-from celeriac.core.engine.dispatch import dispatch_to_idle
-from celeriac.core.engine.effects import BucketRequest, ReleasePermits, RequestPermits
-from celeriac.core.engine.events import BucketAnswer, Now, OverridesChanged, PermitsAnswered, RateLimitChanged
+from celeriac.core.engine.dispatch import dispatch_to_idle, recall, unstarted_jobs
+from celeriac.core.engine.effects import BucketRequest, LogMessage, ReleasePermits, RequestPermits
+from celeriac.core.engine.events import (
+    BucketAnswer,
+    Now,
+    OverridesChanged,
+    PausesChanged,
+    PermitsAnswered,
+    RateLimitChanged,
+)
 from celeriac.core.engine.limiter import Bucket, Limiter
 from celeriac.core.engine.pool_size import start_dormant_pool
 from celeriac.core.engine.settle import hand_back
 from celeriac.core.engine.state import ALONE_WAIT_S, EPSILON_S, EngineState, InFlightJob, PoolState, StepOutput
 from celeriac.core.limits import NO_KEY, with_task_rate
-from celeriac.model.policy import TaskLimits
+from celeriac.model.policy import TaskLimits, TaskPolicy
 
 _REFUSED_HOLD_MAX_S = 30.0
 """How long a job is held while the state store refuses its permit. No other node could start it either."""
@@ -52,9 +59,12 @@ def apply_limits(state: EngineState, now: Now, out: StepOutput) -> None:
     for pool in state.pools.values():
         pool.limited_ready = 0
         pool.is_reserved = False
+    if state.first_calls:
+        _follow_first_calls(state, now.monotonic)
     without_permit, unused_permits = _advance_line(state, now, out)
     if state.limits.permits:
-        _release_finished(state, out)
+        for seq in _not_held(state, set(state.limits.permits)):
+            _release_permit(state, seq, out)
     kept_slots: Counter[PoolState] = Counter()
     state.limits.crowds.clear()
     for limiter in sorted(without_permit, key=attrgetter("served_at")):
@@ -75,7 +85,22 @@ def apply_limits(state: EngineState, now: Now, out: StepOutput) -> None:
         pool.is_reserved = count > 0 and len(pool.backlog) > _idle_slots(pool) - count
     if state.limits.has_lanes:
         update_lanes(state, now, out)
-    state.limits.is_active = bool(state.limited or state.limits.permits or state.limits.skipped)
+    state.limits.is_active = bool(state.limited or state.limits.permits or state.limits.skipped or state.first_calls)
+
+
+def _follow_first_calls(state: EngineState, t: float) -> None:
+    """Count each prefetched call as starting now, until it has started, finished, or left without using its turn."""
+    gone = _not_held(state, {job.seq for job in state.first_calls.values()})
+    for limiter, job in list(state.first_calls.items()):
+        limiter.started_at = t if job.started_at is None else job.started_at
+        if job.seq in gone or job.started_at is not None:
+            del state.first_calls[limiter]
+        if job.seq in gone and not job.sent_at:
+            limiter.started_at = -inf
+            state.limits.changed.add(limiter)
+            for later in state.limited:
+                if later.limiter is limiter:
+                    later.release_at = t  # it would overtake the first call
 
 
 def _advance_line(
@@ -152,20 +177,29 @@ def _try_start(state: EngineState, job: InFlightJob, limiter: Limiter, now: Now,
         state.limits.wake_at = min(state.limits.wake_at, at)
         return False
     pool = state.pool_of(job.task)
+    idle = [host for host in pool.hosts if host.up and not host.leaving and len(host.in_flight) < host.slots]
     if state.is_suspect(job, pool):
         job.release_at = t + ALONE_WAIT_S
         pool.suspects.append(job)
-    else:
-        idle = [host for host in pool.hosts if host.up and not host.leaving and len(host.in_flight) < host.slots]
-        if not idle:
-            _await_slot(state, pool, count=1, now=now, out=out)
-            return False
+    elif idle:
         dispatch_to_idle(state, min(idle, key=lambda host: len(host.in_flight)), job, now, out)
+    elif state.limits.has_lanes and _may_prefetch(limiter, pool):
+        state.first_calls[limiter] = job
+        pool.backlog.append(job)
+    else:
+        _await_slot(state, pool, count=1, now=now, out=out)
+        return False
     _observe_pace(limiter, waited_s=t - max(limiter.started_at, job.held_at))
     due_at = max(at, job.held_at)
     limiter.started_at = due_at if 0 <= t - due_at <= _CATCH_UP_S else t
     limiter.front += 1
     return True
+
+
+def _may_prefetch(limiter: Limiter, pool: PoolState) -> bool:
+    """Return whether a job is the first of its key, needs no permit, and would wait only behind short tasks."""
+    is_first = bool(limiter.keys) and limiter.started_at == -inf
+    return is_first and not limiter.buckets and any(host.depth > host.slots and not host.blocked for host in pool.hosts)
 
 
 def _observe_pace(limiter: Limiter, waited_s: float) -> None:
@@ -281,15 +315,14 @@ def _note_answer(bucket: Bucket, answer: BucketAnswer, now: Now) -> None:
     bucket.is_scarce = t < bucket.used_up_at + _SCARCE_S
 
 
-def _release_finished(state: EngineState, out: StepOutput) -> None:
-    """Release the permits of the jobs that have left the node, in whatever way."""
-    gone = set(state.limits.permits)
+def _not_held(state: EngineState, seqs: set[int]) -> set[int]:
+    """Return those of the jobs that have left the node, in whatever way."""
+    gone = set(seqs)
     for child in state.children.values():
         gone = gone.difference(child.in_flight)
     if gone:
         gone.difference_update(job.seq for job in (*state.backlog, *state.confirming.values()))
-    for seq in gone:
-        _release_permit(state, seq, out)
+    return gone
 
 
 def _release_permit(state: EngineState, seq: int, out: StepOutput) -> None:
@@ -325,17 +358,45 @@ def on_rate_limit(state: EngineState, event: RateLimitChanged, now: Now, out: St
     known = state.tasks.get(event.task)
     if known is None:
         return
-    limits = with_task_rate(known.limits or TaskLimits(), event.task, event.rate)
-    policy = replace(known, limits=None if limits == TaskLimits() else limits)
-    state.tasks = {**state.tasks, event.task: policy}
-    for limiter in state.limits.limiters.values():
-        if limiter.task == event.task:
-            state.limits.set_limits(limiter, limits)
-            _reconsider(state, limiter)
+    policy = _change_limits(state, known, with_task_rate(known.limits or TaskLimits(), event.task, event.rate))
     backlog = state.pool_of(policy).backlog
-    waiting = [job for job in backlog if job.task.name == event.task and not job.is_failure_path]
+    waiting = [job for job in backlog if job.task.name == event.task and not (job.is_failure_path or job.limiter)]
     if policy.limits is not None and waiting:
         for job in waiting:
             backlog.remove(job)
             job.task = policy
         admit(state, waiting, now, out)
+
+
+def on_pauses(state: EngineState, event: PausesChanged, _now: Now, out: StepOutput) -> None:
+    """Give paused tasks a limit that allows no start, and hand back their unstarted jobs. Lift it from the others."""
+    for name in sorted(event.tasks ^ state.limits.paused):
+        if known := state.tasks.get(name):
+            is_paused = name in event.tasks
+            _change_limits(state, known, replace(known.limits or TaskLimits(), is_paused=is_paused))
+            word = "paused" if is_paused else "resumed"
+            out.effects.append(LogMessage("warning", f"task_{word}", f"Task {name} is {word}.", {"task": name}))
+    state.limits.paused = event.tasks
+    state.limits.paused_arrivals = 0
+
+    def paused_among(jobs: Sequence[InFlightJob]) -> list[InFlightJob]:
+        return [job for job in jobs if job.task.name in event.tasks and not job.is_failure_path]
+
+    for queue in state.backlogs:
+        for job in paused_among(queue):
+            queue.remove(job)
+            hand_back(out, job)
+    for child in state.children.values():
+        if unstarted := paused_among(unstarted_jobs(child)):
+            recall(child, unstarted, out)
+
+
+def _change_limits(state: EngineState, known: TaskPolicy, limits: TaskLimits) -> TaskPolicy:
+    """Give a task and its limiters other limits, and return its new policy."""
+    policy = replace(known, limits=None if limits == TaskLimits() else limits)
+    state.override_policy(known.name, policy)
+    for limiter in state.limits.limiters.values():
+        if limiter.task == known.name:
+            state.limits.set_limits(limiter, limits)
+            _reconsider(state, limiter)
+    return policy

@@ -27,12 +27,14 @@ from celeriac.core.engine.events import (
     JobFinished,
     JobResumed,
     JobsReturned,
+    JobsSucceeded,
     JobStarted,
     JobWaiting,
     LeaseLost,
     Now,
     OutcomeRefused,
     OverridesChanged,
+    PausesChanged,
     PermitsAnswered,
     PrefetchChanged,
     RateLimitChanged,
@@ -43,7 +45,7 @@ from celeriac.core.engine.events import (
     Tick,
     TimeLimitsChanged,
 )
-from celeriac.core.engine.limits import apply_limits, on_overrides, on_permits, on_rate_limit
+from celeriac.core.engine.limits import apply_limits, on_overrides, on_pauses, on_permits, on_rate_limit
 from celeriac.core.engine.pool_size import dispatch_suspects, on_resize, start_dormant_pool
 from celeriac.core.engine.prefetch import check_overruns, on_prefetch, update_prefetch
 from celeriac.core.engine.running import (
@@ -56,6 +58,7 @@ from celeriac.core.engine.running import (
     on_refused,
     on_returned,
     on_started,
+    on_succeeded,
     on_terminated_to_keep,
 )
 from celeriac.core.engine.settle import BACK
@@ -73,6 +76,7 @@ _HANDLERS: dict[type[Event], Callable[[EngineState, Any, Now, StepOutput], None]
     ChildReady: on_child_up,
     JobStarted: on_started,
     JobFinished: on_finished,
+    JobsSucceeded: on_succeeded,
     JobWaiting: on_waits,
     JobResumed: on_resumes,
     JobsReturned: on_returned,
@@ -84,6 +88,7 @@ _HANDLERS: dict[type[Event], Callable[[EngineState, Any, Now, StepOutput], None]
     TasksTerminatedToKeep: on_terminated_to_keep,
     TimeLimitsChanged: on_limits,
     RateLimitChanged: on_rate_limit,
+    PausesChanged: on_pauses,
     PrefetchChanged: on_prefetch,
     PermitsAnswered: on_permits,
     OverridesChanged: on_overrides,

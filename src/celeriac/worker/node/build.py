@@ -20,7 +20,8 @@ from celeriac.core.engine.step import new_state
 from celeriac.logs.errors import log_server_error
 from celeriac.model.clock import SystemClock
 from celeriac.model.errors import AccessDenied, ImproperlyConfigured
-from celeriac.model.policy import TaskPolicy
+from celeriac.model.facts import BrokerFacts
+from celeriac.model.policy import EnginePolicy, TaskPolicy
 from celeriac.model.ports import AtomicKvStore, Backend, Broker, StateBackend
 from celeriac.model.run import Runnable
 from celeriac.pools.pool import HostedPool
@@ -41,6 +42,7 @@ from celeriac.worker.node.failures import FailureTrimmer
 from celeriac.worker.node.keys import configure_limits
 from celeriac.worker.node.loop import Node, NodeServices
 from celeriac.worker.node.overlaps import OverlapRenewer
+from celeriac.worker.node.pauses import PauseWatch
 from celeriac.worker.node.permits import PermitService
 from celeriac.worker.node.refusals import RefusedOutcomes
 from celeriac.worker.node.skew import SkewWatch
@@ -136,6 +138,19 @@ def make_observers(
     yield SignalObserver(worker.notifier, worker.hub, context.state)
 
 
+def policy_for_broker(policy: EnginePolicy, facts: BrokerFacts) -> EnginePolicy:
+    """Return the policy with the prefetch that suits a broker."""
+    # A fixed prefetch is never handed back, so a larger one would keep tasks from other workers.
+    batch_scale = facts.batch_scale if policy.prefetch_multiplier is None else 1
+    return replace(
+        policy,
+        reserve_s=policy.reserve_s * facts.prefetch_scale,
+        hand_back_s=policy.hand_back_s * facts.prefetch_scale,
+        depth_max=policy.depth_max * batch_scale,
+        batch_max=policy.batch_max * batch_scale,
+    )
+
+
 def _make_context(
     config: WorkerConfig,
     tasks: Mapping[str, Runnable],
@@ -145,10 +160,7 @@ def _make_context(
     pool: HostedPool,
 ) -> NodeContext:
     facts = broker.facts
-    policy = config.policy
-    scale = facts.prefetch_scale
-    scaled = replace(policy, reserve_s=policy.reserve_s * scale, hand_back_s=policy.hand_back_s * scale)
-    state = new_state(scaled, host.policies)
+    state = new_state(policy_for_broker(config.policy, facts), host.policies)
     configure_limits(state.limits, facts, config.results.accept)
     broker.report_slots(sum(each.target * each.policy.slots for each in state.pools.values()))
     return NodeContext(config, tasks, broker, backend, pool, state, SystemClock())
@@ -180,6 +192,9 @@ def _assemble(
     events = None if emitter is None else EventObserver(context, emitter)
     state_file = None if channel is None else open_state_file(config)
     targets = ControlTargets(post, events, scaling, worker.reloader, state_file, context.pool.inspected.get)
+    pauses = _make_pause_watch(worker, context, stores)
+    if pauses is not None:
+        targets = replace(targets, read_pauses=pauses.read)
     commands = CommandHandlers(config, app, context.tasks, broker, context.backend, targets)
     components = UserComponents(worker, context, scaling, commands, emitter, host.end_worker, host.notify_main)
     worker.node = components
@@ -197,7 +212,8 @@ def _assemble(
         observers.append(observer)
     permits = PermitService(app.make_state_store, config.lease_s, context.clock, post)
     overlaps = OverlapRenewer(context.state, app.make_state_store)
-    services = NodeServices(consumer, refusals, _make_renewer(context, host, trimmer), permits, overlaps, control)
+    renewer = _make_renewer(context, host, trimmer)
+    services = NodeServices(consumer, refusals, renewer, permits, overlaps, control, pauses)
     node = Node(context, services, observers, host.on_pools_ready)
 
     if probes is not None:
@@ -207,6 +223,10 @@ def _assemble(
         stores.callback(probes.stop_watching)
     stopping = threading.Event()
     stores.callback(stopping.set)
+    if pauses is not None:
+        pauses.read()  # after subscribing to remote commands, so that no change is missed
+        watch = partial(pauses.watch, lambda: consumer.status().delivered_at, stopping)
+        threading.Thread(target=watch, name="pauses", daemon=True).start()
     scaling.start(worker, stopping)
     if config.announces_warnings:
         stores.enter_context(app.monitor_warnings())
@@ -224,6 +244,15 @@ def _make_consumer(context: NodeContext, refusals: RefusedOutcomes, trimmer: Fai
     if broker.wakeups is not None:
         return BrokerConsumer(broker, *arguments)
     return BlockingConsumer(broker, *arguments)
+
+
+def _make_pause_watch(worker: WorkController, context: NodeContext, stores: ExitStack) -> PauseWatch | None:
+    try:
+        store = worker.app.make_state_store("paused tasks")
+    except ImproperlyConfigured:
+        return None
+    stores.callback(store.close)
+    return PauseWatch(store, context.mailbox.post)
 
 
 def _make_renewer(context: NodeContext, host: NodeHost, trimmer: FailureTrimmer | None) -> LeaseRenewer:

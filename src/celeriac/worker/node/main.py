@@ -17,6 +17,7 @@ from celeriac.model.ports import Broker
 from celeriac.model.run import Runnable
 from celeriac.pools.pool import HostedPool, records_needed
 from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
+from celeriac.pools.spawner import Spawner
 from celeriac.system.files import anonymous_file
 from celeriac.system.processes import EXIT_UNAVAILABLE, die_with_parent, name_process, raise_descriptor_limit
 from celeriac.system.signals import Signals, set_handler
@@ -55,7 +56,7 @@ def node_main(worker: WorkController, tasks: Mapping[str, Runnable], fd: int, pa
     gc.set_threshold(_GC_THRESHOLD)
     spawner = SupervisorSpawner(fd, parent_pid, lambda call_fd: worker.hub.call_soon(answer_call, worker.node, call_fd))
     host = NodeHost(
-        partial(_make_pool, config, spawner),
+        partial(make_pool, config, spawner, selectors.DefaultSelector()),
         {name: task.policy for name, task in tasks.items()},
         partial(_end_worker, parent_pid),
         partial(os._exit, EXIT_GIVEN_UP),
@@ -65,13 +66,8 @@ def node_main(worker: WorkController, tasks: Mapping[str, Runnable], fd: int, pa
     with ExitStack() as stack:
         try:
             node = stack.enter_context(build_node(worker, tasks, host))
-        except ImproperlyConfigured as exc:
-            log.critical("%s", exc, extra={"action": "misconfigured"})
-            return EXIT_UNAVAILABLE if isinstance(exc, SchemaTooNew) else EXIT_FATAL
-        except OperationalError as exc:
-            text = "%s; giving up (see broker_connection_retry_on_startup and broker_connection_max_retries)"
-            log.critical(text, exc, extra={"action": "broker_unavailable"})
-            return EXIT_UNAVAILABLE
+        except (ImproperlyConfigured, OperationalError) as exc:
+            return log_failed_start(exc)
         spawner.ready()
         code = node.run()
     if worker.hub.exit_code is None:
@@ -80,9 +76,20 @@ def node_main(worker: WorkController, tasks: Mapping[str, Runnable], fd: int, pa
     return worker.hub.exit_code
 
 
-def _make_pool(config: WorkerConfig, spawner: SupervisorSpawner, broker: Broker) -> HostedPool:
+def log_failed_start(error: ImproperlyConfigured | OperationalError) -> int:
+    """Log an error from `build_node`, and return the exit code."""
+    if isinstance(error, ImproperlyConfigured):
+        log.critical("%s", error, extra={"action": "misconfigured"})
+        return EXIT_UNAVAILABLE if isinstance(error, SchemaTooNew) else EXIT_FATAL
+    text = "%s; giving up (see broker_connection_retry_on_startup and broker_connection_max_retries)"
+    log.critical(text, error, extra={"action": "broker_unavailable"})
+    return EXIT_UNAVAILABLE
+
+
+def make_pool(config: WorkerConfig, spawner: Spawner, selector: selectors.BaseSelector, broker: Broker) -> HostedPool:
+    """Return the node's side of its children, with the broker's slot table if it offers one."""
     slot_table = _share_slot_table(broker, spawner, records_needed(config.policy.pools))
-    return HostedPool(spawner, slot_table, selectors.DefaultSelector(), config.policy.pools)
+    return HostedPool(spawner, slot_table, selector, config.policy.pools)
 
 
 def _end_worker(supervisor_pid: int) -> None:
@@ -91,7 +98,7 @@ def _end_worker(supervisor_pid: int) -> None:
         request_warm_stop(supervisor_pid)
 
 
-def _share_slot_table(broker: Broker, spawner: SupervisorSpawner, records: int) -> SlotTable:
+def _share_slot_table(broker: Broker, spawner: Spawner, records: int) -> SlotTable:
     size = _TABLE_UNIT_BYTES * math.ceil(records * RECORD_BYTES / _TABLE_UNIT_BYTES)
     shared = broker.register_owner(size)
     if shared is None:
