@@ -24,8 +24,9 @@ class RunCounter:
 
     def __init__(self, totals: Mapping[str, int]) -> None:
         self._totals = totals
-        self._corrections = Counter[str]()
-        """What to add to `totals` for the number of runs since the last `latest`."""
+        self._adjustments = Counter[str]()
+        """The killed runs, which `totals` lacks, minus its jobs that do not count as runs."""
+        self._runs_at_last_reading = Counter[str]()
         self._errors = Counter[str]()
         self._retries = Counter[str]()
         self._first_error_at: dict[str, float] = {}
@@ -35,13 +36,16 @@ class RunCounter:
     def add_unsuccessful(self, job: InFlightJob, done: DoneFrame | None) -> None:
         """Count a job that has not succeeded. `done` is None if it has ended with its process."""
         task = job.head.task
+        if task not in self._totals:
+            return
         state = FAILURE if done is None else done.state
         is_expected = done is not None and done.summary is not None and done.summary.is_expected
         is_postponed = done is not None and type(done.verdict) is Release and not done.verdict.interruption
         with self._lock:
-            self._corrections[task] += done is None
+            if done is None:
+                self._adjustments[task] += 1
             if job.is_failure_path or state == SKIPPED or is_postponed or not is_at_fault(job):
-                self._corrections[task] -= 1
+                self._adjustments[task] -= 1
             elif state in {FAILURE, RETRY, REJECTED} and not is_expected:
                 self._errors[task] += 1
                 self._retries[task] += state != FAILURE
@@ -53,9 +57,9 @@ class RunCounter:
         new: dict[str, RunCounts] = {}
         with self._lock:
             for task, total in list(self._totals.items()):
-                runs = total + self._corrections[task]
+                runs = total + self._adjustments[task] - self._runs_at_last_reading[task]
                 if runs > 0 or task in self._errors:
-                    self._corrections[task] = -total
+                    self._runs_at_last_reading[task] += runs
                     new[task] = RunCounts(
                         runs=runs,
                         errors=self._errors.pop(task, 0),
