@@ -417,6 +417,8 @@ class Node:
         if job is not None:
             self._services.refusals.uncommitted.append(job)
             self._count_finished(job.head.task, 1)
+            if frame.state != SUCCESS:
+                self._context.runs.add_unsuccessful(job, frame)
             if frame.header_result is not None and self._consumer.chords is not None:
                 self._consumer.chords.add(job.receipt, frame.header_result)
             if self._observers.watching:
@@ -589,16 +591,20 @@ class Node:
             record = final_record(item.final, item.head, item.reply_to, self._config.results, self._clock.wall())
             records = (*records, record)
         verdict = item.verdict
-        if type(verdict) is Bury and verdict.failed and self._context.broker.failures is None:
-            verdict = self._instead_of_keeping(verdict, item.head)
+        if type(verdict) is Bury:
+            verdict = self._burial(verdict, item.head)
         return Settlement(item.receipt, verdict, records, item.follow_ups, item.head)
 
-    def _instead_of_keeping(self, failure: Bury, head: Head | None) -> Verdict:
-        """Return the verdict for a failed task on a broker that keeps no failures."""
+    def _burial(self, verdict: Bury, head: Head | None) -> Verdict:
+        """Return a verdict with this worker's name, or what replaces it on a broker that keeps no failures."""
+        if verdict.error is not None:
+            verdict = replace(verdict, error=replace(verdict.error, worker=self._config.hostname))
+        if not verdict.failed or self._context.broker.failures is not None:
+            return verdict
         policy = None if head is None else self._state.tasks.get(head.task)
         if policy is not None and policy.is_durable:
             # A dead letter of our own, because it has to be resumed where it has failed.
-            return replace(failure, failed=False, by_task=False)
+            return replace(verdict, failed=False, by_task=False)
         return Ack()
 
     def _confirmed(self, committed: Committed) -> ev.Confirmed:
