@@ -35,6 +35,8 @@ log = logging.getLogger("celeriac.worker")
 T = TypeVar("T")
 
 _SAMPLE_MAX_S = 5.0
+_IDLE_INTERVALS = 2
+"""Between the samples of a worker that waits on empty queues, whose consumer notices an outage by itself."""
 _SAMPLES_PER_STALL = 6
 _COUNT_WAIT_S = 2.0
 """How long a scrape waits for new counts before it gets the previous ones."""
@@ -131,13 +133,16 @@ class ProbeServer:
         is_scraped = False
         while not self._stopping.is_set():
             status = self._status()
+            pause_s = _STOP_POLL_S
             if status is not None:
                 claimable = self._read(_claimable, broker, status.consumer)
                 self._detector.observe(status, claimable, time.monotonic())
                 if is_scraped:
                     self._queues = self._read(_count, depths, counter, status.consumer.queues)
                     self._counted.set()
-            is_scraped = self._wakeup.wait(_STOP_POLL_S if status is None else self._interval_s)
+                is_idle = status.consumer.wants_messages and not claimable and not self._is_broker_down
+                pause_s = _IDLE_INTERVALS * self._interval_s if is_idle else self._interval_s
+            is_scraped = self._wakeup.wait(pause_s)
             if is_scraped:
                 self._wakeup.clear()
 
