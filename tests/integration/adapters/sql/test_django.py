@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 from pathlib import Path
 
@@ -86,6 +87,45 @@ def test_every_way_to_send_is_committed_and_rolled_back_with_its_atomic_block(tm
 
 def test_the_tables_of_a_development_version_are_refused_and_migrate_replaces_dropped_ones(tmp_path, environment):
     assert run(tmp_path, environment, "development_tables").count("drop all tables whose names begin with") == 2
+
+
+ROW_COUNTS = """
+import django
+django.setup()
+from django.db import connection
+
+with connection.cursor() as cursor:
+    cursor.execute("CREATE TABLE IF NOT EXISTS own AS SELECT 1 AS number")
+    for table in connection.introspection.table_names():
+        if not table.startswith(("celeriac_", "celery_")):
+            cursor.execute(f"SELECT count(*) FROM {table}")
+            print(table, *cursor.fetchone())
+"""
+
+
+@pytest.mark.proof
+def test_purging_everything_leaves_the_projects_tables_and_its_migrations(tmp_path, environment):
+    def command(*words):
+        return python(tmp_path, environment, "-m", "celeriac", "-A", "django_jobs", *words)
+
+    run(tmp_path, environment, "migrate")
+    before = python(tmp_path, environment, "-c", ROW_COUNTS)
+    assert "own 1" in before
+    assert "django_migrations" in before
+    command("call", "celery.accumulate")
+    preview = command("purge", "--everything", "--dry-run")
+    assert "1 waiting task" in preview
+    (store,) = re.findall("to delete in (.*), for every app", preview)
+    command("purge", "--everything", "--confirm", store)
+    assert "no tasks" in command("purge", "--everything", "--dry-run")
+    assert python(tmp_path, environment, "-c", ROW_COUNTS) == before
+    python(tmp_path, environment, "-m", "django", "migrate", "--check")
+    worker = Worker(tmp_path, "-c", "1", app="django_jobs", environment=environment)
+    try:
+        worker.ready()
+        run(tmp_path, environment, "transactions")
+    finally:
+        worker.kill_all()
 
 
 RUNNERS = {
