@@ -13,6 +13,7 @@ from typing import Literal, NamedTuple, cast
 
 from msgspec import Struct
 
+from celeriac.adapters.base.errors import StoreDenied
 from celeriac.beat import EntryInfo, Schedules
 from celeriac.beat.store import BeatApp
 from celeriac.control.worker_registry import LOST_S, WorkerRecord
@@ -109,6 +110,9 @@ class HealthOperations:
         for name, open_store, is_needed in self._connections.stores:
             try:
                 shortage, took_s = _probe(open_store())
+            except StoreDenied as exc:
+                texts["not_checked"]["stores"] = f"This user may not open the {name}: {exc}."
+                continue
             except Exception as exc:  # noqa: BLE001 - the class of a result backend may be anyone's
                 texts["store_failing"][name] = f"The {name} cannot be reached or refuses writes: {exc}."
                 are_usable = are_usable and not is_needed

@@ -21,7 +21,7 @@ from msgspec import Struct
 from celeriac.client.protocols import AppLike
 from celeriac.client.state import StateConnection
 from celeriac.control.warning_channels import Announcement, WarningChannel, warning_channels
-from celeriac.model.errors import CeleriacError
+from celeriac.model.errors import BackendUnavailable, CeleriacError
 from celeriac.model.ids import new_seed
 from celeriac.model.ports import Broker
 from celeriac.operations import Operations
@@ -144,8 +144,8 @@ class _Announcer:
     def __init__(self, channel: WarningChannel, state: StateConnection, app_name: str, lease_s: float) -> None:
         self._channel = channel
         self._state = state
-        self._is_holder = True
-        """What the store has last said. A process that has never reached it may be the only one."""
+        self._is_holder: bool | None = None
+        """What the store has last said, or None if it never has."""
         self._record = _Record(new_seed())
         self._unrecorded: list[Announcement] = []
         self._app_name = app_name
@@ -163,14 +163,14 @@ class _Announcer:
             is_renewed = self._is_holder and store.compare_and_set(self._lease_key, self._token, self._token, ttl_s)
             self._is_holder = is_renewed or store.add_if_absent(self._lease_key, self._token, ttl_s)
         except CeleriacError as exc:
-            self._log_error(
-                "warnings_not_shared", f"Warnings may be announced twice while the state store fails: {exc}"
-            )
+            self._log_error("warnings_not_shared", f"The state store cannot record who announces warnings: {exc}")
+            if self._is_holder is None:  # in an outage it may be the only process; without the right to write it is not
+                return isinstance(exc, BackendUnavailable)
         else:
             self._log_error.clear("warnings_not_shared")
             if self._unrecorded:
                 self._update_record()
-        return self._is_holder
+        return bool(self._is_holder)
 
     def release(self) -> None:
         """Give the lease up, if this process has it. Raises the errors of the state store."""

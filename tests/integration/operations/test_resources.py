@@ -187,6 +187,29 @@ def test_a_read_only_database_is_announced(postgres_server, postgres_url, watch)
     watched.expect_end("store_failing", "broker")
 
 
+@pytest.mark.parametrize("store", ["postgres", "redis"])
+def test_a_login_that_may_only_read_gets_the_other_warnings_and_announces_none(store, request, make_redis, watch):
+    server = make_redis() if store == "redis" else None
+    url = server.url() if server else request.getfixturevalue("postgres_url")
+    with make_app(url) as app:
+        app.schedules.add("daily", "poll", 86400)
+        app.operations.health.warnings()  # creates the tables
+    if server:
+        with server.client() as client:
+            client.execute_command("ACL SETUSER reader on >secret ~* &* +@all -@write")
+        url = url.replace("://", "://reader:secret@")
+    else:
+        reader = f"reader_{os.urandom(4).hex()}"
+        sql(url, f"CREATE USER {reader} IN ROLE pg_read_all_data")
+        url = url.replace("test@", f"{reader}@")
+    watched = watch(url)
+    assert watched.warned() == {"no_scheduler": ["daily"]}
+    watched.app.operations.servers.check_broker()
+    watched.app.operations.servers.check_backend()
+    watched.check()
+    assert watched.webhook.bodies == []
+
+
 def test_a_disk_that_fills_up_under_sqlite_is_announced(watch):
     with small_disk(16 * 1024) as folder:
         watched = watch(f"sqlite:///{folder}/q.db")

@@ -33,6 +33,10 @@ class StoreMisconfigured(BrokerMisconfigured, BackendMisconfigured):
     """The configuration or the database file must be changed."""
 
 
+class StoreDenied(StoreMisconfigured):
+    """The user lacks a right on the database's tables or file."""
+
+
 class QueueDenied(StoreMisconfigured, AccessDenied):
     """The user lacks a right on one queue, exchange or key. The message names it."""
 

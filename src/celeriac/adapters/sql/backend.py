@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import pkgutil
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
-from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected
+from celeriac.adapters.base.errors import STORE_ERRORS, StoreDenied, StoreMisconfigured, StoreRejected
 from celeriac.adapters.base.versions import StoreTooNew, UnreleasedSchema
 from celeriac.adapters.registry import broker_factory
 from celeriac.adapters.sql import chords, kv, schema
@@ -110,7 +111,8 @@ class SqlBackend(StateBackend):
     def probe(self) -> None:
         """Write a key, or read a record if the table of keys is unusable: plain tasks do not need it."""
         try:
-            super().probe()
+            with suppress(StoreDenied):  # an operator may have only the right to read
+                super().probe()
         except StoreMisconfigured:
             if not self._has_results:
                 raise

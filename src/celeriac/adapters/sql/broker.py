@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import sqlalchemy as sa
 
-from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.base.errors import STORE_ERRORS, StoreDenied, StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.lanes import is_retry_in_lane
 from celeriac.adapters.base.options import (
     DEFAULT_DEAD_EXPIRES_S,
@@ -186,7 +186,8 @@ class SqlBroker(Broker):
 
     def probe(self) -> None:
         """Write a lease that has already ended."""
-        self.database.execute(leases.write_probe, timeout=self.database.fixed_timeout)
+        with suppress(StoreDenied):  # an operator may have only the right to read
+            self.database.execute(leases.write_probe, timeout=self.database.fixed_timeout)
 
     def migrate_schema(self, *, may_upgrade: bool, is_dry_run: bool) -> Sequence[str]:
         """Create the tables of the broker and of a backend in the same database, and return the statements."""

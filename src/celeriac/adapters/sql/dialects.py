@@ -17,7 +17,13 @@ from sqlalchemy.ext.compiler import compiles
 from sqlalchemy.sql.functions import FunctionElement
 from sqlalchemy.types import TypeEngine
 
-from celeriac.adapters.base.errors import StoreLoginRefused, StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.base.errors import (
+    StoreDenied,
+    StoreLoginRefused,
+    StoreMisconfigured,
+    StoreRejected,
+    StoreUnavailable,
+)
 from celeriac.adapters.base.versions import ALEMBIC_ADVICE, TableMissing
 from celeriac.adapters.sql.hosts import keepalives_for, parse_postgresql_url
 from celeriac.adapters.sql.tls import connect_error
@@ -244,7 +250,7 @@ _TRANSIENT_FIXES: tuple[tuple[set[object], str], ...] = (
 """The codes of errors that may pass, and the advice."""
 _FIXES: tuple[tuple[type[StoreMisconfigured], set[object], tuple[str, ...], str], ...] = (
     (
-        StoreMisconfigured,
+        StoreDenied,
         {"42501", 1044, 1142, 1143, 1227},
         ("readonly database", "ORA-01031"),
         (

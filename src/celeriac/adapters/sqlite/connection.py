@@ -18,7 +18,7 @@ from math import inf
 from pathlib import Path
 from typing import Concatenate, ParamSpec, TypeVar
 
-from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.base.errors import StoreDenied, StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.locks import ConnectionLock
 from celeriac.adapters.base.versions import ALEMBIC_ADVICE, TableMissing
 from celeriac.adapters.sqlite.driver import ClockedConnection, MachineClock
@@ -49,7 +49,8 @@ class WriterLock:
         try:
             self.fd = open_or_create(self._path)
         except OSError as exc:
-            raise StoreMisconfigured(
+            error_class = StoreDenied if isinstance(exc, PermissionError) else StoreMisconfigured
+            raise error_class(
                 f"cannot open {self._path!r}: {exc.strerror}; the directory and this file must be writable"
             ) from exc
 
@@ -292,7 +293,8 @@ class SqliteConnection:
         for sign, advice in _MISCONFIGURED.items():
             if sign in text:
                 self._disconnect()
-                return StoreMisconfigured(f"{self.path!r} {advice} (SQLite: {text})")
+                error_class = StoreDenied if sign == "readonly" else StoreMisconfigured
+                return error_class(f"{self.path!r} {advice} (SQLite: {text})")
         if "locked" in text:
             return StoreUnavailable(
                 f"{self.path!r} is locked by another program; stop it, or try again (SQLite: {text})"

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
+from celeriac.adapters.base.errors import StoreDenied
 from celeriac.adapters.sqlite.kv import SqliteKv
 from celeriac.adapters.sqlite.store import StoreHandle
 from celeriac.model.ports.adapter import NEARLY_FULL_SHARE, Shortage
@@ -14,7 +17,8 @@ def probe_file(handle: StoreHandle) -> Shortage | None:
     """Implement `StoreAdapter.probe`."""
     from shutil import disk_usage  # imported lazily: senders do not need it
 
-    SqliteKv(handle).set(PROBE_KEY, b"1", PROBE_KEEP_S)
+    with suppress(StoreDenied):  # an operator may have only the right to read
+        SqliteKv(handle).set(PROBE_KEY, b"1", PROBE_KEEP_S)
     try:
         disk = disk_usage(handle.connection().path)
     except OSError:  # the store is in memory

@@ -59,7 +59,7 @@ class StoreAdapter(ABC):
             Its lack of room, or None if it has enough or cannot tell.
 
         Raises:
-            CeleriacError: It cannot be reached, or refuses writes.
+            CeleriacError: It cannot be reached, or refuses writes. A right that only this user lacks is no error.
         """
         return None
 
