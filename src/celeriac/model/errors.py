@@ -167,6 +167,10 @@ class BackendMisconfigured(BackendError, ImproperlyConfigured):
     """The backend cannot work as configured."""
 
 
+class RightMissing(ImproperlyConfigured):
+    """A store works, but this user lacks a right on its tables or its file."""
+
+
 class LoginRefused(BackendUnavailable, ImproperlyConfigured):
     """The user or password was not accepted.
 

@@ -13,12 +13,11 @@ from typing import Literal, NamedTuple, cast
 
 from msgspec import Struct
 
-from celeriac.adapters.base.errors import StoreDenied
 from celeriac.beat import EntryInfo, Schedules
 from celeriac.beat.store import BeatApp
 from celeriac.control.worker_registry import LOST_S, WorkerRecord
 from celeriac.core.recent_runs import RECENT_S, RunCounts
-from celeriac.model.errors import ImproperlyConfigured
+from celeriac.model.errors import ImproperlyConfigured, RightMissing
 from celeriac.model.ports.adapter import Shortage, StoreAdapter
 from celeriac.model.ports.failures import FailureStore
 from celeriac.model.states import FAILURE
@@ -110,7 +109,7 @@ class HealthOperations:
         for name, open_store, is_needed in self._connections.stores:
             try:
                 shortage, took_s = _probe(open_store())
-            except StoreDenied as exc:
+            except RightMissing as exc:
                 texts["not_checked"]["stores"] = f"This user may not open the {name}: {exc}."
                 continue
             except Exception as exc:  # noqa: BLE001 - the class of a result backend may be anyone's

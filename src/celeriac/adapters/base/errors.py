@@ -15,6 +15,7 @@ from celeriac.model.errors import (
     BrokerUnavailable,
     LoginRefused,
     MissingDependency,
+    RightMissing,
 )
 
 
@@ -33,7 +34,7 @@ class StoreMisconfigured(BrokerMisconfigured, BackendMisconfigured):
     """The configuration or the database file must be changed."""
 
 
-class StoreDenied(StoreMisconfigured):
+class StoreDenied(StoreMisconfigured, RightMissing):
     """The user lacks a right on the database's tables or file."""
 
 
