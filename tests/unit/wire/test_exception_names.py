@@ -41,6 +41,7 @@ CELERIAC_ONLY = frozenset(
         errors.NotFound,
         errors.NoEffectWarning,
         errors.Replaced,
+        errors.RightMissing,
         errors.SchemaMissing,
         errors.SchemaTooNew,
         errors.SchemaTooOld,
