@@ -17,7 +17,7 @@ from celeriac.beat import EntryInfo, Schedules
 from celeriac.beat.store import BeatApp
 from celeriac.control.worker_registry import LOST_S, WorkerRecord
 from celeriac.core.recent_runs import RECENT_S, RunCounts
-from celeriac.model.errors import ImproperlyConfigured
+from celeriac.model.errors import ImproperlyConfigured, RightMissing
 from celeriac.model.ports.adapter import Shortage, StoreAdapter
 from celeriac.model.ports.failures import FailureStore
 from celeriac.model.states import FAILURE
@@ -109,6 +109,9 @@ class HealthOperations:
         for name, open_store, is_needed in self._connections.stores:
             try:
                 shortage, took_s = _probe(open_store())
+            except RightMissing as exc:
+                texts["not_checked"]["stores"] = f"This user may not open the {name}: {exc}."
+                continue
             except Exception as exc:  # noqa: BLE001 - the class of a result backend may be anyone's
                 texts["store_failing"][name] = f"The {name} cannot be reached or refuses writes: {exc}."
                 are_usable = are_usable and not is_needed

@@ -15,6 +15,7 @@ from celeriac.model.errors import (
     BrokerUnavailable,
     LoginRefused,
     MissingDependency,
+    RightMissing,
 )
 
 
@@ -31,6 +32,10 @@ class StoreRejected(BrokerRejected, BackendRejected):
 
 class StoreMisconfigured(BrokerMisconfigured, BackendMisconfigured):
     """The configuration or the database file must be changed."""
+
+
+class StoreDenied(StoreMisconfigured, RightMissing):
+    """The user lacks a right on the database's tables or file."""
 
 
 class QueueDenied(StoreMisconfigured, AccessDenied):
