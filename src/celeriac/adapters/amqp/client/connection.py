@@ -174,6 +174,13 @@ class AmqpConnection:
             dispatched = dispatched or more
         return dispatched
 
+    def _drain_for_reader(self) -> bool:
+        """Like `_drain`, but spare a lone message the read that finds nothing. The caller's next wait sees the rest."""
+        dispatched = self._read(0.0)
+        if dispatched is None or (self._sock is not None and self._sock.was_emptied and not self._events):
+            return bool(dispatched)
+        return self._drain() or dispatched
+
     def _read(self, wait_s: float) -> bool | None:
         """Dispatch input, waiting up to `wait_s`. Return whether a channel owner received an event, or None if nothing
         came.

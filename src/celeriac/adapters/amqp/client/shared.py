@@ -371,7 +371,7 @@ class SharedAmqpConnection(AmqpConnection):
             if wakeup is not None:
                 wakeup.clear()
         if wait_s <= 0:
-            return self._read_available()
+            return bool(self._reading.try_lead(self._drain_for_reader if is_reader else self._drain))
         dispatched = self._reading.watch(time.monotonic() + wait_s, self.peer, leads=not self.has_reader)
         if dispatched.error is not None:
             raise copy_error(dispatched.error)

@@ -16,6 +16,8 @@ from celeriac.adapters.base.tls import TlsOptions, handshake_error
 from celeriac.system.sockets import shut_down, tune_tcp, wait_readable, wait_writable
 
 CHUNK_BYTES = 1 << 18
+_SHORT_READ_BYTES = 4096
+"""After a longer read, more data has probably arrived by the time it is parsed."""
 _WANTS = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 
@@ -29,6 +31,9 @@ class AmqpSocket:
         self._sock: socket.socket | None = None
         self.wrote_bytes = 0
         """How many bytes of the last write were sent."""
+        self.was_emptied = False
+        """Whether the last read has probably left no data behind. With TLS, a read returns only one record."""
+        self._is_plain = tls is None
         context = tls and tls.context()
         try:
             sock = socket.create_connection(target, timeout_s)
@@ -69,6 +74,7 @@ class AmqpSocket:
             return None
         if not size:
             raise EOFError
+        self.was_emptied = self._is_plain and size < _SHORT_READ_BYTES
         return self._view[:size].tobytes()
 
     def write(self, data: bytes, timeout_s: float) -> None:
