@@ -75,6 +75,8 @@ class InlineSelector(selectors.DefaultSelector):
         self._turn_lock.acquire()  # for `drive`, which has the turns
         self._variables = contextvars.Context()
         """Keeps the context variables that tasks set away from the node."""
+        self._child_key: selectors.SelectorKey | None = None
+        self._has_skipped = False
         self._is_running = True
         self._is_selecting = False
         self._is_child_readable = False
@@ -84,13 +86,19 @@ class InlineSelector(selectors.DefaultSelector):
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         """Wait for the registered descriptors, and for what the child sends."""
+        may_skip = self._is_child_waiting and not self._has_skipped
+        if may_skip and self._child_key is not None and self.node_end.unread:
+            self._has_skipped = True  # the outcome's caller may be waiting; the descriptors get the next turn
+            return [(self._child_key, selectors.EVENT_READ)]
+        self._has_skipped = False
         self._is_selecting = True  # before the look, so that no other thread's data is missed
         is_due = self.node_end.unread or (self._is_child_waiting and self._is_child_readable)
         ready = super().select(0 if is_due else timeout)
         self._is_selecting = False
         if self.node_end.unread:
             with suppress(KeyError, ValueError):  # the node has not adopted the child yet, or has abandoned it
-                ready.insert(0, (self.get_key(self.node_end), selectors.EVENT_READ))
+                self._child_key = self.get_key(self.node_end)
+                ready.insert(0, (self._child_key, selectors.EVENT_READ))
         return ready
 
     def drive(self, turns: Iterator[bool]) -> None:

@@ -210,6 +210,9 @@ class BrokerConsumer:
             self._stop_listening()
         elif not self._is_listening:
             self._state = QueueState.BUSY  # it may have missed a wakeup
+        elif self._state is QueueState.DRAINED:  # there is nothing to claim before a wakeup or the next poll
+            self.due_at = max(self._retry_at, min(self.due_at, self._poll_at))
+            return
         self._step_soon()
 
     def take_from(self, queues: tuple[str, ...]) -> None:
