@@ -60,7 +60,7 @@ _LAZY_BYTES_MAX = 1500
 """Headers of this size hold no number that is too long, and no value that is nested too deeply."""
 _NO_STAMPS = b"{}}"
 """The end of the standard headers of a call without stamps."""
-_NO_LINKS_SLICE = slice(-len(NO_LINKS), None)  # comparing a slice is faster than `endswith`
+NO_LINKS_SLICE = slice(-len(NO_LINKS), None)  # comparing a slice is faster than `endswith`
 _NO_STAMPS_SLICE = slice(-len(_NO_STAMPS), None)
 _ONLY_DICTS = frozenset({dict})
 _PLAIN_PARTS = [list, dict, dict]
@@ -328,7 +328,7 @@ def head_of(task_id: str, task: str, fields: HeaderFields, body: bytes, has_own_
     """Return the head of a message in protocol 2. May raise `DecodeError`."""
     time_limit_s, soft_time_limit_s = fields.timelimit or _NO_LIMITS
     # A cheap, conservative test: a differently formatted or compressed body counts as linked.
-    linked = True if fields.compression else body[_NO_LINKS_SLICE] != NO_LINKS
+    linked = True if fields.compression else body[NO_LINKS_SLICE] != NO_LINKS
     # In the order of the fields, because keywords make this call twice as slow.
     return Head(
         task_id,

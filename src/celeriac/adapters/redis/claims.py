@@ -19,9 +19,9 @@ from celeriac.adapters.redis.client.errors import ServerError, check_replies, co
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import Command
 from celeriac.adapters.redis.dead_letters import index_arguments
-from celeriac.adapters.redis.deliveries import decode_by_shape, decode_delivery
 from celeriac.adapters.redis.keys import RedisKeys, claim_tag, key_in_tag
 from celeriac.adapters.redis.lanes import RedisLanes, has_entry, stored_names
+from celeriac.adapters.redis.layouts import DeliveryDecoder
 from celeriac.adapters.redis.lease_scripts import (
     LOST,
     NO_CLAIM,
@@ -114,6 +114,7 @@ class RedisClaims:
         self._publisher = publisher
         self._lanes = lanes
         self._layout = layout
+        self._decoder = DeliveryDecoder()
         self._lock = threading.RLock()
         self._unconfirmed: _UnconfirmedStep | None = None
         self._done: dict[Receipt, bool] = {}
@@ -535,10 +536,9 @@ class RedisClaims:
             queue = queues[queue_position - 1]
             tag_start, tag_end = claim_tag(owner.name, "KEY", step, queue).split("KEY", 1)
             first = key - answer.key_before
-            for raw in answer.envelopes[first : first + count]:
+            for delivery in self._decoder.decode(answer.envelopes[first : first + count], queue, key + 1):
                 key += 1
                 place += 1
-                delivery = decode_by_shape(raw, queue, key) or decode_delivery(raw, queue, key)
                 claim = HeldClaim(f"{tag_start}{key}{tag_end}", delivery, step, place, scored_at)
                 eta_at = delivery.message.eta_at
                 if eta_at is not None and eta_at > answer.now:

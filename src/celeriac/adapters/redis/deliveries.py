@@ -38,13 +38,13 @@ _PROBE_HEADERS = b'{"task":"%b","id":"%b"}' % (_PROBE, _PROBE)
 _PROBE_PARTS = (_PROBE.decode(), _PROBE.decode(), _PROBE_HEADERS, from_base64(_PROBE))
 
 _encode = msgspec.json.Encoder().encode
-_new_tuple = tuple.__new__  # twice as fast as the constructor of a NamedTuple
+new_tuple = tuple.__new__  # twice as fast as the constructor of a NamedTuple
 
 
 def decode_delivery(raw: bytes, queue: str, key: int) -> Delivery:
     """Return the delivery of any envelope that was claimed under `key`. Never raises."""
     message, attempts, crashes, history, _, _ = decode_envelope(raw, queue)
-    receipt = _new_tuple(Receipt, (key, attempts + 1))
+    receipt = new_tuple(Receipt, (key, attempts + 1))
     return Delivery(message, receipt, crashes, redelivered=attempts > 0, history=history, stored_at=sent_at_of(raw))
 
 
@@ -93,7 +93,7 @@ def decode_by_shape(raw: bytes, queue: str, key: int) -> Delivery | None:
         shape.properties,
         routing=shape.routing,
     )
-    return Delivery(message, _new_tuple(Receipt, (key, 1)), history=0, stored_at=stored_at, head=head)
+    return Delivery(message, new_tuple(Receipt, (key, 1)), history=0, stored_at=stored_at, head=head)
 
 
 @lru_cache(maxsize=_SHAPES_MAX)
