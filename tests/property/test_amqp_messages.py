@@ -384,6 +384,7 @@ def test_varied_messages_of_many_senders_stay_on_the_fast_path_among_unusual_one
             "expires": MOMENT.replace(microsecond=number).isoformat(),
             "traceparent": f"00-{number:032x}",
             "sent_at": number / 7,
+            "deadline": MOMENT,
             "stamps": {"order": number} if number % 2 else {},
             "x-acquired-count": 1,
         }
@@ -391,6 +392,14 @@ def test_varied_messages_of_many_senders_stay_on_the_fast_path_among_unusual_one
         header = header_with(changes, is_sorted, reply_to=f"r{number}", priority=number, app_id=app_id)
         assert both_ways(header, USUAL.body, decoder)
         assert not both_ways(header_with({"x-death": [{"queue": "q"}]}, is_sorted), USUAL.body, decoder)
+
+
+def test_time_limits_that_differ_in_each_call_stay_on_the_fast_path():
+    decoder = FastDecoder()
+    for seconds in range(200):
+        assert both_ways(header_with({"timelimit": [seconds + 0.5, seconds]}), USUAL.body, decoder)
+    for value in VALUES:
+        both_ways(header_with({"timelimit": [value, None]}), USUAL.body, decoder)
 
 
 @pytest.mark.proof

@@ -22,7 +22,7 @@ from msgspec import Struct, field
 from celeriac.adapters.amqp.codec.errors import ProtocolError
 from celeriac.adapters.amqp.codec.fields import VALUE_BYTES, decode_table
 from celeriac.adapters.amqp.codec.properties import decode_properties
-from celeriac.adapters.amqp.messages.headers import DELIVERY_COUNT, is_plain_json, parse_count, table_to_json
+from celeriac.adapters.amqp.messages.headers import DELIVERY_COUNT, parse_count, table_to_json, to_json_value
 from celeriac.adapters.amqp.messages.marks import NO_MARKS, DeliveryMarks, parse_app_id
 from celeriac.model.errors import DecodeError
 from celeriac.model.message import OWN_NAME_START, Head, Message, strip_broker_headers
@@ -35,6 +35,8 @@ _LAYOUTS_PER_SIZE = 2
 _LEARN_STRIDE = 31
 """After `_LEARN_FIRST` misses only one in this many is learned from, since that does not pay if all messages differ."""
 _LEARN_FIRST = 128
+_TIME_LIMITS_MAX = 32
+"""With more distinct time limits than this, they seem to be computed for each call, and become a value."""
 _CONSTANT_BYTES_MAX = 2048
 _HEADER_BYTES_MAX = 128 * 1024
 """Even if all of these bytes are escaped, the JSON stays below the size that `decode_head` refuses."""
@@ -97,6 +99,7 @@ class _Shape(Struct, frozen=True, gc=False):
     delivery_count: int
     head: Head
     """The head of a message with empty values and no links."""
+    has_varied_limits: bool
 
 
 class _Layout(Struct, frozen=True, gc=False):
@@ -133,6 +136,8 @@ class FastDecoder:
         self._roots: dict[bytes, _Node] = {}
         """A tree for each combination of the constants before the header table."""
         self._layouts: dict[int, tuple[_Layout, ...]] = {}
+        self._value_tags = dict(_VALUE_TAGS)
+        self._time_limits: set[tuple[float | None, float | None]] = set()
         self._shape_count = 0
         self._shape_misses = count()
         self._layout_misses = count()
@@ -180,10 +185,13 @@ class FastDecoder:
         return found if at == len(header) else None
 
     def _learn_shape(self, root_key: bytes, header: bytes, entries_at: int, priority_at: int) -> None:
-        constants, tags = _split_table(header[entries_at:priority_at])
+        constants, tags = _split_table(header[entries_at:priority_at], self._value_tags)
         shape = _build_shape(header, tags)
         if shape is None or sum(map(len, constants)) > _CONSTANT_BYTES_MAX:
             return
+        self._time_limits.add((shape.head.time_limit_s, shape.head.soft_time_limit_s))
+        if len(self._time_limits) > _TIME_LIMITS_MAX:
+            self._value_tags["timelimit"] = b"A"
         self._shape_count += 1
         if self._shape_count % _CACHED_MAX == 0:
             self._roots.clear()
@@ -264,7 +272,7 @@ def _assemble(
         reply_to.decode(),
         shape.properties,
     )
-    shared = shape.head
+    shared = decode_head(message) if shape.has_varied_limits else shape.head
     head = Head(
         task_id,
         task,
@@ -304,12 +312,12 @@ def _read_other(tag: int, value: bytes) -> Any:
     prefix = b"" if tag in VALUE_BYTES else _length(len(value))
     entry = b"\x00%c%b%b" % (tag, prefix, value)
     table, _ = decode_table(_length(len(entry)) + entry)
-    if not is_plain_json(table[""]) or _encode(table).find(_TYPE_NAME) >= 0:
-        raise DecodeError("the value needs extended JSON")
-    return table[""]
+    if _encode(table).find(_TYPE_NAME) >= 0:
+        raise DecodeError("the value may be an invalid typed value")
+    return to_json_value(table[""])
 
 
-def _split_table(data: bytes) -> tuple[list[bytes], dict[str, int]]:
+def _split_table(data: bytes, value_tags: dict[str, bytes]) -> tuple[list[bytes], dict[str, int]]:
     """Return the constants in table entries and the delivery mode after them, and each value's name and type tag."""
     constants = []
     tags = {}
@@ -328,7 +336,7 @@ def _split_table(data: bytes) -> tuple[list[bytes], dict[str, int]]:
             (size,) = _length_at(data, at)
             at += _LENGTH_BYTES
         at += size
-        if (size or tag == _TEXT) and (name not in _VALUE_TAGS or tag in _VALUE_TAGS[name]):
+        if (size or tag == _TEXT) and (name not in value_tags or tag in value_tags[name]):
             constants.append(data[constant_at : tag_at + 1])
             tags[name] = tag
             constant_at = at
@@ -348,7 +356,6 @@ def _build_shape(header: bytes, tags: dict[str, int]) -> _Shape | None:
         or table.keys() - task_headers.keys() - _COUNTS
         or "task" not in tags
         or _TYPE_NAME in text
-        or not is_plain_json(table)
         or any(table.get(name) is not None for name in _FIELDS if name not in tags)
         or text.count(placeholder) != len(tags)
     ):
@@ -368,6 +375,7 @@ def _build_shape(header: bytes, tags: dict[str, int]) -> _Shape | None:
         properties=_MODES[sent.delivery_mode],
         delivery_count=parse_count(table.get(DELIVERY_COUNT)),
         head=decode_head(Message("id", "", "", template % empty_values, NO_LINKS)),
+        has_varied_limits="timelimit" in tags,
     )
 
 

@@ -25,6 +25,7 @@ from celeriac.wire.serialization.json import TYPE_MARK
 DELIVERY_COUNT = "x-delivery-count"
 DEATHS = "x-death"
 _TYPED = {"__type__", "__value__"}
+_JSON_SCALARS = {str, int, bool, type(None)}
 _LENGTH_BYTES = 4
 _COUNT_MAX = (1 << 31) - 1
 
@@ -115,29 +116,17 @@ def normalize_header_order(headers: bytes) -> bytes:
 
 def table_to_json(table: Mapping[str, Any]) -> bytes:
     """Encode a header table as JSON."""
-    if is_plain_json(table):
-        return _encode(table)
-    return json.dumps(_to_json_value(table), ensure_ascii=False, separators=(",", ":")).encode()
+    return _encode(to_json_value(table))
 
 
-def is_plain_json(value: Any) -> bool:
-    """Return whether JSON can represent `value` without typed values."""
-    kind = type(value)
-    if kind is str or kind is int or value is None or kind is bool:
-        return True
-    if kind is dict:
-        return all(map(is_plain_json, value.values()))
-    if kind is list:
-        return all(map(is_plain_json, value))
-    return kind is float and math.isfinite(value)
-
-
-def _to_json_value(value: Any) -> Any:
-    """Replace the types that JSON lacks in `value` by typed values."""
+def to_json_value(value: Any) -> Any:
+    """Replace what JSON lacks in `value` by typed values, and by Python's words for numbers that are not finite."""
     if isinstance(value, dict):
-        return {name: _to_json_value(one) for name, one in value.items()}
+        return {name: one if type(one) in _JSON_SCALARS else to_json_value(one) for name, one in value.items()}
     if isinstance(value, list):
-        return [_to_json_value(one) for one in value]
+        return [one if type(one) in _JSON_SCALARS else to_json_value(one) for one in value]
+    if isinstance(value, float) and not math.isfinite(value):
+        return msgspec.Raw(json.dumps(value).encode())
     return _wrap_typed(value) if isinstance(value, (datetime, Decimal, bytes)) else value
 
 
