@@ -21,8 +21,8 @@ from celeriac.model.clock import ManualClock
 from celeriac.model.context import Context, RunEnvironment, get_current_run
 from celeriac.model.errors import Ignore, Reject, Retry
 from celeriac.model.hidden import ALL_HIDDEN
-from celeriac.model.message import Delivery, Receipt
-from celeriac.model.run import ResultPolicy
+from celeriac.model.message import Ack, Delivery, Receipt
+from celeriac.model.run import JobResult, ResultPolicy
 from celeriac.signals import task_prerun
 from celeriac.wire.ipc import JobFrame
 from celeriac.wire.protocol2 import NO_LINKS, decode_head, decode_lazily, encode_call
@@ -36,8 +36,12 @@ def read_request():
     return repr({name: getattr(context, name) for name in Context.__annotations__})
 
 
-def retry():
+def request_retry():
     get_current_run().retry_calls.append(Call(id="id-1", task="sample", queue="celery", retries=1))
+
+
+def retry():
+    request_retry()
     raise Retry
 
 
@@ -54,6 +58,7 @@ BODIES = [
     lambda: Context.clear(get_current_run().context),
     lambda: get_current_run().context.update(chain=7),
     retry,
+    request_retry,
     lambda: fail(KeyError("k")),
     lambda: fail(Ignore()),
     lambda: fail(Reject("no", requeue=False)),
@@ -79,6 +84,7 @@ SETUPS = st.fixed_dictionaries(
             st.sampled_from(["ignore_result", "track_started", "store_errors_even_if_ignored"]), st.booleans()
         ),
         "results": st.dictionaries(st.sampled_from(["extended", "track_started", "is_disabled"]), st.booleans()),
+        "in_series": st.booleans(),
         "has_hooks": st.booleans(),
         "wants_summary": st.booleans(),
         "level": st.sampled_from([logging.INFO, logging.WARNING]),
@@ -98,7 +104,17 @@ def job_of(message):
     return JobFrame(1, 1, message, 1, 0, is_plain, head.ignore_result)
 
 
-def observe(job, *, body=read_request, options=(), results=(), has_hooks=True, wants_summary=True, level=logging.INFO):
+def observe(
+    job,
+    *,
+    body=read_request,
+    options=(),
+    results=(),
+    has_hooks=True,
+    wants_summary=True,
+    level=logging.INFO,
+    in_series=False,
+):
     seen = []
 
     def run(*args, **kwargs):
@@ -116,11 +132,16 @@ def observe(job, *, body=read_request, options=(), results=(), has_hooks=True, w
     logger.addHandler(handler)
     logger.setLevel(level)
     try:
-        result = slot.perform(replace(job, wants_summary=wants_summary))
+        job = replace(job, wants_summary=wants_summary)
+        slot.perform(job)
+        perform = slot.plan_series("sample") if in_series and job.is_plain else slot.perform
+        result = perform(job)
     finally:
         logger.removeHandler(handler)
         logger.setLevel(old_level)
         slot.close()
+    if isinstance(result, float):
+        result = JobResult("SUCCESS", Ack(), result)
     return result, seen, repr(task.calls), [(record.getMessage(), record.data) for record in handler.buffer]
 
 
@@ -130,6 +151,15 @@ def test_a_plain_job_runs_like_any_other(headers, args, setup):
     assert job.is_plain
     assert decode_lazily(job.message, ["json"]) is not None
     assert observe(job, **setup) == observe(replace(job, is_plain=False), **setup)
+
+
+@pytest.mark.parametrize("body", BODIES)
+@pytest.mark.parametrize("ignore_result", [None, False])
+def test_an_unwatched_job_of_a_series_ends_like_any_other(body, ignore_result):
+    job = job_of(with_headers({"ignore_result": ignore_result}))
+    options = {"ignore_result": True, "store_errors_even_if_ignored": True}
+    setup = {"body": body, "options": options, "has_hooks": False, "wants_summary": False, "level": logging.WARNING}
+    assert observe(job, in_series=True, **setup) == observe(replace(job, is_plain=False), **setup)
 
 
 @pytest.mark.parametrize(
@@ -155,17 +185,21 @@ def test_an_unusual_message_is_judged_like_any_other(message, setup):
     assert observe(job, **setup) == observe(replace(job, is_plain=False), **setup)
 
 
-def test_a_signal_that_a_plain_job_connects_is_sent_for_the_next():
+def test_a_signal_that_is_connected_during_a_series_is_sent_for_the_next_job():
     received = []
 
     def receiver(task_id, **_):
         received.append(task_id)
 
-    task = SampleTask(lambda: bool(task_prerun.connect(receiver)))
+    task = SampleTask(int, ignore_result=True)
+    task.own_hooks = frozenset()
     slot = JobSlot({"sample": task}, ProcessEnv(RunEnvironment(), ResultPolicy()))
+    job = job_of(message_of())
+    slot.perform(job)
+    perform = slot.plan_series("sample")
+    task_prerun.connect(receiver)
     try:
-        slot.perform(job_of(message_of()))
-        slot.perform(job_of(message_of()))
+        perform(job)
     finally:
         task_prerun.disconnect(receiver)
     assert received == ["id-1"]

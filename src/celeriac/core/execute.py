@@ -94,7 +94,7 @@ def execute(
                 run.guard.close()
             outcome = raised_outcome(error, clock.monotonic() - started)
         else:
-            outcome = Outcome(states.SUCCESS, value, runtime_s=clock.monotonic() - started)
+            outcome = Outcome(states.SUCCESS, value, None, None, None, clock.monotonic() - started)
         if finalize is not None:
             outcome = finalize(outcome)
         if hooks or run.on_outcome is not None:

@@ -343,7 +343,7 @@ class AsyncioHost:
             job = self._waiting.popleft()
             loop_slot.seq = job.seq
             registry.begins_locked(job.seq, loop_slot)
-        registry.slot_table.begin(loop_slot.record, 0 if job.final_state else job.key, job.seq, time.monotonic_ns())
+        registry.slot_table.begin(loop_slot.record, 0 if job.final_state else job.key, job.seq, time.monotonic())
         return job
 
     def _send_outcomes(self) -> None:

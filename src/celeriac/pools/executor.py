@@ -286,7 +286,7 @@ class ThreadExecutor:
     def _run(self, slot: _Slot, job: JobFrame) -> None:
         """Run one job and send its outcome."""
         registry = self._registry
-        registry.slot_table.begin(slot.record, 0 if job.final_state else job.key, job.seq, time.monotonic_ns())
+        registry.slot_table.begin(slot.record, 0 if job.final_state else job.key, job.seq, time.monotonic())
         try:
             performed = self.isolate(slot.runner.perform, job)
         except INTERRUPT_ERRORS as error:

@@ -35,12 +35,21 @@ SOFT_SIGNAL = Signals.SIGUSR1
 Performer = Callable[[JobFrame], JobResult]
 """Runs one job. Raises only exceptions that must end the process."""
 
+SeriesPerformer = Callable[[JobFrame], JobResult | float]
+"""A `Performer` for plain jobs of one task. For a success with nothing else to report, it may return just the run time."""
+
 
 class ChildLimits(Struct, frozen=True, gc=False):
     """The limits after which a child is replaced. None means unlimited."""
 
     tasks_max: int | None = None
     memory_max_kib: int | None = None
+
+    def unchecked_jobs(self, finished_jobs: int, wanted: int) -> int:
+        """Return how many of `wanted` more jobs may run without a call of `is_reached`."""
+        if self.memory_max_kib is not None:
+            return 0
+        return wanted if self.tasks_max is None else min(wanted, self.tasks_max - finished_jobs - 1)
 
     def is_reached(self, seq: int, finished_jobs: int, report: Callable[[OverMemoryFrame], object]) -> bool:
         """Return whether this process has run too many jobs or uses too much memory. The latter is sent to `report`."""

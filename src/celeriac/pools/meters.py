@@ -10,7 +10,7 @@ import time
 from celeriac.model.run import Usage
 from celeriac.system.processes import open_resident_bytes
 
-_SHORT_S = 0.0005
+SHORT_S = 0.0005
 """A run that takes less may share its reading."""
 _SHARING_RUNS_MAX = 100
 
@@ -25,10 +25,14 @@ class ProcessMeter:
         self._runs = 0
         self._seen: set[str] = set()
 
+    def add_runs(self, count: int) -> None:
+        """Count short runs that share the reading of the next run, which is of the same task."""
+        self._runs += count
+
     def after_run(self, task: str, runtime_s: float, next_task: str | None) -> Usage | None:
         """Return what was used since the last reading, or None if the next run will report it."""
         self._runs += 1
-        if task == next_task and runtime_s < _SHORT_S and self._runs < _SHARING_RUNS_MAX:
+        if task == next_task and runtime_s < SHORT_S and self._runs < _SHARING_RUNS_MAX:
             return None
         cpu_s = time.process_time()
         resident_bytes = self._read_memory()
@@ -56,7 +60,7 @@ class ThreadMeter:
     def after_run(self, task: str, runtime_s: float) -> Usage | None:
         """Return what was used since the last reading, or None if a later run will report it."""
         self._runs += 1
-        if task == self._task and runtime_s < _SHORT_S and self._runs < _SHARING_RUNS_MAX:
+        if task == self._task and runtime_s < SHORT_S and self._runs < _SHARING_RUNS_MAX:
             return None
         cpu_s = time.thread_time()
         # The runs that were left over may be those of another task.

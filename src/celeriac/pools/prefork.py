@@ -3,8 +3,9 @@
 Two sockets connect it to the node. Jobs and outcomes use *data*. Recalls use *control*, where a thread answers them
 while the main thread runs a task. One lock guards the job queue, so a job is either started or returned, never both.
 
-Short plain jobs that only need an acknowledgement share one frame. Until it is sent, they are noted in the slot table,
-where the node finds them if the next job is slow or ends the process.
+Consecutive short plain jobs of one task are a *series*, for which the task's options are read once. Those that only need
+an acknowledgement share one frame. Until it is sent, they are noted in the slot table, where the node finds them if the
+next job is slow or ends the process.
 """
 
 from __future__ import annotations
@@ -16,17 +17,29 @@ import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
+from itertools import islice
+from math import inf
 from types import FrameType
 from typing import NamedTuple
 
+from celeriac.core.engine.settle import ACK
 from celeriac.model.chords import HeaderResult
 from celeriac.model.errors import SoftTimeLimitExceeded
 from celeriac.model.message import Record
-from celeriac.model.run import JobResult, Usage
+from celeriac.model.run import JobResult
 from celeriac.model.states import SUCCESS
 from celeriac.pools.blocked_jobs import BlockedJobs, BlockedScope
-from celeriac.pools.hosts import SOFT_SIGNAL, ChildLimits, Performer, Sockets, control_frames, pack_failure, remove_jobs
-from celeriac.pools.meters import ProcessMeter
+from celeriac.pools.hosts import (
+    SOFT_SIGNAL,
+    ChildLimits,
+    Performer,
+    SeriesPerformer,
+    Sockets,
+    control_frames,
+    pack_failure,
+    remove_jobs,
+)
+from celeriac.pools.meters import SHORT_S, ProcessMeter
 from celeriac.pools.slot_table import SUCCESSES_MAX, SlotTable
 from celeriac.system.channels import RECEIVE_NOW, poller_of
 from celeriac.system.signals import set_handler
@@ -49,8 +62,8 @@ from celeriac.wire.ipc import (
 
 _WAIT_MS = 1000
 _PART_WAIT_S = 1.0
-_HOLD_S = 0.004
-"""For this long after an outcome was sent, successes may wait for a shared frame."""
+_SERIES_S = 0.004
+"""No job of a series starts later than this after the job before the series."""
 
 
 class SlotRef(NamedTuple):
@@ -89,7 +102,6 @@ class PreforkHost:
         self._send_lock = threading.Lock()
         self._held: dict[int, float] = {}
         """The run times of the unsent successes, by job number. Only `serve` changes it, between jobs."""
-        self._hold_until = 0.0
         self._leaving = False
         self._pid = os.getpid()
         self._seq = 0
@@ -100,6 +112,8 @@ class PreforkHost:
         self._count = 0
         self._meter: ProcessMeter | None = None
         self._waits = BlockedJobs(lambda seq: self._send(WaitingFrame(seq)), lambda seq: self._send(ResumedFrame(seq)))
+        self.plan_series: Callable[[str], SeriesPerformer] = lambda _task: perform
+        """Returns what runs the jobs of a series of this task."""
         self.wait_for_jobs = poller_of(self._data)
         """Called with a timeout in milliseconds when no job is queued."""
 
@@ -120,7 +134,6 @@ class PreforkHost:
                 break
             if self._run(job):
                 break
-        self._flush()
         self._slot_table.clear(self._record)
         self._give_back(None)
 
@@ -145,8 +158,6 @@ class PreforkHost:
             if not is_idle:
                 # No job is queued, so mark the slot as idle.
                 is_idle = True
-                if self._held:
-                    self._flush()
                 self._slot_table.clear(self._record)
             self.wait_for_jobs(_WAIT_MS)
 
@@ -166,23 +177,77 @@ class PreforkHost:
         return True
 
     def _run(self, job: JobFrame) -> bool:
-        """Run one job and report its outcome. Return whether the child must exit afterwards."""
+        """Run one job, and the series that follows it. Return whether the child must exit afterwards."""
         started_at = time.monotonic()
-        seq = job.seq
-        held_count = len(self._held)
-        may_hold = started_at < self._hold_until and held_count < SUCCESSES_MAX
-        if held_count and not may_hold:
-            self._flush()
-        self._slot_table.begin(self._record, 0 if job.final_state else job.key, seq, int(started_at * 1e9))
-        self._seq = seq
+        self._slot_table.begin(self._record, 0 if job.final_state else job.key, job.seq, started_at)
+        self._seq = job.seq
         self._group = job.group
         performed = self._perform(job)
         self._seq = 0
+        # This outcome makes the node look at the slot table again, so it will find what the series holds.
+        if self._report(job, performed):
+            return True
+        if job.is_plain and len(self._waiting) > 1 and performed.runtime_s < SHORT_S:
+            return self._run_series(job.message.task, started_at + _SERIES_S)
+        return False
+
+    def _run_series(self, task: str, until: float) -> bool:
+        """Run the next jobs of `task`, until a monotonic time. Return whether the child must exit afterwards."""
+        jobs = self._peek_series(task)
+        if not jobs:
+            return False
+        perform = self.plan_series(task)
+        slot_table = self._slot_table
+        record = self._record
+        waiting = self._waiting
+        held = self._held
+        for job in jobs:
+            started_at = time.monotonic()
+            with self._lock:
+                if started_at >= until or self._leaving or not waiting or waiting[0] is not job:
+                    break
+                waiting.popleft()
+            seq = job.seq
+            slot_table.begin(record, job.key, seq, started_at)
+            self._seq = seq
+            performed = perform(job)
+            self._seq = 0
+            runtime_s = performed if isinstance(performed, float) else self._bare_runtime_s(performed)
+            if runtime_s < SHORT_S and not self._waits.depths:
+                slot_table.note_success(record, len(held), seq, runtime_s)
+                held[seq] = runtime_s
+            elif self._report(job, JobResult(SUCCESS, ACK, performed) if isinstance(performed, float) else performed):
+                return True
+        self._send_held()
+        return False
+
+    def _peek_series(self, task: str) -> list[JobFrame]:
+        """Return the next plain jobs of `task`. The last is left out, because it has to report their usage."""
+        jobs_max = self._limits.unchecked_jobs(self._count, SUCCESSES_MAX)
+        jobs: list[JobFrame] = []
+        with self._lock:
+            for job in islice(self._waiting, jobs_max + 1):
+                if not job.is_plain or job.message.task != task:
+                    break
+                jobs.append(job)
+        return jobs[:-1]
+
+    def _bare_runtime_s(self, result: JobResult) -> float:
+        """Return the run time of a success if that is all that the node needs, and otherwise infinity."""
+        if result.records or result.follow_ups or result.summary or result.retires or result.split is not None:
+            return inf
+        return result.runtime_s if result.state == SUCCESS and os.getpid() == self._pid else inf
+
+    def _report(self, job: JobFrame, performed: JobResult) -> bool:
+        """Send the outcome of a job. Return whether the child must exit."""
+        seq = job.seq
         if self._waits.depths:  # rare, and this is the path of every task
             self._waits.forget(seq)
         if os.getpid() != self._pid:
             # The task forked and this is the forked process. Only the original reports the outcome.
             os._exit(0)
+        if self._held:
+            self._send_held()
         self._count += 1
         retiring = performed.retires or (self._is_limited and self._limits.is_reached(seq, self._count, self._send))
         usage = None
@@ -192,15 +257,6 @@ class PreforkHost:
             except IndexError:  # not tested first, because the other thread may give the jobs back
                 next_task = None
             usage = self._meter.after_run(job.message.task, performed.runtime_s, next_task)
-        if may_hold and job.is_plain and self._waiting and not (retiring or usage) and _is_bare_success(performed):
-            self._slot_table.note_success(self._record, held_count, seq, performed.runtime_s)
-            self._held[seq] = performed.runtime_s
-        else:
-            self._send_done(job, performed, usage, retiring)
-            self._hold_until = started_at + _HOLD_S
-        return retiring
-
-    def _send_done(self, job: JobFrame, performed: JobResult, usage: Usage | None, retiring: bool) -> None:
         try:  # `pack_done` with the chord result, inline and positional because most tasks pass here
             frame = pack(
                 DoneFrame(
@@ -219,10 +275,12 @@ class PreforkHost:
             )
         except Exception as exc:  # noqa: BLE001 - a lone surrogate in an id, an oversized frame, or no memory
             frame = pack_failure(job, exc, retiring, self._perform)
-        self._flush(frame)
+        with self._send_lock:
+            self._data.sendall(frame)
         if self._part is not None:
             self._part = None
             self._part_lock.release()
+        return retiring
 
     def defer_count(self, part: HeaderResult) -> bool:
         """Send the current job's chord result with its outcome if the next job is in the same chord. Return if so."""
@@ -247,15 +305,17 @@ class PreforkHost:
                 data = pack(SuccessesFrame(self._held.copy())) + data
             self._data.sendall(data)
 
-    def _flush(self, data: bytes = b"") -> None:
-        """Send and forget the held successes, and then send `data`."""
+    def _send_held(self) -> None:
+        """Count, send and forget the held successes."""
+        if not self._held:
+            return
+        self._count += len(self._held)
+        if self._meter is not None:
+            self._meter.add_runs(len(self._held))
         with self._send_lock:
-            if self._held:
-                self._data.sendall(pack(SuccessesFrame(self._held)) + data)
-                self._held.clear()
-                self._slot_table.clear_successes(self._record)
-            elif data:
-                self._data.sendall(data)
+            self._data.sendall(pack(SuccessesFrame(self._held)))
+            self._held.clear()
+            self._slot_table.clear_successes(self._record)
 
     def _listen(self) -> None:
         """Handle control frames on a separate thread, so that recalls are answered while a task runs."""
@@ -298,10 +358,3 @@ class PreforkHost:
     def _on_soft_signal(self, _signum: int, _frame: FrameType | None) -> None:
         if self.is_asked_to_stop():
             self._break_in(SoftTimeLimitExceeded())
-
-
-def _is_bare_success(result: JobResult) -> bool:
-    """Return whether a job was short, and its number and run time are all that the node needs."""
-    if result.records or result.follow_ups or result.summary or result.split is not None:
-        return False
-    return result.state == SUCCESS and result.runtime_s < _HOLD_S

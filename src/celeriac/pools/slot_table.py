@@ -7,7 +7,7 @@ word  meaning
 ====  ==========================================================================
 0     the broker's integer key of the running message, 0 when idle
 1     the node's number of that job, 0 when idle
-2     the start time, in nanoseconds on the monotonic clock
+2     the start time, in seconds on the monotonic clock, as a float
 3     the number of the job that is asked to stop, 0 for none
 4     the number of the job that started last, kept when idle
 5     in record 0 only: 1 once the worker is stopping
@@ -32,7 +32,7 @@ RECORD_BYTES = 64
 _WORDS = RECORD_BYTES // 8
 # The words of a record after word 0, as in the table above.
 _SEQ = 1
-_STARTED_NS = 2
+_STARTED_AT = 2
 _STOP_SEQ = 3
 _LAST_SEQ = 4
 _STOPPING = 5
@@ -62,12 +62,12 @@ class SlotTable:
         self._words = memoryview(memory)[: records * RECORD_BYTES].cast("Q")
         self._floats = memoryview(memory)[: records * RECORD_BYTES].cast("d")
 
-    def begin(self, record: int, key: int, seq: int, started_ns: int) -> None:
+    def begin(self, record: int, key: int, seq: int, started_at: float) -> None:
         """Record that a slot starts job `seq`."""
         words = self._words
         at = record * _WORDS
         words[at] = 0
-        words[at + _STARTED_NS] = started_ns
+        self._floats[at + _STARTED_AT] = started_at
         words[at + _LAST_SEQ] = seq
         words[at + _SEQ] = seq
         words[at] = key
@@ -122,10 +122,10 @@ class SlotTable:
         at = record * _WORDS
         words = self._words
         seq = words[at + _SEQ]
-        started_ns = words[at + _STARTED_NS]
+        started_at = self._floats[at + _STARTED_AT]
         if not seq or words[at + _SEQ] != seq:
             return 0, 0.0
-        return seq, started_ns / 1e9
+        return seq, started_at
 
     def all_running(self, first: int, count: int) -> list[int]:
         """Return the job number of each slot in the range, with 0 for idle slots."""
@@ -135,11 +135,11 @@ class SlotTable:
         """Return the job that each slot in the range started last, running or not, with 0 for none."""
         return self._words[first * _WORDS + _LAST_SEQ : (first + count) * _WORDS : _WORDS].tolist()
 
-    def keys_running(self, since_ns: int) -> list[int]:
-        """Return the message keys of running jobs that started by the monotonic time `since_ns`. Thread-safe."""
+    def keys_running(self, since: float) -> list[int]:
+        """Return the message keys of running jobs that started by the monotonic time `since`. Thread-safe."""
         words = self._words
         keys = words[0 : self.records * _WORDS : _WORDS].tolist()
-        return [key for record, key in enumerate(keys) if key and words[record * _WORDS + _STARTED_NS] <= since_ns]
+        return [key for record, key in enumerate(keys) if key and self._floats[record * _WORDS + _STARTED_AT] <= since]
 
     def ask_to_stop(self, record: int, seq: int) -> None:
         """Set the job that the next interrupt signal is meant for."""

@@ -55,6 +55,7 @@ NO_LINKS = b', {"callbacks": null, "errbacks": null, "chain": null, "chord": nul
 """The end of a JSON body whose call has no callbacks, as Celery writes it."""
 HEADERS_BYTES_MAX = 1024 * 1024
 """Maximum header size. Every process reads the headers, and logs and events repeat them."""
+_TYPE_KEY = TYPE_MARK + b":"
 _BEFORE_LINKS = slice(-len(NO_LINKS))
 _LAZY_BYTES_MAX = 1500
 """Headers of this size hold no number that is too long, and no value that is nested too deeply."""
@@ -317,7 +318,7 @@ def decode_head_fields(headers: bytes) -> tuple[HeaderFields | None, bool]:
             return _decode_fields(headers), False
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             pass  # there may be custom headers after all
-    has_own_headers = headers.find(OWN_NAME_START) >= 0
+    has_own_headers = headers.find(OWN_NAME_START) >= 0 or headers.find(_TYPE_KEY) >= 0
     try:
         return _decode_open_fields(headers), has_own_headers
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
@@ -345,8 +346,16 @@ def head_of(task_id: str, task: str, fields: HeaderFields, body: bytes, has_own_
         fields.argsrepr or "",
         fields.kwargsrepr or "",
         linked,
-        has_own_headers,
+        has_own_headers or (fields.eta is not None and not _is_valid_eta(fields.eta)),
     )
+
+
+def _is_valid_eta(text: str) -> bool:
+    try:
+        parse_header_datetime(text, "eta")
+    except DecodeError:
+        return False
+    return True
 
 
 def without_eta(message: Message) -> Message:
@@ -423,7 +432,7 @@ class LazyRequest(msgspec.Struct, gc=False):
         try:
             fields, custom = _decode_headers(message.headers)
             return _request(message, fields, custom, self.args, self.kwargs, {})
-        except DecodeError:  # as for a repeated header; the task has started, so its outcome must be recorded
+        except DecodeError:  # the task has started, so its outcome must be recorded
             return RequestFields(
                 message.id, message.task, message.queue, self.args, self.kwargs, reply_to=message.reply_to
             )
@@ -441,11 +450,10 @@ def decode_lazily(message: Message, accept: Collection[str]) -> LazyRequest | No
     """Decode only the arguments of a plain job's message. Return None if `decode_request` has to judge the message."""
     if message.content_type != "application/json" or message.content_encoding != "utf-8" or "json" not in accept:
         return None
-    # `decode_head` has accepted the message, but it reads neither the ETA nor custom headers and properties.
-    unread = message.headers + message.properties
-    if len(unread) > _LAZY_BYTES_MAX or not unread.isascii() or unread.find(TYPE_MARK) >= 0:
+    # `decode_head` has skipped the values of custom headers, and the properties.
+    if len(message.headers) > _LAZY_BYTES_MAX or not message.headers.isascii():
         return None
-    if unread.find(b'"eta":null') < 0 and unread.find(b'"eta": null') < 0:
+    if message.properties and message.properties.find(TYPE_MARK) >= 0:
         return None
     try:
         args, kwargs = decode(message.body[_BEFORE_LINKS] + b"]")

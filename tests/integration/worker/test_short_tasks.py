@@ -5,6 +5,7 @@ from __future__ import annotations
 import fcntl
 import signal
 import sqlite3
+from collections import Counter
 from contextlib import closing
 
 import pytest
@@ -26,7 +27,7 @@ def unsettled(site):
 @pytest.mark.parametrize(
     ("pool", "event"),
     [
-        *(("prefork", event) for event in ("crash", "hard_limit", "terminate", "hold_gil")),
+        *(("prefork", event) for event in ("crash", "hard_limit", "terminate", "hold_gil", "fork")),
         *(("solo", event) for event in ("recall", "shutdown")),
         *(pytest.param("prefork", event, marks=pytest.mark.proof) for event in ("recall", "shutdown")),
         *(
@@ -59,5 +60,16 @@ def test_short_tasks_run_once_whatever_happens_to_their_neighbour(tmp_path, pool
         lock.close()
         eventually(lambda: not unsettled(site))
         with never_rerun():
-            others = sorted(number for number in map(int, site.lines("runs")) if number != BEFORE)
+            numbers = [int(line.split()[0]) for line in site.lines("runs")]
+            others = sorted(number for number in numbers if number != BEFORE)
             assert others == [*range(BEFORE), *range(BEFORE + 1, TOTAL)]
+
+
+def test_a_child_runs_no_more_short_tasks_than_its_limit(tmp_path):
+    with closing(Site(tmp_path, APPS / "short_jobs.py")) as site:
+        with site.app.batch():
+            for number in range(TOTAL):
+                site.send("step", number, ignore_result=True)
+        site.start_worker("-c", "1", "--prefetch-multiplier", str(TOTAL), "--max-tasks-per-child", "15")
+        eventually(lambda: not unsettled(site))
+        assert list(Counter(line.split()[1] for line in site.lines("runs")).values()) == [15, 15, 10]

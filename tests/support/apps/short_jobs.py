@@ -18,12 +18,15 @@ app.conf.worker_task_history = False  # it needs a summary of each run, which is
 @app.task(ignore_result=True)
 def step(number: int, action: str = "") -> None:
     with Path("runs").open("a") as runs:
-        runs.write(f"{number}\n")
+        runs.write(f"{number} {os.getpid()}\n")
     if not action or Path("acted").exists():
         return
     Path("acted").touch()
     if action == "crash":
         os.kill(os.getpid(), signal.SIGKILL)
+    elif action == "fork":
+        if pid := os.fork():
+            os.waitpid(pid, 0)
     elif action == "hold_gil":
         with Path("lock").open() as lock:
             ctypes.PyDLL(None).flock(lock.fileno(), fcntl.LOCK_EX)

@@ -150,10 +150,10 @@ def test_each_started_job_is_reported_once_with_its_start_time(made):
     up()
     first = spawner.spawned[0][2]
     for slot in range(0, 1000, 3):
-        marks.begin(first + slot, 1, 5000 + slot, 7_000_000_000)
+        marks.begin(first + slot, 1, 5000 + slot, 7.0)
     assert pool.newly_started() == [(1, 5000 + slot, 7.0) for slot in range(0, 1000, 3)]
     assert pool.newly_started() == []
-    marks.begin(first + 3, 1, 9000, 8_000_000_000)
+    marks.begin(first + 3, 1, 9000, 8.0)
     marks.clear(first + 6)
     assert pool.newly_started() == [(1, 9000, 8.0)]
 

@@ -31,6 +31,7 @@ Clients see a dead letter as FAILURE. Reviving it makes the task PENDING again.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import AbstractContextManager
 from contextvars import copy_context
@@ -54,7 +55,16 @@ from celeriac.model import states
 from celeriac.model.attempts import Cause, attempt_of, cause_of
 from celeriac.model.blobs import BLOB
 from celeriac.model.call import RequestFields
-from celeriac.model.context import TASK_SCOPED, RequestSource, Run, context_of, enter_run, leave_run, set_current_run
+from celeriac.model.context import (
+    LINKS,
+    TASK_SCOPED,
+    RequestSource,
+    Run,
+    context_of,
+    enter_run,
+    leave_run,
+    set_current_run,
+)
 from celeriac.model.durable import COPY_PROPERTY, Duplicate, DurableJob
 from celeriac.model.errors import (
     BackendError,
@@ -73,10 +83,11 @@ from celeriac.model.run import ExceptionInfo, JobResult, Outcome, Runnable
 from celeriac.model.shield import Guard
 from celeriac.model.task_exit import reported_error
 from celeriac.model.unfit import UNFIT_PROPERTY
+from celeriac.pools.hosts import SeriesPerformer
 from celeriac.pools.meters import ThreadMeter
 from celeriac.wire.exceptions import format_exception, shown_error
 from celeriac.wire.ipc import JobFrame
-from celeriac.wire.protocol2 import decode_head, decode_lazily, decode_request
+from celeriac.wire.protocol2 import LazyRequest, decode_head, decode_lazily, decode_request
 from celeriac.wire.records import RecordHead
 from celeriac.worker.child.atomic import AtomicRun, yields_to_commit
 from celeriac.worker.child.duplicates import answer_duplicate
@@ -120,10 +131,14 @@ def _carry_out(
     slot: ExecutionSlot,
     builder: OutcomeBuilder,
     is_wrapped: bool = False,
+    ended: Outcome | BaseException | None = None,
 ) -> JobResult:
-    """Carry out a prepared run. `is_wrapped` is true when one of `RUN_WRAPPERS` calls back."""
+    """Carry out a prepared run. `is_wrapped` is true when one of `RUN_WRAPPERS` calls back.
+
+    `ended` is what `execute` has returned or raised, if the body has already run without a builder.
+    """
     run = builder.run
-    if RUN_WRAPPERS and not is_wrapped:
+    if RUN_WRAPPERS and not is_wrapped and ended is None:
         return RUN_WRAPPERS[0](run, partial(_carry_out, tasks, message, slot, builder, is_wrapped=True))
     request = builder.source.request
     run.guard = slot.guard
@@ -134,15 +149,18 @@ def _carry_out(
     try:
         if builder.signals is not None:
             builder.signals.prerun()
-        outcome = execute(
-            run,
-            request.args,
-            request.kwargs,
-            slot.env.clock,
-            finalize=builder.finalize,
-            run_coroutine=slot.run_coroutine,
-            hook_failed=builder.hook_failed,
-        )
+        if ended is None:
+            outcome = execute(
+                run,
+                request.args,
+                request.kwargs,
+                slot.env.clock,
+                finalize=builder.finalize,
+                run_coroutine=slot.run_coroutine,
+                hook_failed=builder.hook_failed,
+            )
+        else:
+            outcome = _finalize_late(builder, ended)
         if builder.workflow is not None or run.retry_calls or outcome.state in _HANDED_OVER:
             outcome = builder.end_workflow(outcome)
         result = builder.performed(outcome)
@@ -166,6 +184,16 @@ def _carry_out(
     if run.thread_calls and run.interrupted_by:
         return _after_thread_calls(slot.env, run, result)
     return result
+
+
+def _finalize_late(builder: OutcomeBuilder, ended: Outcome | BaseException) -> Outcome:
+    if isinstance(ended, BaseException):
+        raise ended
+    token = enter_run(builder.run)
+    try:
+        return builder.finalize(ended)
+    finally:
+        leave_run(token)
 
 
 async def perform_async(
@@ -282,34 +310,96 @@ class JobSlot(ExecutionSlot):
                 return self._perform_tick(job, final_state)
             return perform(self._tasks, job.message, self, history=job.history, final_state=final_state)
         finally:
-            self.early = None
-            self.job = None
-            for variable in TASK_SCOPED:
-                if variable.get():
-                    variable.set(self._at_start.get(variable))
+            self._end_job()
+
+    def _end_job(self) -> None:
+        self.early = None
+        self.job = None
+        for variable in TASK_SCOPED:
+            if variable.get():
+                variable.set(self._at_start.get(variable))
 
     def _begin_plain(self, job: JobFrame) -> OutcomeBuilder | None:
         """Prepare the run of a plain job without decoding its headers. Return None if it needs `_begin`."""
         message = job.message
         task = self._tasks.get(message.task)
-        if task is None or has_run_receivers():
+        if task is None:
             return None
         policy = task.policy
         if self._plain_policies.get(message.task) is not policy:
             if not is_plain_task(policy):
                 return None
             self._plain_policies[message.task] = policy
-        env = self.env
-        request = decode_lazily(message, env.accept)
+        request = decode_lazily(message, self.env.accept)
         if request is None:
             return None
-        source = RequestSource(request, policy, env.run_environment)
+        source = RequestSource(request, policy, self.env.run_environment)
         builder = _builder_of(task, source, self, message, job.ignore_result)
-        if task.own_hooks:
+        if has_run_receivers():
+            builder.signals = RunSignals(builder.run, source.fields)
+        if builder.signals is not None or task.own_hooks:
             builder.run.hooks = RunHooks(self.run_coroutine.run_hook)
         if not builder.ignored:
             _report_start(builder, history=0)
         return builder
+
+    def plan_series(self, name: str) -> SeriesPerformer:
+        """Read a task's options and the log level, and return what runs its plain jobs for the next few milliseconds."""
+        task = self._tasks.get(name)
+        policy = self._plain_policies.get(name)
+        env = self.env
+        if task is None or policy is None or policy is not task.policy or task.own_hooks or has_run_receivers():
+            return self.perform
+        if policy.track_started or env.results.track_started:
+            return self.perform
+        return self._series_performer(task, policy)
+
+    def _series_performer(self, task: Runnable, policy: TaskPolicy) -> SeriesPerformer:
+        env = self.env
+        is_watched = bool(RUN_WRAPPERS) or log_tasks.logger.isEnabledFor(logging.INFO)
+        collects = True
+
+        def perform(job: JobFrame) -> JobResult | float:  # `celeriac.worker.child.inspection` looks for this name
+            message = job.message
+            request = None if has_run_receivers() else decode_lazily(message, env.accept)
+            if request is None:
+                return self.perform(job)
+            self.job = job
+            self.log.seq = job.seq
+            source = RequestSource(request, policy, env.run_environment)
+            run = Run(task, source.context(message.id), collects, self.log, self.waiting, env.propagates, self.guard)
+            ignores_result = policy.ignore_result if job.ignore_result is None else job.ignore_result
+            ignored = ignores_result or env.results.is_disabled
+            try:
+                ended = None
+                if ignored and not (is_watched or job.wants_summary):
+                    ended = self._execute_quietly(run, request)
+                    if isinstance(ended, float):
+                        return ended
+                self.wants_summary = job.wants_summary
+                builder = OutcomeBuilder(env, run, policy, source, message.reply_to, ignored, job.wants_summary)
+                return _carry_out(self._tasks, message, self, builder, ended=ended)
+            finally:
+                self._end_job()
+
+        return perform
+
+    def _execute_quietly(self, run: Run, request: LazyRequest) -> float | Outcome | BaseException | None:
+        """Run a body without a builder. Return its run time if nothing is left to do, or else `ended` for `_carry_out`."""
+        self.run = run
+        if self.early is not None:
+            return None
+        try:
+            outcome = execute(run, request.args, request.kwargs, self.env.clock, run_coroutine=self.run_coroutine)
+        except BaseException as error:  # noqa: BLE001 - raised again in `_carry_out`
+            return error
+        if outcome.state != states.SUCCESS or run.is_copy or run.retry_calls or run.interrupted_by or UNFINISHED_LINES:
+            return outcome
+        if not LINKS.isdisjoint(run.context.__dict__):
+            return outcome
+        self.run = None
+        run.is_over = True
+        return outcome.runtime_s
 
     def perform_async(self, job: JobFrame) -> Coroutine[Any, Any, JobResult]:
         """Run one job of a coroutine task. Await it in its own `asyncio.Task`."""

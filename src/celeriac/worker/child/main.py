@@ -158,6 +158,7 @@ def serve_in_main(
         return not env.has_blocked_thread
     slot = JobSlot(tasks, env, waiting=_no_waiting)
     host = PreforkHost(sockets, slot_ref, slot.perform, slot.break_in, ChildLimits())
+    host.plan_series = slot.plan_series
     env.on_started = host.keep
 
     def on_signal(_signum: int, _frame: FrameType | None) -> None:
@@ -266,6 +267,8 @@ def _serve_prefork(
     slot = JobSlot(tasks, env)
     perform = slot.perform if custom is None else partial(perform_in, custom, slot.perform)
     host = PreforkHost(sockets, slot_ref, perform, slot.break_in, limits)
+    if custom is None:
+        host.plan_series = slot.plan_series
     env.on_started = host.keep
     slot.waiting = host.waiting
     if len({id(getattr(task, "app", None)) for task in tasks.values()}) == 1:  # so the node has the same result store
