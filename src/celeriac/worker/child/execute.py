@@ -371,7 +371,7 @@ class JobSlot(ExecutionSlot):
             ignores_result = policy.ignore_result if job.ignore_result is None else job.ignore_result
             ignored = ignores_result or env.results.is_disabled
             try:
-                ended = None
+                ended: float | Outcome | BaseException | None = None
                 if ignored and not (is_watched or job.wants_summary):
                     ended = self._execute_quietly(run, request)
                     if isinstance(ended, float):
