@@ -371,11 +371,12 @@ class JobSlot(ExecutionSlot):
             ignores_result = policy.ignore_result if job.ignore_result is None else job.ignore_result
             ignored = ignores_result or env.results.is_disabled
             try:
-                ended: float | Outcome | BaseException | None = None
+                ended: Outcome | BaseException | None = None
                 if ignored and not (is_watched or job.wants_summary):
-                    ended = self._execute_quietly(run, request)
-                    if isinstance(ended, float):
-                        return ended
+                    end = self._execute_quietly(run, request)
+                    if isinstance(end, (float, int)):
+                        return end
+                    ended = end
                 self.wants_summary = job.wants_summary
                 builder = OutcomeBuilder(env, run, policy, source, message.reply_to, ignored, job.wants_summary)
                 return _carry_out(self._tasks, message, self, builder, ended=ended)
