@@ -115,7 +115,7 @@ def test_usual_messages_are_judged_once_for_each_sender(send, kind):
         found = decode_by_shape(raw, "q", 7)
         assert found.message == _decode_lenient(raw, "q").message
         assert found.stored_at == decode_delivery(raw, "q", 7).stored_at
-        assert found.head.has_own_headers == (kind == "own header")
+        assert found.head.has_special_headers == (kind == "own header")
     assert _judge_shape.cache_info().misses == 2
 
 

@@ -351,6 +351,6 @@ class Head(Struct, frozen=True, gc=False):
     kwargsrepr: str = ""
     linked: bool = False
     """Whether the message may have callbacks, errbacks, a chain or a chord, so that its outcome affects other tasks."""
-    has_own_headers: bool = False
+    has_special_headers: bool = False
     """Whether the message may have a header of Celeriac's own, such as that of a periodic task, or one that
     a child must judge before the run: a typed value or an invalid ETA."""

@@ -133,7 +133,7 @@ def decode_head(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -> H
         parent_id=fields.parent_id,
         group=fields.group,
         linked=any(body.get(name) for name in ("callbacks", "errbacks", "chain", "chord", "taskset")),
-        has_own_headers=OWN_NAME_START in message.headers,
+        has_special_headers=OWN_NAME_START in message.headers,
     )
 
 

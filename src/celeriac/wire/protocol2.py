@@ -302,30 +302,30 @@ def decode_head(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -> H
     """
     if len(message.headers) > HEADERS_BYTES_MAX:
         raise DecodeError(f"its headers have {len(message.headers)} bytes; at most {HEADERS_BYTES_MAX} are read")
-    fields, has_own_headers = decode_head_fields(message.headers)
+    fields, has_special_headers = decode_head_fields(message.headers)
     fields = fields or _standard_headers(message.headers)
     if fields.task is None:
         return protocol1.decode_head(message, accept)
     if fields.id is not None and not fields.id.isascii():
         _require_text(fields.id)
-    return head_of(fields.id or _id_of(message), fields.task, fields, message.body, has_own_headers)
+    return head_of(fields.id or _id_of(message), fields.task, fields, message.body, has_special_headers)
 
 
 def decode_head_fields(headers: bytes) -> tuple[HeaderFields | None, bool]:
-    """Return the standard headers, or None if they need the lenient decoder, and `Head.has_own_headers`."""
+    """Return the standard headers, or None if they need the lenient decoder, and `Head.has_special_headers`."""
     if headers[_NO_STAMPS_SLICE] == _NO_STAMPS:
         try:
             return _decode_fields(headers), False
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             pass  # there may be custom headers after all
-    has_own_headers = headers.find(OWN_NAME_START) >= 0 or headers.find(_TYPE_KEY) >= 0
+    has_special_headers = headers.find(OWN_NAME_START) >= 0 or headers.find(_TYPE_KEY) >= 0
     try:
-        return _decode_open_fields(headers), has_own_headers
+        return _decode_open_fields(headers), has_special_headers
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        return None, has_own_headers
+        return None, has_special_headers
 
 
-def head_of(task_id: str, task: str, fields: HeaderFields, body: bytes, has_own_headers: bool) -> Head:
+def head_of(task_id: str, task: str, fields: HeaderFields, body: bytes, has_special_headers: bool) -> Head:
     """Return the head of a message in protocol 2. May raise `DecodeError`."""
     time_limit_s, soft_time_limit_s = fields.timelimit or _NO_LIMITS
     # A cheap, conservative test: a differently formatted or compressed body counts as linked.
@@ -346,7 +346,7 @@ def head_of(task_id: str, task: str, fields: HeaderFields, body: bytes, has_own_
         fields.argsrepr or "",
         fields.kwargsrepr or "",
         linked,
-        has_own_headers or (fields.eta is not None and not _is_valid_eta(fields.eta)),
+        has_special_headers or (fields.eta is not None and not _is_valid_eta(fields.eta)),
     )
 
 

@@ -68,12 +68,12 @@ def decode_by_shape(raw: bytes, queue: str, key: int) -> Delivery | None:
     shape = _judge_shape(start, content, properties, tag.lstrip(_TAG_CHARS))
     if shape is None:
         return None
-    fields, has_own_headers = decode_head_fields(headers)
+    fields, has_special_headers = decode_head_fields(headers)
     if fields is None or not fields.task or not fields.id or _encode(fields.id) != correlation_id:
         return None
     try:
         body = from_base64(body_text, None, True)
-        head = head_of(fields.id, fields.task, fields, body, has_own_headers)
+        head = head_of(fields.id, fields.task, fields, body, has_special_headers)
         stored_at = int(tag[TAG_TIME], 16) / 1e6 if tag[TAG_SENDER_CHARS] == _HYPHEN else None
     except (DecodeError, ValueError, IndexError):
         return None

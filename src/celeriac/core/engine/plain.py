@@ -89,7 +89,7 @@ def _names_if_plain(arrivals: Sequence[Arrival]) -> list[str]:
             or head.id != message.id  # the child reads no header before the run
             or head.task != message.task
             or head.argsrepr == ENCRYPTED_TEXT
-            or head.has_own_headers
+            or head.has_special_headers
             or head.expires_at is not None
             or delivery.history
             or (delivery.redelivered and delivery.history is None)

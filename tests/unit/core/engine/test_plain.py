@@ -11,7 +11,7 @@ from celeriac.model.message import Delivery, Head
 from celeriac.model.policy import TaskPolicy
 
 UNUSUAL = {
-    Head: {"linked": True, "has_own_headers": True, "expires_at": 2e9},
+    Head: {"linked": True, "has_special_headers": True, "expires_at": 2e9},
     Delivery: {"crashes": 1, "redelivered": True, "cancelled": True, "needs_start_record": True, "history": 9},
 }
 NEED_NO_DECISION = {

@@ -288,7 +288,7 @@ def _assemble(
         argsrepr or "",
         kwargsrepr or "",
         shared.linked or body[_LINKS] != NO_LINKS,
-        shared.has_own_headers or (values_json.find(OWN_NAME_START) >= 0 and decode_head_fields(headers)[1]),
+        shared.has_special_headers or (values_json.find(OWN_NAME_START) >= 0 and decode_head_fields(headers)[1]),
     )
     return message, marks, shape.delivery_count, head
 
