@@ -125,6 +125,7 @@ def test_a_lost_process_is_a_failure_with_a_reason(worker: Worker, tasks: Module
     result = tasks.crash.delay()
     failed = eventually(lambda: listener.of("task-failed", result.id), 30)[0]
     assert "WorkerLostError" in failed["exception"]
+    assert listener.kinds(result.id)[:2] == ["received", "started"]
 
 
 def test_a_message_that_is_refused_is_rejected(worker: Worker, tasks: ModuleType, listener: Listener):

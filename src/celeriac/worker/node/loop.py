@@ -453,7 +453,7 @@ class Node:
                     [last_frame for last_frame in gone.unread_frames if not isinstance(last_frame, ReadyFrame)],
                     events,
                 )
-                self._observers.child_lost(gone)
+                self._observers.child_lost(gone, finished={outcome.seq for outcome in _outcomes_in(events)})
                 if self._consumer.chords is not None:
                     self._consumer.chords.try_count()  # before its other jobs can be counted by another child
                 events.append(ev.ChildDied(gone.child, gone.running, gone.status, gone.garbled))

@@ -238,17 +238,19 @@ class Observers:
                 self.tell(self.watching, "on_ended", item.head, delivery, item.ended)
         self._tell_each("on_settled", rows)
 
-    def child_lost(self, gone: ChildExit) -> None:
-        """Report a child that has exited, and the jobs that it was running."""
+    def child_lost(self, gone: ChildExit, finished: Collection[int]) -> None:
+        """Report a child that has exited, and its running jobs, except the `finished` ones whose slots it had not cleared."""
         known = self._context.state.children.get(gone.child)
         in_flight = {} if known is None else known.in_flight
-        self._started.difference_update(in_flight)
-        jobs = [in_flight[seq] for seq in gone.running if seq in in_flight]
+        jobs = [in_flight[seq] for seq in gone.running if seq in in_flight and seq not in finished]
         for job in jobs:
             if not (job.is_failure_path or job.lost):
                 self._context.runs.add_unsuccessful(job, None)
                 at = gone.started_at.get(job.seq)
+                if at is not None and job.seq not in self._started:
+                    self.tell(self.watching, "on_started", job, gone.pid, at)
                 self.tell([*self.watching, *self.reading], "on_killed", job, gone.pid, at, gone.logs.get(job.seq, b""))
+        self._started.difference_update(in_flight)
         self.tell(self.watching, "on_child_lost", gone.child, gone.status, jobs)
 
     def _job(self, child: int, seq: int) -> InFlightJob | None:
