@@ -118,7 +118,7 @@ class Schedules:
         given = {"schedule": schedule, **_with_call(task, fields)}
         self._check(name, given)
         encoded = encode_fields(name, given)
-        if replace and declared is None:
+        if replace and declared is None and name not in self._store.entries.read([name]):
             self._skip_if_expired(self._entry(name, None, StoredEntry(encoded, is_override=False, since=0.0)))
 
         def change(old: StoredEntry | None, _refusal: str | None) -> StoredEntry:

@@ -252,3 +252,13 @@ def test_a_finished_single_time_expires_and_is_not_sent_when_the_same_entry_is_a
     schedules.add("finished", "note", soon, replace=True)
     world.run(5, *schedulers, world.start())
     assert world.due("finished") == world.due("declared") == [5]
+
+
+def test_adding_an_overdue_single_time_again_keeps_its_run(world):
+    world.app.conf.beat_keep_finished_s = 100
+    soon = world.app.now() + timedelta(seconds=5)
+    world.app.schedules.add("overdue", "note", soon, replace=True)
+    world.run(200)
+    world.app.schedules.add("overdue", "note", soon, replace=True)
+    world.run(5, world.start())
+    assert world.due("overdue") == [5]
