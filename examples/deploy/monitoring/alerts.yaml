@@ -112,3 +112,10 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A schedule is invalid, or its last run has failed. The console's overview names it.
+
+      - alert: CeleriacNotChecked
+        expr: max(celeriac_warnings{kind="not_checked"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A check for warnings fails, so its alerts cannot fire. The console's overview says why.

@@ -46,6 +46,8 @@ class WorkerRecord(Struct, frozen=True):
     """Whether a limit would let it start a task for which it has no free slot."""
     runs: dict[str, RunCounts] = {}
     """Its latest runs, by task."""
+    outage: str = ""
+    """The error that keeps it from claiming and committing, if any."""
 
     def is_alive(self, since_at: float) -> bool:
         """Return whether the worker has not shut down, and was seen after this POSIX time."""

@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime, timezone
 from functools import cache
+from heapq import nlargest
 from statistics import median
 from typing import Literal, NamedTuple, cast
 
@@ -15,12 +16,13 @@ from msgspec import Struct
 
 from celeriac.beat import EntryInfo, Schedules
 from celeriac.beat.store import BeatApp
+from celeriac.control.counts import QueueCounts
 from celeriac.control.worker_registry import LOST_S, WorkerRecord
 from celeriac.core.recent_runs import RECENT_S, RunCounts
 from celeriac.model.errors import ImproperlyConfigured, RightMissing
 from celeriac.model.ports.adapter import Shortage, StoreAdapter
 from celeriac.model.ports.failures import FailureStore
-from celeriac.model.states import FAILURE
+from celeriac.model.states import FAILURE, RETRY, REVOKED, SUCCESS
 from celeriac.operations.connections import Connections
 from celeriac.operations.lateness import Lateness, LongRun
 from celeriac.operations.queues import QueueOperations
@@ -36,6 +38,9 @@ _RISE_FACTOR = 3
 _SAMPLE_MAX = 100
 _NAMED_MAX = 5
 _SLOW_STORE_S = 1.0
+_BRIEF_S = 60.0
+_BRIEF_RETRIES_MAX = 100
+"""Up to so many retries get `_BRIEF_S` to succeed before they count as a storm."""
 _LISTENS_MAX_S = 600
 """How long a broker may go on counting a dead worker among those that should answer."""
 
@@ -76,6 +81,8 @@ class HealthOperations:
         self._queues = queues
         self._workers = workers
         self._lateness = Lateness(connections, queues)
+        self._succeeded: set[str] = set()
+        """The last runs of schedules whose results, which may be large, need not be read again."""
 
     def warnings(self, *, timeout_s: float | None = None) -> Sequence[HealthWarning]:
         """Return what is wrong now, at most one warning of each kind. A check that fails is reported as ``not_checked``.
@@ -87,7 +94,7 @@ class HealthOperations:
         checks: dict[str, Callable[[], Sequence[HealthWarning]]] = {
             "queues": lambda: self._of_queues(timeout_s, running),
             "runs": lambda: self._of_runs(running()),
-            "workers": lambda: [*self._of_workers(timeout_s), *_of_errors(self._workers.records())],
+            "workers": lambda: [*self._of_workers(timeout_s), *self._of_errors()],
             "schedules": self.of_schedules,
             "failures": self._of_failures,
         }
@@ -147,16 +154,61 @@ class HealthOperations:
 
     def _of_failing_schedules(self, entries: Sequence[EntryInfo]) -> Sequence[HealthWarning]:
         """Check the last run of each schedule, because a nightly task fails too rarely for `_of_failures`."""
-        names = {each.last_task_id: str(each.name) for each in entries if each.last_task_id and each.next_run_at}
-        ids = list(names)[:_SAMPLE_MAX]
-        connections = self._connections
-        if ids and connections.app.conf["task_keep_failures"] and connections.broker().failures is not None:
-            failed = list(connections.letters(ids))
-        else:
-            failed = [each.id for each in connections.records(ids) if each is not None and each.state == FAILURE]
-        reasons = {names[task_id]: f"its last run, {task_id}" for task_id in failed}
+        enabled = [each for each in entries if each.entry is not None and each.entry.enabled]
+        newest = nlargest(
+            _SAMPLE_MAX, enabled, key=lambda each: each.last_run_at.timestamp() if each.last_run_at else 0
+        )
+        tasks = {each.last_task_id: each.entry.task for each in newest if each.last_task_id and each.entry}
+        failed = self._failed_runs(tasks)
+        reasons = {
+            str(each.name): f"its last run, {each.last_task_id}" for each in newest if each.last_task_id in failed
+        }
         reasons |= {str(each.name): each.error for each in entries if each.error}
         return _warning("failing_schedule", "Schedules fail", reasons)
+
+    def _failed_runs(self, tasks: Mapping[str, str]) -> set[str]:
+        """Given task names by id, return the ids that have failed, have expired, or are retried after others failed."""
+        connections = self._connections
+        self._succeeded = self._succeeded.intersection(tasks)
+        ids = [task_id for task_id in tasks if task_id not in self._succeeded]
+        are_kept = ids and connections.app.conf["task_keep_failures"] and connections.broker().failures is not None
+        failed = set(connections.letters(ids) if are_kept else ())
+        latest = cache(lambda: _runs_by_task(self._workers.records()))
+        for record in filter(None, connections.records(ids)):
+            has_failed = record.state == FAILURE and not are_kept
+            if record.state == SUCCESS:
+                self._succeeded.add(record.id)
+            elif record.state == REVOKED:
+                has_failed = b"expired" in record.payload
+            elif record.state == RETRY:  # its retries may outlast the interval, so that the last run never has failed
+                counts = latest()[tasks[record.id]]
+                has_failed = counts.errors > counts.retries
+            if has_failed:
+                failed.add(record.id)
+        return failed
+
+    def _of_errors(self) -> Sequence[HealthWarning]:
+        now = time.time()
+        records = [each for each in self._workers.records() if each.is_alive(now - RECENT_S)]
+        storms = {
+            task: f"{counts.errors:,} of the last {counts.runs:,} runs have raised"
+            for task, counts in sorted(_runs_by_task(records).items())
+            if counts.is_storm and self._is_lasting(counts, now)
+        }
+        faults = {each.name: fault for each in records if (fault := _fault_of(each, records))}
+        return [
+            *_warning("retry_storm", "Tasks keep being retried", storms),
+            *_warning("failing_worker", "Workers fail", faults),
+        ]
+
+    def _is_lasting(self, storm: RunCounts, now: float) -> bool:
+        """Return whether a storm is more than a brief outage, and may have retries left."""
+        if now - storm.first_error_at < _BRIEF_S:
+            return storm.retries > _BRIEF_RETRIES_MAX
+        broker = self._connections.broker()
+        if now - storm.last_run_at < _BRIEF_S or broker.admin is None or not broker.facts.admin_sees_all:
+            return True
+        return any(each.waiting or each.running for each in self._queues.list(periodic=True))
 
     def _of_workers(self, timeout_s: float | None) -> Sequence[HealthWarning]:
         lost = self._workers.lost(timeout_s=timeout_s)
@@ -167,9 +219,15 @@ class HealthOperations:
         self, timeout_s: float | None, running: Callable[[], Sequence[ActiveTask]]
     ) -> Sequence[HealthWarning]:
         depths = self._queues.list(periodic=True)
-        ready = {depth.queue: depth.ready for depth in depths if depth.ready}
+        ready = {depth.queue: depth.ready for depth in depths if self._has_ready(depth)}
         parked = {depth.queue: depth.parked for depth in depths if depth.parked}
         return [*self._of_consumers(ready, timeout_s), *self._of_late_queues(running), *_of_parked(parked)]
+
+    def _has_ready(self, depth: QueueCounts) -> bool:
+        if depth.ready and depth.is_estimate and depth.delayed:  # the tasks that were not read may be delayed too
+            age = self._queues.age(depth)
+            return age is None or age.seconds > 0 or age.is_lower_bound
+        return depth.ready > 0
 
     def _of_consumers(self, ready: Mapping[str, int], timeout_s: float | None) -> Sequence[HealthWarning]:
         if not ready:
@@ -250,29 +308,25 @@ def _probe(store: StoreAdapter) -> tuple[Shortage | None, float]:
     return shortage, time.monotonic() - started_at
 
 
-def _of_errors(records: Sequence[WorkerRecord]) -> Sequence[HealthWarning]:
-    """Return the warnings about tasks that raise on all workers, and about workers on which alone they do."""
-    by_task: dict[str, dict[str, RunCounts]] = defaultdict(dict)
+def _runs_by_task(records: Sequence[WorkerRecord]) -> defaultdict[str, RunCounts]:
+    totals: defaultdict[str, RunCounts] = defaultdict(RunCounts)
     for record in records:
-        if record.is_alive(time.time() - RECENT_S):
-            for task, counts in record.runs.items():
-                by_task[task][record.name] = counts
-    storms: dict[str, str] = {}
-    failing: dict[str, str] = {}
-    for task, by_worker in sorted(by_task.items()):
-        total = sum(by_worker.values(), RunCounts())
-        if total.is_storm:
-            storms[task] = f"{total.errors:,} of the last {total.runs:,} runs have raised"
-        others = sum((counts for counts in by_worker.values() if not counts.is_suspect), RunCounts())
-        for worker, own in by_worker.items():
-            if own.is_suspect and own.is_worse_than(others):
-                failing[worker] = (
-                    f"{own.errors:,} of {own.runs:,} runs of {task}, against {others.errors:,} of {others.runs:,}"
-                )
-    return [
-        *_warning("retry_storm", "Tasks keep being retried", storms),
-        *_warning("failing_worker", "Workers fail tasks that the others complete", failing),
-    ]
+        for task, counts in record.runs.items():
+            totals[task] += counts
+    return totals
+
+
+def _fault_of(worker: WorkerRecord, records: Sequence[WorkerRecord]) -> str | None:
+    """Return why a worker cannot work, or which task it fails that the other workers of its queues complete."""
+    if worker.outage:
+        return f"it cannot take or finish tasks: {worker.outage}"
+    for task, own in worker.runs.items():
+        if own.is_suspect:
+            peers = [each.runs[task] for each in records if task in each.runs and {*each.queues} & {*worker.queues}]
+            others = sum((counts for counts in peers if not counts.is_suspect), RunCounts())
+            if own.is_worse_than(others):
+                return f"{own.errors:,} of {own.runs:,} runs of {task}, against {others.errors:,} of {others.runs:,} elsewhere"
+    return None
 
 
 def _warning(kind: WarningKind, statement: str, details: Mapping[str, str]) -> Sequence[HealthWarning]:

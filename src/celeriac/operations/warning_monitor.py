@@ -61,7 +61,7 @@ _KINDS: dict[WarningKind, _Kind] = {
     "parked_tasks": _Kind("queues", "Tasks are no longer parked in"),
     "long_run": _Kind("runs", "Tasks no longer run too long:"),
     "retry_storm": _Kind("workers", "Tasks no longer keep being retried:"),
-    "failing_worker": _Kind("workers", "Workers no longer fail more than the others:"),
+    "failing_worker": _Kind("workers", "Workers no longer fail:"),
     "lost_worker": _Kind("workers", "Lost workers are back, replaced or dismissed:"),
     "no_scheduler": _Kind("schedules", "Schedules no longer lack a scheduler", is_by_name=False),
     "overdue_schedule": _Kind("schedules", "Schedules are no longer overdue:"),

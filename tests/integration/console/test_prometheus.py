@@ -31,6 +31,7 @@ OF_WARNINGS = {
     "RetryStorm": "retry_storm",
     "WorkerFailing": "failing_worker",
     "ScheduleFailing": "failing_schedule",
+    "NotChecked": "not_checked",
 }
 
 pytestmark = [

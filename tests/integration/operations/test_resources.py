@@ -7,8 +7,10 @@ import os
 import re
 import shutil
 from contextlib import ExitStack, closing, contextmanager
+from datetime import datetime, timezone
 from typing import get_args
 
+import psycopg
 import pytest
 
 from celeriac.beat import catalog
@@ -210,6 +212,82 @@ def test_a_login_that_may_only_read_gets_the_other_warnings_and_announces_none(s
     assert watched.webhook.bodies == []
 
 
+@pytest.mark.parametrize(
+    "table", [pytest.param("celeriac.celeriac_message", marks=pytest.mark.proof), "celery_taskmeta"]
+)
+def test_a_table_that_is_locked_against_writes_is_a_failing_store(postgres_url, table):
+    with make_app(postgres_url) as app, closing(app.make_broker()) as broker:
+        broker.open()
+        broker.probe()
+        with psycopg.connect(postgres_url.replace("+psycopg", "")) as other:
+            other.execute(f"LOCK {table} IN SHARE MODE")
+            assert app.operations.health.warnings()[0].kind == "store_failing"
+
+
+def test_a_redis_that_has_evicted_keys_is_reported_although_it_has_room(make_redis):
+    server = make_redis({"maxmemory-policy": "allkeys-lru"})
+    with make_app(server.url()) as app, server.client() as client, closing(app.make_broker()) as broker:
+        client.set("lost", "1")
+        client.config_set("maxmemory", 1)
+        eventually(lambda: not client.exists("lost"), WAIT_S)
+        client.config_set("maxmemory", "100mb")
+        broker.open()
+        assert "loses data" in broker.probe().text
+        client.config_set("maxmemory-policy", "noeviction")
+        assert broker.probe() is None
+
+
+def test_a_worker_that_has_lost_a_right_is_named(make_redis, tmp_path):
+    def failing() -> list:
+        send(app, "render", 1)
+        return [list(each.names) for each in app.operations.health.warnings() if each.kind == "failing_worker"]
+
+    server = make_redis()
+    with make_app(server.url()) as app, server.client() as client:
+        client.execute_command("ACL SETUSER worker on >secret ~* &* +@all")
+        with working(tmp_path, server.url().replace("://", "://worker:secret@"), "good"):
+            client.execute_command("ACL SETUSER worker -@hash")
+            eventually(lambda: failing() == [["w@good"]], WAIT_S)
+            client.execute_command("ACL SETUSER worker +@all")
+            eventually(lambda: not failing(), WAIT_S)
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize("ready", [0, 1])
+def test_more_delayed_tasks_than_are_counted_need_no_worker(redis_url, ready):
+    with make_app(redis_url) as app:
+        send(app, "render", ready)
+        with app.batch():
+            send(app, "render", 10_100, countdown=86400)
+        assert sum(each.kind == "no_consumer" for each in app.operations.health.warnings()) == ready
+
+
+def test_a_schedule_fails_also_by_a_single_run_by_expiry_and_by_long_retries(tmp_path):
+    def have_all_run() -> bool:
+        scheduler.tick()
+        return all(each.last_task_id for each in app.schedules.list() if not each.name.startswith("celery."))
+
+    def failing() -> set[str]:
+        return {
+            name
+            for each in app.operations.health.of_schedules()
+            if each.kind == "failing_schedule"
+            for name in each.names
+        }
+
+    url = f"sqlite:///{tmp_path}/q.db"
+    with make_app(url) as app, closing(StoreScheduler(app)) as scheduler:
+        app.schedules.add("single", "fail", datetime.now(timezone.utc))
+        app.schedules.add("expires", "render", 0.2, options={"expires": 0.0001})
+        for task in ("retried", "render", "poll"):
+            app.schedules.add(task, task, 0.2)
+        eventually(have_all_run, WAIT_S)
+        with working(tmp_path, url, "good"):
+            eventually(lambda: failing() == {"single", "expires"}, WAIT_S)
+            send(app, "retried", 1, retries=3)
+            eventually(lambda: failing() == {"single", "expires", "retried"}, WAIT_S)
+
+
 def test_a_disk_that_fills_up_under_sqlite_is_announced(watch):
     with small_disk(16 * 1024) as folder:
         watched = watch(f"sqlite:///{folder}/q.db")
@@ -233,7 +311,7 @@ def test_an_alarm_of_rabbitmq_is_announced(make_rabbit, watch, tmp_path):
     watched.expect_end("store_failing", "broker")
 
 
-def test_healthy_load_gives_no_warning_and_retry_storms_and_a_broken_worker_do(watch, tmp_path):
+def test_healthy_load_gives_no_warning_and_retry_storms_and_a_broken_worker_do(watch, monkeypatch, tmp_path):
     def counted_runs() -> int:
         return sum(counts.runs for each in app.operations.workers.records() for counts in each.runs.values())
 
@@ -252,6 +330,12 @@ def test_healthy_load_gives_no_warning_and_retry_storms_and_a_broken_worker_do(w
         for task in storms:
             send(app, task, 20, queue="good")
         send(app, "retried", 20, queue="bad")
+        eventually(lambda: counted_runs() == 230, WAIT_S)
+        monkeypatch.setattr(health, "_BRIEF_S", 3600.0)
+        assert watched.warned() == {}
+        monkeypatch.setattr(health, "_BRIEF_RETRIES_MAX", 30)
+        assert watched.warned() == {"retry_storm": ["retried"]}
+        monkeypatch.setattr(health, "_BRIEF_S", 0.0)
         assert watched.expect(retry_storm=storms).keys() == {"retry_storm"}
 
         for result in [*send(app, "render", 11, queue="bad"), *send(app, "render", 1, True, queue="bad")]:
@@ -259,7 +343,7 @@ def test_healthy_load_gives_no_warning_and_retry_storms_and_a_broken_worker_do(w
         send(app, "render", 5, queue="good")
         eventually(lambda: counted_runs() == 247, WAIT_S)
         texts = watched.expect(failing_worker=["w@bad"], failures_rising=["render"])
-        assert "w@bad (12 of 12 runs of render, against 0 of 5)" in texts["failing_worker"]
+        assert "w@bad (12 of 12 runs of render, against 0 of 5 elsewhere)" in texts["failing_worker"]
         assert len(app.operations.failures.list(FailureFilter(search="w@bad")).tasks) == 12
         assert not app.operations.failures.list(FailureFilter(search="w@")).tasks
         assert {each["worker"] for each in watched.client.get("/api/failures").json()["tasks"]} == {"w@bad"}
@@ -270,6 +354,11 @@ def test_healthy_load_gives_no_warning_and_retry_storms_and_a_broken_worker_do(w
             WAIT_S,
         )
         eventually(lambda: app.operations.stats.get("retried").total.retries == 40, WAIT_S)
+
+        app.operations.workers.command("w@bad", "cancel_consumer", {"queue": "celery"}, timeout_s=WAIT_S)
+        for queue in ("good", "bad"):
+            app.operations.queues.purge(queue)
+        eventually(lambda: watched.warned().keys() == {"failures_rising"}, WAIT_S)
 
 
 @pytest.mark.parametrize("keeps_failures", [True, False])

@@ -29,15 +29,18 @@ class RedisProbe:
     def run(self, shared: SharedRedisConnection) -> Shortage | None:
         """Return the lack of memory, if any. Raises a store error if writes are refused for another reason."""
         # The key never exists, so nothing is written.
-        written, info = shared.run([("SET", f"{self._keys.own_prefix}nothing", "", "XX"), ("INFO", "memory")])
+        written, info = shared.run([("SET", f"{self._keys.own_prefix}nothing", "", "XX"), ("INFO",)])
         if isinstance(written, ServerError) and written.code not in {"OOM", "NOPERM"}:
             raise shared.conn.translate_error(written)
         is_full = isinstance(written, ServerError) and written.code == "OOM"
-        memory = {} if isinstance(info, ServerError) else parse_info(info)
-        limit_bytes = int(memory.get("maxmemory", 0))
+        facts = {} if isinstance(info, ServerError) else parse_info(info)
+        limit_bytes = int(facts.get("maxmemory", 0))
         if not limit_bytes:
             return Shortage("has reached maxmemory", is_full=True) if is_full else None
-        used_bytes = int(memory.get("used_memory", 0)) - int(memory.get("mem_not_counted_for_evict", 0))
+        evicted = int(facts.get("evicted_keys", 0))
+        if evicted and facts.get("maxmemory_policy") != "noeviction":  # evicting a queue may leave much room
+            return Shortage(f"loses data: it has evicted {evicted:,} keys; set maxmemory-policy noeviction", is_full)
+        used_bytes = int(facts.get("used_memory", 0)) - int(facts.get("mem_not_counted_for_evict", 0))
         if used_bytes < NEARLY_FULL_SHARE * limit_bytes and not is_full:
             return None
         if time.monotonic() >= self._sample_at:

@@ -11,7 +11,7 @@ from celeriac.adapters.base.errors import STORE_ERRORS, StoreDenied, StoreMiscon
 from celeriac.adapters.base.versions import StoreTooNew, UnreleasedSchema
 from celeriac.adapters.registry import broker_factory
 from celeriac.adapters.sql import chords, kv, schema
-from celeriac.adapters.sql.database import Database
+from celeriac.adapters.sql.database import Database, await_writable
 from celeriac.adapters.sql.dialects import ORACLE, POSTGRESQL
 from celeriac.adapters.sql.expiring import ExpiringTables
 from celeriac.adapters.sql.results import Results
@@ -20,7 +20,6 @@ from celeriac.adapters.sql.watch import SqlWaits
 from celeriac.model.facts import BackendFacts
 from celeriac.model.message import Record
 from celeriac.model.ports import StateBackend
-from celeriac.model.ports.backend import PROBE_KEY
 from celeriac.model.ports.transfer import BackendTransfer
 
 
@@ -109,14 +108,15 @@ class SqlBackend(StateBackend):
         self.waits.listener.close()
 
     def probe(self) -> None:
-        """Write a key, or read a record if the table of keys is unusable: plain tasks do not need it."""
-        try:
-            with suppress(StoreDenied):  # an operator may have only the right to read
+        """Test that the table of results is not locked, and write a key."""
+        with suppress(StoreDenied):  # an operator may have only the right to read
+            if self._has_results:
+                self.database.execute(await_writable, self.results.tables[0], timeout=self.database.fixed_timeout)
+            try:
                 super().probe()
-        except StoreMisconfigured:
-            if not self._has_results:
-                raise
-            self.read([PROBE_KEY])
+            except StoreMisconfigured:
+                if not self._has_results:  # plain tasks do not need the table of keys
+                    raise
 
     def migrate_schema(self, *, may_upgrade: bool, is_dry_run: bool) -> Sequence[str]:
         """Create the tables of results, keys, chords and the task history, and return the statements."""

@@ -28,7 +28,7 @@ from celeriac.adapters.sql.atomic import end_sessions
 from celeriac.adapters.sql.backend import backend_database
 from celeriac.adapters.sql.backlog import SqlBacklog
 from celeriac.adapters.sql.bus import SqlBus
-from celeriac.adapters.sql.database import ENGINE_OPTIONS, Database, Row, cleanup_pause_s
+from celeriac.adapters.sql.database import ENGINE_OPTIONS, Database, Row, await_writable, cleanup_pause_s
 from celeriac.adapters.sql.deadlines import Timeout
 from celeriac.adapters.sql.delays import LOOKUP_EACH_S
 from celeriac.adapters.sql.dialects import MYSQL, NOW, ORACLE, POSTGRESQL, STALL_S
@@ -185,9 +185,13 @@ class SqlBroker(Broker):
         self._wakeups.close()
 
     def probe(self) -> None:
-        """Write a lease that has already ended."""
+        """Write a lease that has already ended, and test that the tables of tasks and results are not locked."""
+        db = self.database
         with suppress(StoreDenied):  # an operator may have only the right to read
-            self.database.execute(leases.write_probe, timeout=self.database.fixed_timeout)
+            db.execute(leases.write_probe, timeout=db.fixed_timeout)
+            db.execute(await_writable, schema.message, timeout=db.fixed_timeout)
+            if self._results is not None:
+                db.execute(await_writable, self._results.tables[0], timeout=db.fixed_timeout)
 
     def migrate_schema(self, *, may_upgrade: bool, is_dry_run: bool) -> Sequence[str]:
         """Create the tables of the broker and of a backend in the same database, and return the statements."""

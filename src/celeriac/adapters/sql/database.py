@@ -355,6 +355,11 @@ def cleanup_pause_s(deleted: int) -> float:
     return CLEAN_EACH_S if deleted else _IDLE_CLEAN_EACH_S
 
 
+def await_writable(conn: sa.Connection, table: sa.Table) -> None:
+    """Wait for the lock that a write to a table needs, and change nothing."""
+    conn.execute(sa.delete(table).where(sa.false()))
+
+
 def put(conn: sa.Connection, key: sa.Column[Any], value: Any, **values: Any) -> None:
     """Update the row whose `key` is `value`, or insert it. If two inserts race, one transaction is repeated."""
     if not conn.execute(sa.update(key.table).where(key == value).values(values)).rowcount:

@@ -203,7 +203,11 @@ def _assemble(
         control = ControlService(context, channel, commands, components, host.end_worker)
         commands.adopt_revoked(() if state_file is None else state_file.ids)
         commands.adopt_revoked(mingle(config, channel, broker.admin) if config.events.mingle else ())
-    presence = make_presence(app, lambda: context.record(consumer.status().queues)) if broker.facts.shared else None
+    presence = (
+        make_presence(app, lambda: context.record(consumer.status().queues, consumer.outage))
+        if broker.facts.shared
+        else None
+    )
     observers: list[NodeObserver] = []
     for observer in filter(
         None, chain([components], make_observers(worker, context, events, probes), [gossip, presence])

@@ -179,7 +179,8 @@ class BrokerConsumer:
         self._backoff = Backoff(_RETRY_FIRST_S, _RETRY_MAX_S)
         self._retry_at = 0.0
         """The monotonic time of the next attempt during an outage, else 0."""
-        self._logged_error = ""
+        self.outage = ""
+        """The error that keeps it from claiming and committing, if any."""
         self.lost_at: float | None = None
         """The monotonic time at which the current outage of the broker began, or None if there is none."""
         self.too_new: SchemaTooNew | None = None
@@ -518,8 +519,8 @@ class BrokerConsumer:
         if self.lost_at is None and isinstance(exc, (BrokerUnavailable, BrokerMisconfigured)):
             self.lost_at = now
         text = str(exc)
-        if text != self._logged_error:
-            self._logged_error = text
+        if text != self.outage:
+            self.outage = text
             if isinstance(exc, SchemaMissing):
                 log.error("a table was dropped, trying again: %s", text, extra={"action": "tables_dropped"})
             elif isinstance(exc, AccessDenied):
@@ -533,5 +534,5 @@ class BrokerConsumer:
         self._report("broker_recovered", "the broker answers again")
         self._retry_at = 0.0
         self.lost_at = None
-        self._logged_error = ""
+        self.outage = ""
         self._backoff.reset()

@@ -78,7 +78,7 @@ class NodeContext:
         children = list(self.state.children.values())
         return sum(min(len(child.in_flight), child.slots) for child in children), sum(self.totals.values())
 
-    def record(self, queues: tuple[str, ...]) -> WorkerRecord:
+    def record(self, queues: tuple[str, ...], outage: str) -> WorkerRecord:
         """Return what the list of workers keeps about a node that consumes `queues`. Any thread may call this."""
         awaits_slot = any(pool.awaits_slot for pool in list(self.state.pools.values()))
         return WorkerRecord(
@@ -88,6 +88,7 @@ class NodeContext:
             holdings=self._holdings(),
             awaits_slot=awaits_slot,
             runs=self.runs.latest(),
+            outage=outage,
         )
 
     def _holdings(self) -> dict[str, Holding]:
