@@ -80,19 +80,19 @@ class InlineSelector(selectors.DefaultSelector):
         self._is_running = True
         self._is_selecting = False
         self._is_child_readable = False
-        self._is_child_waiting = False
+        self.is_child_waiting = False
         self._busy_since = 0.0
         self._has_recent_job = threading.Event()
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         """Wait for the registered descriptors, and for what the child sends."""
-        may_skip = self._is_child_waiting and not self._has_skipped
+        may_skip = self.is_child_waiting and not self._has_skipped
         if may_skip and self._child_key is not None and self.node_end.unread:
             self._has_skipped = True  # the outcome's caller may be waiting; the descriptors get the next turn
             return [(self._child_key, selectors.EVENT_READ)]
         self._has_skipped = False
         self._is_selecting = True  # before the look, so that no other thread's data is missed
-        is_due = self.node_end.unread or (self._is_child_waiting and self._is_child_readable)
+        is_due = self.node_end.unread or (self.is_child_waiting and self._is_child_readable)
         ready = super().select(0 if is_due else timeout)
         self._is_selecting = False
         if self.node_end.unread:
@@ -107,8 +107,8 @@ class InlineSelector(selectors.DefaultSelector):
         self._turn_lock.release()
         while self._is_running:
             elapsed_s = time.monotonic() - self._busy_since
-            if elapsed_s > _BUSY_S and not self._is_child_waiting and self._turn_lock.acquire(blocking=False):
-                self._take_turns(until=lambda: self._is_child_waiting)
+            if elapsed_s > _BUSY_S and not self.is_child_waiting and self._turn_lock.acquire(blocking=False):
+                self._take_turns(until=lambda: self.is_child_waiting)
             elif elapsed_s > _REST_S and self._has_recent_job.is_set():
                 self._has_recent_job.clear()  # and look again, because a job may have just begun
             elif self._has_recent_job.wait(_REST_S):
@@ -116,14 +116,14 @@ class InlineSelector(selectors.DefaultSelector):
 
     def wait_for_jobs(self, _timeout_ms: int | None) -> None:
         """On the child's thread, take turns until its end of the socket is readable."""
-        self._is_child_waiting = True
+        self.is_child_waiting = True
         if not self._turn_lock.acquire(blocking=False):
             self._wake()
             self._turn_lock.acquire()  # the lease renewer ends a process whose turn is stuck
         self._take_turns(until=lambda: self._is_child_readable)
         self._is_child_readable = False
         self._busy_since = time.monotonic()
-        self._is_child_waiting = False
+        self.is_child_waiting = False
         if not self._has_recent_job.is_set():
             self._has_recent_job.set()
 

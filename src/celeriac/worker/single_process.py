@@ -34,6 +34,7 @@ from celeriac.worker.node.build import NodeHost, build_node
 from celeriac.worker.node.loop import Node
 from celeriac.worker.node.main import EXIT_GIVEN_UP, log_failed_start, make_pool
 from celeriac.worker.process import reset_signals_in_forks
+from celeriac.worker.shared_signals import SharedSignals
 from celeriac.worker.stacks import log_stacks
 
 log = logging.getLogger("celeriac.worker")
@@ -66,20 +67,28 @@ class SingleProcessWorker(ThreadSpawner):
         self._exit_lock = threading.Lock()
         self._is_connected = False
         self._is_ready = False
+        self._was_signalled = False
         self._has_ended_cleanly = False
         self._exit_code = EXIT_GIVEN_UP
 
     def run(self) -> int:
         """Run tasks until the worker is stopped, and return its exit code."""
+        handlers = SharedSignals(self._signals.handled, self._on_signal, self._absorb_handler_error)
+        handlers.open()
+        try:
+            return self._run()
+        finally:
+            handlers.close()
+            self._signals.release()
+
+    def _run(self) -> int:
         raise_descriptor_limit()
-        for signum in self._signals.handled:
-            set_handler(signum, self._on_signal)
         set_handler(Signals.SIGUSR1, log_stacks)
         reset_signals_in_forks()
         host = NodeHost(
             make_pool=partial(make_pool, self._config, self, self._selector),
             policies={name: task.policy for name, task in self._tasks.items()},
-            end_worker=partial(self._on_signal, warm_stop_signal(), None),
+            end_worker=self._request_stop,
             give_up=partial(exit_now, EXIT_GIVEN_UP),
             on_pools_ready=partial(announce_ready, self._config),
             notify_main=self._on_shutting_down,
@@ -96,7 +105,6 @@ class SingleProcessWorker(ThreadSpawner):
         node_thread.start()
         self._serve()
         node_thread.join()
-        self._signals.release()
         return self._finish()
 
     def share_slot_table(self, fd: int, offset: int, size: int) -> None:
@@ -152,10 +160,26 @@ class SingleProcessWorker(ThreadSpawner):
             return
         if not self.slot_table.is_stopping() and self._hub.exit_code is None:
             log.error("the main thread cannot take further tasks (%s)", status, extra={"action": "main_thread_lost"})
-            self._on_signal(Signals.SIGHUP if self._is_ready else Signals.SIGQUIT, None)
+            self._on_signal(Signals.SIGHUP if self._is_ready else Signals.SIGQUIT)
         self._mail.post(Exited(child, os.getpid(), status))
 
-    def _on_signal(self, signum: int, _frame: object) -> None:
+    def _absorb_handler_error(self, error: BaseException) -> bool:
+        """Keep what a signal handler of user code has raised out of the node's loop. Return False if it is not there."""
+        if not self._selector.is_child_waiting:
+            return False
+        if isinstance(error, SystemExit):
+            self._hub.on_exit(error)
+        else:
+            text = "a signal handler raised %r while no task was running"
+            log.error(text, error, exc_info=error, extra={"action": "user_code_failed"})
+        return True
+
+    def _request_stop(self) -> None:
+        if not self._was_signalled:  # a second signal would make the shutdown cold
+            self._on_signal(warm_stop_signal())
+
+    def _on_signal(self, signum: int) -> None:
+        self._was_signalled |= signum != Signals.SIGHUP
         if name := self._signals.translate(signum):
             self.signalled(name)
         if not self._is_connected and threading.get_ident() == self._main_thread:
@@ -172,9 +196,8 @@ class SingleProcessWorker(ThreadSpawner):
                 self._exit_code = node.run(self._selector.drive)
         except BaseException as exc:  # noqa: BLE001 - logged, and the process ends
             log_fatal_error(exc)
-        if (
-            not self._has_ended_cleanly
-        ):  # a task may still block the main thread, or a thread that a normal exit waits for
+        if not self._has_ended_cleanly:
+            # A task may still block the main thread, or a thread that a normal exit waits for.
             code = self._finish()
             self._restart_if_asked()
             exit_with_handlers(code)

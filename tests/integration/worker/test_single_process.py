@@ -83,6 +83,49 @@ def test_user_code_chooses_the_exit_code(site: Site, place: str) -> None:
     assert worker.process.wait(WAIT_S) == 3, worker.output()
 
 
+def wait_until_idle(site: Site) -> None:
+    """Wait until the main thread is in the node's loop."""
+
+    def is_idle() -> bool:
+        site.worker.process.send_signal(signal.SIGUSR1)  # logs the stacks
+        return "in wait_for_jobs" in site.worker.output()
+
+    eventually(is_idle)
+
+
+@pytest.mark.parametrize(
+    ("signum", "action", "waits", "code", "state"),
+    [
+        (signal.SIGTERM, "chain", True, 0, "SUCCESS"),
+        (signal.SIGTERM, "default", True, 0, "SUCCESS"),
+        (signal.SIGTERM, "raise", True, 0, "FAILURE"),
+        (signal.SIGTERM, "exit", False, 3, "SUCCESS"),
+        (signal.SIGUSR2, "exit", False, 3, "SUCCESS"),
+    ],
+)
+def test_the_shutdown_is_warm_with_a_handler_of_the_app(
+    site: Site, signum: int, action: str, waits: bool, code: int, state: str
+) -> None:
+    worker = site.start_worker(OPTION)
+    result = site.send("install_handler", int(signum), action, waits)
+    eventually(lambda: site.lines("installed"))
+    if not waits:
+        wait_until_idle(site)
+    assert worker.stop(signum) == code
+    assert result.state == state
+    assert site.lines("handled") == ([] if action == "default" else [action])
+    assert site.lines("life") == [f"{name} {worker.process.pid}" for name in LIFE]
+
+
+def test_a_forgotten_alarm_is_only_logged(site: Site) -> None:
+    worker = site.start_worker(OPTION)
+    site.send("install_handler", int(signal.SIGALRM), "raise").get(WAIT_S)
+    wait_until_idle(site)
+    worker.process.send_signal(signal.SIGALRM)
+    eventually(lambda: "a signal handler raised TimeoutError" in worker.output())
+    assert site.send("publish", "record").get(WAIT_S) == worker.process.pid
+
+
 def test_term_ends_the_wait_for_the_broker(tmp_path: Path) -> None:
     with running(tmp_path, OPTION, url=f"redis://127.0.0.1:{free_port()}", is_awaited=False) as (_, worker):
         eventually(lambda: "again" in worker.output())

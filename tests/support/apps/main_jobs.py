@@ -119,6 +119,23 @@ def stuck(holds_gil=False):
 
 
 @app.task
+def install_handler(signum, action, waits=False):
+    previous = signal.getsignal(signum)
+
+    def handler(*arguments):
+        note("handled", action)
+        if action == "exit":
+            sys.exit(3)
+        if action == "raise":
+            raise TimeoutError
+        previous(*arguments)
+
+    signal.signal(signum, signal.SIG_DFL if action == "default" else handler)
+    note("installed")
+    return waits and shutting_down.wait(60)
+
+
+@app.task
 def on_error(request, error, traceback):
     note("errors", f"{type(error).__name__} {os.getpid()}")
 

@@ -1,0 +1,79 @@
+"""The signal handlers of a process that the node shares with user code.
+
+User code may install a handler at any time, even for the length of one task. `signal.set_wakeup_fd` would not do:
+asyncio replaces that descriptor, and it cannot keep a handler's exception out of the node. So the function behind
+`signal.signal` is replaced by one that wraps each handler.
+"""
+
+from __future__ import annotations
+
+import signal
+import sys
+from collections.abc import Callable, Collection
+from functools import partial
+from typing import Any
+
+from celeriac.system.fork import after_fork
+from celeriac.system.processes import ignore_signal
+
+_native: Any = sys.modules["_signal"]
+
+
+class SharedSignals:
+    """Tells the worker of its signals whichever handler user code installs. Use it on the main thread.
+
+    Args:
+        own: The worker's signals.
+        on_signal: Called for each of them, before the handler of user code.
+        absorb: Called with what a handler has raised. Unless it returns True, the exception propagates.
+    """
+
+    def __init__(
+        self, own: Collection[int], on_signal: Callable[[int], None], absorb: Callable[[BaseException], bool]
+    ) -> None:
+        self._own = own
+        self._on_signal = on_signal
+        self._absorb = absorb
+        self._set_native = _native.signal
+        self._handling: set[int] = set()
+
+    def open(self) -> None:
+        """Take over the worker's signals, and wrap the present and future handlers of the others."""
+        _native.signal = self._set_handler
+        after_fork(self.close)
+        for signum in signal.valid_signals():
+            handler = ignore_signal if signum in self._own else _native.getsignal(signum)
+            if callable(handler):
+                self._set_handler(signum, handler)
+
+    def close(self) -> None:
+        """Give each signal the handler that was asked for."""
+        _native.signal = self._set_native
+        for signum in signal.valid_signals():
+            handler = _native.getsignal(signum)
+            if self._is_wrapper(handler):
+                self._set_native(signum, *handler.args)
+
+    def _is_wrapper(self, handler: object) -> bool:
+        return isinstance(handler, partial) and handler.func == self._handle
+
+    def _set_handler(self, signum: int, handler: Any) -> Any:
+        is_of_user = callable(handler) and not str(getattr(handler, "__module__", "")).startswith("celeriac.")
+        if (is_of_user or signum in self._own) and not self._is_wrapper(handler):
+            handler = partial(self._handle, handler)
+        previous = self._set_native(signum, handler)
+        return previous.args[0] if self._is_wrapper(previous) else previous
+
+    def _handle(self, handler: Any, signum: int, frame: object) -> None:
+        # A handler may call the one that it has replaced, which must not count as a second signal.
+        if signum in self._own and signum not in self._handling:
+            self._on_signal(signum)
+        self._handling.add(signum)
+        try:
+            if callable(handler) and handler is not signal.default_int_handler:  # which asyncio leaves behind
+                handler(signum, frame)
+        except BaseException as exc:
+            if not self._absorb(exc):
+                raise
+        finally:
+            self._handling.discard(signum)
