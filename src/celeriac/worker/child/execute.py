@@ -313,11 +313,11 @@ class JobSlot(ExecutionSlot):
             self._end_job()
 
     def _end_job(self) -> None:
-        self.early = None
         self.job = None
         for variable in TASK_SCOPED:
             if variable.get():
                 variable.set(self._at_start.get(variable))
+        self.early = None  # last: a signal handler can run at any call, and the next job must not get its interrupt
 
     def _begin_plain(self, job: JobFrame) -> OutcomeBuilder | None:
         """Prepare the run of a plain job without decoding its headers. Return None if it needs `_begin`."""
