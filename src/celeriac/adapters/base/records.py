@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import re
+from functools import lru_cache
 from typing import Any
 
 import msgspec
@@ -53,10 +54,16 @@ def key_prefix(global_keyprefix: str) -> str:
     return f"{global_keyprefix}_" if needs_separator else global_keyprefix
 
 
+@lru_cache(maxsize=64)
+def _json_start(state: str) -> bytes:
+    return b'%b%b"' % (_JSON_HEAD, state.encode())
+
+
 def value_of(record: Record, formats: ResultFormats = JSON_ONLY) -> bytes:
     """Return the bytes to store for a record: its payload, with a prefix if the other fields cannot be inferred."""
     payload = record.payload
-    if record.content_type == _JSON and payload.startswith(b'%b%b"' % (_JSON_HEAD, record.state.encode())):
+    start = _json_start(record.state)
+    if record.content_type == _JSON and payload[: len(start)] == start:
         return payload
     custom = formats.custom()
     if (

@@ -157,7 +157,7 @@ class StepBatch:
 
     def add_record(self, position: int, key: bytes, value: bytes, expires_ms: int) -> None:
         """Add a result record, unless its key is known to hold a SUCCESS."""
-        if key in self.inspected:
+        if self.inspected and key in self.inspected:
             digests = self.inspected[key]
             if not digests:
                 return
