@@ -47,26 +47,28 @@ class Origin(Struct, frozen=True):
 
     def events(self, notes: Sequence[tuple[str, float, Mapping[str, Any]]], last_clock: int) -> list[Event]:
         """Return an event for each (type, POSIX time, fields), with consecutive clock values up to `last_clock`."""
-        hostname = self.hostname
-        pid = self.pid
+        # Copying a dict that has its keys is much faster than building one.
+        blank: Event = {
+            "hostname": self.hostname,
+            "utcoffset": 0,
+            "pid": self.pid,
+            "clock": 0,
+            "timestamp": 0,
+            "type": "",
+        }
         events: list[Event] = []
-        second = None
-        offset_h = 0.0
+        second = next_second = 0.0
         for clock, (kind, at, fields) in enumerate(notes, last_clock - len(notes) + 1):
-            if at // 1 != second:
+            if not second <= at < next_second:
                 second = at // 1
-                offset_h = utcoffset_h(at)
-            events.append(
-                {
-                    "hostname": hostname,
-                    "utcoffset": offset_h,
-                    "pid": pid,
-                    "clock": clock,
-                    **fields,
-                    "timestamp": at,
-                    "type": kind,
-                }
-            )
+                next_second = second + 1
+                blank["utcoffset"] = utcoffset_h(at)
+            event = blank.copy()
+            event["clock"] = clock
+            event |= fields
+            event["timestamp"] = at
+            event["type"] = kind
+            events.append(event)
         return events
 
 

@@ -52,15 +52,15 @@ def encode_broadcast_envelope(
         EncodeError: The body or a header cannot be serialized.
     """
     data = body if isinstance(body, bytes) else serializer.dumps(body)
-    text = to_base64(data).decode("ascii")
     tag = tag or str(uuid4())
     info = encode_text({"exchange": exchange, "routing_key": routing_key})
-    return (
-        f'{{"body": "{text}", "content-encoding": "{serializer.content_encoding}", '
+    rest = (
+        f'", "content-encoding": "{serializer.content_encoding}", '
         f'"content-type": "{serializer.content_type}", '
         f'"headers": {encode_text(dict(headers))}, "properties": {{"delivery_mode": {2 if persistent else 1}, '
         f'"delivery_info": {info}, "priority": 0, "body_encoding": "base64", "delivery_tag": "{tag}"}}}}'
-    ).encode("ascii")
+    )
+    return b"".join((b'{"body": "', to_base64(data), rest.encode("ascii")))
 
 
 def decode_broadcast_envelope(raw: bytes, accept: Collection[str] = ACCEPT_DEFAULT) -> BroadcastMessage:

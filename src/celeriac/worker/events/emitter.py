@@ -217,8 +217,8 @@ class EventEmitter:
         while self._publish_outbox():
             batch: list[PendingEvent] = []
             with suppress(IndexError):
-                while len(batch) < _BATCH_MAX:
-                    batch.append(notes.popleft())
+                for _ in range(_BATCH_MAX):
+                    batch.append(notes.popleft())  # noqa: PERF401 - an empty queue ends the loop
             if not batch:
                 break
             self._enqueue(origin.events(batch, clock.forward(len(batch))), len(batch))

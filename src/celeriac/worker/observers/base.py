@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Collection, Mapping, Sequence
+from functools import cache
 
 from celeriac.core.engine.effects import FinalState, InterruptJob, SettleItem
 from celeriac.core.engine.events import Arrival, StopRequested
@@ -106,6 +107,11 @@ class NodeObserver:
         """An iteration of the event loop is over. Pass on what was collected during it."""
 
 
+@cache
+def _overrides(kind: type, methods: tuple[str, ...]) -> bool:
+    return any(getattr(kind, method) is not getattr(NodeObserver, method) for method in methods)
+
+
 class Observers:
     """The observers of one node. It translates what the event loop sees into their calls.
 
@@ -139,9 +145,13 @@ class Observers:
             except Exception as error:  # noqa: BLE001 - it is logged
                 self._log_error(observer, method, error)
 
+    def _watching_with(self, *methods: str) -> list[NodeObserver]:
+        """Return the watching observers that override one of these methods."""
+        return [observer for observer in self.watching if _overrides(type(observer), methods)]
+
     def _tell_each(self, method: str, rows: Sequence[tuple[object, ...]]) -> None:
         """Call a method of the watching observers with each row of arguments."""
-        for observer in self.watching:
+        for observer in self._watching_with(method):
             call = getattr(observer, method)
             for row in rows:
                 try:
@@ -207,7 +217,7 @@ class Observers:
         pid = self._context.pool.pid_of(child)
         now = self._context.clock.monotonic()
         runs = [(job, done) for done in frames if not (job := in_flight[done.seq]).lost]
-        for observer in self.watching:
+        for observer in self._watching_with("on_started", "on_finished"):
             for job, done in runs:
                 try:
                     if job.seq not in self._started:

@@ -68,6 +68,7 @@ class EventObserver(NodeObserver):
         policy = None if head is None else self._state.tasks.get(head.task)
         if head is None or policy is None or not policy.send_events:
             return
+        eta_at = delivery.message.eta_at
         fields = {
             "uuid": head.id,
             "name": head.shadow or head.task,
@@ -76,8 +77,8 @@ class EventObserver(NodeObserver):
             "root_id": head.root_id,
             "parent_id": head.parent_id,
             "retries": head.retries,
-            "eta": _iso(delivery.message.eta_at),
-            "expires": _iso(head.expires_at),
+            "eta": None if eta_at is None else _iso(eta_at),
+            "expires": None if head.expires_at is None else _iso(head.expires_at),
         }
         self._note("task-received", self._clock.wall(), fields)
 
@@ -148,9 +149,7 @@ class EventObserver(NodeObserver):
         self._note("task-failed", now, fields)
 
 
-def _iso(at: float | None) -> str | None:
-    if at is None:
-        return None
+def _iso(at: float) -> str | None:
     try:
         return utc_iso(at)
     except (OverflowError, OSError, ValueError):  # outside the range of datetime
