@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Collection, Mapping, Sequence
 from functools import cache
+from typing import cast
 
 from celeriac.core.engine.effects import FinalState, InterruptJob, SettleItem
 from celeriac.core.engine.events import Arrival, StopRequested
@@ -147,7 +148,7 @@ class Observers:
 
     def _watching_with(self, *methods: str) -> list[NodeObserver]:
         """Return the watching observers that override one of these methods."""
-        return [observer for observer in self.watching if _overrides(type(observer), methods)]
+        return [observer for observer in self.watching if _overrides(cast("type", type(observer)), methods)]
 
     def _tell_each(self, method: str, rows: Sequence[tuple[object, ...]]) -> None:
         """Call a method of the watching observers with each row of arguments."""
