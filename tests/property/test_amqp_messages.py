@@ -348,7 +348,7 @@ MOMENT = datetime(2030, 1, 1, tzinfo=timezone.utc)
 NAMES = [*sorted(STANDARD_HEADERS), "custom", "celeriac_a", "%b", "\x00", "__type__", "x-death", DELIVERY_COUNT]
 VALUES = [
     *(None, True, -1, 2, 1 << 40, 1e16, float("nan"), MOMENT, MOMENT.isoformat()),
-    *("", "2", "%b", "\x00", "celeriac_a", '"celeriac_', "é", b"\xff"),
+    *("", "2", "%b", "\x00", "celeriac_a", '"celeriac_', "__type__", "é", b"\xff"),
     *([], [1, 2], ["\x00"], {}, {"celeriac_a": 1}, {"__type__": "datetime", "__value__": "soon"}),
 ]
 

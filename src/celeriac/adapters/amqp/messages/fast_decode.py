@@ -48,6 +48,8 @@ _LENGTH_BYTES = 4
 _TEXT = ord("S")
 _TYPE_NAME = b"__type__"
 """Marks a typed value of extended JSON, which can make `decode_head` fail."""
+_UNDERSCORE = ord("_")
+"""Part of both names that `_has_special_value` looks for, and much quicker to find."""
 _BACKSLASH = ord("\\")
 _SIGNED_INTEGERS = b"bsIlL"
 _LAST_PROPERTIES = {
@@ -288,9 +290,17 @@ def _assemble(
         argsrepr or "",
         kwargsrepr or "",
         shared.linked or body[_LINKS] != NO_LINKS,
-        shared.has_special_headers or (values_json.find(OWN_NAME_START) >= 0 and decode_head_fields(headers)[1]),
+        shared.has_special_headers or (_UNDERSCORE in values_json and _has_special_value(values_json, headers)),
     )
     return message, marks, shape.delivery_count, head
+
+
+def _has_special_value(values_json: bytes, headers: bytes) -> bool:
+    """Return whether the values make `Head.has_special_headers` true."""
+    if values_json.find(OWN_NAME_START) < 0 and values_json.find(_TYPE_NAME) < 0:
+        return False
+    _, has_special_headers = decode_head_fields(headers)
+    return has_special_headers
 
 
 def _read_all(readers: Sequence[Callable[[bytes], Any]], encoded: Sequence[bytes]) -> list[Any]:
