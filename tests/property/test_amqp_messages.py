@@ -122,6 +122,8 @@ deaths = st.lists(
         {}, optional={"queue": shorts, "reason": shorts | st.none(), "count": st.integers(-5, 1 << 62)}
     ),
     max_size=3,
+    # The server keeps one entry for each queue and reason, and so does a copy.
+    unique_by=lambda death: (death.get("queue"), death.get("reason")),
 )
 brokers = st.fixed_dictionaries(
     {},
