@@ -145,7 +145,8 @@ def final_record(final: FinalState, head: Head, reply_to: str, results: ResultPo
 
 def shown_result(task: Runnable, labels: RequestLabels | RequestFields, value: object) -> str:
     """Return the text of a return value for logs and events."""
-    return ENCRYPTED_TEXT if hides_all(labels) else saferepr(value, task.resultrepr_maxsize)
+    is_encrypted = not labels.kwargsrepr and hides_all(labels)
+    return ENCRYPTED_TEXT if is_encrypted else saferepr(value, task.resultrepr_maxsize)
 
 
 def log_outcome(task: Runnable, fields: RequestFields, outcome: Outcome, *, has_follow_ups: bool) -> None:

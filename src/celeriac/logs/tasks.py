@@ -107,8 +107,10 @@ def outcome_dropped(head: Head, reason: str) -> None:
 
 def task_succeeded(labels: RequestLabels | RequestFields, runtime_s: float, shown: str) -> None:
     """Log a success. `shown` is the result's repr."""
-    if logger.isEnabledFor(logging.INFO):
-        _write(logging.INFO, "task.succeeded", LOG_SUCCESS, _data(labels, runtime=runtime_s, return_value=shown))
+    data = _data(labels)
+    data["runtime"] = runtime_s
+    data["return_value"] = shown
+    _write(logging.INFO, "task.succeeded", LOG_SUCCESS, data)
 
 
 def task_ended(

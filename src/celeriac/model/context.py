@@ -246,11 +246,9 @@ class RequestSource(Struct):
 
     def labels(self) -> RequestLabels | RequestFields:
         """Return the message's labels, and decode no more than those."""
-        request = self.request
-        if isinstance(request, RequestFields):
-            return request
         if self._labels is None:
-            self._labels = request.labels() or self.fields
+            request = self.request
+            self._labels = request if isinstance(request, RequestFields) else request.labels() or self.fields
         return self._labels
 
     def context(self, task_id: str) -> Context:

@@ -72,4 +72,5 @@ def test_a_child_runs_no_more_short_tasks_than_its_limit(tmp_path):
                 site.send("step", number, ignore_result=True)
         site.start_worker("-c", "1", "--prefetch-multiplier", str(TOTAL), "--max-tasks-per-child", "15")
         eventually(lambda: not unsettled(site))
-        assert list(Counter(line.split()[1] for line in site.lines("runs")).values()) == [15, 15, 10]
+        runs_by_child = Counter(line.split()[1] for line in site.lines("runs"))
+        assert sorted(runs_by_child.values()) == [10, 15, 15]

@@ -7,6 +7,8 @@ import fcntl
 import os
 import signal
 import time
+import uuid
+from functools import cache
 from pathlib import Path
 
 from celeriac import Celeriac
@@ -15,10 +17,16 @@ app = Celeriac("short_jobs")
 app.conf.worker_task_history = False  # it needs a summary of each run, which is sent at once
 
 
+@cache
+def process_name() -> str:
+    """Return a name for this child. Unlike a process id, it is never used again."""
+    return uuid.uuid4().hex
+
+
 @app.task(ignore_result=True)
 def step(number: int, action: str = "") -> None:
     with Path("runs").open("a") as runs:
-        runs.write(f"{number} {os.getpid()}\n")
+        runs.write(f"{number} {process_name()}\n")
     if not action or Path("acted").exists():
         return
     Path("acted").touch()

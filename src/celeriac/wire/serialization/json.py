@@ -175,26 +175,43 @@ def _try_encoding(value: Any) -> str:
     return json.JSONEncoder(default=partial(_default, [], []), check_circular=False).encode(value)
 
 
+_TextEncoder = tuple[Callable[[Any, int], Iterable[str]], list[str], list[str]]
+_idle_encoders: list[_TextEncoder] = []
+"""Making an encoder costs as much as using it. A call takes one out, because calls may be nested or concurrent."""
+
+
+def _new_encoder() -> _TextEncoder:
+    """Return an encoder, with the lists `markers` and `written` that `_default` fills for it."""
+    markers: list[str] = []
+    written: list[str] = []
+    default = partial(_default, markers, written)
+    # Cycle detection is off, because it slows down every container. A circular value raises RecursionError.
+    if _make_c_encoder is None:  # an interpreter without the C accelerator
+        encoder = json.JSONEncoder(default=default, check_circular=False)
+        return lambda value, _indent: encoder.iterencode(value), markers, written
+    return _make_c_encoder(None, default, _escape, None, ": ", ", ", False, False, True), markers, written
+
+
 def encode_text(value: Any) -> str:
     """Encode a value as ASCII JSON with Celery's separators.
 
     Raises:
         EncodeError: An element cannot be encoded. The message gives its path.
     """
-    markers: list[str] = []
-    written: list[str] = []
-    default = partial(_default, markers, written)
     try:
-        # Cycle detection is off, because it slows down every container. A circular value raises RecursionError.
-        if _make_c_encoder is None:  # an interpreter without the C accelerator
-            text = json.JSONEncoder(default=default, check_circular=False).encode(value)
-        else:
-            text = "".join(_make_c_encoder(None, default, _escape, None, ": ", ", ", False, False, True)(value, 0))
+        encoder = _idle_encoders.pop()
+    except IndexError:
+        encoder = _new_encoder()
+    encode, markers, written = encoder
+    try:
+        text = "".join(encode(value, 0))
     except Exception as exc:  # hooks are user code and may raise anything
         raise EncodeError(describe_encode_error(value, exc, _try_encoding, "JSON")) from exc
-    if text.count(_TYPE_MARK_TEXT) != len(markers):
+    if (markers or _TYPE_MARK_TEXT in text) and text.count(_TYPE_MARK_TEXT) != len(markers):
         _refuse_lookalikes(value)
     if not written:
+        markers.clear()
+        _idle_encoders.append(encoder)
         return text
     parts = [""] * (2 * len(written) + 1)
     parts[::2] = text.split(_QUOTED_PLACEHOLDER)

@@ -350,8 +350,10 @@ class OutcomeBuilder(Struct, eq=False):
             verdict: Verdict = ACK
             is_reported = self.wants_summary or log_tasks.logger.isEnabledFor(logging.INFO)
             summary = self._report(outcome) if is_reported else None
-            if not (summary or self.run.record or self.workflow or self.follow_ups or self.policy.stats_by):
-                return JobResult(state, verdict, outcome.runtime_s)
+            has_more = self.workflow or self.follow_ups or self.policy.stats_by
+            if not has_more and self.env.results.blob_bytes_min is None:
+                record = self.run.record
+                return JobResult(state, verdict, outcome.runtime_s, () if record is None else (record,), (), summary)
         elif isinstance(outcome.raised, UnfitCall):
             return self._leave_unfit(outcome.raised)
         else:
