@@ -6,7 +6,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from itertools import count
-from math import inf
+from math import ceil, inf
 from typing import Any, NamedTuple
 
 import msgspec
@@ -26,10 +26,12 @@ from celeriac.runtime.batches import batched
 from celeriac.wire.envelope import decode_envelope
 
 SCANNED_MAX = 10_000
-"""The number of messages per list that are inspected to separate delayed from ready ones. The rest count as ready.
+"""The number of messages per list that are inspected to separate delayed from ready ones. The rest are sampled.
 `peek` goes further if its limit is higher.
 """
 _LIST_CHUNK = 500
+_SAMPLE_RUNS = 10
+_SAMPLE_RUN_SIZE = 50
 _CLAIMS_CHUNK = 2000
 _PEEK_CHUNK_MIN = 100
 _PEEK_CHUNK_MAX = 1000
@@ -216,7 +218,19 @@ class RedisAdmin(BrokerAdmin):
                 if inspected - late < ready_max:
                     late += self._shared.eval(script("find_delayed"), [key], [first, last, 0])[0]
                     inspected += last - first + 1
+            if late and inspected - late < ready_max:
+                late += self._estimate_not_due(key, length - SCANNED_MAX)
         return late, inspected
+
+    def _estimate_not_due(self, key: str, length: int) -> int:
+        """Estimate how many of the newest `length` messages of a list are not due, from evenly spread runs."""
+        late = 0
+        stride = max(_SAMPLE_RUN_SIZE, ceil(length / _SAMPLE_RUNS))
+        for first in range(0, length, stride):
+            share = min(stride, length - first)
+            size = min(share, _SAMPLE_RUN_SIZE)
+            late += self._shared.eval(script("find_delayed"), [key], [first, first + size - 1, 0])[0] * share // size
+        return late
 
     def _claims(self, kinds: Sequence[bytes] = (), limit: int = 0) -> _Claims:
         """Count the claims of all workers by kind, and fetch up to `limit` values of the given kinds."""

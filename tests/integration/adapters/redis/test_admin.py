@@ -139,10 +139,12 @@ def test_the_depth_of_a_list_beyond_the_scan_limit_is_an_estimate(store, monkeyp
         for number in range(1300):
             pipe.lpush(store.keys.list_of("q", 0), store.envelope(f"m{number}", eta_at=time.time() + 3600))
         pipe.execute()
-    assert store.depth() == Depth("q", ready=100, delayed=1200, is_estimate=True)
+    assert store.depth() == Depth("q", delayed=1300, is_estimate=True)
     assert len(store.peek(1200, "delayed")) == 1200
     assert len(store.peek(5000, "delayed")) == 1300
     assert not store.peek(5000, "ready")
+    store.client.lpush(store.keys.list_of("q", 0), *(store.envelope(f"r{number}") for number in range(900)))
+    assert store.depth() == Depth("q", ready=900, delayed=1300, is_estimate=True)
 
 
 def test_peek_reads_a_long_list_up_to_its_limit(store):
