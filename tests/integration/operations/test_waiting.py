@@ -405,6 +405,19 @@ def test_the_count_of_a_long_queue_is_reused_and_marked_but_hides_no_other_chang
     assert counts()[0] == (1, 0, False)
 
 
+@pytest.mark.parametrize("options", [{}, {"fair_by": "tenant"}], ids=str)
+def test_why_finds_the_tasks_of_a_large_batch(app, monkeypatch, options):
+    monkeypatch.setattr("celeriac.adapters.sqlite.backlog._NEAR_MAX", 20)
+    monkeypatch.setattr("celeriac.adapters.redis.lanes._CHUNK", 5)
+    monkeypatch.setattr(diagnosis, "_MESSAGES_MAX", 1)
+    monkeypatch.setattr(diagnosis, "REPLY_TIMEOUT_S", 0.01)
+    task = app.task(name="batched", shared=False, **options)(lambda tenant: None)
+    with app.batch():
+        ids = [task.delay(number % 2).id for number in range(200)]
+    for task_id in (ids[20], ids[100], ids[-1]):
+        assert app.operations.tasks.why(task_id).message.id == task_id
+
+
 def test_why_finds_a_task_behind_a_long_queue_or_names_the_queue(app, monkeypatch):
     monkeypatch.setattr(diagnosis, "_MESSAGES_MAX", 1)
     monkeypatch.setattr(diagnosis, "REPLY_TIMEOUT_S", 0.01)

@@ -66,6 +66,22 @@ def test_a_worker_without_remote_control_learns_of_a_pause_and_of_its_end(monkey
             assert result.get(WAIT_S) == 1
 
 
+def test_why_finds_calls_that_a_worker_has_moved_to_the_lane_on_sqlite(tmp_path, monkeypatch):
+    monkeypatch.setattr("celeriac.adapters.sqlite.backlog._NEAR_MAX", 20)
+    monkeypatch.setattr("celeriac.result.diagnosis._MESSAGES_MAX", 1)
+    with Celeriac(broker=f"sqlite:///{tmp_path}/tasks.db", set_as_current=False) as app:
+        held = app.task(name="held", shared=False)(lambda: 1)
+        app.operations.queues.pause_task("held")
+        with app.batch():
+            ids = [held.delay().id for _ in range(100)]
+        with app.batch():
+            for _ in range(100):
+                held.apply_async(queue="other")
+        with start_worker(app, perform_ping_check=False, queues=["celery"]):
+            eventually(lambda: app.operations.queues.list("celery", exact=True)[0].blocked == 100)
+        assert [app.operations.tasks.why(ids[index]).kind for index in (50, 99)] == ["task_paused"] * 2
+
+
 def test_an_idle_worker_reads_the_pauses_only_at_its_start(redis_url, redis_server, monkeypatch):
     monkeypatch.setattr("celeriac.worker.node.pauses._CHECK_S", 0.01)
     with redis_server.client() as outside, outside.monitor() as monitor:

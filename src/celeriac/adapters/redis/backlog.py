@@ -117,7 +117,9 @@ class RedisBacklog(Backlog):
         return ScanStep(changed, after)
 
     def seek(self, queue: str, state: WaitingState, task_id: str) -> str | None:
-        """Bisect the longest list by the times in the ids."""
+        """Bisect the longest lanes, and then the longest list, by the times in the ids."""
+        if state == "ready" and (entry := self._lanes.find_entry(queue, task_id)):
+            return f"lanes,{entry[:-1].hex()}"  # a prefix sorts shortly before the entry
         lists = self._keys.lists_of(queue)
         lengths = self._run([("LLEN", key) for key in lists])
         at = created_at(task_id)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from itertools import takewhile
@@ -15,6 +16,7 @@ from celeriac.adapters.redis.client.transport import Command
 from celeriac.adapters.redis.keys import HIGH_STEP, RedisKeys, sent_at_of
 from celeriac.core.lanes import UNKEYED_LIMIT
 from celeriac.model.errors import BrokerRejected
+from celeriac.model.ids import created_at
 from celeriac.model.message import Message, MessageState, PeekedMessage, Priority
 from celeriac.model.ports.backlog import ScannedMessage
 from celeriac.model.ports.lanes import Lane, LaneCount, LaneCounts, Lanes
@@ -22,6 +24,7 @@ from celeriac.runtime.batches import batched
 from celeriac.wire.envelope import NO_LANE_TEXT, decode_envelope, lane_name, lane_text, priority_step, with_lane_entry
 
 _CHUNK = 500
+_SEARCHED_LANES_MAX = 5
 _LISTED_MAX = 1000
 _STATES: dict[bytes, MessageState] = {
     b"ready": "ready",
@@ -142,6 +145,27 @@ class RedisLanes(Lanes):
             "ZRANGEBYLEX", self._keys.lanes(queue).entries, b"(" + after, "+", "LIMIT", 0, limit
         )
         return self._fetch(queue, entries), entries[-1] if entries and len(entries) == limit else None
+
+    def find_entry(self, queue: str, task_id: str) -> bytes | None:
+        """Return the entry of a ready task if it is in one of the longest lanes, near the place that its id suggests."""
+        index = self._keys.lanes(queue).entries
+        at = created_at(task_id)
+        if at is None or self._shared.call("ZCARD", index) <= _CHUNK:
+            return None
+
+        def is_reached(rank: int) -> bool:
+            ids = [decode_envelope(raw, queue).message.id for _, raw in self.at_ranks(queue, [rank])]
+            return any((created_at(each) or 0.0, each) >= (at, task_id) for each in ids)
+
+        for lane in self.largest_lanes(queue, _SEARCHED_LANES_MAX):
+            first = self._shared.call("ZLEXCOUNT", index, "-", b"(%b " % lane_text(lane.name))
+            end = self._shared.call("ZLEXCOUNT", index, "-", b"(%b!" % lane_text(lane.name))
+            rank = bisect_left(range(end), True, lo=first, key=is_reached)
+            near = self._shared.call("ZRANGE", index, max(first, rank - _CHUNK), min(end, rank + _CHUNK))
+            for entry, raw in self._fetch(queue, near):
+                if task_id.encode(errors="replace") in raw and decode_envelope(raw, queue).message.id == task_id:
+                    return entry
+        return None
 
     def in_turn(self, queue: str, step: str, limit: int) -> list[Stored]:
         """Return the first message of each of the next `limit` lanes of a priority step."""

@@ -6,7 +6,8 @@ A cursor is 0, a due time and a key in the table ``due``, or 1, a rank and a key
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from celeriac.adapters.base.backlog import Position, decode_position, encode_cursor, spread
@@ -40,7 +41,10 @@ _ABOVE_ALL_KEYS = 1 << 62
 _FRONT_LANES_MAX = 100
 """How many lanes of a priority are searched for its oldest message."""
 _NEAR_MAX = 2000
-"""How many of the messages that were stored after an id was generated are searched for that id."""
+"""How many messages are searched for an id at one place."""
+_BATCH_PLACES_MAX = 25
+_FROM_KEY = "select key, data from message where key>=? order by key"
+_NEAR = f"select key, data from ({_FROM_KEY} limit ?) where instr(data, ?)"  # noqa: S608 - our own constant
 
 
 class SqliteBacklog(Backlog):
@@ -218,20 +222,38 @@ def _replace(conn: ClockedConnection, waiting: _Waiting, data: bytes, target: in
 
 
 def _seek(conn: ClockedConnection, queue: str, state: WaitingState, task_id: str) -> str | None:
-    """Look for a task among the messages that were stored soon after its id was generated."""
+    """Look for a task among the messages at the places that its id suggests."""
     if (at := created_at(task_id)) is None:
         return None
-    near = conn.execute(
-        "select key, data from (select key, data from message where key>=? order by key limit ?) where instr(data, ?)",
-        (int(at * 1e6), _NEAR_MAX, task_id.encode(errors="replace")),
-    )
-    for key, data in near:
+    needle = task_id.encode(errors="replace")
+    starts = _search_starts(conn, queue, task_id, at)
+    for key, data in (row for start in starts for row in conn.execute(_NEAR, (start, _NEAR_MAX, needle))):
         message = decode_or_placeholder(key, data)
         if (message.id, message.queue) == (task_id, queue):
             if state == "delayed":
                 return None if message.eta_at is None else encode_cursor(_DUE_PART, message.eta_at, key - 1)
             return encode_cursor(_READY_PART, messages_sql.pack([message])[0].rank, key - 1)
     return None
+
+
+def _search_starts(conn: ClockedConnection, queue: str, task_id: str, at: float) -> Iterator[int]:
+    """Yield the keys soon after which a task may be stored, given that its id was generated at `at`."""
+
+    def is_reached(key: int) -> bool:
+        first = _read(conn, queue, (_READY_PART, rank, key), 1, until=rank)
+        return not first or (created_at(first[0].message.id) or 0.0, first[0].message.id) >= (at, task_id)
+
+    start = int(at * 1e6)
+    for _ in range(_BATCH_PLACES_MAX):  # a batch is stored at its end, so many earlier ids can come first
+        yield start
+        row = conn.execute(f"{_FROM_KEY} limit 1 offset ?", (start, _NEAR_MAX)).fetchone()
+        if row is None or (created_at(decode_or_placeholder(*row).id) or math.inf) > at:
+            break
+        start = row[0]
+    for front in _fronts(conn, queue):  # a message gets a new key when a worker moves it to a lane
+        part, rank, key = decode_position(front.cursor)
+        if part == _READY_PART and front.message.lane:
+            yield bisect_left(range(_ABOVE_ALL_KEYS), True, lo=key, key=is_reached)
 
 
 def _sample(conn: ClockedConnection, queue: str, state: WaitingState, size: int, total: int) -> list[ScannedMessage]:
