@@ -11,7 +11,6 @@ from celeriac.canvas.chord_signature import chord
 from celeriac.canvas.factories import signature
 from celeriac.canvas.maps import chunks
 from celeriac.canvas.signature import Signature
-from celeriac.client.protocols import AppLike
 from celeriac.execution.chords import retry_backend_call
 from celeriac.model.durable import CALLER_HEADER, NOTIFY_TASK, Caller
 from celeriac.model.errors import BackendUnavailable, BrokerUnavailable, ChordError, TaskError
@@ -25,6 +24,7 @@ if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
 
 _ERROR_POLLS_MAX = 5
+_PAUSE_POLL_S = 30
 
 
 def add_built_in_tasks(app: Celeriac) -> None:
@@ -44,17 +44,27 @@ def _accumulate(_self: Task[Any, Any], *args: Any, index: int | None = None) -> 
 
 
 def _map(self: Task[Any, Any], task: Mapping[str, Any], it: Iterable[Any]) -> Any:
-    return _each(self.app, task, ((item,) for item in it))
+    return _each(self, task, ((item,) for item in it))
 
 
 def _starmap(self: Task[Any, Any], task: Mapping[str, Any], it: Iterable[Iterable[Any]]) -> Any:
-    return _each(self.app, task, it)
+    return _each(self, task, it)
 
 
-def _each(app: AppLike, mapping: Mapping[str, Any], it: Iterable[Iterable[Any]]) -> Any:
+def _retry_if_paused(self: Task[Any, Any], name: str) -> None:
+    """Put off a map of a paused task. The node cannot hold it, because only its arguments name that task."""
+    from celeriac.control.limit_table import known_pauses  # few programs need it
+
+    request = self.request
+    if not (request.called_directly or request.is_eager) and name in known_pauses(self.app.state_store.open):
+        self.retry(exc=TaskError(f"{name} is paused"), countdown=_PAUSE_POLL_S, max_retries=request.retries + 1)
+
+
+def _each(self: Task[Any, Any], mapping: Mapping[str, Any], it: Iterable[Iterable[Any]]) -> Any:
     """Call a task with each item in turn and return the results. For an async task, return a coroutine that does so."""
-    sig = signature(mapping, app=app)
+    sig = signature(mapping, app=self.app)
     task = sig.type
+    _retry_if_paused(self, task.name)
     task.ensure_preloaded()
     if task.runs_on_loop:
         return _each_awaited(sig, it)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from celeriac import Celeriac
+from celeriac.cli import main
 from celeriac.operations import NotFound
 from celeriac.testing import Sandbox
 
@@ -85,6 +86,53 @@ def test_a_task_that_is_registered_after_a_pause_runs(app, sandbox):
     sandbox.advance(1)
     assert app.task(name="later", shared=False)(lambda: "ran").delay().get() == "ran"
     assert not runs
+
+
+@pytest.mark.parametrize(
+    ("method", "args", "expected"),
+    [("map", ([1, 2],), "[1, 2]"), ("starmap", ([(1,), (2,)],), "[1, 2]"), ("chunks", ([(1,), (2,)], 1), "[[1], [2]]")],
+)
+def test_a_map_of_a_paused_task_waits_and_then_continues_its_workflow(app, sandbox, method, args, expected):
+    runs = []
+    note = app.task(name="note", shared=False)(lambda number: runs.append(number) or number)
+    show = app.task(name="show", shared=False)(lambda value: f"{value}")
+    app.operations.queues.pause_task("note")
+    result = (getattr(note, method)(*args) | show.s()).delay()
+    sandbox.advance(900)
+    assert not runs
+    app.operations.queues.resume_task("note")
+    sandbox.advance(31)
+    assert (sorted(runs), result.get()) == ([1, 2], expected)
+
+
+def test_a_map_that_is_applied_locally_ignores_the_pause(app, sandbox):
+    index, runs = define(app)
+    app.operations.queues.pause_task("index")
+    index.starmap([("acme", 1)]).apply()
+    assert runs == [1]
+
+
+def test_calls_count_as_ready_until_a_worker_moves_them_to_the_lane(app):
+    index, _ = define(app)
+    app.operations.queues.pause_task("index")
+    index.delay("acme", 1)
+    assert app.operations.queues.get("celery").ready == 1
+
+
+def test_the_commands_tell_a_task_from_a_queue(app, capsys, tmp_path):
+    app.conf.broker_url = f"sqlite:///{tmp_path}/tasks.db"
+    index, _ = define(app)
+    for words, code, text in [
+        ("pause celery index", 2, "use `queues pause --task index`"),
+        ("resume --task index", 0, "The task index was not paused."),
+        ("pause --task index", 0, "Paused the task"),
+        ("resume --task index", 0, "Resumed the task"),
+    ]:
+        assert main(["queues", *words.split()], app=app) == code
+        assert text in "".join(capsys.readouterr())
+    assert not any(each.paused for each in app.operations.queues.list())
+    index.apply_async(("acme", 1), queue="index")
+    assert main(["queues", "pause", "index"], app=app) == 0
 
 
 def test_a_misspelled_name_is_refused(app, sandbox):

@@ -14,7 +14,7 @@ from celeriac.cli.admin import open_operations
 from celeriac.cli.bulk import LANE_OPTION, BulkWords, bulk_options, read_selection, run_bulk, warn_of_unreadable
 from celeriac.cli.command import CliCommand, CliGroup
 from celeriac.cli.failure import EXIT_UNAVAILABLE, CommandError
-from celeriac.cli.invocation import Invocation, load_app, suggest_command
+from celeriac.cli.invocation import Invocation, load_app, load_tasks, suggest_command
 from celeriac.cli.output import as_data
 from celeriac.cli.output.text import counted
 from celeriac.model.shell import quote
@@ -440,9 +440,12 @@ def pause(
     """Stop all workers consuming from QUEUE, or from one of its lanes, until it is resumed. Running tasks continue."""
     if tasks or not names:
         return _set_tasks_paused(invocation, tasks, names, lane, is_paused=True, wants_json=wants_json)
-    operations = open_operations(load_app(invocation))
+    app = load_app(invocation)
+    operations = open_operations(app)
     for name in names:
-        _warn_if_unknown(operations, name)
+        if _warn_if_unknown(operations, name) and name in load_tasks(app):
+            raise click.UsageError(f"{name} is a task, not a queue; use `queues pause --task {name}`")
+    for name in names:
         for task in operations.queues.pause(name, lane=lane):
             click.echo(f"Warning: the task {task} is not paused, because its lanes are by other parameters.", err=True)
         if lane is not None and not operations.queues.lanes(name, lane=lane):
@@ -488,8 +491,10 @@ def _set_tasks_paused(
     change = operations.queues.pause_task if is_paused else operations.queues.resume_task
     scope = f"all queues, not only in {', '.join(names)}" if names else "all queues"
     for task in tasks:
+        was_paused = task in operations.queues.paused_tasks()
         change(task)
-        click.echo(f"{'Paused' if is_paused else 'Resumed'} the task {task} in {scope}.", err=wants_json)
+        done = f"{'Paused' if is_paused else 'Resumed'} the task {task} in {scope}."
+        click.echo(done if is_paused or was_paused else f"The task {task} was not paused.", err=wants_json)
     if wants_json:
         click.echo(as_data.dump([{"task": task, "paused": is_paused} for task in tasks]))
     return 0
@@ -509,11 +514,13 @@ def _report_pause(names: Sequence[str], lane: str | None, *, is_paused: bool, wa
         click.echo(as_data.dump([{"queue": name, **part, "paused": is_paused} for name in names]))
 
 
-def _warn_if_unknown(operations: Operations, queue: str) -> None:
-    """Warn about a queue that has never been used, which is probably a typo. The command still runs."""
+def _warn_if_unknown(operations: Operations, queue: str) -> bool:
+    """Warn about a queue that has never been used, which is probably a typo, and return whether it is one."""
     try:
         operations.queues.get(queue)
     except NotFound:
         known = [depth.queue for depth in operations.queues.list()]
         there = f" Known queues: {', '.join(known)}." if known else ""
         click.echo(f"Nothing was ever sent to a queue {queue!r}.{there}", err=True)
+        return True
+    return False
