@@ -80,8 +80,7 @@ def task_received(*heads: Head) -> None:
     """Log that this node received these task messages."""
     if not heads or not received_logger.isEnabledFor(logging.INFO):
         return
-    # LOG_RECEIVED, without the cost of a mapping for each line.
-    lines = [f"Task {on_one_line(one.shadow or one.task)}[{on_one_line(one.id)}] received" for one in heads]
+    lines = [LOG_RECEIVED % {"name": on_one_line(one.shadow or one.task), "id": on_one_line(one.id)} for one in heads]
     try:
         if write_info(received_logger, "task.received", *lines):
             return

@@ -448,7 +448,8 @@ class LazyRequest(msgspec.Struct, gc=False):
 
 def decode_lazily(message: Message, accept: Collection[str]) -> LazyRequest | None:
     """Decode only the arguments of a plain job's message. Return None if `decode_request` has to judge the message."""
-    if message.content_type != "application/json" or message.content_encoding != "utf-8" or "json" not in accept:
+    is_own_json = BY_CONTENT_TYPE.get(message.content_type) is JSON  # an app may register its own decoder
+    if not is_own_json or message.content_encoding != "utf-8" or "json" not in accept:
         return None
     # `decode_head` has skipped the values of custom headers, and the properties.
     if len(message.headers) > _LAZY_BYTES_MAX or not message.headers.isascii():

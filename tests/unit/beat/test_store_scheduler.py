@@ -258,7 +258,7 @@ def test_adding_an_overdue_single_time_again_keeps_its_run(world):
     world.app.conf.beat_keep_finished_s = 100
     soon = world.app.now() + timedelta(seconds=5)
     world.app.schedules.add("overdue", "note", soon, replace=True)
-    world.run(200)
+    world.clock.advance(200)
     world.app.schedules.add("overdue", "note", soon, replace=True)
     world.run(5, world.start())
     assert world.due("overdue") == [5]
