@@ -47,7 +47,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument(
         "--peer", action="append", choices=(*_LIBRARIES, "none"), help="default: all that run on the store"
     )
-    parser.add_argument("--baseline", default="none", help="a commit to compare with, which the tables then show too")
+    parser.add_argument("--baseline", default="none", help="a commit to compare with, in the printed tables only")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--publish", action="store_true", help=f"write the results to {report.PAGE.name}")
     return parser.parse_args()
@@ -106,9 +106,14 @@ def main() -> None:
             trees[options.baseline] = extract(options.baseline, folder)
         for store in [] if options.only == ["demo"] else options.store or ["redis"]:
             medians = take(options, trees, store, folder)
+            if options.publish and options.baseline in medians:  # the guide does not show earlier commits
+                print(f"\n{store}\n{report.table(medians, options.baseline)}")
+                del medians[options.baseline]
             show(store, report.table(medians, options.baseline))
             if options.publish and store == "redis":
                 report.CHART.write_text(report.chart(medians))
+        if options.publish:
+            trees.pop(options.baseline, None)
         if not options.only or "demo" in options.only:
             rounds = [[demo_ratio(source) for source in trees.values()] for _ in range(min(3, options.rounds))]
             ratios = zip(trees, map(statistics.median, zip(*rounds, strict=True)), strict=True)
