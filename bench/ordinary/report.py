@@ -44,7 +44,7 @@ _BAR_PX, _LEFT_PX, _WIDTH_PX = 19, 125, 330
 
 
 def table(medians: Medians, baseline: str) -> str:
-    """Return a table of wall-clock and CPU microseconds, with the gain over the baseline's default settings."""
+    """Return a table of wall-clock and CPU microseconds, with the gain over the baseline."""
     has_baseline = baseline in medians
     lines = [["Wall-clock µs (CPU µs)", *medians, *[f"Gain over {baseline}"] * has_baseline]]
     lines.append(["---", *["---:"] * (len(lines[0]) - 1)])
@@ -53,7 +53,7 @@ def table(medians: Medians, baseline: str) -> str:
             costs = [system.get(row) for system in medians.values()]
             cells = [title, *("-" if cost is None else f"{cost.wall:,.0f} ({cost.cpu:,.0f})" for cost in costs)]
             if has_baseline:
-                old, new = medians[baseline].get(row.replace("blob", "large")), medians[OURS][row]
+                old, new = medians[baseline].get(row), medians[OURS][row]
                 cells.append("-" if old is None else f"{old.wall / new.wall:.2f} ({old.cpu / new.cpu:.2f})")
             lines.append(cells)
     return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
