@@ -32,6 +32,7 @@ LOG_FAILURE = "Task %(name)s[%(id)s] raised unexpected: %(exc)s\n%(traceback)s"
 LOG_EXPECTED = "Task %(name)s[%(id)s] raised expected: %(exc)s"
 LOG_RETRY = "Task %(name)s[%(id)s] retry: %(exc)s"
 LOG_IGNORED = "Task %(name)s[%(id)s] ignored"
+LOG_REVOKED = "Task %(name)s[%(id)s] revoked: %(reason)s"
 LOG_SUSPENDED = "Task %(name)s[%(id)s] suspended %(reason)s"
 LOG_DURABLE = "Task %(name)s[%(id)s] %(reason)s"
 LOG_UNFIT = "Task %(name)s[%(id)s] is parked for a worker whose task fits its arguments: %(reason)s"
@@ -90,6 +91,12 @@ def task_received(*heads: Head) -> None:
         name = head.shadow or head.task
         data = {"id": head.id, "name": name, "args": head.argsrepr, "kwargs": head.kwargsrepr, "eta": None}
         _write(logging.INFO, "task.received", LOG_RECEIVED, data)
+
+
+def task_revoked(head: Head, reason: str) -> None:
+    """Log that a task was revoked, terminated or superseded, or has expired."""
+    data = {"id": head.id, "name": head.shadow or head.task, "reason": reason}
+    _write(logging.INFO, "task.revoked", LOG_REVOKED, data)
 
 
 def task_repeated(fields: RequestFields, attempt: int, cause: Cause) -> None:

@@ -312,9 +312,9 @@ class HostedPool:
         child_slots = self._child_slots.get(child)
         if child_slots is None:
             return
-        signum = Signals.SIGKILL if how == "hard" and not child_slots.facts.kills else _signal_of(signal_name)
-        if how == "shutdown" and not child_slots.facts.kills:
-            signum = SHUTDOWN_SIGNAL
+        signum = _signal_of(signal_name)
+        if not child_slots.facts.kills:
+            signum = _signal_in_shared_process(how, signum)
         if not child_slots.facts.by_signal:
             self._send_control(child, InterruptFrame(seq, how, signum))
             if child_slots.facts.name in GREEN_POOLS:
@@ -502,6 +502,15 @@ def _flush(sock: socket.socket, out: bytearray) -> bool:
     except OSError:
         out.clear()
     return True
+
+
+def _signal_in_shared_process(how: InterruptKind, signum: int) -> int:
+    """Return the signal that stands for an interrupt in a child that is not killed. SIGKILL means the hard limit there."""
+    if how == "hard":
+        return Signals.SIGKILL
+    if how == "shutdown":
+        return SHUTDOWN_SIGNAL
+    return Signals.SIGTERM if signum == Signals.SIGKILL else signum
 
 
 def _signal_of(name: str) -> int:

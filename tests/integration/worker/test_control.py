@@ -239,6 +239,19 @@ def test_the_steps_behind_a_revoked_step_of_unknown_name_are_revoked(jobs: Modul
     assert broker.admin.dead(None, 10) == []
 
 
+@pytest.mark.parametrize("pool", ["--pool=prefork", "--pool=threads", "--pool=solo", "--single-process"])
+def test_a_terminated_or_expired_task_is_logged_as_revoked(jobs: ModuleType, start: Start, pool: str) -> None:
+    worker = start("-c", "1", "-l", "info", pool)
+    running = jobs.sleep.delay(60, "started")
+    eventually(lambda: lines(Path("started")))
+    running.revoke(terminate=True, signal="SIGKILL")
+    eventually(lambda: f"[{running.id}] revoked: terminated" in worker.output())
+
+    late = jobs.add.apply_async((1, 1), countdown=0.2, expires=0.1)
+    eventually(lambda: f"[{late.id}] revoked: expired" in worker.output())
+    assert "TimeLimitExceeded" not in worker.output()
+
+
 def test_revoke_with_terminate_ends_running_tasks_and_cancels_waiting_ones(
     jobs: ModuleType, start: Start, control: Control
 ) -> None:

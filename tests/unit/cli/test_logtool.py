@@ -10,7 +10,7 @@ import pytest
 from celeriac import Celeriac
 from celeriac.cli import main
 from celeriac.logs.setup import LogOptions, setup_logs
-from celeriac.logs.tasks import task_received
+from celeriac.logs.tasks import task_received, task_revoked
 from celeriac.model.message import Head
 from celeriac.testing import Sandbox
 
@@ -26,6 +26,8 @@ def test_each_subcommand_reads_a_workers_log(tmp_path: Path, as_json: bool, caps
             divide.apply_async([0], task_id="zero").get(propagate=False)
         task_received(Head("zero", "divide"))  # as when the node's file is read after a child's
         task_received(Head("lost", "other"))
+        task_received(Head("late", "other"))
+        task_revoked(Head("late", "other"), "expired")
         logging.getLogger("shop").info("opened")
     finally:
         undo()
@@ -34,8 +36,8 @@ def test_each_subcommand_reads_a_workers_log(tmp_path: Path, as_json: bool, caps
         assert main(["logtool", subcommand, path]) == 0
         return capsys.readouterr().out.splitlines()
 
-    counts = ["Task total: 3", "Task errors: 1", "Task success: 1", "Task completed: 2"]
-    assert run("stats") == ["Report", "======", *counts, "Tasks", "=====", "divide: 2", "other: 1"]
+    counts = ["Task total: 4", "Task errors: 1", "Task success: 1", "Task completed: 3"]
+    assert run("stats") == ["Report", "======", *counts, "Tasks", "=====", "divide: 2", "other: 2"]
     assert run("incomplete") == ["Did not complete: other[lost]"]
     (error,) = run("errors")
     assert "divide[zero] raised unexpected: ZeroDivisionError" in error

@@ -25,7 +25,7 @@ Tasks that do not fail are logged only with -l info.
 """
 
 _TEXT_RECORD = re.compile(r"\[\d{4}-\d\d-\d\d [^\]]*\] (.*)")
-_EVENTS = ("received", "retry", "ignored", "rejected", "raised expected", "raised unexpected", "succeeded")
+_EVENTS = ("received", "retry", "revoked", "ignored", "rejected", "raised expected", "raised unexpected", "succeeded")
 """What a line can say about a task. Of several lines for one id, the one that comes last here counts."""
 _ABOUT_TASK = re.compile(rf"Task (\S+?)\[(\S+)\] ({'|'.join(_EVENTS)})\b")
 _ERRORS = frozenset({"raised unexpected", "raised expected", "rejected"})

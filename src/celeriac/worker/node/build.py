@@ -60,7 +60,7 @@ from celeriac.worker.node.threads import LeaseOwner, LeaseRenewer
 from celeriac.worker.observers.base import NodeObserver
 from celeriac.worker.observers.events import EventObserver
 from celeriac.worker.observers.history import start_recorder
-from celeriac.worker.observers.log import ReceivedLogger
+from celeriac.worker.observers.log import TaskLogger
 from celeriac.worker.observers.mail import make_mailer
 from celeriac.worker.observers.presence import make_presence
 from celeriac.worker.observers.signals import SignalObserver
@@ -129,7 +129,7 @@ def make_observers(
     worker: WorkController, context: NodeContext, events: EventObserver | None, probes: ProbeServer | None
 ) -> Iterator[NodeObserver | None]:
     """Yield the observers of the node's tasks, with None for each that is switched off. Add a new observer here."""
-    yield ReceivedLogger() if log.isEnabledFor(logging.INFO) else None
+    yield TaskLogger() if log.isEnabledFor(logging.INFO) else None
     yield events
     yield make_mailer(context.config, worker.app, context.tasks)
     yield start_recorder(context.config, worker.app, context.tasks)

@@ -1,14 +1,16 @@
-"""The log line for each received task. Children log the outcomes themselves."""
+"""The log lines for received and revoked tasks. Children log the other outcomes themselves."""
 
 from __future__ import annotations
 
-from celeriac.logs.tasks import task_received
+from celeriac.core.engine.effects import FinalState
+from celeriac.logs.tasks import task_received, task_revoked
 from celeriac.model.message import Delivery, Head
+from celeriac.model.states import REVOKED
 from celeriac.worker.observers.base import NodeObserver
 
 
-class ReceivedLogger(NodeObserver):
-    """Logs each task that a node receives, at the level INFO."""
+class TaskLogger(NodeObserver):
+    """Logs each task that a node receives or revokes, at the level INFO."""
 
     needs_summary = False
 
@@ -25,3 +27,8 @@ class ReceivedLogger(NodeObserver):
         heads = self._heads
         self._heads = []
         task_received(*heads)
+
+    def on_ended(self, head: Head, delivery: Delivery | None, final: FinalState) -> None:
+        """Log a revocation. The node logs the failures that it decides as errors."""
+        if final.state == REVOKED:
+            task_revoked(head, ", ".join(final.args))
