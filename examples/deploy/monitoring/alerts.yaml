@@ -27,6 +27,14 @@ groups:
         annotations:
           summary: "A task has been ready in the queue {{ $labels.queue }} for {{ $value | humanizeDuration }}."
 
+      # For queues with their own warning_queue_age_s, and for brokers without an age, such as RabbitMQ.
+      - alert: CeleriacQueueOverThreshold
+        expr: max(celeriac_warnings{kind="late_queue"}) > 0 unless on () max(celeriac_queue_age_seconds) > 300
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: Tasks wait in a queue for longer than its threshold. The console's overview names it.
+
       - alert: CeleriacBlockedBacklog
         expr: max by (queue) (celeriac_queue_messages{state="blocked"}) > 1000
         for: 30m

@@ -25,6 +25,7 @@ from support.waiting import WAIT_S, eventually
 FILES = ROOT / "examples/deploy/monitoring"
 SCALER = yaml.safe_load((FILES / "keda.yaml").read_text())["spec"]["triggers"][0]["metadata"]["query"]
 OF_WARNINGS = {
+    "QueueOverThreshold": "late_queue",
     "StoreFailing": "store_failing",
     "StoreFull": "store_full",
     "StoreSlow": "slow_store",
