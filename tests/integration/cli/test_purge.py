@@ -186,6 +186,19 @@ def test_other_tables_are_listed_and_left(postgres_url, stack, purge):
     assert [kind for kind, count in copy.contents().items() if count] == ["results"]
 
 
+@pytest.mark.parametrize("kind", ["postgres", "mariadb"])
+def test_results_to_which_a_table_of_the_application_refers_are_listed_and_left(kind, request, stack, purge):
+    url = request.getfixturevalue(f"{kind}_server").new_database()
+    copy = Filled(stack, url)
+    reference = "FOREIGN KEY (result) REFERENCES celery_taskmeta (id) ON DELETE CASCADE"
+    sql(url, f"CREATE TABLE orders (result bigint, {reference})")
+    sql(url, "INSERT INTO orders SELECT id FROM celery_taskmeta")
+    _, said = empty(purge, copy.app)
+    assert "uncertain: celery_taskmeta\n" in said
+    assert sql(url, "SELECT * FROM orders")
+    assert [kind for kind, count in copy.contents().items() if count] == ["results"]
+
+
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_queues_in_a_store_that_is_not_the_apps_broker_are_left(kind, url_of, stack, purge):
     url = url_of(kind, "other")

@@ -13,7 +13,7 @@ from celeriac.adapters.base.priorities import priority_level
 from celeriac.adapters.sql import chords, failures, kv, schema
 from celeriac.adapters.sql.database import Database
 from celeriac.adapters.sql.deadlines import BULK
-from celeriac.adapters.sql.dialects import NEVER, NOW
+from celeriac.adapters.sql.dialects import MYSQL, NEVER, NOW, POSTGRESQL
 from celeriac.adapters.sql.messages import NO_LANE, ROW_COLUMNS, decode_message, m, notifications_of, rows_of
 from celeriac.adapters.sql.results import Results
 from celeriac.adapters.sql.schema import DEAD, DELAYED, FAILED, IN_LANE, PARKED, READY, RETRY
@@ -39,6 +39,14 @@ _TURN = sa.case((m.held_lane.is_not(None), -2), (m.lane_rank == RETRY, -1), else
 _RELATED_NAME = re.compile("celery|celeriac|kombu")
 _KEPT_TABLES = (schema.versions.name, schema.subscription.name)
 """They hold no data of tasks, and the senders and listeners that are connected rely on their rows."""
+_REFERENCED_TABLES = {
+    POSTGRESQL: sa.text("SELECT relname FROM pg_class WHERE oid IN (SELECT confrelid FROM pg_constraint)"),
+    MYSQL: sa.text(
+        "SELECT referenced_table_name FROM information_schema.referential_constraints "
+        "WHERE unique_constraint_schema = DATABASE()"
+    ),
+}
+"""The tables to which a foreign key refers. Emptying one could delete rows of the application."""
 
 
 def _left_s(table: sa.Table) -> Any:
@@ -76,7 +84,10 @@ class _SqlTransfer(Transfer):
         if role == "broker":
             tables += schema.BROKER.tables
         elif role == "result store":  # a table in another schema may be shared with the original of a copy
-            tables += [table for table in self._result_tables if table.schema in {None, self._db.schema}]
+            local = [table for table in self._result_tables if table.schema in {None, self._db.schema}]
+            query = _REFERENCED_TABLES.get(self._db.family)
+            referenced = set() if query is None else set(conn.execute(query).scalars())
+            tables += [table for table in local if table.name not in referenced]
         return [table for table in tables if table.name not in _KEPT_TABLES and schema.has_table(conn, table)]
 
     def inventory(self, role: Role) -> Inventory:
@@ -84,7 +95,8 @@ class _SqlTransfer(Transfer):
             count = sa.select(sa.func.count())
             tables = self._cleared_tables(conn, role)
             own = {table.name: conn.execute(count.select_from(table)).scalar_one() for table in tables}
-            others = {table.fullname for table in self._result_tables if table.schema and table not in tables}
+            left = [table for table in self._result_tables if table not in tables and schema.has_table(conn, table)]
+            others = {table.fullname for table in left}
             for name in {self._db.schema, self._db.named_schema}:
                 others.update(filter(_RELATED_NAME.search, sa.inspect(conn).get_table_names(name)))
             return Inventory(own, sorted(others.difference(own, _KEPT_TABLES)))
