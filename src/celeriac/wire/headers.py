@@ -85,8 +85,8 @@ def parse_headers_lenient(headers: Mapping[str, Any]) -> HeaderFields:
         timelimit=_limits(headers.get("timelimit")),
         root_id=_text(headers, "root_id"),
         parent_id=_text(headers, "parent_id"),
-        argsrepr=_text(headers, "argsrepr"),
-        kwargsrepr=_text(headers, "kwargsrepr"),
+        argsrepr=_shown_text(headers, "argsrepr"),
+        kwargsrepr=_shown_text(headers, "kwargsrepr"),
         origin=_text(headers, "origin"),
         ignore_result=_boolean(headers, "ignore_result"),
         replaced_task_nesting=_integer(headers, "replaced_task_nesting"),
@@ -113,6 +113,12 @@ def _text(headers: Mapping[str, Any], name: str) -> str | None:
     if hasattr(value, "isoformat"):  # a typed date in extended JSON
         return str(value.isoformat())
     raise DecodeError(f"header {name!r} holds {type(value).__name__}, not text")
+
+
+def _shown_text(headers: Mapping[str, Any], name: str) -> str | None:
+    """Read a header that is only displayed. On RabbitMQ, Celery's text with a lone surrogate arrives as bytes."""
+    value = headers.get(name)
+    return value.decode("utf-8", "backslashreplace") if isinstance(value, bytes) else _text(headers, name)
 
 
 def _integer(headers: Mapping[str, Any], name: str) -> int | None:

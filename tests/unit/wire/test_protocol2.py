@@ -168,6 +168,8 @@ def test_pickle_is_never_read_for_a_head_even_of_protocol_1():
         ({"argsrepr": 5}, "argsrepr", "5"),
         ({"ignore_result": 1}, "ignore_result", True),
         ({"x-other": [1]}, "shadow", None),
+        # Celery 5.7 on RabbitMQ, for an argument with a lone surrogate.
+        ({"argsrepr": {"__type__": "base64", "__value__": "7bOp"}}, "argsrepr", r"\xed\xb3\xa9"),
         ({"expires": ""}, "expires_at", None),
         ({"expires": "2030-01-01T00:00:00.123456789Z"}, "expires_at", 1893456000.123456),
         ({"expires": "2030-01-01T00:00:00"}, "expires_at", 1893456000.0),
