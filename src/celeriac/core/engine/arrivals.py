@@ -191,6 +191,8 @@ def _bury_undecodable(arrival: Arrival, out: StepOutput) -> None:
 def _fail_at_crash_limit(state: EngineState, job: InFlightJob, now: Now, out: StepOutput) -> None:
     crashes = job.arrival.delivery.crashes
     reason = f"{crashes} runs of this task ended with the death of their process"
+    text = f"Task {job.head.task}[{job.head.id}] fails and becomes a dead letter: {reason}."
+    out.effects.append(LogMessage("error", "crash_limit", text, {"id": job.head.id, "task": job.head.task}))
     final = FinalState(FAILURE, "WorkerLostError", (reason,))
     schedule_failure_path(state, out, now, job, Bury(reason), final, again=True)
 

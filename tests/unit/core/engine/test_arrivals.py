@@ -79,6 +79,7 @@ def test_a_message_of_unknown_name_fails_at_once_where_that_is_set(driver):
 def test_a_message_that_has_crashed_too_often_is_finalized_and_buried(node):
     (job,) = node.deliver("late", crashes=3)
     assert job.final_state.error == "WorkerLostError"
+    assert [(note.level, note.action) for note in node.of(LogMessage)] == [("error", "crash_limit")]
     node.finished(job, child=1, state=FAILURE)
     assert isinstance(node.item().verdict, Bury), "the verdict reached before counts, not that of the job"
     assert node.item().records
