@@ -13,11 +13,12 @@ from math import inf
 from typing import NamedTuple
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from celeriac.control.depths import periodic_reuse_s
 from celeriac.control.limit_table import LimitTable, StoredBucket, keys_of_message, known_pauses
 from celeriac.control.queue_age import fronts_of, view_ready_at
-from celeriac.control.worker_registry import LOST_S, WorkerRecord, WorkerRegistry
+from celeriac.control.worker_registry import LOST_S, Holding, WorkerRecord, WorkerRegistry
 from celeriac.core.buckets import bucket_id, free_places, is_used_up
 from celeriac.core.lanes import FAIR, LIMIT, pause_lane
 from celeriac.core.limits import NO_KEY
@@ -142,6 +143,8 @@ class QueueCounter:
         """By queue, the last `Depth.ready`. While that count is reused, so is the examination that belongs to it."""
         self._seen_at: dict[str, dict[str, float]] = {}
         """By queue and task id, when each first message that has no time was first seen."""
+        self._oldest_at: dict[str, float] = {}
+        """By queue, the POSIX time since which its oldest task was last seen ready."""
         self._idle_at: dict[str, float] = {}
         """By queue, the POSIX time at which it was last seen paused or empty. A retried failure keeps its older time."""
 
@@ -167,6 +170,8 @@ class QueueCounter:
         return min(total, limit)
 
     def _count(self, depth: Depth, workers: Sequence[WorkerRecord]) -> QueueCounts:
+        holdings = [each.holdings[depth.queue] for each in workers if depth.queue in each.holdings]
+        depth = self._with_skipped(depth, holdings)
         if depth.paused or not depth.ready:
             self._idle_at[depth.queue] = time.time()
             split = _LaneSplit(blocked=depth.ready)
@@ -176,7 +181,6 @@ class QueueCounter:
             split = self._split_of(depth.queue, workers, may_reuse=is_reused)
         # The figures are from different moments, so none may take more than the broker has counted.
         blocked = min(split.blocked, depth.ready)
-        holdings = [each.holdings[depth.queue] for each in workers if depth.queue in each.holdings]
         claimed = depth.claimed
         if not self._broker().facts.admin_sees_all:
             claimed = max(claimed, sum(each.claimed for each in holdings))
@@ -197,11 +201,23 @@ class QueueCounter:
             is_estimate=depth.is_estimate or split.is_estimate,
         )
 
+    def _with_skipped(self, depth: Depth, holdings: Sequence[Holding]) -> Depth:
+        """Count the messages as ready that workers with a full pool hold for a moment. They can be the whole queue."""
+        skipped = [each.skipped for each in holdings]
+        if not any(skipped):
+            return depth
+        if not self._broker().facts.admin_sees_all:
+            return replace(depth, ready=max(depth.ready, *skipped))  # workers skip the same messages in turn
+        unreported = max(0, depth.claimed - sum(each.claimed for each in holdings))
+        held = min(sum(skipped), unreported)
+        return replace(depth, ready=depth.ready + held, claimed=depth.claimed - held)
+
     def age(self, counts: QueueCounts) -> ReadyAge | None:
         """Return the age of a queue's oldest ready task, or None if the broker has no view inside a queue."""
         queue = counts.queue
         if not counts.ready:
             self._seen_at.pop(queue, None)
+            self._oldest_at.pop(queue, None)
             return ReadyAge(0.0)
         fronts = fronts_of(self._broker(), queue)
         if fronts is None:
@@ -219,6 +235,9 @@ class QueueCounter:
             if at is None:
                 at = seen_at[view.message.id] = seen_before.get(view.message.id, now)
             oldest_at = min(oldest_at, max(at, opened_at, idle_at))
+        if not (fronts or firsts):  # a worker that skips tasks holds all of them at this moment
+            oldest_at = max(self._oldest_at.get(queue, now), idle_at)
+        self._oldest_at[queue] = oldest_at
         self._seen_at[queue] = seen_at
         return ReadyAge(now - oldest_at, is_lower_bound=bool(seen_at))
 

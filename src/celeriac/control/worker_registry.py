@@ -30,6 +30,8 @@ class Holding(Struct, frozen=True, array_like=True):
     """How many of the claimed ones wait for a limit."""
     deferred: int
     """Those that it has returned to the broker as delayed messages, because their turn under a limit is far away."""
+    skipped: int = 0
+    """How many it keeps claiming and returning, to find tasks for another pool. `claimed` leaves them out."""
 
 
 class WorkerRecord(Struct, frozen=True):

@@ -13,17 +13,27 @@ the tasks of one pool, a search therefore goes no further.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Sequence
 from math import inf
 
 from celeriac.core.engine.effects import SettleItem
 from celeriac.core.engine.events import Arrival, Now
 from celeriac.core.engine.settle import hand_back, settle_without_child
-from celeriac.core.engine.state import START_WAIT_S, EngineState, InFlightJob, LaneSearch, PoolState, StepOutput
+from celeriac.core.engine.state import (
+    START_WAIT_S,
+    EngineState,
+    InFlightJob,
+    LaneSearch,
+    PoolState,
+    Skipped,
+    StepOutput,
+)
 from celeriac.core.lanes import FAIR
 from celeriac.model.message import Release
 
+SKIPPED_S = 3.0
+"""How long the size of a search is remembered. The next one begins sooner, if the backlog lasts."""
 _REST_S = 0.2
 """The minimum pause between setting a message aside and the next search, so that other nodes can take it."""
 _PINNED_COST = 0.5
@@ -163,6 +173,8 @@ def _release_due(
     """Release the jobs of a queue whose time is up at `due_by`. `alone` is True for a queue of suspects."""
     if not any(job.release_at <= due_by for job in queue):
         return
+    if state.mixed and not alone:
+        _note_skipped(state, queue, now.monotonic)
     kept: list[InFlightJob] = []
     is_behind_released = False
     for job in queue:
@@ -176,6 +188,14 @@ def _release_due(
             kept.append(job)
     queue.clear()
     queue.extend(kept)
+
+
+def _note_skipped(state: EngineState, jobs: Sequence[InFlightJob], t: float) -> None:
+    """Remember the size of a search, so that the counts of a queue need not drop while it lasts."""
+    for queue, messages in Counter(job.arrival.delivery.message.queue for job in jobs).items():
+        known = state.skipped.get(queue)
+        if known is None or messages >= known.messages or t > known.at + SKIPPED_S / 2:
+            state.skipped[queue] = Skipped(messages, t)
 
 
 def _release(state: EngineState, job: InFlightJob, now: Now, out: StepOutput, *, alone: bool) -> None:

@@ -332,6 +332,13 @@ class LaneSearch(Struct):
     """Whether the last claim had a message that was not from those lanes."""
 
 
+class Skipped(NamedTuple):
+    """How many messages of a queue were set aside together, and the monotonic time of their return."""
+
+    messages: int
+    at: float
+
+
 class EngineState:
     """The complete state of one node's engine."""
 
@@ -366,6 +373,7 @@ class EngineState:
         "refill_s",
         "rest_at",
         "shared_lanes",
+        "skipped",
         "spawns",
         "stopping",
         "tasks",
@@ -417,6 +425,8 @@ class EngineState:
         self.deferral_budget_at = -inf
         self.rest_at = -inf
         """The earliest time to request messages past those of a full pool."""
+        self.skipped: dict[str, Skipped] = {}
+        """By queue, the largest recent search past a full pool."""
         self.lane_search: LaneSearch | None = None
         self.shared_lanes = self._lanes_of_several_pools() if self.mixed else frozenset()
         """The parameters of `fair_by` whose lanes can have messages for more than one pool."""

@@ -11,6 +11,7 @@ from concurrent.futures import Future
 from msgspec.structs import replace
 
 from celeriac.control.worker_registry import Holding, WorkerRecord
+from celeriac.core.engine.deferral import SKIPPED_S
 from celeriac.core.engine.events import Now
 from celeriac.core.engine.state import EngineState
 from celeriac.model.message import Delivery, Receipt
@@ -101,7 +102,15 @@ class NodeContext:
         limited = Counter(job.arrival.delivery.message.queue for job in list(state.limited))
         deferrals = (each for one in list(state.limits.limiters.values()) for each in list(one.deferred.values()))
         deferred = Counter(each.queue for each in deferrals if each.due_at > now)
-        return {queue: Holding(claimed[queue], limited[queue], deferred[queue]) for queue in claimed | deferred}
+        skipped = Counter(
+            {queue: one.messages for queue, one in dict(state.skipped).items() if now < one.at + SKIPPED_S}
+        )
+        waiting = (job.arrival.delivery.message.queue for pool in state.pools.values() for job in list(pool.backlog))
+        claimed -= Counter(queue for queue in waiting if queue in skipped)
+        return {
+            queue: Holding(claimed[queue], limited[queue], deferred[queue], skipped[queue])
+            for queue in claimed | deferred | skipped
+        }
 
     def take_snapshot(self) -> NodeSnapshot:
         """Return the node's state. Call this on the node's thread."""
