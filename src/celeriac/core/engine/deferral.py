@@ -32,8 +32,8 @@ from celeriac.core.engine.state import (
 from celeriac.core.lanes import FAIR
 from celeriac.model.message import Release
 
-SKIPPED_S = 3.0
-"""How long the size of a search is remembered. The next one begins sooner, if the backlog lasts."""
+_SKIPPED_PERIOD_S = 2.5
+"""Within this time a search reaches its full size, if the backlog lasts."""
 _REST_S = 0.2
 """The minimum pause between setting a message aside and the next search, so that other nodes can take it."""
 _PINNED_COST = 0.5
@@ -193,9 +193,20 @@ def _release_due(
 def _note_skipped(state: EngineState, jobs: Sequence[InFlightJob], t: float) -> None:
     """Remember the size of a search, so that the counts of a queue need not drop while it lasts."""
     for queue, messages in Counter(job.arrival.delivery.message.queue for job in jobs).items():
-        known = state.skipped.get(queue)
-        if known is None or messages >= known.messages or t > known.at + SKIPPED_S / 2:
-            state.skipped[queue] = Skipped(messages, t)
+        known = state.skipped.get(queue, Skipped())
+        if t > known.since_at + _SKIPPED_PERIOD_S:
+            known = Skipped(since_at=t, earlier=known.messages if _is_recent(known, t) else 0)
+        state.skipped[queue] = known._replace(messages=max(known.messages, messages))
+
+
+def skipped_counts(state: EngineState, t: float) -> Counter[str]:
+    """Return the size of the largest recent search in each queue. Any thread may call this."""
+    recent = {queue: known for queue, known in state.skipped.copy().items() if _is_recent(known, t)}
+    return Counter({queue: max(known.messages, known.earlier) for queue, known in recent.items()})
+
+
+def _is_recent(skipped: Skipped, t: float) -> bool:
+    return t < skipped.since_at + 2 * _SKIPPED_PERIOD_S
 
 
 def _release(state: EngineState, job: InFlightJob, now: Now, out: StepOutput, *, alone: bool) -> None:

@@ -333,10 +333,11 @@ class LaneSearch(Struct):
 
 
 class Skipped(NamedTuple):
-    """How many messages of a queue were set aside together, and the monotonic time of their return."""
+    """The most messages of a queue that were set aside together since a monotonic time, and in the period before."""
 
-    messages: int
-    at: float
+    since_at: float = -inf
+    messages: int = 0
+    earlier: int = 0
 
 
 class EngineState:
@@ -426,7 +427,7 @@ class EngineState:
         self.rest_at = -inf
         """The earliest time to request messages past those of a full pool."""
         self.skipped: dict[str, Skipped] = {}
-        """By queue, the largest recent search past a full pool."""
+        """By queue, the recent searches past a full pool."""
         self.lane_search: LaneSearch | None = None
         self.shared_lanes = self._lanes_of_several_pools() if self.mixed else frozenset()
         """The parameters of `fair_by` whose lanes can have messages for more than one pool."""

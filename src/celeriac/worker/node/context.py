@@ -11,7 +11,7 @@ from concurrent.futures import Future
 from msgspec.structs import replace
 
 from celeriac.control.worker_registry import Holding, WorkerRecord
-from celeriac.core.engine.deferral import SKIPPED_S
+from celeriac.core.engine.deferral import skipped_counts
 from celeriac.core.engine.events import Now
 from celeriac.core.engine.state import EngineState
 from celeriac.model.message import Delivery, Receipt
@@ -102,9 +102,7 @@ class NodeContext:
         limited = Counter(job.arrival.delivery.message.queue for job in list(state.limited))
         deferrals = (each for one in list(state.limits.limiters.values()) for each in list(one.deferred.values()))
         deferred = Counter(each.queue for each in deferrals if each.due_at > now)
-        skipped = Counter(
-            {queue: one.messages for queue, one in dict(state.skipped).items() if now < one.at + SKIPPED_S}
-        )
+        skipped = skipped_counts(state, now)
         waiting = (job.arrival.delivery.message.queue for pool in state.pools.values() for job in list(pool.backlog))
         claimed -= Counter(queue for queue in waiting if queue in skipped)
         return {
