@@ -15,6 +15,7 @@ from celeriac.model.errors import (
     BrokerRejected,
     BrokerUnavailable,
     CeleriacError,
+    DiskFull,
     EncodeError,
     ImproperlyConfigured,
     InvalidArgument,
@@ -82,6 +83,7 @@ _HINTS: tuple[tuple[type[CeleriacError], int, str], ...] = (
     (SchemaTooOld, EXIT_CONFIG, ""),  # its message has the next step
     (AccessDenied, EXIT_CONFIG, "Grant that right. On RabbitMQ, Kafka and SQS, `celeriac -A APP schema` lists all."),
     (LoginRefused, EXIT_CONFIG, _EITHER_URL),
+    (DiskFull, EXIT_UNAVAILABLE, "Deleting tasks needs room too. Free or add 50 MB, but keep the -wal file."),
     (BrokerUnavailable, EXIT_UNAVAILABLE, "Check that the broker is running and reachable, then try again."),
     (BackendUnavailable, EXIT_UNAVAILABLE, "Check that the result backend is running and reachable, then try again."),
     (BrokerMisconfigured, EXIT_CONFIG, "Correct the broker URL: -b, broker_url, or CELERY_BROKER_URL."),

@@ -133,6 +133,10 @@ class BrokerUnavailable(OperationalError):
     """True if the broker works, and only a queue has no room for the messages at present."""
 
 
+class DiskFull(OperationalError):
+    """The disk of a store's file has no room, even for the record of a deletion."""
+
+
 class BrokerRejected(OperationalError):
     """The broker refused the request. Retrying will not help."""
 

@@ -30,6 +30,7 @@ CELERIAC_ONLY = frozenset(
         errors.BrokerMisconfigured,
         errors.BrokerRejected,
         errors.BrokerUnavailable,
+        errors.DiskFull,
         errors.Interruption,
         errors.InvalidArgument,
         errors.JournalLost,

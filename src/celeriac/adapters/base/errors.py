@@ -13,6 +13,7 @@ from celeriac.model.errors import (
     BrokerMisconfigured,
     BrokerRejected,
     BrokerUnavailable,
+    DiskFull,
     LoginRefused,
     MissingDependency,
     RightMissing,
@@ -24,6 +25,10 @@ class StoreUnavailable(BrokerUnavailable, BackendUnavailable):
 
     maybe_done = False
     """True if the request was sent but not answered, so that the store may have carried it out in full."""
+
+
+class StoreDiskFull(StoreUnavailable, DiskFull):
+    """The store is unavailable until its disk has room."""
 
 
 class StoreRejected(BrokerRejected, BackendRejected):

@@ -18,7 +18,13 @@ from math import inf
 from pathlib import Path
 from typing import Concatenate, ParamSpec, TypeVar
 
-from celeriac.adapters.base.errors import StoreDenied, StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.base.errors import (
+    StoreDenied,
+    StoreDiskFull,
+    StoreMisconfigured,
+    StoreRejected,
+    StoreUnavailable,
+)
 from celeriac.adapters.base.locks import ConnectionLock
 from celeriac.adapters.base.versions import ALEMBIC_ADVICE, TableMissing
 from celeriac.adapters.sqlite.driver import ClockedConnection, MachineClock
@@ -300,7 +306,7 @@ class SqliteConnection:
                 f"{self.path!r} is locked by another program; stop it, or try again (SQLite: {text})"
             )
         if "full" in text or "No space" in text:
-            return StoreUnavailable(f"no space is left for {self.path!r}; free some disk space (SQLite: {text})")
+            return StoreDiskFull(f"no space is left for {self.path!r}; free some disk space (SQLite: {text})")
         self._disconnect()
         if "no such table" in text:
             return TableMissing(f"{self.path!r} has {text}; restore it, or use a new file; {ALEMBIC_ADVICE}")
