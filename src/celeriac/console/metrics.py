@@ -7,7 +7,9 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import Future, wait
 from contextlib import suppress
+from functools import partial
 from typing import get_args
 
 from prometheus_client.core import CounterMetricFamily, Metric
@@ -17,10 +19,14 @@ from celeriac.control.counts import QueueCounts
 from celeriac.control.metrics import CONTENT_TYPE, gauge, queue_families, render
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.operations.health import WarningKind
+from celeriac.runtime.background import run_within
 from celeriac.runtime.throttle import LogThrottle
 
 log = logging.getLogger("celeriac.console")
 
+_Parts = dict[str, Callable[[], Iterable[Metric]]]
+
+_SCRAPE_S = 8.0  # Prometheus gives up after 10 seconds
 _ERROR_LOG_S = 60.0
 _QUEUES_MAX = 1000
 _SCHEDULES_MAX = 500
@@ -36,30 +42,42 @@ class ClusterMetrics:
         self._cluster = cluster
         self._lock = threading.Lock()
         self._throttle = LogThrottle(1, _ERROR_LOG_S)
+        self._groups: list[_Parts] = [
+            {"queues": self._of_queues, "workers": self._of_workers, "schedules": self._of_schedules},
+            {"warnings": self._of_warnings},  # apart, because they also report a store that fails the others
+        ]
+        self._readings: dict[int, Future[None]] = {}
+        self._latest: dict[str, list[Metric] | None] = {name: None for parts in self._groups for name in parts}
 
     def render(self) -> bytes:
-        """Return the metrics in Prometheus' text format. A part that cannot be read is left out, and never shown as 0."""
-        parts: dict[str, Callable[[], Iterable[Metric]]] = {
-            "queues": self._of_queues,
-            "workers": self._of_workers,
-            "schedules": self._of_schedules,
-            "warnings": self._of_warnings,
-        }
-        families: list[Metric] = []
-        is_read = dict.fromkeys(parts, False)
+        """Return the metrics in Prometheus' text format. A part that cannot be read is left out, and never shown as 0.
+
+        A part that is still being read after `_SCRAPE_S` has the values of its previous reading.
+        """
         with self._lock:
-            for name, part in parts.items():
-                try:
-                    with suppress(NotImplementedError):  # the servers have no such thing
-                        families += list(part())
-                except Exception as exc:  # noqa: BLE001 - the schedules import task modules, which may raise anything
-                    if self._throttle.allow(time.monotonic()):
-                        log.warning("The metrics of the %s could not be read: %s", name, exc)
-                    if name == "queues":  # each other part would wait for the broker again
-                        break
-                else:
-                    is_read[name] = True
+            for index, parts in enumerate(self._groups):
+                if index not in self._readings or self._readings[index].done():
+                    self._readings[index] = run_within(0, partial(self._read, parts), "celeriac-metrics")
+            readings = list(self._readings.values())
+        wait(readings, _SCRAPE_S)
+        latest = self._latest.copy()
+        families = [family for found in latest.values() for family in found or ()]
+        is_read = {name: found is not None for name, found in latest.items()}
         return render([*families, gauge("celeriac_scrape_ok", "1 if this part could be read.", ("part",), is_read)])
+
+    def _read(self, parts: _Parts) -> None:
+        for name, part in parts.items():
+            try:
+                self._latest[name] = list(part())
+            except NotImplementedError:  # the servers have no such thing
+                self._latest[name] = []
+            except Exception as exc:  # noqa: BLE001 - the schedules import task modules, which may raise anything
+                self._latest[name] = None
+                if self._throttle.allow(time.monotonic()):
+                    log.warning("The metrics of the %s could not be read: %s", name, exc)
+                if name == "queues":  # each other part would wait for the broker again
+                    self._latest.update(dict.fromkeys(parts))
+                    break
 
     def _of_queues(self) -> Iterator[Metric]:
         queues = self._cluster.operations.queues

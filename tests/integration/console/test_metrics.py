@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import shutil
+import socket
 import subprocess
 import sys
 from datetime import datetime, timezone
@@ -16,6 +17,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from celeriac.cli.commands.doctor.topology_checks import check_outside_counts
 from celeriac.console import Access, console_app, metrics
+from celeriac.console.cluster import Cluster
 from support.apps.counted_jobs import make_app
 from support.console import serving
 from support.counted import address_of, send, working
@@ -84,8 +86,24 @@ def test_a_broker_that_is_down_gives_no_counts_and_the_console_stays_healthy():
     with make_app("redis://127.0.0.1:1/0") as app, serving(console_app(app)) as client:
         samples = scrape(client)
         assert samples["celeriac_scrape_ok queues"] == 0
-        assert all(name.startswith("celeriac_scrape_ok") for name in samples)
+        assert samples["celeriac_warnings store_failing"] == 1
+        assert all(name.startswith(("celeriac_scrape_ok", "celeriac_warnings")) for name in samples)
         assert client.get("/healthz").status_code == 200
+
+
+def test_a_scrape_does_not_wait_for_a_store_that_hangs_and_has_the_last_warnings(monkeypatch):
+    with socket.socket() as server:
+        server.bind(("127.0.0.1", 0))
+        with make_app(f"redis://127.0.0.1:{server.getsockname()[1]}/0") as app:
+            cluster = Cluster(app)
+            shown = metrics.ClusterMetrics(cluster)
+            failing = b'celeriac_warnings{kind="store_failing"} 1.0'
+            eventually(lambda: failing in shown.render(), WAIT_S)
+            cluster.forget()
+            server.listen()  # and never answers
+            monkeypatch.setattr(metrics, "_SCRAPE_S", 0.0)
+            assert failing in shown.render()
+            server.close()
 
 
 def test_busy_slots_are_given_for_each_pool_and_a_workers_counters_start_at_0(tmp_path):
