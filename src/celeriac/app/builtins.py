@@ -57,7 +57,9 @@ def _retry_if_paused(self: Task[Any, Any], name: str) -> None:
 
     request = self.request
     if not (request.called_directly or request.is_eager) and name in known_pauses(self.app.state_store.open):
-        self.retry(exc=TaskError(f"{name} is paused"), countdown=_PAUSE_POLL_S, max_retries=request.retries + 1)
+        retry = self.retry(countdown=_PAUSE_POLL_S, max_retries=request.retries + 1, throw=False)
+        retry.message = f"{name} is paused"  # with `exc`, the run would count as an error
+        raise retry
 
 
 def _each(self: Task[Any, Any], mapping: Mapping[str, Any], it: Iterable[Iterable[Any]]) -> Any:

@@ -172,9 +172,9 @@ class WorkflowOperations:
         if reason.message is None or is_known_group:
             graph = self.graph(task_id)
             if graph.is_group:
-                return _explain_group(graph)
-        if reason.kind == "not_found":
-            reason = self._why_not_found(task_id, record) or reason
+                return _explain_group(graph, reason.paused_tasks)
+        if reason.kind == "not_found" and (found := self._why_not_found(task_id, record)):
+            reason = found.with_pause_hint(reason.paused_tasks, "it or an earlier step")
         return Explanation(reason, name)
 
     def _may_be_in_workflow(self, task_id: str, record: WorkflowRecord | None) -> bool:
@@ -333,9 +333,11 @@ def _explain_by_step(reason: Reason, step: FailedStep, name: str | None, *, is_g
     return Explanation(reason, name, state=FAILURE if is_group else None, is_group=is_group)
 
 
-def _explain_group(graph: WorkflowGraph) -> Explanation:
+def _explain_group(graph: WorkflowGraph, paused: Sequence[str]) -> Explanation:
     reason = Reason("group", f"it is a group, whose workflow has these tasks: {count_states(graph.states)}")
     state = SUCCESS if set(graph.states) == {SUCCESS} else None
+    if state is None:
+        reason = reason.with_pause_hint(paused, "one of them")
     return Explanation(reason, graph.name, state=state, is_group=True)
 
 

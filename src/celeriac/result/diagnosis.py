@@ -84,11 +84,21 @@ class Reason(Struct, frozen=True):
     """The other task that holds up the ordered lane of this one, if there is one."""
     paused_lane: str | None = None
     """The lane of this task as it was paused, such as ``tenant=acme``, if it is paused."""
+    paused_tasks: tuple[str, ...] = ()
+    """The paused task that it calls. If its message was not found, all those that it may wait for."""
 
     @property
     def sentence(self) -> str:
         """The text as a sentence."""
         return self.text and f"{self.text[0].upper()}{self.text[1:]}."
+
+    def with_pause_hint(self, paused: Collection[str], subject: str = "it") -> Reason:
+        """Add that a message which could not be searched for may be a call of one of these paused tasks."""
+        if not paused:
+            return self
+        names = tuple(sorted(paused))
+        hint = f"{subject} may be a call of the paused task {' or '.join(map(repr, names))}"
+        return replace(self, text=f"{self.text or 'its message was not found'}; {hint}", paused_tasks=names)
 
 
 def ask_workers(
@@ -153,6 +163,14 @@ def steps_after(app: AppLike, message: Message) -> Sequence[WorkflowStep]:
         return following_steps(decode_request(message, data_formats(app)))
     except CeleriacError:
         return ()
+
+
+def _tasks_called_by(app: AppLike, message: Message) -> set[str]:
+    """Return the task of a message and, for a map, the task that it applies."""
+    if message.task in {"celery.map", "celery.starmap"}:
+        with suppress(CeleriacError, KeyError, TypeError):  # it cannot be read safely, or is malformed
+            return {message.task, decode_request(message, data_formats(app)).kwargs["task"]["task"]}
+    return {message.task}
 
 
 class _RateLimit:
@@ -306,9 +324,8 @@ class Explainer:
             if node:
                 return Reason("running", f"it is running on {node}")
         reason = self._explain_by_queues(queue)
-        if (self._searched_in_part or not self._broker.facts.admin_sees_all) and (paused := self._paused_tasks()):
-            hint = f"it may be a call of the paused task {' or '.join(map(repr, sorted(paused)))}"
-            return replace(reason, text=f"{reason.text or 'its message was not found'}; {hint}")
+        if self._searched_in_part or not self._broker.facts.admin_sees_all:
+            return reason.with_pause_hint(self._paused_tasks())
         return reason
 
     def _paused_tasks(self) -> frozenset[str]:
@@ -427,10 +444,9 @@ class Explainer:
                 return Reason("suspended", _describe_wait(journal))
         if later_id := self._superseded_by(message):
             return Reason("superseded", f"was superseded by the later call {later_id} (debounce), and will not run")
-        if message.task in self._paused_tasks():
-            return Reason(
-                "task_paused", f"is a call of the paused task {message.task!r}, and waits in queue {depth.queue!r}"
-            )
+        if paused := self._paused_tasks() & _tasks_called_by(self._app, message):
+            text = f"is a call of the paused task {min(paused)!r}, and waits in queue {depth.queue!r}"
+            return Reason("task_paused", text, paused_tasks=(min(paused),))
         if label := self._paused_as(depth.queue, message):
             text = f"is waiting in queue {depth.queue!r}, where the lane {label} is paused"
             return Reason("paused", text, paused_lane=label)

@@ -7,7 +7,7 @@ from contextlib import closing
 
 import pytest
 
-from celeriac import Celeriac
+from celeriac import Celeriac, group
 from celeriac.cli import main
 from celeriac.testing import start_worker
 from support.paths import APPS
@@ -49,6 +49,19 @@ def test_a_pause_outlasts_a_worker_and_other_tasks_pass(server, pool, request, r
         assert [app.AsyncResult(each.id).get(WAIT_S) for each in results] == list(range(40))
         with never_rerun():
             assert len(site.lines("unique")) == 40
+
+
+def test_why_hints_at_the_pause_for_a_workflow_on_rabbitmq(rabbit_url, redis_url):
+    with Celeriac(broker=rabbit_url, backend=redis_url, set_as_current=False) as app:
+        held, free = (app.task(name=name, shared=False)(lambda: 1) for name in ("held", "free"))
+        app.operations.queues.pause_task("held")
+        with start_worker(app, perform_ping_check=False):
+            last = (free.si() | held.si() | free.si()).delay()
+            members = group(held.si(), free.si()).delay()
+            last.parent.parent.get(WAIT_S)
+            members.results[1].get(WAIT_S)
+            for result in (last, last.parent, members, members.results[0]):
+                assert "may be a call of the paused task 'held'" in app.operations.tasks.why(result.id).text
 
 
 def test_a_worker_without_remote_control_learns_of_a_pause_and_of_its_end(monkeypatch):

@@ -105,6 +105,18 @@ def test_a_map_of_a_paused_task_waits_and_then_continues_its_workflow(app, sandb
     assert (sorted(runs), result.get()) == ([1, 2], expected)
 
 
+@pytest.mark.parametrize("method", ["map", "starmap"])
+def test_why_names_the_pause_that_holds_a_map(app, capsys, tmp_path, method):
+    app.conf.broker_url = f"sqlite:///{tmp_path}/tasks.db"
+    index, _ = define(app)
+    app.operations.queues.pause_task("index")
+    result = getattr(index, method)([("acme", 1)]).delay()
+    assert main(["why", result.id], app=app) == 0
+    out, err = capsys.readouterr()
+    assert "paused task 'index'" in out
+    assert "queues resume --task index" in err
+
+
 def test_a_map_that_is_applied_locally_ignores_the_pause(app, sandbox):
     index, runs = define(app)
     app.operations.queues.pause_task("index")

@@ -76,8 +76,7 @@ def why(invocation: Invocation, /, task_id: str, wants_json: bool) -> int:
         elif reason.message is not None and reason.kind in _REMEDIES:
             introduction, command = _REMEDIES[reason.kind]
             named_id = reason.first_id or reason.message.id
-            command = command.format(
-                queue=quote(reason.message.queue), id=quote(named_id), task=quote(reason.message.task)
-            )
+            task = min(reason.paused_tasks, default="")
+            command = command.format(queue=quote(reason.message.queue), id=quote(named_id), task=quote(task))
             click.echo(f"{introduction}: {suggest_command(command)}", err=True)
     return EXIT_FAILED if reason.kind in {"not_found", "not_searched"} else 0
