@@ -44,10 +44,15 @@ class WorkerRecord(Struct, frozen=True):
     """By queue. One of which the worker has no task is left out."""
     awaits_slot: bool = False
     """Whether a limit would let it start a task for which it has no free slot."""
-    runs: dict[str, RunCounts] = {}
-    """Its latest runs, by task."""
+    periods: dict[str, list[RunCounts]] = {}
+    """Its latest runs by task, oldest first."""
     outage: str = ""
     """The error that keeps it from claiming and committing, if any."""
+
+    @property
+    def runs(self) -> dict[str, RunCounts]:
+        """The totals of its latest runs, by task."""
+        return {task: sum(periods, RunCounts()) for task, periods in self.periods.items()}
 
     def is_alive(self, since_at: float) -> bool:
         """Return whether the worker has not shut down, and was seen after this POSIX time."""

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 RECENT_S = 900.0
 """Longer than the default of ``retry_backoff_max``, so that a storm does not end between two rounds of retries."""
@@ -13,6 +14,8 @@ _ENOUGH_RUNS = 100
 """Runs before the last so many are forgotten, so that a busy task's errors show, and end, within seconds."""
 _STORM_RETRIES_MIN = 20
 _STORM_SHARE = 0.8
+_QUIET_S = 15.0
+"""Within this time, every worker has reported the retries that it has asked for."""
 _SUSPECT_ERRORS_MIN = 10
 _SUSPECT_SHARE = 0.5
 _HEALTHY_SHARE = 0.1
@@ -29,6 +32,12 @@ class RunCounts(Struct, frozen=True, array_like=True):
     """The errors after which the task has asked to run again."""
     first_error_at: float = 0.0
     last_run_at: float = 0.0
+    runs_before_error: int = 0
+    """The runs before the first error, or all if there is none."""
+    retry_due_at: float = 0.0
+    """When the last of the retries is due."""
+    completed_at: float = 0.0
+    """The time of a run that was not retried, and that followed the retries of its period."""
 
     def __add__(self, other: RunCounts) -> RunCounts:
         return RunCounts(
@@ -37,12 +46,19 @@ class RunCounts(Struct, frozen=True, array_like=True):
             retries=self.retries + other.retries,
             first_error_at=min((each.first_error_at for each in (self, other) if each.errors), default=0.0),
             last_run_at=max(self.last_run_at, other.last_run_at),
+            runs_before_error=self.runs_before_error + (0 if self.errors else other.runs_before_error),
+            retry_due_at=max(self.retry_due_at, other.retry_due_at),
+            completed_at=max(self.completed_at, other.completed_at),
         )
 
     @property
     def is_storm(self) -> bool:
         """Whether many runs are retried, and hardly any completes."""
         return self.retries >= _STORM_RETRIES_MIN and self.errors >= _STORM_SHARE * self.runs
+
+    def has_recovered(self, now: float) -> bool:
+        """Return whether a run has completed since the last retry was due, and no further retry has followed."""
+        return self.retry_due_at <= min(self.completed_at, now - _QUIET_S)
 
     @property
     def is_suspect(self) -> bool:
@@ -51,10 +67,29 @@ class RunCounts(Struct, frozen=True, array_like=True):
 
     def is_worse_than(self, others: RunCounts) -> bool:
         """Return whether the other workers have meanwhile completed too many runs for that to be luck."""
-        if others.last_run_at < self.first_error_at or others.errors > _HEALTHY_SHARE * others.runs:
+        if others.errors > _HEALTHY_SHARE * others.runs:
             return False
         completion_chance = (max(0, self.runs - self.errors) + 1) / (self.runs + 2)
         return completion_chance ** (others.runs - others.errors) < _CHANCE_MAX
+
+
+def runs_since(periods: Sequence[RunCounts], at: float) -> RunCounts:
+    """Return a worker's runs since a time. If it has errors too, the first successes are left out: they may be earlier."""
+    later = [each for each in periods if each.last_run_at >= at]
+    if any(each.errors for each in later):
+        later[0] = replace(later[0], runs=later[0].runs - later[0].runs_before_error)
+    return sum(later, RunCounts())
+
+
+def _condensed(periods: Sequence[RunCounts]) -> list[RunCounts]:
+    """Merge periods into at most eight, to keep a worker's record small. The older ones cover more runs."""
+    merged: dict[int, RunCounts] = {}
+    later_runs = sum(each.runs for each in periods)
+    for each in periods:
+        later_runs -= each.runs
+        rank = later_runs.bit_length()
+        merged[rank] = merged.get(rank, RunCounts()) + each
+    return list(merged.values())
 
 
 class RecentRuns:
@@ -63,12 +98,15 @@ class RecentRuns:
     def __init__(self) -> None:
         self._periods: dict[str, deque[RunCounts]] = {}
 
-    def advance(self, new: Mapping[str, RunCounts], now: float) -> dict[str, RunCounts]:
-        """Add the runs since the last call, and return the latest runs by task."""
+    def advance(self, new: Mapping[str, RunCounts], now: float) -> dict[str, list[RunCounts]]:
+        """Add the runs since the last call, and return the periods of the latest runs by task, oldest first."""
         for task, counts in new.items():
-            self._periods.setdefault(task, deque()).append(counts)
+            periods = self._periods.setdefault(task, deque())
+            if counts.retries and (before := sum(periods, RunCounts())).is_storm and before.has_recovered(now):
+                periods.clear()  # or this retry would bring the storm back
+            periods.append(counts)
         for periods in self._periods.values():
             runs = sum(each.runs for each in periods)
             while periods and (periods[0].last_run_at < now - RECENT_S or runs - periods[0].runs >= _ENOUGH_RUNS):
                 runs -= periods.popleft().runs
-        return {task: sum(periods, RunCounts()) for task, periods in self._periods.items() if periods}
+        return {task: _condensed(periods) for task, periods in self._periods.items() if periods}

@@ -18,7 +18,7 @@ from celeriac.beat import EntryInfo, Schedules
 from celeriac.beat.store import BeatApp
 from celeriac.control.counts import QueueCounts
 from celeriac.control.worker_registry import LOST_S, WorkerRecord
-from celeriac.core.recent_runs import RECENT_S, RunCounts
+from celeriac.core.recent_runs import RECENT_S, RunCounts, runs_since
 from celeriac.model.errors import ImproperlyConfigured, RightMissing
 from celeriac.model.ports.adapter import Shortage, StoreAdapter
 from celeriac.model.ports.failures import FailureStore
@@ -193,7 +193,7 @@ class HealthOperations:
         storms = {
             task: f"{counts.errors:,} of the last {counts.runs:,} runs have raised"
             for task, counts in sorted(_runs_by_task(records).items())
-            if counts.is_storm and self._is_lasting(counts, now)
+            if counts.is_storm and not counts.has_recovered(now) and self._is_lasting(counts, now)
         }
         faults = {each.name: fault for each in records if (fault := _fault_of(each, records))}
         return [
@@ -322,8 +322,9 @@ def _fault_of(worker: WorkerRecord, records: Sequence[WorkerRecord]) -> str | No
         return f"it cannot take or finish tasks: {worker.outage}"
     for task, own in worker.runs.items():
         if own.is_suspect:
-            peers = [each.runs[task] for each in records if task in each.runs and {*each.queues} & {*worker.queues}]
-            others = sum((counts for counts in peers if not counts.is_suspect), RunCounts())
+            peers = [each.periods.get(task, ()) for each in records if {*each.queues} & {*worker.queues}]
+            sound = [periods for periods in peers if not sum(periods, RunCounts()).is_suspect]
+            others = sum((runs_since(periods, own.first_error_at) for periods in sound), RunCounts())
             if own.is_worse_than(others):
                 return f"{own.errors:,} of {own.runs:,} runs of {task}, against {others.errors:,} of {others.runs:,} elsewhere"
     return None

@@ -16,6 +16,7 @@ import pytest
 from celeriac.beat import catalog
 from celeriac.beat.store_scheduler import StoreScheduler
 from celeriac.console import console_app
+from celeriac.core import recent_runs
 from celeriac.model.message import Bury, Settlement
 from celeriac.operations import FailureFilter, health, workers
 from celeriac.operations.warning_monitor import WarningMonitor
@@ -48,7 +49,7 @@ class Watched:
     def warned(self) -> dict[str, list[str]]:
         return {each.kind: sorted(each.names) for each in self.app.operations.health.warnings()}
 
-    def expect(self, *, has_metrics: bool = True, **expected: list[str]) -> dict[str, str]:
+    def expect(self, **expected: list[str]) -> dict[str, str]:
         """Wait until each interface has these warnings, and return the texts by kind."""
 
         def has_all(found: list[dict]) -> bool:
@@ -63,8 +64,6 @@ class Watched:
         texts = {each["kind"]: each["text"] for each in eventually(in_status, WAIT_S)}
         eventually(lambda: has_all(self.client.get("/api/warnings").json()["warnings"]), WAIT_S)
         series = {f'celeriac_warnings{{kind="{kind}"}} {len(names)}.0' for kind, names in expected.items()}
-        if not has_metrics:
-            series = {'celeriac_scrape_ok{part="queues"} 0.0'}
         eventually(lambda: series <= set(self.client.get("/metrics").text.splitlines()), WAIT_S)
         eventually(lambda: self.check() or all(map(self.webhook.told, expected)), 2 * WAIT_S)
         return texts
@@ -95,6 +94,14 @@ def working(folder, url: str, name: str, **environment: str):
 
 def send(app, task: str, count: int, *args, **options) -> list:
     return [app.tasks[task].apply_async(args, **options) for _ in range(count)]
+
+
+def counted_runs(app) -> int:
+    return sum(counts.runs for each in app.operations.workers.records() for counts in each.runs.values())
+
+
+def warned_kinds(app) -> set[str]:
+    return {each.kind for each in app.operations.health.warnings()}
 
 
 def test_the_table_in_the_guide_has_every_kind():
@@ -162,7 +169,7 @@ def test_a_store_that_is_slow_and_then_gone_is_announced(make_redis, watch, monk
     monkeypatch.setattr(health, "_SLOW_STORE_S", 0.0)
     watched.expect(slow_store=["broker"])
     server.kill()
-    watched.expect(store_failing=["broker"], has_metrics=False)
+    watched.expect(store_failing=["broker"])
     watched.check()
     assert watched.webhook.told("slow_store") == [("firing", ["broker"])]
     server.start()
@@ -300,6 +307,16 @@ def test_a_disk_that_fills_up_under_sqlite_is_announced(watch):
         watched.expect_end("store_failing", "broker")
 
 
+def test_a_purge_on_a_full_disk_says_to_make_room_first(capsys):
+    with small_disk(16 * 1024) as folder, make_app(f"sqlite:///{folder}/q.db") as app:
+        send(app, "render", 1)
+        (folder / "logs").write_bytes(bytes(shutil.disk_usage(folder).free))
+        assert app.start(["purge", "-f"]) == 69
+        assert "Deleting tasks needs room too" in capsys.readouterr().err
+        (folder / "logs").unlink()
+        assert app.start(["purge", "-f"]) == 0
+
+
 @pytest.mark.proof
 def test_an_alarm_of_rabbitmq_is_announced(make_rabbit, watch, tmp_path):
     server = make_rabbit()
@@ -312,9 +329,6 @@ def test_an_alarm_of_rabbitmq_is_announced(make_rabbit, watch, tmp_path):
 
 
 def test_healthy_load_gives_no_warning_and_retry_storms_and_a_broken_worker_do(watch, monkeypatch, tmp_path):
-    def counted_runs() -> int:
-        return sum(counts.runs for each in app.operations.workers.records() for counts in each.runs.values())
-
     url = f"sqlite:///{tmp_path}/q.db"
     watched = watch(url)
     app = watched.app
@@ -323,14 +337,14 @@ def test_healthy_load_gives_no_warning_and_retry_storms_and_a_broken_worker_do(w
             send(app, task, 20, queue="good")
         for number in range(90):
             send(app, "flaky", 1, number, queue=("good", "bad")[number % 2])
-        eventually(lambda: counted_runs() == 150, WAIT_S)
+        eventually(lambda: counted_runs(app) == 150, WAIT_S)
         assert watched.warned() == {}
 
         storms = ["caught", "retried", "stepped"]
         for task in storms:
             send(app, task, 20, queue="good")
         send(app, "retried", 20, queue="bad")
-        eventually(lambda: counted_runs() == 230, WAIT_S)
+        eventually(lambda: counted_runs(app) == 230, WAIT_S)
         monkeypatch.setattr(health, "_BRIEF_S", 3600.0)
         assert watched.warned() == {}
         monkeypatch.setattr(health, "_BRIEF_RETRIES_MAX", 30)
@@ -341,7 +355,7 @@ def test_healthy_load_gives_no_warning_and_retry_storms_and_a_broken_worker_do(w
         for result in [*send(app, "render", 11, queue="bad"), *send(app, "render", 1, True, queue="bad")]:
             result.get(WAIT_S, propagate=False)
         send(app, "render", 5, queue="good")
-        eventually(lambda: counted_runs() == 247, WAIT_S)
+        eventually(lambda: counted_runs(app) == 247, WAIT_S)
         texts = watched.expect(failing_worker=["w@bad"], failures_rising=["render"])
         assert "w@bad (12 of 12 runs of render, against 0 of 5 elsewhere)" in texts["failing_worker"]
         assert len(app.operations.failures.list(FailureFilter(search="w@bad")).tasks) == 12
@@ -359,6 +373,41 @@ def test_healthy_load_gives_no_warning_and_retry_storms_and_a_broken_worker_do(w
         for queue in ("good", "bad"):
             app.operations.queues.purge(queue)
         eventually(lambda: watched.warned().keys() == {"failures_rising"}, WAIT_S)
+
+
+def test_a_storm_ends_with_its_tasks_while_others_wait_and_lasts_while_its_own_do(monkeypatch, tmp_path):
+    monkeypatch.setattr(health, "_BRIEF_S", 0.0)
+    monkeypatch.setattr(recent_runs, "_QUIET_S", 0.0)
+    url = f"sqlite:///{tmp_path}/q.db"
+    with make_app(url) as app, working(tmp_path, url, "good"):
+        send(app, "recovers", 2, 15)
+        send(app, "flaky", 20, 0)
+        eventually(lambda: counted_runs(app) == 52, WAIT_S)
+        send(app, "flaky", 1, 1)
+        eventually(lambda: counted_runs(app) == 53, WAIT_S)
+        assert [each.names for each in app.operations.health.warnings() if each.kind == "retry_storm"] == [["flaky"]]
+
+
+def test_maps_of_a_paused_task_are_no_storm(monkeypatch, tmp_path):
+    monkeypatch.setattr(health, "_BRIEF_S", 0.0)
+    url = f"sqlite:///{tmp_path}/q.db"
+    with make_app(url) as app, working(tmp_path, url, "good"):
+        app.operations.queues.pause_task("render")
+        app.tasks["render"].chunks([()] * 20, 1).delay()
+        eventually(lambda: counted_runs(app) >= 20, WAIT_S)
+        assert "retry_storm" not in warned_kinds(app)
+
+
+def test_a_new_worker_is_not_blamed_for_an_outage_that_hits_all(tmp_path):
+    url = f"sqlite:///{tmp_path}/q.db"
+    with make_app(url) as app, working(tmp_path, url, "old"), working(tmp_path, url, "new"):
+        send(app, "pay", 60, False, queue="old")
+        eventually(lambda: counted_runs(app) == 60, WAIT_S)
+        send(app, "pay", 10, True, queue="new")
+        eventually(lambda: counted_runs(app) == 70, WAIT_S)
+        send(app, "pay", 5, True, queue="old")
+        eventually(lambda: counted_runs(app) == 75, WAIT_S)
+        assert "failing_worker" not in warned_kinds(app)
 
 
 @pytest.mark.parametrize("keeps_failures", [True, False])

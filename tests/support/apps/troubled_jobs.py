@@ -48,6 +48,16 @@ def make_app(broker: str, **settings) -> Celeriac:
         if number % 3 == 0:
             call_provider()
 
+    @app.task(name="recovers", bind=True, max_retries=None)
+    def recovers(self, failures):
+        if self.request.retries < failures:
+            raise self.retry(exc=ConnectionError(), countdown=0)
+
+    @app.task(name="pay")
+    def pay(is_down):
+        if is_down:
+            call_provider()
+
     @app.task(name="render")
     def render(crashes=False):
         if os.environ.get("IS_BROKEN"):

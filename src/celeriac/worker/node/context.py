@@ -87,7 +87,7 @@ class NodeContext:
             time.time(),
             holdings=self._holdings(),
             awaits_slot=awaits_slot,
-            runs=self.runs.latest(),
+            periods=self.runs.latest(),
             outage=outage,
         )
 

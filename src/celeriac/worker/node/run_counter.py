@@ -30,6 +30,9 @@ class RunCounter:
         self._errors = Counter[str]()
         self._retries = Counter[str]()
         self._first_error_at: dict[str, float] = {}
+        self._retry_due_at: dict[str, float] = {}
+        self._runs_at_last_retry = Counter[str]()
+        self._runs_before_error: dict[str, int] = {}
         self._recent = RecentRuns()
         self._lock = threading.Lock()
 
@@ -47,12 +50,18 @@ class RunCounter:
             if job.is_failure_path or state == SKIPPED or is_postponed or not is_at_fault(job):
                 self._adjustments[task] -= 1
             elif state in {FAILURE, RETRY, REJECTED} and not is_expected:
+                runs = self._totals[task] + self._adjustments[task]
+                self._runs_before_error.setdefault(task, runs - 1 - self._runs_at_last_reading[task])
                 self._errors[task] += 1
-                self._retries[task] += state != FAILURE
                 self._first_error_at.setdefault(task, time.time())
+                if done is not None and state != FAILURE:
+                    self._retries[task] += 1
+                    self._runs_at_last_retry[task] = runs
+                    due_at = [each.eta_at or 0.0 for each in done.follow_ups]
+                    self._retry_due_at[task] = max(self._retry_due_at.get(task, 0.0), time.time(), *due_at)
 
-    def latest(self) -> dict[str, RunCounts]:
-        """Return the latest runs by task. Any thread may call this, and one must every few seconds."""
+    def latest(self) -> dict[str, list[RunCounts]]:
+        """Return the periods of the latest runs by task. Any thread may call this, and one must every few seconds."""
         now = time.time()
         new: dict[str, RunCounts] = {}
         with self._lock:
@@ -60,11 +69,15 @@ class RunCounter:
                 runs = total + self._adjustments[task] - self._runs_at_last_reading[task]
                 if runs > 0 or task in self._errors:
                     self._runs_at_last_reading[task] += runs
+                    has_completed = self._runs_at_last_reading[task] > self._runs_at_last_retry[task]
                     new[task] = RunCounts(
                         runs=runs,
                         errors=self._errors.pop(task, 0),
                         retries=self._retries.pop(task, 0),
                         first_error_at=self._first_error_at.pop(task, 0.0),
                         last_run_at=now,
+                        runs_before_error=self._runs_before_error.pop(task, runs),
+                        retry_due_at=self._retry_due_at.pop(task, 0.0),
+                        completed_at=now if has_completed else 0.0,
                     )
             return self._recent.advance(new, now)
