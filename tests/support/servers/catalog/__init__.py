@@ -42,7 +42,8 @@ _POM = """\
 _NAME = "<groupId>{}</groupId><artifactId>{}</artifactId>"
 _DEPENDENCY = f"<dependency>{_NAME}<version>{{}}</version><exclusions>{{}}</exclusions></dependency>"
 _EXCLUSION = f"<exclusion>{_NAME}</exclusion>"
-_BUILD_CLASSPATH = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:build-classpath"
+_MAVEN_PLUGIN = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1"
+_BUILD_CLASSPATH = f"{_MAVEN_PLUGIN}:build-classpath"
 
 
 @dataclass(frozen=True)
@@ -96,6 +97,8 @@ class Server:
     """``group:artifact:version``. Set `program` to `CLASSPATH`, and start it with `Run.java`."""
     maven_excluded: Sequence[str] = ()
     """``group:artifact`` of dependencies to leave out."""
+    maven_zip: str = ""
+    """``group:artifact:version`` of an archive, which is unpacked into the prefix."""
     go: Sequence[str] = ()
     """``package@version``. Their commands go to ``bin`` below the prefix."""
     go_module: Path | None = None
@@ -152,6 +155,12 @@ def _installation(wanted: Server, prefix: Path) -> Iterator[list[object]]:
             _POM.format("".join(_DEPENDENCY.format(*artifact.split(":"), excluded) for artifact in wanted.maven))
         )
         yield ["mvn", "-q", "-B", "-f", pom, _BUILD_CLASSPATH, f"-Dmdep.outputFile={prefix / CLASSPATH}"]
+    if wanted.maven_zip:
+        artifact = f"-Dartifact={wanted.maven_zip}:zip"
+        yield ["mvn", "-q", "-B", f"{_MAVEN_PLUGIN}:copy", artifact, f"-DoutputDirectory={prefix}"]
+        archive = prefix / "{1}-{2}.zip".format(*wanted.maven_zip.split(":"))
+        yield ["unzip", "-qo", archive, "-d", prefix]
+        yield ["rm", archive]
     go = ["env", f"GOBIN={prefix / 'bin'}", "CGO_ENABLED=0", "go"]
     for package in wanted.go:
         yield [*go, "install", package]
