@@ -49,7 +49,7 @@ def ironmq(method, path, query, headers, body):
         ):
             return 400, {"msg": "Too large"}
         queue = queues.setdefault(name, {})
-        added = [_add(queue, message["delay"], body=message["body"], reserved_count=0) for message in sent["messages"]]
+        added = [_add(queue, each.get("delay", 0), body=each["body"], reserved_count=0) for each in sent["messages"]]
         return 201, {"ids": [message["id"] for message in added]}
     if name not in queues:
         return 404, {"msg": "Queue not found"}
@@ -100,7 +100,7 @@ def slmq(method, path, query, headers, body):
     if method == "POST":
         if len(sent["body"].encode()) > BYTES_MAX:
             return 400, {"message": "Too large"}
-        return 201, _add(queue, sent["visibility_delay"], body=sent["body"], fields=sent["fields"])
+        return 201, _add(queue, sent.get("visibility_delay", 0), body=sent["body"], fields=sent.get("fields", {}))
     if method == "DELETE":
         return (202, {"message": "Deleted"}) if queue.pop(rest[1], None) else (404, {"message": "Object not found"})
     messages = _visible(queue, int(query["batch"]))

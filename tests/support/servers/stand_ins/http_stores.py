@@ -97,8 +97,10 @@ class Handler(BaseHTTPRequestHandler):
             status, body, *more = self.server.service(
                 self.command, path, dict(parse_qsl(url.query)), self.headers, sent
             )
-        body = body if isinstance(body, bytes) else json.dumps(body).encode()
         self.send_response(status)
+        if not isinstance(body, bytes):
+            body = json.dumps(body).encode()
+            self.send_header("Content-Type", "application/json")
         for name, value in dict(*more, **{"Content-Length": len(body)}).items():
             self.send_header(name, value)
         self.end_headers()
