@@ -1,32 +1,92 @@
+"""The real client on its makers' mock.
+
+The mock listens on all interfaces. So this file runs itself again, in a network namespace that has only loopback.
+"""
+
 import os
+import shutil
+import subprocess
 import sys
-from pathlib import Path
+from contextlib import closing
 
 import pytest
 
 from adapters import harness
+from celeriac.model.errors import BackendMisconfigured, BackendUnavailable
+from celeriac_conformance.base import held_resources
+
+_INSIDE = "CELERIAC_TEST_ONLY_LOOPBACK"
+# With process ids of its own, nothing in the namespace outlives it.
+_UNSHARE = ["unshare", "--map-root-user", "--net", "--pid", "--mount-proc", "--fork", "--kill-child"]
+_ISOLATED = [*_UNSHARE, "sh", "-ec", 'ip link set lo up; "$@"', "sh"]
+_SUITE_TIMEOUT_S = 280
 
 
 def settings(place):
-    return {"result_backend": f"couchbase://user:secret@127.0.0.1:{place.port}/{place.name}"}
+    return {
+        "result_backend": f"couchbase://Administrator:password@127.0.0.1:{place.port}/default",
+        "result_backend_transport_options": {"global_keyprefix": place.name},
+    }
 
 
 SYSTEM = harness.System(
     "Couchbase",
     "store",
     settings,
-    server="memcached_large",
+    server="gocaves",
     driver="couchbase",
-    no_celery="there is no server",
-    tested_on="fake client, no server",
+    no_celery="its environment has no Couchbase client",
 )
-globals().update(harness.tests_of(SYSTEM))
-
-CLIENTS = str(harness.ROOT / "tests/support/servers/stand_ins/clients")
-if Path(sys.prefix).name == "adapters":  # the environment of `make test-adapters`
-    sys.path.insert(0, CLIENTS)
 
 
-@pytest.fixture(autouse=True)
-def _workers_import_the_fake_client(monkeypatch):
-    monkeypatch.setenv("PYTHONPATH", CLIENTS, prepend=os.pathsep)
+class Connections:
+    def test_a_wrong_password_is_a_configuration_error_and_leaves_no_thread(self, tmp_path):
+        given = SYSTEM.fresh(tmp_path)
+        given["result_backend"] = given["result_backend"].replace(":password@", ":wrong@")
+        _, threads = held_resources()
+        with pytest.raises(BackendMisconfigured):
+            SYSTEM.adapter(given).open()
+        assert held_resources()[1] <= threads
+
+    def test_a_request_that_comes_after_closing_is_refused_by_the_adapter(self, tmp_path):
+        with closing(SYSTEM.adapter(SYSTEM.fresh(tmp_path))) as store:
+            store.open()
+        with pytest.raises(BackendUnavailable, match="was closed"):
+            store._get("a")
+
+
+SUITES = {**harness.tests_of(SYSTEM), "TestConnections": type("TestConnections", (Connections,), {})}
+
+if os.environ.get(_INSIDE):
+    globals().update(SUITES)
+
+
+@pytest.mark.parametrize("suite", SUITES)
+def test_a_suite_passes_in_a_namespace(suite, tmp_path, capsys):
+    SYSTEM.require()
+    if shutil.which("unshare") is None:
+        pytest.skip("the mock needs a network namespace, and unshare is not installed")
+    trial = subprocess.run([*_ISOLATED, "true"], capture_output=True, text=True, timeout=_SUITE_TIMEOUT_S, check=False)
+    if trial.returncode:
+        pytest.skip(f"the mock needs a network namespace, which cannot be made: {trial.stderr.strip()}")
+    tests = [sys.executable, "-m", "pytest", "-q", "-m", "", f"--basetemp={tmp_path}/inside", f"{__file__}::{suite}"]
+    environment = os.environ | {_INSIDE: "1"}
+    done = subprocess.run(
+        [*_ISOLATED, *tests], env=environment, capture_output=True, text=True, timeout=_SUITE_TIMEOUT_S, check=False
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    with capsys.disabled():  # it has the reasons for skips
+        print(done.stdout)
+
+
+def test_a_bucket_name_that_no_server_accepts_is_refused_without_connecting():
+    pytest.importorskip(SYSTEM.driver)
+    with pytest.raises(BackendMisconfigured, match="ASCII"):
+        SYSTEM.adapter({"result_backend": "couchbase://user:secret@host/a=b"})
+
+
+def test_a_prefix_that_leaves_too_little_of_a_key_is_refused_without_connecting():
+    pytest.importorskip(SYSTEM.driver)
+    options = {"global_keyprefix": "p" * 50}
+    with pytest.raises(BackendMisconfigured, match="global_keyprefix"):
+        SYSTEM.adapter({"result_backend": "couchbase://user:secret@host", "result_backend_transport_options": options})

@@ -22,6 +22,7 @@ SYSTEM = harness.System(
     server="opensearch",
     driver="elastic_transport",
     skips=limits.EXPIRES_BY_CLEANUP,
+    tested_on="real servers (Elasticsearch 8.19, OpenSearch 3.5)",
 )
 globals().update(harness.tests_of(SYSTEM))
 

@@ -1,6 +1,0 @@
-from typing import NamedTuple
-
-
-class PasswordAuthenticator(NamedTuple):
-    username: str
-    password: str
