@@ -12,6 +12,8 @@ VECTORS = ROOT / "tests" / "golden" / "vectors"
 BROKEN_WORKER = ROOT / "tests" / "support" / "broken_worker.py"
 APPS = ROOT / "tests" / "support" / "apps"
 """The apps that workers under test run. A test copies one into the worker's directory."""
+AS_MACOS = ROOT / "tests" / "support" / "as_macos"
+"""With this folder on its ``PYTHONPATH``, a process takes the paths of macOS."""
 SHIM_PYTHON = ROOT / ".venvs" / "shim" / "bin" / "python"
 """The interpreter in which `import celery` is Celeriac. `.ci/shim-venv` makes it."""
 

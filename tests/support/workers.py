@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -22,6 +23,8 @@ from support.paths import APPS
 from support.processes import Process, run_python, start_python
 from support.waiting import SCALE, eventually
 
+_SPAWNED_TITLE = re.compile(rb"celeriac\.cli\.spawned[^\0]*\0([^\0]+)")
+
 
 def lines(path: Path) -> list[str]:
     """Return the complete lines of a file, or none if it does not exist yet."""
@@ -39,6 +42,9 @@ def children_of(pid: int) -> list[int]:
 def name_of(pid: int) -> str:
     """Return the short name of a process, or an empty string if it has ended."""
     with suppress(OSError):
+        # Only Linux lets a process rename itself. A spawned one has its name among its arguments too.
+        if title := _SPAWNED_TITLE.search(Path(f"/proc/{pid}/cmdline").read_bytes()):
+            return title[1].decode()
         return Path(f"/proc/{pid}/comm").read_text().strip()
     return ""
 

@@ -17,7 +17,7 @@ from celeriac.beat import *  # noqa: F403
 from celeriac.beat import BeatLazyFunc, PersistentScheduler, Scheduler, Service
 from celeriac.beat.scheduler import logger
 from celeriac.schedules import crontab, maybe_schedule
-from celeriac.system.processes import CAN_FORK
+from celeriac.system.processes import FORK_IS_SAFE
 from celery.exceptions import reraise
 from celery.utils.imports import load_extension_class_names, symbol_by_name
 from celery.utils.nodenames import default_nodename, host_format
@@ -49,7 +49,7 @@ def _evaluate_entry_kwargs(entry_kwargs: Mapping[str, Any] | None) -> dict[str, 
 
 def EmbeddedService(app: Celeriac, max_interval: float | None = None, thread: bool = False, **kwargs: Any) -> Any:  # noqa: N802 - Celery's name
     """Return an unstarted process, or thread, that runs a `Service`. It has the attribute `service` and a method `stop`."""
-    thread = thread or not CAN_FORK
+    thread = thread or not FORK_IS_SAFE
     service = Service(app, 1 if thread else max_interval, **kwargs)
 
     def run_process() -> None:

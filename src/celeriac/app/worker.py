@@ -129,7 +129,8 @@ class AppWorker(WorkController):
         self.on_start()
         if threading.current_thread() is threading.main_thread():
             logs = self.config.log_options("Beat")
-            beat = None if self.beat is None else self.beat.running(logs, on_thread=self.config.policy.single_process)
+            on_thread = self.config.policy.single_process or self.config.spawns_all
+            beat = None if self.beat is None else self.beat.running(logs, on_thread=on_thread)
             self.main_pid = os.getpid()
             self.exitcode = (
                 0 if self._stop_signal else run_worker(self, partial(self._after_logging_setup, banner), beat)

@@ -26,7 +26,7 @@ from celeriac.settings.logs import log_options
 from celeriac.settings.pools import PoolSelection, import_subclass
 from celeriac.settings.serializers import accepted_content, app_serializer, hidden_by_settings, result_serializer_name
 from celeriac.settings.validate import checked_value
-from celeriac.system.processes import CAN_FORK
+from celeriac.system.processes import CAN_FORK, FORK_IS_SAFE
 from celeriac.wire.serialization.compression import get_compression
 from celeriac.worker.autoscale import Autoscaler
 from celeriac.worker.config import EventOptions, HistoryOptions, ProbeOptions, WorkerConfig
@@ -73,7 +73,10 @@ def worker_config(
     """
     if single_process:
         pool = pool or conf.without_defaults().get("worker_pool", "solo")
-    chosen = PoolSelection(conf, pool, concurrency, async_slots, autoscale)
+    start = _start_method(conf, start, others.pop("pool_start_method", None))
+    # A single process starts no others, so it runs the tasks wherever it is.
+    in_children = spawns_all(start) and not single_process
+    chosen = PoolSelection(conf, pool, concurrency, async_slots, autoscale, in_children=in_children)
     policy = EnginePolicy(
         pools=chosen.pools,
         time_limit_s=_first(time_limit, conf.seconds("task_time_limit")) or None,
@@ -92,7 +95,8 @@ def worker_config(
         "policy": policy,
         "results": result_policy(conf),
         **_pool_fields(conf, chosen),
-        "start": _start_method(conf, start, others.pop("pool_start_method", None)),
+        "start": start,
+        "spawns_all": spawns_all(start),
         "workdir": conf.resolve_path(),
         "tasks_per_child_max": _first(max_tasks_per_child, conf["worker_max_tasks_per_child"]) or None,
         "memory_per_child_max_kib": _first(max_memory_per_child, conf["worker_max_memory_per_child"]) or None,
@@ -122,6 +126,7 @@ def worker_config(
 
 def _check_single_process(config: WorkerConfig, concurrency: int | str | None, async_slots: int | None) -> None:
     """Raise ImproperlyConfigured for an option or a setting that needs further processes or slots."""
+    asks_for_spawning = config.start == "exec" and FORK_IS_SAFE  # elsewhere that is the default
     conflicts = (
         (not CAN_FORK, "Windows", "use another system"),
         (not config.is_solo, "another pool (-P, worker_pool)", "pass -P solo"),
@@ -129,7 +134,7 @@ def _check_single_process(config: WorkerConfig, concurrency: int | str | None, a
         (async_slots, "--async-slots", "remove that option"),
         (config.tasks_per_child_max, "worker_max_tasks_per_child", "pass --max-tasks-per-child 0"),
         (config.memory_per_child_max_kib, "worker_max_memory_per_child", "pass --max-memory-per-child 0"),
-        (config.start == "exec", "spawning (worker_start, worker_pool_start_method)", "pass --pool-start-method fork"),
+        (asks_for_spawning, "spawning (worker_start, worker_pool_start_method)", "pass --pool-start-method fork"),
     )
     for is_present, subject, fix in conflicts:
         if is_present:
@@ -162,6 +167,11 @@ def _unfit_wait_s(conf: Settings) -> float:
     if conf["task_unknown"] == "fail" or broker_url(conf).startswith("memory://"):
         return 0.0
     return conf.seconds("task_unfit_wait_s") or 0.0
+
+
+def spawns_all(start: object) -> bool:
+    """Return whether a worker with this start method forks nothing. Where a fork is unsafe, it must be asked for."""
+    return not (FORK_IS_SAFE or (CAN_FORK and start == "fork"))
 
 
 def _start_method(conf: Settings, start: str | None, pool_start_method: str | None) -> str:

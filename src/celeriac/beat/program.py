@@ -139,7 +139,8 @@ def _exit(_signum: int, _frame: FrameType | None) -> NoReturn:
 class EmbeddedBeat:
     """A scheduler beside a worker. It has a process of its own, which is restarted if it dies.
 
-    With a broker that exists only in this process, or on a system without fork, it runs on a thread. The arguments are those of `Service`.
+    With a broker that exists only in this process, or in a worker that forks nothing, it runs on a thread. The
+    arguments are those of `Service`.
 
     Raises:
         ImproperlyConfigured: The scheduler's class cannot be imported, or the app's time zone is unknown.

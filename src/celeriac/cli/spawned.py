@@ -20,17 +20,18 @@ from celeriac.cli.invocation import Invocation, import_app, load_tasks
 from celeriac.model.errors import CeleriacError, NoEffectWarning
 from celeriac.pools.hosts import Sockets
 from celeriac.runtime.known_servers import map_known_servers
+from celeriac.runtime.patching import patch_suspended
 from celeriac.settings.serializers import key_ring_names
 from celeriac.system.channels import open_socket
 from celeriac.system.processes import ignore_signal, kill_group_with_writer, parent_descriptor, run_and_exit
 from celeriac.system.signals import Signals, set_handler
 from celeriac.system.sockets import wait_readable
 from celeriac.system.terminal import prepare_streams
-from celeriac.worker.autoreload import Reloader
+from celeriac.worker.autoreload import Reloader, import_requested_modules
 from celeriac.worker.child.main import map_slot_table, run_child
 from celeriac.worker.ipc import ProcessChannel, StartProcess
 from celeriac.worker.node.main import EXIT_FATAL, node_main
-from celeriac.worker.process import STOP_SIGNALS
+from celeriac.worker.process import STOP_SIGNALS, install_debugger_signal
 from celeriac.worker.spawning import Launch
 
 if TYPE_CHECKING:
@@ -59,6 +60,7 @@ def _run() -> int:
     channel = ProcessChannel[StartProcess](parent_descriptor())
     for signum in (*STOP_SIGNALS, Signals.SIGHUP):
         set_handler(signum, ignore_signal)  # they may be sent to all processes, and the supervisor decides
+    install_debugger_signal()
     wait_readable([channel.fileno()], _LAUNCH_WAIT_S)
     received = channel.receive()
     assert received is not None
@@ -73,7 +75,9 @@ def _run() -> int:
     try:
         app = _import_app(launch)
         if files is None:
-            return node_main(_make_worker(app, launch), app.load_tasks(), channel.detach(), launch.parent_pid)
+            worker = _make_worker(app, launch, *descriptors)
+            with patch_suspended(launch.config.green_pool):
+                return node_main(worker, app.load_tasks(), channel.detach(), launch.parent_pid)
     except (CommandError, CeleriacError) as exc:
         (exc if isinstance(exc, CommandError) else to_command_error(exc)).show()
         return EXIT_FATAL
@@ -113,6 +117,8 @@ def _import_app(launch: Launch) -> Celeriac:
         if name not in own or own[name] != value:
             app.conf[name] = value
     load_tasks(app)
+    if launch.config.pool_restarts:
+        import_requested_modules()
     AppWorker._is_forbidden = False  # noqa: SLF001 - as above
     return app
 
@@ -125,7 +131,7 @@ def _rename_main_definitions() -> None:
             value.__module__ = "__main__"
 
 
-def _make_worker(app: Celeriac, launch: Launch) -> AppWorker:
+def _make_worker(app: Celeriac, launch: Launch, modules_fd: int = -1) -> AppWorker:
     """Return the node's counterpart of the supervisor's worker. Only this one has the bootsteps."""
     options: dict[str, Any] = {}
     for name, encoded in launch.options.items():
@@ -134,6 +140,7 @@ def _make_worker(app: Celeriac, launch: Launch) -> AppWorker:
     config = launch.config
     worker: AppWorker = options.pop("", AppWorker)._restore(app, config.hostname, options)  # noqa: SLF001 - as above
     worker.main_pid = launch.parent_pid
-    worker.reloader = Reloader(config.workdir, config.loaded_at)
+    worker.reloader = Reloader(config.workdir, config.loaded_at, modules_fd)
+    worker.reloader.main_pid = launch.parent_pid
     worker.create_steps(config, app.load_tasks())
     return worker

@@ -10,6 +10,8 @@ from typing import Any, Literal
 
 from msgspec import Struct
 
+from celeriac.system.processes import FORK_IS_SAFE
+
 Status = Literal["used", "later", "moot"]
 """``used``: takes effect. ``later``: accepted, but has no effect in this version. ``moot``: not needed in Celeriac."""
 
@@ -50,7 +52,7 @@ _ROWS: tuple[Setting, ...] = (
     Setting("task_blob_bytes_min", "positive?", None, "", _USED, "size in bytes from which message and result bodies are stored in task_blob_store; None: never"),
     Setting("task_blob_store", "any?", None, "", _USED, "storage for large bodies: a directory that all machines share, or a Redis, SQLite or S3 URL"),
     Setting("task_blob_expires_s", "secs", 2592000.0, "", _USED, "seconds that a message body stays in task_blob_store after its last use; no task may wait longer"),
-    Setting("worker_start", ("fork", "exec", "auto"), "fork", "", _USED, "how a worker starts its child processes: fork, exec, or auto (exec if importing the app starts threads)"),
+    Setting("worker_start", ("fork", "exec", "auto"), "fork" if FORK_IS_SAFE else "exec", "", _USED, "how a worker starts its child processes: fork, exec, or auto (exec if importing the app starts threads); on macOS the default is exec, and auto means exec"),
     Setting("worker_allowed_overrides", "texts", (), "", _USED, "with the compatibility package: replaced methods, such as Request.execute, that do not stop the worker although they are never called"),
     Setting("worker_async_slots", "positive", 100, "", _USED, "number of coroutines that one asyncio child process runs at once; -P asyncio alone uses worker_concurrency if that is set"),
     Setting("worker_http_port", "count?", None, "", _USED, "port on which a worker serves /healthz, /readyz and /metrics (--http-port); None: no server"),
@@ -305,7 +307,7 @@ _ROWS: tuple[Setting, ...] = (
     Setting("worker_pool", "text", "prefork", "CELERYD_POOL", _USED, "prefork, threads, asyncio, gevent, eventlet, solo, the path of a pool class, or a comma-separated list with the default pool first; unset: prefork plus the pools that tasks require"),
     Setting("worker_pool_putlocks", "flag", True, "CELERYD_POOL_PUTLOCKS", _MOOT, "the worker reserves only what its slots can run soon"),
     Setting("worker_pool_restarts", "flag", False, "CELERYD_POOL_RESTARTS", _USED, "allow the remote command pool_restart, which restarts the worker with its current code"),
-    Setting("worker_pool_start_method", ("fork", "spawn"), "fork", "CELERYD_POOL_START_METHOD", _USED, "spawn means worker_start=exec, unless that setting is given too"),
+    Setting("worker_pool_start_method", ("fork", "spawn"), "fork" if FORK_IS_SAFE else "spawn", "CELERYD_POOL_START_METHOD", _USED, "spawn means worker_start=exec, unless that setting is given too; on macOS it is the default"),
     Setting("worker_prefetch_multiplier", "count?", None, "CELERYD_PREFETCH_MULTIPLIER", _USED, "number of messages reserved per slot; None: adapts to task duration"),
     Setting("worker_proc_alive_timeout", "number?", 4.0, "CELERYD_PROC_ALIVE_TIMEOUT", _MOOT, "child processes have no startup timeout"),
     Setting("worker_redirect_stdouts", "flag", True, "CELERY_REDIRECT_STDOUTS", _USED, "redirect stdout and stderr to the log"),

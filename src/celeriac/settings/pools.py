@@ -16,7 +16,6 @@ from celeriac.model.tolerance import refuse_or_warn
 from celeriac.runtime.patching import require_green_pools
 from celeriac.settings.validate import is_auto
 from celeriac.system.cores import allowed_cores, usable_cores
-from celeriac.system.processes import CAN_FORK
 
 if TYPE_CHECKING:
     from celeriac.settings import Settings
@@ -148,6 +147,7 @@ class PoolSelection:
         concurrency: The value of ``-c``.
         async_slots: The value of ``--async-slots``.
         autoscale: The value of ``--autoscale``, which sizes the default pool.
+        in_children: No pool runs in the main process, because that is the supervisor.
     """
 
     def __init__(
@@ -157,7 +157,10 @@ class PoolSelection:
         concurrency: int | str | None,
         async_slots: int | None,
         autoscale: str | int | Sequence[int] | None = None,
+        *,
+        in_children: bool = False,
     ) -> None:
+        self._in_children = in_children
         names = parse_pool_names(str(pool or conf["worker_pool"]))
         given: Any = concurrency or conf["worker_concurrency"] or None
         chosen: int | None = None if is_auto(given) else given
@@ -187,12 +190,12 @@ class PoolSelection:
                 raise ImproperlyConfigured("--autoscale: the solo pool runs one task at a time; choose another with -P")
         else:
             pool = self._pool(name)
-        return replace(pool, in_main=CAN_FORK and pool.name in MAIN_POOLS)
+        return replace(pool, in_main=pool.name in MAIN_POOLS and not self._in_children)
 
     def _pool(self, name: str, size: int = 0) -> PoolPolicy:
         """Return the policy for a pool's name or class path. A `size` of 0 selects the configured concurrency."""
         if name == "solo":
-            return PoolPolicy("solo", kills=not CAN_FORK)  # without fork, it is a child like that of prefork
+            return PoolPolicy("solo", kills=self._in_children)  # it is then a child like that of prefork
         if name == "prefork":
             return PoolPolicy("prefork", children=size or self._processes)
         if name in GREEN_POOLS:

@@ -18,6 +18,8 @@ else:
 
 CAN_FORK = hasattr(os, "fork")
 """Whether `fork` works, and a program can replace itself. Without it, a worker starts its processes with `spawn`."""
+FORK_IS_SAFE = CAN_FORK and _side.LIBRARIES_SURVIVE_FORK
+"""Whether a process may fork after it has imported the app. Apple's libraries crash or hang in such a copy."""
 
 adopt_orphans = _side.adopt_orphans
 adopts_orphans = _side.adopts_orphans

@@ -41,31 +41,41 @@ def require_watchfiles() -> None:
         raise MissingDependency("--autoreload needs the watchfiles package", install_command("autoreload"))
 
 
+def import_requested_modules() -> list[str]:
+    """Import the modules that `pool_restart` has named before this start, and return those that could be imported."""
+    imported: list[str] = []
+    for name in dict.fromkeys(os.environ.get(_MODULES_VARIABLE, "").split()):
+        try:
+            importlib.import_module(name)
+        except Exception:
+            log.exception("pool_restart: the module %s cannot be imported", name, extra={"action": "import_failed"})
+        else:
+            imported.append(name)
+    return imported
+
+
 class Reloader:
-    """Restarts the worker on request or when its source changes. The main process creates it; the node inherits it.
+    """Restarts the worker on request or when its source changes. The main process and the node each have a copy.
 
     Args:
         folder: The working directory.
         loaded_at: The POSIX time before the app was imported.
+        modules_fd: In a spawned node, the main process's `modules_fd`.
     """
 
-    def __init__(self, folder: str, loaded_at: float) -> None:
+    def __init__(self, folder: str, loaded_at: float, modules_fd: int = -1) -> None:
         self._folder = folder
         self._loaded_at = loaded_at
         self.main_pid = os.getpid()
-        self._modules_fd = -1
+        self.modules_fd = modules_fd
         """A file in which the node lists modules for the main process."""
 
     def allow_requests(self) -> None:
         """Enable `restart`, and import the modules that earlier requests named. Call it in the main process."""
-        self._modules_fd = anonymous_file("celeriac-modules")
-        for name in dict.fromkeys(os.environ.get(_MODULES_VARIABLE, "").split()):
-            try:
-                importlib.import_module(name)
-            except Exception:
-                log.exception("pool_restart: the module %s cannot be imported", name, extra={"action": "import_failed"})
-            else:
-                os.write(self._modules_fd, f"{name}\n".encode())
+        self.modules_fd = anonymous_file("celeriac-modules")
+        imported = import_requested_modules()
+        os.environ[_MODULES_VARIABLE] = " ".join(imported)  # for spawned processes, which must not repeat the errors
+        os.write(self.modules_fd, "".join(f"{name}\n" for name in imported).encode())
 
     def restart(self, modules: Sequence[str]) -> None:
         """Restart the worker, which then also imports `modules`. Raises ValueError if a source file is invalid."""
@@ -75,14 +85,14 @@ class Reloader:
         for error in filter(None, map(_syntax_error, changed)):
             raise ValueError(f"not restarted, because of a syntax error: {error}")
         _remove_bytecode(changed)
-        os.write(self._modules_fd, "".join(f"{name}\n" for name in modules).encode())
+        os.write(self.modules_fd, "".join(f"{name}\n" for name in modules).encode())
         request_restart(self.main_pid)
 
     def restart_environment(self) -> dict[str, str]:
         """Return the variables that pass the requested modules to the next run of the program."""
-        if self._modules_fd < 0:
+        if self.modules_fd < 0:
             return {}
-        return {_MODULES_VARIABLE: read_at(self._modules_fd, os.fstat(self._modules_fd).st_size, 0).decode()}
+        return {_MODULES_VARIABLE: read_at(self.modules_fd, os.fstat(self.modules_fd).st_size, 0).decode()}
 
     def watch(self, stopping: threading.Event) -> None:
         """Restart the worker after the next change of its source. Blocks until then, or until `stopping` is set."""

@@ -88,6 +88,8 @@ class WorkerConfig(Struct, frozen=True):
     """The import path of a custom autoscaler, if any."""
     start: Literal["fork", "exec", "auto"] = "fork"
     """How children are started. `auto` forks unless importing the app has started threads."""
+    spawns_all: bool = False
+    """Whether nothing is forked: the node is a new interpreter too, and every pool runs in children."""
     app_path: str = ""
     """The value of ``-A``. Children started by exec import it again."""
     workdir: str = ""

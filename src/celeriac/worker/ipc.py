@@ -102,6 +102,7 @@ class StartProcess(_Message, frozen=True):
     """The first message to a spawned process.
 
     That to a child has its data, control and slot table descriptors and, on a system with fork, that of the lifeline.
+    That to a node has the file of its `Reloader`, if restarts may be requested.
     The last descriptor, also for the node, is that of `celeriac.runtime.known_servers`.
     """
 

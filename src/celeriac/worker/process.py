@@ -13,7 +13,7 @@ from typing import Any
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.system.processes import descriptor_shortage
 from celeriac.system.readings import thread_count
-from celeriac.system.signals import Signals, reset_in_forks
+from celeriac.system.signals import Signals, reset_in_forks, set_handler
 
 STOP_SIGNALS = (Signals.SIGTERM, Signals.SIGINT, Signals.SIGQUIT)
 
@@ -55,6 +55,14 @@ def thread_names() -> list[str]:
     native = thread_count() - 1
     names.extend(f"native thread {number}" for number in range(1, native - len(names) + 1))
     return names
+
+
+def install_debugger_signal() -> None:
+    """Have SIGUSR2 open the remote debugger if ``CELERY_RDBSIG`` is set. Forked processes inherit that."""
+    if os.environ.get("CELERY_RDBSIG"):
+        from celeriac.worker.debugger import set_trace
+
+        set_handler(Signals.SIGUSR2, lambda _signum, frame: set_trace(frame))
 
 
 def require_descriptors(children: int) -> None:

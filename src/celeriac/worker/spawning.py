@@ -1,4 +1,4 @@
-"""The start of processes that are not forked: children under ``worker_start="exec"``, and all where there is no fork.
+"""The start of processes that are not forked: children under ``worker_start="exec"``, and all where a fork is unsafe.
 
 Each is a new interpreter that imports the app again. Its first message holds what a forked process would inherit: the
 worker's configuration, and the settings that are plain data. `celeriac.cli.spawned` is its entry point.
@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.pools.hosts import Sockets
-from celeriac.system.processes import CAN_FORK, spawn
+from celeriac.system.processes import CAN_FORK, FORK_IS_SAFE, spawn
 from celeriac.worker.bootsteps.controller import WorkController
 from celeriac.worker.child.main import ChildPosition, connect_child
 from celeriac.worker.config import WorkerConfig
@@ -86,8 +86,11 @@ class ProcessStarter:
         """Start a node, and return its process id and the channel to it."""
         options = _encode_each(pickle.dumps, {**self._worker.options, "": type(self._worker)})
         launch = replace(self._launch, parent_pid=os.getpid(), options=options)
-        pid, channel = _start("celeriac-node")
-        channel.send(StartProcess(pickle.dumps(launch)), files=[self._known_servers_fd])
+        # The app is imported with a green pool's patch, as in the main process, because it may apply that itself.
+        pid, channel = _start("celeriac-node", launch.config.green_pool or "")
+        assert self._worker.reloader is not None
+        files = [self._worker.reloader.modules_fd] if launch.config.pool_restarts else []
+        channel.send(StartProcess(pickle.dumps(launch)), files=[*files, self._known_servers_fd])
         return pid, channel
 
     def start_child(self, position: ChildPosition, table: SlotTableRegion, lifeline_fd: int) -> tuple[int, Sockets]:
@@ -148,9 +151,9 @@ def _find_path(worker: WorkController) -> str:
 
 
 def _not_importable() -> ImproperlyConfigured:
-    reason = (
-        "worker_start or worker_pool_start_method asks for new interpreters" if CAN_FORK else "this system cannot fork"
-    )
+    reason = "worker_start or worker_pool_start_method asks for new interpreters"
+    if not FORK_IS_SAFE:
+        reason = 'this system forks only with worker_start="fork"' if CAN_FORK else "this system cannot fork"
     return ImproperlyConfigured(
         f"{reason}, so the worker's processes must import the app; "
         "assign it to a name at the top level of a module, and start the worker with: celeriac -A MODULE worker"

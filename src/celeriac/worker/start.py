@@ -17,9 +17,9 @@ from celeriac.runtime.known_servers import create_known_servers
 from celeriac.runtime.patching import patch_late, patch_suspended
 from celeriac.runtime.restart import export_to_restart, remember_launch, restart_process
 from celeriac.runtime.signals import worker_process_init
-from celeriac.system.processes import CAN_FORK, listening_descriptors, name_process, resident_bytes
+from celeriac.system.processes import listening_descriptors, name_process, raise_descriptor_limit, resident_bytes
 from celeriac.system.readings import load_psutil
-from celeriac.system.signals import Signals, set_handler
+from celeriac.system.signals import set_handler
 from celeriac.worker.autoreload import Reloader
 from celeriac.worker.bootsteps.controller import WorkController
 from celeriac.worker.config import WorkerConfig, with_pools_of
@@ -29,7 +29,7 @@ from celeriac.worker.log import announce_ready, announce_start, log_pool_warning
 from celeriac.worker.main_process import run_in_main
 from celeriac.worker.main_signals import MainSignals
 from celeriac.worker.preloads import with_preloads
-from celeriac.worker.process import require_descriptors, reset_signals_in_forks
+from celeriac.worker.process import install_debugger_signal, require_descriptors, reset_signals_in_forks
 from celeriac.worker.supervisor import Supervisor, starts_by_exec
 
 if TYPE_CHECKING:
@@ -55,10 +55,7 @@ def run_worker(
     beside = beside or nullcontext()
     remember_launch(config.workdir)
     signals = MainSignals(prints_stages=not (config.quiet or config.log_json))
-    if os.environ.get("CELERY_RDBSIG"):
-        from celeriac.worker.debugger import set_trace
-
-        set_handler(Signals.SIGUSR2, lambda _signum, frame: set_trace(frame))  # forked processes inherit it
+    install_debugger_signal()
     require_descriptors(sum(pool.children for pool in config.policy.pools))
     setup_logs(config.log_options("MainProcess"))
     if after_logging is not None:
@@ -84,11 +81,12 @@ def run_worker(
     elif _has_store_in_memory(worker, config):
         with beside:
             code = _run_embedded(worker, config, signals)
-    elif not CAN_FORK:
+    elif config.spawns_all:
+        raise_descriptor_limit()  # this process keeps sockets for each child, and one child may run thousands of tasks
         worker.config = config  # the node creates the steps
-        supervisor = Supervisor(worker, tasks, signals, starter=_make_starter(worker, known_servers_fd))
-        with beside:
-            code = supervisor.run()
+        starter = _make_starter(worker, known_servers_fd)
+        with patch_suspended(config.green_pool), beside:
+            code = Supervisor(worker, tasks, signals, starter=starter).run()
     else:
         listening = listening_descriptors()  # not those of steps, which the node needs
         worker.create_steps(config, tasks)

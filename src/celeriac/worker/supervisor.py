@@ -33,7 +33,6 @@ from celeriac.system.channels import descriptor_pair
 from celeriac.system.daemons import start_session
 from celeriac.system.fork import before_worker_fork
 from celeriac.system.processes import (
-    CAN_FORK,
     EXIT_OS_ERROR,
     EXIT_UNAVAILABLE,
     adopts_orphans,
@@ -123,7 +122,7 @@ class Supervisor:
 
     Args:
         rendezvous: The way to the main process, if that is another process.
-        starter: Starts the children as new interpreters, and the node too where there is no fork. None to fork them.
+        starter: Starts the children as new interpreters, and with `spawns_all` the node too. None to fork them.
     """
 
     def __init__(
@@ -203,11 +202,11 @@ class Supervisor:
         self._node_exit = None
         self._node_ready = False
         try:
-            if CAN_FORK:
-                self._node_pid, self._channel = self._fork_node()
-            else:
+            if self._config.spawns_all:
                 assert self._starter is not None
                 self._node_pid, self._channel = self._starter.start_node()
+            else:
+                self._node_pid, self._channel = self._fork_node()
         except OSError as exc:
             log.critical("cannot start the node: %s", describe_error(exc), extra={"action": "node_not_started"})
             return False

@@ -11,7 +11,7 @@ from celeriac.cli.commands.worker import ineffective_options
 from celeriac.exceptions import BackendMisconfigured, ImproperlyConfigured, NoEffectWarning
 from celeriac.model.failures import FailureLimits
 from celeriac.model.policy import TaskPolicy
-from celeriac.system.processes import CAN_FORK
+from celeriac.system.processes import FORK_IS_SAFE
 from celeriac.worker.child.main import make_env
 from celeriac.worker.config import WorkerApp, WorkerConfig, with_pools_of
 
@@ -34,7 +34,7 @@ def test_without_settings_and_options_the_safe_defaults_hold():
     assert config.policy.pools[0].children >= 1
     assert config.policy.prefetch_multiplier is None
     assert (config.policy.task_unknown, config.policy.crash_limit) == ("park", 3)
-    assert (config.lease_s, config.grace_s, config.start) == (6.0, 25.0, "fork")
+    assert (config.lease_s, config.grace_s, config.start) == (6.0, 25.0, "fork" if FORK_IS_SAFE else "exec")
     assert (config.results.serializer, config.results.accept, config.results.expires_s) == ("json", ("json",), 86400)
     assert config.hostname.startswith("celery@")
 
@@ -149,7 +149,7 @@ def test_solo_has_one_slot():
 def test_pools_are_chosen_by_name_and_the_first_is_the_default(options: dict, pools: list):
     config = make().worker_config(**options)
     assert shape(config) == pools
-    killing = {"prefork"} if CAN_FORK else {"prefork", "solo"}
+    killing = {"prefork"} if FORK_IS_SAFE else {"prefork", "solo"}
     assert [pool.kills for pool in config.policy.pools] == [pool[0] in killing for pool in pools]
     assert not any(pool.on_demand for pool in config.policy.pools)
     settings = {"worker_pool": options["pool"], "worker_concurrency": options.get("concurrency")}
@@ -297,7 +297,7 @@ def test_the_limits_on_failures_come_from_their_settings(app):
 @pytest.mark.parametrize(
     ("settings", "options", "start"),
     [
-        ({}, {}, "fork"),
+        ({}, {}, "fork" if FORK_IS_SAFE else "exec"),
         ({"worker_pool_start_method": "spawn"}, {}, "exec"),
         ({"worker_pool_start_method": "spawn", "worker_start": "auto"}, {}, "auto"),
         ({"worker_start": "fork"}, {"pool_start_method": "spawn"}, "exec"),

@@ -16,6 +16,7 @@ from celeriac.cli import main
 from celeriac.cli.command_table import COMMANDS
 from celeriac.cli.commands.worker import _make_worker, worker
 from celeriac.cli.invocation import Invocation
+from celeriac.system.processes import FORK_IS_SAFE
 from celeriac.worker.config import WorkerConfig
 
 
@@ -194,7 +195,7 @@ def test_a_queue_can_be_left_out(app: Celeriac):
 
 @pytest.mark.posix("needs fork")
 def test_a_worker_of_an_app_that_was_handed_in_forks_its_children(app: Celeriac):
-    assert config(app, invocation=Invocation(app=app)).start == "fork"
+    assert config(app, invocation=Invocation(app=app)).start == ("fork" if FORK_IS_SAFE else "exec")
     assert config(app, invocation=Invocation(app_path="proj")).app_path == "proj"
 
 

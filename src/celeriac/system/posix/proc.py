@@ -6,6 +6,7 @@ import os
 from contextlib import suppress
 
 IS_LINUX = os.uname().sysname == "Linux"
+IS_MACOS = os.uname().sysname == "Darwin"
 
 
 def read_proc(name: str) -> str | None:

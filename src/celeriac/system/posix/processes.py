@@ -23,8 +23,10 @@ from functools import cache
 from typing import Any, NoReturn
 
 from celeriac.system.fork import before_worker_fork
-from celeriac.system.posix.proc import IS_LINUX, read_proc
+from celeriac.system.posix.proc import IS_LINUX, IS_MACOS, read_proc
 from celeriac.system.readings import is_zombie, resident_bytes_of
+
+LIBRARIES_SURVIVE_FORK = not IS_MACOS
 
 # Values from the kernel's ABI. Python lacks some of the names when it was built against old C headers.
 _PR_SET_PDEATHSIG = 1

@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 
 assert sys.platform == "win32"
 
+LIBRARIES_SURVIVE_FORK = False
+
 _KILL = 9
 _PROCESS_TERMINATE = 1
 _CHILDREN_MAX = 200

@@ -17,7 +17,7 @@ import click
 from msgspec import structs
 
 from celeriac import __version__
-from celeriac.app.worker_options import queues_of
+from celeriac.app.worker_options import queues_of, spawns_all
 from celeriac.cli import params as cli_params
 from celeriac.cli.command import CliCommand, DeferredRun, ignored_option, without_none
 from celeriac.cli.commands.worker.autoreload import surviving_bad_code
@@ -36,7 +36,7 @@ from celeriac.runtime.patching import maybe_patch_concurrency, patch_suspended
 from celeriac.runtime.restart import remember_launch, was_restarted
 from celeriac.settings.adapters import backend_url, broker_url, database_file
 from celeriac.settings.pools import parse_pool_names
-from celeriac.system.processes import CAN_FORK, is_root
+from celeriac.system.processes import is_root
 from celeriac.system.signals import Signals, block, set_handler
 from celeriac.wire.serialization.serializers import RUNS_CODE
 from celeriac.worker.config import UNREACHABLE, UNREACHABLE_HINT, WorkerConfig, with_pools_of
@@ -172,7 +172,9 @@ def worker(invocation: Invocation, /, **params: Any) -> DeferredRun:
     if params["autoreload"]:
         importlib.import_module("celeriac.worker.autoreload").require_watchfiles()
     with surviving_bad_code(invocation, params):
-        pool = None if params["single_process"] else params["pool"] or extra.get("worker_pool")
+        pool = params["pool"] or extra.get("worker_pool")
+        if params["single_process"] or spawns_all(params["pool_start_method"] or extra.get("worker_start")):
+            pool = None  # no launcher is needed
         app = daemonize("worker", invocation, params, load=partial(_load_app, pool), keeps_terminal=True)
     app.conf.update(extra)
     if params["include"]:
@@ -183,7 +185,7 @@ def worker(invocation: Invocation, /, **params: Any) -> DeferredRun:
 
 def _load_app(pool: object, invocation: Invocation) -> Celeriac:
     """Load the app. If this process is going to run the tasks, first leave a launcher behind as its parent."""
-    may_launch = CAN_FORK and pool and not is_app_imported(invocation)
+    may_launch = pool and not is_app_imported(invocation)
     if may_launch and (names := parse_pool_names(str(pool)))[0] in MAIN_POOLS:
         fork_launcher(next((name for name in names if name in GREEN_POOLS), None))
     return load_app(invocation)
@@ -256,7 +258,7 @@ def _banner(
     database = database_file(address, app.conf.resolve_path())
     # Check before the probe, which creates the file.
     is_new = database is not None and not Path(database).exists()
-    probe = Probe(app, purge)
+    probe = Probe(app, purge, may_fork=not config.spawns_all)
     try:
         # Do the slow imports while the probe runs.
         importlib.import_module("celeriac.worker.start")

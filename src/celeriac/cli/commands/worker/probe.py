@@ -59,9 +59,11 @@ class Probe:
     Args:
         app: The app whose broker is checked.
         purge: Queues to purge first, or None to only read the broker's facts.
+        may_fork: False to make the check in this process.
     """
 
-    def __init__(self, app: Celeriac, purge: Sequence[str] | None = None) -> None:
+    def __init__(self, app: Celeriac, purge: Sequence[str] | None = None, *, may_fork: bool = CAN_FORK) -> None:
+        self._may_fork = may_fork
         self._app = app
         self._purge = purge
         self._pid = 0
@@ -72,7 +74,7 @@ class Probe:
 
     def _begin(self) -> None:
         self._pid = 0
-        if not CAN_FORK or threading.active_count() > 1:
+        if not self._may_fork or threading.active_count() > 1:
             # If importing the app has started threads, a forked child could deadlock on their locks.
             return
         self._reader, writer = os.pipe()

@@ -1,0 +1,132 @@
+"""On macOS a worker forks nothing after it has imported the app. Here, Linux stands in for that system.
+
+`make test-as-macos` runs the other tests of the worker in the same way.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from support.paths import AS_MACOS
+from support.waiting import WAIT_S, eventually
+from support.workers import Site
+
+APP = """
+import os, sys, threading, time
+from celeriac import Celeriac, bootsteps
+
+app = Celeriac("mac")
+IMPORTED_IN = os.getpid()
+
+def note(name, text):
+    with open(name, "a") as file:
+        print(text, file=file)
+
+def origin():
+    return "imported" if os.getpid() == IMPORTED_IN else "forked"
+
+def has_real_threads():
+    return type(threading.get_ident) is type(len)
+
+def note_fork(event, _arguments):
+    if event == "os.fork":
+        note("forks", os.getpid())
+
+sys.addaudithook(note_fork)
+
+class NoteNode(bootsteps.StartStopStep):
+    def start(self, worker):
+        note("nodes", f"{origin()} {has_real_threads()}")
+
+app.steps["worker"].add(NoteNode)
+
+@app.task
+def where():
+    return [origin(), has_real_threads()]
+
+@app.task
+def tick():
+    note("ticks", "tick")
+"""
+LATE = """
+from mac import app
+
+@app.task(name="mac.late")
+def late():
+    return "late"
+"""
+proof = pytest.mark.proof
+
+
+@pytest.fixture
+def mac(tmp_path: Path) -> Iterator[Site]:
+    (tmp_path / "mac.py").write_text(APP)
+    paths = [str(AS_MACOS), *filter(None, [os.environ.get("PYTHONPATH")])]
+    with closing(Site(tmp_path, "mac", environment={"PYTHONPATH": os.pathsep.join(paths)})) as site:
+        yield site
+
+
+@pytest.mark.parametrize(
+    "pool",
+    ["solo", "gevent", *(pytest.param(pool, marks=proof) for pool in ("prefork", "threads", "asyncio", "eventlet"))],
+)
+def test_the_node_and_the_children_import_the_app_themselves(mac: Site, pool: str) -> None:
+    worker = mac.start_worker("-P", pool, "-c", "1")
+    is_green = pool in ("gevent", "eventlet")
+    assert mac.send("where").get(timeout=WAIT_S) == ["imported", not is_green]
+    assert worker.stop() == 0
+    assert mac.lines("nodes") == ["imported True"]
+    assert not mac.lines("forks")
+    assert "Traceback" not in worker.output()
+
+
+def test_by_default_nothing_is_forked_for_the_scheduler_or_a_restart(mac: Site) -> None:
+    schedule = {"often": {"task": "mac.tick", "schedule": 0.2}}
+    (mac.folder / "mac.py").write_text(f"{APP}app.conf.update(beat_schedule={schedule}, worker_pool_restarts=True)")
+    (mac.folder / "late.py").write_text(LATE)
+    worker = mac.start_worker("-c", "1", "-B")
+    eventually(lambda: mac.lines("ticks"))
+    mac.app.control.pool_restart(modules=["late"])
+    eventually(lambda: len(mac.lines("nodes")) == 2)
+    assert mac.send("late").get(timeout=WAIT_S) == "late"
+    assert worker.stop() == 0
+    assert not mac.lines("forks")
+
+
+@proof
+def test_the_node_has_real_threads_although_the_app_applies_the_patch(mac: Site) -> None:
+    (mac.folder / "mac.py").write_text(f"from gevent import monkey\nmonkey.patch_all()\n{APP}")
+    worker = mac.start_worker("-P", "gevent")
+    worker.process.send_signal(signal.SIGHUP)
+    eventually(lambda: len(mac.lines("nodes")) == 2)
+    assert mac.send("where").get(timeout=WAIT_S) == ["imported", False]
+    assert mac.lines("nodes") == ["imported True"] * 2
+
+
+@pytest.mark.parametrize(
+    ("options", "origin"),
+    [
+        ("-c 1 -- worker_start=fork", "forked"),
+        pytest.param("-c 1 --pool-start-method fork", "forked", marks=proof),
+        pytest.param("-P solo -- worker_start=fork", "imported", marks=proof),
+    ],
+)
+def test_a_fork_can_be_asked_for(mac: Site, options: str, origin: str) -> None:
+    worker = mac.start_worker(*options.split())
+    assert mac.send("where").get(timeout=WAIT_S) == [origin, True]
+    assert worker.stop() == 0
+    assert mac.lines("nodes") == ["forked True"]
+
+
+def test_a_single_process_runs_the_tasks_itself(mac: Site) -> None:
+    worker = mac.start_worker("--single-process")
+    assert mac.send("where").get(timeout=WAIT_S) == ["imported", True]
+    assert worker.tree() == [worker.process.pid]
+    assert worker.stop() == 0
+    assert not mac.lines("forks")
