@@ -246,7 +246,8 @@ class HostedPool:
         connection = _ChildConnection(child, spawned)
         for sock in (connection.data, connection.control):
             sock.setblocking(False)
-        connection.data.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SOCKET_BUFFER_BYTES)
+        with suppress(OSError):  # macOS refuses it if the child has died already, which is reported next
+            connection.data.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SOCKET_BUFFER_BYTES)
         self._connections[child] = connection
         self._child_info[child] = ChildInfo(self._child_slots[child].facts.name, spawned.child, spawned.pid)
         self.selector.register(connection.data, selectors.EVENT_READ, ("child", child))

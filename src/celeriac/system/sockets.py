@@ -31,18 +31,25 @@ READABLE = 1
 READABLE_EXCLUSIVE = READABLE | 1 << 28
 """Like `READABLE`, but Linux wakes only one of the processes that wait."""
 
-_KEEPALIVE = (("TCP_KEEPIDLE", 10), ("TCP_KEEPINTVL", 5), ("TCP_KEEPCNT", 3))
+_KEEPALIVE_IDLE_S = 10
+_KEEPALIVE_INTERVAL_S = 5
+_KEEPALIVE_PROBES = 3
 
 
 def tune_tcp(sock: Any) -> None:
     """Make a socket send at once, and detect a vanished peer after about 25 seconds, even if it only reads."""
     import socket
 
-    with suppress(OSError, AttributeError):  # an unusual network stack is still usable without these options
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for name, value in _KEEPALIVE:
-            sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+    idle = "TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE"  # the name on macOS
+    for level, name, value in (
+        (socket.IPPROTO_TCP, "TCP_NODELAY", 1),
+        (socket.SOL_SOCKET, "SO_KEEPALIVE", 1),
+        (socket.IPPROTO_TCP, idle, _KEEPALIVE_IDLE_S),
+        (socket.IPPROTO_TCP, "TCP_KEEPINTVL", _KEEPALIVE_INTERVAL_S),
+        (socket.IPPROTO_TCP, "TCP_KEEPCNT", _KEEPALIVE_PROBES),
+    ):
+        with suppress(OSError, AttributeError):  # an unusual network stack is still usable without an option
+            sock.setsockopt(level, getattr(socket, name), value)
 
 
 class Poller(Protocol):

@@ -6,6 +6,7 @@ duplicated or unsent datagram causes nothing but a delay.
 
 from __future__ import annotations
 
+import errno
 import re
 import socket
 import threading
@@ -25,6 +26,8 @@ from celeriac.system.notifications import DATAGRAMS_ARE_PRIVATE, datagram_receiv
 
 # A datagram must fit the sender's socket buffer. The waiter reads larger results from the database.
 _DATAGRAM_BYTES_MAX = 32 * 1024
+# This size fits the default buffer of every system.
+_SMALL_DATAGRAM_BYTES_MAX = 2000
 _ADDRESS = re.compile(r"[0-9a-f-]{36}")
 # Initial and maximum interval at which a waiter polls the database while nothing arrives.
 POLL_FIRST_S = 0.05
@@ -59,14 +62,26 @@ def _without_failures(datagram: ResultDatagram) -> ResultDatagram:
     return ResultDatagram(others, datagram.ids + failed)
 
 
-def _datagrams(records: Sequence[Record], all_stored: bool) -> list[bytes]:
+def _datagrams(records: Sequence[Record], all_stored: bool, bytes_max: int = _DATAGRAM_BYTES_MAX) -> list[bytes]:
     data = _encode(ResultDatagram(list(records), []) if all_stored else _ids_only(records))
-    if len(data) <= _DATAGRAM_BYTES_MAX:
+    if len(data) <= bytes_max:
         return [data]
     if len(records) > 1:
         half = len(records) // 2
-        return _datagrams(records[:half], all_stored) + _datagrams(records[half:], all_stored)
+        return _datagrams(records[:half], all_stored, bytes_max) + _datagrams(records[half:], all_stored, bytes_max)
     return [_encode(ResultDatagram([], [records[0].id]))]
+
+
+def _send_records(sender: socket.socket, path: str, records: Sequence[Record], all_stored: bool) -> None:
+    """Send records, or only their ids if the system refuses a datagram of their size."""
+    try:
+        for data in _datagrams(records, all_stored):
+            sender.sendto(data, path)
+    except OSError as exc:
+        if exc.errno != errno.EMSGSIZE:
+            raise
+        for data in _datagrams(records, all_stored=False, bytes_max=_SMALL_DATAGRAM_BYTES_MAX):
+            sender.sendto(data, path)
 
 
 class DatagramSender:
@@ -93,9 +108,9 @@ class DatagramSender:
             for address, its_records in by_address.items():
                 # The name comes from a message, so it must not be able to escape the directory.
                 if _ADDRESS.fullmatch(address):
+                    path = f"{self._folder}/r-{address}"
                     try:
-                        for data in _datagrams(its_records, all_stored and DATAGRAMS_ARE_PRIVATE):
-                            self._socket.sendto(data, f"{self._folder}/r-{address}")
+                        _send_records(self._socket, path, its_records, all_stored and DATAGRAMS_ARE_PRIVATE)
                     except OSError:
                         continue  # no listener, or its buffer is full; the database has the result
 

@@ -1,23 +1,39 @@
-"""Unix sockets, with descriptors as ancillary data."""
+"""Unix sockets, with descriptors as ancillary data.
+
+macOS may shut down a socket that only an unread message refers to. There, the sender keeps a copy open, and adds a
+*receipt* to the message: the writing end of a pipe, which closes when the message is read or discarded.
+"""
 
 from __future__ import annotations
 
 import _socket
+import _thread
 import os
 import select
 import socket
 from array import array
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING
+
+from celeriac.system.fork import after_fork
+from celeriac.system.posix.proc import IS_MACOS
+from celeriac.system.posix.sockets import identity, wait_readable
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
 
 RECEIVE_NOW = socket.MSG_DONTWAIT
 _LENGTH_BYTES = 4
-_DESCRIPTORS_MAX = 5
+_DESCRIPTORS_MAX = 6
+_HAS_RECEIPT = 1 << 31
+"""The bit of a message's length which says that its first descriptor is a receipt."""
+_RECEIPT_WAIT_S = 600.0
+"""A node reads a child's message only after the child's preloads, which may take minutes."""
+
+_kept: set[tuple[int, object]] = set()
+"""The descriptors that are open until a receipt closes, each with the identity of its file."""
 
 
 def socket_pair() -> tuple[socket.socket, socket.socket]:
@@ -64,11 +80,50 @@ def add_reader(loop: AbstractEventLoop, sock: socket.socket, callback: Callable[
 
 def send_message(sock: _socket.socket, body: bytes, sockets: Sequence[int], files: Sequence[int], _pid: int) -> None:
     """Send a message with copies of descriptors to the process `_pid`. A small one is written with one call."""
-    descriptors = array("i", (*sockets, *files))
+    receipts = _keep_until_received(sockets) if sockets and IS_MACOS else []
+    descriptors = array("i", (*receipts, *sockets, *files))
     ancillary = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, descriptors)] if descriptors else []
-    data = len(body).to_bytes(_LENGTH_BYTES, "big") + body
-    if rest := data[sock.sendmsg([data], ancillary) :]:  # a signal has interrupted a large one
-        sock.sendall(rest)
+    header = len(body) | (_HAS_RECEIPT if receipts else 0)
+    data = header.to_bytes(_LENGTH_BYTES, "big") + body
+    try:
+        if rest := data[sock.sendmsg([data], ancillary) :]:  # a signal has interrupted a large one
+            sock.sendall(rest)
+    finally:
+        for fd in receipts:
+            os.close(fd)
+
+
+def _keep_until_received(sockets: Sequence[int]) -> list[int]:
+    """Keep copies of sockets open, and return their receipt, or nothing if the system has no room for that."""
+    try:
+        reader, receipt = os.pipe()
+    except OSError:
+        return []
+    entries = [(reader, identity(reader))]
+
+    def release_later() -> None:
+        with suppress(OSError):  # a task has closed the pipe
+            wait_readable([reader], _RECEIPT_WAIT_S)
+        _release(entries)
+
+    try:
+        entries.extend((os.dup(fd), identity(fd)) for fd in sockets)
+        _kept.update(entries)
+        _thread.start_new_thread(release_later, ())  # the sender must not wait, because the receiver may wait for it
+    except (OSError, RuntimeError):  # the sockets most likely arrive intact anyway
+        _release(entries)
+    return [receipt]
+
+
+def _release(entries: Sequence[tuple[int, object]]) -> None:
+    """Close kept descriptors. A fork may have interrupted this, so a number may belong to another file by now."""
+    for fd, file in entries:
+        if identity(fd) == file:
+            os.close(fd)
+        _kept.discard((fd, file))
+
+
+after_fork(lambda: _release(list(_kept)))
 
 
 def receive_message(sock: _socket.socket) -> tuple[bytes, list[int]] | None:
@@ -81,7 +136,8 @@ def receive_message(sock: _socket.socket) -> tuple[bytes, list[int]] | None:
     try:
         space = socket.CMSG_LEN(_DESCRIPTORS_MAX * descriptors.itemsize)
         length, ancillary, _, _ = sock.recvmsg(_LENGTH_BYTES, space, socket.MSG_DONTWAIT)
-        body = sock.recv(int.from_bytes(length, "big"), socket.MSG_WAITALL) if length else b""
+        header = int.from_bytes(length, "big")
+        body = sock.recv(header & ~_HAS_RECEIPT, socket.MSG_WAITALL) if length else b""
     except BlockingIOError:
         return None
     except OSError as exc:
@@ -90,6 +146,8 @@ def receive_message(sock: _socket.socket) -> tuple[bytes, list[int]] | None:
         raise EOFError
     for _, _, data in ancillary:
         descriptors.frombytes(data)
+    if header & _HAS_RECEIPT and descriptors:
+        os.close(descriptors.pop(0))
     for fd in descriptors:
         os.set_inheritable(fd, False)
     return body, list(descriptors)

@@ -12,6 +12,7 @@ import fcntl
 import os
 import select
 import struct
+import sys
 from collections.abc import Callable
 from typing import TypeVar
 
@@ -53,7 +54,8 @@ def retry_if_in_use(action: Callable[[], _T]) -> _T:
 
 def anonymous_file(name: str) -> int:
     """Return the descriptor of an empty file that has no path, for memory shared between processes."""
-    if hasattr(os, "memfd_create"):  # also missing from builds against an old C library, such as conda-forge's
+    # It is also missing from builds against an old C library, such as conda-forge's.
+    if sys.platform != "darwin" and hasattr(os, "memfd_create"):
         return os.memfd_create(name)
     import tempfile
 

@@ -25,6 +25,8 @@ _ABSENT_S = 0.1
 _READ_BYTES = 65536
 # Maximum number of cached FIFOs. The cache is then cleared, so that thousands of queues do not exhaust descriptors.
 _OPEN_MAX = 256
+# Linux's default is larger. That of macOS holds one datagram of 2 KB.
+_DATAGRAM_BUFFER_BYTES_MIN = 128 * 1024
 
 
 def user_runtime_dir() -> str:
@@ -203,6 +205,7 @@ def datagram_sender() -> socket.socket:
     """Return a socket that does not block, and whose `sendto` takes the path of a `datagram_receiver`."""
     sender = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
     sender.setblocking(False)  # macOS has no SOCK_NONBLOCK
+    _raise_buffer(sender, socket.SO_SNDBUF)
     return sender
 
 
@@ -210,12 +213,19 @@ def datagram_receiver(path: str) -> socket.socket:
     """Return a socket that is bound to `path`. The caller removes that file after closing the socket."""
     Path(path).unlink(missing_ok=True)
     receiver = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+    _raise_buffer(receiver, socket.SO_RCVBUF)
     try:
         receiver.bind(path)
     except BaseException:
         receiver.close()
         raise
     return receiver
+
+
+def _raise_buffer(sock: socket.socket, option: int) -> None:
+    with suppress(OSError):  # senders then fall back to small datagrams
+        if sock.getsockopt(socket.SOL_SOCKET, option) < _DATAGRAM_BUFFER_BYTES_MIN:
+            sock.setsockopt(socket.SOL_SOCKET, option, _DATAGRAM_BUFFER_BYTES_MIN)
 
 
 def is_bound(path: str) -> bool:

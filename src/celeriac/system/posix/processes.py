@@ -43,6 +43,8 @@ _PARENT_VARIABLE = "CELERIAC_PARENT_FD"
 _DESCRIPTORS_NODE = 48
 """Open files that a node needs apart from children and wakeups: about thirty, plus a margin."""
 _DESCRIPTORS_CHILD = 4
+_DESCRIPTORS_FALLBACK = 10_240
+"""The soft limit that macOS accepts, although it reports the hard one as unlimited."""
 
 
 def fork() -> int:
@@ -115,6 +117,8 @@ def exit_status(wait_status: int) -> str:
 
 def reap_orphans(own_pids: Collection[int]) -> None:
     """Reap the exited children of a process that adopts orphans, up to the first of `own_pids`."""
+    if sys.platform == "darwin":  # it has no `waitid` before Python 3.13, and its process 1 is never ours
+        return
     with suppress(ChildProcessError):  # there are no children, or another thread has reaped this one
         while True:
             found = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
@@ -245,6 +249,8 @@ def name_process(name: str) -> None:
 
 def listening_descriptors() -> list[int]:
     """Return the descriptors of this process's listening sockets. Only Linux knows them."""
+    if sys.platform != "linux":
+        return []
     import _socket  # green pools replace the class in `socket`
 
     found = []
@@ -301,7 +307,11 @@ def resource_usage() -> dict[str, float]:
 def descriptor_shortage(children: int) -> str | None:
     """Return why a node cannot have this many children and what to do about it, or None if it can."""
     needed = _DESCRIPTORS_NODE + _DESCRIPTORS_CHILD * children
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    raise_descriptor_limit()  # only trying tells how far the system lets it go
+    most, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with suppress(OSError, ValueError):  # then it could not be raised either
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
     if most == resource.RLIM_INFINITY or most >= needed:
         return None
     return (
@@ -311,7 +321,9 @@ def descriptor_shortage(children: int) -> str | None:
 
 
 def raise_descriptor_limit() -> None:
-    """Raise the soft limit on open files to the hard limit. Child sockets and queue wakeups each take one."""
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with suppress(OSError, ValueError):
-        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    """Raise the soft limit on open files as far as possible. Child sockets and queue wakeups each take one."""
+    soft, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    for wanted in (most, max(soft, _DESCRIPTORS_FALLBACK)):
+        with suppress(OSError, ValueError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, most))
+            return

@@ -10,7 +10,8 @@ from collections.abc import Collection
 from typing import Any
 
 set_alarm = signal.alarm
-DUMP_SIGNAL: int = getattr(signal, "SIGRTMAX", 0) and signal.SIGRTMAX - 3
+_LAST_SIGNAL: int = getattr(signal, "SIGRTMAX", 0)  # macOS has no real-time signals
+DUMP_SIGNAL = _LAST_SIGNAL and _LAST_SIGNAL - 3
 signal_main_thread = signal.pthread_kill
 valid_signals = signal.valid_signals
 
