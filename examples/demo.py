@@ -80,19 +80,6 @@ def files_below(folder: Path) -> Iterator[str]:
                 yield str(path)
 
 
-def is_descendant(pid: int, ancestor: int) -> bool:
-    """Whether a process belongs to the worker; only such a one may be killed."""
-    for _ in range(10):
-        if pid == ancestor:
-            return True
-        try:
-            fields = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace").rpartition(")")[2].split()
-        except OSError:
-            return False
-        pid = int(fields[1])
-    return False
-
-
 def start_worker(folder: Path, concurrency: int) -> subprocess.Popen[bytes]:
     """A worker on the survey's tasks, its log in the folder."""
     # The tasks lie here; the package beside it serves a checkout that is not installed.
@@ -142,27 +129,32 @@ def run_with_workers(paths: Sequence[str], worker: subprocess.Popen[bytes], ends
             run.answers += answers_of(result, worker, ends_at)
             progress.update(bar, completed=len(run.answers))
             if run.killed is None and len(run.answers) >= KILL_AT * len(paths):
-                run.killed = kill(run.answers[-1]["pid"], worker)
+                run.killed = kill(run.answers[-1]["pid"])
                 progress.update(bar, description=f"process {run.killed} killed; surveying")
     run.seconds = time.monotonic() - began
     run.ends = count_ends()
     return run
 
 
-def count_ends() -> int:
-    """How many chunks have come to their end, as the worker counts them."""
+def ask_worker() -> list[dict[str, Any]]:
+    """The statistics of the worker, which is the only one on this store."""
     from survey import app
 
     nodes = app.control.inspect(timeout=ASK_S).stats()
     if not nodes:
         raise DemoError("the worker does not say what it has done")
-    return sum(stats["total"].get("celery.starmap", 0) for stats in nodes.values())
+    return list(nodes.values())
 
 
-def kill(pid: int, worker: subprocess.Popen[bytes]) -> int:
-    """SIGKILL to the process that gave the latest answer."""
-    if not is_descendant(pid, worker.pid):
-        raise DemoError(f"process {pid} answered, but is no descendant of the worker {worker.pid}")
+def count_ends() -> int:
+    """How many chunks have come to their end, as the worker counts them."""
+    return sum(stats["total"].get("celery.starmap", 0) for stats in ask_worker())
+
+
+def kill(pid: int) -> int:
+    """SIGKILL to the process that gave the latest answer, if the worker names it as one of its own."""
+    if not any(pid in stats["pool"]["processes"] for stats in ask_worker()):
+        raise DemoError(f"process {pid} answered, but is not one of the worker's")
     os.kill(pid, signal.SIGKILL)
     return pid
 
