@@ -118,6 +118,7 @@ lint: $(STAMP) ## format, lint and types
 	$(VENV)/bin/ruff check --quiet .
 	$(VENV)/bin/mypy
 	$(VENV)/bin/mypy --platform win32 --cache-dir .mypy_cache/win32 --exclude /posix/ src/celeriac/system
+	$(VENV)/bin/mypy --platform darwin --cache-dir .mypy_cache/darwin src/celeriac/system
 
 .PHONY: pyright
 pyright: $(STAMP) ## a second opinion on the types; part of make proof
@@ -174,6 +175,10 @@ coverage: $(STAMP) ## the lines and branches that the fast tier runs, in workers
 	$(PY) -m coverage html; \
 	echo "$$($(PY) -m coverage report --format=total)% covered"; \
 	exit $$status
+
+.PHONY: test-as-macos
+test-as-macos: $(STAMP) ## on Linux, the worker's tests with the paths that it takes on macOS (ONLY=crashes for some)
+	PYTHONPATH='$(CURDIR)/tests/support/as_macos' $(RUN_FILES) tests/integration/worker tests/portable $(if $(ONLY),-k '$(ONLY)')
 
 .PHONY: test-console
 test-console: $(STAMP) ## the web console and the documentation site in the Chromium that is on the PATH (SCREENSHOTS=folder keeps pictures)

@@ -14,6 +14,7 @@ APPS = ROOT / "tests" / "support" / "apps"
 """The apps that workers under test run. A test copies one into the worker's directory."""
 AS_MACOS = ROOT / "tests" / "support" / "as_macos"
 """With this folder on its ``PYTHONPATH``, a process takes the paths of macOS."""
+HAS_PROC = Path("/proc/self").exists()
 SHIM_PYTHON = ROOT / ".venvs" / "shim" / "bin" / "python"
 """The interpreter in which `import celery` is Celeriac. `.ci/shim-venv` makes it."""
 

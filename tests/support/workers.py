@@ -19,7 +19,8 @@ import pytest
 
 from celeriac import AsyncResult, Celeriac
 from celeriac.system.files import TRY_EXCLUSIVE, lock_file
-from support.paths import APPS
+from celeriac.system.processes import is_running
+from support.paths import APPS, HAS_PROC
 from support.processes import Process, run_python, start_python
 from support.waiting import SCALE, eventually
 
@@ -32,8 +33,15 @@ def lines(path: Path) -> list[str]:
     return text[: text.rfind("\n") + 1].splitlines()
 
 
+def require_proc() -> None:
+    """Skip the test on a system without /proc."""
+    if not HAS_PROC:
+        pytest.skip("needs /proc")
+
+
 def children_of(pid: int) -> list[int]:
     """Return the process ids of the direct children."""
+    require_proc()
     with suppress(OSError):
         return [int(word) for word in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
     return []
@@ -41,6 +49,7 @@ def children_of(pid: int) -> list[int]:
 
 def name_of(pid: int) -> str:
     """Return the short name of a process, or an empty string if it has ended."""
+    require_proc()
     with suppress(OSError):
         # Only Linux lets a process rename itself. A spawned one has its name among its arguments too.
         if title := _SPAWNED_TITLE.search(Path(f"/proc/{pid}/cmdline").read_bytes()):
@@ -51,12 +60,15 @@ def name_of(pid: int) -> str:
 
 def is_alive(pid: int) -> bool:
     """Return whether the process exists and is not a zombie."""
+    if not HAS_PROC:
+        return pid > 0 and is_running(pid)
     with suppress(OSError):
         return Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0] not in "ZX"
     return False
 
 
 def _states_of_threads(pid: int) -> set[str]:
+    require_proc()
     return {stat.read_text().rsplit(")", 1)[1].split()[0] for stat in Path(f"/proc/{pid}/task").glob("*/stat")}
 
 
@@ -177,7 +189,7 @@ class Worker:
         """Kill all its processes, unless it has exited."""
         if self.process.poll() is not None:
             return
-        for pid in self.tree():
+        for pid in self.tree() if HAS_PROC else [self.process.pid]:  # the others end with their parent
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
         self.process.wait(10)

@@ -5,15 +5,18 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from support.paths import AS_MACOS
+from support.processes import run_python
 from support.waiting import WAIT_S, eventually
 from support.workers import Site
 
@@ -72,6 +75,18 @@ def mac(tmp_path: Path) -> Iterator[Site]:
         yield site
 
 
+def ask(mac: Site, expression: str) -> Any:
+    """Evaluate an expression in a client on the same system. This process has another clock for a SQLite store."""
+    program = f"import celeriac, json; app = celeriac.Celeriac(broker={mac.url!r}); print(json.dumps({expression}))"
+    done = run_python(["-c", program], cwd=mac.folder, env=os.environ | mac.environment)
+    assert done.returncode == 0, done.stderr
+    return json.loads(done.stdout)
+
+
+def result_of(mac: Site, task: str) -> Any:
+    return ask(mac, f"app.send_task('mac.{task}').get(timeout={WAIT_S})")
+
+
 @pytest.mark.parametrize(
     "pool",
     ["solo", "gevent", *(pytest.param(pool, marks=proof) for pool in ("prefork", "threads", "asyncio", "eventlet"))],
@@ -79,7 +94,7 @@ def mac(tmp_path: Path) -> Iterator[Site]:
 def test_the_node_and_the_children_import_the_app_themselves(mac: Site, pool: str) -> None:
     worker = mac.start_worker("-P", pool, "-c", "1")
     is_green = pool in ("gevent", "eventlet")
-    assert mac.send("where").get(timeout=WAIT_S) == ["imported", not is_green]
+    assert result_of(mac, "where") == ["imported", not is_green]
     assert worker.stop() == 0
     assert mac.lines("nodes") == ["imported True"]
     assert not mac.lines("forks")
@@ -92,9 +107,10 @@ def test_by_default_nothing_is_forked_for_the_scheduler_or_a_restart(mac: Site) 
     (mac.folder / "late.py").write_text(LATE)
     worker = mac.start_worker("-c", "1", "-B")
     eventually(lambda: mac.lines("ticks"))
-    mac.app.control.pool_restart(modules=["late"])
+    (reply,) = ask(mac, f"app.control.pool_restart(modules=['late'], reply=True, limit=1, timeout={WAIT_S})")
+    assert list(reply.values()) == [{"ok": "reload started"}]
     eventually(lambda: len(mac.lines("nodes")) == 2)
-    assert mac.send("late").get(timeout=WAIT_S) == "late"
+    assert result_of(mac, "late") == "late"
     assert worker.stop() == 0
     assert not mac.lines("forks")
 
@@ -105,7 +121,7 @@ def test_the_node_has_real_threads_although_the_app_applies_the_patch(mac: Site)
     worker = mac.start_worker("-P", "gevent")
     worker.process.send_signal(signal.SIGHUP)
     eventually(lambda: len(mac.lines("nodes")) == 2)
-    assert mac.send("where").get(timeout=WAIT_S) == ["imported", False]
+    assert result_of(mac, "where") == ["imported", False]
     assert mac.lines("nodes") == ["imported True"] * 2
 
 
@@ -119,14 +135,14 @@ def test_the_node_has_real_threads_although_the_app_applies_the_patch(mac: Site)
 )
 def test_a_fork_can_be_asked_for(mac: Site, options: str, origin: str) -> None:
     worker = mac.start_worker(*options.split())
-    assert mac.send("where").get(timeout=WAIT_S) == [origin, True]
+    assert result_of(mac, "where") == [origin, True]
     assert worker.stop() == 0
     assert mac.lines("nodes") == ["forked True"]
 
 
 def test_a_single_process_runs_the_tasks_itself(mac: Site) -> None:
     worker = mac.start_worker("--single-process")
-    assert mac.send("where").get(timeout=WAIT_S) == ["imported", True]
+    assert result_of(mac, "where") == ["imported", True]
     assert worker.tree() == [worker.process.pid]
     assert worker.stop() == 0
     assert not mac.lines("forks")

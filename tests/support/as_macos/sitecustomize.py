@@ -10,7 +10,7 @@ import signal
 
 _LINUX_ONLY = (
     (os, ("memfd_create", "pidfd_", "eventfd", "pipe2", "sched_getaffinity", "waitid")),
-    (select, ("epoll", "EPOLL")),
+    (select, ("epoll",)),
     (signal, ("pidfd_", "SIGRTM")),
     (fcntl, ("F_OFD_",)),
 )

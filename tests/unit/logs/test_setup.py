@@ -339,9 +339,10 @@ def test_original_stream_returns_the_stream_behind_a_redirection(redirected):
     assert original_stream(behind) is behind
 
 
-@pytest.mark.posix("reads /proc")
+@pytest.mark.posix("counts descriptors")
+@pytest.mark.skipif(not os.access("/dev/fd", os.R_OK), reason="needs /dev/fd")
 def test_setting_up_again_and_again_leaves_no_descriptor_open():
-    code = SET_UP.replace("setup_logs(", "for _ in range(20): setup_logs(") + "print(len(os.listdir('/proc/self/fd')))"
+    code = SET_UP.replace("setup_logs(", "for _ in range(20): setup_logs(") + "print(len(os.listdir('/dev/fd')))"
     done = run_python(code, capture_output=True)
     assert int(done.stderr) < 10
 

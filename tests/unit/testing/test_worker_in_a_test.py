@@ -12,11 +12,12 @@ from celeriac.testing import start_worker
 from support.waiting import eventually
 
 
-@pytest.mark.posix("reads /proc")
+@pytest.mark.posix("counts descriptors")
+@pytest.mark.skipif(not os.access("/dev/fd", os.R_OK), reason="needs /dev/fd")
 def test_a_worker_that_has_ended_leaves_no_file_open():
     def files() -> int:
         gc.collect()
-        return len(os.listdir("/proc/self/fd"))
+        return len(os.listdir("/dev/fd"))
 
     with Celeriac("files", broker="memory://files", set_as_current=False) as app:
         with start_worker(app):
