@@ -84,9 +84,9 @@ def run_worker(
     elif config.spawns_all:
         raise_descriptor_limit()  # this process keeps sockets for each child, and one child may run thousands of tasks
         worker.config = config  # the node creates the steps
-        starter = _make_starter(worker, known_servers_fd)
+        spawner = _make_starter(worker, known_servers_fd)
         with patch_suspended(config.green_pool), beside:
-            code = Supervisor(worker, tasks, signals, starter=starter).run()
+            code = Supervisor(worker, tasks, signals, starter=spawner).run()
     else:
         listening = listening_descriptors()  # not those of steps, which the node needs
         worker.create_steps(config, tasks)
