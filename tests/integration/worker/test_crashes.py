@@ -16,7 +16,7 @@ import pytest
 
 from celeriac.exceptions import WorkerLostError
 from support.waiting import SCALE, eventually, limit_s
-from support.workers import Worker, is_alive, lines, stop_between_writes
+from support.workers import Worker, is_alive, lines, require_proc, stop_between_writes
 
 Start = Callable[..., Worker]
 
@@ -83,6 +83,7 @@ def test_killing_everything_loses_nothing(jobs: ModuleType, start: Start, folder
 
 def test_only_the_running_task_of_a_killed_tree_counts_a_crash(jobs: ModuleType, start: Start, folder: Path) -> None:
     """Three times the whole worker dies in the same task: it is buried, what waited behind it is not."""
+    require_proc()  # a node that outlives its main process for a moment counts no crash
     doomed = jobs.sleep.delay(30, "trace")
     waiting = [jobs.add.delay(n, 1) for n in range(20)]
     for _ in range(3):

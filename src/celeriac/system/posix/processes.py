@@ -117,10 +117,8 @@ def exit_status(wait_status: int) -> str:
 
 def reap_orphans(own_pids: Collection[int]) -> None:
     """Reap the exited children of a process that adopts orphans, up to the first of `own_pids`."""
-    if sys.platform == "darwin":  # it has no `waitid` before Python 3.13, and its process 1 is never ours
-        return
     with suppress(ChildProcessError):  # there are no children, or another thread has reaped this one
-        while True:
+        while sys.platform != "darwin":  # no worker adopts orphans there, and `waitid` may be missing
             found = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
             if found is None or found.si_pid in own_pids:
                 return
@@ -249,15 +247,14 @@ def name_process(name: str) -> None:
 
 def listening_descriptors() -> list[int]:
     """Return the descriptors of this process's listening sockets. Only Linux knows them."""
-    if sys.platform != "linux":
-        return []
     import _socket  # green pools replace the class in `socket`
 
+    non_blocking = getattr(_socket, "SOCK_NONBLOCK", 0)  # macOS lacks it
     found = []
     for fd in map(int, os.listdir("/proc/self/fd") if read_proc("self/stat") else ()):
         with suppress(OSError):  # it is not a socket
             # With this type, a default timeout does not change the descriptor's blocking mode.
-            sock = _socket.socket(type=_socket.SOCK_NONBLOCK, fileno=fd)
+            sock = _socket.socket(type=non_blocking, fileno=fd)
             try:
                 if sock.getsockopt(_socket.SOL_SOCKET, _socket.SO_ACCEPTCONN):
                     found.append(fd)
