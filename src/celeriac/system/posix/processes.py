@@ -117,12 +117,13 @@ def exit_status(wait_status: int) -> str:
 
 def reap_orphans(own_pids: Collection[int]) -> None:
     """Reap the exited children of a process that adopts orphans, up to the first of `own_pids`."""
-    with suppress(ChildProcessError):  # there are no children, or another thread has reaped this one
-        while sys.platform != "darwin":  # no worker adopts orphans there, and `waitid` may be missing
-            found = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
-            if found is None or found.si_pid in own_pids:
-                return
-            os.waitpid(found.si_pid, os.WNOHANG)
+    if sys.platform != "darwin":  # no worker adopts orphans there, and `waitid` may be missing
+        with suppress(ChildProcessError):  # there are no children, or another thread has reaped this one
+            while True:
+                found = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+                if found is None or found.si_pid in own_pids:
+                    return
+                os.waitpid(found.si_pid, os.WNOHANG)
 
 
 def send_signal(pid: int, signum: int) -> None:
