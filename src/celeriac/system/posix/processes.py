@@ -23,8 +23,10 @@ from functools import cache
 from typing import Any, NoReturn
 
 from celeriac.system.fork import before_worker_fork
-from celeriac.system.posix.proc import IS_LINUX, read_proc
+from celeriac.system.posix.proc import IS_LINUX, IS_MACOS, read_proc
 from celeriac.system.readings import is_zombie, resident_bytes_of
+
+LIBRARIES_SURVIVE_FORK = not IS_MACOS
 
 # Values from the kernel's ABI. Python lacks some of the names when it was built against old C headers.
 _PR_SET_PDEATHSIG = 1
@@ -41,6 +43,8 @@ _PARENT_VARIABLE = "CELERIAC_PARENT_FD"
 _DESCRIPTORS_NODE = 48
 """Open files that a node needs apart from children and wakeups: about thirty, plus a margin."""
 _DESCRIPTORS_CHILD = 4
+_DESCRIPTORS_FALLBACK = 10_240
+"""The soft limit that macOS accepts, although it reports the hard one as unlimited."""
 
 
 def fork() -> int:
@@ -113,12 +117,13 @@ def exit_status(wait_status: int) -> str:
 
 def reap_orphans(own_pids: Collection[int]) -> None:
     """Reap the exited children of a process that adopts orphans, up to the first of `own_pids`."""
-    with suppress(ChildProcessError):  # there are no children, or another thread has reaped this one
-        while True:
-            found = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
-            if found is None or found.si_pid in own_pids:
-                return
-            os.waitpid(found.si_pid, os.WNOHANG)
+    if sys.platform != "darwin":  # no worker adopts orphans there, and `waitid` may be missing
+        with suppress(ChildProcessError):  # there are no children, or another thread has reaped this one
+            while True:
+                found = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+                if found is None or found.si_pid in own_pids:
+                    return
+                os.waitpid(found.si_pid, os.WNOHANG)
 
 
 def send_signal(pid: int, signum: int) -> None:
@@ -245,11 +250,12 @@ def listening_descriptors() -> list[int]:
     """Return the descriptors of this process's listening sockets. Only Linux knows them."""
     import _socket  # green pools replace the class in `socket`
 
+    non_blocking = getattr(_socket, "SOCK_NONBLOCK", 0)  # macOS lacks it
     found = []
     for fd in map(int, os.listdir("/proc/self/fd") if read_proc("self/stat") else ()):
         with suppress(OSError):  # it is not a socket
             # With this type, a default timeout does not change the descriptor's blocking mode.
-            sock = _socket.socket(type=_socket.SOCK_NONBLOCK, fileno=fd)
+            sock = _socket.socket(type=non_blocking, fileno=fd)
             try:
                 if sock.getsockopt(_socket.SOL_SOCKET, _socket.SO_ACCEPTCONN):
                     found.append(fd)
@@ -299,7 +305,11 @@ def resource_usage() -> dict[str, float]:
 def descriptor_shortage(children: int) -> str | None:
     """Return why a node cannot have this many children and what to do about it, or None if it can."""
     needed = _DESCRIPTORS_NODE + _DESCRIPTORS_CHILD * children
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    raise_descriptor_limit()  # only trying tells how far the system lets it go
+    most, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with suppress(OSError, ValueError):  # then it could not be raised either
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
     if most == resource.RLIM_INFINITY or most >= needed:
         return None
     return (
@@ -309,7 +319,9 @@ def descriptor_shortage(children: int) -> str | None:
 
 
 def raise_descriptor_limit() -> None:
-    """Raise the soft limit on open files to the hard limit. Child sockets and queue wakeups each take one."""
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with suppress(OSError, ValueError):
-        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    """Raise the soft limit on open files as far as possible. Child sockets and queue wakeups each take one."""
+    soft, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    for wanted in (most, max(soft, _DESCRIPTORS_FALLBACK)):
+        with suppress(OSError, ValueError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, most))
+            return
