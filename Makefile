@@ -118,6 +118,7 @@ lint: $(STAMP) ## format, lint and types
 	$(VENV)/bin/ruff check --quiet .
 	$(VENV)/bin/mypy
 	$(VENV)/bin/mypy --platform win32 --cache-dir .mypy_cache/win32 --exclude /posix/ src/celeriac/system
+	$(VENV)/bin/mypy --cache-dir .mypy_cache/pypy pypy/src/msgspec
 
 .PHONY: pyright
 pyright: $(STAMP) ## a second opinion on the types; part of make proof
