@@ -13,6 +13,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
 from celeriac import _state
+from celeriac.system.interpreter import IS_PYPY, freeze_objects, set_gc_threshold
 from support.proof_only import is_proof_only
 from support.proof_size import IS_QUICK, quick_sample
 
@@ -111,6 +112,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker(pytest.mark.proof)
         if sys.platform == "win32" and (posix := item.get_closest_marker("posix")):
             item.add_marker(pytest.mark.skip(reason=f"not on Windows: {posix.args[0]}"))
+        if IS_PYPY and (cpython := item.get_closest_marker("cpython")):
+            item.add_marker(pytest.mark.skip(reason=f"not on PyPy: {cpython.args[0]}"))
     if IS_QUICK:
         sample = quick_sample(items)
         config.hook.pytest_deselected(items=[item for item in items if item not in sample])
@@ -134,6 +137,6 @@ def pytest_pycollect_makeitem(collector: pytest.Collector, obj: object) -> list[
 
 def pytest_collection_finish() -> None:
     """Keep the thousands of collected tests out of every later garbage collection, which would take a second each."""
-    gc.freeze()
-    gc.set_threshold(_GC_THRESHOLD)
+    freeze_objects()
+    set_gc_threshold(_GC_THRESHOLD)
     gc.enable()

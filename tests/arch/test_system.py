@@ -1,4 +1,4 @@
-"""Only `celeriac.system` knows the operating system."""
+"""Only `celeriac.system` knows the operating system and the interpreter."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ ONE_SYSTEM = re.compile(
     r"|select\.(poll|epoll|POLL\w+)"
     r"|socket\.(AF_UNIX|MSG_DONTWAIT|SOCK_NONBLOCK|SCM_RIGHTS)"
     r"|signal\.(SIG(?!INT|TERM|_)\w+|pthread_\w+|alarm|setitimer)"
+    r"|gc\.(freeze|set_threshold)|sys\.(getrefcount|implementation)|ctypes\.pythonapi|__pypy__"
     r"|time\.(clock_gettime|CLOCK_\w+)"
 )
 

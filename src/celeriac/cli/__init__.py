@@ -5,7 +5,6 @@ Imports are lazy: ``--help`` loads no app, and a command never loads the depende
 
 from __future__ import annotations
 
-import gc
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
@@ -26,6 +25,7 @@ def main(argv: Sequence[str] | None = None, *, prog_name: str = PROGRAM, app: Ce
         app: An app to use instead of ``-A``, for programs that start their own worker.
     """
     from celeriac.cli.streams import open_missing_streams
+    from celeriac.system.interpreter import freeze_objects
     from celeriac.system.terminal import prepare_streams
 
     # This must come first: a file or socket opened earlier would get the descriptor of a missing stream.
@@ -37,7 +37,7 @@ def main(argv: Sequence[str] | None = None, *, prog_name: str = PROGRAM, app: Ce
     if argv is None and app is None:
         # The modules loaded so far stay until the process exits. Scanning them in every garbage collection, above all
         # in those at exit, would take a quarter of a short command's time.
-        gc.freeze()
+        freeze_objects()
     return run(argv, prog_name=prog_name, app=app)
 
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import ctypes
 import threading
 from collections.abc import Callable
 
 from celeriac.execution.coroutine_interrupts import INTERRUPT_ERRORS
 from celeriac.model.errors import SoftTimeLimitExceeded
 from celeriac.model.shield import Guard
+from celeriac.system.interpreter import raise_in_thread
 
 _DELIVERY_STEPS = 100
 """An exception arrives at the latest when a loop repeats."""
@@ -41,7 +41,7 @@ class ThreadGuard(Guard):
         with self._sending:
             if isinstance(error, SoftTimeLimitExceeded) and isinstance(self.pending_interrupt, BaseException):
                 return False
-            return self.interrupt(error, is_open, lambda: _send(self._thread, type(error)))
+            return self.interrupt(error, is_open, lambda: raise_in_thread(self._thread, type(error)))
 
     def close(self) -> None:
         """Cancel any undelivered exception. Call it after the body has ended and `is_open` returns False."""
@@ -70,15 +70,9 @@ def _withdraw(thread: int) -> None:
     """
     try:
         if thread == threading.get_ident():
-            _send(thread, _Withdrawn)
+            raise_in_thread(thread, _Withdrawn)
             for _ in range(_DELIVERY_STEPS):
                 pass
-        _send(thread, None)
+        raise_in_thread(thread, None)
     except _Withdrawn:
         pass
-
-
-def _send(thread: int, kind: type[BaseException] | None) -> None:
-    """Make the interpreter raise `kind` on the given thread. None cancels an undelivered exception."""
-    what = None if kind is None else ctypes.py_object(kind)
-    ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread), what)

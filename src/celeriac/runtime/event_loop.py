@@ -14,6 +14,7 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Protocol
 
 from celeriac.system.fork import after_fork
+from celeriac.system.interpreter import reference_count
 
 if TYPE_CHECKING:
     import asyncio
@@ -76,14 +77,14 @@ class ProcessLoop:
             self._adopt_current()
             sys.modules["asyncio"].set_event_loop(self.get())
         loop = self._loop
-        references = sys.getrefcount(loop)
+        references = reference_count(loop)
         yield
         if loop is None and self._loop is not None:  # the block has imported asyncio, and has used this loop
             sys.modules["asyncio"].set_event_loop(self._loop)
         if "asyncio" in sys.modules:
             self._adopt_current()
             # Connections, futures and asyncio tasks all refer to their loop.
-            self.is_shared |= self._loop is not loop or sys.getrefcount(loop) > references
+            self.is_shared |= self._loop is not loop or reference_count(loop) > references
 
     def call(self, function: Callable[..., Any], /, **named: Any) -> Any:
         """Return ``function(**named)``. If that is a coroutine, run it on the loop and return its result."""

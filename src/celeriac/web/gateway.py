@@ -26,6 +26,7 @@ from celeriac.operations import TaskStatus
 from celeriac.operations.exposure import Exposure, is_marked, new_marked_id
 from celeriac.operations.idempotency import KeyedCall
 from celeriac.result import AsyncResult, EagerResult
+from celeriac.system.interpreter import HAS_JSON_SCHEMAS
 from celeriac.web.arguments import TaskParameters
 from celeriac.web.asgi import json_response
 from celeriac.web.idempotency import default_caller, read_key, send_once
@@ -106,6 +107,11 @@ class _Gateway:
         key_ttl_s: float,
         caller: Callable[[Request], str],
     ) -> None:
+        if not HAS_JSON_SCHEMAS:
+            raise ImproperlyConfigured(
+                "the gateway does not run on PyPy, because it checks arguments with msgspec's JSON schemas; "
+                "run it on CPython, with the same broker"
+            )
         self._app = app
         self._tasks = tasks
         self._parameters = {name: TaskParameters(task) for name, task in tasks.items()}

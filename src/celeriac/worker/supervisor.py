@@ -32,6 +32,7 @@ from celeriac.runtime.signals import worker_before_create_process
 from celeriac.system.channels import descriptor_pair
 from celeriac.system.daemons import start_session
 from celeriac.system.fork import before_worker_fork
+from celeriac.system.interpreter import freeze_objects
 from celeriac.system.processes import (
     CAN_FORK,
     EXIT_OS_ERROR,
@@ -168,7 +169,7 @@ class Supervisor:
         """Run and restart nodes until the worker ends, and return the exit code."""
         importlib.import_module("multiprocessing.process")  # once, instead of in each child
         gc.collect()
-        gc.freeze()
+        freeze_objects()
         self._install_signals()
         try:
             if self.main is not None:

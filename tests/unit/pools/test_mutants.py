@@ -13,7 +13,7 @@ from msgspec import Struct
 
 from celeriac.execution import thread_interrupts
 from celeriac.execution.coroutine_interrupts import InterruptibleCoroutine
-from celeriac.execution.thread_interrupts import ThreadGuard, _send
+from celeriac.execution.thread_interrupts import ThreadGuard
 from celeriac.model.shield import Guard, InterruptPhase
 from celeriac.pools.asyncio import AsyncioHost
 from celeriac.pools.blocked_jobs import BlockedJobs
@@ -22,6 +22,7 @@ from celeriac.pools.executor import ThreadExecutor
 from celeriac.pools.slot_table import SlotTable
 from celeriac.pools.slots import SlotRegistry
 from celeriac.runtime.event_loop import ProcessLoop
+from celeriac.system.interpreter import raise_in_thread
 from celeriac.wire.ipc import ReturnedFrame
 from celeriac.worker.child.env import ExecutionSlot
 from celeriac.worker.child.main import run_child
@@ -58,7 +59,7 @@ def _gives_back_all(self: Any, seqs: frozenset[int] | None) -> None:
 
 def _sends_whatever(self: ThreadGuard, error: BaseException, is_open: Callable[[], bool]) -> bool:
     is_open()
-    _send(self._thread, type(error))
+    raise_in_thread(self._thread, type(error))
     return True
 
 
@@ -102,11 +103,11 @@ def _takes_its_time(thread: int, kind: type[BaseException] | None) -> None:
     """A thread that breaks in may lose the processor just then."""
     if kind is not None:
         time.sleep(0.003)
-    _send(thread, kind)
+    raise_in_thread(thread, kind)
 
 
 def _plant_slowness() -> None:
-    thread_interrupts._send = _takes_its_time
+    thread_interrupts.raise_in_thread = _takes_its_time
 
 
 def _plant_no_taking_back() -> None:

@@ -50,7 +50,7 @@ def test_after_close_it_leaves_reused_descriptors_alone(wakeup):
 
 
 @pytest.mark.posix("tests a pipe")
-@pytest.mark.parametrize(("method", "call"), [(Wakeup.notify, "writev"), (Wakeup.drain, "readv")])
+@pytest.mark.parametrize(("method", "call"), [(Wakeup.notify, "write"), (Wakeup.drain, "read")])
 def test_a_timeout_raised_by_a_signal_handler_propagates(wakeup, method, call):
-    with mock.patch.object(os, call, side_effect=TimeoutError), pytest.raises(TimeoutError):
+    with mock.patch(f"posix.{call}", side_effect=TimeoutError), pytest.raises(TimeoutError):
         method(wakeup)

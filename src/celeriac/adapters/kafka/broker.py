@@ -5,7 +5,6 @@ As in Celery, a queue is a topic, a record's value is the JSON envelope, and wor
 
 from __future__ import annotations
 
-import ctypes
 import random
 import threading
 import time
@@ -32,6 +31,7 @@ from celeriac.adapters.kafka.rights import needed_topics, requirements_of
 from celeriac.model.errors import CeleriacError
 from celeriac.model.message import Depth, Receipt
 from celeriac.model.requirements import BrokerUsage, Requirements, Resource
+from celeriac.system.interpreter import never_free
 from celeriac.wire.envelope import decode_envelope
 
 _LETTERS = (DEAD_QUEUE, PARKED_QUEUE)
@@ -128,7 +128,7 @@ class KafkaBroker(SimpleBroker):
     def _after_fork(self) -> None:
         super()._after_fork()
         # Freeing a client would wait for its threads, which exist only in the parent.
-        ctypes.pythonapi.Py_IncRef(ctypes.py_object((self._cluster, self._members)))
+        never_free((self._cluster, self._members))
         self._cluster = None
         self._members = {}
         self._joining = threading.Lock()

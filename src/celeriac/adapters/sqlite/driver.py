@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import sqlite3
 import time
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any
 
 from celeriac.model.clock import Clock
 from celeriac.system import machine
+from celeriac.system.interpreter import HAS_REFERENCE_COUNTS
 
 
 class MachineClock:
@@ -25,11 +28,39 @@ class MachineClock:
         return machine.now()
 
 
+class _FinishedCursor:
+    """The rows of a statement that has run to its end."""
+
+    def __init__(self, cursor: sqlite3.Cursor) -> None:
+        self._rows = iter(cursor.fetchall())
+        self.rowcount = cursor.rowcount
+        self.lastrowid = cursor.lastrowid
+        cursor.close()
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._rows
+
+    def fetchone(self) -> Any:
+        return next(self._rows, None)
+
+    def fetchall(self) -> list[Any]:
+        return list(self._rows)
+
+    def close(self) -> None:
+        self._rows = iter(())
+
+
 class ClockedConnection(sqlite3.Connection):
     """What the body of a transaction receives. Bodies read `clock` instead of `time`, so that tests can control it."""
 
     __slots__ = ("clock",)
     clock: Clock
+
+    if not TYPE_CHECKING and not HAS_REFERENCE_COUNTS:
+
+        def execute(self, statement: str, parameters: Any = (), /) -> _FinishedCursor:
+            """Run a statement to its end. A cursor that was read in part would block commits until it is collected."""
+            return _FinishedCursor(super().execute(statement, parameters))
 
     def lowest_new_key(self, count: int) -> int:
         """Return a lower bound for the keys of the next `count` messages: the current time in microseconds."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import posix
 import socket
 import stat
 import threading
@@ -78,7 +79,7 @@ class Notifier:
                 known = self._refresh(name, known, now)
             if known.fd >= 0:
                 try:  # noqa: SIM105 - as hot as publishing
-                    os.writev(known.fd, (b"!",))  # eventlet replaces os.write with a call that waits
+                    posix.write(known.fd, b"!")  # eventlet replaces os.write with a call that waits
                 except OSError:
                     pass  # the FIFO is full, so a wakeup is already pending
 
@@ -89,7 +90,7 @@ class Notifier:
         with suppress(OSError):
             fd = _open_fifo(f"{self.folder}/{name}")
             try:
-                os.writev(fd, (b"!",))
+                posix.write(fd, b"!")
             finally:
                 os.close(fd)
 
@@ -179,7 +180,7 @@ class ChannelListener:
         with self._lock:
             for fd in self._fds:
                 try:
-                    notified = bool(os.readv(fd, (bytearray(_READ_BYTES),))) or notified
+                    notified = bool(posix.read(fd, _READ_BYTES)) or notified
                 except OSError:
                     continue  # empty
         return notified

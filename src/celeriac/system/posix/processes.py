@@ -51,6 +51,16 @@ def fork() -> int:
         return os.fork()
 
 
+def _start_program(path: str, command: list[str], environment: dict[str, str]) -> int:
+    if hasattr(os, "posix_spawn"):
+        return os.posix_spawn(path, command, environment)
+    import subprocess  # PyPy lacks that call. Unlike `os.spawnve`, this runs no fork handlers.
+
+    process = subprocess.Popen(command, executable=path, env=environment, close_fds=False)
+    process.returncode = 0  # the caller reaps it, so the object must not
+    return process.pid
+
+
 def spawn(arguments: Sequence[str]) -> tuple[int, int]:
     """Start Python with these arguments, and return its process id and the descriptor of a socket to it.
 
@@ -62,7 +72,7 @@ def spawn(arguments: Sequence[str]) -> tuple[int, int]:
     with ours, theirs:
         theirs.set_inheritable(True)
         environment = {**os.environ, _PARENT_VARIABLE: str(theirs.fileno())}
-        pid = os.posix_spawn(sys.executable, [sys.executable, *arguments], environment)
+        pid = _start_program(sys.executable, [sys.executable, *arguments], environment)
         return pid, ours.detach()
 
 
@@ -114,6 +124,11 @@ def exit_status(wait_status: int) -> str:
 def reap_orphans(own_pids: Collection[int]) -> None:
     """Reap the exited children of a process that adopts orphans, up to the first of `own_pids`."""
     with suppress(ChildProcessError):  # there are no children, or another thread has reaped this one
+        if not hasattr(os, "waitid"):  # PyPy; orphans become children of the main thread
+            children = read_proc(f"self/task/{os.getpid()}/children") or ""
+            for pid in set(map(int, children.split())).difference(own_pids):
+                os.waitpid(pid, os.WNOHANG)
+            return
         while True:
             found = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
             if found is None or found.si_pid in own_pids:

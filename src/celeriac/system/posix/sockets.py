@@ -11,6 +11,7 @@ from __future__ import annotations
 import _socket  # green pools replace the class in `socket`, which is also slow to import
 import errno
 import os
+import posix
 import select
 import struct
 from contextlib import closing, suppress
@@ -49,7 +50,7 @@ class Wakeup:
     def notify(self) -> None:
         """Make the descriptor readable. Callable from any thread or signal handler; does nothing after `close`."""
         try:
-            os.writev(self._write_fd, (b"!",))  # eventlet replaces os.write and os.read with calls that wait
+            posix.write(self._write_fd, b"!")  # eventlet replaces os.write and os.read with calls that wait
         except OSError as exc:
             if exc.errno not in _EXPECTED:
                 raise
@@ -57,7 +58,7 @@ class Wakeup:
     def drain(self) -> bool:
         """Consume up to 4,096 pending notifications and return whether there were any."""
         try:
-            return bool(os.readv(self._read_fd, (bytearray(_READ_BYTES),)))
+            return bool(posix.read(self._read_fd, _READ_BYTES))
         except OSError as exc:
             if exc.errno not in _EXPECTED:
                 raise

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import mmap
 import pkgutil
 import signal
@@ -36,6 +35,7 @@ from celeriac.pools.slots import SlotRange
 from celeriac.pools.spawner import SHUTDOWN_SIGNAL
 from celeriac.pools.threads import ThreadsHost
 from celeriac.system.channels import socket_pair
+from celeriac.system.interpreter import set_gc_threshold
 from celeriac.system.processes import EXIT_SOFTWARE, die_with_parent, ignore_signal, name_process, prefer_for_oom
 from celeriac.system.signals import Signals, die_of, set_handler
 from celeriac.wire.ipc import JobFrame
@@ -207,7 +207,7 @@ def _serve_slots(
     """Run many jobs at once, in threads, greenlets or coroutines."""
     facts = facts_of(policy)
     if policy.is_for_batches:
-        gc.set_threshold(_BATCH_GC_THRESHOLD)
+        set_gc_threshold(_BATCH_GC_THRESHOLD)
     slot_range = SlotRange(*first, facts.slots_per_child)
     with _custom_pool(policy, tasks) as custom:
         make_runner: MakeRunner = partial(JobSlot, tasks, env)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import logging
 import math
 import os
@@ -19,6 +18,7 @@ from celeriac.pools.pool import HostedPool, records_needed
 from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
 from celeriac.pools.spawner import Spawner
 from celeriac.system.files import anonymous_file
+from celeriac.system.interpreter import set_gc_threshold
 from celeriac.system.processes import EXIT_UNAVAILABLE, die_with_parent, name_process, raise_descriptor_limit
 from celeriac.system.signals import Signals, set_handler
 from celeriac.worker.bootsteps.controller import WorkController
@@ -53,7 +53,7 @@ def node_main(worker: WorkController, tasks: Mapping[str, Runnable], fd: int, pa
     set_handler(Signals.SIGUSR1, log_stacks)
     reset_signals_in_forks()
     adopt_multiprocessing("Node")
-    gc.set_threshold(_GC_THRESHOLD)
+    set_gc_threshold(_GC_THRESHOLD)
     spawner = SupervisorSpawner(fd, parent_pid, lambda call_fd: worker.hub.call_soon(answer_call, worker.node, call_fd))
     host = NodeHost(
         partial(make_pool, config, spawner, selectors.DefaultSelector()),

@@ -1,0 +1,49 @@
+"""What differs between CPython and PyPy, which has a moving collector and no reference counts."""
+
+from __future__ import annotations
+
+import gc
+import sys
+from collections.abc import Callable
+
+IS_PYPY = sys.implementation.name == "pypy"
+HAS_REFERENCE_COUNTS = not IS_PYPY
+HAS_JSON_SCHEMAS = not IS_PYPY
+"""The substitute for msgspec cannot write them."""
+
+# PyPy's collector has neither generations to tune nor a way to leave objects out.
+freeze_objects: Callable[[], None] = getattr(gc, "freeze", lambda: None)
+set_gc_threshold: Callable[[int], None] = getattr(gc, "set_threshold", lambda _: None)
+
+_kept: list[object] = []
+
+
+def reference_count(value: object) -> int:
+    """Return a number that grows with the references to `value`. On PyPy this walks the heap."""
+    if HAS_REFERENCE_COUNTS:
+        return sys.getrefcount(value)
+    return 0 if value is None else len(gc.get_referrers(value))
+
+
+def never_free(value: object) -> None:
+    """Keep an object from being finalized, even when the interpreter exits."""
+    if IS_PYPY:  # it finalizes nothing at exit
+        _kept.append(value)
+    else:
+        import ctypes
+
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(value))
+
+
+def raise_in_thread(thread: int, kind: type[BaseException] | None) -> None:
+    """Make a thread raise `kind`, in place of any exception that is waiting for it.
+
+    None only removes that exception. PyPy cannot do that, so there the thread has to replace and receive it.
+    """
+    if not IS_PYPY:
+        import ctypes
+
+        what = None if kind is None else ctypes.py_object(kind)
+        ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread), what)
+    elif kind is not None:
+        sys.modules["__pypy__"].thread._raise_in_thread(thread, kind)  # noqa: SLF001 - PyPy has no other way
