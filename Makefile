@@ -187,6 +187,16 @@ test-windows: $(STAMP) servers ## the unit tests and the portable tests on Pytho
 	scripts/wine -m pytest -q -n $(JOBS) --dist loadfile tests/unit
 	$(PY) scripts/test-windows -q -m '' tests/portable
 
+# A test that exceeds its limit ends its process, with the stacks of all threads.
+PYPY_TEST_LIMIT_S ?= 180
+PYPY_TEST := .venvs/pypy/bin/python -m pytest -q -p no:cacheprovider --timeout $(PYPY_TEST_LIMIT_S)
+.PHONY: test-pypy
+test-pypy: $(STAMP) servers ## the unit and portable tests and real workers on PyPy 3.11: the one on the PATH, or Debian's
+	.ci/pypy-venvs
+	$(PYTEST) --timeout $(PYPY_TEST_LIMIT_S) tests/pypy
+	$(PYPY_TEST) tests/portable
+	$(PYPY_TEST) tests/golden tests/unit
+
 .PHONY: adapter-venvs
 adapter-venvs: $(STAMP)
 	@.ci/adapter-venvs
@@ -227,7 +237,7 @@ proof: export CELERIAC_TEST_MIN_WAIT_S = 0
 proof: export CELERIAC_TEST_FORK = 0
 proof: servers peers pyright ## random faults, clusters, soaks, promptness and other interpreters; takes hours (QUICK=1 for a sample)
 ifdef QUICK
-	CELERIAC_PROOF_QUICK=1 $(RUN_FILES) -m '' tests --ignore tests/ecosystem --ignore tests/release --ignore tests/hosts
+	CELERIAC_PROOF_QUICK=1 $(RUN_FILES) -m '' tests --ignore tests/ecosystem --ignore tests/release --ignore tests/hosts --ignore tests/pypy
 	CELERIAC_PROOF_QUICK=1 .ci/interpreters 3.10
 else
 	HYPOTHESIS_PROFILE=proof $(PYTEST) --timeout 3600 -m proof tests --ignore tests/hosts

@@ -29,7 +29,7 @@ def test_tiers_share_helpers_only_through_the_support_package():
 
 def test_continuous_integration_runs_every_file_outside_the_folders_with_a_target_of_their_own():
     folders = {path.relative_to(TESTS).parts[0] for path in TESTS.rglob("test_*.py") if not tiers_of_file(path)}
-    assert folders == {"browser", "ecosystem", "hosts", "proof", "release"}
+    assert folders == {"browser", "ecosystem", "hosts", "proof", "pypy", "release"}
 
 
 def test_each_entry_of_a_tier_exists_and_belongs_to_one_process():

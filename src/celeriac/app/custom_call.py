@@ -152,6 +152,8 @@ def _runs_coroutines(function: Any, task: TaskLike, depth: int) -> bool:
     function = function.__func__ if type(function) in (staticmethod, classmethod, MethodType) else function
     if type(function) is not FunctionType or _is_ours(function, task):
         return False
+    if not hasattr(function.__code__, "co_names"):  # on PyPy, a built-in method is a function too
+        return False
     if function.__module__ == "asyncio.runners":
         return True
     codes = list(_with_nested(function.__code__))

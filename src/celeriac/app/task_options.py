@@ -116,7 +116,7 @@ def find_ineffective_task_options(
     it resembles is given too.
     """
     code = getattr(inspect.unwrap(body), "__code__", None)
-    read = () if code is None else code.co_names
+    read = getattr(code, "co_names", ())
 
     for name, value in options.items():
         if name in _WITHOUT_EFFECT and value:

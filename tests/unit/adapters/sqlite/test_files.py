@@ -48,6 +48,7 @@ def test_on_windows_a_unc_path_is_on_a_share(path: str, is_share: bool) -> None:
 
 
 @pytest.mark.posix("reads a table of mounts")
+@pytest.mark.cpython("the mounts come from psutil")
 def test_a_network_file_system_is_refused_by_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from celeriac.system.posix import machine
 
@@ -57,11 +58,13 @@ def test_a_network_file_system_is_refused_by_name(tmp_path: Path, monkeypatch: p
 
 
 @pytest.mark.skipif(not Path("/proc/self").exists(), reason="needs /proc")
+@pytest.mark.cpython("the mounts come from psutil")
 def test_the_mounts_include_file_systems_without_a_device_as_network_ones_are() -> None:
     assert Mount("/proc", "proc") in mounts()
 
 
 @pytest.mark.posix("reads a table of mounts")
+@pytest.mark.cpython("the mounts come from psutil")
 def test_a_local_file_system_is_accepted(tmp_path: Path) -> None:
     from celeriac.system.posix.machine import file_system_of
 
