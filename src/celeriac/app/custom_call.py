@@ -26,6 +26,7 @@ from celeriac.core.execute import run_body
 from celeriac.model.context import get_worker_run
 from celeriac.model.errors import CeleriacWarning, ImproperlyConfigured
 from celeriac.runtime.event_loop import process_loop, running_loop
+from celeriac.system.interpreter import is_compiled
 
 log = logging.getLogger("celeriac.worker")
 
@@ -150,9 +151,7 @@ def _runs_coroutines(function: Any, task: TaskLike, depth: int) -> bool:
     """Return whether a function, or one that it refers to, contains code that runs a coroutine."""
     # Not `isinstance`, which would evaluate a lazy proxy such as Flask's `current_app`.
     function = function.__func__ if type(function) in (staticmethod, classmethod, MethodType) else function
-    if type(function) is not FunctionType or _is_ours(function, task):
-        return False
-    if not hasattr(function.__code__, "co_names"):  # on PyPy, a built-in method is a function too
+    if type(function) is not FunctionType or is_compiled(function) or _is_ours(function, task):
         return False
     if function.__module__ == "asyncio.runners":
         return True

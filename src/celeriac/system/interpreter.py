@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import sys
 from collections.abc import Callable
+from types import BuiltinFunctionType, CodeType, FunctionType
 
 IS_PYPY = sys.implementation.name == "pypy"
 HAS_REFERENCE_COUNTS = not IS_PYPY
@@ -23,6 +24,16 @@ def reference_count(value: object) -> int:
     if HAS_REFERENCE_COUNTS:
         return sys.getrefcount(value)
     return 0 if value is None else len(gc.get_referrers(value))
+
+
+def is_compiled(member: object) -> bool:
+    """Return whether a function, or a static method in a class's namespace, is not written in Python."""
+    if not IS_PYPY:
+        return type(member) is BuiltinFunctionType
+    function = member.__func__ if type(member) is staticmethod else member
+    if type(function) is FunctionType:  # so are the methods of built-in classes
+        return type(function.__code__) is not CodeType
+    return type(function) is BuiltinFunctionType
 
 
 def never_free(value: object) -> None:

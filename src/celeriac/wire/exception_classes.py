@@ -13,8 +13,10 @@ from abc import ABCMeta
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
-from types import BuiltinFunctionType, MemberDescriptorType, ModuleType
+from types import MemberDescriptorType, ModuleType
 from typing import Any, NamedTuple, cast
+
+from celeriac.system.interpreter import is_compiled
 
 ErrorClass = type[BaseException]
 
@@ -145,7 +147,7 @@ def instantiate(cls: ErrorClass, args: Sequence[Any]) -> BaseException | None:
 
 
 def _compiled_bases(cls: ErrorClass) -> list[ErrorClass]:
-    return [base for base in cls.__mro__ if type(vars(base).get("__new__")) is BuiltinFunctionType and is_named(base)]
+    return [base for base in cls.__mro__ if is_compiled(vars(base).get("__new__")) and is_named(base)]
 
 
 def _allocate(cls: ErrorClass, args: Sequence[Any]) -> BaseException | None:
