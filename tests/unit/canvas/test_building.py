@@ -408,6 +408,7 @@ def nested(tasks, kind, depth=3000):
 
 
 @pytest.mark.parametrize("kind", ["link", "link_error", "groups"])
+@pytest.mark.cpython("encoding such a workflow as an argument takes over a minute there")
 def test_a_workflow_that_is_nested_too_deeply_is_refused(app, tasks, peek, kind):
     deep = nested(tasks, kind)
     ways = [
