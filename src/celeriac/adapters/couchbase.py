@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import atexit
-import ctypes
 import gc
 import math
 import re
@@ -27,6 +26,7 @@ from celeriac.adapters.base.stored_fields import from_json, to_json
 from celeriac.model.errors import CeleriacError
 from celeriac.model.facts import BackendFacts
 from celeriac.model.urls import parse_url
+from celeriac.system.interpreter import never_free
 
 _VALUE_BYTES_MAX = 9 * 1024 * 1024
 """A document has at most 20 MiB, and the escapes of JSON can double the size of a value."""
@@ -110,7 +110,7 @@ class CouchbaseBackend(AtomicKeyValueBackend):
     def _after_fork(self) -> None:
         super()._after_fork()
         # The client and its threads belong to the parent, so this process must never free it.
-        ctypes.pythonapi.Py_IncRef(ctypes.py_object((self._cluster, self._documents)))
+        never_free((self._cluster, self._documents))
         self._cluster = None
         self._documents = None
         self._requests = 0

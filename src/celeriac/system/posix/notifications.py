@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import posix
 import socket
 import stat
 import threading
@@ -80,7 +81,7 @@ class Notifier:
                 known = self._refresh(name, known, now)
             if known.fd >= 0:
                 try:  # noqa: SIM105 - as hot as publishing
-                    os.writev(known.fd, (b"!",))  # eventlet replaces os.write with a call that waits
+                    posix.write(known.fd, b"!")  # eventlet replaces os.write with a call that waits
                 except OSError:
                     pass  # the FIFO is full, so a wakeup is already pending
 
@@ -91,7 +92,7 @@ class Notifier:
         with suppress(OSError):
             fd = _open_fifo(f"{self.folder}/{name}")
             try:
-                os.writev(fd, (b"!",))
+                posix.write(fd, b"!")
             finally:
                 os.close(fd)
 
@@ -181,7 +182,7 @@ class ChannelListener:
         with self._lock:
             for fd in self._fds:
                 try:
-                    notified = bool(os.readv(fd, (bytearray(_READ_BYTES),))) or notified
+                    notified = bool(posix.read(fd, _READ_BYTES)) or notified
                 except OSError:
                     continue  # empty
         return notified
