@@ -184,7 +184,7 @@ from celeriac.web import gateway
 from pypy_jobs import app
 
 try:
-    gateway.gateway_app(app, expose=["pypy_jobs.add"], token="a" * 32)
+    gateway.gateway_app(app, expose=["pypy_jobs.add"])
 except ImproperlyConfigured as exc:
     print(exc)
 """
