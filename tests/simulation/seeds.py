@@ -24,4 +24,5 @@ FAILED = {
     14597: "a task that ignored the interrupt of a shutdown outlived its hard limit",
     1000246: "with a fixed prefetch, the time for which skipped tasks were held was added to the pause between searches",
     1010703: "with a fixed prefetch, returning skipped tasks at once used up the budget on a short queue",
+    1019376: "a job that was sent for the slot of a waiting job, which then resumed, was held beyond the fixed prefetch",
 }

@@ -47,8 +47,12 @@ def on_resumes(state: EngineState, event: JobResumed, now: Now, out: StepOutput)
     """Handle a job that has resumed."""
     child = state.children.get(event.child)
     job = child.in_flight.get(event.seq) if child is not None else None
-    if child is not None and job is not None and job.waiting:
-        stop_waiting(state, child, job, now, out)
+    if child is None or job is None or not job.waiting:
+        return
+    stop_waiting(state, child, job, now, out)
+    if state.pinned and child.pool_state.shared and len(child.in_flight) > child.depth:
+        # A job that was sent for the slot just removed would be reserved beyond the fixed prefetch.
+        recall_queued(state, child, now.monotonic, out)
 
 
 def stop_waiting(state: EngineState, child: ChildState, job: InFlightJob, now: Now, out: StepOutput) -> None:
