@@ -518,6 +518,8 @@ _BACKEND_OPTIONS: Mapping[str, Callable[[Settings], dict[str, Any]]] = {
 }
 """By adapter name, options that are computed from the settings. `Adapter.settings` covers those that are copied."""
 
+_UNLIMITED_S = 1e9
+
 
 def _options(conf: Settings) -> dict[str, Any]:
     return {
@@ -526,7 +528,7 @@ def _options(conf: Settings) -> dict[str, Any]:
         "connect_timeout_s": conf.seconds("broker_connection_timeout") or 4.0,
         "durability": conf["broker_durability"],
         "result_expires_s": conf.seconds("result_expires"),
-        "dead_expires_s": conf.seconds("dead_letter_expires_s"),
+        "dead_expires_s": conf.seconds("dead_letter_expires_s") or _UNLIMITED_S,
     }
 
 

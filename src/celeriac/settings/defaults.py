@@ -87,7 +87,7 @@ _ROWS: tuple[Setting, ...] = (
     Setting("beat_keep_finished_s", "secs?", 604800.0, "", _USED, "seconds for which a stored entry with a single time is kept after its run; None: until it is removed"),
     Setting("beat_lease_s", "secs", 5.0, "", _USED, "seconds for which a scheduler that dies can delay the others"),
     Setting("beat_namespace", "text?", None, "", _USED, "name under which periodic tasks are kept in the state store; None: task_default_queue"),
-    Setting("dead_letter_expires_s", "secs?", 2592000.0, "", _USED, "seconds that dead letters are kept"),
+    Setting("dead_letter_expires_s", "secs?", 2592000.0, "", _USED, "seconds that dead letters are kept; None: no limit"),
     # general
     Setting("accept_content", "texts", ("json",), "CELERY_ACCEPT_CONTENT", _USED, "content types or serializer names that workers and clients accept"),
     Setting("enable_utc", "flag", True, "ENABLE_UTC", _USED, "use UTC for dates in messages"),

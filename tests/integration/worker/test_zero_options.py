@@ -11,8 +11,11 @@ import pytest
 from celeriac import Celeriac
 from celeriac.cli.commands.worker import _make_worker, worker
 from celeriac.cli.invocation import Invocation
+from celeriac.settings.defaults import SETTINGS
 from celeriac.system.cores import usable_cores
 from celeriac.worker.config import WorkerConfig
+from support.deploy import deployed, url_of
+from support.waiting import WAIT_S
 from support.workers import Worker
 
 LIMITS = {
@@ -90,3 +93,20 @@ def test_zero_or_empty_time_limits_of_tasks_and_calls_are_not_set(client, nothin
     options = {"time_limit": nothing, "soft_time_limit": nothing}
     assert client.send_task("zero", **options).get(timeout=60) == [None, None]
     assert client.send_task("limited", **options).get(timeout=60) == [600, 500]
+
+
+@pytest.mark.parametrize("store", ["sqlite", "redis", "postgres", pytest.param("rabbit", marks=pytest.mark.proof)])
+def test_a_worker_runs_with_none_in_every_setting_that_allows_it(store, request, tmp_path):
+    url = url_of(request, store, tmp_path)
+    used = [each for each in SETTINGS.values() if each.status == "used" and each.default is not None]
+    settings = {each.name: None for each in used if str(each.kind).endswith("?")}
+    settings |= {"broker_url": url, "result_backend": f"sqlite:///{tmp_path}/results.db" if store == "rabbit" else url}
+    (tmp_path / "fixed").touch()
+    with deployed(tmp_path, "-E", "-B", **settings) as app:
+        assert app.tasks["shop.charge"].delay(7).get(WAIT_S)
+        assert app.control.ping(timeout=WAIT_S, limit=1)
+
+
+def test_dead_letters_without_a_limit_are_kept_for_longer_than_by_default():
+    with Celeriac(broker="amqp://box//", dead_letter_expires_s=None, set_as_current=False) as app:
+        assert app.make_broker().dead_keep_s > 10 * 365 * 86400
