@@ -45,7 +45,8 @@ def sql(url: str, statement: str, **parameters: Any) -> list[tuple[Any, ...]]:
         return rows
 
 
-def _program(name: str) -> str:
+def program_path(name: str) -> str:
+    """Return the path of a program of a database server, which may not be on the PATH."""
     if chosen := shutil.which(name, path=os.environ.get("CELERIAC_TEST_POSTGRES_PATH", "")):
         return chosen
     paths = sorted(Path("/usr/lib/postgresql").glob(f"*/bin/{name}")) or list(Path("/usr/sbin").glob(name))
@@ -117,7 +118,7 @@ class PostgresServer(SqlServer):
         parent: Path | None = None,
         options: Sequence[str] = (),
     ) -> None:
-        server, initdb = _program("postgres"), _program("initdb")
+        server, initdb = program_path("postgres"), program_path("initdb")
         folder, self.port = _folder(parent), free_port()
         self.root = f"postgresql://test@127.0.0.1:{self.port}/postgres"
         (folder / "hba.conf").write_text("host all guarded,rotated all scram-sha-256\nhost all all all trust\n")
@@ -150,7 +151,7 @@ class MariaDbServer(SqlServer):
     """MariaDB, with its default limits. With `tls`, it offers TLS with a certificate of that authority."""
 
     def __init__(self, tls: Authority | None = None) -> None:
-        server, install = _program("mariadbd"), _program("mariadb-install-db")
+        server, install = program_path("mariadbd"), program_path("mariadb-install-db")
         folder, self.port = _folder(), free_port()
         self.root = f"mysql://root@127.0.0.1:{self.port}/mysql"
         # A starting server deletes the temporary tables in its tmpdir, also those of another server.
@@ -179,7 +180,7 @@ class PgBouncer(SqlServer):
     """PgBouncer in transaction mode, in front of all databases of a server."""
 
     def __init__(self, postgres: PostgresServer) -> None:
-        server = _program("pgbouncer")
+        server = program_path("pgbouncer")
         folder, self.port, self.postgres = _folder(), free_port(), postgres
         self.root = f"postgresql://test@127.0.0.1:{self.port}/postgres"
         (folder / "users").write_text('"test" ""\n')
@@ -200,7 +201,7 @@ class Pgpool(SqlServer):
     """Pgpool-II with its default settings, in front of all databases of a server."""
 
     def __init__(self, postgres: PostgresServer) -> None:
-        server = _program("pgpool")
+        server = program_path("pgpool")
         folder, self.port = _folder(), free_port()
         self.root = f"postgresql://test@127.0.0.1:{self.port}/postgres"
         settings = {

@@ -159,7 +159,7 @@ def _create(conn: sqlite3.Connection) -> None:
 
 
 MIGRATIONS: tuple[MigrationStep, ...] = (MigrationStep(_create, is_compatible=False),)
-"""Entry n migrates version n to n + 1. Until the first release, change the schema in place. After it, add an entry."""
+"""Entry n migrates version n to n + 1. To change the schema, add an entry."""
 
 
 def version_of(conn: sqlite3.Connection) -> int:

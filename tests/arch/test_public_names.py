@@ -1,0 +1,86 @@
+"""The names that `docs/guides/stability.md` calls stable or provisional change only on purpose.
+
+After such a change, run this file with ``CELERIAC_WRITE_DOCS=1``. A name that is removed belongs in the changelog.
+"""
+
+from __future__ import annotations
+
+import ast
+import os
+import pkgutil
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+import click
+
+from celeriac.cli.command_table import COMMANDS
+from celeriac.cli.program import program
+from celeriac.settings.defaults import SETTINGS
+from support.paths import ROOT, SOURCE
+
+RECORD = Path(__file__).with_name("public_names.txt")
+DOCS = ROOT / "docs"
+
+
+def public_modules() -> dict[str, Path]:
+    """Return the file of each module that the page lists."""
+    rows = re.findall(r"(?m)^\| (?:Stable|Provisional) \|.*", (DOCS / "guides" / "stability.md").read_text("utf-8"))
+    files: list[Path] = []
+    for name in re.findall(r"`(celeriac[\w.*]*)`", "".join(rows)):
+        pattern = name.replace(".", "/")
+        found = [*SOURCE.glob(f"{pattern}.py"), *SOURCE.glob(f"{pattern}/__init__.py")]
+        assert found, name
+        files += found
+    return {".".join(file.relative_to(SOURCE).with_suffix("").parts).removesuffix(".__init__"): file for file in files}
+
+
+def names_in(file: Path) -> list[str]:
+    """Return `__all__`, or else the public classes and functions. An import would need each module's framework."""
+    statements = ast.parse(file.read_text("utf-8")).body
+    for each in statements:
+        if isinstance(each, ast.Assign) and ast.unparse(each.targets[0]) == "__all__":
+            return ast.literal_eval(each.value)
+    definitions = [
+        each for each in statements if isinstance(each, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef)
+    ]
+    return [each.name for each in definitions if not each.name.startswith("_")]
+
+
+def documented_members() -> Iterator[str]:
+    """Yield the attributes of the classes in the API reference that a guide names in its code."""
+    guides = [file for file in DOCS.rglob("*.md") if file.parent.name not in ("adr", "reference")]
+    code = re.findall(r"(?s)```.*?```|`[^`]+`", "".join(file.read_text("utf-8") for file in guides))
+    words = set(re.findall(r"\b[A-Za-z]\w*", " ".join(code)))
+    reference = "".join(file.read_text("utf-8") for file in (DOCS / "reference").glob("*.md") if file.stem != "web")
+    targets = {name: pkgutil.resolve_name(name) for name in re.findall(r"(?m)^::: (\S+)", reference)}
+    for name, target in targets.items():
+        for base in getattr(target, "__mro__", ()):
+            if base.__module__.startswith("celeriac") and (base is target or base not in targets.values()):
+                yield from (f"{name}.{member}" for member in words.intersection(vars(base)))
+
+
+def command_lines(command: click.Command, words: str) -> Iterator[str]:
+    """Yield a command, and each of its long options and subcommands."""
+    yield words
+    shown = [each for each in command.params if isinstance(each, click.Option) and not each.hidden]
+    yield from (f"{words} {name}" for each in shown for name in each.opts if name.startswith("--"))
+    if isinstance(command, click.Group):
+        context = click.Context(command)
+        for name in COMMANDS if command is program else command.list_commands(context):
+            yield from command_lines(command.get_command(context, name), f"{words} {name}")
+
+
+def test_the_public_names_are_those_on_record():
+    names = {f"{module}.{name}" for module, file in public_modules().items() for name in names_in(file)}
+    names |= {*documented_members(), *command_lines(program, "$ celeriac"), *(f"conf.{name}" for name in SETTINGS)}
+    if "CELERIAC_WRITE_DOCS" in os.environ:
+        RECORD.write_text("".join(f"{name}\n" for name in sorted(names)))
+    recorded = set(RECORD.read_text().splitlines())
+    assert {"removed": recorded - names, "added": names - recorded} == {"removed": set(), "added": set()}
+
+
+def test_the_guides_and_the_shop_import_only_public_modules():
+    files = [ROOT / "README.md", *DOCS.rglob("*.md"), *(ROOT / "examples" / "shop").rglob("*.py")]
+    text = "".join(file.read_text("utf-8") for file in files)
+    assert set(re.findall(r"(?m)^ *from (celeriac(?:\.\w+)*) import", text)) <= set(public_modules())
