@@ -14,6 +14,7 @@ import pytest
 from adapters import harness
 from celeriac.model.errors import BackendMisconfigured, BackendUnavailable
 from celeriac_conformance.base import held_resources
+from support.forking import in_child
 
 _INSIDE = "CELERIAC_TEST_ONLY_LOOPBACK"
 # With process ids of its own, nothing in the namespace outlives it.
@@ -53,6 +54,13 @@ class Connections:
             store.open()
         with pytest.raises(BackendUnavailable, match="was closed"):
             store._get("a")
+
+    def test_a_forked_process_connects_anew_and_leaves_the_parents_client_alone(self, tmp_path):
+        with closing(SYSTEM.adapter(SYSTEM.fresh(tmp_path))) as store:
+            store.open()
+            store.kv.set("a", b"1", None)
+            assert in_child(lambda: (store.kv.get("a"), store.close())) == "(b'1', None)"
+            assert store.kv.get("a") == b"1"
 
 
 SUITES = {**harness.tests_of(SYSTEM), "TestConnections": type("TestConnections", (Connections,), {})}

@@ -1,20 +1,23 @@
-"""`examples/shop`: its own tests, its launcher, its deployment files, and a rolling restart on PostgreSQL."""
+"""`examples/shop`: its own tests, its launcher, its deployment files, a rolling restart, and half an hour of faults."""
 
 from __future__ import annotations
 
 import csv
+import itertools
+import os
 import re
 import runpy
 import signal
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from uuid import uuid4
 
 import click
 import httpx
+import psutil
 import pytest
 import sqlalchemy as sa
 import yaml
@@ -23,9 +26,11 @@ from celeriac import __version__
 from celeriac.cli.program import program
 from support.paths import ROOT
 from support.projects import SampleProject
+from support.proof_size import sized
 from support.servers.ports import free_port
 from support.servers.sql import sql
 from support.waiting import SCALE
+from support.workers import name_of
 
 pytest.importorskip("gunicorn", reason="the shop needs gunicorn")
 pytest.importorskip("pytest_django", reason="the shop needs Django and pytest-django")
@@ -33,6 +38,7 @@ pytest.importorskip("pytest_django", reason="the shop needs Django and pytest-dj
 SHOP = ROOT / "examples" / "shop"
 WAIT_S = 60 * SCALE
 SLOTS = 2
+STOCK = 100_000
 OUTCOMES = {
     "shipped": ["/charges"],
     "refunded": ["/charges", "/refunds"],
@@ -109,11 +115,14 @@ class Visitor:
     def __exit__(self, *_):
         self._client.close()
 
+    def request(self, method, path, **options):
+        return self._client.request(method, path, **options)
+
     def get(self, path):
-        return self._client.get(path).raise_for_status().text
+        return self.request("GET", path).raise_for_status().text
 
     def post(self, path, **form):
-        response = self._client.post(path, data={"csrfmiddlewaretoken": self._client.cookies["csrftoken"], **form})
+        response = self.request("POST", path, data={"csrfmiddlewaretoken": self._client.cookies["csrftoken"], **form})
         assert response.status_code == 302, response.text
         return response.headers["Location"]
 
@@ -184,58 +193,198 @@ def replace_web_processes(site):
     assert processes() > old
 
 
-@pytest.mark.proof
-def test_a_rolling_restart_loses_and_repeats_nothing_of_any_order(site, provider, database):
+def open_shop(site, database):
+    """Fill the database, start gunicorn and a scheduler, and return the site's port."""
     site.run("manage.py", "migrate")
     site.run("manage.py", "seed", "secret")
-    stock = 10_000
-    sql(database, "UPDATE orders_product SET stock = :stock", stock=stock)
+    sql(database, "UPDATE orders_product SET stock = :stock", stock=STOCK)
     port = free_port()
     site.start("gunicorn", "-m", "gunicorn", f"--bind=127.0.0.1:{port}")
-    start_scheduler(site, "scheduler-old")
-    old_workers = {name: start_worker(site, name) for name in ("worker-old-1", "worker-old-2")}
+    start_scheduler(site, "scheduler-0")
+    return port
+
+
+@contextmanager
+def traffic(visitor, customers_per_outcome):
+    """Keep ordering during the block. Yield the last status that each order must have."""
     expected = {}
     is_over = threading.Event()
 
-    def keep_ordering(visitor, outcome):
+    def keep_ordering(outcome):
         while not is_over.is_set():
             expected[visitor.order(outcome)] = outcome
 
-    with Visitor(site, port) as visitor, ThreadPoolExecutor(12) as pool:
-        visitor.log_in("secret")
-        customers = [pool.submit(keep_ordering, visitor, outcome) for outcome in list(OUTCOMES) * 4]
+    outcomes = list(OUTCOMES) * customers_per_outcome
+    with ThreadPoolExecutor(len(outcomes)) as pool:
+        customers = [pool.submit(keep_ordering, outcome) for outcome in outcomes]
         try:
-            for name, worker_port in old_workers.items():
-                replace_busy_worker(site, provider, name, worker_port, name.replace("old", "new"))
-            replace_web_processes(site)
-            start_scheduler(site, "scheduler-new")
-            stop(site, "scheduler-old")
+            yield expected
         finally:
             is_over.set()
-            provider.may_answer.set()
-            for customer in customers:
-                customer.result()
-        visitor.post("/tenants/1/export/")
-        site.wait_for(lambda: "/exports/1.csv" in visitor.get("/dashboard/"), WAIT_S)
-        exported = {row["id"]: row["status"] for row in csv.DictReader(visitor.get("/exports/1.csv").splitlines())}
+        for customer in customers:
+            customer.result()
 
+
+def close_shop(site, visitor, provider, database, expected):
+    """Stop everything, and check the orders, payments and stock. Return the workers' logs."""
+    visitor.post("/tenants/1/export/")
+    site.wait_for(lambda: "/exports/1.csv" in visitor.get("/dashboard/"), WAIT_S)
+    exported = {row["id"]: row["status"] for row in csv.DictReader(visitor.get("/exports/1.csv").splitlines())}
     # The timer of a wait stays in the queue when an event has ended that wait.
     due_soon = "SELECT 1 FROM celeriac_message WHERE coalesce(due_at, 0) < :until"
     site.wait_for(lambda: not sql(database, due_soon, until=time.time() + 3600), WAIT_S)
     for name in list(site.processes):
         stop(site, name)
-    logs = "".join(log.read_text() for log in site.folder.glob("worker-*.log"))
     payments = {order_id: [] for order_id in expected}
     for entry in provider.ledger.values():
         payments[entry["reference"]].append(entry["path"])
 
     assert exported == expected
     assert payments == {order_id: OUTCOMES[outcome] for order_id, outcome in expected.items()}
-    paid = [order_id for order_id, outcome in expected.items() if outcome != "declined"]
-    assert sorted(re.findall(r"Subject: Order ([\w-]+)", logs)) == sorted(paid)
     shipped = list(expected.values()).count("shipped")
-    assert sql(database, "SELECT stock FROM orders_product WHERE id = 1") == [(stock - shipped,)]
+    assert sql(database, "SELECT stock FROM orders_product WHERE id = 1") == [(STOCK - shipped,)]
+    return "".join(log.read_text() for log in site.folder.glob("worker-*.log"))
+
+
+def receipts_and_paid_orders(logs, expected):
+    receipts = sorted(re.findall(r"Subject: Order ([\w-]+)", logs))
+    return receipts, sorted(order_id for order_id, outcome in expected.items() if outcome != "declined")
+
+
+@pytest.mark.proof
+def test_a_rolling_restart_loses_and_repeats_nothing_of_any_order(site, provider, database):
+    port = open_shop(site, database)
+    old_workers = {name: start_worker(site, name) for name in ("worker-old-1", "worker-old-2")}
+    with Visitor(site, port) as visitor:
+        visitor.log_in("secret")
+        with traffic(visitor, 4) as expected:
+            try:
+                for name, worker_port in old_workers.items():
+                    replace_busy_worker(site, provider, name, worker_port, name.replace("old", "new"))
+            finally:
+                provider.may_answer.set()
+            replace_web_processes(site)
+            start_scheduler(site, "scheduler-1")
+            stop(site, "scheduler-0")
+        logs = close_shop(site, visitor, provider, database, expected)
+    receipts, paid = receipts_and_paid_orders(logs, expected)
+    assert receipts == paid
     assert "ERROR" not in logs
+
+
+class PatientVisitor(Visitor):
+    """A visitor who repeats a request that the site answers with an error."""
+
+    def request(self, method, path, **options):
+        deadline = time.monotonic() + WAIT_S
+        while (response := super().request(method, path, **options)).is_server_error and time.monotonic() < deadline:
+            time.sleep(0.5)
+        return response
+
+
+def change_code(site, release):
+    """Add a guarded step to the order, and to the receipt an argument that the previous release does not accept."""
+    file = site.folder / "orders" / "tasks.py"
+    code = file.read_text()
+    step = (
+        f'if durable.changed("r{release}"):\n            durable.step("r{release}", is_cancelled, order_id)\n        '
+    )
+    changes = {
+        r'(?=durable\.step\("confirm")': step,
+        r"(?<=def send_receipt\(order_id: UUID)": f", r{release}: bool = False",
+        r"(?<=send_receipt\.delay\(order_id)": f", r{release}=True",
+    }
+    for place, addition in changes.items():
+        code, count = re.subn(place, addition, code)
+        assert count == 1, place
+    file.write_text(code)
+
+
+def deploy(site, release, workers):
+    """Replace each process with one that runs changed code. Return the names of the new workers."""
+    change_code(site, release)
+    names = [f"worker-{release}-{number}" for number in range(len(workers))]
+    for old, new in zip(workers, names, strict=True):
+        start_worker(site, new)
+        stop(site, old)
+    replace_web_processes(site)
+    start_scheduler(site, f"scheduler-{release}")
+    stop(site, f"scheduler-{release - 1}")
+    return names
+
+
+def family(process):
+    parent = psutil.Process(process.pid)
+    return [parent, *parent.children(recursive=True)]
+
+
+def kill(site, worker, part):
+    """Kill a child, the node or all of a worker. Return the name of the worker that runs afterwards."""
+    processes = family(site.processes[worker])
+    node = next(each for each in processes if name_of(each.pid) == "celeriac-node")
+    if part != "all":
+        victim = node if part == "node" else next(each for each in processes[1:] if each != node)
+        victim.kill()
+        site.wait_for(lambda: len(set(family(site.processes[worker])) - {victim}) == len(processes), WAIT_S)
+        return worker
+    for each in processes:
+        with suppress(ProcessLookupError):
+            os.kill(each.pid, signal.SIGKILL)
+    site.processes.pop(worker).wait(WAIT_S)
+    start_worker(site, f"{worker}k")
+    return f"{worker}k"
+
+
+def usage(site, names):
+    """Return the least memory in MiB and the fewest descriptors that these programs have within some seconds."""
+    samples = []
+    for _ in range(10):
+        processes = [each for name in names for each in family(site.processes[name])]
+        memory_mib = sum(each.memory_info().rss for each in processes) / 2**20
+        samples.append((memory_mib, sum(each.num_fds() for each in processes)))
+        time.sleep(0.3)
+    return tuple(map(min, zip(*samples, strict=True)))
+
+
+@pytest.mark.proof
+@pytest.mark.timeout(3600)
+def test_half_an_hour_of_deploys_kills_and_a_crash_of_postgresql(site, provider, database, postgres_server, capsys):
+    """The first half has the deploys. In the second, one worker and the scheduler stay, and are measured."""
+    period_s = sized(1800, 120) / 24
+    port = open_shop(site, database)
+    workers = ["worker-0-0", "worker-0-1"]
+    for name in workers:
+        start_worker(site, name)
+    parts = itertools.cycle(["child", "node", "all"])
+    readings = []
+    release = 0
+    with PatientVisitor(site, port) as visitor:
+        visitor.log_in("secret")
+        with traffic(visitor, 2) as expected:
+            for period in range(24):
+                ends_at = time.monotonic() + period_s
+                if period in (2, 5, 8, 11):
+                    release += 1
+                    workers = deploy(site, release, workers)
+                elif period in (7, 13):
+                    postgres_server.kill()
+                    time.sleep(5)
+                    postgres_server.start()
+                else:
+                    workers[0] = kill(site, workers[0], next(parts))
+                if period >= 16:
+                    readings.append(usage(site, [workers[1], f"scheduler-{release}"]))
+                time.sleep(max(0.0, ends_at - time.monotonic()))
+        logs = close_shop(site, visitor, provider, database, expected)
+    receipts, paid = receipts_and_paid_orders(logs, expected)
+    with capsys.disabled():
+        print(
+            f"\n{len(expected)} orders, {len(receipts) - len(paid)} repeated receipts; MiB and descriptors: {readings}"
+        )
+    assert sorted(set(receipts)) == paid  # mail has no idempotency key, so a kill can repeat a receipt
+    memory_mib, descriptors = zip(*readings, strict=True)
+    assert memory_mib[-1] < 1.02 * memory_mib[0]
+    assert min(descriptors[4:]) <= max(descriptors[:4])
 
 
 def test_its_own_tests_pass_and_its_migrations_are_complete(site):
