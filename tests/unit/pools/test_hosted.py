@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import mmap
+import select
 import selectors
 import signal
 import socket
@@ -213,6 +215,27 @@ def test_a_child_that_closes_its_sockets_and_lives_is_killed(made):
         key.fileobj.shutdown(socket.SHUT_RD)
     assert pool.readable(1) == []
     assert spawner.killed == [(0, signal.SIGKILL)]
+
+
+class MacSocket(socket.socket):
+    """A real socket that refuses options once its peer has closed, as on macOS. Linux accepts them."""
+
+    def setsockopt(self, *option):
+        if select.select([self], [], [], 0)[0] and not self.recv(1, socket.MSG_PEEK):
+            raise OSError(errno.EINVAL, "Invalid argument")
+        super().setsockopt(*option)
+
+
+def test_a_child_that_died_before_its_sockets_arrived_is_reported_like_any_other(made):
+    pool, spawner, _, _ = made
+    pool.start(1, "prefork")
+    place = spawner.spawned[0][0]
+    data, control = socket.socketpair(), socket.socketpair()
+    data[1].close()
+    control[1].close()
+    pool.adopt(Spawned(place, 1000, MacSocket(fileno=data[0].detach()), control[0]))
+    assert pool.pids() == {1: 1000}
+    assert pool.gone(Exited(place, 1000, "signal 9")).child == 1
 
 
 def test_info_about_an_exited_child_is_kept_until_many_others_have_exited(made):
