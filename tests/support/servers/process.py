@@ -28,7 +28,8 @@ _GUARD = """
 all=""
 while read -r pid; do all="$all $pid"; done
 for pid in $all; do
-    case "$(cat /proc/$pid/comm 2>/dev/null)" in redis-*|kvrocks|beam.smp|epmd|mariadbd|pgbouncer) kill -9 "$pid" ;;
+    name=$({ cat /proc/$pid/comm || ps -o ucomm= -p $pid; } 2>/dev/null | tr -d ' ')
+    case "$name" in redis-*|kvrocks|beam.smp|epmd|mariadbd|pgbouncer) kill -9 "$pid" ;;
         postgres|pgpool) kill -QUIT "$pid" ;; esac
 done
 """

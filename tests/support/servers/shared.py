@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from celeriac.system.files import EXCLUSIVE, lock_file
+from celeriac.system.processes import is_running
 from support.servers.rabbit import START_S, Rabbit, RabbitServer, program
 
 _POLL_INTERVAL_S = 0.5
@@ -86,7 +87,7 @@ def _keep(folder: Path) -> None:
 
 
 def _is_used(folder: Path) -> bool:
-    return any(Path("/proc", user_file.name).exists() for user_file in (folder / "users").iterdir())
+    return any(is_running(int(user_file.name)) for user_file in (folder / "users").iterdir())
 
 
 @contextmanager
