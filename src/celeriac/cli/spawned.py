@@ -7,7 +7,8 @@ import os
 import pickle
 import sys
 import warnings
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from multiprocessing.spawn import prepare
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
@@ -38,6 +39,10 @@ if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
 
 _LAUNCH_WAIT_S = 60.0
+_IMPORT_HINT = (
+    "Each process of this worker imports the app again. Move what works only once, such as binding a port, to a "
+    "receiver of worker_init. With --uid, let that user read the code."
+)
 
 
 class _ChildFiles(NamedTuple):
@@ -73,7 +78,8 @@ def _run() -> int:
         kill_group_with_writer(files.lifeline)  # before the import, which may be slow and may start programs
         os.close(files.lifeline)
     try:
-        app = _import_app(launch)
+        with _advising_on_import():
+            app = _import_app(launch)
         if files is None:
             worker = _make_worker(app, launch, *descriptors)
             with patch_suspended(launch.config.green_pool):
@@ -101,6 +107,17 @@ def _run_child(app: Celeriac, launch: Launch, files: _ChildFiles) -> None:
         tasks=app.load_tasks(),
         config=replace(launch.config, results=results),
     )
+
+
+@contextmanager
+def _advising_on_import() -> Iterator[None]:
+    """Name the likely causes of a failed import. The same import has succeeded in the main process."""
+    try:
+        yield
+    except CommandError as exc:
+        raise CommandError(exc.message, _IMPORT_HINT, details=exc.details) from exc
+    except PermissionError as exc:
+        raise CommandError(f"The worker's app cannot be read: {exc}", _IMPORT_HINT) from exc
 
 
 def _import_app(launch: Launch) -> Celeriac:

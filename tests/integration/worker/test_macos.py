@@ -8,6 +8,8 @@ from __future__ import annotations
 import json
 import os
 import signal
+import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -138,6 +140,19 @@ def test_a_fork_can_be_asked_for(mac: Site, options: str, origin: str) -> None:
     assert result_of(mac, "where") == [origin, True]
     assert worker.stop() == 0
     assert mac.lines("nodes") == ["forked True"]
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can change its user")
+def test_a_user_who_cannot_read_the_app_is_told_why_that_is_needed(mac: Site) -> None:
+    probe = ["sh", "-c", '"$0" -c "import celeriac.cli.spawned"', sys.executable]
+    if subprocess.run(probe, user="nobody", group=4321, cwd="/", capture_output=True, check=False).returncode:
+        pytest.skip("only root can read this installation")
+    # The main process keeps its access to the store in this private folder (SECBIT_NO_SETUID_FIXUP).
+    (mac.folder / "mac.py").write_text(f"{APP}import ctypes\nctypes.CDLL(None).prctl(28, 4, 0, 0, 0)\n")
+    worker = mac.start_worker("-c", "1", "--uid", "nobody", is_awaited=False)
+    assert worker.process.wait(WAIT_S) == 78
+    assert "With --uid, let that user read the code" in worker.output()
+    assert "Traceback" not in worker.output()
 
 
 def test_a_single_process_runs_the_tasks_itself(mac: Site) -> None:
