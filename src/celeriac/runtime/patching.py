@@ -214,6 +214,10 @@ def _originals(pool: str) -> Iterator[_Attribute]:
         # Subclasses of gevent's Thread were defined during the import, and its fork hook stays registered.
         yield _Attribute(green_threading.Thread, "_set_tstate_lock", _MISSING)
         yield _Attribute(green_threading, "get_ident", _thread.get_ident)
+        # gevent changes these without saving them. `subprocess` and `socketserver` use the first.
+        selectors = sys.modules["selectors"]
+        yield _Attribute(selectors.PollSelector, "_selector_cls", sys.modules["select"].poll)
+        yield _Attribute(selectors.SelectSelector, "_select", sys.modules["select"].select)
     else:
         lock_class = importlib.import_module("eventlet.lock").Lock
         green = {name: importlib.import_module(f"eventlet.green.{own}") for name, own in _EVENTLET_MODULES.items()}

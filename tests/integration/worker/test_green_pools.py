@@ -67,12 +67,13 @@ def test_all_slots_run_at_once_on_one_thread_each_with_its_own_request(shared):
     assert answer[1] is True
 
 
-def test_the_node_has_real_threads_and_tls_sockets(shared):
+def test_the_node_has_real_threads_selectors_and_tls_sockets(shared):
     _, app, worker = shared
     assert app.control.ping(timeout=WAIT_S, limit=1)
     assert len(os.listdir(f"/proc/{worker.node}/task")) >= 4
     send(app, "pid").get(WAIT_S)
     assert set(eventually(lambda: lines(worker.folder / "node-socket"))) == {"ssl socket _socket builtins"}
+    assert set(lines(worker.folder / "node-selectors")) == {"select select"}
 
 
 @pytest.mark.parametrize("how", ["waits", "computes"])

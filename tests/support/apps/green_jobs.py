@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import selectors
 import socket
 import ssl
 import subprocess
@@ -47,6 +48,8 @@ for _name in ("started", "apply", "preshutdown", "postshutdown"):
 
 @signals.task_received.connect
 def _in_the_node(**_):
+    with selectors.PollSelector() as polling, selectors.SelectSelector() as selecting:
+        note("node-selectors", f"{type(polling._selector).__module__} {selecting._select.__module__}")
     with ssl.create_default_context(ssl.Purpose.SERVER_AUTH).wrap_socket(
         socket.socket(), server_hostname="localhost"
     ) as sock:
