@@ -14,6 +14,7 @@ from hypothesis.internal.conjecture import providers
 
 from celeriac import _state
 from celeriac.system.interpreter import IS_PYPY, freeze_objects, set_gc_threshold
+from celeriac.system.processes import CAN_FORK, FORK_IS_SAFE
 from support.proof_only import is_proof_only
 from support.proof_size import IS_QUICK, quick_sample
 
@@ -112,6 +113,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker(pytest.mark.proof)
         if sys.platform == "win32" and (posix := item.get_closest_marker("posix")):
             item.add_marker(pytest.mark.skip(reason=f"not on Windows: {posix.args[0]}"))
+        if CAN_FORK and not FORK_IS_SAFE and (not_macos := item.get_closest_marker("not_macos")):
+            item.add_marker(pytest.mark.skip(reason=f"not on macOS: {not_macos.args[0]}"))
         if IS_PYPY and (cpython := item.get_closest_marker("cpython")):
             item.add_marker(pytest.mark.skip(reason=f"not on PyPy: {cpython.args[0]}"))
     if IS_QUICK:

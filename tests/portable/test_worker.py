@@ -19,6 +19,7 @@ from celeriac.system.processes import is_running, send_signal
 from celeriac.system.signals import Signals
 from celeriac.testing.worker import start_worker
 from support.paths import APPS
+from support.processes import with_sitecustomize
 from support.reruns import never_rerun
 from support.waiting import SCALE, eventually, limit_s
 from support.workers import Site, lines
@@ -49,10 +50,7 @@ class PortableSite(Site):
         self.waits_with = "wait"
 
     def without_fork(self) -> None:
-        (self.folder / "site").mkdir()
-        (self.folder / "site" / "sitecustomize.py").write_text("" if IS_WINDOWS else NO_FORK)
-        paths = [str(self.folder / "site"), *filter(None, [os.environ.get("PYTHONPATH")])]
-        self.environment["PYTHONPATH"] = os.pathsep.join(paths)
+        self.environment |= with_sitecustomize(self.folder, "" if IS_WINDOWS else NO_FORK)
 
     def launch(self, *arguments: str) -> subprocess.Popen[bytes]:
         # With a console or a session of its own, Ctrl-C does not reach the tests.

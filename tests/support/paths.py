@@ -14,6 +14,8 @@ APPS = ROOT / "tests" / "support" / "apps"
 """The apps that workers under test run. A test copies one into the worker's directory."""
 AS_MACOS = ROOT / "tests" / "support" / "as_macos"
 """With this folder on its ``PYTHONPATH``, a process takes the paths of macOS."""
+IS_AS_MACOS = str(AS_MACOS) in os.environ.get("PYTHONPATH", "").split(os.pathsep)
+"""Whether this is `make test-as-macos`. A process without that folder on its path has another clock for SQLite."""
 HAS_PROC = Path("/proc/self").exists()
 SHIM_PYTHON = ROOT / ".venvs" / "shim" / "bin" / "python"
 """The interpreter in which `import celery` is Celeriac. `.ci/shim-venv` makes it."""

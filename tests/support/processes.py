@@ -22,7 +22,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from support.paths import SHIM_PYTHON, celery_python
+from support.paths import AS_MACOS, IS_AS_MACOS, SHIM_PYTHON, celery_python
 from support.waiting import SCALE
 
 _CAN_FORK = sys.platform == "linux" and os.environ.get("CELERIAC_TEST_FORK") != "0"
@@ -194,6 +194,21 @@ def run_python(
             print(stdout.read_text(), stderr.read_text())
             raise
         return subprocess.CompletedProcess(command, code, stdout.read_text(), stderr.read_text())
+
+
+def with_sitecustomize(folder: Path, program: str, *, keeps_system: bool = True) -> dict[str, str]:
+    """Return the variables with which every new interpreter runs `program` first.
+
+    Args:
+        folder: Where the program is saved.
+        program: The source code.
+        keeps_system: Also run the program of `make test-as-macos`, if that is in effect. Python runs only one.
+    """
+    if keeps_system and IS_AS_MACOS:
+        program = (AS_MACOS / "sitecustomize.py").read_text() + program
+    (folder / "site").mkdir()
+    (folder / "site" / "sitecustomize.py").write_text(program)
+    return {"PYTHONPATH": os.pathsep.join([str(folder / "site"), *filter(None, [os.environ.get("PYTHONPATH")])])}
 
 
 def log_tails() -> dict[Path, str]:

@@ -19,7 +19,7 @@ import pytest
 
 from celeriac import AsyncResult, Celeriac
 from celeriac.system.files import TRY_EXCLUSIVE, lock_file
-from celeriac.system.processes import is_running
+from celeriac.system.processes import FORK_IS_SAFE, is_running
 from support.paths import APPS, HAS_PROC
 from support.processes import Process, run_python, start_python
 from support.waiting import SCALE, eventually
@@ -164,8 +164,15 @@ class Worker:
 
     @property
     def main(self) -> int:
-        """Id of the process that has imported the app."""
+        """Id of the process that has imported the app first."""
+        if not FORK_IS_SAFE:  # there is no launcher, and no name to go by
+            return self.process.pid
         return next((pid for pid in self.tree() if name_of(pid) == "celeriac-main"), 0)
+
+    @property
+    def solo(self) -> int:
+        """Id of the process that runs the tasks of the solo pool, or 0 while there is none."""
+        return self.main if FORK_IS_SAFE else next(iter(self.children), 0)
 
     @property
     def children(self) -> list[int]:

@@ -247,6 +247,7 @@ def test_a_module_that_fails_to_import_is_logged_and_ends_the_worker(folder: Pat
     assert "there_is_no_such_module" in worker.output()
 
 
+@pytest.mark.not_macos("children are always started by exec there, so threads need no warning")
 def test_an_import_that_starts_threads_is_named_and_children_are_started_by_exec(
     jobs: ModuleType, start: Start, folder: Path
 ) -> None:

@@ -14,6 +14,7 @@ import pytest
 
 from celeriac import Exchange, Queue
 from celeriac.exceptions import TimeLimitExceeded
+from celeriac.system.processes import FORK_IS_SAFE
 from support.paths import APPS
 from support.waiting import WAIT_S, eventually
 from support.workers import Site, lines
@@ -57,7 +58,8 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BootstepSite]:
 
 
 def test_user_options_reach_steps_and_receivers_before_the_children_are_forked(site):
-    assert site.send("settings").get(WAIT_S) == {"region": "north", "template": "fancy"}
+    inherited = {"region": "north", "template": "fancy"} if FORK_IS_SAFE else {}  # a spawned child inherits nothing
+    assert site.send("settings").get(WAIT_S) == inherited
     assert site.ask("stats")["region"] == "north"
 
 
@@ -68,7 +70,7 @@ def test_a_step_keeps_a_liveness_file_fresh_with_the_timer(site):
 
 
 def test_a_consumer_step_adds_a_task_queue(site):
-    assert site.send("settings", queue="extra").get(WAIT_S)
+    assert site.send("watched", "return", queue="extra").get(WAIT_S)
     assert [queue["name"] for queue in site.ask("active_queues")] == ["celery", "extra"]
 
 
@@ -169,7 +171,8 @@ def test_a_message_consumer_acknowledges_buries_and_hands_back(tmp_path, broker_
 @pytest.mark.parametrize("pool", ["prefork", "solo", pytest.param("gevent", marks=pytest.mark.proof)])
 def test_steps_start_in_order_and_stop_in_reverse_around_the_last_task(tmp_path, pool):
     with started(tmp_path, "-P", pool, "-c", "1", "--without-heartbeat") as site:
-        assert site.send("settings").get(WAIT_S) == {"region": "nowhere", "template": "plain"}
+        inherited = {"region": "nowhere", "template": "plain"} if FORK_IS_SAFE else {}
+        assert site.send("settings").get(WAIT_S) == inherited
         result = site.send("wait", "go")
         site.note("waiting")
         site.worker.process.send_signal(signal.SIGTERM)

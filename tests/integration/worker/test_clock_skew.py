@@ -12,6 +12,7 @@ from celeriac.control.client import ControlChannel
 from celeriac.control.messages import Request, control_topic, encode_request
 from celeriac.model.clock import SystemClock
 from celeriac.worker.node.threads import ControlListener, EventQueue
+from support.processes import with_sitecustomize
 from support.waiting import WAIT_S, eventually
 from support.workers import Worker
 
@@ -27,7 +28,7 @@ def retried(self, countdown):
     if not self.request.retries:
         raise self.retry(countdown=countdown)
 """
-_SKEWED = "import runpy, time; real = time.time; time.time = lambda: real() + {}; runpy.run_module('celeriac', run_name='__main__')"
+_SKEWED = "import time; real = time.time; time.time = lambda: real() + {}"
 
 
 @pytest.mark.parametrize(
@@ -42,8 +43,8 @@ _SKEWED = "import runpy, time; real = time.time; time.time = lambda: real() + {}
 def test_a_skewed_worker_warns_obeys_fresh_commands_and_retries_on_time(request, tmp_path, store, ahead_s):
     url = request.getfixturevalue(store)
     (tmp_path / "jobs.py").write_text(_JOBS)
-    program = ("-c", _SKEWED.format(ahead_s), "-A", "jobs")
-    worker = Worker(tmp_path, "-c", "1", "-n", "w@h", environment={"CELERY_BROKER_URL": url}, program=program)
+    environment = {"CELERY_BROKER_URL": url, **with_sitecustomize(tmp_path, _SKEWED.format(ahead_s))}
+    worker = Worker(tmp_path, "-c", "1", "-n", "w@h", environment=environment)
     request.addfinalizer(worker.kill_all)
     with closing(Celeriac("client", broker=url, set_as_current=False)) as app:
         worker.ready()

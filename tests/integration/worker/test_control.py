@@ -217,7 +217,7 @@ def test_a_solo_worker_replies_during_a_task_and_obeys_shutdown(
     jobs.hold.delay("trace")
     eventually(lambda: lines(Path("trace")))
     (task,) = control.inspect(destination="w1@h", timeout=LONG_S).active()
-    assert task["worker_pid"] == worker.main
+    assert task["worker_pid"] == worker.solo
     assert control.shutdown(destination="w1@h", reply=True, timeout=LONG_S)
     jobs.let_go("trace")
     assert worker.process.wait(15 * SCALE) == 0

@@ -22,8 +22,17 @@ from support.paths import APPS
 from support.waiting import WAIT_S, eventually
 from support.workers import is_alive, lines, running
 
-# With this security bit, root's capabilities survive setuid, so the interpreter may be in a private directory.
-KEEP_ACCESS = "\nctypes.CDLL(None).prctl(28, 4, 0, 0, 0)\n"
+# Root's access to files survives setuid and exec, so the interpreter and the app may be in private directories.
+KEEP_ACCESS = """
+if os.geteuid() == 0:
+    libc = ctypes.CDLL(None)
+    libc.prctl(28, 4, 0, 0, 0)  # PR_SET_SECUREBITS, SECBIT_NO_SETUID_FIXUP
+    header, sets = (ctypes.c_uint32 * 2)(0x20080522, 0), (ctypes.c_uint32 * 6)()
+    libc.capget(header, sets)
+    sets[2] = 1 << 1  # CAP_DAC_OVERRIDE is inheritable
+    libc.capset(header, sets)
+    libc.prctl(47, 2, 1, 0, 0)  # PR_CAP_AMBIENT_RAISE of it
+"""
 
 
 @pytest.fixture

@@ -22,6 +22,7 @@ from msgspec import Struct
 from msgspec.structs import asdict, astuple, replace
 
 from celeriac import AsyncResult, chord
+from celeriac.system.processes import FORK_IS_SAFE
 from support.paths import APPS, ROOT, celery_python
 from support.servers.redis import RedisServer
 from support.waiting import SCALE, WAIT_S, eventually
@@ -94,8 +95,8 @@ ENDINGS = {
 DEVIATIONS = [
     # The process runs nothing else, so it exits after the body has unwound, which also ends the task's programs.
     Difference([HARD, "terminate"], ["prefork"], process="new"),
-    # Tasks run in the process that imported the app, which is not replaced.
-    Difference(["recycling"], SINGLE_PROCESS, process="kept"),
+    # Tasks run in the process that imported the app, which is not replaced. On macOS they run in children.
+    Difference(["recycling"], SINGLE_PROCESS if FORK_IS_SAFE else (), process="kept"),
 ]
 
 NO_EFFECT = {"state": "SUCCESS", "calls": SUCCEEDS, "workflow": GOES_ON, "revoked": "", "chord": ""}
@@ -158,6 +159,8 @@ class Cell(Struct, frozen=True):
         """The pool that runs the body. Some workers add an asyncio child for coroutines."""
         if self.body == "async" and self.pool in ("mixed", *GREEN):
             return "asyncio"
+        if self.pool == "solo" and not FORK_IS_SAFE:
+            return "prefork"
         return {"mixed": "prefork", "single": "solo"}.get(self.pool, self.pool)
 
     @property

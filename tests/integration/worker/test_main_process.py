@@ -18,7 +18,7 @@ import pytest
 from celeriac import Celeriac
 from celeriac.exceptions import TimeLimitExceeded, WorkerLostError
 from celeriac.system.posix.proc import read_proc
-from celeriac.system.processes import is_running
+from celeriac.system.processes import FORK_IS_SAFE, is_running
 from support.paths import APPS
 from support.waiting import WAIT_S, eventually
 from support.workers import Site, Worker, is_alive, lines, name_of
@@ -34,6 +34,7 @@ def pools(*sample: str) -> pytest.MarkDecorator:
     return pytest.mark.parametrize("pool", cases)
 
 
+in_main = pytest.mark.not_macos("every pool runs in children there, and there is no launcher")
 both_starts = pytest.mark.parametrize("is_program", [False, True], ids=["command", "program"])
 
 
@@ -69,6 +70,7 @@ def life_of(pid: object) -> list[str]:
 
 @both_starts
 @pools("solo", "threads", "gevent", "eventlet")
+@in_main
 def test_one_process_imports_receives_the_signals_and_runs_the_tasks(app, start, pool, is_program):
     worker = start(pool, is_program=is_program, USES_CONSUMER="1").ready()
     pid = send(app, "publish", "order", queue="added").get(WAIT_S)
@@ -97,6 +99,7 @@ def test_a_task_in_a_child_can_ask_whether_its_worker_is_stopping(app, start, po
 
 
 @pools("threads")
+@in_main
 def test_a_segmentation_fault_is_survived_and_counted(app, start, pool):
     """Each new main process can bind the port that the app opens at import."""
     worker = start(pool, "--pidfile", "pid", LISTENS="1").ready()
@@ -115,6 +118,7 @@ def test_a_segmentation_fault_is_survived_and_counted(app, start, pool):
 
 @both_starts
 @pools("solo")
+@in_main
 def test_a_task_that_ignores_its_hard_limit_ends_with_its_process(app, start, pool, is_program):
     worker = start(pool, is_program=is_program, LISTENS="1").ready()
     with pytest.raises(TimeLimitExceeded):
@@ -134,13 +138,14 @@ def test_a_task_that_ignores_a_cold_shutdown_returns_to_the_queue(app, start, po
     send(app, "stuck")
     (pid,) = eventually(lambda: lines(Path("stuck")))
     assert worker.stop(signal.SIGQUIT) == 1
-    assert life_of(pid) == LIFE
+    assert life_of(pid) == (LIFE if FORK_IS_SAFE else ["import", "worker_process_init"])
     (waiting,) = app.producer.broker().admin.peek("celery", 5, "ready")
     assert waiting.crashes == 0
 
 
 @both_starts
 @pools("threads")
+@in_main
 def test_sighup_restarts_the_worker_under_its_process_id(app, start, pool, is_program):
     worker = start(pool, "--pidfile", "pid", is_program=is_program).ready()
     for count in (2, 3):
@@ -162,6 +167,7 @@ def test_a_restart_does_not_wait_for_the_threads_of_the_app(start, is_program):
 
 
 @pytest.mark.proof
+@in_main
 def test_without_a_launcher_a_crash_ends_the_worker_and_is_counted(app, start):
     result = send(app, "crash", 9, link_error=app.signature("main_jobs.on_error"))
     for _ in range(3):
@@ -177,6 +183,7 @@ def test_without_a_launcher_a_crash_ends_the_worker_and_is_counted(app, start):
 
 @pytest.mark.proof
 @pytest.mark.parametrize(("cause", "code"), [("hard limit", 70), ("SIGHUP", 0)])
+@in_main
 def test_a_worker_that_multiprocessing_has_started_exits_and_does_not_run_its_parent_again(app, tmp_path, cause, code):
     program = (
         "import multiprocessing, sys, main_jobs; work = lambda: sys.exit(main_jobs.app.worker_main()); "
@@ -197,6 +204,7 @@ def test_a_worker_that_multiprocessing_has_started_exits_and_does_not_run_its_pa
 
 
 @pytest.mark.proof
+@in_main
 def test_programs_that_a_replacement_starts_at_import_end_with_it(app, start):
     start("threads", STARTS_PROGRAM="1").ready()
     assert send(app, "crash", 2).get(WAIT_S) == 3
@@ -217,6 +225,7 @@ def test_a_replacement_that_cannot_import_the_app_is_tried_again(app, start):
 
 
 @pytest.mark.proof
+@in_main
 def test_the_whole_worker_restarts_if_no_replacement_starts_and_exits_if_that_fails_too(app, start):
     worker = start("threads", LOCKS="1").ready()
     assert send(app, "crash", 1).get(WAIT_S) == 2
@@ -229,14 +238,20 @@ def test_the_whole_worker_restarts_if_no_replacement_starts_and_exits_if_that_fa
 
 
 @pytest.mark.parametrize(
-    ("victim", "is_program"), [("celeriac-launch", False), ("celeriac-super", False), ("celeriac-main", True)]
+    ("victim", "is_program"),
+    [
+        pytest.param("celeriac-launch", False, marks=in_main),
+        pytest.param("celeriac-super", False, marks=in_main),
+        ("celeriac-main", True),
+    ],
 )
 def test_no_process_outlives_a_worker_that_is_killed(app, start, victim, is_program):
     worker = start("threads", is_program=is_program).ready()
     send(app, "stuck")
     eventually(lambda: lines(Path("stuck")))
     tree = worker.tree()
-    os.kill(next(pid for pid in tree if name_of(pid) == victim), signal.SIGKILL)
+    names = {name_of(pid): pid for pid in tree}
+    os.kill(names[victim] if FORK_IS_SAFE else worker.process.pid, signal.SIGKILL)
     assert worker.process.wait(WAIT_S) != 0
     eventually(lambda: not any(map(is_alive, tree)))
 
@@ -249,7 +264,10 @@ def test_tasks_do_not_outlive_the_node_that_held_their_leases(app, start, pool, 
     eventually(lambda: lines(Path("stuck")))
     os.kill(worker.node, signal.SIGKILL)
     eventually(lambda: len(lines(Path("stuck"))) == 2, 20)
-    assert [line.split()[0] for line in lines(Path("life"))] == START * 2
+    if FORK_IS_SAFE:
+        assert [line.split()[0] for line in lines(Path("life"))] == START * 2
+    else:
+        assert not is_alive(int(lines(Path("stuck"))[0]))
 
 
 def test_a_task_that_retries_during_the_shutdown_continues_on_the_next_worker(app, start):
@@ -262,6 +280,7 @@ def test_a_task_that_retries_during_the_shutdown_continues_on_the_next_worker(ap
     assert result.get(WAIT_S) == 7
 
 
+@in_main
 def test_a_pool_from_the_environment_has_a_launcher(app, tmp_path):
     worker = Worker(tmp_path, app="main_jobs", environment={"CELERY_WORKER_POOL": "threads"})
     try:
@@ -271,6 +290,7 @@ def test_a_pool_from_the_environment_has_a_launcher(app, tmp_path):
         worker.kill_all()
 
 
+@in_main
 def test_per_child_limits_are_ignored_with_a_warning(app, start):
     worker = start("threads", "--max-tasks-per-child", "1").ready()
     assert len({send(app, "publish", number).get(WAIT_S) for number in range(3)}) == 1
@@ -307,6 +327,7 @@ def test_programs_that_a_step_runs_have_their_exit_codes_and_default_signals(sta
     assert lines(Path("programs")) == ["3", "-15", "-2", "-1"]
 
 
+@pytest.mark.not_macos("it is Linux that shows such a process as a zombie")
 def test_a_process_whose_first_thread_has_ended_is_still_running():
     """Linux shows it as a zombie, as it does a main process that is replacing itself from another thread."""
     program = "threading.Thread(target=time.sleep, args=[600]).start(); ctypes.CDLL(None).pthread_exit(0)"

@@ -109,6 +109,7 @@ def test_the_worker_warns_when_waiting_parents_exceed_the_extra_slots(site: Site
     assert [parent.get(timeout=WAIT_S) for parent in parents] == [2] * 70
 
 
+@pytest.mark.not_macos("solo runs in a child there, and starts another for the awaited task")
 def test_solo_refuses_to_wait_and_says_what_to_do(site: Site) -> None:
     site.start_worker("-P", "solo")
     said = site.send("waits_wrongly", "solo").get(timeout=WAIT_S)

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from support.processes import with_sitecustomize
 from support.waiting import SCALE, eventually
 from support.workers import is_alive, lines, running
 
@@ -53,10 +54,8 @@ CASES = [
 
 
 def hiding(folder: Path, program: str) -> dict[str, str]:
-    """Return the environment in which Python runs `program` first."""
-    (folder / "site").mkdir()
-    (folder / "site" / "sitecustomize.py").write_text(program)
-    return {"PYTHONPATH": os.pathsep.join([str(folder / "site"), *filter(None, [os.environ.get("PYTHONPATH")])])}
+    """Return the environment in which Python runs `program` first, which alone decides what the system has."""
+    return with_sitecustomize(folder, program, keeps_system=False)
 
 
 def test_without_linux_a_killed_worker_ends_and_its_task_runs_again(tmp_path: Path, broker_url: str) -> None:
@@ -91,7 +90,7 @@ def test_a_worker_runs_without_optional_names(tmp_path: Path, broker_url: str, p
 
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
 def test_without_psutil_a_worker_says_so_and_a_kill_loses_no_task(tmp_path: Path, pool: str) -> None:
-    environment = hiding(tmp_path, NO_PSUTIL)
+    environment = with_sitecustomize(tmp_path, NO_PSUTIL)
     with running(tmp_path, "-P", pool, "-c", "1", environment=environment) as (app, worker):
         result = app.send_task("process_jobs.wait_for_file", ("runs",))
         eventually(lambda: lines(tmp_path / "runs"))

@@ -14,11 +14,14 @@ import pytest
 
 from celeriac import Celeriac
 from celeriac.exceptions import TaskRevokedError, TimeLimitExceeded
+from celeriac.system.processes import FORK_IS_SAFE
+from celeriac.worker.node.main import EXIT_FATAL
 from support.reruns import never_rerun
 from support.waiting import SCALE, WAIT_S, eventually
 from support.workers import Worker, children_of, is_alive, lines, running
 
 Running = tuple[Celeriac, Worker]
+adopts_orphans = pytest.mark.not_macos("a process cannot adopt orphans there")
 _REGIONAL = """
 import os
 import click
@@ -40,8 +43,8 @@ def describe():
 
 @pytest.fixture(scope="module")
 def prefork(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
-    """A worker that adopts orphans, and whose app starts a thread and binds a socket at import."""
-    environment = {"LISTEN_AT_IMPORT": "1", "ADOPT_ORPHANS": "1"}
+    """A worker that adopts orphans, and whose app starts a thread and binds a socket at import. Both need Linux."""
+    environment = {"LISTEN_AT_IMPORT": "1", "ADOPT_ORPHANS": "1"} if FORK_IS_SAFE else {}
     with running(tmp_path_factory.mktemp("processes"), "-P", "prefork", "-c", "1", environment=environment) as pair:
         yield pair
 
@@ -100,7 +103,11 @@ def check_orphans_and_stacks(app: Celeriac, worker: Worker) -> None:
     assert orphan in children_of(worker.process.pid)
     os.kill(orphan, signal.SIGKILL)
     eventually(lambda: not is_alive(orphan))
+    check_stacks(app, worker)
+    eventually(lambda: orphan not in children_of(worker.process.pid))
 
+
+def check_stacks(app: Celeriac, worker: Worker) -> None:
     result = app.send_task("process_jobs.wait_for_file", ("waits",))
     eventually(lambda: lines(worker.folder / "waits"))
     worker.process.send_signal(signal.SIGUSR1)
@@ -109,14 +116,15 @@ def check_orphans_and_stacks(app: Celeriac, worker: Worker) -> None:
     assert result.get(timeout=WAIT_S) == "done"
     with never_rerun():
         assert lines(worker.folder / "waits") == ["run"]
-    eventually(lambda: orphan not in children_of(worker.process.pid))
 
 
+@adopts_orphans
 def test_orphans_are_reaped_and_usr1_logs_the_stack_of_a_running_task(prefork: Running) -> None:
     check_orphans_and_stacks(*prefork)
 
 
 @pytest.mark.parametrize("has_launcher", [True, False])
+@adopts_orphans
 def test_the_solo_pool_reaps_orphans_and_logs_stacks_on_usr1(tmp_path: Path, has_launcher: bool) -> None:
     program = None if has_launcher else ("-c", "import process_jobs; process_jobs.app.worker_main()")
     environment = {} if has_launcher else {"ADOPT_ORPHANS": "1"}
@@ -135,9 +143,10 @@ def test_the_programs_of_a_task_end_with_a_killed_worker(tmp_path: Path) -> None
 def test_a_worker_whose_children_cannot_start_exits_with_the_reason(tmp_path: Path) -> None:
     options = ("-c", "1", "--", "worker_start=exec")
     with running(tmp_path, *options, environment={"LISTEN_AT_IMPORT": "1"}, is_awaited=False) as (_, worker):
-        assert worker.process.wait(WAIT_S) == 1
+        assert worker.process.wait(WAIT_S) == (1 if FORK_IS_SAFE else EXIT_FATAL)  # or else the node cannot start
         assert "Address already in use" in worker.output()
-        assert "no child process could start" in worker.output()
+        assert "imports the app again" in worker.output()
+        assert ("no child process could start" in worker.output()) == FORK_IS_SAFE
 
 
 @pytest.fixture(scope="module")
@@ -155,6 +164,10 @@ def test_a_child_started_by_exec_is_killed_with_its_programs_and_replaced(by_exe
     eventually(lambda: not is_alive(program))
     index, name, _ = app.send_task("process_jobs.describe_process").get(timeout=WAIT_S)
     assert name == f"Worker-{index + 1}"
+
+
+def test_usr1_logs_the_stack_of_a_task_in_a_child_started_by_exec(by_exec: Running) -> None:
+    check_stacks(*by_exec)
 
 
 def test_terminate_unwinds_a_task_in_a_child_started_by_exec(by_exec: Running) -> None:
@@ -202,7 +215,12 @@ def test_exec_is_refused_for_an_app_that_a_child_could_not_import(tmp_path: Path
         assert worker.process.wait(WAIT_S) == 78
     finally:
         worker.kill_all()
-    assert "worker_start or worker_pool_start_method asks for new interpreters" in " ".join(worker.output().split())
+    reason = (
+        "worker_start or worker_pool_start_method asks for new interpreters"
+        if FORK_IS_SAFE
+        else 'only with worker_start="fork"'
+    )
+    assert reason in " ".join(worker.output().split())
 
 
 @pytest.mark.parametrize("pool", ["prefork", pytest.param("asyncio", marks=pytest.mark.proof)])

@@ -185,8 +185,8 @@ def test_a_running_task_revoked_without_terminate_finishes_normally(
 
 def test_solo_runs_tasks_one_at_a_time_in_one_process(jobs: ModuleType, start: Start) -> None:
     worker = start("-P", "solo")
-    assert worker.children == [worker.main]
-    assert jobs.pid.delay().get(timeout=10) == worker.main
+    assert worker.children == [worker.solo]
+    assert jobs.pid.delay().get(timeout=10) == worker.solo
     assert [jobs.add.delay(n, 1).get(timeout=10) for n in range(20)] == [n + 1 for n in range(20)]
     assert jobs.soft_limited.delay(30).get(timeout=10) == "cleaned up"
     assert worker.stop() == 0
@@ -209,14 +209,15 @@ def test_solo_restarts_when_its_node_fails_and_does_not_purge_again(
     first = jobs.sleep.delay(1.0, "trace")
     waiting = [jobs.add.delay(n, 1) for n in range(5)]
     eventually(lambda: lines(folder / "trace"))
-    main = worker.main
+    solo = worker.solo
     (folder / "celeriac.db-nodes").unlink()
-    eventually(lambda: worker.main not in (0, main))
+    eventually(lambda: worker.solo not in (0, solo))
     assert [result.get(timeout=15) for result in (first, *waiting)] == [1.0, 1, 2, 3, 4, 5]
     assert worker.process.poll() is None
     assert worker.stop() == 0
 
 
+@pytest.mark.not_macos("solo runs in a child there, so a crash does not end the worker")
 def test_a_task_that_kills_a_solo_worker_without_a_launcher_is_a_dead_letter_after_three_workers(
     jobs: ModuleType, start: Start, folder: Path
 ) -> None:

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from celeriac import chain, chord
+from celeriac.system.processes import FORK_IS_SAFE
 from support.paths import APPS
 from support.waiting import SCALE, WAIT_S
 from support.workers import Site, lines
@@ -138,15 +139,17 @@ def test_a_worker_sends_its_lifecycle_signals_around_a_hard_time_limit(tmp_path:
         recorded.app.send_task("traced").get(WAIT_S)
         child = recorded.notes(name="task_prerun")[-1]["pid"]
         assert recorded.worker.stop() == 0
+    runs_in_main = pool != "prefork" and FORK_IS_SAFE
     (failure,) = recorded.notes(name="task_failure")
     assert failure["named"]["exception"] == "TimeLimitExceeded"
     assert all(note["named"]["state"] is None for note in recorded.notes(name="task_postrun", task_id=result.id))
     in_main = [note["name"] for note in recorded.notes(pid=main)]
-    after = "worker_before_create_process" if pool == "prefork" else "worker_process_init"
+    after = "worker_process_init" if runs_in_main else "worker_before_create_process"
     assert in_main[: len(STARTUP) + 1] == [*STARTUP, after]
     # A thread that sleeps cannot be interrupted, so its process is replaced.
-    starts = 2 if pool == "threads" else 1
-    assert len(recorded.notes(name="after_setup_logger")) == starts
+    starts = 2 if runs_in_main and pool == "threads" else 1
+    # A forked process keeps the logging of its parent. Otherwise the node and both children set up their own.
+    assert len(recorded.notes(name="after_setup_logger")) == (starts if FORK_IS_SAFE else 4)
     assert recorded.notes(name="celeryd_init")[0]["named"]["options"]["concurrency"] == 1
     assert recorded.notes(name="worker_process_init", pid=child, sender="w@h")
     life = [name for note in recorded.notes() if (name := note["name"]) in {"worker_init", *LATER}]
@@ -156,5 +159,5 @@ def test_a_worker_sends_its_lifecycle_signals_around_a_hard_time_limit(tmp_path:
     in_child = [note for note in recorded.notes(pid=child) if note["name"] not in LATER]
     assert [note["name"] for note in in_child[-2:]] == ["worker_process_shutdown", "flushed"]
     assert in_child[-2]["named"] == {"pid": child, "exitcode": 0}
-    if pool == "prefork":
+    if pool == "prefork" and FORK_IS_SAFE:
         assert [note["name"] for note in in_child[:2]] == ["app.on_after_fork", "worker_process_init"]

@@ -168,7 +168,13 @@ def test_a_task_that_crashes_it_at_its_start_does_not_end_every_worker(tmp_path:
         ({}, {"autoscale": "4,1"}, {}, "--autoscale"),
         ({"worker_max_tasks_per_child": 5}, {}, {"max_tasks_per_child": 0}, "pass --max-tasks-per-child 0"),
         ({"worker_max_memory_per_child": 5}, {}, {"max_memory_per_child": 0}, "pass --max-memory-per-child 0"),
-        ({"worker_start": "exec"}, {}, {"pool_start_method": "fork"}, "pass --pool-start-method fork"),
+        pytest.param(
+            {"worker_start": "exec"},
+            {},
+            {"pool_start_method": "fork"},
+            "pass --pool-start-method fork",
+            marks=pytest.mark.not_macos("exec is the default there, so it is not refused"),
+        ),
     ],
 )
 def test_what_needs_more_processes_is_refused_with_a_fix(settings: Any, options: Any, fix: Any, advice: str) -> None:

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from celeriac.system.processes import FORK_IS_SAFE
 from support.waiting import SCALE, eventually
 from support.workers import lines, running
 
@@ -28,7 +29,7 @@ def release(folder: Path) -> None:
 def test_the_lease_is_renewed_while_a_task_holds_the_gil(folder: Path, broker_url: str) -> None:
     options = ("-P", "solo", "--", f"worker_lease_s={LEASE_S}", f"broker_heartbeat={HEARTBEAT_S}")
     with running(folder, *options, url=broker_url) as (app, first):
-        result, main = app.send_task("process_jobs.hold_the_gil", ("runs",)), first.main
+        result, solo = app.send_task("process_jobs.hold_the_gil", ("runs",)), first.solo
         eventually(lambda: lines(folder / "runs"))
         # Nothing is to happen, so there is no condition to wait for. Without renewals the lease would be over by then.
         lapsed_at = time.monotonic() + (4 * HEARTBEAT_S if broker_url.startswith("amqp") else LEASE_S + 1)
@@ -37,7 +38,7 @@ def test_the_lease_is_renewed_while_a_task_holds_the_gil(folder: Path, broker_ur
             release(folder)
             assert result.get(timeout=20 * SCALE) == "done"
             assert (first.stop(), second.stop()) == (0, 0)
-    assert lines(folder / "runs") == [f"{main} MainThread"]
+    assert lines(folder / "runs") == [f"{solo} MainThread"]
 
 
 @pytest.mark.parametrize("pool", ["solo", "threads"])
@@ -45,5 +46,5 @@ def test_with_a_broker_in_memory_the_node_stays_in_the_process(folder: Path, poo
     environment = {"SEND_AT_IMPORT": "runs"}
     with running(folder, "-P", pool, url="memory://", environment=environment) as (_, worker):
         eventually(lambda: lines(folder / "runs"))
-        assert worker.tree() == [worker.process.pid, worker.main]
+        assert worker.tree() == ([worker.process.pid, worker.main] if FORK_IS_SAFE else [worker.main])
         assert worker.stop() == 0

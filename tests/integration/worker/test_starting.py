@@ -65,6 +65,7 @@ def test_a_worker_works_with_its_standard_streams_closed(folder: Path, jobs: Mod
     "options",
     ["--concurrency=auto -- worker_concurrency=3", pytest.param("-- worker_concurrency=auto", marks=pytest.mark.proof)],
 )
+@pytest.mark.not_macos("a process has no CPU affinity there")
 def test_the_concurrency_auto_is_the_number_of_usable_cores(folder: Path, options: str) -> None:
     pinned = "import os, jobs; os.sched_setaffinity(0, [min(os.sched_getaffinity(0))]); jobs.app.worker_main()"
     worker = Worker(folder, *options.split(), program=("-c", pinned))

@@ -16,6 +16,7 @@ from types import ModuleType
 
 import pytest
 
+from celeriac.system.processes import FORK_IS_SAFE
 from support.waiting import SCALE, eventually
 from support.workers import Worker
 
@@ -81,7 +82,8 @@ def test_a_node_may_open_what_the_hard_limit_allows_and_tasks_keep_the_soft_one(
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
     assert resource.prlimit(worker.node, resource.RLIMIT_NOFILE) == (hard, hard)
-    assert resource.prlimit(eventually(lambda: worker.children)[0], resource.RLIMIT_NOFILE) == (500, hard)
+    of_tasks = 500 if FORK_IS_SAFE else hard  # the soft limit of macOS, 256, is too low for a pool with many slots
+    assert resource.prlimit(eventually(lambda: worker.children)[0], resource.RLIMIT_NOFILE) == (of_tasks, hard)
     assert jobs.add.delay(1, 1).get(timeout=10) == 2
 
 
@@ -134,6 +136,7 @@ def test_a_child_start_is_retried_after_the_system_refused_it(jobs: ModuleType, 
     main = worker.process.pid
     limits = resource.prlimit(main, resource.RLIMIT_NOFILE)
     taken = max(int(path.name) for path in Path(f"/proc/{main}/fd").iterdir()) + 1
+    taken -= 0 if FORK_IS_SAFE else 3  # the sockets of a spawned child are closed before the next one starts
     resource.prlimit(main, resource.RLIMIT_NOFILE, (taken + 1, limits[1]))
     os.kill(worker.children[0], signal.SIGKILL)
     eventually(lambda: "cannot start a child" in worker.output())

@@ -85,7 +85,7 @@ def test_a_solo_worker_restarts_in_the_directory_it_was_started_in(client, scrat
     assert client.AsyncResult(follow_up).get(timeout=WAIT_S) == 2000
     worker.process.send_signal(signal.SIGHUP)
     eventually(lambda: worker.output().count("ready for tasks") == 2, WAIT_S)
-    os.kill(worker.main, signal.SIGKILL)
+    os.kill(eventually(lambda: worker.solo), signal.SIGKILL)
     assert client.send_task("size", ["abc"]).get(timeout=WAIT_S) == 3
 
 
