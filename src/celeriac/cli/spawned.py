@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import marshal
 import os
 import pickle
 import sys
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from multiprocessing.spawn import prepare
 from types import FunctionType
@@ -18,7 +17,7 @@ from msgspec.structs import replace
 from celeriac.app.worker import AppWorker
 from celeriac.cli.failure import CommandError, to_command_error
 from celeriac.cli.invocation import Invocation, import_app, load_tasks
-from celeriac.model.errors import CeleriacError, NoEffectWarning
+from celeriac.model.errors import CeleriacError, CeleriacWarning, NoEffectWarning
 from celeriac.pools.hosts import Sockets
 from celeriac.runtime.known_servers import map_known_servers
 from celeriac.runtime.patching import patch_suspended
@@ -33,7 +32,7 @@ from celeriac.worker.child.main import map_slot_table, run_child
 from celeriac.worker.ipc import ProcessChannel, StartProcess
 from celeriac.worker.node.main import EXIT_FATAL, node_main
 from celeriac.worker.process import STOP_SIGNALS, install_debugger_signal
-from celeriac.worker.spawning import Launch
+from celeriac.worker.spawning import Launch, pickle_each
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
@@ -128,16 +127,35 @@ def _import_app(launch: Launch) -> Celeriac:
     _rename_main_definitions()
     config_module = os.environ.get("CELERY_CONFIG_MODULE", "")  # --config is exported there
     app = import_app(Invocation(launch.app_path, app_source="the worker's app", config=config_module, quiet=True))
-    own = app.conf.without_defaults()
-    for name, encoded in launch.settings.items():
-        value = marshal.loads(encoded)  # noqa: S302 - from the parent process
-        if name not in own or own[name] != value:
-            app.conf[name] = value
+    unread = _adopt_settings(app, launch.settings)
     load_tasks(app)
+    if unread := unread.difference(app.conf.without_defaults()):
+        text = f"the settings {sorted(unread)} cannot be pickled for the worker's processes; set them at import"
+        warnings.warn(text, CeleriacWarning, stacklevel=1)
     if launch.config.pool_restarts:
         import_requested_modules()
     AppWorker._is_forbidden = False  # noqa: SLF001 - as above
     return app
+
+
+def _adopt_settings(app: Celeriac, settings: Mapping[str, bytes | None]) -> set[str]:
+    """Apply what the main process has changed since its import. Return the names whose values cannot be read."""
+    own = app.conf.without_defaults()
+    own_pickles = pickle_each(own)
+    unread: set[str] = set()
+    for name, pickled in settings.items():
+        if pickled is None:
+            unread.add(name)
+        elif pickled != own_pickles.get(name):  # an object that was not changed is not replaced by a copy
+            try:
+                value = pickle.loads(pickled)
+                is_changed = name not in own or bool(own[name] != value)
+            except Exception:  # noqa: BLE001 - such as a class that only the main program's own run defines
+                unread.add(name)
+                continue
+            if is_changed:
+                app.conf[name] = value
+    return unread
 
 
 def _rename_main_definitions() -> None:
@@ -152,8 +170,9 @@ def _make_worker(app: Celeriac, launch: Launch, modules_fd: int = -1) -> AppWork
     """Return the node's counterpart of the supervisor's worker. Only this one has the bootsteps."""
     options: dict[str, Any] = {}
     for name, encoded in launch.options.items():
-        with suppress(AttributeError):  # a class that only the main program's own run defines
-            options[name] = pickle.loads(encoded)
+        if encoded is not None:
+            with suppress(AttributeError):  # a class that only the main program's own run defines
+                options[name] = pickle.loads(encoded)
     config = launch.config
     worker: AppWorker = options.pop("", AppWorker)._restore(app, config.hostname, options)  # noqa: SLF001 - as above
     worker.main_pid = launch.parent_pid

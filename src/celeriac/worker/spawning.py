@@ -1,17 +1,16 @@
 """The start of processes that are not forked: children under ``worker_start="exec"``, and all where a fork is unsafe.
 
 Each is a new interpreter that imports the app again. Its first message holds what a forked process would inherit: the
-worker's configuration, and the settings that are plain data. `celeriac.cli.spawned` is its entry point.
+worker's configuration, and the settings that can be pickled. `celeriac.cli.spawned` is its entry point.
 """
 
 from __future__ import annotations
 
-import marshal
 import os
 import pickle
 import subprocess
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from multiprocessing.spawn import get_preparation_data
 from typing import Any
@@ -39,17 +38,16 @@ _PROGRAM = (
 
 
 class Launch(Struct, frozen=True, kw_only=True):
-    """What a spawned process needs to know. Values are encoded one by one, and those that cannot be are left out."""
+    """What a spawned process needs to know. Values are pickled one by one, and those that cannot be are None."""
 
     config: WorkerConfig
     app_path: str
     program: dict[str, Any]
     """The arguments, and the main module if it has to be imported, for `multiprocessing.spawn.prepare`."""
-    settings: dict[str, bytes]
-    """In the format of `marshal`, which takes only plain data."""
+    settings: dict[str, bytes | None]
     parent_pid: int = 0
-    options: dict[str, bytes] = {}
-    """For the node: the worker's options, and its class under an empty name. They are pickled."""
+    options: dict[str, bytes | None] = {}
+    """For the node: the worker's options, and its class under an empty name."""
     child: tuple[ChildPosition, ShareSlotTable] | None = None
     """None for the node."""
 
@@ -76,7 +74,7 @@ class ProcessStarter:
             config=worker.config,
             app_path=app_path,
             program={"sys_argv": list(sys.argv), **main_module},
-            settings=_encode_each(marshal.dumps, worker.app.conf.without_defaults()),
+            settings=pickle_each(worker.app.conf.without_defaults()),
         )
         self._kept: dict[int, ExitStack] = {}
         """Copies of each child's own sockets. Windows resets the connections of a process that dies, which would discard
@@ -84,7 +82,7 @@ class ProcessStarter:
 
     def start_node(self) -> tuple[int, ProcessChannel[FromNode]]:
         """Start a node, and return its process id and the channel to it."""
-        options = _encode_each(pickle.dumps, {**self._worker.options, "": type(self._worker)})
+        options = pickle_each({**self._worker.options, "": type(self._worker)})
         launch = replace(self._launch, parent_pid=os.getpid(), options=options)
         # The app is imported with a green pool's patch, as in the main process, because it may apply that itself.
         pid, channel = _start("celeriac-node", launch.config.green_pool or "")
@@ -130,11 +128,12 @@ def _main_module() -> dict[str, Any]:
     return {name: data[name] for name in ("init_main_from_name", "init_main_from_path") if name in data}
 
 
-def _encode_each(encode: Callable[[Any], bytes], values: Mapping[str, Any]) -> dict[str, bytes]:
-    encoded: dict[str, bytes] = {}
+def pickle_each(values: Mapping[str, Any]) -> dict[str, bytes | None]:
+    """Return the pickle of each value, or None if it has none."""
+    encoded: dict[str, bytes | None] = dict.fromkeys(values)
     for name, value in values.items():
         with suppress(Exception):  # pickle raises many kinds
-            encoded[name] = encode(value)
+            encoded[name] = pickle.dumps(value)
     return encoded
 
 

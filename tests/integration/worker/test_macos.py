@@ -66,6 +66,23 @@ from mac import app
 def late():
     return "late"
 """
+CHANGED_SETTINGS = """
+import datetime, re, types
+from celeriac import signals
+
+OWN = app.conf.own = types.SimpleNamespace()
+app.conf.own_lock = threading.Lock()
+
+@signals.celeryd_init.connect
+def configure(conf, **_):
+    conf.result_expires = datetime.timedelta(days=30)
+    conf.task_routes = {re.compile("mac.tick"): {"queue": "other"}}
+    conf.lock = threading.Lock()
+
+@app.task
+def settings():
+    return [str(app.conf.result_expires), app.conf.task_routes[re.compile("mac.tick")]["queue"], app.conf.own is OWN]
+"""
 proof = pytest.mark.proof
 
 
@@ -115,6 +132,13 @@ def test_by_default_nothing_is_forked_for_the_scheduler_or_a_restart(mac: Site) 
     assert result_of(mac, "late") == "late"
     assert worker.stop() == 0
     assert not mac.lines("forks")
+
+
+def test_the_settings_of_a_receiver_reach_the_tasks_or_are_reported(mac: Site) -> None:
+    (mac.folder / "mac.py").write_text(APP + CHANGED_SETTINGS)
+    worker = mac.start_worker("-c", "1")
+    assert result_of(mac, "settings") == ["30 days, 0:00:00", "other", True]
+    assert "the settings ['lock'] cannot be pickled" in worker.output()
 
 
 @proof
