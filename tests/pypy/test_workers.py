@@ -19,18 +19,16 @@ import pytest
 from support import substitute
 from support.paths import APPS, ROOT
 from support.processes import run_python
+from support.pypy import PYPY, PYPY_WITH_SHIM, WAIT_S, needs_pypy, run_on_pypy
 from support.reruns import never_rerun
 from support.substitute_cases import NAMES, damaged, well_formed
 from support.waiting import SCALE, eventually
 from support.workers import Site, Worker, is_alive
 
-PYPY = ROOT / ".venvs" / "pypy" / "bin" / "python"
-PYPY_WITH_SHIM = ROOT / ".venvs" / "pypy-shim" / "bin" / "python"
-WAIT_S = 30 * SCALE
 STORES = ("sqlite", "redis", "rabbit", "postgres")
 POOLS = ("prefork", "threads", "asyncio")
 
-pytestmark = pytest.mark.skipif(not PYPY_WITH_SHIM.exists(), reason="PyPy is not installed; run: make test-pypy")
+pytestmark = needs_pypy
 every_store = pytest.mark.parametrize("site", STORES, indirect=True)
 
 
@@ -51,13 +49,6 @@ def start(site: Site, pool: str = "prefork", *options: str) -> Worker:
 
 def waiting_task(pool: str) -> str:
     return "wait_async" if pool == "asyncio" else "wait"
-
-
-def run_on_pypy(site: Site, program: str, python: Path = PYPY, timeout_s: float = 2 * WAIT_S) -> str:
-    environment = os.environ | site.environment
-    done = run_python(["-c", program], cwd=site.folder, env=environment, python=python, timeout_s=timeout_s)
-    assert done.returncode == 0, done.stderr
-    return done.stdout
 
 
 @every_store

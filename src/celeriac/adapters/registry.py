@@ -20,6 +20,7 @@ from celeriac.model.extras import install_command
 from celeriac.model.ports import Backend, BlobStore, Broker, Clock
 from celeriac.model.urls import mask_url, parse_url
 from celeriac.system.fork import around_fork
+from celeriac.system.interpreter import EXTRAS_WITHOUT_BUILD
 
 BROKER_GROUP = "celeriac.brokers"
 BACKEND_GROUP = "celeriac.backends"
@@ -283,6 +284,9 @@ def _load(target: Any, url: str, error: _Misconfigured) -> Any:
             return getattr(importlib.import_module(module), name)
     except (ImportError, AttributeError) as exc:
         reason = f"cannot load {path}{distribution} for {mask_url(url)}: {exc}"
+        if extra in EXTRAS_WITHOUT_BUILD:
+            advice = "its driver has no build for PyPy, so use CPython, or else Redis, RabbitMQ or SQL"
+            raise MissingDriver(f"{reason}; {advice}") from exc
         if extra and isinstance(exc, ImportError):
             raise MissingDriver(reason, install_command(extra)) from exc
         raise error(reason) from exc

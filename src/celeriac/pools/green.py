@@ -30,6 +30,7 @@ from celeriac.pools.hosts import SOFT_SIGNAL, ChildLimits, Performer, Sockets, e
 from celeriac.pools.slots import SlotRange
 from celeriac.pools.threads import ThreadsHost
 from celeriac.system.channels import RECEIVE_NOW
+from celeriac.system.interpreter import keep_running_loop_in
 from celeriac.system.signals import set_handler
 from celeriac.wire.ipc import FrameReader, InterruptFrame, JobFrame
 
@@ -121,6 +122,7 @@ class _LoopSwitcher:
     def __init__(self, pool: str) -> None:
         hub = _hub_of(pool)
         self._hub = hub if pool == "gevent" else hub.greenlet
+        self._loop_module = keep_running_loop_in(_native_local_of(pool))
         self._previous_tracer = settrace(self.trace)
 
     def reinstall(self) -> None:
@@ -130,7 +132,7 @@ class _LoopSwitcher:
 
     def trace(self, event: str, greenlets: tuple[Any, Any]) -> None:
         """Save the loop of the greenlet that is left, and restore that of the one that resumes."""
-        asyncio = sys.modules.get("_asyncio")
+        asyncio = sys.modules.get(self._loop_module)
         if asyncio is not None and self._hub in greenlets:
             origin, target = greenlets
             if (loop := asyncio._get_running_loop()) is not None:  # noqa: SLF001 - meant for custom loops
@@ -234,6 +236,12 @@ def _in_new_greenlet(
 
 def _hub_of(pool: str) -> Any:
     return importlib.import_module("gevent" if pool == "gevent" else "eventlet.hubs").get_hub()
+
+
+def _native_local_of(pool: str) -> Any:
+    if pool == "gevent":
+        return importlib.import_module("gevent.monkey").get_original("_thread", "_local")
+    return importlib.import_module("eventlet.patcher").original("threading").local
 
 
 def _call_soon_of(pool: str) -> CallSoon:

@@ -6,15 +6,23 @@ import gc
 import sys
 from collections.abc import Callable
 from types import BuiltinFunctionType, CodeType, FunctionType
+from typing import TypeVar
+
+T = TypeVar("T")
 
 IS_PYPY = sys.implementation.name == "pypy"
 HAS_REFERENCE_COUNTS = not IS_PYPY
 HAS_JSON_SCHEMAS = not IS_PYPY
 """The substitute for msgspec cannot write them."""
+EXTRAS_WITHOUT_BUILD = ("confluentkafka", "couchbase", "gcpubsub", "qpid") if IS_PYPY else ()
+"""The extras whose drivers are compiled, and are not published for this interpreter."""
 
 # PyPy's collector has neither generations to tune nor a way to leave objects out.
 freeze_objects: Callable[[], None] = getattr(gc, "freeze", lambda: None)
 set_gc_threshold: Callable[[int], None] = getattr(gc, "set_threshold", lambda _: None)
+
+_PYPY_COMPILED_FUNCTIONS = (BuiltinFunctionType.__name__, "builtin_function_or_method")
+"""The names of the types of its own functions, and of those from extensions."""
 
 _kept: list[object] = []
 
@@ -33,7 +41,29 @@ def is_compiled(member: object) -> bool:
     function = member.__func__ if type(member) is staticmethod else member
     if type(function) is FunctionType:  # so are the methods of built-in classes
         return type(function.__code__) is not CodeType
-    return type(function) is BuiltinFunctionType
+    return type(function).__name__ in _PYPY_COMPILED_FUNCTIONS
+
+
+def allocate(base: type[T], cls: type[T], *args: object) -> T:
+    """Return ``base.__new__(cls, *args)``.
+
+    Raises:
+        TypeError: That would bypass the ``__new__`` of a class from an extension. PyPy does not check that itself.
+    """
+    for other in cls.__mro__ if IS_PYPY else ():
+        if other.__module__ != "builtins" and is_compiled(vars(other).get("__new__")) and not issubclass(base, other):
+            raise TypeError(f"only {other.__name__} can allocate {cls.__name__}")
+    return base.__new__(cls, *args)
+
+
+def keep_running_loop_in(native_local: type) -> str:
+    """Make asyncio keep its running loop for each real thread despite a monkey patch. Return the module that has it."""
+    if not IS_PYPY:
+        return "_asyncio"  # compiled, so no patch reaches it
+    import asyncio
+
+    vars(asyncio.events)["_running_loop"] = type("RunningLoop", (native_local,), {"loop_pid": (None, None)})()
+    return "asyncio"
 
 
 def never_free(value: object) -> None:

@@ -16,7 +16,7 @@ from functools import lru_cache
 from types import MemberDescriptorType, ModuleType
 from typing import Any, NamedTuple, cast
 
-from celeriac.system.interpreter import is_compiled
+from celeriac.system.interpreter import allocate, is_compiled
 
 ErrorClass = type[BaseException]
 
@@ -153,7 +153,7 @@ def _compiled_bases(cls: ErrorClass) -> list[ErrorClass]:
 def _allocate(cls: ErrorClass, args: Sequence[Any]) -> BaseException | None:
     for base in _compiled_bases(cls):
         with suppress(Exception):  # it needs other arguments, or another base decides the layout
-            error = base.__new__(cls, *args)
+            error = allocate(base, cls, *args)
             if type(error) is cls:
                 set_args(error, args)
                 return error

@@ -12,6 +12,7 @@ import pytest
 
 from celeriac.canvas import Signature, chain, chord, group, maybe_signature, signature, subtask
 from celeriac.exceptions import EncodeError, NotRegistered, UnknownOption
+from celeriac.system.interpreter import IS_PYPY
 
 KEYS = ["task", "args", "kwargs", "options", "subtask_type", "immutable"]
 
@@ -394,7 +395,11 @@ def test_a_long_chain_is_built_step_by_step_in_no_time(tasks):
     assert len(work.tasks) == 2001
 
 
-def nested(tasks, kind, depth=3000):
+TOO_DEEP = 40_000 if IS_PYPY else 3000
+"""PyPy limits the bytes of the stack and not the calls, so code that it has compiled gets through 3,000 levels."""
+
+
+def nested(tasks, kind, depth=TOO_DEEP):
     """A signature in a signature in a signature."""
     made = tasks.add.s(1, 1)
     for _ in range(depth):
@@ -408,7 +413,6 @@ def nested(tasks, kind, depth=3000):
 
 
 @pytest.mark.parametrize("kind", ["link", "link_error", "groups"])
-@pytest.mark.cpython("encoding such a workflow as an argument takes over a minute there")
 def test_a_workflow_that_is_nested_too_deeply_is_refused(app, tasks, peek, kind):
     deep = nested(tasks, kind)
     ways = [

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import hiredis
 import pytest
 
 from celeriac.adapters.redis.client import pure_resp
+
+hiredis = pytest.importorskip("hiredis", reason="the comparison needs hiredis, which has no build for PyPy")
 
 NOTHING = object()
 REPLIES = (
