@@ -165,6 +165,22 @@ def test_structs_behave_alike_with_any_options(flags, rename):
     assert result_or_error(lambda: uses_of_a_struct(substitute, options)) == expected
 
 
+@pytest.mark.parametrize("codec", ["json", "msgpack"])
+def test_the_methods_of_a_dict_subclass_are_bypassed_alike(codec):
+    class Disguised(dict):
+        def __iter__(self):
+            return iter(["shown"])
+
+        def keys(self):
+            return ["shown"]
+
+        def __getitem__(self, key):
+            return 2
+
+    value = Disguised(stored=1)
+    assert getattr(substitute, codec).encode(value) == getattr(msgspec, codec).encode(value)
+
+
 def test_a_struct_survives_pickling(monkeypatch):
     point = substitute.defstruct("Point", ["x"], frozen=True, kw_only=True)
     monkeypatch.setitem(globals(), "Point", point)

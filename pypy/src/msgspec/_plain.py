@@ -48,7 +48,7 @@ def simplify(value: Any, enc_hook: EncodeHook) -> Any:
     if isinstance(value, (list, tuple, set, frozenset)):
         return list(value)
     if isinstance(value, dict):
-        return dict(value)
+        return dict(dict.items(value))  # as msgspec does, this bypasses the methods of a subclass
     if cls in (bytes, bytearray, memoryview):
         return base64.b64encode(value).decode()
     if cls in (datetime, date, time):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 import sys
 from collections.abc import Callable
-from types import BuiltinFunctionType, CodeType, FunctionType
+from types import BuiltinFunctionType, CodeType, FunctionType, GetSetDescriptorType, MemberDescriptorType
 from typing import TypeVar
 
 T = TypeVar("T")
@@ -42,6 +42,14 @@ def is_compiled(member: object) -> bool:
     if type(function) is FunctionType:  # so are the methods of built-in classes
         return type(function.__code__) is not CodeType
     return type(function).__name__ in _PYPY_COMPILED_FUNCTIONS
+
+
+def is_slot(member: object) -> bool:
+    """Return whether a member of an exception class is a field of its instances, such as OSError's ``errno``."""
+    if IS_PYPY and isinstance(member, GetSetDescriptorType):
+        owner = member.__objclass__
+        return owner.__module__ == "builtins" and owner not in (BaseException, object) and member.__name__[0] != "_"
+    return isinstance(member, MemberDescriptorType)
 
 
 def allocate(base: type[T], cls: type[T], *args: object) -> T:

@@ -16,7 +16,7 @@ from functools import lru_cache
 from types import MemberDescriptorType, ModuleType
 from typing import Any, NamedTuple, cast
 
-from celeriac.system.interpreter import allocate, is_compiled
+from celeriac.system.interpreter import allocate, is_compiled, is_slot
 
 ErrorClass = type[BaseException]
 
@@ -103,7 +103,7 @@ def _slots_of(cls: type) -> dict[str, MemberDescriptorType]:
         name: member
         for base in reversed(cls.__mro__)
         for name, member in vars(base).items()
-        if isinstance(member, MemberDescriptorType) and (base, name) not in _UNRECORDED_SLOTS
+        if is_slot(member) and (base, name) not in _UNRECORDED_SLOTS
     }
 
 

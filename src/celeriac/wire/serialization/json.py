@@ -172,7 +172,7 @@ _escape = json_encoder.encode_basestring_ascii
 
 def _try_encoding(value: Any) -> str:
     """Encode a value only to see whether that raises."""
-    return json.JSONEncoder(default=partial(_default, [], []), check_circular=False).encode(value)
+    return json.JSONEncoder(default=partial(_default, [], [])).encode(value)
 
 
 _TextEncoder = tuple[Callable[[Any, int], Iterable[str]], list[str], list[str]]
@@ -185,10 +185,10 @@ def _new_encoder() -> _TextEncoder:
     markers: list[str] = []
     written: list[str] = []
     default = partial(_default, markers, written)
-    # Cycle detection is off, because it slows down every container. A circular value raises RecursionError.
-    if _make_c_encoder is None:  # an interpreter without the C accelerator
-        encoder = json.JSONEncoder(default=default, check_circular=False)
+    if _make_c_encoder is None:  # as on PyPy, where following a cycle to the end of the stack would take minutes
+        encoder = json.JSONEncoder(default=default)
         return lambda value, _indent: encoder.iterencode(value), markers, written
+    # Cycle detection is off, because it slows down every container. A circular value raises RecursionError.
     return _make_c_encoder(None, default, _escape, None, ": ", ", ", False, False, True), markers, written
 
 
