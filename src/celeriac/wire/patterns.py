@@ -40,7 +40,7 @@ def _count_paths(items: Sequence[Any], length: int) -> float:
     """Return an upper bound on the backtracking paths of a parsed sequence, or infinity above the limit."""
     paths = 1.0
     for kind, given in items:
-        paths *= _count_item_paths(str(kind), given, length)
+        paths *= _count_item_paths(kind.name, given, length)
         if paths > PATHS_MAX:
             return float("inf")
     return paths
