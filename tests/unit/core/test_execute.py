@@ -14,6 +14,7 @@ from celeriac.model.clock import ManualClock
 from celeriac.model.context import Context, Run, get_current_run
 from celeriac.model.errors import Ignore, Reject, Retry, SoftTimeLimitExceeded
 from celeriac.model.run import Outcome
+from celeriac.system.interpreter import HAS_REFERENCE_COUNTS
 from support.sample_task import SampleTask
 
 
@@ -288,6 +289,8 @@ def test_released_exceptions_keep_no_locals_of_the_body_alive():
         release(outcome.raised)
         # Where `sys` still names an exception that was handled, its frames live on: not ours to end.
         assert sys.exc_info() == (None, None, None)
+        if not HAS_REFERENCE_COUNTS:
+            gc.collect()
         assert [ref() for ref in held] == [None, None]
     finally:
         gc.enable()

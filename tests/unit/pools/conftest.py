@@ -25,6 +25,7 @@ from celeriac.pools.hosts import Sockets
 from celeriac.pools.pool import ChildExit, HostedPool
 from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
 from celeriac.pools.spawner import Exited, Spawned
+from celeriac.system.interpreter import freeze_objects
 from celeriac.wire.ipc import DoneFrame, JobFrame, ReadyFrame, ReturnedFrame
 from celeriac.wire.protocol2 import encode_call
 from celeriac.wire.records import decode_record
@@ -94,8 +95,8 @@ class ForkingSpawner:
             try:
                 # Python discards an interrupt that lands in a finalizer or in a callback of the garbage collector, so
                 # the child must not inherit those of other tests.
-                gc.freeze()
-                gc.callbacks.clear()
+                freeze_objects()
+                getattr(gc, "callbacks", []).clear()  # PyPy has none
                 data[0].close()
                 control[0].close()
                 self._be(ChildPosition(child, pool, record), Sockets(data[1], control[1]))

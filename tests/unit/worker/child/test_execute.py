@@ -619,6 +619,7 @@ async def failing():
 @pytest.mark.parametrize(
     "body", [lambda: 1, raising(ValueError("no")), raising(Reject("no")), handled, object, returning, failing]
 )
+@pytest.mark.cpython("without reference counts, everything is left for the collector")
 def test_a_run_leaves_nothing_for_the_garbage_collector(body, seat):
     task = SampleTask(body)
     for hook in ("on_success", "on_failure", "on_retry", "after_return"):
