@@ -44,11 +44,10 @@ def is_compiled(member: object) -> bool:
     return type(function).__name__ in _PYPY_COMPILED_FUNCTIONS
 
 
-def is_slot(member: object) -> bool:
+def is_slot(owner: type, name: str, member: object) -> bool:
     """Return whether a member of an exception class is a field of its instances, such as OSError's ``errno``."""
     if IS_PYPY and isinstance(member, GetSetDescriptorType):
-        owner = member.__objclass__
-        return owner.__module__ == "builtins" and owner not in (BaseException, object) and member.__name__[0] != "_"
+        return owner.__module__ == "builtins" and owner not in (BaseException, object) and not name.startswith("_")
     return isinstance(member, MemberDescriptorType)
 
 

@@ -103,7 +103,7 @@ def _slots_of(cls: type) -> dict[str, MemberDescriptorType]:
         name: member
         for base in reversed(cls.__mro__)
         for name, member in vars(base).items()
-        if is_slot(member) and (base, name) not in _UNRECORDED_SLOTS
+        if is_slot(base, name, member) and (base, name) not in _UNRECORDED_SLOTS
     }
 
 

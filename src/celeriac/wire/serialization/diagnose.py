@@ -25,7 +25,7 @@ def describe_encode_error(
         kind: The name of the format, such as ``JSON``.
         root: The name of `value` in the path, such as ``args``.
     """
-    if isinstance(error, RecursionError) or _text(error) == "ValueError: Circular reference detected":
+    if isinstance(error, RecursionError):
         path, _ = _find(value, try_encode, root, _NESTED_SHOWN)
         return f"{path or 'the value'} contains itself or is nested too deeply for {kind}; pass flat data"
     path, part = _find(value, try_encode, root)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import base64
 import json
 import os
+import sys
 import uuid
 from collections.abc import Callable, Collection, Iterable
 from datetime import date, datetime, time
@@ -172,7 +173,21 @@ _escape = json_encoder.encode_basestring_ascii
 
 def _try_encoding(value: Any) -> str:
     """Encode a value only to see whether that raises."""
-    return json.JSONEncoder(default=partial(_default, [], [])).encode(value)
+    encode, _, _ = _new_encoder()
+    return "".join(encode(value, 0))
+
+
+def _limit_depth(pieces: Iterable[str]) -> Iterable[str]:
+    """Pass on the output of the encoder in plain Python, which on PyPy would take minutes to exhaust the stack."""
+    depth = 0
+    for piece in pieces:
+        if piece in ("]", "}"):
+            depth -= 1
+        elif piece.startswith(("[", "{")) and piece not in ("[]", "{}"):
+            depth += 1
+            if depth > sys.getrecursionlimit():
+                raise RecursionError
+        yield piece
 
 
 _TextEncoder = tuple[Callable[[Any, int], Iterable[str]], list[str], list[str]]
@@ -185,10 +200,10 @@ def _new_encoder() -> _TextEncoder:
     markers: list[str] = []
     written: list[str] = []
     default = partial(_default, markers, written)
-    if _make_c_encoder is None:  # as on PyPy, where following a cycle to the end of the stack would take minutes
-        encoder = json.JSONEncoder(default=default)
-        return lambda value, _indent: encoder.iterencode(value), markers, written
     # Cycle detection is off, because it slows down every container. A circular value raises RecursionError.
+    if _make_c_encoder is None:  # an interpreter without the C accelerator
+        encoder = json.JSONEncoder(default=default, check_circular=False)
+        return lambda value, _indent: _limit_depth(encoder.iterencode(value)), markers, written
     return _make_c_encoder(None, default, _escape, None, ": ", ", ", False, False, True), markers, written
 
 
