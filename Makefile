@@ -200,7 +200,8 @@ test-pypy: $(STAMP) servers ## the unit and portable tests and real workers on P
 	.ci/pypy-venvs
 	$(PYTEST) --timeout $(PYPY_TEST_LIMIT_S) tests/pypy
 	$(PYPY_TEST) tests/portable
-	$(PYPY_TEST) tests/golden tests/unit
+	$(PYPY_TEST) tests/golden tests/unit --ignore tests/unit/pools
+	$(PYPY_TEST) tests/unit/pools # alone, because each child that starts walks the heap of the test process
 
 .PHONY: adapter-venvs
 adapter-venvs: $(STAMP)

@@ -148,7 +148,7 @@ def _skip_import_frames(tb: TracebackType | None) -> TracebackType | None:
     first = tb
     while tb is not None:
         file = tb.tb_frame.f_code.co_filename
-        if file not in {__file__, importlib.__file__} and not file.startswith("<frozen importlib"):
+        if file not in {__file__, importlib.__file__} and "frozen importlib." not in file:
             return tb
         tb = tb.tb_next
     return first
