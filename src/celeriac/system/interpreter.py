@@ -6,9 +6,6 @@ import gc
 import sys
 from collections.abc import Callable
 from types import BuiltinFunctionType, CodeType, FunctionType, GetSetDescriptorType, MemberDescriptorType
-from typing import TypeVar
-
-T = TypeVar("T")
 
 IS_PYPY = sys.implementation.name == "pypy"
 HAS_REFERENCE_COUNTS = not IS_PYPY
@@ -20,9 +17,6 @@ EXTRAS_WITHOUT_BUILD = ("confluentkafka", "couchbase", "gcpubsub", "qpid") if IS
 # PyPy's collector has neither generations to tune nor a way to leave objects out.
 freeze_objects: Callable[[], None] = getattr(gc, "freeze", lambda: None)
 set_gc_threshold: Callable[[int], None] = getattr(gc, "set_threshold", lambda _: None)
-
-_PYPY_COMPILED_FUNCTIONS = (BuiltinFunctionType.__name__, "builtin_function_or_method")
-"""The names of the types of its own functions, and of those from extensions."""
 
 _kept: list[object] = []
 
@@ -41,7 +35,7 @@ def is_compiled(member: object) -> bool:
     function = member.__func__ if type(member) is staticmethod else member
     if type(function) is FunctionType:  # so are the methods of built-in classes
         return type(function.__code__) is not CodeType
-    return type(function).__name__ in _PYPY_COMPILED_FUNCTIONS
+    return type(function).__name__.startswith("builtin_function")  # those of extensions have a type of their own
 
 
 def is_slot(owner: type, name: str, member: object) -> bool:
@@ -51,7 +45,7 @@ def is_slot(owner: type, name: str, member: object) -> bool:
     return isinstance(member, MemberDescriptorType)
 
 
-def allocate(base: type[T], cls: type[T], *args: object) -> T:
+def allocate(base: type[BaseException], cls: type[BaseException], *args: object) -> BaseException:
     """Return ``base.__new__(cls, *args)``.
 
     Raises:

@@ -348,7 +348,8 @@ def test_a_loop_that_is_gone_is_not_kept(app, add):
     for _ in range(3):
         asyncio.run(main())
     app.close()  # the thread that sends may still have the last one in hand
-    gc.collect()
+    for _ in range(3):  # on PyPy, what a finalizer can reach outlives that collection
+        gc.collect()
     assert [loop() for loop in loops] == [None, None, None]
 
 

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
 import queue
 import sys
@@ -100,6 +101,7 @@ def test_an_awaited_result_times_out_with_the_state_it_is_in(app, div):
         with pytest.raises(TimeoutError, match="PROGRESS"):
             await result.aget(timeout=0.05)
         stays.cancel()
+        gc.collect()  # only then does PyPy close the generator that `first_of` has left
         await until(lambda: len(app.result_consumer.listener) == 0)
 
     asyncio.run(main())

@@ -53,6 +53,7 @@ def test_only_live_instances_are_reset():
 things = after_fork_each(Thing.reset)
 kept = Thing("a"), Thing("b")
 Thing("collected")
+import gc; gc.collect()
 """
     assert sorted(calls_in_child(setup)) == ["a", "b"]
 
