@@ -11,6 +11,7 @@ IS_PYPY = sys.implementation.name == "pypy"
 HAS_REFERENCE_COUNTS = not IS_PYPY
 HAS_JSON_SCHEMAS = not IS_PYPY
 """The substitute for msgspec cannot write them."""
+RAISE_IN_THREAD_ARGS = ("asynchronous exception triggered from another thread",) if IS_PYPY else ()
 EXTRAS_WITHOUT_BUILD = ("confluentkafka", "couchbase", "gcpubsub", "qpid") if IS_PYPY else ()
 """The extras whose drivers are compiled, and are not published for this interpreter."""
 

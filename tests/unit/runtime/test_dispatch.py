@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 
 import pytest
 
@@ -52,6 +53,7 @@ def test_a_method_is_connected_for_each_instance_while_that_lives():
     signal.connect(first.receive)
     signal.connect(second.receive)
     del first
+    gc.collect()
     assert [response for _, response in signal.send(None)] == [id(second)]
     assert len(signal.receivers) == 1
 

@@ -67,6 +67,7 @@ from celeriac.model.task_exit import TerminateExit, reported_error
 from celeriac.model.unfit import UnfitCall
 from celeriac.runtime.off_loop import call_with_queries
 from celeriac.system.fork import after_fork
+from celeriac.system.interpreter import RAISE_IN_THREAD_ARGS
 from celeriac.system.processes import exit_forked_task
 from celeriac.wire.exceptions import format_exception, shown_error
 from celeriac.wire.protocol2 import encode_call
@@ -540,7 +541,7 @@ def interrupted_outcome(outcome: Outcome, error: BaseException) -> Outcome:
     """Return the outcome of a body stopped by a hard time limit or termination, regardless of what it raised."""
     raised = outcome.raised
     if isinstance(raised, type(error)):
-        if not raised.args:
+        if not raised.args or raised.args == RAISE_IN_THREAD_ARGS:
             raised.args = error.args  # lost when the exception was sent across threads
         error = raised  # its traceback shows where the task was
     else:
