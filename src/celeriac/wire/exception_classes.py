@@ -16,7 +16,7 @@ from functools import lru_cache
 from types import MemberDescriptorType, ModuleType
 from typing import Any, NamedTuple, cast
 
-from celeriac.system.interpreter import is_compiled
+from celeriac.system.interpreter import allocate, is_compiled, is_slot
 
 ErrorClass = type[BaseException]
 
@@ -103,7 +103,7 @@ def _slots_of(cls: type) -> dict[str, MemberDescriptorType]:
         name: member
         for base in reversed(cls.__mro__)
         for name, member in vars(base).items()
-        if isinstance(member, MemberDescriptorType) and (base, name) not in _UNRECORDED_SLOTS
+        if is_slot(base, name, member) and (base, name) not in _UNRECORDED_SLOTS
     }
 
 
@@ -153,7 +153,7 @@ def _compiled_bases(cls: ErrorClass) -> list[ErrorClass]:
 def _allocate(cls: ErrorClass, args: Sequence[Any]) -> BaseException | None:
     for base in _compiled_bases(cls):
         with suppress(Exception):  # it needs other arguments, or another base decides the layout
-            error = base.__new__(cls, *args)
+            error = allocate(base, cls, *args)
             if type(error) is cls:
                 set_args(error, args)
                 return error
