@@ -351,9 +351,12 @@ def test_single_records_that_cannot_be_stored_are_listed_and_the_rest_is_moved(s
         old.app.backend.store_result(task_id, 7, "SUCCESS")
     assert migrate(old, new) == 1
     listed = capsys.readouterr().err
-    assert all(text in listed for text in ("t[mmm", "more than 255 characters", "p (it is pickled", "rrr ("))
+    assert all(text in listed for text in ("t[mmm", "more than 255 characters", "p (it is pickled"))
     new.check_start()
     assert (new.drain(), new.app.AsyncResult("good").result) == (["a", "b"], 7)
+    last = store()
+    assert migrate(new, last) == 0
+    assert last.app.AsyncResult("r" * 300).result == 7
 
 
 def test_a_destination_that_rejects_many_records_stays_closed_to_workers(store):

@@ -13,6 +13,7 @@ import time
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime, timezone
+from hashlib import sha256
 from typing import Any
 
 import sqlalchemy as sa
@@ -34,6 +35,9 @@ from celeriac.wire.result_formats import JSON_ONLY
 from celeriac.wire.serialization.serializers import serializer_named
 
 _GROUP_STATE = "GROUP"
+_ID_CHARS_MAX = 155
+_LONG_ID = b"\0celeriac-id\0"
+"""The prefix of a result column that begins with the whole id, because the row has a shortened one."""
 _ADDRESS = re.compile(r"[0-9a-f-]{32,36}")
 
 
@@ -71,7 +75,7 @@ def _table(name: str, schema_name: str | None, kind: str, *columns: sa.Column[An
         name,
         sa.MetaData(),
         sa.Column("id", SERIAL, sa.Sequence(f"{kind}_id_sequence", schema=schema_name), primary_key=True),
-        sa.Column(f"{kind}_id", name_type(155), unique=True),
+        sa.Column(f"{kind}_id", name_type(_ID_CHARS_MAX), unique=True),
         sa.Column("result", BYTES),
         sa.Column("date_done", MOMENT, index=True),
         *columns,
@@ -127,7 +131,7 @@ class ResultTable:
         """Insert or replace rows, which are given by their ids. A SUCCESS is not replaced."""
         now = time.time()
         # Sorted, so that concurrent writers lock in the same order.
-        new = {key: {name: rows[key].get(name) for name in self._names} | {self._key.name: key} for key in sorted(rows)}
+        new = {_key_of(each): self._stored_row(each, rows[each]) for each in sorted(rows)}
         if not self._upserts:
             states: dict[str, str | None] = {}
             for ids in batched(list(new), BATCH_ROWS):
@@ -141,18 +145,33 @@ class ResultTable:
         if new:
             self._insert(conn, list(new.values()), now=now)
 
+    def _stored_row(self, record_id: str, values: Row) -> Row:
+        row = {name: values.get(name) for name in self._names}
+        row[self._key.name] = _key_of(record_id)
+        if len(record_id) > _ID_CHARS_MAX:
+            row["result"] = b"%b%b\0%b" % (_LONG_ID, record_id.encode(), row["result"])
+        return row
+
+    def with_whole_id(self, row: Row) -> Row:
+        """Return a stored row as it was given to `write`."""
+        if len(row[self._key.name] or "") < _ID_CHARS_MAX or not bytes(row["result"] or b"").startswith(_LONG_ID):
+            return row
+        record_id, _, result = bytes(row["result"]).removeprefix(_LONG_ID).partition(b"\0")
+        return row | {self._key.name: record_id.decode(), "result": result}
+
     def read(self, conn: sa.Connection, ids: Sequence[str]) -> dict[str, Row]:
         """Return the unexpired rows with these ids."""
-        if len(ids) == 1:  # the usual case, for which an array costs more than the lookup
-            found = [fetch(conn, self._read_one, {"key": ids[0], "now": time.time()})]
+        keys = [_key_of(each) for each in ids]
+        if len(keys) == 1:  # the usual case, for which an array costs more than the lookup
+            found = [fetch(conn, self._read_one, {"key": keys[0], "now": time.time()})]
         else:
-            found = [fetch(conn, self._read, {"ids": some, "now": time.time()}) for some in batched(ids, BATCH_ROWS)]
-        rows = (dict(zip(self._names, row, strict=True)) for some in found for row in some)
+            found = [fetch(conn, self._read, {"ids": some, "now": time.time()}) for some in batched(keys, BATCH_ROWS)]
+        rows = (self.with_whole_id(dict(zip(self._names, row, strict=True))) for some in found for row in some)
         return {row[self._key.name]: row for row in rows}
 
     def delete(self, conn: sa.Connection, ids: Sequence[str], keep_success: bool = False) -> None:
         """Delete the rows with these ids."""
-        for some in batched(ids, BATCH_ROWS):
+        for some in batched([_key_of(each) for each in ids], BATCH_ROWS):
             conn.execute(self._delete_replaceable if keep_success else self._delete, {"ids": some, "now": time.time()})
 
     def delete_expired(self, conn: sa.Connection, expires_s: float) -> int:
@@ -254,6 +273,7 @@ class Results:
 
     def unexpired_record(self, row: Row) -> Record | None:
         """Return the record of a row of either table with the time that it has left, or None."""
+        row = (self.groups if "taskset_id" in row else self.tasks).with_whole_id(row)
         expires_at = row.get("expires_at")
         if expires_at is None and self._expires_s and (done := row["date_done"]):
             expires_at = done.replace(tzinfo=done.tzinfo or timezone.utc).timestamp() + self._expires_s
@@ -284,6 +304,14 @@ class Results:
             deleted = [self._db.write(table.delete_expired, self._expires_s) for table in (self.tasks, self.groups)]
             deleted.append(self._db.write(chords.delete_expired))  # they hold copies of results
             self._clean_at = now + cleanup_pause_s(max(deleted))
+
+
+def _key_of(record_id: str) -> str:
+    """Return an id that fits Celery's column: the id itself, or its beginning and a digest."""
+    if len(record_id) <= _ID_CHARS_MAX:
+        return record_id
+    digest = f"!{sha256(record_id.encode()).hexdigest()}"
+    return record_id[: _ID_CHARS_MAX - len(digest)] + digest
 
 
 def _has_record(row: Row) -> bool:

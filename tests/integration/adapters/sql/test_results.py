@@ -16,6 +16,7 @@ from celeriac.model.context import Context
 from celeriac.model.message import Record
 from support.databases import new_url, variants
 from support.servers.sql import sql
+from support.waiting import WAIT_S
 
 
 @pytest.fixture(params=variants("postgres", "mariadb", "mysql", first="sqlite"))
@@ -94,6 +95,19 @@ def test_an_older_table_is_written_without_being_altered_and_its_old_rows_expire
     app.backend.store_result("new", 4, "SUCCESS")
     rows = sql(url, "SELECT * FROM celery_taskmeta ORDER BY id")
     assert [(len(row), row[1], pickle.loads(row[3])) for row in rows] == [(6, "recent", 1), (6, "new", {3})]
+
+
+def test_ids_that_are_too_long_for_celerys_column_have_their_own_results(url, make_app):
+    create_old_table(url)
+    app = make_app(backend=url)
+    ids = ["é" * 155, "é" * 156, "é" * 254 + "a", "é" * 254 + "b"]
+    for number, task_id in enumerate(ids):
+        app.backend.store_result(task_id, None, "STARTED")
+        app.backend.store_result(task_id, number, "SUCCESS")
+    app.GroupResult(ids[-1], [app.AsyncResult(each) for each in ids]).save()
+    assert app.GroupResult.restore(ids[-1]).get(timeout=WAIT_S) == [0, 1, 2, 3]
+    app.AsyncResult(ids[-1]).forget()
+    assert [app.AsyncResult(each).state for each in ids[-2:]] == ["SUCCESS", "PENDING"]
 
 
 def test_results_are_kept_if_they_never_expire(url, make_app):
