@@ -60,6 +60,7 @@ from celeriac.worker.ipc import (
 from celeriac.worker.launcher import Rendezvous, find_rendezvous, keep_rendezvous
 from celeriac.worker.main_signals import MainSignals, warm_stop_signal
 from celeriac.worker.process import release_descriptors, reset_signals_in_forks
+from celeriac.worker.shared_signals import restored_on_reset
 from celeriac.worker.stacks import CHILD_STACKS_SIGNAL, log_stacks
 
 log = logging.getLogger("celeriac.worker")
@@ -178,7 +179,9 @@ class _MainProcess:
         self._is_busy = lambda: any(slot_table.all_running(record, records))
         self._is_serving = True
         try:
-            if not serve_in_main(sockets, SlotRef(slot_table, record), self._tasks, config, self._on_serving):
+            with restored_on_reset(self._signals.handled):
+                is_usable = serve_in_main(sockets, SlotRef(slot_table, record), self._tasks, config, self._on_serving)
+            if not is_usable:
                 self._quit()
         except BaseException as exc:  # noqa: BLE001 - logged, and the process is replaced
             if isinstance(exc, SystemExit) and not self._is_ready:

@@ -1,4 +1,4 @@
-"""The signal handlers of a process that the node shares with user code.
+"""The signal handlers of a process that runs user code.
 
 User code may install a handler at any time, even for the length of one task. `signal.set_wakeup_fd` would not do:
 asyncio replaces that descriptor, and it cannot keep a handler's exception out of the node. So the function behind
@@ -7,9 +7,11 @@ asyncio replaces that descriptor, and it cannot keep a handler's exception out o
 
 from __future__ import annotations
 
+import os
 import signal
 import sys
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
@@ -17,6 +19,27 @@ from celeriac.system.fork import after_fork
 from celeriac.system.processes import ignore_signal
 
 _native: Any = sys.modules["_signal"]
+
+
+@contextmanager
+def restored_on_reset(signums: Collection[int]) -> Iterator[None]:
+    """Make the present handlers of these signals their defaults in this process. Use it on the main thread.
+
+    An event loop that has had a handler for a signal sets the default when it closes, and not the handler from before.
+    """
+    pid = os.getpid()
+    set_native = _native.signal
+    defaults = {signum: _native.getsignal(signum) for signum in signums}
+
+    def set_handler(signum: int, handler: Any) -> Any:
+        is_reset = handler in (signal.SIG_DFL, signal.default_int_handler) and os.getpid() == pid
+        return set_native(signum, defaults.get(signum, handler) if is_reset else handler)
+
+    _native.signal = set_handler
+    try:
+        yield
+    finally:
+        _native.signal = set_native
 
 
 class SharedSignals:

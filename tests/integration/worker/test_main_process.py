@@ -317,3 +317,15 @@ def test_a_process_whose_first_thread_has_ended_is_still_running():
         finally:
             process.kill()
         eventually(lambda: not is_running(process.pid))
+
+
+@pytest.mark.parametrize(("pool", "signum"), [("solo", "SIGTERM"), ("solo", "SIGINT"), ("prefork", "SIGTERM")])
+def test_the_shutdown_is_warm_after_a_tasks_event_loop_has_handled_the_signal(app, start, pool, signum):
+    worker = start(pool, "-c", "1")
+    pid = send(app, "handle_signals_on_a_loop").get(WAIT_S)
+    result = send(app, "until_stopping", False)
+    eventually(lambda: lines(Path("started")))
+    if pool == "prefork":
+        os.kill(pid, signal.Signals[signum])  # as a service manager does
+    worker.stop(signal.Signals[signum])
+    assert (result.state, len(lines(Path("started")))) == ("SUCCESS", 1)

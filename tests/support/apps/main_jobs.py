@@ -1,5 +1,6 @@
 """An app that creates fork-unsafe state at import, and records which process receives each signal."""
 
+import asyncio
 import contextlib
 import ctypes
 import fcntl
@@ -133,6 +134,16 @@ def install_handler(signum, action, waits=False):
     signal.signal(signum, signal.SIG_DFL if action == "default" else handler)
     note("installed")
     return waits and shutting_down.wait(60)
+
+
+@app.task
+def handle_signals_on_a_loop():
+    async def serve():
+        for signum in (signal.SIGTERM, signal.SIGINT):
+            asyncio.get_running_loop().add_signal_handler(signum, print)
+
+    asyncio.run(serve())
+    return os.getpid()
 
 
 @app.task

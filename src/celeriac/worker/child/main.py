@@ -47,6 +47,7 @@ from celeriac.worker.config import WorkerConfig
 from celeriac.worker.log import name_in_log
 from celeriac.worker.preloads import load_preloads
 from celeriac.worker.process import STOP_SIGNALS, adopt_multiprocessing, end_helper_processes, reset_signals_in_forks
+from celeriac.worker.shared_signals import restored_on_reset
 from celeriac.worker.stacks import CHILD_STACKS_SIGNAL, log_stacks
 
 _ENDING_SIGNALS = (*STOP_SIGNALS, Signals.SIGHUP)
@@ -130,7 +131,8 @@ def run_child(
         # processes are handled by the main process.
         for signum in (*_ENDING_SIGNALS, SOFT_SIGNAL):
             set_handler(signum, ignore_signal)
-        _serve_slots(sockets, slot_ref, tasks, env, limits=limits, policy=policy)
+        with restored_on_reset(_ENDING_SIGNALS):
+            _serve_slots(sockets, slot_ref, tasks, env, limits=limits, policy=policy)
     if env.has_blocked_thread:
         # Its executor would wait for it. After this exit code, the supervisor kills the process group.
         raise SystemExit(EXIT_SOFTWARE)
@@ -286,7 +288,7 @@ def _serve_prefork(
     for signum in _ENDING_SIGNALS:
         set_handler(signum, on_end)
     try:
-        with process_signals(env.run_environment.hostname, env.preload):
+        with restored_on_reset(_ENDING_SIGNALS), process_signals(env.run_environment.hostname, env.preload):
             capture_logs(lambda: slot.run)
             host.serve(measures=env.measures)
     except _Terminating as terminating:
