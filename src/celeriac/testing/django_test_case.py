@@ -7,7 +7,7 @@ the callbacks of ``on_commit``.
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from typing import Any
 from unittest import mock
 
@@ -20,6 +20,7 @@ from celeriac.execution.coroutines import CoroutineRunner
 from celeriac.runtime.event_loop import running_loop
 
 _ORM_THREAD_WAIT_S = 60.0
+_SAVEPOINT_STATEMENTS = ("SAVEPOINT", "RELEASE", "ROLLBACK")
 
 
 class SharedConnections:
@@ -38,6 +39,55 @@ class SharedConnections:
                 undo.callback(connections.__setitem__, connection.alias, connections[connection.alias])
                 connections[connection.alias] = connection
             yield
+
+    @contextmanager
+    def as_in_autocommit(self, is_in_task: Callable[[], bool]) -> Iterator[None]:
+        """Let a statement that fails in a task undo only itself, as in a worker, and not break the test's transaction."""
+        enter_block = transaction.Atomic.__enter__
+        mark_for_rollback = transaction.mark_for_rollback_on_error
+
+        def applies(connection: Any) -> bool:
+            return is_in_task() and connection.in_atomic_block and not _is_in_own_block(connection)
+
+        def on_enter(atomic: Any) -> None:
+            savepoint = atomic.savepoint or applies(transaction.get_connection(atomic.using))
+            with mock.patch.object(atomic, "savepoint", savepoint):
+                enter_block(atomic)
+
+        def mark_in_own_block(using: str | None = None) -> Any:
+            return nullcontext() if applies(transaction.get_connection(using)) else mark_for_rollback(using)
+
+        def execute_alone(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: Any) -> Any:
+            is_alone = applies(context["connection"]) and not str(sql).startswith(_SAVEPOINT_STATEMENTS)
+            with _uncounted_savepoint(context["connection"]) if is_alone else nullcontext():
+                return execute(sql, params, many, context)
+
+        with ExitStack() as undo:
+            undo.enter_context(mock.patch.object(transaction.Atomic, "__enter__", on_enter))
+            undo.enter_context(mock.patch.object(transaction, "mark_for_rollback_on_error", mark_in_own_block))
+            for connection in self._connections:
+                if connection.vendor == "postgresql":  # the others undo only the statement by themselves
+                    undo.enter_context(connection.execute_wrapper(execute_alone))
+            yield
+
+
+@contextmanager
+def _uncounted_savepoint(connection: Any) -> Iterator[None]:
+    """Undo the block if it raises. The driver's own cursor keeps these statements out of ``assertNumQueries``."""
+    with connection.wrap_database_errors, connection.connection.cursor() as cursor:
+        cursor.execute("SAVEPOINT celeriac_statement")
+        try:
+            yield
+        except BaseException:
+            cursor.execute("ROLLBACK TO SAVEPOINT celeriac_statement")
+            raise
+        finally:
+            cursor.execute("RELEASE SAVEPOINT celeriac_statement")
+
+
+def _is_in_own_block(connection: Any) -> bool:
+    """Return whether an ``atomic()`` block is open that is not one of the `TestCase`."""
+    return any(not block._from_testcase for block in connection.atomic_blocks)  # noqa: SLF001 - Django's only sign
 
 
 def _connections_of_caller() -> Sequence[Any]:
@@ -93,8 +143,7 @@ def sending_on_commit() -> Iterator[None]:
 
 def _send_if_committed() -> None:
     connection = transaction.get_connection()
-    is_in_own_block = any(not block._from_testcase for block in connection.atomic_blocks)  # noqa: SLF001 - Django's only sign
-    if is_in_own_block or connection.needs_rollback:
+    if _is_in_own_block(connection) or connection.needs_rollback:
         return
     for _savepoints, callback, _is_robust in tuple(connection.run_on_commit):
         if isinstance(callback, _PendingSend):

@@ -198,7 +198,9 @@ class Sandbox:
         """Run tasks in the transaction of the Django test that opens the sandbox."""
         from celeriac.testing import django_test_case  # imported lazily: an optional dependency
 
-        self._with_test_connections = django_test_case.SharedConnections().used_here
+        connections = django_test_case.SharedConnections()
+        undo.enter_context(connections.as_in_autocommit(lambda: self._depth > 0))
+        self._with_test_connections = connections.used_here
         self._runner_class = django_test_case.ConnectedCoroutineRunner
         undo.enter_context(django_test_case.sending_on_commit())
 

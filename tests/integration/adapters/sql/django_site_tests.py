@@ -8,7 +8,7 @@ from contextlib import contextmanager, suppress
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 from django.core.management import call_command
-from django.db import connection, transaction
+from django.db import IntegrityError, connection, models, transaction
 from django.test import SimpleTestCase, TestCase, TransactionTestCase, tag
 from django_api_jobs import own_id
 from django_jobs import WAIT_S, app, is_connected, join, note, once, query, wait_until
@@ -104,6 +104,44 @@ async def count_on_commit():
 COUNTS = (count_rows, await_count, delegate_count)
 
 
+class Paused(models.Model):
+    """A table with a primary key that every test finds empty."""
+
+    queue = models.CharField(primary_key=True, max_length=255)
+
+    class Meta:
+        app_label = "unmanaged"
+        db_table = "celeriac_paused_queue"
+        managed = False
+
+    def __str__(self):
+        return self.queue
+
+
+INSERTS = {
+    "create": lambda name: Paused.objects.create(queue=name),
+    "bulk": lambda name: Paused.objects.bulk_create([Paused(queue=name)]),
+    "raw": lambda name: query(f"INSERT INTO celeriac_paused_queue VALUES ('{name}')"),
+}
+
+
+@on_redis.task(name="insert twice", shared=False)
+def insert_twice(way, prefix=""):
+    for _ in range(2):
+        INSERTS[way](prefix + way)
+
+
+@on_redis.task(name="awaited insert twice", shared=False)
+async def await_insert_twice(way):
+    await sync_to_async(insert_twice.run)(way, "awaited ")
+
+
+@on_redis.task(name="insert twice in a block", shared=False)
+def insert_twice_in_a_block(way):
+    with transaction.atomic(savepoint=False):
+        insert_twice.run(way, "undone ")
+
+
 class InSandbox:
     """The sandbox commits and rolls back what the broker would."""
 
@@ -152,6 +190,14 @@ class InSandbox:
         note.delay("a row")
         with Sandbox(on_redis):
             assert [task.delay().get() for task in COUNTS] == [1, 1, 1]
+
+    def test_a_tasks_integrity_error_undoes_what_it_would_in_a_worker(self):
+        with Sandbox(on_redis) as sandbox:
+            tasks = (insert_twice, await_insert_twice, insert_twice_in_a_block)
+            results = [task.delay(way) for task in tasks for way in INSERTS]
+            sandbox.drain()
+            assert all(isinstance(result.result, IntegrityError) for result in results)
+        assert {row.queue for row in Paused.objects.all()} == {*INSERTS, *(f"awaited {way}" for way in INSERTS)}
 
     async def test_tasks_see_the_rows_of_an_async_test(self):
         await note.adelay("a row")
