@@ -8,8 +8,11 @@ otherwise it returns its message to the queue, and the next delivery finds out.
 from __future__ import annotations
 
 import random
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, nullcontext
+from contextvars import ContextVar
+from functools import cache, partial
 from typing import Any
 
 import msgspec
@@ -20,10 +23,18 @@ from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.logs import tasks as log_tasks
 from celeriac.model.atomic import ATTEMPTS_MAX, AtomicCall, AtomicControl
 from celeriac.model.context import Run, get_current_run
-from celeriac.model.errors import ImproperlyConfigured, OperationalError, Reject, Retry, TaskPredicate
+from celeriac.model.errors import (
+    ImproperlyConfigured,
+    OperationalError,
+    Reject,
+    Retry,
+    TaskPredicate,
+    TransactionBroken,
+)
 from celeriac.model.message import Record
 from celeriac.model.ports import Broker, TaskTransaction, Transactions
 from celeriac.model.shield import shield
+from celeriac.runtime.alchemy import has_unflushed_changes
 from celeriac.settings.adapters import make_broker
 from celeriac.wire.exceptions import format_exception, shown_error
 
@@ -31,6 +42,9 @@ _STORE_ERRORS = (OperationalError, ImproperlyConfigured)
 _UNAVAILABLE_DELAY_S = 1.0
 _FIRST_DELAY_S = 0.02
 _DELAY_MAX_S = 5.0
+
+_sessions: ContextVar[set[Any]] = ContextVar("celeriac_atomic_sessions")
+"""The SQLAlchemy sessions that the running body has begun on its connection."""
 
 
 def perform_atomic(task: TaskLike, body: Callable[[], Any]) -> Any:
@@ -92,6 +106,8 @@ def connection_of(task: TaskLike) -> Any:
             f"{task.name}: connection exists only in the body of a task with atomic=True; with the broker django://, use "
             "Django's models or django.db.connections instead"
         )
+    if "sqlalchemy.orm" in sys.modules:
+        _watch_sessions()
     return transaction.connection
 
 
@@ -104,12 +120,39 @@ def _enclosing(run: Run | None) -> TaskTransaction | None:
 @contextmanager
 def _inside(run: Run, transaction: TaskTransaction) -> Iterator[None]:
     run.transaction = transaction
+    token = _sessions.set(set())
     try:
         yield
         if run.retry_calls:  # after ``retry(throw=False)``, which must not leave this attempt's writes behind
             raise Retry("the task has asked for a retry")
+        for session in _sessions.get():
+            _require_flushed(session)
     finally:
+        _sessions.reset(token)
         run.transaction = None
+
+
+def _require_flushed(session: Any) -> None:
+    if has_unflushed_changes(session):
+        raise TransactionBroken("a session has changes that the task's commit would leave out; call session.commit()")
+
+
+@cache
+def _watch_sessions() -> None:
+    from sqlalchemy import event, orm
+
+    def close(session: Any) -> None:
+        if session in _sessions.get(()) and sys.exc_info()[0] is None:  # an error gives the changes up
+            _require_flushed(session)
+        type(session).close(session)
+
+    def on_begin(session: Any, _transaction: object) -> None:
+        transaction = _enclosing(get_current_run())
+        if transaction is not None and session.bind is not None and session.bind is transaction.connection:
+            _sessions.get(set()).add(session)
+            session.close = partial(close, session)  # it forgets its changes before any event is sent
+
+    event.listen(orm.Session, "after_transaction_create", on_begin)
 
 
 def _end_interrupts(run: Run) -> None:

@@ -291,7 +291,7 @@ class JournalMismatch(TaskError):
 
 
 class TransactionBroken(TaskError):
-    """The body of an atomic task has ended its transaction itself, or has gone on after the transaction failed."""
+    """The body of an atomic task has ended its transaction, gone on after it failed, or left changes in a session."""
 
 
 class Reject(TaskPredicate):

@@ -20,6 +20,11 @@ def is_autocommit(connection: Any) -> bool:
     return bool(connection._is_autocommit_isolation())  # noqa: SLF001 - it has no public name
 
 
+def has_unflushed_changes(session: Any) -> bool:
+    """Return whether a session has added, deleted or modified objects that it has not written yet."""
+    return bool(session.new or session.deleted or any(map(session.is_modified, session.dirty)))
+
+
 def is_in_begin_block(session_or_connection: Any) -> bool:
     """Return whether the transaction is that of ``with ....begin():``, and has not just begun with a query."""
     return session_or_connection._trans_context_manager is not None  # noqa: SLF001 - as above

@@ -52,7 +52,7 @@ def applies(bank, during):
         return bank.is_postgresql
     if during == "deadlock":
         return not bank.is_postgresql
-    return during != ("session" if bank.is_django else "bad callback")
+    return not during.startswith("session" if bank.is_django else "bad callback")
 
 
 def test_a_transfer_commits_once_whatever_happens_to_its_run(bank):
@@ -73,7 +73,7 @@ def test_a_run_that_fails_leaves_nothing_and_commits_once_when_it_is_retried(ban
         "unencodable": "EncodeError",
         "replace": "ImproperlyConfigured",
         "commit": "TransactionManagementError" if bank.is_django else "TransactionBroken",
-        **dict.fromkeys(("rollback", "close", "swallow"), "TransactionBroken"),
+        **dict.fromkeys(("rollback", "close", "swallow", "session closed", "session left"), "TransactionBroken"),
     }
     for during in filter(lambda each: applies(bank, each), errors):
         result = bank.transfer(during=during).delay()

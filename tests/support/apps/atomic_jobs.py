@@ -11,7 +11,7 @@ from contextvars import copy_context
 from pathlib import Path
 
 import sqlalchemy as sa
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import Session, registry
 
 from celeriac import Celeriac, Task, group
 from celeriac.exceptions import BrokerRejected, Ignore, Reject
@@ -114,6 +114,18 @@ def in_session(task):
         session.commit()
 
 
+@registry().mapped
+class Account:
+    __table__ = sa.Table(
+        "accounts", sa.MetaData(), sa.Column("id", sa.Integer, primary_key=True), sa.Column("balance", sa.Integer)
+    )
+
+
+def change_in_session(task):
+    with Session(task.connection) as session:
+        session.scalars(sa.select(Account)).first().balance += 1
+
+
 def fail(error):
     raise error
 
@@ -148,6 +160,8 @@ ACTIONS = {
     "swallow": swallow,
     "savepoint": in_savepoint,
     "session": in_session,
+    "session closed": change_in_session,
+    "session left": lambda task: Session(task.connection).add(Account(id=99, balance=1)),
     "call": call_another,
     "end chain": lambda task: setattr(task.request, "chain", None),
     "bad callback": lambda _: transaction.on_commit(lambda: fail(ValueError("late"))),

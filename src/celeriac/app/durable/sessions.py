@@ -17,7 +17,7 @@ from msgspec import Struct, field
 
 from celeriac.app.durable.branches import current_caller, running_step
 from celeriac.model.context import get_current_run
-from celeriac.runtime.alchemy import is_autocommit, is_in_begin_block
+from celeriac.runtime.alchemy import has_unflushed_changes, is_autocommit, is_in_begin_block
 
 _READS = re.compile(r"[\s(]*(?:select|with|show|pragma|set|begin|savepoint|release|rollback)\b", re.IGNORECASE)
 _WRITES = re.compile(r"[()]\s*(?:insert|update|delete|merge)\s", re.IGNORECASE)
@@ -109,7 +109,7 @@ def _describe(holder: Any) -> str:
 def _has_changes(holder: Any, transaction: _Transaction) -> bool:
     if transaction.has_written:
         return True
-    return _is_session(holder) and bool(holder.new or holder.deleted or any(map(holder.is_modified, holder.dirty)))
+    return _is_session(holder) and has_unflushed_changes(holder)
 
 
 def _current_check() -> SessionCheck | None:
