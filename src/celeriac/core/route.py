@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from fnmatch import translate
@@ -11,7 +12,7 @@ from typing import Any, NamedTuple
 from celeriac.core.options import TRANSIENT, delivery_mode_of, require_text
 from celeriac.model.entities import Entities, Exchange, Queue, exchange_of
 from celeriac.model.entities import queue_of as as_queue
-from celeriac.model.errors import ImproperlyConfigured, QueueNotFound
+from celeriac.model.errors import ImproperlyConfigured, NoEffectWarning, QueueNotFound
 from celeriac.model.message import Routing
 from celeriac.model.run import Runnable
 
@@ -162,7 +163,13 @@ class Router:
                 return self._to_exchange(default, None, key, options)
             if name is not None or options.get("exchange"):
                 return self._to_queue(self._known(name or str(key)), None, options)
-            # As in Celery, a routing key that matches no queue and has no exchange goes to the default queue.
+            if key != self._entities.default_routing_key:  # Celery also uses the default queue, but says nothing
+                warnings.warn(
+                    f"routing_key {key!r} is that of no queue in task_queues, so the task goes to the queue "
+                    f"{self.default_queue!r}; declare a queue with that key, or use the option queue",
+                    NoEffectWarning,
+                    stacklevel=2,
+                )
         return self._to_queue(self._known(self.default_queue, is_named=False), None, options)
 
     def name_of(self, queue: str) -> str:

@@ -7,7 +7,7 @@ import pytest
 from celeriac import Binding, Broadcast, Celeriac, Exchange, Queue
 from celeriac.client.options import resolve_options_by_name
 from celeriac.core.prepare import prepare, prepare_retry
-from celeriac.exceptions import ImproperlyConfigured, QueueNotFound
+from celeriac.exceptions import ImproperlyConfigured, NoEffectWarning, QueueNotFound
 from celeriac.model.call import RequestFields
 from celeriac.settings.adapters import make_entities
 
@@ -162,7 +162,8 @@ def test_a_call_goes_straight_to_a_queue_on_a_direct_exchange():
     assert sent(app, queue="new") == ("new", "", "")
     assert sent(app, queue="beta") == ("b", "", "")
     assert sent(app, routing_key="key-of-a") == ("a", "", "")
-    assert sent(app, routing_key="key-of-none") == ("celery", "", "")
+    with pytest.warns(NoEffectWarning, match="'key-of-none' is that of no queue.* goes to the queue 'celery'"):
+        assert sent(app, routing_key="key-of-none") == ("celery", "", "")
 
 
 def test_a_call_that_names_a_direct_exchange_and_a_key_is_published_there():
