@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from collections import Counter
 from collections.abc import Container, Iterator, Sequence
@@ -50,6 +51,8 @@ from celeriac.result.backend import make_record_head
 from celeriac.wire.protocol2 import decode_request, without_eta
 from celeriac.wire.records import encode_failure
 
+log = logging.getLogger("celeriac.operations")
+
 DELETING_QUEUE = "celeriac.deleting"
 """Holds deleted tasks until their states are stored."""
 _SOUGHT_MAX = 20
@@ -59,6 +62,7 @@ _PASSES_MAX = 4
 _REMEMBERED_MAX = 20_000
 _IN_WORKFLOW = "the rest of the workflow is revoked too, and its error callbacks do not run."
 _BEGUN = "a durable task that has begun ends REVOKED without its clean-up. To let it clean up, revoke it instead."
+_NOT_CLEANED_UP = "Durable task %s[%s] was deleted, so its clean-up does not run; undo its steps by hand"
 _CALLED = "the durable task that has called it gets TaskRevokedError."
 _UNORDERED = "a worker without lanes will not keep its order."
 _LEFT_OVER = "left by a deletion that was interrupted, and completed by this one."
@@ -452,6 +456,7 @@ class Delete(_WaitingAction):
         live = [message for message in messages if not durable.is_spent(message)]
         journals = durable.carried()
         for stored in journals:
+            log.warning(_NOT_CLEANED_UP, stored.journal.task, stored.task_id, extra={"action": "durable_deleted"})
             stop_task(stored)
         self._store_states([message for message in live if not durable.is_duplicate(message)], live)
         for caller in {caller for message in live for caller in self._following_of(message).callers}:

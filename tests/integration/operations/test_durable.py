@@ -299,10 +299,19 @@ def test_deleting_a_second_call_leaves_its_task_alone(app, drain):
 
 
 @on_sqlite
-def test_a_purge_by_remote_control_ends_a_waiting_task(app, drain):
+def test_a_purge_by_remote_control_ends_a_waiting_task_with_a_warning(app, drain, caplog):
     result = start(app, drain, app.tasks["fulfil"])
     assert app.control.purge() == 1
     assert (result.state, listed(app)) == ("REVOKED", [])
+    assert f"Durable task fulfil[{result.id}] was deleted, so its clean-up does not run" in caplog.text
+
+
+@on_sqlite
+def test_the_command_purge_warns_of_waiting_tasks_before_it_asks(app, drain, capsys):
+    result = start(app, drain, app.tasks["fulfil"])
+    assert main(["purge"], app=app) != 0
+    assert "does not clean up" in capsys.readouterr().err
+    assert result.state == "PENDING"
 
 
 def remove_all(app, way, queue):

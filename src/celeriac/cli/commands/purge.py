@@ -21,6 +21,7 @@ from celeriac.cli.invocation import Invocation, load_app
 from celeriac.cli.output.text import counted, one_line
 from celeriac.model.errors import CeleriacError
 from celeriac.operations.clearing import StoreClearing
+from celeriac.operations.durable_messages import may_have_waiting_tasks
 
 _LISTED_MAX = 20
 _EPILOG = """
@@ -61,6 +62,8 @@ def purge(invocation: Invocation, /, **params: Any) -> int:
     names = app.worker_config(**chosen).queues  # those that a worker with these options would consume from
     queues = open_operations(app).queues
     waiting = {depth.queue: depth.waiting for depth in queues.list()}
+    if queues.can_search() and may_have_waiting_tasks(app):
+        click.echo("A durable task that waits in these queues does not clean up. To let it, revoke it first.", err=True)
     if not params["force"]:
         total = sum(waiting.get(name, 0) for name in names)
         confirm(f"Permanently delete {counted(total, 'message')} from {', '.join(names)}?", "-f")
