@@ -18,8 +18,8 @@ import threading
 import time
 import weakref
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -36,6 +36,7 @@ from celeriac.adapters.amqp.client.errors import (
     copy_error,
     is_access_refused,
 )
+from celeriac.adapters.amqp.client.locks import new_connection_lock
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.codec.errors import ProtocolError
@@ -240,7 +241,7 @@ class AmqpBus(Bus):
 
     def _reset_state(self) -> None:
         # Guards the attributes below and the order of published messages.
-        self._send_lock = threading.Lock()
+        self._send_lock = new_connection_lock(lambda: self._publish_connection.peer)
         self._channel: AmqpChannel | None = None
         self._declared: set[str] = set()
         """Exchanges already declared on this channel's connection."""
@@ -258,7 +259,8 @@ class AmqpBus(Bus):
         self._check_open()
         destination = destination_of(topic, self._names)
         properties, body = encode_broadcast(data)
-        with self._sending():
+
+        def send() -> None:
             channel = self._channel_for(destination.exchange)
             channel.publish(
                 destination.exchange.name,
@@ -271,6 +273,8 @@ class AmqpBus(Bus):
             self._sent_at = time.monotonic()
             if destination.exchange.name not in self._tried:
                 self._check_first_message(channel, destination.exchange.name)
+
+        self._send_lock.run(2 * _SEND_TIMEOUT_S, send)
         return None
 
     def _check_first_message(self, channel: AmqpChannel, exchange: str) -> None:
@@ -284,20 +288,6 @@ class AmqpBus(Bus):
                 raise
             self._undeclarable.discard(exchange)
             raise QueueDenied(f"the user lacks the permission configure on the exchange {exchange}: {exc}") from exc
-
-    @contextmanager
-    def _sending(self) -> Iterator[None]:
-        """Hold the send lock. Raises StoreUnavailable if other threads keep it for too long."""
-        lock = self._send_lock  # a fork replaces the attribute
-        if not lock.acquire(timeout=2 * _SEND_TIMEOUT_S):
-            raise connection_error(
-                f"the connection to {self._publish_connection.peer} is in use by other threads; try again",
-                maybe_done=False,
-            )
-        try:
-            yield
-        finally:
-            lock.release()
 
     def _channel_for(self, exchange: BusExchange) -> AmqpChannel:
         """Return a channel on which `exchange` exists. The caller holds the send lock."""
@@ -353,7 +343,8 @@ class AmqpBus(Bus):
 
     def _sync(self) -> None:
         """Wait until the server has routed earlier messages, so that a new subscription does not receive them."""
-        with self._sending():
+
+        def sync() -> None:
             channel = self._channel
             if (
                 not self._is_synced
@@ -365,6 +356,8 @@ class AmqpBus(Bus):
                 with suppress(StoreUnavailable):
                     channel.sync(_SEND_TIMEOUT_S)
             self._is_synced = True
+
+        self._send_lock.run(2 * _SEND_TIMEOUT_S, sync)
 
     def open(self) -> None:
         """Mark the bus as open. Connections are made on demand."""

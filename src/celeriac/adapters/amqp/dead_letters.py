@@ -239,15 +239,19 @@ class DeadLetterQueues:
         Each gets the type of its task queue, and so the same durability. Raises StoreUnavailable, StoreRejected,
         StoreMisconfigured.
         """
-        with self._lock:
+
+        def declare_missing() -> None:
             for queue, parked in dead_letters:
                 queue_name = PARKED if parked else dead_queue(queue)
                 if not self._is_declared(queue_name):
                     self._declare(queue_name, self._kind_of(queue))
 
+        self._lock.run(declare_missing)
+
     def ensure_parked_queue(self) -> None:
         """Declare the `PARKED` queue. Raises as `declare`."""
-        with self._lock:
+
+        def declare_if_missing() -> None:
             if not self._is_declared(PARKED):
                 entities = self._topology.entities
                 kind = (
@@ -255,10 +259,11 @@ class DeadLetterQueues:
                 )
                 self._declare(PARKED, kind)
 
+        self._lock.run(declare_if_missing)
+
     def forget(self) -> None:
         """Clear the cache, so that each queue is declared again at its next use."""
-        with self._lock:
-            self._declared.clear()
+        self._lock.run(self._declared.clear)
 
     def _is_declared(self, queue_name: str) -> bool:
         return self._declared.get(queue_name) == self._connection.epoch

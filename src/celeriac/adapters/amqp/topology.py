@@ -15,6 +15,7 @@ from celeriac.adapters.amqp.client.errors import ChannelRefused, is_not_permitte
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.declare import (
     REFUSED_S,
+    Declaration,
     Declarer,
     KnownQueue,
     exchange_declarations,
@@ -150,8 +151,7 @@ class AmqpTopology(Topology):
         known = route.queue
         assert known is not None, queue
         if not self._is_bound_to_delays(known):
-            with self._lock:
-                self._bind_to_delays_if_permitted(known)
+            self._lock.run(self._bind_to_delays_if_permitted, known)
         return Route(delays.entry_exchange(delay_s), delays.delay_key(known.name, delay_s), known)
 
     # consuming
@@ -165,11 +165,14 @@ class AmqpTopology(Topology):
             # bindings.
             shared = delays.celery_bindings(self.entities.queue(queue))
             if shared:
-                with self._lock, suppress(DelaysRefused):  # the queue is usable without delays
-                    self._bind_to_delays_if_permitted(known)
-                    self._declarer.declare_all(shared)
-                    self._cache.consumed.add(known.name)
+                self._lock.run(self._bind_for_celery, known, shared)
         return known
+
+    def _bind_for_celery(self, known: KnownQueue, bindings: Sequence[Declaration]) -> None:
+        with suppress(DelaysRefused):  # the queue is usable without delays
+            self._bind_to_delays_if_permitted(known)
+            self._declarer.declare_all(bindings)
+            self._cache.consumed.add(known.name)
 
     def check_queue(self, queue: str) -> None:
         """Declare a queue and its bindings, so that published messages reach it. Raises StoreRejected."""
@@ -185,9 +188,12 @@ class AmqpTopology(Topology):
     def bind_queue(self, queue: str, exchange: Exchange, routing_key: str) -> None:
         """Add a binding from `exchange` to `queue`, declaring both if necessary."""
         entity = self.entities.bind(queue, exchange, routing_key)
-        with self._lock:
+
+        def bind() -> None:
             self._declarer.declare_all(queue_declarations(entity))
             self._current_cache().routes.pop(queue, None)
+
+        self._lock.run(bind)
 
     def known(self, queue: str) -> KnownQueue | None:
         """Return the cached properties of a queue, or None, without contacting the server."""
@@ -196,7 +202,8 @@ class AmqpTopology(Topology):
 
     def forget(self, queues: Iterable[str] | None = None) -> None:
         """Redeclare these queues (None: all) at their next use, because something was deleted on the server."""
-        with self._lock:
+
+        def clear() -> None:
             cache = self._cache
             if queues is None:
                 self._cache = _DeclarationCache(-1)
@@ -209,6 +216,8 @@ class AmqpTopology(Topology):
             cache.receivers.clear()
             cache.has_delays = False
 
+        self._lock.run(clear)
+
     # internals
 
     def _current_cache(self) -> _DeclarationCache:
@@ -218,7 +227,8 @@ class AmqpTopology(Topology):
 
     def _declare_queues(self, queues: Sequence[str]) -> _DeclarationCache:
         """Declare any of `queues` that are not cached, and return the cache."""
-        with self._lock:
+
+        def declare() -> _DeclarationCache:
             cache = self._current_cache()
             entities = {e.name: e for e in map(self.entities.queue, queues) if e.name not in cache.routes}
             if entities:
@@ -234,6 +244,8 @@ class AmqpTopology(Topology):
                 # Covers an alias that was added later, or taken over by another queue.
                 cache.routes.setdefault(name, cache.routes[self.entities.queue(name).name])
             return cache
+
+        return self._lock.run(declare)
 
     def _writable_cache(self) -> _DeclarationCache:
         """Return the cache in which to record a declaration: that of the connection which just made it."""
@@ -256,8 +268,7 @@ class AmqpTopology(Topology):
         if time.monotonic() < self._slow_until:
             return False
         try:
-            with self._lock.briefly():
-                self._bind_to_delays_if_permitted(known)
+            self._lock.run_briefly(self._bind_to_delays_if_permitted, known)
         except DelaysRefused:
             return False
         except StoreUnavailable as exc:
@@ -311,10 +322,13 @@ class AmqpTopology(Topology):
     def _to_exchange(self, message: Message) -> Route:
         if message.exchange not in self._current_cache().exchanges:
             entity = self.entities.exchange(message.exchange)
-            with self._lock:
+
+            def declare() -> None:
                 if entity is not None:
                     self._declarer.declare_each(exchange_declarations(entity))
                 self._writable_cache().exchanges.add(message.exchange)
+
+            self._lock.run(declare)
         # A call that names no queue has its routing key in `queue`.
         target = (message.exchange, message.queue if self.entities.knows(message.queue) else "")
         receivers = self._current_cache().receivers
@@ -322,8 +336,7 @@ class AmqpTopology(Topology):
             known = receivers[target]
         except KeyError:
             known = self._declare_receivers(*target)
-            with self._lock:
-                self._writable_cache().receivers[target] = known
+            self._lock.run(lambda: self._writable_cache().receivers.update({target: known}))
         return Route(message.exchange, message.routing_key, known)
 
     def _declare_receivers(self, exchange: str, queue: str) -> KnownQueue | None:

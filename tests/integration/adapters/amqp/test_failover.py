@@ -18,6 +18,7 @@ from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.model.entities import Entities
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.message import Message
+from support.interrupts import interrupted_everywhere
 from support.servers.rabbit import Rabbit, Vhost
 from support.servers.rabbit_relay import NodeRelay
 from support.waiting import SCALE, eventually
@@ -63,8 +64,32 @@ def test_a_channel_that_stalls_during_an_election_is_replaced(
 def test_a_thread_gives_up_waiting_for_the_declarations_of_another(rabbit_vhost: Vhost, open_broker: Opener) -> None:
     lock = DeclarationLock(open_broker(rabbit_vhost.url(), timeout_s=0.05).publish_connection)
 
-    with lock, ThreadPoolExecutor(1) as threads, pytest.raises(StoreUnavailable, match="waiting for other threads"):
-        threads.submit(lock.__enter__).result()
+    with ThreadPoolExecutor(1) as threads, pytest.raises(StoreUnavailable, match="in use by other threads"):
+        lock.run(lambda: threads.submit(lock.run, print).result())
+
+
+def test_a_keyboard_interrupt_in_a_declaration_or_a_broadcast_leaves_no_lock_behind(
+    rabbit_vhost: Vhost, open_broker: Opener
+) -> None:
+    client = open_broker(rabbit_vhost.url())
+
+    def send() -> bool:
+        client.topology.forget(["q"])
+        client.publish([Message("a", "t", "q", b"{}", b"[]")])
+        client.bus.publish_topic("topic", b"{}")
+        return True
+
+    def interrupted() -> None:
+        with suppress(StoreUnavailable):
+            send()
+
+    def later() -> bool:
+        with suppress(StoreUnavailable):  # an interrupt in the middle of a write ends the connection
+            return send()
+        return send()
+
+    send()
+    assert interrupted_everywhere(interrupted, later) > 100
 
 
 def test_threads_do_not_wait_in_turn_for_a_declaration_that_times_out(

@@ -3,47 +3,51 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from typing import Any, TypeVar
 
 from celeriac.adapters.amqp.client.errors import connection_error
 from celeriac.adapters.amqp.client.heartbeat import BATCH_TIMEOUT_FACTOR
-from celeriac.adapters.amqp.client.locks import TimedLock
+from celeriac.adapters.amqp.client.locks import new_connection_lock
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.base.errors import StoreUnavailable
 
+T = TypeVar("T")
+
 
 class DeclarationLock:
-    """A context manager for declarations that a call needs. A slow server gets its time as long as it keeps replying.
+    """Lets one thread at a time declare. A slow server gets its time as long as it keeps replying.
 
     The server takes a minute to create a quorum queue while a node is silent. So that threads do not each wait for that
-    in turn, entering raises StoreUnavailable if the holder has failed meanwhile. Declarations are idempotent, so the
+    in turn, `run` raises StoreUnavailable if the holder has failed meanwhile. Declarations are idempotent, so the
     next caller continues where that one gave up.
     """
 
     def __init__(self, connection: SharedAmqpConnection) -> None:
         self._connection = connection
-        self._lock = TimedLock()
+        self._lock = new_connection_lock(lambda: connection.peer)
         self._failures = 0
-        self._last_failure = ""
+        self._failure = ""
 
-    def __enter__(self) -> None:
-        connection = self._connection
+    def run(self, call: Callable[..., T], *args: Any) -> T:
+        """Return ``call(*args)``, which makes declarations that the caller needs. Raises StoreUnavailable."""
+        timeout_s = BATCH_TIMEOUT_FACTOR * self._connection.timeouts.reply_timeout_s(time.monotonic())
         failures = self._failures
-        self._lock.begin(connection.peer, BATCH_TIMEOUT_FACTOR * connection.timeouts.reply_timeout_s(time.monotonic()))
-        if self._failures != failures:
-            self._lock.end()
-            raise connection_error(f"a declaration of another thread failed: {self._last_failure}", maybe_done=False)
 
-    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
-        if isinstance(error, StoreUnavailable):
-            self._last_failure = str(error)
-            self._failures += 1
-        self._lock.end()
+        def declare() -> T:
+            if self._failures != failures:
+                raise connection_error(f"a declaration of another thread failed: {self._failure}", maybe_done=False)
+            try:
+                return call(*args)
+            except StoreUnavailable as exc:
+                self._failure = str(exc)
+                self._failures += 1
+                raise
 
-    @contextmanager
-    def briefly(self) -> Iterator[None]:
-        """Hold the lock for declarations that a call can do without. Raises StoreUnavailable.
+        return self._lock.run(timeout_s, declare)
+
+    def run_briefly(self, call: Callable[..., object], *args: Any) -> None:
+        """Make declarations that the caller can do without. Raises StoreUnavailable.
 
         Acquiring the lock and all replies share one timeout. Its expiry does not fail the other threads.
         """
@@ -51,10 +55,8 @@ class DeclarationLock:
         now = time.monotonic()
         timeout_s = connection.timeouts.reply_timeout_s(now)
         outer_deadline = connection.caller.deadline
-        self._lock.begin(connection.peer, timeout_s)
         try:
             connection.caller.deadline = min(outer_deadline, now + timeout_s)
-            yield
+            self._lock.run(timeout_s, call, *args)
         finally:
             connection.caller.deadline = outer_deadline
-            self._lock.end()

@@ -15,31 +15,11 @@ from celeriac.adapters.base.locks import ConnectionLock
 T = TypeVar("T")
 
 
-class TimedLock:
-    """A lock that is held while waiting for the peer, for a context manager, which cannot use `ConnectionLock`."""
-
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self.owner = 0
-
-    def begin(self, peer: str, timeout_s: float) -> None:
-        """Acquire the lock. Raises StoreUnavailable on timeout, or if this thread already holds it."""
-        me = threading.get_ident()
-        if self.owner == me or not self._lock.acquire(timeout=timeout_s):
-            why = (
-                "this thread already holds it (in a signal handler?)"
-                if self.owner == me
-                else "timed out waiting for other threads"
-            )
-            raise connection_error(f"the connection to {peer} is in use: {why}; try again", maybe_done=False)
-        self.owner = me
-
-    def end(self) -> None:
-        """Release the lock."""
-        self.owner = 0
-        # After a fork by another thread, the lock is a new, unlocked one.
-        with suppress(RuntimeError):
-            self._lock.release()
+def new_connection_lock(peer: Callable[[], str]) -> ConnectionLock:
+    """Return a lock that raises StoreUnavailable, with the name of the peer, in a thread that does not get it."""
+    return ConnectionLock(
+        lambda by: connection_error(f"the connection to {peer()} is in use by {by}; try again", maybe_done=False)
+    )
 
 
 class ReadCoordinator:

@@ -48,7 +48,7 @@ class _Caller(threading.local):
     """The state of the calling thread."""
 
     deadline = float("inf")
-    """The monotonic time after which it waits for no reply. Set by `DeclarationLock.briefly`."""
+    """The monotonic time after which it waits for no reply. Set by `DeclarationLock.run_briefly`."""
 
 
 class SharedAmqpConnection(AmqpConnection):

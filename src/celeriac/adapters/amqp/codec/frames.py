@@ -29,7 +29,6 @@ FRAME_END = 0xCE
 _METHOD = 1
 _HEADER = 2
 _BODY = 3
-_HEARTBEAT = 8
 _KINDS = frozenset({1, 2, 3, 8})
 _SOURCES_MAX = 1000
 """Maximum number of cached (consumer, destination) pairs. A connection normally sees few."""

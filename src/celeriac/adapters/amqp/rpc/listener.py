@@ -268,7 +268,8 @@ class RpcResultListener:
 
     @shielded
     def _reach(self, timeout_s: float) -> AmqpChannel:
-        with self._reaching:
+
+        def reach() -> AmqpChannel:
             channel = self._channel
             is_new = channel is None or not channel.is_open
             if channel is None or is_new:
@@ -291,6 +292,8 @@ class RpcResultListener:
                 # A declaration counts as a use, so the queue does not expire while this process sends tasks.
                 self._reached_until = now + self._expires_s / 2
             return channel
+
+        return self._reaching.run(reach)
 
     # ---------------------------------------------------------------- requests
 
