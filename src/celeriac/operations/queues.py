@@ -41,6 +41,7 @@ _EXAMINED_MAX = 2000
 """How many tasks of a longer queue one page of a search examines."""
 _SPENT_PASSED_MAX = 10_000
 """How many spent timers `peek` reads past."""
+_RETURN_S = 1.0
 _NAMING_CALLS = 20
 """How many calls of each task are parsed only for the names of their arguments."""
 _SAMPLE_SIZE = 1000
@@ -588,10 +589,21 @@ class QueueOperations:
         if self.can_search() and queue != DELETING_QUEUE and may_have_waiting_tasks(app):
             count = Purge(self._connections, self._tasks, queue).run().count
         else:
-            count = admin.purge(queue)
+            count = admin.purge(queue) + self._purge_skipped(queue)
         record_purge(app, admin, queue)
         self._connections.depths.forget()
         return count
+
+    def _purge_skipped(self, queue: str) -> int:
+        """Delete the tasks that workers with a full pool keep in their consumers, which can be the whole queue."""
+        broker = self._connections.broker()
+        if broker.facts.lease != "connection":
+            return 0
+        answers, _ = ask_workers(self._connections.app, broker, "suspend_consumer", {"queue": queue}, REPLY_TIMEOUT_S)
+        if {"ok": True} not in answers.values():
+            return 0
+        time.sleep(_RETURN_S)
+        return self._connections.admin().purge(queue)
 
     def check_name(self, queue: str) -> None:
         """Check that a queue can have this name.

@@ -513,5 +513,11 @@ class AmqpBroker(Broker):
             self.publisher.publish([message], _POLL_S if self.publish_connection.is_blocked else None)
 
     def notices(self) -> Sequence[str]:
-        """Return a notice about the features that are missing without a state store."""
-        return self.state.notices()
+        """Return notices about the features that are missing without a state store, and about classic delay queues."""
+        notices = list(self.state.notices())
+        if self.consume_topology.entities.delay_kind == "classic":
+            notices.append(
+                "broker_native_delayed_delivery_queue_type is 'classic', so delayed tasks that become due while "
+                "RabbitMQ is down are lost; use 'quorum'"
+            )
+        return notices

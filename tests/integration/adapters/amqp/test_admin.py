@@ -21,6 +21,7 @@ from celeriac.exceptions import BrokerMisconfigured, BrokerRejected, BrokerUnava
 from celeriac.model.message import Ack, Bury, Delivery, Message, Release, Settlement, Verdict
 from support.servers.rabbit import Vhost
 from support.waiting import WAIT_S, eventually
+from support.workers import lines, running
 
 Open = Callable[..., AmqpBroker]
 
@@ -327,6 +328,28 @@ def test_a_redelivered_original_and_its_copy_are_delivered_only_once(opened: Ope
         return [(depth.ready, depth.claimed) for depth in other.admin.depth(["q"])] == [(0, 0)]
 
     eventually(is_empty)
+
+
+def test_a_purge_deletes_the_tasks_that_a_worker_skips_for_its_full_pool(rabbit_vhost: Vhost, tmp_path: Path):
+    rabbit_vhost.declare("celery", x_queue_type="quorum")  # whose only consumer would keep them for good
+    with running(tmp_path, "-c", "1", url=rabbit_vhost.url()) as (app, _):
+        queues = app.operations.queues
+        for _ in range(21):
+            app.send_task("process_jobs.wait_for_file", ("runs",))
+        app.send_task("process_jobs.raises_async", ("behind", "ValueError"))
+        eventually(lambda: lines(tmp_path / "runs") and lines(tmp_path / "behind"))
+        counts = []
+        eventually(lambda: counts.append(queues.purge("celery")) or sum(counts) >= 19)
+        (tmp_path / "runs.go").touch()
+        app.send_task("process_jobs.raises", ("later", "ValueError"))
+        eventually(lambda: lines(tmp_path / "later"))
+        assert len(lines(tmp_path / "runs")) == 21 - sum(counts)
+
+
+def test_classic_delay_queues_get_a_notice():
+    with Celeriac(broker="amqp://broker.invalid//", set_as_current=False) as app:
+        app.conf.broker_native_delayed_delivery_queue_type = "classic"
+        assert "while RabbitMQ is down are lost" in app.make_broker().notices()[-1]
 
 
 def test_a_broker_without_a_state_store_gives_a_notice_and_refuses_to_pause(opened: Open):
