@@ -41,7 +41,8 @@ _EXAMINED_MAX = 2000
 """How many tasks of a longer queue one page of a search examines."""
 _SPENT_PASSED_MAX = 10_000
 """How many spent timers `peek` reads past."""
-_RETURN_S = 1.0
+_RETURN_S = 1.5
+"""How long a purge waits for workers to return the messages that the server has pushed to them."""
 _NAMING_CALLS = 20
 """How many calls of each task are parsed only for the names of their arguments."""
 _SAMPLE_SIZE = 1000
@@ -586,24 +587,17 @@ class QueueOperations:
         """
         app = self._connections.app
         admin = self._connections.admin()
+        broker = self._connections.broker()
+        if broker.facts.lease == "connection" and broker.wakeups is not None:
+            # A worker with a full pool keeps the tasks that it skips, which can be the whole queue.
+            ask_workers(app, broker, "suspend_consumer", {"queue": queue}, _RETURN_S)
         if self.can_search() and queue != DELETING_QUEUE and may_have_waiting_tasks(app):
             count = Purge(self._connections, self._tasks, queue).run().count
         else:
-            count = admin.purge(queue) + self._purge_skipped(queue)
+            count = admin.purge(queue)
         record_purge(app, admin, queue)
         self._connections.depths.forget()
         return count
-
-    def _purge_skipped(self, queue: str) -> int:
-        """Delete the tasks that workers with a full pool keep in their consumers, which can be the whole queue."""
-        broker = self._connections.broker()
-        if broker.facts.lease != "connection":
-            return 0
-        answers, _ = ask_workers(self._connections.app, broker, "suspend_consumer", {"queue": queue}, REPLY_TIMEOUT_S)
-        if {"ok": True} not in answers.values():
-            return 0
-        time.sleep(_RETURN_S)
-        return self._connections.admin().purge(queue)
 
     def check_name(self, queue: str) -> None:
         """Check that a queue can have this name.

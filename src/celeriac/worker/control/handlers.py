@@ -6,7 +6,6 @@ Each handler takes validated arguments and returns a reply in Celery's format.
 from __future__ import annotations
 
 import logging
-import threading
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Protocol
@@ -65,8 +64,6 @@ REVOKED_MAX = 10_000
 _QUEUE_CHARS_MAX = 255
 _QUEUES_MAX = 1000
 """The maximum number of queues that a node consumes from, since each adds to the cost of every poll."""
-_SUSPENDED_S = 3.0
-"""Longer than a purge takes from its command to its last deletion."""
 _CANNOT = "this worker cannot do that: "
 
 Arguments = Mapping[str, Any]
@@ -124,7 +121,6 @@ class CommandHandlers:
         """The queues that the node was last asked to consume from."""
         self._defers_queues = False
         """Whether the node must take no task yet, because the receivers of `worker_ready` are running."""
-        self._resumption: threading.Timer | None = None
         self._post = targets.post
         self._emitter = targets.events
         self._scaling = targets.scaling
@@ -424,18 +420,10 @@ class CommandHandlers:
             self._take_from(tuple(name for name in self.queues if name != queue))
         return {"ok": f"no longer consuming from {queue}"}
 
-    def _suspend_consumer(self, arguments: Arguments, _snapshot: NodeSnapshot) -> dict[str, bool]:
-        queue = arguments["queue"]
-        may_skip = len(self._config.policy.pools) > 1 and queue in self.queues and not self._defers_queues
-        if not may_skip or self._entity(queue).auto_delete:  # the server would delete it without a consumer
-            return {"ok": False}
-        if self._resumption is not None:
-            self._resumption.cancel()
-        self._post(SetQueues(tuple(name for name in self.queues if name != queue)))
-        self._resumption = threading.Timer(_SUSPENDED_S, lambda: self._take_from(self.queues))
-        self._resumption.daemon = True
-        self._resumption.start()
-        return {"ok": True}
+    def _suspend_consumer(self, arguments: Arguments, _snapshot: NodeSnapshot) -> dict[str, str]:
+        if self._broker.wakeups is not None:
+            self._broker.wakeups.suspend_queue(arguments["queue"])
+        return {"ok": "suspended"}
 
     def _take_from(self, queues: tuple[str, ...]) -> None:
         self.queues = queues

@@ -110,6 +110,7 @@ _OWNER_CHECK_S = 0.25
 _IN_TURN_RELAYS = 30
 """A single active consumer relays reserved deliveries this many times later: by default, a third of consumer_timeout."""
 _WAIT_STEP_S = 1.0
+_SUSPENDED_S = 2.5
 _UNRECORDED_S = 5.0
 """How long suspects run without a start record after a copy failed. Each attempt may stall the node for seconds."""
 
@@ -151,6 +152,7 @@ class NodeConsumer:
         """The monotonic time since which the node has neither listened nor taken."""
         self._running: frozenset[int] = frozenset()
         self._pauses_at = 0.0
+        self._suspended_until: dict[str, float] = {}
         self._records_starts_at = 0.0
         self._maintenance: MaintenanceThread | None = None
         self.keep_alive: QueueKeepAlive | None = None
@@ -400,13 +402,22 @@ class NodeConsumer:
         is_reserved = held.consumer.feed.is_single_active and not held.is_handed_out
         return is_reserved and time.monotonic() < held.received_at + _IN_TURN_RELAYS * self.relay_s
 
+    def suspend_queue(self, queue: str) -> None:
+        """Pause a queue briefly, unless it is not consumed or would be deleted without a consumer."""
+        feed = self.push.feeds.get(queue)
+        if feed is not None and not feed.needs_consumer:
+            self._suspended_until[queue] = time.monotonic() + _SUSPENDED_S
+            self._pauses_at = 0.0
+            self.wake_maintenance()
+
     def _apply_pauses(self) -> None:
         """Cancel the consumers of paused queues and release their deliveries; restart those of resumed queues."""
-        if not self._state.has_store or time.monotonic() < self._pauses_at:
+        if time.monotonic() < self._pauses_at:
             return
         self._pauses_at = time.monotonic() + _INTERVAL_S
         before = self.push.paused
-        self.push.paused = self._state.paused(self.queues)
+        suspended = {queue for queue in self.queues if time.monotonic() < self._suspended_until.get(queue, 0.0)}
+        self.push.paused = self._state.paused(self.queues) | suspended
         if self.push.paused:
             self._settler.release_unwanted(self.push.take_surplus(sorted(self.push.paused)))
         if before - self.push.paused:

@@ -76,6 +76,10 @@ class AmqpWakeups(Wakeups):
         self._check_open()
         self.wake_waiters()
 
+    def suspend_queue(self, queue: str) -> None:
+        """Pause a queue for a purge, in this node alone."""
+        self.node.suspend_queue(queue)
+
     def wake_waiters(self) -> None:
         """Wake the waiting threads and the maintenance thread, whether or not the broker is open."""
         self._connection.notify()
