@@ -47,7 +47,7 @@ class Wakeups(ABC):
     def wake_listener(self, queue: str) -> None:
         """Wake another listener of `queue`, because it has messages that this listener cannot take."""
 
-    def suspend_queue(self, queue: str) -> None:  # noqa: B027 - only a broker that pushes messages has any
+    def suspend_queue(self, queue: str) -> None:
         """Return the messages of a queue that have arrived but were not taken, and receive none for some seconds."""
 
     def woken_queues(self) -> Collection[str] | None:
