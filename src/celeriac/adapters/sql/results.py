@@ -149,7 +149,7 @@ class ResultTable:
         row = {name: values.get(name) for name in self._names}
         row[self._key.name] = _key_of(record_id)
         if len(record_id) > _ID_CHARS_MAX:
-            row["result"] = b"%b%b\0%b" % (_LONG_ID, record_id.encode(), row["result"])
+            row["result"] = b"%b%b\0%b" % (_LONG_ID, record_id.encode(), values["result"])
         return row
 
     def with_whole_id(self, row: Row) -> Row:

@@ -244,13 +244,17 @@ def test_a_forked_child_can_declare_while_its_parent_holds_the_topology_lock(
 ):
     client = connect()
     client.topology.declare_for_publishing(["a"])
-    with client.topology._lock:
+
+    def fork() -> int:
         pid = os.fork()
         if not pid:
             try:
                 client.topology.declare_for_publishing(["b"])
             finally:
                 os._exit(0)
+        return pid
+
+    pid = client.topology._lock.run(fork)
     deadline = time.monotonic() + WAIT_S
     while os.waitpid(pid, os.WNOHANG) == (0, 0):
         if time.monotonic() > deadline:
