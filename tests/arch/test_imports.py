@@ -158,6 +158,7 @@ OPTIONAL = {
     ("stomp", "celeriac.adapters.stomp"),
     ("sqlalchemy", "celeriac.app.task"),  # only the type of `Task.connection`
     ("sqlalchemy", "celeriac.adapters.sql"),
+    ("sqlalchemy", "celeriac.app.atomic"),  # only if the program has imported it
     ("sqlalchemy", "celeriac.app.durable.sessions"),  # only if the program has imported it
     ("sqlalchemy", "celeriac.testing.alchemy"),
     ("psycopg", "celeriac.adapters.sql"),  # only for an engine that has this driver
