@@ -16,6 +16,7 @@ from celeriac.client.embedded_calls import with_models
 from celeriac.client.encrypted_calls import embeds_encrypted, is_encrypted_run
 from celeriac.client.hidden import with_hidden
 from celeriac.client.lanes import with_lane
+from celeriac.client.maps import map_options, routed_as
 from celeriac.client.options import MAP_TASKS, publish_retries_for_call, resolve_options_by_name
 from celeriac.client.other_brokers import BROKER_CHOICES, producer_for
 from celeriac.client.overrides import with_lineage, with_signatures
@@ -24,6 +25,7 @@ from celeriac.client.resolved import ResolvedOptions
 from celeriac.client.retry_policy import PublishRetries
 from celeriac.client.signals import before_publish, has_publish_receivers
 from celeriac.client.unique import OWN_IDENTITY, call_key, send_once
+from celeriac.core.options import override_route
 from celeriac.core.prepare import prepare
 from celeriac.model.call import Call
 from celeriac.model.context import Context, get_current_run, get_worker_run, peek_run
@@ -77,6 +79,10 @@ def make_call(
         # A time limit raised here would be mistaken for an encoding error.
         shield.mine.enter()
     try:
+        if defaults.task in MAP_TASKS:
+            options = map_options(app, kwargs, options)
+        elif options and options.get("route_name"):
+            options = routed_as(app, options["route_name"], args, kwargs, override_route(defaults.own, options))
         chosen = options if defaults.router.is_static else defaults.routed(args, kwargs, options, task)
         now = app.times.wall() if chosen or defaults.is_timed else 0.0
         placed = app.times.placed(chosen) if chosen else chosen

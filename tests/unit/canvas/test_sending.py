@@ -12,7 +12,12 @@ import pytest
 from celeriac import AsyncResult, Celeriac
 from celeriac.canvas import chain, chord, group, signature
 from celeriac.canvas.sending import long_chain_warner
-from celeriac.exceptions import CeleriacWarning, EncodeError, TimeoutError  # noqa: A004 - the public name
+from celeriac.exceptions import (
+    CeleriacWarning,
+    EncodeError,
+    NoEffectWarning,
+    TimeoutError,  # noqa: A004 - the public name
+)
 from celeriac.result import GroupResult, result_from_tuple
 from celeriac.wire.protocol2 import decode_request
 
@@ -368,3 +373,48 @@ def test_chord_registration_does_not_block_the_event_loop(app, tasks, drain, mon
     assert result.parent.get(timeout=1) == [2, 4]
     assert len(threads) == 1
     assert threading.get_ident() not in threads
+
+
+MAPS = {
+    "map": lambda task: task.map([1]),
+    "starmap": lambda task: task.starmap([(1,)]),
+    "chunks": lambda task: task.chunks([(1,)], 1),
+    "header": lambda task: chord([task.map([1])], task.s()),
+}
+
+
+@pytest.mark.parametrize("make", MAPS.values(), ids=MAPS)
+@pytest.mark.parametrize(
+    ("routes", "own", "given", "queue"),
+    [
+        ({"render": "gpu"}, None, None, "gpu"),
+        (lambda name, *_, **__: "gpu" if name == "render" else None, None, None, "gpu"),
+        ({"render": "other"}, "gpu", None, "gpu"),
+        ({"render": "gpu"}, "gpu", "given", "given"),
+        ({"celery.*map": "maps"}, None, None, "maps"),
+        (lambda name, args, *_, **__: f"gpu{args[0]}" if name == "render" else None, None, None, "celery"),
+    ],
+)
+def test_a_map_goes_to_the_queue_of_its_task(app, peek, make, routes, own, given, queue):
+    app.conf.task_routes = routes
+    render = app.task(lambda _: None, name="render", queue=own)
+    make(render).apply_async(queue=given)
+    assert len(peek(app, queue)) == 1
+
+
+def test_route_name_selects_the_route_of_another_task(app, peek):
+    app.conf.task_routes = {"render": "gpu"}
+    app.send_task("plain", route_name="render")
+    app.task(lambda: None, name="own", queue="mail").apply_async(route_name="render")
+    assert [message.task for queue in ("gpu", "mail") for message in peek(app, queue)] == ["plain", "own"]
+
+
+@pytest.mark.parametrize("make", MAPS.values(), ids=MAPS)
+@pytest.mark.parametrize(
+    "option", [{"max_concurrency": 1}, {"rate_limit": "1/s"}, {"time_limit": 5}, {"acks_late": False}], ids=str
+)
+def test_a_map_warns_of_an_option_that_does_not_hold_for_its_items(app, make, option):
+    render = app.task(lambda _: None, name="render", **option)
+    with pytest.warns(NoEffectWarning, match=f"render: .* without its {next(iter(option))}") as caught:
+        make(render).delay()
+    assert caught[0].filename == __file__
