@@ -122,6 +122,11 @@ class BatchBuffer:
         self._call: tuple[asyncio.Future[Any], Callable[[BaseException], None]] | None = None
         """The latest call of the body, and the function that interrupts it."""
 
+    def call_for(self, run: Run) -> asyncio.Future[Any] | None:
+        """Return the call of the body that is processing the item of `run`, if any. Any thread may ask."""
+        is_running = any(member.run is run for member in tuple(self._running.values()))
+        return self._call[0] if is_running and self._call is not None else None
+
     async def add(self, run: Run, item: Any, wait_s: float) -> Any:
         """Return the value of an item once its batch has run, which begins within `wait_s` unless another is running."""
         loop = asyncio.get_running_loop()

@@ -130,6 +130,16 @@ def test_each_of_several_tasks_has_its_own_lines_and_stack_while_it_runs_and_its
             assert ended.started_at == pytest.approx(run.task.started_at, abs=1)
 
 
+@pytest.mark.parametrize("pool", ["prefork"], indirect=True)
+@pytest.mark.parametrize(("task", "function"), [("export_many", "wait_for_release"), ("crawl_many", "fetch_page")])
+def test_a_call_of_a_batch_task_shows_the_stack_of_its_batch(site, task, function):
+    task_id = site.send(task, task).id
+    eventually(lambda: site.app.operations.tasks.describe(task_id).running)
+    assert task in functions(site.await_stack(task_id, function))[0]
+    site.release(task)
+    assert site.get(task_id) is None
+
+
 @pytest.mark.parametrize("holds_gil", [False, True])
 def test_a_task_that_blocks_in_c_shows_its_lines_and_stack_and_its_system_call_goes_on(site, pool, holds_gil):
     name = f"block-{holds_gil}"

@@ -69,6 +69,16 @@ async def crawl_on_thread(name):
     await asyncio.to_thread(wait_for_release, name)
 
 
+@app.batch_task(size=10, wait=0.01)
+def export_many(names):
+    wait_for_release(names[0])
+
+
+@app.batch_task(size=10, wait=0.01)
+async def crawl_many(names):
+    await fetch_page(names[0])
+
+
 def read_in_c(name, holds_gil):
     """Wait for a named pipe in a system call that any signal would end, and return what that call has returned."""
     libc = (ctypes.PyDLL if holds_gil else ctypes.CDLL)(None)

@@ -46,7 +46,13 @@ def _stacks(env: ProcessEnv, slot: ExecutionSlot) -> Iterator[Stack]:
     performing = dict(filter(None, map(_performer, threads)))
     run = slot.run
     body = slot.on_loop or slot.run_coroutine.interruptible
-    if body is not None and body.task is not None:
+    buffer = None if run is None else vars(run.task).get("_batch_buffer")
+    batch = None if buffer is None else buffer.call_for(run)
+    if id(batch) in performing:
+        yield _stack("The task's batch", performing[id(batch)])
+    elif hasattr(batch, "get_coro"):
+        yield from _coroutine_stacks("The task's batch", batch, threads)
+    elif body is not None and body.task is not None:
         yield from _coroutine_stacks("The task's coroutine", body.task, threads)
     elif id(slot) in performing:
         yield _stack("The task", performing[id(slot)])
