@@ -80,6 +80,11 @@ def created_at(task_id: str) -> float | None:
     return at if abs(now - at) < _AGE_MAX_S else None
 
 
+def is_time_ordered(task_id: str) -> bool:
+    """Return whether an id has the form of `new_id`, unlike one that is derived for a workflow or chosen by a caller."""
+    return len(task_id) == 36 and task_id[13:15] == "-7"
+
+
 def is_cut_off(task_id: str) -> bool:
     """Return whether an id looks like the beginning of a UUID, as if it was copied from a narrow window."""
     shape = "".join("0" if char in "0123456789abcdef" else char for char in task_id.rstrip(".…"))

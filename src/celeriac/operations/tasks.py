@@ -27,7 +27,7 @@ from celeriac.history.runs import CAUSE_TEXTS
 from celeriac.model.attempts import attempt_of, cause_of
 from celeriac.model.errors import CeleriacError, DecodeError, InvalidArgument, NotFound, SecurityError, TaskRevokedError
 from celeriac.model.hidden import HiddenArguments
-from celeriac.model.ids import created_at, is_cut_off, one_or_many
+from celeriac.model.ids import created_at, is_cut_off, is_time_ordered, one_or_many
 from celeriac.model.inspection import TaskStack
 from celeriac.model.message import Message, Record
 from celeriac.model.ports import Broker, BrokerAdmin
@@ -60,6 +60,8 @@ TEXT_CHARS_MAX = 20_000
 _RESULT_DEPTH_MAX = 8
 _IDS_PER_REQUEST = 5000
 """The most ids in one control request. Broadcast messages are limited in size, and an id may be about 200 long."""
+_UNSENT_KEEP_S = 30 * 86400.0
+"""How long a revocation waits for a step of a workflow that is not sent yet. An unfinished chord is kept as long."""
 
 _STATES = {
     "running": "RUNNING",
@@ -417,7 +419,7 @@ class TaskOperations:
                 f"the {broker.facts.name} broker supports neither cancellations nor broadcast; set state_backend"
             )
         begun = self._revoke_durable(ids, terminate=terminate)
-        broker.admin.cancel(ids)
+        _cancel(broker.admin, ids)
         if broker.bus is not None:
             send = send or partial(send_request, make_control_channel(app, broker.bus))
             options: dict[str, object] = {"terminate": terminate, "stored": broker.facts.cancels}
@@ -488,3 +490,11 @@ class TaskOperations:
         else:
             text = saferepr(meta.result, TEXT_CHARS_MAX, _RESULT_DEPTH_MAX)
         return ResultText(meta.status, text, meta.traceback and str(meta.traceback)[-TEXT_CHARS_MAX:])
+
+
+def _cancel(admin: BrokerAdmin, ids: Sequence[str]) -> None:
+    """Store cancellations. Those of ordinary calls, whose messages exist, are the most, and need not be kept long."""
+    if ordinary := [task_id for task_id in ids if is_time_ordered(task_id)]:
+        admin.cancel(ordinary)
+    if others := [task_id for task_id in ids if not is_time_ordered(task_id)]:
+        admin.cancel(others, _UNSENT_KEEP_S)

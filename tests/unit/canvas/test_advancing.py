@@ -15,6 +15,7 @@ from celeriac.model.call import Call
 from celeriac.model.context import RunEnvironment
 from celeriac.model.message import Bury
 from celeriac.result import result_from_tuple
+from celeriac.testing import Sandbox
 from celeriac.wire.protocol2 import decode_request, encode_call
 from celeriac.wire.records import decode_record
 from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
@@ -408,6 +409,17 @@ def test_a_task_whose_callback_is_of_no_known_type_is_not_run(tasks, perform_mes
     assert (ended.state, type(ended.verdict)) == ("FAILURE", Bury)
     assert "not run: a signature has the unknown type" in ended.verdict.reason
     assert tasks.seen == []
+
+
+@pytest.mark.parametrize("task_id", [None, "order-7"])
+@pytest.mark.parametrize("is_chord", [False, True])
+def test_a_revoked_step_does_not_run_when_it_is_sent_weeks_later(app, tasks, is_chord, task_id):
+    first = tasks.add.s(1, 1).set(countdown=21 * 86400)
+    with Sandbox(app) as sandbox:
+        result = ((group(first, first) if is_chord else first) | tasks.keep.s()).apply_async(task_id=task_id)
+        result.revoke()
+        sandbox.advance("22 days")
+    assert {name for name, *_ in tasks.seen} == {"add"}
 
 
 def test_a_task_that_was_cancelled_or_expired_revokes_what_follows(app, tasks, peek, perform_message):
