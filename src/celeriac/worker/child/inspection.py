@@ -11,6 +11,7 @@ from types import FrameType
 from typing import Any
 
 from celeriac.execution.coroutine_interrupts import InterruptibleCoroutine
+from celeriac.model.context import Run
 from celeriac.model.inspection import Stack, StackFrame, TaskStack
 from celeriac.pools.hosts import Sockets
 from celeriac.pools.inspection import Inspector
@@ -46,12 +47,8 @@ def _stacks(env: ProcessEnv, slot: ExecutionSlot) -> Iterator[Stack]:
     performing = dict(filter(None, map(_performer, threads)))
     run = slot.run
     body = slot.on_loop or slot.run_coroutine.interruptible
-    buffer = None if run is None else vars(run.task).get("_batch_buffer")
-    batch = None if buffer is None else buffer.call_for(run)
-    if id(batch) in performing:
-        yield _stack("The task's batch", performing[id(batch)])
-    elif hasattr(batch, "get_coro"):
-        yield from _coroutine_stacks("The task's batch", batch, threads)
+    if of_batch := _batch_stacks(run, performing, threads):
+        yield from of_batch
     elif body is not None and body.task is not None:
         yield from _coroutine_stacks("The task's coroutine", body.task, threads)
     elif id(slot) in performing:
@@ -74,6 +71,17 @@ def _stacks(env: ProcessEnv, slot: ExecutionSlot) -> Iterator[Stack]:
             yield from _coroutine_stacks(title, other.on_loop.task, threads)
         elif hasattr(slot.guard, "greenlet") and id(other) in performing:
             yield _stack(title, performing[id(other)])
+
+
+def _batch_stacks(
+    run: Run | None, performing: dict[int, list[FrameType]], threads: list[list[FrameType]]
+) -> list[Stack]:
+    """Return the stacks of the batch that is processing the item of a run, if any. The run itself only waits."""
+    buffer = None if run is None else vars(run.task).get("_batch_buffer")
+    call = None if buffer is None else buffer.call_for(run)
+    if id(call) in performing:
+        return [_stack("The task's batch", performing[id(call)])]
+    return [*_coroutine_stacks("The task's batch", call, threads)] if hasattr(call, "get_coro") else []
 
 
 def _callers(frame: FrameType | None) -> list[FrameType]:
