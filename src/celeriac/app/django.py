@@ -138,12 +138,11 @@ class _TaskConnections:
         self._coroutines: set[str] = set()
 
     def before_task(self, task: TaskLike, task_id: str, **_: Any) -> None:
-        """Drop connections that the server has closed since the last task."""
+        """Drop connections that the server has closed since the last task. `ThreadCall` does so on other threads."""
         if _has_no_connections(task):
             return
         if inspect.iscoroutinefunction(task.run):
             self._coroutines.add(task_id)
-            SyncToAsync.single_thread_executor.submit(close_broken_connections)
         if not task.runs_on_loop:
             close_broken_connections()
 

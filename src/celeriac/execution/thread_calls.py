@@ -19,6 +19,7 @@ from celeriac.execution.coroutine_interrupts import as_cancelled
 from celeriac.execution.thread_interrupts import ThreadGuard
 from celeriac.model.context import Run, get_worker_run
 from celeriac.model.shield import shield
+from celeriac.runtime.django_threads import close_broken_connections, uses_django
 
 _UNWIND_S = 0.5
 """How long an interrupted call gets to end before it counts as blocked."""
@@ -73,6 +74,7 @@ class ThreadCall(asyncio.Future[Any]):
             try:
                 self._is_open = True
                 self._calls.add(self)
+                self._check_connections()
                 return None if self.is_abandoned else function(*args)
             finally:
                 self._is_open = False
@@ -82,6 +84,13 @@ class ThreadCall(asyncio.Future[Any]):
             shield.mine = own
             self._calls.discard(self)
             self.ended.set()
+
+    def _check_connections(self) -> None:
+        """Drop Django's broken connections before a run first uses this thread, which would otherwise keep them for ever."""
+        thread = threading.get_ident()
+        if thread not in self._run.used_threads and uses_django():
+            self._run.used_threads |= {thread}
+            close_broken_connections()
 
     def interrupt(self, error: BaseException) -> None:
         """Raise `error` in the call, unless it has ended."""

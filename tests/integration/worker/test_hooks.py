@@ -136,6 +136,15 @@ def test_hooks_recover_from_closed_connections_and_open_transactions(site: Site,
     check(calls, run_all(site, calls), database.execute(ROWS).fetchall())
 
 
+@pytest.mark.parametrize("pool", ["prefork", "asyncio"])
+def test_the_threads_of_a_task_recover_from_closed_connections(site: Site, database: psycopg.Connection, pool: str):
+    site.start_worker("-P", pool, "-c", "1")
+    for name in ("query_on_threads", "query_in_own_loop") * 2:
+        site.send(name).get(WAIT_S)
+        database.execute(f"SELECT pg_terminate_backend(pid, 10000) {OTHERS}")
+    assert database.execute("SELECT count(*) FROM calls WHERE task_id = 'threads'").fetchone() == (6,)
+
+
 def test_a_blocked_hook_holds_up_neither_other_coroutines_nor_a_time_limit(site: Site, database: psycopg.Connection):
     site.start_worker("-P", "asyncio")
     assert site.send("hook_threads").get(WAIT_S) == 0, "a task without hooks has used a thread"

@@ -184,6 +184,17 @@ def hold_prerun(task_id, args, **_):
         hold(task_id)
 
 
+@app.task(name="hook_jobs.query_on_threads")
+async def query_on_threads():
+    await sync_to_async(insert)("threads", "shared")
+    await asyncio.to_thread(insert, "threads", "default executor")
+
+
+@app.task(name="hook_jobs.query_in_own_loop")
+def query_in_own_loop():
+    asyncio.run(sync_to_async(insert)("threads", "own loop"))
+
+
 def run_here(mode, calls):
     """Run the calls, and print their values and the rows. Where hooks use this thread's connection, nothing is committed."""
     from django.test.utils import setup_test_environment
