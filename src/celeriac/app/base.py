@@ -90,7 +90,7 @@ from celeriac.result.diagnosis import warn_if_stuck
 from celeriac.result.groups import BoundGroupResult
 from celeriac.result.remote_tracebacks import attach_frames
 from celeriac.runtime.alchemy import is_asynchronous
-from celeriac.runtime.dispatch import Signal
+from celeriac.runtime.dispatch import Signal, StartupSignal
 from celeriac.runtime.signals import import_modules
 from celeriac.security import enable_signing
 from celeriac.settings import Settings
@@ -215,8 +215,8 @@ class Celeriac(MissingAttributeHints):
         given = {name: value for name, value in given.items() if value is not None}
         if not hasattr(type(self), "on_configure"):  # a subclass may define a method instead
             self.on_configure = Signal(name="app.on_configure")
-        self.on_after_configure = Signal(name="app.on_after_configure", providing_args=["source"])
-        self.on_after_finalize = Signal(name="app.on_after_finalize")
+        self.on_after_configure = StartupSignal(name="app.on_after_configure", providing_args=["source"])
+        self.on_after_finalize = StartupSignal(name="app.on_after_finalize")
         self.on_after_fork = Signal(name="app.on_after_fork")
         self.conf = Settings(
             {**(changes or {}), **settings, **given}, self._load_configuration, self._after_configure, self

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple, Protocol
 from celeriac.app.annotations import ALL_TASKS
 from celeriac.client.protocols import AppLike
 from celeriac.core.options import CALL_OPTIONS, advice_on_name, nearest
+from celeriac.runtime.dispatch import StartupSignal
 from celeriac.schedules import crontab
 from celeriac.settings import Settings
 from celeriac.settings.default_store import Doubt
@@ -26,6 +27,9 @@ class Remark(NamedTuple):
 
 
 class _ReviewedApp(AppLike, Protocol):
+    on_after_configure: StartupSignal
+    on_after_finalize: StartupSignal
+
     def doubt_default_store(self) -> Doubt | None: ...
     def doubt_django_settings(self) -> str | None: ...
 
@@ -37,6 +41,12 @@ def review_app(app: _ReviewedApp, tasks: Mapping[str, Any]) -> Iterator[Remark]:
         yield Remark(f"the broker is the default file celeriac.db: {doubt.text}", setting="broker_url")
     if unread := app.doubt_django_settings():
         yield Remark(unread)
+    for signal, fix in (
+        (app.on_after_configure, "use app.on_after_finalize"),
+        (app.on_after_finalize, "connect it before the first use of app.tasks or app.finalize()"),
+    ):
+        for name in signal.late_receivers():
+            yield Remark(f"{name} is never called, because it was connected after {signal.name} was sent; {fix}")
     yield from _review_settings(app.conf)
     for name, task in tasks.items():
         yield from (Remark(f"task {name}: {text}", task=name) for text in _review_task(app, task))

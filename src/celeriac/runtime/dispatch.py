@@ -288,6 +288,24 @@ class TaskSignal(Signal):
             return asyncio.run_coroutine_threadsafe(response, receiver_loop.running()).result()
 
 
+class StartupSignal(Signal):
+    """A signal that an app sends once, so a receiver that is connected later is never called."""
+
+    _reached: tuple[_Subscription, ...] | None = None
+
+    def send(self, sender: Any, **named: Any) -> list[tuple[Callable[..., Any], Any]]:
+        """See `Signal.send`."""
+        self._reached = tuple(self.receivers)
+        return super().send(sender, **named)
+
+    def late_receivers(self) -> list[str]:
+        """Return the names of the receivers that were connected after the signal was sent."""
+        if self._reached is None:
+            return []
+        late = (each.resolve() for each in tuple(self.receivers) if each not in self._reached)
+        return [_name_of(receiver) for receiver in late if receiver is not None]
+
+
 def _is_internal(receiver: Callable[..., Any]) -> bool:
     return str(getattr(receiver, "__module__", "")).startswith("celeriac.")
 

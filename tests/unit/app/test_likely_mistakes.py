@@ -96,6 +96,19 @@ def test_a_broker_of_none_leaves_the_configured_one():
         assert (app.conf.broker_url, app.doubt_default_store()) == (URL, None)
 
 
+@pytest.mark.parametrize(("name", "fix"), [("on_after_configure", "use app.on_"), ("on_after_finalize", "connect it")])
+def test_a_review_finds_a_receiver_that_was_connected_too_late(app, name, fix):
+    def in_time(**_): ...
+    def too_late(**_): ...
+
+    getattr(app, name).connect(in_time)
+    app.finalize()
+    assert list(review_app(app, app.tasks)) == []
+    getattr(app, name).connect(too_late)
+    [remark] = review_app(app, app.tasks)
+    assert f"too_late is never called, because it was connected after app.{name} was sent; {fix}" in remark.text
+
+
 def entry(**fields):
     return {"beat_schedule": {"report": {"task": "shop.echo", "schedule": crontab(**fields)}}}
 
