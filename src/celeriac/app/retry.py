@@ -73,6 +73,12 @@ def collect_retry(
         is_elsewhere = not request.is_eager and producer_for(task.app, options) is not task.app.producer
     except (TypeError, ValueError, EncodeError, LookupError) as exc:
         raise Reject(exc, requeue=False) from cause
+    inherited: list[tuple[int | str, Any]] = []
+    if args is None:
+        inherited += enumerate(fields.args)
+    if kwargs is None:
+        inherited += fields.kwargs.items()
+    run.inherited_arguments = [(key, value) for key, value in inherited if isinstance(value, (list, dict))]
     if is_elsewhere:
         _send_elsewhere(task, call, fields, options)
     else:

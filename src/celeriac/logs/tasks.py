@@ -42,6 +42,10 @@ LOG_NOT_RETRIED = (
     "Task %(name)s[%(id)s] was not retried: %(exc)s does not inherit from Python's built-in %(listed)s; "
     "add it to autoretry_for"
 )
+LOG_CHANGED_ARGUMENTS = (
+    "Task %(name)s[%(id)s] has changed its arguments in place, so its retry does not get those that were sent; "
+    "work on a copy, or pass the new values to retry() as args or kwargs"
+)
 LOG_HOOK = "Task %(name)s[%(id)s]: its hook %(hook)s raised %(exc)s; the state of the task stands"
 LOG_ERRBACK = "Task %(name)s[%(id)s] failed, and its error callback %(errback)s as well: %(exc)s"
 LOG_OUTCOME_FAILED = "Task %(name)s[%(id)s] ran, but processing its outcome raised %(exc)s; it is not run again"
@@ -177,6 +181,11 @@ def _explain_missed_retry(task: Runnable, fields: RequestFields, error: BaseExce
     if listed := missed_by_name(error, task.retried_errors):
         raised = f"{type(error).__module__}.{type(error).__qualname__}"
         _write(logging.WARNING, "task.not_retried", LOG_NOT_RETRIED, _data(fields, exc=raised, listed=listed.__name__))
+
+
+def arguments_changed(fields: RequestFields) -> None:
+    """Warn that a retry carries the changes that the task has made to its arguments."""
+    _write(logging.WARNING, "task.arguments_changed", LOG_CHANGED_ARGUMENTS, _data(fields))
 
 
 def hook_failed(fields: RequestFields, hook: str, error: BaseException) -> None:

@@ -468,6 +468,8 @@ class Run(Struct, eq=False):
     """The `celeriac.execution.step_limits.StepLimits` of a run in which a step has had a time limit."""
     subtasks: Any = None
     """The `celeriac.execution.subtasks.Subtasks` of a run that has created an asyncio task."""
+    inherited_arguments: Sequence[tuple[int | str, Any]] = ()
+    """The lists and dicts that its retry takes over from the request, each with its position or its name."""
     used_threads: frozenset[int] = frozenset()
     """The threads that have made one of its `thread_calls`."""
 

@@ -220,6 +220,22 @@ def test_a_shutdown_counts_the_running_task_and_not_the_reserved_one(site: Repea
         assert (result_of(reserved), site.warnings(reserved.id)) == (1, [])
 
 
+def test_a_retry_that_inherits_changed_arguments_is_logged(request: pytest.FixtureRequest, tmp_path: Path):
+    table = [
+        ("take_one", ["change", [1, 2]], {}, [1], 1),
+        ("take_one_async", [], {"order": {"items": [1, 2]}}, {"items": [1]}, 1),
+        ("take_one", ["pass on", [1, 2]], {}, [1], 0),
+        ("take_one", ["keep", [1, 2]], {}, [1, 2], 0),
+        ("take_one", ["keep", [float("nan")]], {}, [pytest.approx(float("nan"), nan_ok=True)], 0),
+    ]
+    with open_site(request, tmp_path, "sqlite") as site:
+        site.start("-c", "1")
+        for task, args, kwargs, value, warnings in table:
+            result = site.app.send_task(task, args, kwargs)
+            assert result_of(result) == value
+            assert ["changed its arguments in place" in line for line in site.warnings(result.id)] == [True] * warnings
+
+
 def test_the_neighbours_of_a_killed_task_in_a_thread_pool_are_logged(request: pytest.FixtureRequest, tmp_path: Path):
     with open_site(request, tmp_path, "sqlite") as site:
         site.start("-P", "threads", "-c", "2")

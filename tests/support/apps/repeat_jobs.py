@@ -112,3 +112,22 @@ if os.environ.get("REPEAT_COROUTINE"):  # the worker then has two pools
     @app.task(name="coroutine")
     async def coroutine():
         return "found"
+
+
+@app.task(bind=True, name="take_one", autoretry_for=(OSError,), default_retry_delay=0)
+def take_one(self, how, items):
+    if self.request.retries:
+        return items
+    if how != "keep":
+        items.pop()
+    if how == "pass on":
+        raise self.retry(args=(how, items))
+    raise OSError(how)
+
+
+@app.task(bind=True, name="take_one_async")
+async def take_one_async(self, *, order):
+    if self.request.retries:
+        return order
+    order["items"].pop()
+    raise self.retry(countdown=0)

@@ -33,7 +33,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Coroutine, Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from contextvars import copy_context
 from functools import partial
 from typing import Any
@@ -89,6 +89,7 @@ from celeriac.wire.exceptions import format_exception, shown_error
 from celeriac.wire.ipc import JobFrame
 from celeriac.wire.protocol2 import LazyRequest, decode_head, decode_lazily, decode_request
 from celeriac.wire.records import RecordHead
+from celeriac.wire.serialization.models import is_same
 from celeriac.worker.child.atomic import AtomicRun, yields_to_commit
 from celeriac.worker.child.duplicates import answer_duplicate
 from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
@@ -161,6 +162,8 @@ def _carry_out(
             )
         else:
             outcome = _finalize_late(builder, ended)
+        if run.inherited_arguments:
+            _warn_of_changed_arguments(message, builder)
         if builder.workflow is not None or run.retry_calls or outcome.state in _HANDED_OVER:
             outcome = builder.end_workflow(outcome)
         result = builder.performed(outcome)
@@ -184,6 +187,20 @@ def _carry_out(
     if run.thread_calls and run.interrupted_by:
         return _after_thread_calls(slot.env, run, result)
     return result
+
+
+def _warn_of_changed_arguments(message: Message, builder: OutcomeBuilder) -> None:
+    """Warn if a retry inherits what the body has done to a list or a dict. Programs written for Celery may rely on it."""
+
+    def as_sent() -> dict[int | str, Any]:
+        fields = decode_request(message, builder.env.accept)
+        return dict([*enumerate(fields.args), *fields.kwargs.items()])
+
+    with suppress(Exception):  # advice must not fail the task; a body in the blob store is not downloaded again
+        sent = as_sent()
+        changed = [key for key, value in builder.run.inherited_arguments if not is_same(sent.get(key, value), value)]
+        if any(is_same(sent[key], as_sent()[key]) for key in changed):  # some values never equal their own copy
+            log_tasks.arguments_changed(builder.fields)
 
 
 def _finalize_late(builder: OutcomeBuilder, ended: Outcome | BaseException) -> Outcome:
@@ -226,6 +243,8 @@ async def perform_async(
             hook_failed=builder.hook_failed,
             translate=unwrap_interrupt,
         )
+        if builder.run.inherited_arguments:
+            _warn_of_changed_arguments(message, builder)
         if builder.calls_in_place(outcome):  # may block, so keep it off the loop
             outcome = await run_in_thread(builder.end_workflow, outcome)
         elif builder.workflow is not None or builder.run.retry_calls or outcome.state in _HANDED_OVER:
